@@ -130,6 +130,7 @@ EXTERN = {
     "proxy/shm/packed.pxd": "a prefetch, one instruction of the machine (R5)",
     "proxy/sip/grammar.pxd": "spans.h beside it: loops over sixteen bytes at once, no system",
     "proxy/transaction/matching.pxd": "where a list of Python has its items, to prefetch one",
+    "proxy/transaction/timers.pxd": "a prefetch of the objects whose timers fire next",
     "proxy/api/slots.pyx": "a member descriptor of Python for a field of an object",
     "proxy/core/runner.pxd": "PyIter_Send, which ends without an exception",
 }

@@ -13,6 +13,7 @@ from proxy.core.pending cimport Pending
 from proxy.core.privacy cimport claimed_caller_uri, is_anonymous_uri, credentials_realm
 from proxy.core.relay cimport Relay
 from proxy.core.proxy_request cimport ProxyRequest
+from proxy.features.auth.address_groups cimport AddressGroups
 from proxy.features.auth.authentication cimport Authentication, request_credentials
 from proxy.features.auth.sender cimport needs_authentication, record_account
 from proxy.features.dialog_tracking.profiles cimport track_call, add_to_profile, remove_from_profile
@@ -20,6 +21,7 @@ from proxy.core.outcome cimport Outcome
 from proxy.core.request cimport ServerRequest
 from proxy.features.dialog_tracking.call_tracker cimport CallTracker
 from proxy.features.gateways.gateway_sets cimport sending_gateway
+from proxy.features.policy_tools.ratelimit cimport check_rate_limit
 from proxy.sip.address cimport Address
 from proxy.sip.grammar cimport as_bytes, as_text
 from proxy.sip.headers cimport NameAddr
@@ -34,6 +36,8 @@ cdef int REGISTRAR_ACCEPTED_REGS, REGISTRAR_REJECTED_REGS
 
 @cython.final
 cdef class Request(ProxyRequest):
+    @cython.locals(groups=AddressGroups)
+    cpdef object check_source_address(self, object group, object pattern=*)
     cpdef bint create_dialog(self, str flags=*, int timeout=*, object tag=*) except *
     cpdef bint join_profile(self, object name, object value=*, object limit=*) except *
     cpdef bint leave_profile(self, object name, object value=*) except *

@@ -58,6 +58,7 @@ from proxy.features.media.quality_reports import accept_quality_report
 from proxy.features.path.edge_proxy import add_path
 from proxy.features.pickup.call_pickup import pick_up
 from proxy.features.policy_tools.auto_answer import remove_auto_answer
+from proxy.features.policy_tools.ratelimit import check_rate_limit
 from proxy.features.redirect.call_forwarding import follow_redirect
 from proxy.features.stir_shaken.feature import attest, verify_caller
 from proxy.features.stir_shaken.verdict import Verdict
@@ -212,8 +213,7 @@ class Request(ProxyRequest, Server):
 
         Emergency calls always pass.
         """
-        passes = Server.pipe(self, name, limit, algorithm)
-        if passes or self.is_emergency:
+        if check_rate_limit(self.worker, as_text(name), limit, algorithm) or self.is_emergency:
             return True
         self.rejected_by = RATE_LIMIT + as_bytes(name)
         return False
@@ -550,7 +550,7 @@ class Request(ProxyRequest, Server):
         """
         called = self.worker.emergency.dialled_number(parse_uri(self.relay_state.request_uri))
         dialled = as_text(number) or called.decode("utf-8", "replace")
-        caller = parse_uri(self.message.from_addr.uri)
+        caller = parse_uri(self.message.from_uri)
         return find_routes(self.worker, dialled, caller, group)
 
     def relay_to(

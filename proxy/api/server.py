@@ -27,7 +27,7 @@ from proxy.features.lookups.sql_query import (
     SqlResult,
 )
 from proxy.features.policy_tools.dialplan import Translation
-from proxy.features.policy_tools.ratelimit import Ratelimit
+from proxy.features.policy_tools.ratelimit import check_rate_limit
 from proxy.features.policy_tools.toolbox import PolicyServices
 from proxy.features.uac.policy_requests import (
     PolicyRequestSender,
@@ -163,11 +163,7 @@ class Server(_Runner):
 
     def pipe(self, name: Text, limit: int | None = None, algorithm: str | None = None) -> bool:
         """Check a rate limit; return True and count the use if it is within the limit."""
-        worker = self.worker
-        pipes = worker.features.get(Ratelimit)
-        if pipes is None:
-            raise RuntimeError("this node has no pipes")
-        return pipes.admit_request(as_text(name), limit, algorithm, worker.now)
+        return check_rate_limit(self.worker, as_text(name), limit, algorithm)
 
     def table(self, name: Text) -> ScriptTable:
         """Return the key-value table [tables.NAME], which all workers and nodes share."""

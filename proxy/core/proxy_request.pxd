@@ -25,6 +25,7 @@ cdef class ProxyRequest(ServerRequest):
     cdef Uri _parsed_uri(self)
     @cython.locals(text=bytes, plain=bint)
     cdef bint _is_for_us(self) except -1
+    cdef bint _is_emergency(self) except -1
     @cython.locals(worker=WorkerContext, domains=Domains, host=bytes, home=bytes, caller=Uri,
                    end=Py_ssize_t)
     cdef bint _is_same_tenant_caller(self) except *

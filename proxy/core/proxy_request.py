@@ -71,6 +71,10 @@ class ProxyRequest(ServerRequest):
         Emergency calls are exempt from limits, and any caller can write To and Resource-Priority.
         For a new call these headers therefore count only from a gateway or a trusted address.
         """
+        return self._is_emergency()
+
+    def _is_emergency(self) -> bool:
+        """Return `is_emergency`; faster in compiled code than the property."""
         emergency, message = self.worker.emergency, self.message
         if not emergency.matches_request(message):
             return False

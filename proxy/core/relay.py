@@ -322,9 +322,7 @@ class Relay:
     def build_branch_request(
         self, target: Target, branch: bytes, listener: int, max_breadth: int
     ) -> bytes:
-        """Build the request to send to `target` from `listener`; `max_breadth` 0 omits
-        Max-Breadth.
-        """
+        """Build the request for `target` and `listener`; `max_breadth` 0 omits Max-Breadth."""
         if self.topology_hiding is not None:
             topology = self.worker.features.topology
             assert topology is not None
@@ -347,8 +345,7 @@ class Relay:
             self._add_record_routes(insert, listener, target)
         if self.path_flow_tokens:
             self.add_path(insert, listener, target)
-        request_uri = target.uri
-        drop = self.own_route_count
+        request_uri, drop = target.uri, self.own_route_count
         edits: tuple[tuple[int, bytes | None], ...] = () if changes is None else changes.edits
         if target.path:
             insert.add(b"Route: " + target.path + b"\r\n")

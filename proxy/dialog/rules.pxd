@@ -9,5 +9,5 @@ cdef class DialogTrackingSettings:
     cdef readonly object timer_settings
     cdef readonly bytes tag
 
-@cython.locals(letter=str)
-cpdef object parse_dialog_flag_letters(str letters)
+@cython.locals(letter=str, bits="unsigned int", bit="unsigned int")
+cpdef unsigned int parse_dialog_flag_letters(str letters) except? 0

@@ -44,8 +44,9 @@ def parse_dialog_flag_letters(letters: str) -> int:
     """Convert OpenSIPS' create_dialog flag letters to the stored flag bits."""
     bits = 0
     for letter in letters:
-        if letter not in FLAGS_BY_LETTER:
+        bit = FLAGS_BY_LETTER.get(letter, 0)
+        if not bit:
             unknown = "".join(set(letters) - set(FLAGS_BY_LETTER))
             raise ValueError(f"valid dialog flags are {''.join(FLAGS_BY_LETTER)}, not {unknown}")
-        bits |= FLAGS_BY_LETTER[letter]
+        bits |= bit
     return bits

@@ -248,10 +248,7 @@ class DialogTracker:
         created = store.wall_ms
         if old_record is not None:
             floor = dialog_record_version(old_record)
-            if read_dialog_id(old_record) == did:
-                created = get_u64(old_record, CREATED_MS_OFFSET)
-            elif get_u64(old_record, CREATED_MS_OFFSET) >= created:
-                created = get_u64(old_record, CREATED_MS_OFFSET) + 1
+            created = _creation_time_after(old_record, did, store.wall_ms)
         if store.clock_step_ms():
             step = encode_clock_step(store.clock_step_ms())
             extensions += encode_pairs([(START_CLOCK_STEP_FIELD, step)])
@@ -316,6 +313,12 @@ class DialogTracker:
         store = self.store
         is_stored = store.commit_record(key + b"\0" + format_dialog_id(payload), 0, payload)
         return is_stored != WRITE_FAILED_STAMP and store.remove_record(key, commit_stamp)
+
+
+def _creation_time_after(old_record: bytes, did: bytes, now_ms: int) -> int:
+    """Return the creation time for a record with the ID `did` that replaces `old_record`."""
+    created = get_u64(old_record, CREATED_MS_OFFSET)
+    return created if read_dialog_id(old_record) == did else max(created + 1, now_ms)
 
 
 def _is_retransmitted_invite(payload: bytes, cseq: int, branch_hash: int) -> bool:

@@ -7,7 +7,7 @@ import cython
 from proxy.shm.hash_functions import fnv1a_slice
 
 if not cython.compiled:
-    from proxy.shm.little_endian import frozen_copy, get_u64, put_u32
+    from proxy.shm.little_endian import frozen_copy, get_u64, mutable_copy, put_u32
 
 MASK32 = 0xFFFFFFFF
 MASK31 = 0x7FFFFFFF
@@ -39,7 +39,7 @@ def opensips_dialog_id(did: bytes, call_id: bytes, size: int) -> bytes:
     format from that of 0.1.0.
     """
     low = fnv1a_slice(did, 8, 14, 0) + get_u64(did, 0) * HASH_MULTIPLIER & MASK31
-    dialog_id = bytearray(did)
+    dialog_id = mutable_copy(did)
     put_u32(dialog_id, 0, low)
     put_u32(dialog_id, 4, opensips_hash(call_id) & size - 1 | TOP_BIT)
     return frozen_copy(dialog_id)
@@ -54,6 +54,6 @@ def shared_dialog_id(did: bytes, common_id: int) -> bytes:
     """
     if not did[7] & 0x80:
         return did
-    dialog_id = bytearray(did)
+    dialog_id = mutable_copy(did)
     put_u32(dialog_id, 0, common_id & MASK31)
     return frozen_copy(dialog_id)

@@ -116,7 +116,7 @@ cpdef Message parse(bytes data)
 cdef int _read_request_line(Message message, Bytes data, int start, int end) except -2
 @cython.locals(
     count=int, start=int, offset=int, number=int, value=int, length=int,
-    seen="unsigned long long", bit="unsigned long long",
+    seen="unsigned long long", bit="unsigned long long", is_crlf=bint,
 )
 cdef int _read_headers(Message message, Bytes data, int pos, int end) except -2
 @cython.locals(

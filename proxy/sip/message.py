@@ -354,12 +354,8 @@ def _read_headers(message: Message, data: bytes, pos: int, end: int) -> int:
         value = pos
         while True:
             pos = span_printable(data, pos, end, PRINTABLE)
-            if (
-                data[pos] == ord("\r")
-                and data[pos + 1] == ord("\n")
-                and data[pos + 2] != 32
-                and data[pos + 2] != 9
-            ):
+            is_crlf = data[pos] == ord("\r") and data[pos + 1] == ord("\n")
+            if is_crlf and data[pos + 2] != 32 and data[pos + 2] != 9:
                 break
             offset = pos
             pos = skip_special_byte(data, value, offset, end)
@@ -382,7 +378,6 @@ def _read_headers(message: Message, data: bytes, pos: int, end: int) -> int:
             if message._first_line_by_id[number]:
                 if (SINGLE_VALUE_HEADER_BITS >> number) & 1:
                     return -1  # normalisation drops identical duplicates
-                # link from its previous line
                 message._next_line_by_line[message._last_line_by_id[number] - 1] = count
             else:
                 message._first_line_by_id[number] = count

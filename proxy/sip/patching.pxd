@@ -34,7 +34,7 @@ cdef unsigned long long _TIMESTAMP_BIT
 
 @cython.locals(
     data=bytes, draft=BytesBuilder, copied_bits="unsigned long long", start=int, index=int,
-    number=int, first_via=bint, fills=bint, via_offsets="int *",
+    number=int, first_via=bint, fills=bint, via_offsets="int *", has_empty_rport=bint,
 )
 cpdef bytes build_response(
     Message request, int status, bytes reason, bytes to_tag=*, bytes headers=*, bytes body=*,

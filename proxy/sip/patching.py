@@ -60,12 +60,8 @@ def build_response(
     tag. `headers` are complete header lines.
     """
     data, via_offsets = request.data, request.via_offsets
-    fills = (
-        source is not None
-        and via_offsets[7] < 0
-        and via_offsets[9] >= 0
-        and via_offsets[9] == via_offsets[10] == via_offsets[11]
-    )
+    has_empty_rport = 0 <= via_offsets[9] == via_offsets[10] == via_offsets[11]
+    fills = source is not None and via_offsets[7] < 0 and has_empty_rport
     if source is not None and not fills:
         via_params = top_via_with_received(request, source)
     draft = _message_buffer
@@ -78,8 +74,7 @@ def build_response(
     # §12.1.1 for Record-Route, §8.2.6.1 for Timestamp.
     copied_bits = _COPIED_HEADER_BITS | (_RECORD_ROUTE_BIT if record_route else 0)
     copied_bits |= _TIMESTAMP_BIT if status == 100 else 0
-    start = -1  # start of the pending range to copy
-    first_via = True
+    start, first_via = -1, True  # `start` is that of the pending range to copy
     for index in range(request.header_count):
         number = request.header_id[index]
         if not (copied_bits >> number) & 1:

@@ -25,6 +25,7 @@ from proxy.sip.grammar cimport (
 
 cdef long long _MAX_CSEQ
 cdef int _MAX_TAG_BYTES
+cdef unsigned long long _HIDING_TOKEN_PREFIX
 cdef unsigned long long _VIA_PROTOCOL_PREFIX
 cdef unsigned long long _BRANCH_PARAM, _RPORT_PARAM, _RECEIVED_PARAM, _MADDR_PARAM, _TTL_PARAM
 cdef unsigned long long _TAG_PARAM, _Q_PARAM, _EXPIRES_PARAM, _REG_ID_PARAM

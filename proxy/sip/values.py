@@ -46,6 +46,7 @@ _EXPIRES_PARAM = int.from_bytes(b"expires", "little")
 _REG_ID_PARAM = int.from_bytes(b"reg-id", "little")
 # Common spellings, including the preceding delimiter, to be compared as one 64-bit word.
 _BRANCH_PREFIX = int.from_bytes(b";branch=", "little")
+_HIDING_TOKEN_PREFIX = int.from_bytes(b";th=", "little")
 _RPORT_PREFIX = int.from_bytes(b";rport", "little")
 _RECEIVED_PREFIX = int.from_bytes(b";receive", "little")
 _TAG_PREFIX = int.from_bytes(b";tag=", "little")
@@ -160,7 +161,7 @@ def _scan_via_fast(data: bytes, pos: int, end: int, offsets: list[int]) -> int:
 
 
 def _scan_via_param_fast(data: bytes, pos: int, end: int, offsets: list[int]) -> int:
-    """Fast path for scanning a Via parameter that starts with `;branch=`, `;rport` or `;received=`.
+    """Fast path for scanning the Via parameters `branch`, `rport`, `received` and our own `th`.
 
     Return the index after the parameter. Return -1 if the full scan is needed, because the
     parameter has another name or spelling or is a repeat.
@@ -186,6 +187,9 @@ def _scan_via_param_fast(data: bytes, pos: int, end: int, offsets: list[int]) ->
         slot = 7
         offsets[19] = pos + 1
         offset = pos + 10
+    elif pos + 8 <= end and word_at(data, pos - 4) >> 32 == _HIDING_TOKEN_PREFIX:
+        after = span_param(data, pos + 4, end, PARAM)  # long, and needs no offsets
+        return after if after > pos + 4 else -1
     else:
         return -1
     after = span_param(data, offset, end, PARAM)

@@ -1,7 +1,16 @@
 cimport cython
+from cpython.list cimport PyList_GET_ITEM
+
+cdef extern from *:
+    void __builtin_prefetch(const void *) noexcept
 
 cdef double NEVER
-cdef int TIMERS_PER_BLOCK
+cdef int TIMERS_PER_BLOCK, PREFETCH_DISTANCE
+
+cdef inline void prefetch_item(list items, Py_ssize_t index) noexcept:
+    """Prefetch the first two cache lines of the object at an index."""
+    __builtin_prefetch(PyList_GET_ITEM(items, index))
+    __builtin_prefetch(<char *>PyList_GET_ITEM(items, index) + 64)
 
 cdef class TimerOwner:
     cpdef on_timer(self, int timer, double now)

@@ -11,6 +11,13 @@ from dataclasses import dataclass
 
 import cython
 
+if not cython.compiled:
+
+    def prefetch_item(items: list[TimerOwner | None], index: int) -> None:
+        """Prefetch the object at an index into the CPU cache. Does nothing in pure Python."""
+
+
+PREFETCH_DISTANCE = 4  # in timers; an owner has usually left the CPU cache when its timer fires
 NEVER = float("inf")
 TIMERS_PER_BLOCK = 128
 # A queue that has just fired may wait this share of its duration, to fire its next timers together.
@@ -82,6 +89,8 @@ class TimerQueue:
             block = self.oldest_block
             index = block.first_pending_index
             owner, timer = block.owners[index], block.timer_ids[index]
+            if index + PREFETCH_DISTANCE < block.next_free_index:
+                prefetch_item(block.owners, index + PREFETCH_DISTANCE)
             self._remove_first()
             assert owner is not None
             owner.on_timer(timer, now)

@@ -17,7 +17,9 @@ from proxy.api.request cimport try_authenticate_fast
 from proxy.api.slots cimport known
 from proxy.core.default_target cimport default_target
 from proxy.core.outcome cimport Outcome
+from proxy.features.gateways.failover cimport relay_to as relay_to_gateways
 from proxy.registrar.lookup cimport Target as InternalTarget
+from proxy.sip.grammar cimport as_text
 
 @cython.final
 cdef class Request(RequestEditor):
@@ -44,3 +46,4 @@ cdef list _set_next_hop_and_socket(
 )
 @cython.locals(outcome=Outcome)
 cdef Outcome _fail_without_targets(InternalRequest request)
+cdef object _unwrap_gateways(object gateways)

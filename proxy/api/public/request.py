@@ -35,6 +35,7 @@ from proxy.api.request import Request as InternalRequest
 from proxy.api.request import follow_if_redirected, try_authenticate_fast
 from proxy.core.outcome import Outcome
 from proxy.core.policy_usage import CheckedAwaitable
+from proxy.core.proxy_request import ProxyRequest
 from proxy.dialog.rejection_sources import NO_PHONE
 from proxy.dialog.validation import Validity
 from proxy.features.auth.address_groups import AddressRow
@@ -42,8 +43,10 @@ from proxy.features.auth.sender import authenticate
 from proxy.features.b2bua.parking import retrieve_parked_call
 from proxy.features.blf.subscribe import handle_blf_subscribe
 from proxy.features.gateways.failover import DEFAULT_FAILOVER_STATUSES
+from proxy.features.gateways.failover import relay_to as relay_to_gateways
 from proxy.gateways.routes import Routes
 from proxy.registrar.lookup import Target as InternalTarget
+from proxy.sip.grammar import as_text
 
 if not cython.compiled:
     from proxy.api.request import known
@@ -378,16 +381,17 @@ class Request(RequestEditor):
             if result.gateway is None:
                 request.log("no carrier", status=result.status)
         """
-        relaying = self._request.relay_to(
-            unwrap_selected_gateway(gateways) if isinstance(gateways, Gateway) else gateways,
-            key=None if key is None else encode_text(key),
-            at_most=max_attempts,
-            try_next=DEFAULT_FAILOVER_STATUSES if failover_on is None else failover_on,
-            timeout=timeout,
-            silence=response_timeout,
-            resource=resource,
+        return relay_to_gateways(
+            self._request,
+            _unwrap_gateways(gateways),
+            None if key is None else encode_text(key),
+            max_attempts,
+            DEFAULT_FAILOVER_STATUSES if failover_on is None else failover_on,
+            timeout,
+            response_timeout,
+            as_text(resource),
+            _public_result,
         )
-        return ConvertingAwaitable(relaying, self._wrap_result)
 
     def discard_failures(self) -> None:
         """Ignore the failures so far when the best one is chosen for the caller.
@@ -723,6 +727,18 @@ async def transfer_call(
     if call is not None:
         assert call.policy is not None
         await call.policy(call)
+
+
+def _public_result(request: ProxyRequest, result: Any) -> RelayResult:
+    """Call `wrap_result`, which is a C function when compiled and so cannot be a callback."""
+    return wrap_result(request, result)
+
+
+def _unwrap_gateways(gateways: Any) -> Any:
+    """Return the name of a gateway set, or the routes, for an argument of `relay_to`."""
+    if isinstance(gateways, Gateway):
+        return unwrap_selected_gateway(gateways)
+    return as_text(gateways) if isinstance(gateways, bytes) else gateways
 
 
 def _unwrap_targets(targets: Any) -> list[InternalTarget]:

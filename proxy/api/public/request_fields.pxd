@@ -16,6 +16,7 @@ from proxy.api.request cimport has_identity_headers
 from proxy.core.relay cimport Relay
 from proxy.core.targets cimport target_for_request_uri
 from proxy.features.auth.sender cimport needs_authentication
+from proxy.features.gateways.gateway_sets cimport sending_gateway
 from proxy.sip.headers cimport NameAddr, parse_name_addr
 from proxy.sip.message cimport Message
 from proxy.sip.uri cimport parse_uri

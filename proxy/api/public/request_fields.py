@@ -28,6 +28,7 @@ from proxy.api.public.values import (
 from proxy.api.request import has_identity_headers
 from proxy.core.targets import target_for_request_uri
 from proxy.features.auth.sender import needs_authentication
+from proxy.features.gateways.gateway_sets import sending_gateway
 from proxy.sip.header_ids import FROM, TO
 from proxy.sip.headers import NameAddr, parse_name_addr
 from proxy.sip.message import Message
@@ -168,7 +169,7 @@ class RequestFields(Server):
     @property
     def gateway(self) -> Gateway | None:
         """The gateway that sent the request, identified by its source address; else None."""
-        gateway = self._request.gateway
+        gateway = sending_gateway(self._request)
         return None if gateway is None else wrap_gateway(gateway)
 
     @property

@@ -226,6 +226,8 @@ class CallTracker(DialogObserver):
         if changes is None or dialog is None:
             return
         contact = contact_set_by_policy(changes, self.worker.identity)
+        if not contact and not relay.original_headers:
+            return
         uris = [
             parse_name_addr(changes.changed_value(header)).uri
             if header in relay.original_headers

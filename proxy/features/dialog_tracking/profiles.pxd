@@ -3,7 +3,9 @@ from proxy.core.context cimport WorkerContext
 from proxy.core.proxy_request cimport ProxyRequest
 from proxy.core.relay cimport Relay
 from proxy.dialog.dialog cimport Dialog
+from proxy.dialog.rules cimport parse_dialog_flag_letters
 from proxy.features.dialog_tracking.call_tracker cimport CallTracker
+from proxy.sip.grammar cimport as_bytes
 
 cdef bytes LIMIT, OVERLOAD
 

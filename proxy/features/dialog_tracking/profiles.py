@@ -50,7 +50,7 @@ def track_call(
 
 def add_to_profile(request: ProxyRequest, name: Text, value: Text, limit: int | None) -> bool:
     """Count a request's call in a profile; return False if that already has `limit` calls."""
-    if limit is not None and request.is_emergency:
+    if limit is not None and request._is_emergency():
         limit = None
     dialog = request._dialog()
     if dialog is None:

@@ -36,6 +36,7 @@ cdef class GatewayFailover:
     cdef long long max_attempts
     cdef int first_branch_index
     cdef object failover_statuses, timeout, response_timeout, gateway_set, hash_key, ringing_timer
+    cdef object convert_result
     cdef str resource
     cdef readonly GatewayResult result
     cdef list targets
@@ -75,7 +76,7 @@ cdef class GatewayFailover:
 cpdef object relay_to(
     ProxyRequest request, object gateway_set, object key, long long max_attempts,
     object failover_statuses,
-    object timeout, object response_timeout, str resource=*)
+    object timeout, object response_timeout, str resource=*, object convert_result=*)
 cdef object _default_hash_key(ProxyRequest request, GatewaySet gateway_set)
 @cython.locals(request_uri=bytes, uri=Uri, number=bytes, is_rewritten=bint)
 cdef Target _target_at_gateway(ProxyRequest request, Gateway gateway)

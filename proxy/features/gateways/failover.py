@@ -7,6 +7,7 @@ has rung or been cancelled does not fail over.
 from __future__ import annotations
 
 from collections.abc import Awaitable, Callable, Collection, Generator
+from typing import Any
 
 import cython
 
@@ -107,6 +108,9 @@ class GatewayResult:
         return f"<GatewayResult {self.status} gateway={self.gateway} tried={self.tried}>"
 
 
+ResultConverter = Callable[[ProxyRequest, GatewayResult], Any]
+
+
 def relay_to(
     request: ProxyRequest,
     gateway_set: str | Routes,
@@ -116,12 +120,16 @@ def relay_to(
     timeout: float | None,
     response_timeout: float | None,
     resource: str = "",
-) -> Awaitable[GatewayResult]:
-    """Return an awaitable that forwards a request to a gateway set, and gives a `GatewayResult`."""
+    convert_result: ResultConverter | None = None,
+) -> Awaitable[Any]:
+    """Return an awaitable that forwards a request to a gateway set.
+
+    It gives a `GatewayResult`, or what `convert_result` makes of the request and that result.
+    """
     failover = GatewayFailover.__new__(GatewayFailover)
     failover.init_failover(request, max_attempts, failover_statuses, timeout, resource)
     failover.gateway_set, failover.hash_key = gateway_set, key
-    failover.response_timeout = response_timeout
+    failover.response_timeout, failover.convert_result = response_timeout, convert_result
     return failover
 
 
@@ -135,19 +143,23 @@ class GatewayFailover:
     gateway_set: str | Routes
     hash_key: str | bytes | None
     response_timeout: float | None
+    convert_result: ResultConverter | None
 
-    def __await__(self) -> Generator[Pending, None, GatewayResult]:
+    def __await__(self) -> Generator[Pending, None, Any]:
         self.is_awaited = True
         if self.request.in_dialog:
             relaying = _relay_in_dialog(self.request, self.timeout, self.response_timeout)
-            return (yield from relaying.__await__())
-        self._select_gateway_set()
-        pending = self.try_next_gateway()
-        while pending is not None:
-            if not cython.cast(Pending, pending).is_done:
-                yield pending
-            pending = self.on_awaited()
-        return self.result
+            self.result = yield from relaying.__await__()
+        else:
+            self._select_gateway_set()
+            pending = self.try_next_gateway()
+            while pending is not None:
+                if not cython.cast(Pending, pending).is_done:
+                    yield pending
+                pending = self.on_awaited()
+        if self.convert_result is None:
+            return self.result
+        return self.convert_result(self.request, self.result)
 
     def __del__(self) -> None:
         if not self.is_awaited and len(UNAWAITED_CALLS) < MAX_UNAWAITED_CALLS:

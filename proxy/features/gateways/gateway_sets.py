@@ -77,7 +77,7 @@ class Gateways(Feature):
     def attach_hooks(self, features: Features) -> None:
         """Subscribe to the routing hooks, and register the gateways with toll fraud protection."""
         Feature.attach_hooks(self, features)
-        features[ProtectedAddresses].gateways = self
+        features[ProtectedAddresses].set_gateways(self)
 
     def is_trusted(self, address: Address) -> bool:
         """Return True if the address belongs to a gateway."""
@@ -187,6 +187,6 @@ def find_routes(worker: WorkerContext, number: str, caller: Uri, group: int | No
         )
     router = gateways.router
     if group is None:
-        user, host = (part.decode("utf-8", "replace") for part in (caller.user, caller.host))
+        user, host = caller.user.decode("utf-8", "replace"), caller.host.decode("utf-8", "replace")
         group = router.find_caller_group(user, host)
     return router.select_gateways(number, group, gateways.random_float)

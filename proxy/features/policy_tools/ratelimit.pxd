@@ -1,5 +1,6 @@
 cimport cython
 
+from proxy.core.context cimport WorkerContext
 from proxy.shm.pipes cimport RateLimitTable
 from proxy.shm.process_table cimport Counters
 
@@ -15,3 +16,7 @@ cdef class Ratelimit:
 
     @cython.locals(chosen=int, verdict=int, key=bytes)
     cpdef bint admit_request(self, str name, object limit, str algorithm, double now) except *
+
+
+@cython.locals(pipes=Ratelimit)
+cpdef bint check_rate_limit(WorkerContext worker, str name, object limit, str algorithm) except -1

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from typing import NamedTuple
 
+from proxy.core.context import WorkerContext
 from proxy.limits import algorithms, bounds
 from proxy.limits.algorithms import ALGORITHM_IDS
 from proxy.limits.counters import PIPE_REFUSALS, PIPES_FULL
@@ -59,3 +60,13 @@ class Ratelimit:
             return True
         self.counters.add(PIPES_FULL if verdict == _TABLE_FULL else PIPE_REFUSALS, 1)
         return False
+
+
+def check_rate_limit(
+    worker: WorkerContext, name: str, limit: int | None, algorithm: str | None
+) -> bool:
+    """Return True, and count the use, if one of the worker's pipes admits one more."""
+    pipes = worker.features.get(Ratelimit)
+    if pipes is None:
+        raise RuntimeError("this node has no pipes")
+    return pipes.admit_request(name, limit, algorithm, worker.now)

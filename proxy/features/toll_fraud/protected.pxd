@@ -1,15 +1,17 @@
 cimport cython
 from proxy.core.local_names cimport ServerIdentity
 from proxy.features.auth.address_groups cimport AddressGroups
+from proxy.gateways.sources cimport GatewaySources
 from proxy.sip.address cimport Address
 
 
 @cython.final
 cdef class ProtectedAddresses:
     cdef readonly AddressGroups table
-    cdef public object gateways
+    cdef readonly object gateways
+    cdef GatewaySources _gateway_sources
     cdef readonly frozenset cluster_hosts
-    @cython.locals(host=bytes)
+    @cython.locals(host=bytes, sources=GatewaySources)
     cpdef bint contains(self, ServerIdentity identity, Address address) except -1
     cpdef Py_ssize_t address_group_id(self, bytes host) except -2
     cpdef bint is_trusted_source(self, Address source) except -1

@@ -14,6 +14,7 @@ from proxy.core.local_names import ServerIdentity
 from proxy.core.registry import Features
 from proxy.errors import BadMessage
 from proxy.features.auth.address_groups import ANY_GROUP, AddressGroups
+from proxy.gateways.sources import GatewaySources
 from proxy.registrar.domains import normalize_domain
 from proxy.sip.address import Address, parse_address
 from proxy.sip.uri import parse_uri
@@ -31,15 +32,20 @@ class ProtectedAddresses:
 
     def __init__(self, table: AddressGroups) -> None:
         self.table = table
-        self.gateways: Any = None  # set by the gateways feature, which imports this one
+        self.set_gateways(None)
         self.cluster_hosts: frozenset[bytes] = frozenset()
 
     def attach_hooks(self, features: Features) -> None:
         """Reset `gateways` to None when the worker's features are attached again, as on a reload.
 
-        If gateways are still configured, `Gateways.attach_hooks` sets the attribute afterwards.
+        If gateways are still configured, `Gateways.attach_hooks` sets them afterwards.
         """
-        self.gateways = None
+        self.set_gateways(None)
+
+    def set_gateways(self, gateways: Any) -> None:
+        """Protect the gateways of a `Gateways` feature, which imports this one; None for none."""
+        self.gateways = gateways
+        self._gateway_sources: GatewaySources | None = gateways and gateways.sources
 
     def set_cluster_hosts(self, hosts: Iterable[bytes]) -> None:
         """Replace the hosts of the other cluster nodes and of the virtual IPs."""
@@ -47,8 +53,8 @@ class ProtectedAddresses:
 
     def contains(self, identity: ServerIdentity, address: Address) -> bool:
         """Return True if `address` is a gateway, a trusted address, this node or a cluster peer."""
-        host, gateways = canonical_address_host(address), self.gateways
-        if gateways is not None and host in gateways.sources.hosts:
+        host, sources = canonical_address_host(address), self._gateway_sources
+        if sources is not None and host in sources.hosts:
             return True
         if (
             address.port in identity.listening_ports

@@ -76,13 +76,8 @@ def build_hidden_request(
         hiding_state = _hiding_from_request(message, hiding_state, relay)
     elif not from_caller and not hiding_state.routes_to_callee and not hiding_state.is_tracked:
         back = _route_back_to_callee(received, relay.source)
-        hiding_state = TopologyHidingState(
-            hiding_state.flags,
-            hiding_state.call_id_prefix,
-            hiding_state.own_routes,
-            hiding_state.routes_to_caller,
-            back,
-        )
+        flags, prefix, own_routes, to_caller, _ = hiding_state.to_fields()
+        hiding_state = TopologyHidingState(flags, prefix, own_routes, to_caller, back)
     top = message.first_header_index(VIA)
     changes: HeaderLineChanges = {}
     remove_header_lines(changes, message, message.next_header_index(top))
