@@ -147,9 +147,11 @@ class TranslationPass(RouteTranslator):
         for callers in self.route_entry_states.values():
             for key in callers.keys() - self.translations.keys():
                 del callers[key]
-        return previous_pass is not None and all(
-            getattr(self, name) == getattr(previous_pass, name)
-            for name in ("route_summaries", "variable_usage", "next_pass_return_types")
+        return (
+            previous_pass is not None
+            and self.route_summaries == previous_pass.route_summaries
+            and self.variable_usage == previous_pass.variable_usage
+            and self.next_pass_return_types == previous_pass.next_pass_return_types
         )
 
     def _entry_state(self, key: str) -> FlowState | None:
