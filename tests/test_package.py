@@ -104,6 +104,7 @@ def clone(tmp_path_factory: pytest.TempPathFactory) -> Callable[[str], Path]:
             "proxy/hot_functions.txt",
         ):
             shutil.copy(ROOT / file, directory / file)
+        shutil.copytree(ROOT / "setup_support", directory / "setup_support")
         (directory / "proxy/__init__.py").touch()
         (directory / "proxy/__init__.pxd").touch()
         (directory / "proxy/digits.pxd").write_text("cdef int base\n")
