@@ -186,7 +186,7 @@ def test_removed_node_is_ignored_until_reload(two):
     assert not has_binding(other, "alice")
     one.signal(signal.SIGHUP)  # the configuration still lists it
     wait_for(lambda: has_binding(other, "alice"))
-    one.file.write_text(one.file.read_text().replace(pair_url(one, 2), ""))
+    one.config_path.write_text(one.config_path.read_text().replace(pair_url(one, 2), ""))
     one.signal(signal.SIGHUP)
     wait_for(lambda: "[cluster] needs peers" in one.log)
     wait_for(lambda: '"Up"' in json.dumps(one.ctl("clusterer_list")))
@@ -263,7 +263,7 @@ def test_nodes_are_loaded_from_clusterer_table(pair, make_server, tmp_path):
     more = f'insecure = true\nfrom_database = true\n[storage]\nurls = ["sqlite:///{database}"]'
     one, other = pair.node(1, "", more), pair.node(2, "", more)
     for server in (one, other):
-        server.file.write_text(server.file.read_text().replace("peers = {  }\n", ""))
+        server.config_path.write_text(server.config_path.read_text().replace("peers = {  }\n", ""))
     start_both(one, other)
     register(one, "alice")
     wait_for(lambda: has_binding(other, "alice"))

@@ -33,7 +33,7 @@ def at_terminal(*words: str, directory: Path) -> str:
 
 
 def test_output_is_table_on_terminal_and_json_in_pipe(server):
-    words = ["-c", str(server.file), "ps"]
+    words = ["-c", str(server.config_path), "ps"]
     piped = subprocess.run([*COMMAND, *words], capture_output=True, check=True, env=ENVIRONMENT)
     rows = json.loads(piped.stdout)["Processes"]
     first, *others = at_terminal(*words, directory=server.directory).splitlines()
@@ -47,7 +47,7 @@ def test_output_is_table_on_terminal_and_json_in_pipe(server):
         *_, alice = at_terminal(*words[:2], method, directory=server.directory).splitlines()
         assert (alice[: len(row)], len(alice) <= 80) == (row, True)
     refused = at_terminal(
-        "-c", str(server.file), "ul_show_contact", "location", "x@y", directory=server.directory
+        "-c", str(server.config_path), "ul_show_contact", "location", "x@y", directory=server.directory
     )
     assert refused.startswith("sipherd: AOR not found.")
 
@@ -55,7 +55,7 @@ def test_output_is_table_on_terminal_and_json_in_pipe(server):
 def test_broken_pipe_prints_no_error(server):
     reader, writer = os.pipe()
     os.close(reader)
-    words = [*COMMAND, "-c", str(server.file), "ps"]
+    words = [*COMMAND, "-c", str(server.config_path), "ps"]
     result = subprocess.run(words, stdout=writer, stderr=subprocess.PIPE, env=ENVIRONMENT)
     os.close(writer)
     assert result.stderr == b""
@@ -63,6 +63,6 @@ def test_broken_pipe_prints_no_error(server):
 
 def test_local_configuration_takes_precedence_over_installed(server):
     (server.directory / "conf").mkdir()
-    text = server.file.read_text().replace('"var"', f'"{server.runtime_dir}"')
+    text = server.config_path.read_text().replace('"var"', f'"{server.runtime_dir}"')
     (server.directory / "conf/sipherd.toml").write_text(text)
     assert at_terminal("uptime", directory=server.directory).startswith("Now")

@@ -99,7 +99,7 @@ def test_frozen_server_fails_monitor_and_can_be_stopped(agent, server):
 
 
 def test_failed_start_logs_the_reason(agent, server):
-    server.file.write_text("nonsense\n" + server.file.read_text())
+    server.config_path.write_text("nonsense\n" + server.config_path.read_text())
     server.log_path.touch()
     assert agent("start") == GENERIC
     assert "invalid TOML" in server.log
@@ -109,7 +109,7 @@ def test_failed_start_logs_the_reason(agent, server):
 def test_missing_installation_returns_not_installed(agent, server, tmp_path, missing):
     assert agent("start") == SUCCESS
     pid = server.ctl("ps")["Processes"][0]["PID"]
-    (server.file if missing == "configuration" else tmp_path / "sipherd").unlink()
+    (server.config_path if missing == "configuration" else tmp_path / "sipherd").unlink()
     for action in ("validate-all", "monitor", "start"):
         assert agent(action) == NOT_INSTALLED, action
     assert agent("stop") == agent("stop") == SUCCESS

@@ -39,15 +39,15 @@ def test_sigterm_and_sigint_stop_gracefully(server, number):
 
 def test_stop_command_ends_server_in_any_state(make_server):
     server = make_server(SETTINGS, "sip").start()
-    assert quick_commands.stop(server.file) == 0
+    assert quick_commands.stop(server.config_path) == 0
     assert server.wait() == 0
     assert "stopped clean=True" in server.log
-    assert quick_commands.stop(server.file) == 0, "succeeds when no server is running"
+    assert quick_commands.stop(server.config_path) == 0, "succeeds when no server is running"
     server.start()
     wait_for(lambda: check_health(server.runtime_dir).is_serving)
     for pid in (server.pid, *server.children().values()):
         os.kill(pid, signal.SIGSTOP)
-    assert quick_commands.stop(server.file) == 0
+    assert quick_commands.stop(server.config_path) == 0
     assert server.wait() == -signal.SIGKILL
 
 
@@ -136,8 +136,8 @@ def test_each_configuration_error_gets_one_line(make_server):
     server = make_server("[workers]\nudp = 0\n[nodes]\n").launch()
     assert server.wait() == 1
     assert server.log.splitlines() == [
-        f"{server.file}:2: [workers] udp must be at least 1, not 0.",
-        f"{server.file}:3: unknown section [nodes]: perhaps you mean [node].",
+        f"{server.config_path}:2: [workers] udp must be at least 1, not 0.",
+        f"{server.config_path}:3: unknown section [nodes]: perhaps you mean [node].",
     ]
 
 
@@ -232,7 +232,7 @@ def test_process_titles_match_ps_rows(server):
     ]
     for row in rows:
         title = Path(f"/proc/{row['PID']}/cmdline").read_bytes().rstrip(b"\0").decode()
-        assert title == f"sipherd: {row['Type']} ({server.file})"
+        assert title == f"sipherd: {row['Type']} ({server.config_path})"
 
 
 def test_killed_worker_is_replaced_every_time(server):

@@ -42,7 +42,7 @@ def test_tagged_task_runs_only_on_active_node(pair):
     more = 'insecure = true\n[tables.runs]\n[routing]\nscript = "policy.py"\n'
     made = pair.node(1, pair.url(2), more), pair.node(2, pair.url(1), more)
     for each in made:
-        (each.file.parent / "policy.py").write_text(POLICY)
+        (each.config_path.parent / "policy.py").write_text(POLICY)
     one, other = start_both(*made)
     for active, backup in ((one, other), (other, one)):
         active.ctl("clusterer_shtag_set_active", "vip/1")

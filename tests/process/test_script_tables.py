@@ -36,7 +36,7 @@ async def on_request(request):
 def nodes(pair):
     made = pair.node(1, pair.url(2), TABLES), pair.node(2, pair.url(1), TABLES)
     for each in made:
-        (each.file.parent / "policy.py").write_text(POLICY)
+        (each.config_path.parent / "policy.py").write_text(POLICY)
     return start_both(*made)
 
 

@@ -22,7 +22,7 @@ async def on_request(request):
 
 def test_every_generated_request_gets_its_response(make_server):
     server = make_server(SETTINGS, "sip", POLICY)
-    (server.file.parent / "policy.py").write_text(POLICY.replace("PORT", str(server.port)))
+    (server.config_path.parent / "policy.py").write_text(POLICY.replace("PORT", str(server.port)))
     server.start()
     with OptionsPhone(server) as bob, OptionsPhone(server) as alice:
         assert bob.try_register("bob", domain=HERE) == 200

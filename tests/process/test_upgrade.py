@@ -206,7 +206,7 @@ def test_failure_after_validation_is_rolled_back(running, programs):
     assert "version 2: ValueError('too bad')" in running.log
     assert running.children() == before
     # A version whose workers fail to start.
-    point = "    worker = UdpWorker(child)\n"
+    point = "    worker = UdpWorker(child, SystemPoller)\n"
     programs.install("3", {"udp/process": (point, point + "    raise ValueError('too bad')\n")})
     upgrade(running, "upgrade failed")
     assert re.search("version 3: new workers: udp worker [456] could not start", running.log)
