@@ -96,7 +96,8 @@ class LocateError(SipherdError):
 
 
 class PolicyAborted(BaseException):
-    """Raised to abort a policy whose request moved to its owning worker or has ended.
+    """The exception that stops a running policy because its request has ended or was passed to the
+    worker that owns its Call-ID.
 
     It does not derive from Exception, so that `except Exception` in a policy cannot swallow it.
     """

@@ -95,7 +95,9 @@ class CpuCostMeter:
 
     @property
     def costs_us(self) -> list[float]:
-        """The CPU time per operation of each round, including the deferred work."""
+        """The CPU microseconds per operation in each load round, including the server's cleanup
+        after the load.
+        """
         return [run["server_cpu_us"] + self.deferred_cpu_us for run in self.load_results[1:]]
 
     def summarize(self) -> dict[str, Any]:
@@ -134,7 +136,9 @@ def require_success(deployment: Deployment, run: dict[str, Any]) -> None:
 def run_alternating_rounds(
     deployments: Sequence[Deployment], rounds: int, seconds: float
 ) -> list[CpuCostMeter]:
-    """Warm the started servers up, then load them in turn, changing the order in each round."""
+    """Warm up the running servers, then send load to one at a time for several rounds, reversing
+    their order in each round.
+    """
     meters = [CpuCostMeter(deployment) for deployment in deployments]
     for meter in meters:
         meter.run_round(WARMUP_S)

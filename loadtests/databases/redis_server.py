@@ -23,7 +23,7 @@ LOCATION_KEY_PREFIX = b"sipherd:location:"
 
 
 class RedisServer(DatabaseServerProcess):
-    """A Redis server process for tests; `address()` returns the URL for sipherd."""
+    """A Redis server process for tests; `database_url()` returns the URL for sipherd."""
 
     short_timeout_query = "?socket_timeout=1"  # URL suffix that sets a short timeout
 

@@ -1,4 +1,5 @@
-"""System call fault injection: make the nth call of a kind fail in selected processes.
+"""System call fault injection: makes the nth invocation of a chosen system call fail in selected
+processes.
 
 `failing_calls.c` is preloaded into a process tree and wraps the C library. Its instructions are in
 a file that all the processes map, so a change takes effect everywhere at once.
@@ -124,7 +125,9 @@ class SyscallFaultInjector:
 
 
 def write_target_pids(path: str, pid_range: PidRange) -> None:
-    """Select the range of PIDs to which the faults in a control file apply."""
+    """Write into the fault injection control file the range of PIDs whose system calls are made to
+    fail.
+    """
     file = os.open(path, os.O_RDWR)
     try:
         os.pwrite(file, _PID_RANGE.pack(*pid_range), 0)

@@ -119,7 +119,9 @@ class SimulatedHost:
         )
 
     def isolate(self, is_cut: bool) -> None:
-        """Isolate the host from the other nodes only, or undo that."""
+        """Cut this host off from the other cluster nodes, or reconnect it. The phones can reach it
+        in both cases.
+        """
         state = "on" if is_cut else "off"
         bridge = ["bridge", "link", "set", "dev", f"node{self.node_number}", "isolated", state]
         subprocess.run(self.network.command_in_namespace(PHONES_NAMESPACE, bridge), check=True)

@@ -189,8 +189,8 @@ class ApiEffectsScenario:
         return response.status
 
     def _call(self, node: Address, number: str) -> str:
-        """Call a number. Return the receiving phone and the Request-URI user, or the final status
-        if no phone got the call.
+        """Call a number and describe where the call arrived: the receiving phone and the
+        Request-URI user, or else the final status.
         """
         caller = self.phones["caller"]
         caller.server = node

@@ -49,7 +49,9 @@ WORKER_PROCESS_ROW, TIMEKEEPER_PROCESS_ROW = 1, 2  # in the process table
 
 
 class CallKind(NamedTuple):
-    """A type of call whose instructions are counted: its dialled prefix, set-up and policy code."""
+    """A type of call for the instruction count benchmark: the dialled prefix, the server
+    configuration and additional policy code.
+    """
 
     dialled_prefix: str
     setup: str = "provider"  # or "trunk", or a source of lookup.py: "sql" or "http"
@@ -226,7 +228,9 @@ class NodeBenchmark(WorkerBenchmark):
         )
 
     def run_counted_iteration(self) -> None:
-        """Run the worker until no query or rtpengine command is pending."""
+        """Run the worker's event loop and count its instructions, until no database query or
+        rtpengine command is pending.
+        """
         super().run_counted_iteration()
         while self._respond_to_queries() or self._respond_to_http_lookups():
             super().run_counted_iteration()
@@ -258,7 +262,9 @@ class NodeBenchmark(WorkerBenchmark):
         return bool(messages)
 
     def _respond_to_rtpengine(self) -> bool:
-        """Accept the worker's rtpengine commands; return True if there were any."""
+        """Act as rtpengine and respond "ok" to the worker's pending commands; return True if there
+        were any.
+        """
         answered = False
         while select.select([self.relay], [], [], 0)[0]:
             datagram, sender = self.relay.recvfrom(65_535)
@@ -270,7 +276,9 @@ class NodeBenchmark(WorkerBenchmark):
         return answered
 
     def advance_clocks(self, seconds: float) -> None:
-        """Advance the fake clocks; after a long step, run the timers of both processes."""
+        """Advance the simulated clocks. After a long step, also run the timers of the worker and of
+        the timekeeper process.
+        """
         super().advance_clocks(seconds)
         process.time = event_loop.time  # type: ignore[attr-defined]
 

@@ -134,7 +134,9 @@ class StreamBenchmark(WorkerBenchmark):
         event_loop.time = worker_loop.time  # type: ignore[attr-defined]
 
     def run_event_loops_once(self) -> None:
-        """Run one counted iteration of each event loop."""
+        """Run one iteration of the event loops of the TCP/TLS process and of the worker, and count
+        their instructions.
+        """
         self.counter.send_client_request(ValgrindCounter.TOGGLE)
         self.streams.run_iteration(self.streams.wait_for_events(0.0))
         self.loop.wait_for_events(lambda *_: [])
@@ -197,7 +199,9 @@ def run_batches(benchmark: StreamBenchmark, mode: str, batch_count: int) -> None
 
 
 def count_instructions(operation: str, batch_size: int, batch_count: int) -> None:
-    """Set up one operation and count its instructions."""
+    """Set up and run one benchmark operation, such as a TCP call, while Valgrind counts its
+    instructions.
+    """
     gc.disable()  # as in every worker
     allocator.install()
     transport, _, mode = operation.partition("-")
@@ -217,7 +221,9 @@ def count_instructions(operation: str, batch_size: int, batch_count: int) -> Non
 
 
 def main(batch_size: str, batch_count: str, *operations: str) -> int:
-    """Count each operation in a forked process and print that process's PID."""
+    """Run each benchmark operation in its own forked process for Valgrind to count its
+    instructions, and print each process's PID.
+    """
     for operation in operations:
         pid = os.fork()
         if not pid:

@@ -332,7 +332,9 @@ class WorkerBenchmark:
 
 
 def wrap_policy_with_topology_hiding(hide: Callable[[Any], None], policy: Policy) -> Policy:
-    """Wrap the default policy so that `hide` is applied to each initial INVITE."""
+    """Return a policy that enables topology hiding on each initial INVITE by calling `hide`, and
+    then runs `policy`.
+    """
 
     async def on_request(request: Any) -> None:
         if request.method == "INVITE" and not request.in_dialog:

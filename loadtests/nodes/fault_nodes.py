@@ -179,7 +179,9 @@ def make_nodes(
 
 
 def are_nodes_in_sync(nodes: list[FaultInjectionNode]) -> bool:
-    """Return True if all nodes report that they are synced and have the same digest."""
+    """Return True if all nodes report that they are synced and have the same checksum over their
+    replicated data.
+    """
     found = [node.cluster_status() for node in nodes]
     return all(item.get("synced") for item in found) and len({s["digest"] for s in found}) == 1
 

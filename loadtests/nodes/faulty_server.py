@@ -39,7 +39,9 @@ _unique_ids = itertools.count(1)
 
 
 class PhonePair:
-    """A caller and a callee: registers users with the callee's address and calls them."""
+    """Two scripted phones: a callee under whose address users are registered, and a caller that
+    calls those users.
+    """
 
     def __init__(self, server: tuple[str, int]) -> None:
         self.caller, self.callee = Phone("caller", server), Phone("callee", server)
@@ -65,7 +67,9 @@ class PhonePair:
         return None
 
     def _receive_for_caller(self, wait_s: float) -> list[Packet]:
-        """Return the caller's incoming messages, and respond at once to the callee's."""
+        """Wait up to `wait_s` and return the messages that the caller has received. Requests that
+        reach the callee meanwhile get a response at once.
+        """
         ready = select.select([self.caller.sock, self.callee.sock], [], [], wait_s)[0]
         if self.callee.sock in ready:
             self._respond_as_callee(Packet(self.callee.sock.recv(65_536)))
@@ -217,7 +221,9 @@ class FaultBench:
         return server
 
     def killed_server_runtime_dir(self) -> Path:
-        """Return the runtime directory of a server that was killed with users registered."""
+        """Return a copy of the runtime directory that a server left behind when it was killed with
+        users registered.
+        """
         if self._killed_runtime_dir is None:
             server = self.ensure_running(uses_database=False)
             server.kill_supervisor()
@@ -332,7 +338,9 @@ class FaultBench:
         return problems + self._find_table_problems(deadline)
 
     def _find_table_problems(self, deadline: float) -> list[str]:
-        """Check that the tables contain all confirmed registrations; return the problems."""
+        """Check that the server's location table is intact and has every confirmed registration;
+        return the problems found.
+        """
         problems = []
         table = self.current_server.runtime_dir / LOCATION_FILE
         if faults := check_table_file(str(table)).errors:

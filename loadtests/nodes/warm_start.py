@@ -109,7 +109,9 @@ def run_python_command(argv: list[str]) -> int:
 
 
 def select_fault_targets(fault_target: str) -> None:
-    """Apply injected faults to this process ("itself") or to its "children"."""
+    """Select the processes whose system calls are made to fail: this one ("itself") or those that
+    it starts ("children").
+    """
     pid = os.getpid()
     chosen = {"itself": (pid, pid), "children": (pid + 1, call_faults.MAX_PID)}
     if fault_target:

@@ -35,7 +35,9 @@ _unique_ids = itertools.count(1)
 
 @dataclass
 class TrafficCounters:
-    """The counters and failures of a run."""
+    """The counts of the simulated phones' registrations, calls and retransmissions in a test run,
+    and the failures.
+    """
 
     registered: int = 0
     unregistered: int = 0

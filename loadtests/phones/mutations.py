@@ -285,7 +285,9 @@ HOST_PATTERN = re.compile(
 
 
 def names_only_local_hosts(data: bytes) -> bool:
-    """Return True if a message names only local test hosts, for runs without isolation."""
+    """Return True if every host in a message is local to the test, so that it is safe to send
+    without a private network namespace.
+    """
     for groups in HOST_PATTERN.findall(data):
         host = next((group for group in groups if group), b"").rpartition(b"@")[2]
         name = host.rpartition(b":")[0] or host

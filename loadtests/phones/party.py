@@ -143,7 +143,9 @@ class SharedStreamTransport(SharedUdpTransport):
 
 
 def addressed_user(message: Packet) -> str:
-    """Return the local user that a request or response is for."""
+    """Return the name of the simulated user to whom a received request or response must be
+    delivered.
+    """
     if message.status:
         return message.branch.partition("~")[2]
     return message.uri.removeprefix("sip:").partition("@")[0]
@@ -333,7 +335,9 @@ class Party:
         return [item for item in packets if text in item.data.decode()]
 
     def expect(self, method: str, text: str = "", after: int = 0) -> Packet:
-        """Wait for more than `after` requests of a method containing `text`; return the last."""
+        """Wait until more than `after` requests with this method and containing `text` have been
+        received, and return the latest.
+        """
         return self.wait_for_messages(
             lambda: self.received_requests(method, text)[after:], method, text
         )[-1]

@@ -250,7 +250,9 @@ class SipUser(User):
         return status
 
     async def send_request(self, call: OutgoingCall, method: str, name: str) -> None:
-        """Send a request in a call, allowing for a BYE or final response that crosses it."""
+        """Send a BYE, CANCEL or re-INVITE in a call and report its duration to Locust. An error
+        response is tolerated if the other party ended the call at the same moment.
+        """
         with self.measure_operation(method, name, call.counters):
             status = await call.send_request(
                 method, *(BYE_GLARE_STATUSES if method != "CANCEL" else (481,))

@@ -25,7 +25,9 @@ CALL_STATE_RETENTION_S = 2 * TRANSACTION_TIMEOUT_S
 
 @dataclass(frozen=True)
 class TrafficProfile:
-    """The volume and mix of the traffic."""
+    """The settings of the background traffic: the number of phones and the rates of calls and
+    registrations.
+    """
 
     phones: int = 300
     calls_per_second: float = 20.0
@@ -201,8 +203,8 @@ def traffic_report(traffic: BackgroundTraffic) -> dict[str, Any]:
 def compare_bindings(
     traffic: BackgroundTraffic, contacts_by_user: dict[str, set[str]]
 ) -> dict[str, Any]:
-    """Compare the bindings confirmed to the phones with the contacts per user in
-    `contacts_by_user`.
+    """Compare the registrations that the server confirmed to the phones with the contacts that it
+    has stored; return the missing, surplus and duplicate ones.
     """
     expected = {phone.user: phone for phone in traffic.phones if phone.is_bound is not None}
     return {

@@ -182,7 +182,7 @@ async def keep_node_slow(node: AnycastNode) -> AsyncIterator[None]:
 
 
 class AnycastRun:
-    """The calls and results of one anycast run."""
+    """One run of the anycast test, with its nodes, calls and results."""
 
     def __init__(self, nodes: list[AnycastNode], args: argparse.Namespace) -> None:
         self.nodes, self.args = nodes, args
@@ -198,7 +198,9 @@ class AnycastRun:
             await self.run_calls()
 
     async def run_calls(self) -> None:
-        """Register and make the calls. Most are established or ringing when a node is lost."""
+        """Register the phones and make the test calls, timed so that most are established or
+        ringing when a node fails.
+        """
         lines = [
             await RoutedPhoneSocket.open_via_router(self.router) for _ in range(2 * SOCKET_COUNT)
         ]

@@ -87,7 +87,7 @@ class Router:
         self.skipped_node = 0  # a node to skip for now
 
     def pick_next_node(self) -> int:
-        """Return the number of the node that gets the next datagram."""
+        """Return the number of the anycast node to which the phones' next datagram is delivered."""
         self.last_node = self.last_node % self.nodes + 1
         if self.rng is not None:
             self.last_node = self.rng.randint(1, self.nodes)

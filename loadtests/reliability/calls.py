@@ -178,7 +178,7 @@ class Caller(OutgoingCall):
 
 
 class CallEndingsRun:
-    """The calls and results of one run."""
+    """One run of the test that ends calls in every possible way, with its calls and results."""
 
     def __init__(self, server: Sipherd, args: argparse.Namespace) -> None:
         self.server, self.args = server, args
@@ -256,7 +256,9 @@ def read_cdrs(directory: Path) -> list[dict[str, Any]]:
 def final_accounting(
     run: CallEndingsRun, directory: Path, timeout_s: float = 60.0
 ) -> dict[str, Any]:
-    """Return the leftover dialogs and counts, and the calls without exactly one correct CDR."""
+    """After the test, report the dialogs and call counts left on the server, and the calls that do
+    not have exactly one correct CDR.
+    """
     deadline = time.monotonic() + timeout_s
     server = run.server
     while time.monotonic() < deadline and len(read_cdrs(directory)) < len(run.calls):

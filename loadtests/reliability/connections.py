@@ -192,7 +192,9 @@ async def run_reload_test(server: Sipherd, port: int, args: argparse.Namespace) 
 
 
 def run_storm_phones(port: int, first_phone_number: int, count: int) -> int:
-    """Run some of the storm's phones in this process; return the number of resets."""
+    """Connect and register a share of the connection storm's TLS phones in this process; return the
+    number of connection resets.
+    """
     waits = itertools.cycle((0.5, 5.0))
 
     async def come() -> None:

@@ -34,7 +34,9 @@ ConfirmedCseqs = dict[str, int]  # user -> highest CSeq that got a 200
 def record_confirmation(
     phone: Phone, confirmed_cseqs: ConfirmedCseqs, timeout_s: float = WAIT_TIMEOUT_S
 ) -> bool:
-    """Record the user and CSeq of the next response if it is a 200; False on timeout."""
+    """Receive the next response and, if it is a 200, record its user and CSeq in `confirmed_cseqs`.
+    Return False on timeout.
+    """
     answer = phone.receive_matching(lambda got: got.status, timeout_s)
     if answer is not None and answer.status == 200:
         user, cseq = answer.get("call-id").removeprefix("call-"), int(answer.get("cseq").split()[0])

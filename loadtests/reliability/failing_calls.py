@@ -1,4 +1,5 @@
-"""Make the nth call of each system function fail once, in each phase of a server's life.
+"""Makes each invocation of each system call fail once, during the server's startup, operation and
+shutdown.
 
     python -m loadtests.reliability.failing_calls [--upto 200] [--beyond 30] [--sample N]
         [--seed N] [WORD …]
@@ -172,7 +173,7 @@ def add_and_remove_worker(bench: FaultBench) -> bool:
 
 
 def signal_and_await_new_workers(bench: FaultBench, signal_number: int) -> bool:
-    """Send a signal and return True if the new generation of workers starts."""
+    """Send the supervisor a signal, and return True if it replaces all workers with new ones."""
     before = set(bench.worker_pids())
     # not len(before), because a worker may be restarting
     expected = WORKER_COUNT + (signal_number == signal.SIGTTIN)
@@ -277,7 +278,9 @@ class StartScenario(SyscallFaultScenario):
 
 @dataclass(frozen=True)
 class StopScenario(SyscallFaultScenario):
-    """A shutdown with faults, after which a restarted server must have all the data."""
+    """A test scenario in which a system call fails during shutdown; the restarted server must still
+    have all its data.
+    """
 
     def run_with_fault(self, bench: FaultBench, syscall: str, occurrence: int) -> FaultOutcome:
         """Make one system call fail during shutdown, restart the server and check its data."""
@@ -421,7 +424,9 @@ class FaultInjectionRun:
     def inject_random_faults(
         self, call_counts: dict[tuple[SyscallFaultScenario, str], int], args: argparse.Namespace
     ) -> None:
-        """Inject random faults, with every (scenario, call) pair equally likely."""
+        """Make randomly chosen system calls fail; every combination of scenario and system call is
+        equally likely.
+        """
         pairs = sorted(call_counts, key=lambda pair: (pair[0].name, pair[1]))
         for _ in range(args.sample):
             scenario, syscall = self.rng.choice(pairs)

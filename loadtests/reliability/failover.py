@@ -184,7 +184,9 @@ class FailoverNode(Sipherd):
 
 
 class FailoverRun:
-    """The calls of one run, with a failover in the middle."""
+    """One run of the failover test: its two nodes, and the calls that are in progress when the
+    virtual IP moves.
+    """
 
     def __init__(
         self, network: NamespaceNetwork, nodes: list[FailoverNode], args: argparse.Namespace
@@ -295,7 +297,9 @@ class FailoverRun:
 
 
 def check_call_endings(run: FailoverRun) -> dict[str, Any]:
-    """Return the second node's leftover dialogs and the calls without one correct CDR."""
+    """After a failover, report the dialogs left on the second node, and the calls that do not have
+    exactly one correct CDR.
+    """
     second = run.nodes[1]
 
     def records() -> list[dict[str, Any]]:

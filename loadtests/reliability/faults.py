@@ -118,7 +118,9 @@ class RecordingRegistrant(Registrant):
 
 
 class RegistrationLoad:
-    """All phones of a run and their counters."""
+    """The simulated phones that keep registering during a cluster fault scenario, and the counts of
+    their results.
+    """
 
     def __init__(self, places: dict[int, NodeAddress], seed: int, roaming: bool) -> None:
         self.node_addresses, self.phones_use_any_node = places, roaming
@@ -179,7 +181,9 @@ class RegistrationLoad:
         return done
 
     def classify_bindings(self, contacts: dict[str, int]) -> dict[str, list[str]]:
-        """Group the phones by whether one node's bindings are correct, lost or resurrected."""
+        """Compare one node's bindings with what was confirmed to the phones. Group the phones into
+        those whose binding is correct, missing, or present although it was removed.
+        """
         found: dict[str, list[str]] = {"well": [], "lost": [], "resurrected": []}
         for item in self.phones:
             cseq = contacts.get(item.user)

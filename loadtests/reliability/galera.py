@@ -70,7 +70,7 @@ def galera_library_path() -> str:
 
 
 class GaleraNode(MariaDb):
-    """One MariaDB node of a Galera cluster. Call `join` before starting it."""
+    """One MariaDB node of a Galera cluster. Call `set_cluster_peers` before starting it."""
 
     start_timeout_s = 240.0  # includes a full state transfer
 
@@ -227,7 +227,9 @@ def create_phone_for_node(node: StorageNode) -> Phone:
 
 
 class ConflictingRegistrants:
-    """Registers the same users with the same contact at every server."""
+    """Phones that register the same users with the same contact at every server at once, to provoke
+    database write conflicts.
+    """
 
     def __init__(self, nodes: list[StorageNode], users: int) -> None:
         self.phones = [create_phone_for_node(node) for node in nodes]

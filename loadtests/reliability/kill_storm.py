@@ -198,7 +198,9 @@ enabled = {lookups}
 
 
 class KillStormRun:
-    """The traffic, the killer and the measurements of one run."""
+    """One run of the test that kills random server processes under traffic, with its
+    measurements.
+    """
 
     def __init__(self, server: Sipherd, args: argparse.Namespace) -> None:
         self.server, self.args = server, args

@@ -84,7 +84,7 @@ FILLER_ROWS_SQL = (
 
 
 class OutageRun:
-    """A server with its databases, and the results of the outages."""
+    """One run of the database outage test: a server, its databases and the results."""
 
     def __init__(
         self,
@@ -127,7 +127,9 @@ class OutageRun:
         end: Callable[[], object],
         with_unknown_user: bool = True,
     ) -> None:
-        """Measure load before and during an outage, end the outage, and wait for the backlog."""
+        """Measure latency before and during a database outage, end the outage, and wait until the
+        server has written its queued changes.
+        """
         before = self.measure_traffic_latency(f"before {name}", min(seconds, 10.0))
         begin()
         ends = time.monotonic() + seconds
@@ -160,7 +162,9 @@ class OutageRun:
         return wait_until(self.has_drained, BACKLOG_DRAIN_TIMEOUT_S, 0.2)
 
     def has_drained(self) -> bool:
-        """Return True if the first database is in use and up to date."""
+        """Return True if the server is using its first configured database and has no changes left
+        to write to it.
+        """
         row = self.first_database_status()
         return bool(row["in_use"] and row["current"])
 
@@ -223,7 +227,7 @@ def free_database_disk(database: MariaDb) -> None:
 
 
 def run_outages(run: OutageRun, args: argparse.Namespace) -> None:
-    """Run each kind of outage in turn."""
+    """Run each kind of database outage in turn."""
     database = run.database
 
     def refuse() -> None:

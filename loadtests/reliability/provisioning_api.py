@@ -75,7 +75,9 @@ class GeneratedClient(ApiClient):
 
 
 def run_tool(directory: Path, tool: str, *words: str) -> subprocess.CompletedProcess[str]:
-    """Run a program of this Python environment."""
+    """Run the command-line program `tool` that is installed next to the current Python
+    interpreter.
+    """
     command = [str(Path(sys.executable).with_name(tool)), *words]
     environment = os.environ | {"no_proxy": "*", "NO_PROXY": "*"}
     return subprocess.run(
@@ -116,7 +118,9 @@ def run_schemathesis(api: ApiClient, directory: Path, args: argparse.Namespace) 
 def run_two_node_cluster(
     directory: Path, urls: list[str]
 ) -> Iterator[tuple[ApiClient, list[ClusterNode]]]:
-    """Run two nodes, which replicate their rows unless they share a database."""
+    """Run a two-node cluster and yield an API client and the nodes. If their database URLs differ,
+    the nodes replicate the provisioned rows.
+    """
     directory.mkdir()
     api = ApiClient(free_port())
     replication = f"provisioned = {json.dumps(urls[0] != urls[1])}\n"

@@ -69,7 +69,9 @@ SAMPLE_COUNT = 100
 
 
 class ReloadTestRun:
-    """The traffic, the reloads and the measurements of one run."""
+    """One run of the reload test: a server under traffic, its configuration reloads and the
+    measurements.
+    """
 
     def __init__(self, server: Sipherd, args: argparse.Namespace, rate: float) -> None:
         self.server, self.args = server, args
@@ -90,7 +92,9 @@ class ReloadTestRun:
         self.resource_samples: list[ResourceSample] = []
 
     def write_config_files(self, reload_number: int, settings: str = "", policy: str = "") -> None:
-        """Write slightly changed settings and policy for a reload, or the given broken ones."""
+        """Write the settings and the policy file for the next reload: slightly changed valid ones,
+        unless a broken `settings` or `policy` text is given.
+        """
         new_settings = f"{self.settings}[registrar]\nmax_expires = {7_200 - reload_number % 97}\n"
         self.server.config_path.write_text(settings or new_settings)
         text = policy or f"{self.policy}\n\nNUMBER = {reload_number}\n"

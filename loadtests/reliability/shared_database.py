@@ -60,7 +60,7 @@ class RedisPair:
             self.replica.start()
 
     def signal(self, signal_number: signal.Signals) -> None:
-        """Send a signal to the primary and promote the replica."""
+        """Kill or freeze the Redis primary with a signal, and promote the replica in its place."""
         self.primary.signal(signal_number)
         self.primary, self.replica = self.replica, self.primary
         self.primary.options = ()
@@ -152,7 +152,9 @@ class SharedDatabaseSite:
             cable.is_link_down = is_cut
 
     def restore_all(self) -> None:
-        """Restore everything and wait until both servers have flushed their writes."""
+        """Undo all injected faults, and wait until both servers have written their pending changes
+        to the database.
+        """
         self.database.resume_or_restart()
         for at in range(2):
             self.set_database_link_cut(at, False)
@@ -229,7 +231,9 @@ class Phones:
     def send_registers(
         self, server_by_user: dict[str, int], registers_by_user: dict[str, bool], failures: int
     ) -> set[str]:
-        """Send the REGISTERs, inject `failures` faults, and return the users without a 200."""
+        """Send one REGISTER per user while injecting `failures` random faults, and return the users
+        who got no 200.
+        """
         self.cseq += 1
         pids = [self.site.server_pid(at) for at in range(2)]
         for user, at in server_by_user.items():
@@ -257,7 +261,9 @@ class Phones:
         return refused | waiting
 
     def next_response(self) -> tuple[int, str] | None:
-        """Return the status and user of the next response to the current batch, or None."""
+        """Return the status and user of the next final response to the latest batch of REGISTERs,
+        or None if none is waiting.
+        """
         sockets = {phone.sock: phone for phone in self.sockets}
         while ready := select.select(list(sockets), [], [], 0.05)[0]:
             packet = Packet(sockets[ready[0]].receive_raw() or b"")
@@ -268,7 +274,9 @@ class Phones:
         return None
 
     def inconsistencies(self) -> list[str]:
-        """Return a message for each user whose row contradicts a 200 response."""
+        """Return an error message for each user whose database row does not match the last REGISTER
+        that got a 200.
+        """
         rows, wrong = self.site.stored_cseq_by_user(), []
         for user in self.users:
             if (user in rows) not in self.possible_registration_states[user]:

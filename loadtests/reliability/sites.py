@@ -173,7 +173,7 @@ seed = true
 
 
 class Sites:
-    """The four simulated hosts of the two sites."""
+    """A deployment of two sites, each with a pair of simulated hosts that share a virtual IP."""
 
     def __init__(
         self, network: NamespaceNetwork, directory: Path, limit: int, users: list[str]
@@ -236,14 +236,16 @@ class Sites:
         return self.hosts[node_number].run(*words).strip()
 
     def has_registered_users(self, node_number: int, phones: int) -> bool:
-        """Return True if a node has exactly this many registered users."""
+        """Return True if the number of registered users on a node equals `phones`."""
         found = json.loads(
             self.run_sipherd(node_number, "ctl", "get_statistics", "registered_users")
         )
         return int(found["usrloc:registered_users"]) == phones
 
     def profile_sizes(self) -> list[int]:
-        """Return each node's count of the customer's calls."""
+        """Return the number of the test customer's active calls, as counted by each node's dialog
+        profile.
+        """
         command = ("profile_get_size", "profile=customer", "value=acme")
         return [
             int(json.loads(self.run_sipherd(node_number, "ctl", *command))["Profile"]["count"])
@@ -330,7 +332,9 @@ class SiteMonitor:
 
 
 async def call_across_sites(sites: Sites, phones: list[CustomerPhone]) -> dict[str, Any]:
-    """Make calls within and across sites up to the customer's limit, and check the counts."""
+    """Make as many concurrent calls within and between the two sites as the customer's limit
+    allows, and check that every node counts all of them.
+    """
     expected = len(phones)
     pairs = [(phones[n], phones[(n + 1 + n % 3) % expected]) for n in range(expected)]
     results = await asyncio.gather(*(caller.call(callee.user) for caller, callee in pairs))
@@ -364,7 +368,9 @@ async def call_across_sites(sites: Sites, phones: list[CustomerPhone]) -> dict[s
 async def power_off_first_site(
     sites: Sites, phones: list[CustomerPhone], args: argparse.Namespace
 ) -> dict[str, Any]:
-    """Power off the first site's servers in turn and return the effects on both sites."""
+    """Power off the servers of the first site one after the other, and return the effects on the
+    phones of both sites.
+    """
     lost, spared = phones[::2], phones[1::2]
     staying = [asyncio.ensure_future(phone.stay_registered(args.interval)) for phone in phones]
     caller, *customer_phones = spared

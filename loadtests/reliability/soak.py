@@ -67,7 +67,9 @@ HOUR_S = 3_600.0
 
 
 class SoakTestRun:
-    """The mixed traffic and the samples taken of the server."""
+    """One run of the soak test: long-running mixed traffic, and samples of the server's resource
+    usage.
+    """
 
     def __init__(self, server: Sipherd, args: argparse.Namespace, private: bool) -> None:
         self.server, self.args = server, args
@@ -81,7 +83,9 @@ class SoakTestRun:
         self.abandoned_bindings = 0
 
     async def run(self) -> None:
-        """Run all traffic concurrently and take samples for the requested time."""
+        """Run registrations, calls and fuzzed messages concurrently for the requested time, and
+        periodically sample the server's resource usage.
+        """
         self.fuzz_sender.register_callee()
         await self.traffic.prepare()
         self.traffic.start()
@@ -130,7 +134,9 @@ class SoakTestRun:
 
 
 def check_growth(samples: list[ResourceSample]) -> tuple[dict[str, Any], bool]:
-    """Return the growth during the second half, and whether it is within the limits."""
+    """Return how much memory, open files and other metrics grew in the second half of the run, and
+    whether that growth is acceptable.
+    """
     half = samples[len(samples) // 2 :]
     hours = max(1.0 / 60, (half[-1].elapsed_s - half[0].elapsed_s) / HOUR_S) if half else 1.0
     memory = second_half_growth_by_key(samples, lambda item: item.memory_by_process)

@@ -74,7 +74,7 @@ WAIT_TIMEOUT_S: Final = 60.0
 
 
 class PhoneGroup:
-    """All phones that use one virtual IP."""
+    """The simulated phones that register and call through one virtual IP during a failover test."""
 
     def __init__(self, server: tuple[str, int], host: str, calls: int) -> None:
         self.server, self.host, self.call_count = server, host, calls
@@ -295,7 +295,9 @@ SHIPPED_CONFIG_DIR: Final = PROJECT_ROOT / "conf" / "failover"
 
 
 class HighAvailabilityPair:
-    """A two-node high availability cluster with one of the layouts."""
+    """Two simulated hosts that run sipherd and share a virtual IP, managed by Pacemaker or
+    keepalived as `layout` selects.
+    """
 
     def __init__(
         self, layout: str, network: NamespaceNetwork, directory: Path, args: Any, database: str
@@ -495,7 +497,9 @@ SPLIT_BRAIN_DURATION_S: Final = 10.0
 
 
 async def observe_event(pair: HighAvailabilityPair, event: str, call_count: int) -> dict[str, Any]:
-    """Trigger one event while the phones are active, and return what they observed."""
+    """Trigger one failover event, such as a crash or power loss, during calls and registrations,
+    and return the effects on the phones.
+    """
     crowd = PhoneGroup((VIRTUAL_IP, 5060), HOME_IP, call_count)
     await crowd.start_traffic()
     (active_node,) = await asyncio.to_thread(pair.virtual_ip_holders)

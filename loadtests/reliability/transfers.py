@@ -98,8 +98,8 @@ CallParty = tuple[Party, Dialog]  # one party of a call
 
 
 class TransferTestRun:
-    """All parties of a run. Each group has its own `SharedUdpTransport`, because some share a
-    Call-ID.
+    """One run of the call transfer test, with its simulated user agents. They use several UDP
+    sockets, because some take part in calls with the same Call-ID.
     """
 
     def __init__(self, args: argparse.Namespace, server: Sipherd, carrier: int) -> None:
@@ -236,7 +236,9 @@ def cdrs_without_music(server: Sipherd) -> list[dict[str, Any]]:
 def final_accounting(
     server: Sipherd, completed_scenarios: dict[int, str]
 ) -> tuple[dict[str, Any], dict[str, Any]]:
-    """Return the actual and the expected final counts."""
+    """Return the actual and the expected numbers of CDRs, leftover dialogs, gateway calls and
+    parked calls at the end of the test.
+    """
     expected = sum(CDR_COUNT_BY_SCENARIO[kind] for kind in completed_scenarios.values())
     wait_until(lambda: len(cdrs_without_music(server)) >= expected, WAIT_TIMEOUT_S, 0.5)
     wait_until(lambda: not server.ctl("dlg_list")["count"], WAIT_TIMEOUT_S, 0.5)

@@ -153,7 +153,9 @@ class BurstAttempt(CallAttempt):
 async def keep_dialling(
     phone_socket: SharedPhoneSocket, counters: TrafficCounters, rng: random.Random, deadline: float
 ) -> int:
-    """Redial from one phone until the deadline, and return the number of rejections."""
+    """Call repeatedly from one phone until the deadline, and return the number of rejected
+    calls.
+    """
     refused = 0
     while time.monotonic() < deadline:
         attempt = CallAttempt(phone_socket, counters, rng)
@@ -193,7 +195,9 @@ Report = dict[str, Any]
 
 
 class TrunkLimitRun:
-    """The nodes, the carrier and the callers of one run."""
+    """One run of the trunk call limit test, with its two nodes, the simulated carrier and the
+    callers.
+    """
 
     def __init__(self, directory: Path, args: argparse.Namespace) -> None:
         self.directory = directory
@@ -230,7 +234,7 @@ class TrunkLimitRun:
         )
 
     async def run_rounds(self) -> None:
-        """Run all rounds."""
+        """Run all rounds of the trunk limit test, each a burst of calls."""
         first, second = self.nodes
         await self.run_round("both", self.nodes)
         await self.run_round("worker killed", self.nodes, self.kill_worker)
@@ -340,7 +344,7 @@ def gateway_call_count(node: ClusterNode) -> int:
 
 
 def gateway_quota(node: ClusterNode) -> int:
-    """Return a node's quota of calls on the gateway."""
+    """Return how many concurrent calls a node is currently allowed to send to the gateway."""
     return node.ctl("gateway_list")["Gateways"][0]["share"] or 0
 
 

@@ -66,7 +66,9 @@ def _check_and_hang_up(caller: Party, dialog: Dialog, callee: Party) -> None:
 
 
 def _start_direct_call(party: MakeParty) -> FinishCall:
-    """Connect two parties. The policy picks the mode from the callee's name."""
+    """Set up a call between two parties, and return a function that checks and ends it after the
+    upgrade. The callee's name tells the policy whether to use topology hiding or B2BUA mode.
+    """
     caller, callee = party("caller"), party("callee")
     return partial(_check_and_hang_up, caller, caller.establish_call_with_party(callee)[0], callee)
 
@@ -109,7 +111,9 @@ CALL_TYPES = {
 
 
 def _upgrade(server: UpgradableServer) -> bool:
-    """Upgrade to this version and kill the old workers, so that only the tables carry the calls."""
+    """Upgrade the server and kill its old workers, so that calls can continue only from the state
+    in the shared tables. Return True on success.
+    """
     old_pids = set(server.versions_by_pid())
     server.installed_versions.install("2")
     os.kill(server.pid, signal.SIGUSR2)

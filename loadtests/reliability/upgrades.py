@@ -136,7 +136,7 @@ class OptionsPinger:
 
 
 class UpgradeTestRun:
-    """The traffic, the upgrades and the measurements of one run."""
+    """One run of the upgrade test: a server under traffic, its upgrades and the measurements."""
 
     def __init__(self, server: UpgradableServer, args: argparse.Namespace) -> None:
         self.server, self.args = server, args
@@ -150,7 +150,9 @@ class UpgradeTestRun:
         self.resource_samples: list[ResourceSample] = []
 
     async def install_and_upgrade(self, version: str, edits: SourceEdits, outcome: str) -> float:
-        """Install a version, send SIGUSR2, and return the seconds until `outcome` is logged."""
+        """Install a version, start the upgrade with SIGUSR2, and return the seconds until the text
+        `outcome` appears in the server's log.
+        """
         await asyncio.to_thread(self.server.installed_versions.install, version, edits)
         before = self.server.log.count(outcome)
         began = time.monotonic()

@@ -55,7 +55,9 @@ def time_kill_and_restart(server: Sipherd, kill_mode: str) -> float:
 
 
 def keep_refreshing(server: Sipherd, args: argparse.Namespace) -> Future[dict[str, Any]] | None:
-    """Start background refreshes with an 8 s timeout, unless the whole server is killed."""
+    """Start sending REGISTER refreshes in the background and return a future for the result; return
+    None if the test kills the whole server.
+    """
     if args.how == "everything":
         return None
     seconds = 2.0 * args.times + 1.0

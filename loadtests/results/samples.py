@@ -53,7 +53,9 @@ def config_revisions(server: Sipherd) -> dict[int, int]:
 
 
 def fitted_growth(points: Sequence[tuple[float, float]]) -> float:
-    """Return a series' growth from first to last point along its least-squares line."""
+    """Fit a least-squares line to (time, value) points, and return how much that line rises from
+    the first time to the last.
+    """
     middle = sum(x for x, _ in points) / max(1, len(points))
     spread = sum((x - middle) ** 2 for x, _ in points)
     if not spread:

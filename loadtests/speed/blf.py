@@ -61,7 +61,9 @@ class BlfTracker:
         self.notify_count = 0
 
     def set_expected_state(self, phone: int, state: str) -> None:
-        """Record the state that a phone's watchers must show from now on."""
+        """Record a phone's new BLF state, which all its watchers are now expected to receive in a
+        NOTIFY.
+        """
         if self.watchers_per_phone:
             self.superseded_count += phone in self.stale_phones
             self.stale_phones[phone] = (state, time.monotonic())
@@ -85,7 +87,7 @@ class BlfTracker:
 
 
 class BlfRun:
-    """The phones and the results of one BLF run."""
+    """One run of the BLF (busy lamp field) benchmark, with its simulated phones and results."""
 
     # both longer than PAUSE_S, by which a notification may be delayed
     ring_s, talk_s = 2.0, 4.0
@@ -215,7 +217,7 @@ class RingingCallee(Callee):
 
 
 class WatchedCall(OutgoingCall):
-    """A call from a phone in the first half to its partner, ended by the caller."""
+    """A call between two phones that have BLF watchers; the caller hangs up."""
 
     def __init__(self, run: BlfRun, phone: int) -> None:
         self.blf, self.phones = run.blf, (phone, phone + run.phone_pair_count)

@@ -90,7 +90,9 @@ def run_profiler(
 def collect_lowest_cost_profiles(
     operations: Sequence[str], runs: int, directory: Path
 ) -> dict[str, Path]:
-    """Return the profile with the lowest count for each operation over several runs."""
+    """Profile the operations `runs` times, and return for each the profile file with the lowest
+    instruction count.
+    """
     found = [
         run_profiler(operations, COUNTED_BATCHES, directory, 1_000 * run) for run in range(runs)
     ]
@@ -151,7 +153,9 @@ def iter_profile_line_costs(
 
 
 def cost_by_function(profile: Path, inclusive: bool = False) -> CostByFunction:
-    """Return each function's cost per operation: its self cost, or with its callees."""
+    """Return the instructions per benchmark operation that each function executes; with
+    `inclusive`, those of the functions that it calls are counted too.
+    """
     costs: CostByFunction = collections.Counter()
     for function, cost in iter_profile_line_costs(profile, inclusive):
         if not inclusive or function[0].startswith(SIPHERD_PACKAGES):
@@ -171,7 +175,9 @@ class PythonCallCounter(ValgrindCounter):
         self._is_started = self._is_collecting = False
 
     def send_client_request(self, request: int) -> None:
-        """Turn the profiler on or off, as Valgrind would for this request."""
+        """Emulate a Valgrind client request (start, stop or toggle) by turning the counting of
+        Python calls on or off.
+        """
         self._is_collecting ^= request == self.TOGGLE
         if request in (self.START, self.STOP):
             self._is_started = request == self.START
@@ -201,7 +207,9 @@ def count_interpreted_calls(operation: str, directory: Path, batch_size: int) ->
 def sum_costs_by_label(
     costs: CostByFunction, label: Callable[[ProfiledFunction], str]
 ) -> collections.Counter[str]:
-    """Sum the costs by label."""
+    """Group the profiled functions by the result of `label`, and return the total instruction count
+    of each group.
+    """
     found: collections.Counter[str] = collections.Counter()
     for function, cost in costs.items():
         found[label(function)] += cost

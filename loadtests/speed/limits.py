@@ -43,7 +43,9 @@ def now_ms() -> int:
 def offer_load_to_pipe(
     pipes: RateLimitTable, algorithm: int, limit: int, rate: float, until_ms: int, log: Path
 ) -> None:
-    """Make `rate` checks per millisecond and write the times of the admitted ones to `log`."""
+    """Call the rate limiter `rate` times per millisecond, and write the times of the admitted
+    requests to the file `log`.
+    """
     admitted = bytearray()
     begin, sent = now_ms(), 0
     while (now := now_ms()) < until_ms:
@@ -71,7 +73,9 @@ def simulate_timekeeper(pipes: RateLimitTable, load_factor: int, until_ms: int) 
 
 
 def run(algorithm: int, load_factor: int, arguments: argparse.Namespace, directory: Path) -> bool:
-    """Print one row of the table and return True if the limit held in every interval."""
+    """Measure one rate limit algorithm at one load, print the result, and return True if the limit
+    was never exceeded.
+    """
     pipes = RateLimitTable.create(None, 16, RATE_LIMIT_TIMING, seed=7)
     limit = {algorithms.NETWORK: 5_000, algorithms.FEEDBACK: 10}.get(algorithm, arguments.limit)
     until_ms = now_ms() + arguments.seconds * 1_000
@@ -101,7 +105,9 @@ def run(algorithm: int, load_factor: int, arguments: argparse.Namespace, directo
 
 
 def describe_check_cost(algorithm: int) -> str:
-    """Describe the cost in nanoseconds of an admitting and of a rejecting check."""
+    """Measure and describe how many nanoseconds one rate limit check takes when it admits and when
+    it rejects a request.
+    """
     pipes = RateLimitTable.create(None, 16, RATE_LIMIT_TIMING, seed=7)
     descriptions = []
     for limit in (2**31 - 1, 0):
@@ -116,7 +122,9 @@ def describe_check_cost(algorithm: int) -> str:
 
 
 def describe_flood_guard_cost() -> str:
-    """Describe the flood guard's cost per datagram for one, many and banned sources."""
+    """Measure and describe the flood protection's time per datagram for one source, many sources
+    and banned sources.
+    """
     sources = FloodSourceTable.create(
         None, 65_536, sampling_interval_ms=2_000, max_datagrams_per_interval=2**31, seed=7
     )

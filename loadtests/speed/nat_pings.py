@@ -61,7 +61,9 @@ class PhonesBehindNat:
         self.respond_to_pings_until(lambda: self.registered_count >= phones, 30)
 
     def respond_to_pings_until(self, is_done: Callable[[], bool], seconds: float) -> None:
-        """Respond to pings until `ended()` is true or `seconds` have passed."""
+        """Respond to NAT keepalive pings until `is_done()` returns True or `seconds` have
+        passed.
+        """
         deadline = time.monotonic() + seconds
         while not is_done() and time.monotonic() < deadline:
             self.respond_to_due_pings(0.05)

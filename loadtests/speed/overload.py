@@ -118,7 +118,9 @@ class MemorySampler:
 
     @property
     def memory_growth(self) -> int:
-        """The growth from the end of the first quarter to the peak of the last quarter."""
+        """The growth in bytes of the workers' memory, from the end of the run's first quarter to
+        the peak in its last quarter.
+        """
         quarter = max(1, len(self.samples) // 4)
         return max(self.samples[-quarter:]) - self.samples[quarter - 1] if self.samples else 0
 
@@ -157,7 +159,9 @@ def measure_capacity(server: Server, max_in_flight: int, seconds: float) -> dict
 
 
 def evaluate_pass_criteria(results: dict[str, Any], untimed: bool) -> dict[str, bool]:
-    """Return each pass criterion and whether it was met."""
+    """Return the description of each pass criterion of the overload test, with True if it was
+    met.
+    """
     shed = results["shed"]
     always = {
         "everything within calls was served": results["byes"] == results["byes_answered"] > 0,
@@ -185,7 +189,9 @@ def evaluate_pass_criteria(results: dict[str, Any], untimed: bool) -> dict[str, 
 def offer_fixed_rate_load(
     server: Server, max_in_flight: int, rate: float, seconds: float, *options: object
 ) -> dict[str, Any]:
-    """Offer the mix at a fixed rate in an open loop and return the generator's result."""
+    """Send REGISTER refreshes and calls at a fixed rate, however slowly the server responds, and
+    return the load generator's result.
+    """
     mix: tuple[object, ...] = (
         "-u",
         USER_COUNT,
@@ -203,7 +209,9 @@ def offer_fixed_rate_load(
 def offer_load_until_enough_done(
     server: Server, max_in_flight: int, args: argparse.Namespace
 ) -> dict[str, Any]:
-    """Repeat the load until `--least` operations have completed, and return the summed counts."""
+    """Repeat the load until more calls and REGISTER refreshes than the `--least` option requires
+    have completed, and return the summed counters.
+    """
     found = dict.fromkeys(SUMMED_COUNTERS, 0)
     for _ in range(MAX_UNTIMED_RUNS):
         last = offer_fixed_rate_load(server, max_in_flight, args.rate, args.seconds)

@@ -31,7 +31,9 @@ FINISHED_COROUTINE = iter(())
 
 
 class PolicyBenchmark:
-    """A worker that handles one kind of request, with the policy or with only its final action."""
+    """A worker that handles requests of one SIP method, either by running the default policy or, as
+    a baseline, by doing directly what that policy would decide.
+    """
 
     SIP_METHODS = ("OPTIONS", "REGISTER", "INVITE")
 

@@ -1,4 +1,5 @@
-"""Check a profile limit of N under 10*N concurrent attempts, and measure profile costs.
+"""Check that a dialog profile limited to N calls admits exactly N of 10*N concurrent attempts, and
+measure the time of profile operations.
 
     python -m loadtests.speed.profiles [--workers 4] [--rounds 1000] [--cap 10]
 
@@ -22,7 +23,7 @@ FIXED_TIMESTAMP = 1
 
 
 def make_dialog_id(number: int) -> bytes:
-    """Return a dialog ID for a number."""
+    """Return a 16-byte dialog ID that is unique to `number`."""
     return number.to_bytes(8, "little") + bytes(8)
 
 
@@ -68,7 +69,9 @@ def race_for_profile_limit(workers: int, rounds: int, cap: int) -> bool:
 
 
 def describe_profile_costs(size: int) -> str:
-    """Describe the nanoseconds per join, size query and leave in a profile without a value."""
+    """Measure and describe how many nanoseconds it takes to join, count and leave a dialog profile
+    that holds `size` calls.
+    """
     table = ProfileTable.create(None, 64, 4 * size)
     for number in range(size):
         table.join(b"all\0", make_dialog_id(number), 1, 0, FIXED_TIMESTAMP)

@@ -32,7 +32,9 @@ SELECT_USERS_SQL: Final = "SELECT username, ha1 FROM subscriber ORDER BY usernam
 def run_sqlite_statement(
     file: Path, statement: str, *rows: tuple[str, ...]
 ) -> list[tuple[str, ...]]:
-    """Run a statement and return its rows; with `rows`, run it once for each of them."""
+    """Run an SQL statement on an SQLite file and return the resulting rows. If parameter rows are
+    given, run it once for each.
+    """
     with closing(sqlite3.connect(file, timeout=60)) as database, database:
         if rows:
             database.executemany(statement, rows)
@@ -46,7 +48,9 @@ def storage_pid_of(node: ClusterNode) -> int:
 
 
 def run(args: argparse.Namespace, directory: Path) -> tuple[Report, bool]:
-    """Write to the first node's database and time the changes at the second."""
+    """Write subscribers to the first node's database, and measure how long the changes take to
+    reach the second node.
+    """
     path, other = (directory / f"{n}.db" for n in (1, 2))
     for file in (path, other):
         create_tables(f"sqlite:///{file}")

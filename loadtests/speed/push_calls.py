@@ -78,7 +78,9 @@ def register_and_disconnect(server: Sipherd, port: int, users: list[str]) -> Non
 
 
 class PushCallRun:
-    """The called apps, their callers and the push notification service."""
+    """One run of the push notification benchmark, with the simulated mobile apps, their callers and
+    the push service.
+    """
 
     def __init__(self, server: Sipherd, args: argparse.Namespace) -> None:
         self.server, self.args = server, args
@@ -113,7 +115,9 @@ class PushCallRun:
         return found
 
     async def handle_push_request(self, request: web.Request) -> web.Response:
-        """Handle a push request slowly, and wake the app only when responding."""
+        """Act as a slow push service: wait, then respond to the push request and make the app
+        re-register.
+        """
         push = await request.json()
         self.pending_calls += 1
         self.peak_pending_calls = max(self.pending_calls, self.peak_pending_calls)
@@ -135,7 +139,9 @@ class PushCallRun:
             self.counters.failures.append(f"REGISTER {user}: {answer}")
 
     async def call_users(self, users: list[str], seconds: float) -> Report:
-        """Call each user at `rate` per second, with ordinary calls in parallel for `seconds`."""
+        """Call each of the mobile app `users` once at the configured rate, while the load generator
+        makes ordinary calls for `seconds`.
+        """
         cpu, memory = self.server.cpu_seconds_by_role(), memory_kb(self.server)
         ordinary_calls = asyncio.create_task(
             asyncio.to_thread(

@@ -53,7 +53,9 @@ ServerAddress = tuple[str, int]
 
 
 def measure_user_lag(phone: Phone, server: ServerAddress, user: str) -> float:
-    """Return the seconds until `server` routes to a registered user, or -1 on timeout."""
+    """Return the seconds until `server` forwards a request to `user`, who has just registered at
+    another node; -1 on timeout.
+    """
     began, uri = time.monotonic(), f"sip:{user}@{DOMAIN}"
     called = f"OPTIONS sip:{user}@".encode()
     while time.monotonic() - began < REPLICATION_TIMEOUT_S:
@@ -104,7 +106,9 @@ THRESHOLDS = {
 
 
 def are_in_sync(first: ClusterNode, second: ClusterNode) -> bool:
-    """Return True if both nodes report that they are synced and have the same digest."""
+    """Return True if both nodes report that they are synced and have the same checksum over their
+    replicated data.
+    """
     first_status, other = first.cluster_status(), second.cluster_status()
     return bool(
         first_status.get("synced")
@@ -125,14 +129,18 @@ def wait_for_sync(first: ClusterNode, second: ClusterNode) -> None:
 
 
 def measure_refresh_cost(server: Server, args: argparse.Namespace) -> Results:
-    """Run one closed loop of REGISTERs and return the generator's result."""
+    """Send REGISTER refreshes as fast as the server responds, and return the load generator's
+    measurements.
+    """
     return run_load_generator(
         server, "refresh", "-u", args.users, "-d", args.seconds, "-w", REGISTERS_IN_FLIGHT
     )
 
 
 def measure_pair_cost(first: ClusterNode, second: ClusterNode, args: argparse.Namespace) -> Results:
-    """Run the REGISTER load on the first node and add the second node's CPU cost."""
+    """Send REGISTER load to the first node, and return its result together with the CPU time that
+    replication costs the second node.
+    """
     roles, before = first.cpu_seconds_by_role(), processes.tree_cpu_seconds(second.pid)
     found = measure_refresh_cost(first, args)
     wait_for_sync(first, second)
@@ -205,13 +213,15 @@ def measure_lag_under_load(
 
 
 def measure_first_node_p99(first: ClusterNode, seconds: float, args: argparse.Namespace) -> float:
-    """Return the first node's p99 latency under light load."""
+    """Return the 99th percentile of the first node's REGISTER latency in ms under light load."""
     options = ("-u", 1_000, "-d", seconds, "-r", args.rate)
     return float(run_load_generator(first, "refresh", *options)["p99_ms"])
 
 
 def measure_full_sync(first: ClusterNode, second: ClusterNode, args: argparse.Namespace) -> Results:
-    """Time a full sync to a newly enabled node under load, and then to an empty node."""
+    """Measure how long the second node takes to copy all registrations: first when it is re-enabled
+    under load, then when it starts empty.
+    """
     second.ctl("clusterer_set_status", cluster_id=1, status=0)
     run_load_generator(first, "fill", "-u", args.phones, "-w", 256)
     quiet = measure_first_node_p99(first, 5, args)

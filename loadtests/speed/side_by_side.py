@@ -63,7 +63,7 @@ WAIT_AFTER_REGISTRATION_S: Final = 1.5  # for the history entries of the phones'
 
 
 class Comparison:
-    """Runs the benchmark cases in turn.
+    """Runs the benchmark cases that compare sipherd with another SIP server, one after the other.
 
     While one case is loaded, the servers of earlier cases finish their deferred work, such as
     writing CDRs and freeing transactions.
@@ -122,8 +122,8 @@ class Comparison:
     def _run_rounds(
         self, deployments: Sequence[Deployment], title: str, max_ratio: float, cleanup: ExitStack
     ) -> Future[ComparisonResult]:
-        """Load the servers in alternating rounds, then wait in background threads for their
-        deferred work.
+        """Load the servers in alternating rounds, and return a future that completes when both have
+        finished their cleanup after the load.
         """
         ours, theirs = run_alternating_rounds(deployments, self.args.rounds, self.args.seconds)
         waits = [self.executor.submit(meter.add_deferred_work) for meter in (ours, theirs)]
@@ -131,7 +131,9 @@ class Comparison:
         return self.executor.submit(_finish_case, waits, result, cleanup.pop_all())
 
     def _measure_rate(self, name: str, directory: Path, cleanup: ExitStack) -> ComparisonResult:
-        """Measure one server at a time, because another's deferred work would slow it down."""
+        """Find each server's highest sustained rate. Only one server runs at a time, because
+        another's cleanup after its load would slow it down.
+        """
         for earlier in self.result_futures.values():
             earlier.exception()
         row, args = RATE_CASES[name], self.args
@@ -164,7 +166,9 @@ class Comparison:
 def _finish_case(
     waits: Sequence[Future[None]], result: Callable[[], ComparisonResult], cleanup: ExitStack
 ) -> ComparisonResult:
-    """Wait for both servers' deferred work, stop the case's services and return its result."""
+    """Wait until both compared servers have finished their cleanup after the load, stop the
+    benchmark case's services, and return its result.
+    """
     with cleanup:
         for failure in [wait.exception() for wait in waits]:
             if failure is not None:

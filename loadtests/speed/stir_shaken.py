@@ -81,7 +81,9 @@ KAMAILIO_CODE_BY_OPERATION = {
 
 
 class SecsipidKamailio(Server):
-    """Kamailio with a configuration that performs one operation."""
+    """A Kamailio server configured with the secsipid module for one of the benchmarked STIR/SHAKEN
+    operations.
+    """
 
     name = "kamailio"
 
@@ -102,7 +104,9 @@ class SecsipidKamailio(Server):
 
 
 def create_sipherd(directory: Path, files: Path, url: str, operation: str) -> Server:
-    """Return a sipherd with a policy that performs one operation."""
+    """Create a sipherd server whose policy performs one of the benchmarked STIR/SHAKEN operations
+    on each call.
+    """
     (directory / "policy.py").write_text(POLICY.format(check=POLICY_CODE_BY_OPERATION[operation]))
     settings = (
         f'[routing]\nscript = "policy.py"\n[stir]\nkey = "{files}/shaken.key"\n'
@@ -133,7 +137,9 @@ class CallDriver:
         ).encode()
 
     def place_calls(self, headers: list[str]) -> None:
-        """Place one call for each extra header line; raise RuntimeError if one goes wrong."""
+        """Place one call per item of `headers`, adding that header line to its INVITE; raise
+        RuntimeError if a call fails.
+        """
         unsent, open_calls = list(headers), set()
         while unsent or open_calls:
             while unsent and len(open_calls) < CALLS_IN_FLIGHT:

@@ -62,7 +62,9 @@ def measure_single_commit_rate(url: str, seconds: float) -> float:
 def run_register_load(
     node: StorageNode, phones: int, window: int, seconds: float
 ) -> dict[str, Any]:
-    """Refresh `phones` phones with `window` in flight and return the generator's result."""
+    """Send REGISTER refreshes for `phones` phones, at most `window` at a time, and return the load
+    generator's result.
+    """
     assert node.process is not None
     words = [
         compile_load_generator(),
@@ -78,7 +80,9 @@ def run_register_load(
 
 
 def measure_commits(directory: Path, server: MariaDb, args: argparse.Namespace) -> bool:
-    """Compare REGISTERs per second with single commits; return True if the target is met."""
+    """Compare the server's rate of write-through REGISTERs with the database's rate of single-row
+    commits; return True if the required ratio is reached.
+    """
     url = server.url("load")
     create_tables(url)
     single = measure_single_commit_rate(url, 3.0)

@@ -31,7 +31,9 @@ from loadtests.results.command import build_option_parser, run_and_report
 def measure_cost_pairs(
     row: BenchmarkCase, other_root: Path, directory: Path, pairs: int, seconds: float
 ) -> list[tuple[float, float]]:
-    """Start both versions, and return the costs (this version, other version) of adjacent runs."""
+    """Start two versions of sipherd and load them alternately. Return the CPU time per operation of
+    each pair of runs, as (this version, other version).
+    """
     directory.mkdir()
     with ExitStack() as cleanup:
         services = SharedServices(row, directory, cleanup)

@@ -19,7 +19,9 @@ class BranchHook(Feature):
         self._handler = handler
 
     def before_relay(self, request: Any, targets: list[Target] | None) -> None:
-        """Pass each new target to the handler; an exception fails the policy's `relay`."""
+        """Call the policy's `on_branch` handler for each target that has not been tried yet. An
+        exception in the handler makes the policy's `relay` call fail.
+        """
         if not targets or request.in_dialog or request.is_from_peer_node or request.final_status:
             return
         # A request that is repeated with trunk credentials has the same target, already changed.

@@ -33,7 +33,9 @@ FindPassword = Callable[[Any, bytes, bytes], Coroutine[Any, Any, str | bytes | N
 
 @dataclass(slots=True)
 class PasswordResult:
-    """A `find_password` result in the format of a storage query result."""
+    """The password that the policy's password source returned, formatted like the result of a
+    `subscriber` table query.
+    """
 
     status: int
     rows: ResultRows
@@ -47,7 +49,9 @@ class PolicyPasswords:
         self._send_storage_query = send_storage_query
 
     def send_query(self, kind: bytes, fields: list[ColumnValue], pending: Pending) -> None:
-        """Send a user query to `find_password` or to storage (callback for `UserLookup`)."""
+        """Look up a user's password with the policy's password source if it has one; pass any other
+        query to the database.
+        """
         find: FindPassword | None = self._worker.features[PolicyServices].find_password
         if (
             find is None

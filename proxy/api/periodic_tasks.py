@@ -66,15 +66,16 @@ class PeriodicJobRun(Task):
         self._policy_keepalive_ref = job.__globals__.get("on_request")
 
     def resume(self, pending: Pending) -> None:
-        """Resume the job once the awaited operation `pending` has completed. The count of
-        operations that the job may start without waiting begins again.
+        """Resume the periodic job after the awaited operation `pending` has completed, and reset
+        its limit on operations started without waiting.
         """
         if pending is self.awaited:
             self._operations_at_resume = self.operation_count
         super().resume(pending)
 
     def count_policy_operation(self) -> None:
-        """Count one request, lookup or wait; raise RuntimeError if the job never suspends.
+        """Count an asynchronous operation (request, lookup or sleep) that a periodic job starts.
+        Raise RuntimeError if the job starts too many without waiting for any.
 
         Unlike a request, a job may work through a list of any length. The limit only stops a loop
         that would block the worker.

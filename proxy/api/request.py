@@ -184,7 +184,9 @@ class Request(ProxyRequest, Server):
 
     @property
     def source_group(self) -> int:
-        """The `address` group of the source address, by longest prefix; -1 if there is none."""
+        """The group ID of the `address` table row that best matches the source address (longest
+        prefix); -1 if there is none.
+        """
         return source_group(self)
 
     @property
@@ -240,7 +242,8 @@ class Request(ProxyRequest, Server):
             self.relay_state.topology_hiding = TopologyHidingState(flags, prefix)
 
     def stand_between(self, user: bool = False) -> None:
-        """Handle the call in B2BUA mode, for peers that do not accept a proxy; see `hide`.
+        """Handle the call as a back-to-back user agent (B2BUA), for peers that do not accept a
+        proxy. This includes topology hiding.
 
         Each party gets a server-generated Call-ID, tags, CSeq numbers and session timers.
         """
@@ -270,7 +273,8 @@ class Request(ProxyRequest, Server):
         engines: int = 0,
         codecs: Collection[str] = (),
     ) -> bool:
-        """Anchor the call's media at a relay of [media]; False if the set `engines` has none.
+        """Route the call's media through a media relay (rtpengine) configured in `[media]`. Return
+        False if the relay set `engines` has none available.
 
         If `codecs` are given, the callee is offered only those and the relay transcodes.
         """
@@ -293,7 +297,8 @@ class Request(ProxyRequest, Server):
         return remove_from_profile(self, name, value)
 
     def watch(self, strangers: bool = False) -> Awaitable[bool]:
-        """Handle a BLF or presence SUBSCRIBE for a local user; False for any other request.
+        """Handle a BLF or presence SUBSCRIBE for a local user. The awaited result is False if the
+        request is no such SUBSCRIBE.
 
         Only users of the same domain may subscribe, unless `strangers` is set.
         """
@@ -309,7 +314,7 @@ class Request(ProxyRequest, Server):
     def park(
         self, place: Text, seconds: int = 120, back_to: Text | None = None, music: Text = ""
     ) -> bool:
-        """Park the caller in the slot `place`; return False if the slot is occupied.
+        """Park the caller in the parking slot named `place`; return False if that slot is occupied.
 
         After `seconds` the call is recalled to `back_to`, or by default to the user who parked it.
         `music` is the URI of a music-on-hold server.
@@ -358,7 +363,8 @@ class Request(ProxyRequest, Server):
         music: Text = "",
         renegotiate: bool = False,
     ) -> Awaitable[Request | None]:
-        """Perform an in-dialog REFER on the server; await it to get the INVITE to the target.
+        """Perform the call transfer that an in-dialog REFER requests on this server. The awaited
+        result is the INVITE to the transfer target.
 
         That INVITE needs no authentication and is billed to the transferor. The result is None if
         the REFER was rejected or needs no new INVITE. With `on_leave="cancel"` the new call is
@@ -390,7 +396,9 @@ class Request(ProxyRequest, Server):
         return call
 
     def take_report(self) -> bool:
-        """Handle a voice quality report (PUBLISH, vq-rtcpxr); return False for other requests."""
+        """Handle a voice quality report (a PUBLISH with the vq-rtcpxr event, RFC 6035); return
+        False for any other request.
+        """
         return accept_quality_report(self)
 
     def fix_route(self) -> bool:
@@ -535,7 +543,8 @@ class Request(ProxyRequest, Server):
     def follow(
         self, outcome: Outcome | GatewayResult, at_most: int = 5
     ) -> Awaitable[Outcome | GatewayResult]:
-        """Follow a phone's 3xx redirect, if `on_request` allows its user to call the new URI.
+        """Follow a phone's 3xx redirect, if the policy's `on_request` handler allows the
+        redirecting user to call the new URI.
 
         Await it to get the new outcome, or `outcome` itself if that is not a 3xx. Loops are
         prevented, and at most `at_most` redirects are followed per call.
@@ -543,7 +552,8 @@ class Request(ProxyRequest, Server):
         return CheckedAwaitable("follow", follow_if_redirected(self, outcome, at_most))
 
     def routes(self, number: str | bytes = "", *, group: int | None = None) -> Routes:
-        """Return the dr_rules gateways for the called number, to pass to `relay_to`.
+        """Return the gateways that the `dr_rules` routing table lists for the called number, to
+        pass to `relay_to`.
 
         The result is false if no rule matches. `group` is the rule group; the default is the
         caller's group in dr_groups.
@@ -582,7 +592,9 @@ class Request(ProxyRequest, Server):
         user: Text | None,
         host: Text | None,
     ) -> None:
-        """Implement `change_from` and `change_to`, keeping the tag and other parameters."""
+        """Change the display name or URI in the From or To header, keeping the tag and other
+        parameters.
+        """
         if self.in_dialog:
             raise ValueError("From and To cannot be changed within a dialog (RFC 3261 §12.2.1.1)")
         display = None if display is None else as_bytes(display)
@@ -650,7 +662,8 @@ def has_identity_headers(message: Message) -> bool:
 def try_authenticate_fast(
     request: Request, realm: bytes | None, www: bool | None, check_user: bool
 ) -> Any:
-    """Try to authenticate a request synchronously, for a policy that awaits `authorize`.
+    """Try to check a request's digest credentials at once, without a database lookup, as the fast
+    path of `authorize`.
 
     The result is the user if the digest fast path accepts the request, None if the request had no
     credentials and was challenged, and `NotImplemented` if `authenticate` must decide.

@@ -53,7 +53,9 @@ def configure_for_policy(
     hides_topology: bool,
     performs_transfers: bool,
 ) -> None:
-    """Tell the core and the features which handlers and operations a loaded policy uses."""
+    """Install a newly loaded policy's `on_reply` and `on_branch` handlers in a worker, and tell the
+    features whether it uses topology hiding and call transfers.
+    """
     worker.on_reply = on_reply
     worker.features[BranchHook] = None if on_branch is None else BranchHook(on_branch)
     worker.features[TopologyHiding].used_by_policy = hides_topology

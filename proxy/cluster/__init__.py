@@ -1,1 +1,3 @@
-"""Replication between nodes: versions, merging, links."""
+"""Replication of tables between cluster nodes: record versions, conflict resolution and peer
+links.
+"""

@@ -110,7 +110,7 @@ class AntiEntropy:
 
     @property
     def is_idle(self) -> bool:
-        """True if there is no snapshot work to do.
+        """True if no snapshot of replicated data needs to be requested, sent or received.
 
         This node already has a complete copy of the data, and no snapshot is running or requested.
         """
@@ -179,7 +179,8 @@ class AntiEntropy:
     # -- receiving snapshots -----------------------------------------------------------------------
 
     def tick(self, now: int) -> bool:
-        """Send, retry or time out snapshot requests, and continue serving a snapshot.
+        """Send, retry or time out this node's requests for a snapshot of a peer's data, and
+        continue sending any snapshot that a peer has requested.
 
         Return True if more snapshot data can be sent immediately.
         """
@@ -505,7 +506,8 @@ class AntiEntropy:
         )
 
     def count_snapshots_to_serve(self, now: int) -> int:
-        """Return how many peers are receiving a snapshot from this node or waiting for one.
+        """Return how many peers are receiving a copy (snapshot) of this node's replicated data or
+        are waiting for one.
 
         A node that joins the cluster requests its snapshot from the peer with the lowest number.
         """

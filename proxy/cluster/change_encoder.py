@@ -1,4 +1,4 @@
-"""Encoder that packs local changes into DATA frame bodies, one record at a time.
+"""Packs locally changed records into batches, which are sent to the cluster peers in DATA frames.
 
 A busy node replicates 100,000 changes per second. Keeping an object per change until its frame is
 full would cost more than all other processing of the change.

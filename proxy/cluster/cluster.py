@@ -1,4 +1,5 @@
-"""The cluster protocol of one node, without I/O (R14): frames and time in, frames out.
+"""The cluster protocol of one node, without I/O (R14). It takes received frames and the current
+time, and produces the frames to send.
 
 It uses no sockets, clocks or tables directly. The caller's loop must:
 
@@ -428,7 +429,8 @@ class Cluster:
         self._next_link_check_at = self._next_heartbeat_at = -1
 
     def set_seed(self, seed: bool) -> None:
-        """Set whether this node is a seed, which may declare its own data complete at startup.
+        """Set whether this node is a seed node: one that may start serving without first copying
+        the replicated data from a peer.
 
         A seed does so if it finds no peer to copy from. The setting comes from a database row, so
         it can change at runtime.

@@ -1,4 +1,5 @@
-"""Cluster-wide counts: calls per dialog profile and requests per rate-limit pipe.
+"""Cluster-wide counts of the calls in each dialog profile and of the requests under each rate
+limit.
 
 Each node sends absolute values, never increments, so counts cannot drift or become negative. The
 cluster's count is the sum over all nodes. A count that is not refreshed for ten seconds expires

@@ -80,7 +80,7 @@ class GatewayStateStore:
         return None if body is None else decode_state_record(key, body)
 
     def records_of_kind(self, kind: bytes) -> Iterator[GatewayStateRecord]:
-        """Yield all replicated gateway state records of one type, such as `HEALTH_RECORD`."""
+        """Yield all replicated gateway state records of one type, such as gateway health."""
         for records in iter_batches(self.table.scan, SCAN_BATCH_SIZE):
             for key, body in records:
                 found = decode_state_record(key, body) if key.startswith(kind + b"\0") else None
@@ -111,7 +111,9 @@ class GatewayStateStore:
 
 
 def state_record_key(kind: bytes, subject: bytes) -> bytes:
-    """Return the table key of a gateway state record."""
+    """Return the table key for one type of replicated state (`kind`) of the gateway or node
+    `subject`.
+    """
     return kind + b"\0" + subject[: bounds.MAX_GATEWAY_URI_BYTES]
 
 

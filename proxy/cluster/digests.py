@@ -1,4 +1,5 @@
-"""Anti-entropy digests: 4096 bucket checksums over all replicated records of this node.
+"""Checksums over this node's replicated records, in 4096 hash buckets, which nodes compare to find
+differences (anti-entropy).
 
 A bucket's checksum covers the keys, live parts and tombstones of its records, in any order. Each
 change costs one subtraction and one addition. Two nodes with equal checksums hold the same data; a

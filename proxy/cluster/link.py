@@ -86,7 +86,8 @@ class LinkReceiver:
         return self.state >= LinkState.CATCHING_UP
 
     def classify_batch(self, start_position: int, end_position: int) -> int:
-        """Compare a received batch of changes with this node's position in the peer's stream.
+        """Check whether a batch of replicated changes from the peer is the next one expected, a
+        duplicate, or follows a gap.
 
         The batch covers the positions above `start_position`, up to and including `end_position`.
         Return 1 if it is the next one to apply, 0 if it is a duplicate, or -1 if earlier changes

@@ -28,7 +28,9 @@ class Peer:
 
 
 class Membership:
-    """The peers of one cluster, as this node sees them."""
+    """This node's record of which cluster peers are up and through which node each can be
+    reached.
+    """
 
     def __init__(
         self, node: int, peers: tuple[int, ...], failure_timeout_ms: int, is_rerouting_enabled: bool
@@ -82,7 +84,9 @@ class Membership:
         )
 
     def next_hop(self, node: int, now: int) -> int:
-        """Return the next hop to `node`: the node itself, a relaying peer, or `UNREACHABLE`."""
+        """Return the ID of the node to which a frame for `node` is sent: `node` itself or a
+        relaying peer, or 0 if it is unreachable.
+        """
         if node not in self.peers:
             return UNREACHABLE
         if self.has_two_way_link(node, now):

@@ -51,7 +51,7 @@ class WholeRecordCodec(RecordCodec):
         )
 
     def highest_version(self, body: bytes) -> int:
-        """Return the record's version."""
+        """Return the version stamp in the header of a replicated record's body."""
         version: int = RECORD_HEADER_STRUCT.unpack_from(body)[0]
         return version
 
@@ -79,7 +79,8 @@ class WholeRecordCodec(RecordCodec):
     def remove_expired_parts(
         self, body: bytes, local_node_id: int, now_s: int, grace_s: int, tombstone_cutoff: int
     ) -> bytes | None:
-        """Return the record `body` unchanged, or None if the record can be deleted.
+        """Return None if a replicated record has expired and can be deleted; otherwise return
+        `body` unchanged.
 
         It can be deleted if it has expired, or if it is a tombstone with a version below
         `tombstone_cutoff`. A record written by another node is kept for `grace_s`

@@ -1,4 +1,5 @@
-"""Detection of peers that may have newer dialog state, and alignment of the steady clocks.
+"""Detects peers that may have newer dialog state than this node, and aligns the nodes' clocks for
+dialog timers.
 
 A node cannot tell a crashed peer from one behind a broken link, which may still handle calls. It
 therefore waits for an unreachable peer before it treats missing dialog updates as significant. The
@@ -55,7 +56,9 @@ class PeerWatch:
 
     @property
     def has_all_peer_changes(self) -> bool:
-        """True if this node had received all changes of all peers at the last call of `update`."""
+        """True if this node had received all replicated changes from all peers when `update` was
+        last called.
+        """
         links = self.cluster.links.values()
         return len(links) > 0 and all(map(self._is_caught_up, links))
 
@@ -114,7 +117,8 @@ class PeerWatch:
         return peer.last_heartbeat is not None and peer.last_seen_at == NEVER_SEEN
 
     def _update_catch_up_state(self, link: PeerLink, now: int) -> None:
-        """Mark a reconnected peer as caught up once its changes from the outage have all arrived.
+        """Mark a reconnected peer as caught up once this node has received all changes that the
+        peer made while it was unreachable.
 
         Without a confirmation from the peer, this is assumed after `MAX_CATCH_UP_MS`.
         """
@@ -139,7 +143,8 @@ class PeerWatch:
             del self._reconnect_times_by_peer[link.peer]
 
     def steady_clock_lag_ms(self, tag: str, now: int) -> int:
-        """Return by how many ms this node's steady clock is behind that of the reference node.
+        """Return by how many ms this node's clock for dialog timers is behind that of the node to
+        which the cluster aligns its clocks.
 
         The steady clock is the one that ignores wall clock steps (proxy/dialog/clock_steps.py). The
         reference is the active node for the sharing tag `tag` or, without a tag, the running node

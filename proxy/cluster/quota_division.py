@@ -7,7 +7,9 @@ from typing import NamedTuple
 
 
 class ChannelDemand(NamedTuple):
-    """One node's quota, usage and unmet demand for a gateway's channels."""
+    """One node's share of a gateway's concurrent call limit, with its active calls and recently
+    rejected calls.
+    """
 
     quota: int  # channels that the node may use
     active_calls: int  # channels in use

@@ -1,4 +1,5 @@
-"""Leader side of gateway channel quotas: track each peer's usage and send assignments.
+"""The leader node's part in dividing gateway call limits: it tracks each peer's usage and assigns
+quotas.
 
 An assignment is a quota with a serial number. The leader counts a node as holding the larger of its
 last report and any later assignment, so an assignment that is in flight or lost can never push the
@@ -37,7 +38,7 @@ class GatewayUsage(NamedTuple):
 
 @dataclass(slots=True)
 class LocalQuota:
-    """This node's quota and usage for one gateway."""
+    """This node's share of one gateway's concurrent call limit, and how much of it is in use."""
 
     usage: GatewayUsage
     quota: int = 0
@@ -63,7 +64,8 @@ class LocalQuota:
 
 @dataclass(slots=True)
 class PeerQuotaState:
-    """The leader node's record of one peer's gateway channel quotas.
+    """What the leader node, which divides the gateways' call limits, knows about one peer's quotas
+    and usage.
 
     It holds the usage that the peer has reported and the quotas assigned to it since it last chose
     a leader.
@@ -88,7 +90,8 @@ class PeerQuotaState:
                 self.reports[gateway.gateway_name] = gateway
 
     def follows_leader(self, leader: int, epoch: int) -> bool:
-        """Return True if the peer takes its quotas from the node `leader` and has fully reported.
+        """Return True if the peer accepts the node `leader` as the one that assigns its gateway
+        quotas, and has reported its usage of all gateways.
 
         `epoch` identifies the leader's current process run. The peer must have reported its usage
         of all its gateways.
@@ -221,7 +224,9 @@ class QuotaAllocator:
         )
 
     def _evenly_split_quota(self, limit: int, peer: int) -> int:
-        """Return the quota that `peer` gets if `limit` is split evenly among all nodes."""
+        """Return the share of a gateway's concurrent call `limit` that `peer` gets if it is split
+        evenly among all nodes.
+        """
         nodes = sorted([self.node, *self.links])
         return len(range(nodes.index(peer), limit, len(nodes)))
 

@@ -36,7 +36,9 @@ _QUOTA_ASSIGNMENT_ENTRY = Struct("<IIB")
 
 
 class GatewayQuotaReport(NamedTuple):
-    """One node's quota and usage for one gateway, as reported to the leader."""
+    """One node's share of a gateway's concurrent call limit and its usage, as reported to the
+    leader node that divides the limit.
+    """
 
     gateway_name: bytes
     assignment_serial: int  # serial number of the last assignment applied
@@ -91,7 +93,9 @@ class QuotaReportMessage(NamedTuple):
 
 
 class QuotaAssignment(NamedTuple):
-    """The leader's assignment of a channel quota on one gateway to one node."""
+    """The number of a gateway's concurrent calls (channels) that the leader node allows one cluster
+    node to use.
+    """
 
     gateway_name: bytes
     serial: int

@@ -51,13 +51,16 @@ class ChannelCounters(Protocol):
     """Interface to this node's gateway channel counters, which the workers update."""
 
     def gateway_usage(self, departed_nodes: frozenset[int]) -> Mapping[bytes, GatewayUsage] | None:
-        """Return the usage of each gateway with a call limit, or None while it is unknown.
+        """Return this node's call counts for each gateway that has a concurrent call limit, or None
+        if they are not known yet.
 
         `departed_nodes` are the nodes that route no more calls but may have left active ones.
         """
 
     def set_quota(self, name: bytes, quota: int) -> int:
-        """Set this node's quota for a gateway and return the number of channels in use."""
+        """Set how many concurrent calls this node may send to a gateway, and return how many it has
+        there now.
+        """
 
 
 class QuotaCoordinator:
@@ -148,7 +151,7 @@ class QuotaCoordinator:
         return True
 
     def _apply_quota(self, gateway_name: bytes, local_quota: LocalQuota, quota: int) -> None:
-        """Apply a new quota for one gateway on this node."""
+        """Set this node's share of one gateway's concurrent call limit."""
         assert self.channel_counters is not None
         local_quota.quota = quota
         local_quota.usage = local_quota.usage._replace(
@@ -304,7 +307,7 @@ class QuotaCoordinator:
         self._send_reports(False)
 
     def on_peer_restart(self, peer: int) -> None:
-        """Discard the quota state of a peer that has restarted."""
+        """Discard the gateway call quotas and usage recorded for a peer that has restarted."""
         self._peer_states.pop(peer, None)
         self._stopped_peers.discard(peer)
 

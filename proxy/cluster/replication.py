@@ -183,7 +183,8 @@ class Replication:
         return any(link.next_hop and link.sender.may_send(head) for link in self.links.values())
 
     def _skip_to_newest_change(self, link: PeerLink, now: int) -> None:
-        """Make a peer's change stream continue from the newest change, skipping older ones.
+        """Make replication to a peer continue from this node's newest record change, skipping the
+        older unsent ones.
 
         The peer is told the new position with an unsolicited WELCOME frame. If it was behind, it
         must fetch the skipped changes with a snapshot.
@@ -214,7 +215,8 @@ class Replication:
     def _build_full_batch(
         self, start_position: int, stop_at_encoded_batches: bool
     ) -> EncodedChangeBatch:
-        """Build a batch of full records from the backlog.
+        """Build a batch for replication from the backlog, with each changed record in full rather
+        than as a delta.
 
         A record that changed several times appears once, in its current state.
         """
@@ -290,7 +292,8 @@ class Replication:
         self.outbox.send_frame(link, FrameKind.HELLO, 0, hello.encode())
 
     def repeat_welcome(self, link: PeerLink, now: int) -> None:
-        """Periodically tell a peer where this node's change stream starts, until the peer confirms.
+        """Periodically resend the WELCOME frame, which tells a peer from which backlog position
+        this node sends its record changes, until the peer acknowledges it.
 
         The message is an unsolicited WELCOME frame. It is needed because a peer that sends no HELLO
         has not noticed that this node briefly lost or reset the link. If no changes follow, nothing
@@ -557,7 +560,9 @@ class Replication:
     # -- expiry of records and tombstones ----------------------------------------------------------
 
     def compute_expiry_cutoffs(self, wall: int) -> ExpiryCutoffs:
-        """Return the cutoffs before which records and tombstones count as expired."""
+        """Return the current time and version limits below which replicated records and tombstones
+        (deletion markers) count as expired.
+        """
         grace = max((self.replica_expiry_grace_s(peer) for peer in self.links), default=0)
         return ExpiryCutoffs(
             self.settings.node, wall // 1000, grace, self.tombstone_cutoff_version(wall)
@@ -593,7 +598,8 @@ class Replication:
         return max(moments) << 16
 
     def fully_replicated_version(self) -> int:
-        """Return the version below which all changes have reached every node.
+        """Return the record version (a timestamp) below which all changes have reached every
+        cluster node.
 
         The value includes a margin for clock skew. Ended dialogs with a lower version can be
         dropped, because no node can still send an older state.

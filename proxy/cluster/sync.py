@@ -1,4 +1,5 @@
-"""Snapshots: transfer of all records in the digest buckets where two nodes differ.
+"""Snapshots: a node copies from a peer all replicated records in the hash buckets whose checksums
+differ.
 
 An empty node differs in every bucket and gets everything; a node that missed a few changes gets a
 few buckets. This is the only catch-up and repair mechanism.
@@ -51,7 +52,9 @@ _U64_MASK = 0xFFFF_FFFF_FFFF_FFFF  # a literal this large would be compiled to a
 
 
 def snapshot_checksum(records: list[Record]) -> int:
-    """Return the order-independent checksum of snapshot records."""
+    """Return a checksum over the replicated records of a snapshot that does not depend on their
+    order.
+    """
     total = 0
     for table, key, body in records:
         total = (total + mix64(hash_bytes(key, table) ^ hash_words(body, 0))) & _U64_MASK

@@ -1,4 +1,5 @@
-"""Sharing tags, as in OpenSIPS: they decide which node is active (R13).
+"""Sharing tags, as in OpenSIPS: cluster-wide names for each of which one node is active and the
+others are backups (R13).
 
 The active node for a tag sends pings, ends calls that exceed their lifetime, and sends everything
 else that must be sent only once. Every node starts as backup; only an operator or the virtual IP

@@ -68,7 +68,9 @@ class BranchOwner:
     def on_unusable_response(
         self, branch: Branch, message: Message, error: BadMessage, now: float
     ) -> None:
-        """Handle a response that cannot be forwarded."""
+        """Handle a response that cannot be forwarded upstream, for example because it has no Via
+        below this server's.
+        """
 
     def on_branch_resolved(self, branch: Branch, dns_result: NextHopResult) -> None:
         """Handle the result of a branch's DNS lookup."""
@@ -298,7 +300,8 @@ def responder_nat_address(response: Message, target: Target, destination: Addres
 
 
 def address_after_nat_rebinding(response: Message, target: Target, destination: Address) -> bytes:
-    """Detect that a callee's NAT mapping has changed, and return its real address.
+    """Return the address that was called if the callee's NAT has assigned it a new port; otherwise
+    return empty bytes.
 
     This is the case if the response's Contact has the host that was called but another port: the
     NAT assigned a new port that the phone does not know. The result is then the address that was

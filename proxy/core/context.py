@@ -38,7 +38,7 @@ class EventLog(Protocol):
         """True if the event history is enabled; check this before building a `HistoryEvent`."""
 
     def add_to_history(self, event: HistoryEvent) -> None:
-        """Add an event to the history."""
+        """Add a registration or call event to the event history that operators can query."""
 
     def is_level_enabled(self, level: str) -> bool:
         """Return True if lines of `level` are logged."""

@@ -28,14 +28,18 @@ def increase_cseq(relay: Relay, increment: int) -> None:
 
 
 def read_cseq_shift(route: bytes) -> int:
-    """Return the CSeq increase that our Route entry carries, or 0 if it has no valid one."""
+    """Return the amount by which this server has increased the caller's CSeq, as recorded in its
+    Route entry; 0 if there is no valid value.
+    """
     digits = route.partition(CSEQ_SHIFT_PARAM)[2].partition(b";")[0]
     shift = int(digits) if len(digits) == 1 and digits.isdigit() else 0
     return shift if shift <= MAX_CSEQ_SHIFT else 0
 
 
 def outgoing_cseq(relay: Relay) -> int:
-    """Return the outgoing CSeq number of a request whose CSeq was changed."""
+    """Return the CSeq number with which a request is forwarded, after this server has changed
+    it.
+    """
     return int(relay.header_changes().changed_value(CSEQ).split()[0])
 
 

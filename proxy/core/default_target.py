@@ -25,7 +25,9 @@ def default_target(relay: Relay, has_own_route: bool) -> Target:
 
 
 def _strip_identity_if_untrusted(relay: Relay, target: Target) -> None:
-    """Remove a withheld identity from an in-dialog request to an untrusted next hop."""
+    """Remove P-Asserted-Identity and similar headers from an in-dialog request that asks for
+    privacy, unless its next hop is trusted (RFC 3325).
+    """
     if not withholds_identity(relay.message, relay.pending_header_changes):
         return
     worker = relay.worker

@@ -69,7 +69,7 @@ class EmergencyMatcher:
         return self._uri_pattern.match(data, start, end) is not None
 
     def dialled_number(self, uri: Uri) -> bytes:
-        """Return the number by which an emergency call is routed.
+        """Return the emergency number by which a call to `uri` is routed.
 
         That is the user part of `uri`. A service URN has none, so it gets the first configured
         emergency number.

@@ -82,7 +82,9 @@ class Fork(ResponseContext):
     def init_fork(
         self, owner: ForkOwner, worker: WorkerContext, relay: Relay, server_transaction: Transaction
     ) -> None:
-        """Initialise the fork; this is cheaper than passing arguments to `__init__`."""
+        """Initialise a new fork without branches. It replaces `__init__`, whose arguments are
+        slower to pass in compiled code.
+        """
         self.worker = worker
         self.relay = relay
         self.server_transaction = server_transaction
@@ -139,8 +141,8 @@ class Fork(ResponseContext):
             self.start_branch(target, breadth, now)
 
     def _start_next_q_group(self, now: float) -> None:
-        """Start the branches to the untried targets with the highest q, sharing Max-Breadth
-        equally.
+        """Start a branch to each of the untried targets with the highest q value, and divide the
+        request's Max-Breadth (RFC 5393) equally among them.
 
         If the request has spiralled, the serial groups share the breadth too, because bindings that
         point at each other multiply requests in serial forking just as in parallel forking.
@@ -446,7 +448,9 @@ class Fork(ResponseContext):
     def close_branch(
         self, branch: Branch, status: int, message: Message | None, now: float
     ) -> None:
-        """Close a branch that failed with `status`; `message` is None for a local failure."""
+        """Record that a branch has ended with the failure `status`; `message` is the response, or
+        None if none was received.
+        """
         branch.state = FINAL
         if branch.client_transaction is None:
             branch.fork = branch.resume_callback = None
@@ -489,7 +493,7 @@ class Fork(ResponseContext):
             self.dialog_observer.on_branch_ended(self, branch, message)
 
     def on_no_open_branches(self, now: float) -> None:
-        """Continue after the last open branch has failed.
+        """Continue the fork after all branches started so far have failed.
 
         The targets with the next lower q value are tried. If there are none, the fork's owner is
         notified that all branches have failed.
@@ -549,7 +553,8 @@ class Fork(ResponseContext):
         self._cancel_open_branches(now)
 
     def end_with_status(self, status: int, now: float) -> None:
-        """Cancel all branches and end the fork, because the request has had its final response.
+        """Cancel all branches and end the fork, because this server has itself sent the final
+        response `status`.
 
         `status` is the code of that response, which the policy may have sent, for example.
         """
@@ -644,7 +649,8 @@ class Fork(ResponseContext):
         ]
 
     def end_without_response(self, status: int, now: float) -> None:
-        """End the fork without a response, because another anycast node handles the call.
+        """End the fork without sending a final response upstream, because another anycast node
+        handles the call.
 
         That node also keeps the dialog record.
         """
@@ -714,7 +720,9 @@ class Fork(ResponseContext):
             self.on_no_open_branches(now)
 
     def _expire_branch(self, branch: Branch, now: float) -> None:
-        """Stop waiting for a branch and cancel it if it is an INVITE; a 2xx is still forwarded."""
+        """Treat a branch as failed with 408, and send CANCEL if it is an INVITE. A 2xx that still
+        arrives is forwarded.
+        """
         branch.is_timed_out = branch.is_failover_stopped = True
         branch.status = branch.failure_status = 408
         self.open_branch_count -= 1
@@ -733,7 +741,7 @@ class Fork(ResponseContext):
             self.worker.transaction_layer.abandon_transaction(client)
 
     def _cancel_open_branches(self, now: float) -> None:
-        """Cancel every branch without a final response (§16.7 step 10).
+        """Cancel every branch that has no final response yet (RFC 3261 §16.7 step 10).
 
         Only an INVITE can be cancelled. For other methods, no further address or flow is tried
         (step 5).

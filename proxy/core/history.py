@@ -1,4 +1,5 @@
-"""History events for rejected registrations and for rejected or failed untracked calls.
+"""Records rejected registrations, and rejected or failed calls without dialog tracking, in the
+event history.
 
 Binding changes are recorded by the registrar, and the end of tracked calls by the timekeeper.
 """

@@ -1,4 +1,4 @@
-"""The points at which features attach to the core.
+"""The hooks through which optional features take part in the proxy core's processing of a message.
 
 A feature derives from one of the three classes here, overrides the methods that it needs, and is
 installed with `worker.features[Kind] = feature`. The core calls only overridden hooks, so a feature
@@ -36,26 +36,32 @@ class StoredInviteReplay(Protocol):
     """
 
     def peek_next_stored_branch(self) -> Any:
-        """Return the first stored branch that the policy's next `relay()` call will restore."""
+        """Return the first of the branches, saved before a crash or failover, that the policy's
+        next `relay()` call will restore.
+        """
 
     def restore_next_relay_call(self, targets: list[Target] | None) -> None:
-        """Restore the stored branches of the policy's next `relay()` call, without sending them
-        again.
+        """Restore the branches that the policy's next `relay()` call had created before a crash or
+        failover, without sending their requests again.
         """
 
     def continue_without_policy(self) -> None:
-        """Restore all remaining stored branches of a resumed INVITE without consulting the policy.
+        """Restore all remaining saved branches of an INVITE that was taken over after a crash or
+        failover, without consulting the policy.
 
         This is needed if the policy routes the INVITE differently than it did before the crash or
         failover.
         """
 
     def cancel_after_restore(self, reason: bytes) -> None:
-        """Remember a CANCEL for a resumed INVITE, and apply it once the branches are restored."""
+        """Remember a CANCEL for an INVITE that is being taken over after a crash or failover, and
+        apply it once its branches are restored.
+        """
 
 
 class Feature:
-    """Base class of a feature that takes part in routing.
+    """Base class of an optional feature, such as media relaying, that takes part in routing by
+    overriding hook methods.
 
     Requests and forks are typed `Any` here because their modules import this one.
     """
@@ -71,7 +77,9 @@ class Feature:
     # -- a request is received --------------------------------------------------------------------
 
     def on_foreign_route(self, request: Any) -> None:
-        """Handle a request whose Route header lacks this server's signature for a dialog."""
+        """Handle a request that has a Route header, but no entry that this server has signed for
+        the request's dialog.
+        """
 
     def on_in_dialog_request(self, relay: Relay, policy: PolicyHandler) -> PolicyHandler:
         """Choose the coroutine function that routes an in-dialog request.
@@ -131,8 +139,8 @@ class Feature:
     def select_contacts(
         self, request: Any, called_uri: bytes, contacts: list[Target]
     ) -> list[Target]:
-        """Filter or replace the registered contacts of the user `called_uri` before the request is
-        forked.
+        """Filter or replace the registered contacts of the called user `called_uri` before the
+        request is forked to them.
 
         Return the targets to use.
         """
@@ -146,7 +154,8 @@ class Feature:
         return False
 
     def find_target(self, relay: Relay) -> Target | None:
-        """Return the target that this feature encoded as a token in this server's own Route entry.
+        """Return the destination that this feature has encoded in a token in this server's Route
+        entry, such as a phone's flow.
 
         This applies to an initial request. Return None if the entry has no token of this feature.
         """
@@ -177,7 +186,8 @@ class Feature:
         return None
 
     def on_long_wait(self, relay: Relay, deadline: int) -> bytes:
-        """Handle an INVITE that has been ringing for a second and will time out at `deadline`.
+        """Handle an INVITE that is still ringing one second after it was forwarded, and will time
+        out at `deadline`.
 
         A feature can use it to store the request for crash recovery. To be notified when the
         ringing is over, return a key; `on_wait_ended` is then called with that key. Otherwise
@@ -186,7 +196,8 @@ class Feature:
         return b""
 
     def on_wait_ended(self, key: bytes) -> None:
-        """Handle the end of ringing for an INVITE that was reported to `on_long_wait`.
+        """Handle the end of ringing for an INVITE that was earlier reported to this feature as
+        still ringing.
 
         `key` is the value that `on_long_wait` returned for that INVITE.
         """
@@ -217,7 +228,8 @@ class Feature:
     def delay_stateless(
         self, message: Message, resume: Callable[[Message], None], receiver: Address | None
     ) -> bool:
-        """Return True to delay the stateless forwarding of an ACK or response.
+        """Return True to postpone the stateless forwarding of an ACK or response, for example until
+        its SDP has been rewritten.
 
         The feature must then call `resume` with the message once it may be forwarded.
         """
@@ -236,7 +248,9 @@ class DialogObserver:
         return None
 
     def before_forward(self, relay: Relay) -> int:
-        """Return 0 to let a request be forwarded statefully, or the status to reject it with."""
+        """Check a request before it is forwarded statefully. Return 0 to allow it, or the status
+        code with which to reject it.
+        """
         return 0
 
     def on_rejected(self, relay: Relay, status: int) -> None:
@@ -260,17 +274,21 @@ class DialogObserver:
         return False
 
     def is_finished_elsewhere(self, fork: Any) -> bool:
-        """Return True if a fork's call has got its final response through another node."""
+        """Return True if another cluster node has already forwarded the final response of a fork's
+        call.
+        """
         return False
 
     def delay_ring_timeout(self, fork: Any) -> bool:
-        """Return True to handle an INVITE's expired ring timeout here, so that the fork does
-        nothing.
+        """Handle the expiry of an INVITE's ring timeout. Return True to postpone it, in which case
+        the fork does not cancel its branches now.
         """
         return False
 
     def on_487_response(self, fork: Any, branch: Branch) -> bool:
-        """Handle a 487 on a branch; return True if it must count as a ring timeout (408)."""
+        """Handle a 487 response on a branch. Return True if the INVITE was cancelled because it
+        rang too long, so that the response must be treated as 408.
+        """
         return False
 
     def guess_cancel_targets(self, relay: Relay) -> list[tuple[Any, int]]:
@@ -320,14 +338,17 @@ class DialogObserver:
         return False
 
     def before_stateless_request(self, relay: Relay) -> bool:
-        """Return True to let an ACK or CANCEL be forwarded, False if it was consumed."""
+        """Inspect an ACK or CANCEL before it is forwarded statelessly. Return False if it was
+        handled here and must not be forwarded.
+        """
         return True
 
     def on_ack_sent(self, relay: Relay) -> None:
         """Handle an ACK that was forwarded."""
 
     def restore_response(self, response: Message) -> Message:
-        """Return a response with the CSeq and identifiers that the request's sender used.
+        """Return a response in which the CSeq and dialog identifiers are changed back to the values
+        that the request's sender used.
 
         This is called for a response that matches no transaction, because the server may have
         changed those values when it forwarded the request.
@@ -346,7 +367,7 @@ class DialogObserver:
 
 
 class TopologyFilter:
-    """Base class of the feature that hides topology; by itself it changes nothing.
+    """Base class of the topology hiding feature. Its default methods leave messages unchanged.
 
     The core and the policy see only internal messages: those that would exist without hiding.
     """

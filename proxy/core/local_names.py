@@ -185,7 +185,8 @@ class ServerIdentity:
         return via[: via.rindex(b" ") + 1] + advertised_name + b";branch="
 
     def outbound_transport(self, listener: int) -> bytes:
-        """Return the transport for new requests from a listener; empty for UDP and WebSocket.
+        """Return the name of a listener's transport if it can open outbound connections (TCP or
+        TLS); return empty bytes for UDP and WebSocket.
 
         WebSocket clients can be reached only over their own connections.
         """

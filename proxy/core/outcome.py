@@ -23,7 +23,9 @@ class Outcome(Pending):
         self.init_outcome()
 
     def init_outcome(self) -> None:
-        """Initialise the state; cheaper than calling the class."""
+        """Initialise the result of a new `relay()` call. It replaces `__init__`, which is slower in
+        compiled code.
+        """
         self.init_state()
         self.status = 0
         self.in_progress = True
@@ -64,7 +66,8 @@ class Outcome(Pending):
             timers.start(now, RECOVERY_STORE_DELAY_S, self, RECOVERY_STORE_TIMER)
 
     def on_timer(self, timer: int, now: float) -> None:
-        """Handle a timer of a running `relay()`.
+        """Handle the expiry of the timeout of a `relay()` call, or of the timer for storing a
+        ringing INVITE.
 
         Either its timeout has expired and the open branches are given up, or the INVITE has rung
         long enough to be stored for crash recovery.

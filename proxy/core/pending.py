@@ -18,7 +18,9 @@ from proxy.transaction.timers import TimerOwner, Timers
 
 
 class TimedOut:
-    """The result of an operation that timed out or could not be started; always false."""
+    """The result of an asynchronous operation that timed out or could not be started. It is
+    falsy.
+    """
 
     def __bool__(self) -> bool:
         return False
@@ -45,7 +47,9 @@ class Pending(TimerOwner):
         self.init_state()
 
     def init_state(self) -> None:
-        """Initialise the state; subclasses call this directly because `super()` is slow."""
+        """Initialise the operation as not yet started. Subclasses call this instead of
+        `super().__init__`, which is slow in compiled code.
+        """
         self.in_progress = False
         self.is_done = False
         self.result: Any = None
@@ -89,7 +93,8 @@ class Pending(TimerOwner):
 
 
 class PendingOperations:
-    """The asynchronous operations, such as lookups, that one worker's policies are waiting for.
+    """The asynchronous operations, such as lookups, that the policy runs in one worker are waiting
+    for.
 
     The class limits how many may be pending and gives each a timeout.
     """
@@ -117,11 +122,11 @@ class PendingOperations:
         return True
 
     def on_finished(self) -> None:
-        """Count one pending operation as finished."""
+        """Decrease the number of pending asynchronous operations, because one has finished."""
         self.count -= 1
 
     def on_timed_out(self) -> None:
-        """Count one pending operation as timed out."""
+        """Increase the metric of asynchronous operations, such as lookups, that have timed out."""
         self.counters.add(PENDINGS_LATE, 1)
 
 

@@ -74,7 +74,9 @@ def _is_policy_frame(frame: FrameType) -> bool:
 
 
 def should_log_occurrence(occurrence: int) -> bool:
-    """Return True if occurrence number `occurrence` is logged: the 1st, 10th, 100th and so on."""
+    """Return True if an error that has now occurred `occurrence` times should be logged: the 1st,
+    10th, 100th time and so on.
+    """
     while occurrence >= 10 and occurrence % 10 == 0:
         occurrence //= 10
     return occurrence == 1

@@ -107,7 +107,9 @@ def wrap_to_accept_str(method: Callable[..., Any]) -> Callable[..., Any]:
 def target_for(
     uri: str | bytes, next_hop: str | bytes = b"", socket: str | bytes = b""
 ) -> lookup.Target:
-    """Create a target for a URI without a registration; arguments may be str or bytes."""
+    """Create a forwarding target from a URI, without a location lookup; arguments may be str or
+    bytes.
+    """
     return _target_for(as_bytes(uri), as_bytes(next_hop), as_bytes(socket))
 
 

@@ -66,7 +66,8 @@ class ProxyRequest(ServerRequest):
 
     @property
     def is_emergency(self) -> bool:
-        """Return True if the request belongs to an emergency call, by `[routing] emergency`.
+        """Return True if the request belongs to an emergency call, as defined in `[routing]
+        emergency`.
 
         Emergency calls are exempt from limits, and any caller can write To and Resource-Priority.
         For a new call these headers therefore count only from a gateway or a trusted address.
@@ -84,7 +85,7 @@ class ProxyRequest(ServerRequest):
 
     @property
     def is_from_us(self) -> bool:
-        """True if the caller claims to be in a local domain, with any port.
+        """True if the caller claims to be a user of a local domain, whatever port its URI has.
 
         The claim is taken from From or, for an anonymous caller, from P-Preferred-Identity or the
         realm of its credentials. It is not authenticated.
@@ -256,7 +257,8 @@ def _check_targets(worker: WorkerContext, targets: list[Target]) -> None:
 
 
 def is_same_tenant(worker: WorkerContext, user: Uri, tenant_domain: bytes) -> bool:
-    """Return True if the URI `user` belongs to the tenant whose local domain is `tenant_domain`.
+    """Return True if the URI `user` names a local user of the same tenant (customer) as the local
+    domain `tenant_domain`.
 
     Without the `use_domain` setting, all local domains form one tenant. A URI with a local address
     but a foreign port does not count, because it is never challenged.

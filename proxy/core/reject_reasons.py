@@ -72,7 +72,8 @@ def record_branch_failure(relay: Relay, branch: Branch) -> CdrFields:
 
 
 def is_ordinary_challenge(relay: Relay, branch: Branch) -> bool:
-    """Return True if a branch ended with a 401 or 407 for which the caller may have credentials.
+    """Return True if a branch ended with a 401 or 407 challenge that should be passed to the
+    caller, who may have credentials for it.
 
     Such a challenge is not a call failure. A caller that has authenticated to this server has no
     credentials for the next hop, however. For that caller a challenge is a failure, usually of a

@@ -71,7 +71,9 @@ class Relay:
     def init_relay(
         self, worker: WorkerContext, message: Message, source: Address, listener: int
     ) -> None:
-        """Initialise the state; this is cheaper than passing arguments to `__init__`."""
+        """Initialise the forwarding state of a received request. It replaces `__init__`, which is
+        slower in compiled code.
+        """
         self.worker = worker
         self.message = message
         self.source = source
@@ -450,7 +452,8 @@ class Relay:
         return name
 
     def _must_replace_contact(self, target: Target) -> bool:
-        """Return True if the caller's Contact must be replaced by this server's name for `target`.
+        """Return True if the host in the caller's Contact must be replaced by this server's host
+        name in the request to `target`.
 
         The caller's real Contact must then travel in this server's Route entry, so that it can be
         restored in in-dialog requests.
@@ -513,7 +516,9 @@ class Relay:
         return tokens
 
     def _old_and_new_from_to(self) -> list[bytes]:
-        """Return [original From, new From, original To, new To]; unchanged ones are empty."""
+        """Return the From and To values before and after the policy changed them, as [old From, new
+        From, old To, new To]. A header that was not changed has two empty values.
+        """
         found = [b"", b"", b"", b""]
         for offset, header in ((0, FROM), (2, TO)):
             if header in self.original_headers and self.pending_header_changes is not None:

@@ -83,7 +83,9 @@ class ServerRequest(PolicyRunner):
     def init_request(
         self, worker: WorkerContext, message: Message, source: Address, listener: int
     ) -> None:
-        """Initialise the state; cheaper than calling the class."""
+        """Initialise the object for a received request. It replaces `__init__`, which is slower in
+        compiled code.
+        """
         self.init_runner(worker)
         self.message = message
         self.datagram = message.data  # as received, whereas `message` may be replaced
@@ -324,7 +326,9 @@ class ServerRequest(PolicyRunner):
         return True
 
     def _hand_over_to_owner(self) -> bool:
-        """Hand the request to the worker that owns its Call-ID; False if that is this worker."""
+        """Pass the request to the worker process that is responsible for its Call-ID. Return False
+        if that is this worker.
+        """
         hand_over = self.worker.hand_over_to_owner
         if hand_over is None:
             return False
@@ -391,7 +395,9 @@ class ServerRequest(PolicyRunner):
         return outcome
 
     def start_outcome(self) -> Outcome:
-        """Return the result object of the `relay()` in progress, or create one if there is none."""
+        """Return the awaitable result of the `relay()` call in progress, or create a new one if no
+        call is in progress.
+        """
         outcome = self.outcome
         if outcome is None or outcome.status:
             outcome = self.outcome = Outcome.__new__(Outcome)
@@ -419,8 +425,8 @@ class ServerRequest(PolicyRunner):
         return True
 
     def _reuse_fork(self) -> bool:
-        """Prepare the request's existing fork for a further `relay()` call. Return False if dialog
-        tracking rejects the call.
+        """Prepare the request's fork for another `relay()` call by the policy. Return False if
+        dialog tracking rejects the request.
 
         The policy's new changes are applied to the dialog, and earlier 3xx responses are no longer
         forwarded.
@@ -587,7 +593,8 @@ class ServerRequest(PolicyRunner):
     # -- responses ------------------------------------------------------------------------------
 
     def on_timer(self, timer: int, now: float) -> None:
-        """Send 100 Trying for an INVITE after 200 ms (§17.2.1), but only once it is forwarded.
+        """Send 100 Trying for an INVITE after 200 ms (RFC 3261 §17.2.1), or postpone it if the
+        INVITE has not been forwarded yet.
 
         Until then the caller keeps retransmitting, so another worker gets the INVITE if this one
         crashes (R20).
@@ -705,7 +712,8 @@ class ServerRequest(PolicyRunner):
 
 
 def _was_cancelled_elsewhere(fork: Fork) -> bool:
-    """Return True if the callee of a resumed INVITE got the caller's CANCEL through another node.
+    """Return True if another cluster node has forwarded the caller's CANCEL for an INVITE that this
+    worker took over after a crash or failover.
 
     That is the only cause of a 487 before the ring timeout if this worker has sent no CANCEL.
     """

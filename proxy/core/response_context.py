@@ -1,4 +1,5 @@
-"""The upstream half of a fork: selects responses and forwards them to the sender (RFC 3261 §16.7).
+"""Selects the responses of a forked request and forwards them to the request's sender (RFC 3261
+§16.7).
 
 `Fork` adds the downstream half, which starts, times out and cancels the branches.
 """
@@ -168,7 +169,9 @@ class ResponseContext(BranchOwner):
         return chosen.status
 
     def _upstream_status_for_failure(self, status: int) -> int:
-        """Map a locally generated failure status to the status that is sent upstream."""
+        """Return the status code to send to the caller for a failure without a usable response,
+        such as 500 in place of 503.
+        """
         if self.cancelled:
             return 487
         if status == FLOW_FAILED:  # a registrar that routes via our Path must get the 430

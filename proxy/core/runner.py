@@ -50,7 +50,9 @@ class PolicyRunner(ForkOwner):
         self.init_runner(worker)
 
     def init_runner(self, worker: WorkerContext) -> None:
-        """Initialise the state; subclasses call this because `super()` is slow when compiled."""
+        """Initialise the runner with no policy coroutine yet. Subclasses call this instead of
+        `super().__init__`, which is slow in compiled code.
+        """
         self.worker = worker
         self.coroutine: Coroutine[Pending, None, None] | None = None
         self.awaited: Pending | None = None
@@ -67,7 +69,8 @@ class PolicyRunner(ForkOwner):
         return b"%d %d %d" % (worker.registrar.rules.node, worker.counters.offset, version)
 
     def ensure_worker_owns_request(self) -> None:
-        """Make sure that the request stays on this worker before the policy causes side effects.
+        """Create the request's server transaction before the policy causes side effects, so that no
+        other worker runs the policy for it again.
 
         Raise `PolicyAborted` if the request was rejected or handed to the worker that owns its
         Call-ID.
@@ -81,7 +84,9 @@ class PolicyRunner(ForkOwner):
         self.resume_policy()
 
     def resume_policy(self) -> None:
-        """Resume the policy; an awaitable that it discards without `await` is a policy error."""
+        """Continue running the policy coroutine, and report an error if it has called an
+        asynchronous API method without `await`.
+        """
         if UNAWAITED_CALLS:  # left over from another run
             UNAWAITED_CALLS.clear()
         self._advance_policy()

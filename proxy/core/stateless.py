@@ -118,8 +118,9 @@ def handle_unmatched_response(
 def _restore_signed_cseq(
     worker: WorkerContext, response: Message, next_branch: bytes, origin: bytes
 ) -> Message:
-    """Return a response with the caller's original CSeq, found by testing the Via branch signature.
-    This undoes the increase that an unreachable node made when it authenticated to a trunk.
+    """Return a response with the caller's original CSeq, after a node that is now unreachable
+    increased it to authenticate to a trunk. The original number is found by trying lower ones until
+    the Via branch signature verifies.
 
     The signature covers the caller's CSeq, so only the right number verifies.
     """
@@ -162,8 +163,9 @@ def _forward_stateless_response(
 def _with_callee_contact_token(
     worker: WorkerContext, answer: Message, source: Address, listener: int
 ) -> Message:
-    """Add a signed token for a gateway's Contact to this server's Record-Route in a 2xx. This is
-    needed if no reachable node has a dialog record with that Contact.
+    """Return a 2xx with a signed token for the gateway's Contact added to this server's
+    Record-Route entry. The token is needed if no reachable node has stored that Contact in a dialog
+    record.
 
     Toll fraud protection then admits the caller's re-INVITEs to that Contact.
     """
@@ -303,7 +305,9 @@ def _forward_ack(request: ProxyRequest, rewrites_caller: bool) -> None:
 
 
 def forward_stateless_request(request: ProxyRequest, rewrites_caller: bool) -> bool:
-    """Forward an ACK or CANCEL statelessly; return False if it belongs to no call."""
+    """Forward an ACK or CANCEL without a transaction. Return False if it matches no known call and
+    is not forwarded.
+    """
     calls = request.worker.features.dialogs
     if (
         calls is not None

@@ -103,8 +103,8 @@ def _recipient_aor(relay: Relay) -> bytes:
 
 
 def _local_name_from_route(relay: Relay) -> bytes:
-    """Return the host name by which a request's recipient knows this server, read from our
-    Route.
+    """Return the host name that the request's recipient uses for this server, as recorded in this
+    server's Route entry; empty if there is none.
     """
     routes = relay.message.values(ROUTE)[: relay.own_route_count]
     uri = parse_uri(parse_name_addr(routes[-1]).uri) if routes else None

@@ -36,13 +36,17 @@ class CallEnd(NamedTuple):
 
     @property
     def other_party_end(self) -> CallEnd:
-        """The other party's end of the same dialog."""
+        """The same reference for the other party of the call: the callee instead of the caller, or
+        the reverse.
+        """
         return self._replace(is_caller=not self.is_caller)
 
 
 @dataclass(slots=True)
 class StoredFields:
-    """Base class for state stored as name/value pairs in a dialog record's extension field."""
+    """Base class of the dataclasses that are serialized as name/value pairs inside a dialog
+    record.
+    """
 
     # Field name -> name in the stored record, where they differ. Stored names never change,
     # because other versions read them during an upgrade and in a cluster.
@@ -99,8 +103,8 @@ class Bridge(StoredFields):
 
     @property
     def partner(self) -> CallEnd | None:
-        """The departed party's end of the other call that is bridged to this one; None if there is
-        none.
+        """A reference to the other call that is bridged to this one, and to the party that has left
+        it; None if there is no such call.
         """
         if not self.partner_key:
             return None
@@ -220,8 +224,8 @@ class TransferState(StoredFields):
         return not self.transferor_left and not self.bye_pending
 
     def is_caller_replaced(self, consultation_call_key: bytes) -> bool:
-        """Return True if this transfer has replaced the caller of the consultation call
-        `consultation_call_key`.
+        """Return True if this attended transfer has completed and has replaced the caller in the
+        consultation call `consultation_call_key`.
 
         The consultation call is the one to the transfer target. Once the transfer is bridged, the
         replaced caller only has to leave that call.
@@ -241,7 +245,8 @@ class TransferState(StoredFields):
 
 @dataclass(slots=True)
 class ParkingState(StoredFields):
-    """The stored state of a call that is parked, or that retrieves a parked call.
+    """The parking state stored in the dialog record of a parked call, or of the call that retrieves
+    one.
 
     The callee of such a call is this server itself or a music on hold source.
     """
@@ -422,7 +427,8 @@ def last_sent_cseq(leg: Leg, to_caller: bool) -> int:
 
 
 def rebase_cseq(leg: Leg, to_caller: bool, last_sent_cseq: int, peer_cseq: int) -> None:
-    """Adjust the CSeq offset of requests to one party, after a transfer has replaced its peer.
+    """Adjust the CSeq offset for requests sent to the caller or callee, after a transfer has
+    connected that party to a new one.
 
     The new peer's requests must continue the CSeq sequence that the party knows. `peer_cseq` is the
     new peer's last CSeq, and `last_sent_cseq` the highest CSeq that the party has received. Numbers

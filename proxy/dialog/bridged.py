@@ -1,4 +1,4 @@
-"""Finds the dialog that another one is bridged with."""
+"""Lookup of the other dialog of a call that the B2BUA has bridged, for example by a transfer."""
 
 from __future__ import annotations
 

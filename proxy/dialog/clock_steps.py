@@ -58,12 +58,14 @@ class SteadyClock:
 
     @property
     def base_ms(self) -> int:
-        """The offset in ms of this clock from the monotonic clock; 0 if it has not been started."""
+        """The offset in ms of this call duration clock from the monotonic clock; 0 before
+        `start`.
+        """
         return self._read_header_word(STEADY_CLOCK_BASE_OFFSET)
 
     def start(self, wall_ms: int, monotonic_ms: int) -> None:
-        """Set this clock's base at server start, so that call durations stay right after a
-        reboot.
+        """Initialise the call duration clock at server start, so that it continues where it was
+        before a reboot.
         """
         self._write_header_word(
             STEADY_CLOCK_BASE_OFFSET,
@@ -71,8 +73,8 @@ class SteadyClock:
         )
 
     def save_clock_step(self, wall_ms: int, monotonic_ms: int) -> None:
-        """Store the current difference between wall clock and steady clock, for the next server
-        start.
+        """Store how far the system clock has been adjusted, so that call durations exclude it after
+        a restart too.
 
         After an in-place upgrade the steady clock may not be running yet; it is then started.
         """

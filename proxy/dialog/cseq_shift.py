@@ -104,7 +104,8 @@ def allocate_cseq(leg: Leg, to_caller: bool, resent_cseq: int = 0) -> int:
 def _next_cseq_shift_state(
     last_received: int, generated_cseq: int, base_cseq: int, previous_offset: int
 ) -> tuple[int, int, int]:
-    """Return a leg's CSeq renumbering state after one more locally generated request.
+    """Compute how a party's CSeq numbers are shifted once this server inserts one more request into
+    its dialog.
 
     `last_received` is the last CSeq received from the party. The result holds the generated
     request's CSeq, the party's CSeq at that time, and the offset that applies up to that CSeq.

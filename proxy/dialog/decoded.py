@@ -30,7 +30,9 @@ def _int_field(offset: int, size: int, default: int = 0) -> Any:
 
 
 def _string_field(index: int) -> Any:
-    """Declare a dataclass field that is stored as string number `index` of the encoded record."""
+    """Declare a dataclass field of type bytes; `index` is its position among the encoded record's
+    strings.
+    """
     return field(default=b"", metadata={"text": index})
 
 
@@ -229,7 +231,9 @@ class RecordLayout:
         self.string_count = string_count  # the last string holds the extension fields
 
     def decode_fields(self, header: bytes, read_string: Callable[[int], bytes]) -> dict[str, Any]:
-        """Decode the fields into a dict by name; `read_string` returns the string at an index."""
+        """Decode the fields of a dialog record or leg into a dict by attribute name. The callback
+        `read_string` returns the string field with a given index.
+        """
         found: dict[str, Any] = {
             name: int.from_bytes(header[where], "little")
             for name, where in self.integer_fields.items()
@@ -248,7 +252,9 @@ class RecordLayout:
         return found
 
     def encode_fields(self, header: bytearray, record: Any) -> list[bytes]:
-        """Write the record's integers into `header` and return its strings in layout order."""
+        """Encode a dialog record or leg: write its integer fields into `header`, and return its
+        string fields in the order of layout.py.
+        """
         for name, where in self.integer_fields.items():
             header[where] = getattr(record, name).to_bytes(where.stop - where.start, "little")
         strings = [b""] * self.string_count

@@ -1,4 +1,4 @@
-"""Handle for reading and updating the dialog record of one INVITE.
+"""The `Dialog` class, which reads and updates one call's record in the shared dialog table.
 
 Each method makes one change in one optimistic commit. If another process committed first, the
 record is read again and the change is retried. The table in states.py decides the state
@@ -153,7 +153,9 @@ class Dialog:
 
     @property
     def state(self) -> int:
-        """The `DialogState` value, from 1 to 5."""
+        """The dialog's state, such as early or confirmed, as the integer value of a
+        `DialogState`.
+        """
         p = self.encoded_record
         return p[STATE_OFFSET]
 
@@ -370,7 +372,7 @@ class Dialog:
     # -- changes by timers, commands and the policy -------------------------------------------
 
     def end(self, event: int, reason: int, code: int, flags: int = 0) -> bool:
-        """End all legs of the dialog and set `flags` in the same commit.
+        """End the dialog and all its callee legs, and add `flags` to its record in the same write.
 
         Return True if this invocation ended the dialog, and False otherwise, for example if it had
         already ended.
@@ -592,7 +594,8 @@ class Dialog:
         return self.store.rules.replicated or self.commit_stamp == _UNREPLICATED_STAMP
 
     def _inferred_end_flags(self, reason: int) -> int:
-        """Return the record flags that mark a call's end as inferred from a timeout.
+        """Return the dialog record flags which say that a call was ended by a timeout, not by a
+        party's SIP message.
 
         The result is 0 if the end was not inferred, for example because a party sent BYE or a
         failure response.
@@ -611,7 +614,8 @@ class Dialog:
         )
 
     def _with_clock_step(self, draft: bytearray) -> bytearray:
-        """Return the dialog record `draft` with the current adjustment of the system clock added.
+        """Return the modified dialog record `draft` with a field that says how far the system clock
+        has been adjusted, so that the call's duration can be corrected.
 
         The adjustment is stored beside a changed answer or end time, unless `draft` already has a
         new one for that time.

@@ -1,4 +1,5 @@
-"""Read and write the extension fields and profiles of a dialog record without decoding it.
+"""Access to the optional named fields (extension fields) and the dialog profiles in an encoded
+dialog record.
 
 `extension_field` in decoded.py declares the names. An absent field and an empty one are the same.
 For fields with a fixed position, use record.py and the offsets in layout.py.

@@ -44,7 +44,8 @@ NO_CONTENT = RequestContent()
 
 
 def routing_to_party(party: Leg) -> DialogRouting:
-    """Return the routing to one party; raise `BadMessage` if its remote target is unknown.
+    """Return the Request-URI, Route, next hop and socket for an in-dialog request to `party`. Raise
+    `BadMessage` if its remote target is unknown.
 
     A party behind a NAT is sent to its real address instead of the private one in Contact.
     """

@@ -42,7 +42,8 @@ def real_address_for_contact(contact: bytes, known_private_uri: bytes, source: A
 def _choose_real_address(
     contact: bytes, private_host: bytes, private_port: int, source: Address
 ) -> bytes:
-    """Return the address to use instead of `contact`, or empty bytes if `contact` is usable.
+    """Return the source address to send to if a party is behind NAT, or empty bytes if its
+    `contact` is reachable.
 
     `private_host` and `private_port` are an address known to be wrong; the host may be empty.
     """
@@ -78,7 +79,7 @@ def caller_real_address(request: Message, source: Address) -> bytes:
 
 
 def sender_real_address(contact: bytes, request: Message, source: Address) -> bytes:
-    """Return the real address of a request's direct sender, using its Via to detect NAT.
+    """Return the source address of a request whose Via shows that its sender is behind NAT.
 
     Return empty bytes if `contact` is usable or the request came through another proxy.
     """

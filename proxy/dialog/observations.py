@@ -1,4 +1,5 @@
-"""Stores ACKs, BYEs and failure responses of calls whose record or 2xx only another node has.
+"""Handling of ACKs, BYEs and failure responses that arrive before another cluster node has
+replicated the call's dialog record or its 2xx. They are kept and applied later.
 
 An ACK proves that a call was answered, a 2xx tells where the callee is, and a BYE or a failure
 response proves that the call has ended. A node that cannot apply such an *observation* to a record
@@ -66,7 +67,7 @@ _OBSERVATION_KEY_SEPARATOR: Final = b"\0!"
 
 
 class CalleeAddress(NamedTuple):
-    """How to reach a callee, according to its 2xx; the fields are those of `Leg`."""
+    """A callee's address, Contact and route set, taken from its 2xx response."""
 
     destination: bytes
     real_address: bytes
@@ -75,7 +76,8 @@ class CalleeAddress(NamedTuple):
 
 
 class Observation(NamedTuple):
-    """A SIP message which proves that a call was answered or has ended.
+    """An ACK, BYE or final response that this node could not yet apply to its call's dialog record.
+    It proves that the call was answered or has ended.
 
     It is an ACK, the response to a BYE, or the final response to an INVITE. It is kept until it
     can be applied to the call's record, which may be on another node.
@@ -96,14 +98,18 @@ class Observation(NamedTuple):
 
     @property
     def key(self) -> bytes:
-        """The dialog table key under which this observed message is stored."""
+        """The key under which this ACK, BYE or response is kept in the dialog table until it can be
+        applied.
+        """
         name = b"%d %d %b %b" % (self.event, self.from_caller, self.did, self.callee_tag)
         name = b" ".join((name, *(self.callee or ())))
         return dialog_key(self.call_id, self.caller_tag) + _OBSERVATION_KEY_SEPARATOR + name
 
 
 def is_observation(payload: bytes) -> bool:
-    """Return True if a dialog table entry holds a stored SIP event (`Observation`), not a call."""
+    """Return True if a dialog table entry is not a call, but an ACK, BYE or response that waits to
+    be applied to one.
+    """
     return get_u32(payload, at.FLAGS_OFFSET) & at.IS_OBSERVATION_RECORD != 0
 
 
@@ -139,7 +145,8 @@ def on_unmatched_ack_or_bye(dialog: Dialog, event: int, cseq: int, status: int) 
 
 
 def apply_or_defer_observation(store: DialogStore, observation: Observation) -> Dialog | None:
-    """Apply an observed ACK, BYE or failure to its call's record, or keep it for a later attempt.
+    """Update a call's dialog record from an ACK, BYE or response, or keep the message until the
+    record has been replicated to this node.
 
     Return the call's dialog if this has ended the call.
     """
@@ -154,7 +161,8 @@ def apply_or_defer_observation(store: DialogStore, observation: Observation) -> 
 
 
 def apply_observation(store: DialogStore, observation: Observation) -> tuple[bool, Dialog | None]:
-    """Apply an observed ACK, BYE or failure to its call's record, if this node has that record.
+    """Update a call's dialog record from an ACK, BYE or response that could not be applied on
+    arrival, if this node has the record now.
 
     Return a pair: whether the observation can be discarded, and the call's dialog if this has ended
     the call.
@@ -206,7 +214,7 @@ def _store_observation(store: DialogStore, observation: Observation) -> bool:
 def _find_observed_call(
     store: DialogStore, observation: Observation
 ) -> tuple[Dialog, Observation] | None:
-    """Find the call that an observed message belongs to.
+    """Find the dialog of an ACK, BYE or response that matched no dialog record when it arrived.
 
     Return the call and the observation, whose caller and callee tags are swapped if necessary to
     match the call.
@@ -229,7 +237,7 @@ def _find_observed_call(
 
 
 def _belongs_to_call(observation: Observation, payload: bytes) -> bool:
-    """Return True if an observed message belongs to the call in the dialog record `payload`.
+    """Return True if an ACK, BYE or response belongs to the call in the dialog record `payload`.
 
     The Call-ID and tag are already known to match.
     """
@@ -244,7 +252,8 @@ def _belongs_to_call(observation: Observation, payload: bytes) -> bool:
 
 
 def _is_finally_applied(payload: bytes, observation: Observation) -> bool:
-    """Return True if a dialog record permanently reflects an observed ACK, BYE or response.
+    """Return True if the dialog record `payload` already contains the effect of an ACK, BYE or
+    response, so that the message need not be kept.
 
     That requires that no peer's copy of the record can still replace it.
     """
@@ -260,7 +269,9 @@ def _is_finally_applied(payload: bytes, observation: Observation) -> bool:
 def _record_after_observation(
     store: DialogStore, observation: Observation, payload: bytes
 ) -> bytes | None:
-    """Return a dialog record updated for an observed ACK, BYE or response; None if unchanged."""
+    """Return the dialog record `payload` updated for an ACK, BYE or response that is applied late;
+    None if nothing changes.
+    """
     if get_u32(payload, at.FLAGS_OFFSET) & at.CDR_STARTED:
         return None
     if observation.callee is not None:
@@ -349,7 +360,9 @@ def _record_after_failure(
 def _record_after_ack_or_bye(
     store: DialogStore, observation: Observation, payload: bytes
 ) -> bytearray | None:
-    """Return a dialog record updated for an observed ACK or BYE; None if nothing changes."""
+    """Return the dialog record `payload` updated for an ACK or BYE that is applied late; None if
+    nothing changes.
+    """
     is_ack, is_over = (
         observation.event == DialogEvent.ACK,
         payload[at.STATE_OFFSET] == DialogState.DELETED,
@@ -394,7 +407,9 @@ def _record_after_ack_or_bye(
 
 
 def _proves_missed_answer(payload: bytes, observation: Observation) -> bool:
-    """Return True if an ACK or BYE proves that an ended call was answered by an unrecorded 2xx."""
+    """Return True if an ACK or BYE shows that a call was answered although its ended dialog record
+    lacks that 2xx.
+    """
     if observation.event == DialogEvent.BYE and observation.from_caller:
         return False  # it may have ended an early dialog
     if get_u64(payload, at.ANSWERED_MS_OFFSET):  # by voicemail, for example
@@ -425,8 +440,8 @@ def _with_missed_answer(
 def _is_observed_before(
     observation: Observation, payload: bytes, time_offset: int, clock_step_field: bytes
 ) -> bool:
-    """Return True if an observed SIP message is older than a timestamp in a dialog record.
-    `time_offset` is the timestamp's offset in the record.
+    """Return True if an ACK, BYE or response arrived before the timestamp at `time_offset` in the
+    dialog record `payload`.
     """
     return observation.time_ms - observation.clock_step_ms < read_time_without_clock_step(
         payload, time_offset, clock_step_field
@@ -451,7 +466,8 @@ def _with_answer_time(payload: bytes, leg_offset: int, time_ms: int) -> bytes:
 def _with_observed_end(
     payload: bytes, leg_offset: int, observation: Observation
 ) -> bytearray | None:
-    """Return a dialog record whose end is corrected to an earlier BYE that a node has observed.
+    """Return a copy of a dialog record with its end time moved back to that of a BYE which is
+    applied late.
 
     The result is None unless the observation is such a BYE, on the call's last leg.
     """

@@ -1,4 +1,5 @@
-"""Timestamps that say how far the dialog table was in sync with its peers; they survive restarts.
+"""Persistent timestamps that say up to when this node has received the dialog records of its
+cluster peers.
 
 If a node has received every call created before some time, and now has no record of such a call,
 the call must have ended. This identifies the stale calls of a peer that was restored from a
@@ -65,7 +66,8 @@ class PeerSyncTimes:
         return get_u64(payload, at.CREATED_MS_OFFSET) < synced_at + OUTAGE_DETECTION_MS
 
     def may_fail_again_on_peer(self, payload: bytes, rules: DialogTrackingSettings) -> bool:
-        """Return True if another node may still consider a call ringing that has failed here.
+        """Return True if a call has failed on `node`, but the failure may not have been replicated,
+        so that another node still has the call as ringing.
 
         A peer that takes it over gets the callee's failure response again, and writes a CDR with a
         later end. That CDR is not delayed, because it is the only one if this node has died. An

@@ -82,7 +82,8 @@ def dialog_key(call_id: bytes, caller_tag: bytes) -> bytes:
 
 
 def dialog_gauge_weight(state: int) -> int:
-    """Return the amount that a dialog in `state` adds to the counts of early and active dialogs.
+    """Return the value that a dialog in `state` adds to the dialog table's combined counter of
+    early and active dialogs.
 
     Both counts share one integer: early dialogs in the low half, and active ones in the high half.
     """
@@ -231,7 +232,9 @@ def new_dialog_record(
     branch_hash: int,
     strings: tuple[bytes, ...],
 ) -> bytes:
-    """Return a new encoded record for an INVITE; `strings` must be in layout order."""
+    """Build the encoded dialog record for a new INVITE. `strings` are its string fields, in the
+    order of layout.py.
+    """
     size = HEADER_BYTES + _checked_total_length(strings)
     record = zeroed_buffer(size)
     p = record

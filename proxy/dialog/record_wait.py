@@ -1,4 +1,5 @@
-"""A limited wait for a dialog record that only an unreachable peer has.
+"""Deferral, for a few seconds, of SIP messages whose dialog record has not been replicated because
+a cluster peer is unreachable.
 
 A message that waits is dropped. Its retransmission may find the record here, or reach that peer.
 """

@@ -1,4 +1,5 @@
-"""Merging of dialog records between cluster nodes: the more advanced record wins (R11).
+"""Merging of the copies of a dialog record that two cluster nodes hold. The copy in which the call
+has progressed further wins (R11).
 
 A record (table 2) is replicated byte for byte as it is stored, because nothing in it is node-local.
 It counts as one part. Its version and its owner, the node that changed it last, serve as version
@@ -135,7 +136,9 @@ TOMBSTONE_FLAGS = CDR_STARTED | CDR_WRITTEN
 
 
 def make_dialog_tombstone(payload: bytes) -> bytearray:
-    """Return a mutable tombstone for an ended dialog: only its header, marked as finished."""
+    """Return the deletion marker (tombstone) for an ended dialog, as a mutable copy of its record's
+    header.
+    """
     draft = bytearray(payload[:HEADER_BYTES])
     p = draft
     p[LEG_COUNT_OFFSET] = 0
@@ -300,7 +303,8 @@ def _with_earlier_answer(
 def _copy_answer_details(
     winner: bytes, leg_offset: int, loser: bytes, loser_leg_offset: int
 ) -> bytes:
-    """Return the merged record `winner` with a leg's 2xx details from the discarded replica.
+    """Merge two nodes' copies of a dialog record: return `winner` with the callee's Contact, route
+    set and SDP filled in from the other copy.
 
     `leg_offset` and `loser_leg_offset` are the leg's offsets in `winner` and in the discarded
     replica `loser`.
@@ -556,7 +560,7 @@ class DialogCodec(RecordCodec):
         return flags & CDR_STARTED == 0 or body[STATE_OFFSET] == DELETED
 
     def highest_version(self, body: bytes) -> int:
-        """Return the record's version."""
+        """Return the replication version of the encoded dialog record `body`."""
         return get_u64(body, VERSION_OFFSET)
 
     def compute_fingerprints(self, body: bytes) -> int:

@@ -59,7 +59,9 @@ def routes_to_caller(request: Message) -> bytes:
 
 
 def routes_to_callee(response: Message, did: bytes) -> bytes:
-    """Return the route set towards the callee: the Record-Routes above ours, reversed."""
+    """Return the route set towards the callee: a response's Record-Route values above this server's
+    own, in reverse order.
+    """
     first = response.first_header_index(RECORD_ROUTE)
     if first < 0:
         return b""

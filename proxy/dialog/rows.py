@@ -334,7 +334,9 @@ _COLUMN_READERS: Final[dict[str, Callable[[DialogRecord, Leg, Any], None]]] = {
 
 
 def _encode_vars_column(record: DialogRecord) -> bytes:
-    """Return the `vars` column: version, encoded record and variables, trimmed to fit."""
+    """Build the `vars` column of a `dialog` table row from the record's version, the encoded record
+    and the dialog variables, omitting what does not fit.
+    """
     mark = b"%b%016x|" % (VARS_PREFIX, record.version)
     opensips_data = record.variables.get(OPENSIPS_DATA_VARIABLE, b"")
     pairs = [
@@ -387,7 +389,9 @@ def _encode_validated(record: DialogRecord) -> bytes:
 
 
 def _limit_variables(pairs: Iterable[tuple[bytes, bytes]]) -> dict[bytes, bytes]:
-    """Return the variables that fit within a record's size limits."""
+    """Return the dialog variables in `pairs` as a dict, without those that would exceed a dialog
+    record's size limit.
+    """
     limited: dict[bytes, bytes] = {}
     size = 0
     for name, value in pairs:

@@ -83,7 +83,8 @@ def active_session_timers(record: DialogRecord) -> SessionTimersByLeg:
 def record_session_refresh(
     record: DialogRecord, to_caller: bool, now: int, retry_after_s: int = 0
 ) -> bool:
-    """Record that this server refreshes the session with the caller (`to_caller`) or the callee.
+    """Restart a leg's session timer in the dialog record, because this server sends a session
+    refresh to the caller (if `to_caller`) or to the callee.
 
     Return False if that leg has no session timer. If `retry_after_s` is set, the next refresh is
     scheduled that many seconds from now instead, to retry after glare.

@@ -132,8 +132,8 @@ class DialogStore:
         return frozen_copy(dialog_id)
 
     def read_record(self, key: bytes) -> tuple[bytes | None, int]:
-        """Return the encoded dialog record for `key`, and the stamp that a later write must
-        present. The result is (None, 0) if the record is absent or corrupt.
+        """Return the encoded dialog record for `key` and its commit stamp, with which a later write
+        detects concurrent changes. The result is (None, 0) if the record is absent or corrupt.
         """
         payload = self.table.read(key)
         if payload is not None and not is_record_well_formed(payload):
@@ -164,7 +164,8 @@ class DialogStore:
         return is_dialog_long_overdue(payload, self.wall) and not self.cluster.has_tag(tag)
 
     def sharing_tag_epoch(self, payload: bytes) -> int:
-        """Return the current epoch of a dialog's sharing tag.
+        """Return a number that changes whenever a dialog's sharing tag (its high availability
+        group) fails over.
 
         The epoch changes when another node becomes active for the tag, so it reveals a failover.
         """
@@ -186,7 +187,8 @@ class DialogStore:
         return is_waiting and PeerSyncTimes(self.table).is_split_brain(self.wall_ms)
 
     def with_new_version(self, draft: bytearray, previous_version: int) -> bytes:
-        """Return the final bytes of a modified dialog record, marked as this node's change.
+        """Return the modified dialog record `draft` as bytes, with a new version number and this
+        node as its last writer.
 
         The record gets a new version above `previous_version`, so that replication prefers it to
         older copies.
@@ -238,7 +240,8 @@ class DialogStore:
         )
 
     def release_if_finished(self, key: bytes) -> bool:
-        """Remove an ended dialog from the table unless work on it is outstanding.
+        """Remove an ended dialog from the dialog table, unless cleanup such as sending a BYE or
+        releasing its media relay is still pending.
 
         Return False if the dialog still needs processing. True does not guarantee removal, because
         another process may have changed the record in the meantime.
@@ -291,7 +294,9 @@ class DialogStore:
             return False
 
     def count_commit_error(self, error: ShmError) -> None:
-        """Increment the counter for a failed commit."""
+        """Increment the statistics counter for a dialog record write that has failed with
+        `error`.
+        """
         timeout = isinstance(error, LockTimeout)
         self.counters.add(LOCK_TIMEOUTS if timeout else DIALOG_COMMITS_REFUSED, 1)
 

@@ -25,7 +25,9 @@ def parse_cdr_line(line: bytes) -> CdrFields:
 
 
 def is_cdr(value: object) -> bool:
-    """Return True if a JSON value has a dialog ID, and valid values in the fields that rank it."""
+    """Return True if a parsed JSON value is a CDR: a dict with a dialog ID and valid `end` and
+    `inferred` fields.
+    """
     if not isinstance(value, dict) or "did" not in value:
         return False
     end = value.get("end") or 0

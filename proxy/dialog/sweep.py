@@ -91,12 +91,14 @@ class DialogSweep:
         )
 
     def on_cleanup_due(self, dialog: Dialog) -> None:
-        """Handle an ended call that may still need BYEs or its media relay released; a no-op
-        here.
+        """Send an ended call's pending BYEs and release its media relay. This is a hook for
+        subclasses and does nothing by default.
         """
 
     def on_batch_done(self) -> None:
-        """Run after each batch of due dialogs has been handled; subclasses may override this."""
+        """Hook for subclasses that runs after each batch of dialogs with expired timers has been
+        handled.
+        """
 
     def on_sweep_done(self) -> None:
         """Run after all due dialogs have been handled; subclasses may override this."""
@@ -146,7 +148,8 @@ class DialogSweep:
             self.on_cleanup_due(dialog)
 
     def _apply_observation(self, observation_entry: Dialog) -> None:
-        """Apply a stored ACK, BYE or failure (observations.py) to the record of its call.
+        """Update a call's dialog record from an ACK, BYE or response that a node stored because it
+        lacked that record.
 
         Later sweeps retry it until it has been applied or no node can need it.
         """

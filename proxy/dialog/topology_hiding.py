@@ -1,4 +1,5 @@
-"""Topology hiding state of a call, and the Contact that replaces each party's own.
+"""The topology hiding state of a call, and the Contact with this server's address that replaces
+each party's real Contact.
 
     <sip:192.0.2.100:5060;did=1.2.3;th=2>       the state is in the dialog record
     <sip:192.0.2.100:5060;thinfo=kD0x…;th=2>    the state is encrypted in the URI
@@ -80,7 +81,9 @@ class TopologyHidingState:
         self.has_session_timers = self.is_b2bua and self.is_tracked
 
     def to_fields(self) -> list[bytes]:
-        """Return the constructor arguments, for serialization."""
+        """Return the topology hiding state as a list of byte strings, in the order of the
+        constructor's arguments.
+        """
         return [
             self.flags,
             self.call_id_prefix,
@@ -90,17 +93,19 @@ class TopologyHidingState:
         ]
 
     def dialog_id(self) -> bytes:
-        """Return the dialog ID carried in our Route."""
+        """Return the dialog ID from the `did` parameter of this server's own Route entry."""
         return find_parameter_value(self.own_routes, b";did=")
 
     def needs_callee_cseq_offset(self) -> bool:
-        """Return True if the callee of a B2BUA call has sent no request yet to set its CSeq
-        offset.
+        """Return True if the offset for renumbering the callee's CSeq in a B2BUA call is still
+        unknown, because the callee has sent no request yet.
         """
         return self.has_session_timers and not contains_text(self.flags, b"/")
 
     def cseq_offset(self, to_callee: bool) -> int:
-        """Return the offset subtracted from CSeq numbers sent to the callee or the caller."""
+        """Return the number that B2BUA mode subtracts from the CSeq of requests to the callee (if
+        `to_callee`) or to the caller.
+        """
         if not self.is_b2bua:
             return 0
         of_caller, _, of_callee = self.flags.strip(FLAG_LETTERS).partition(b"/")
@@ -139,7 +144,7 @@ def is_b2bua_record(payload: bytes) -> bool:
 
 
 def _read_hiding_field(payload: bytes) -> bytes:
-    """Return the topology hiding field of an encoded record.
+    """Return the serialized topology hiding state from the encoded dialog record `payload`.
 
     It is a list keyed by callee tag; the entry with an empty key applies to all callees.
     """
@@ -160,7 +165,8 @@ def _parse_hiding_state(
 
 
 def hiding_state_for_bridge(hiding: TopologyHidingState) -> TopologyHidingState:
-    """Return a copy of the hiding state for a party in a bridged call.
+    """Return the topology hiding state to use for a party after a transfer has bridged it to
+    another call.
 
     The routes stay hidden, but the party keeps its own Call-ID, tags and CSeq numbers.
     """

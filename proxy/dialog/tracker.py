@@ -194,7 +194,8 @@ class DialogTracker:
             )
 
     def _branch_hash(self, branch: bytes, request_uri: bytes) -> int:
-        """Return the hash that distinguishes INVITEs with the same Call-ID and tag.
+        """Return a hash of an INVITE's Via branch, which distinguishes INVITEs with the same
+        Call-ID and From tag.
 
         It is the same on every node, so that a peer recognizes the INVITE. RFC 2543 phones have no
         unique branch, so the Request-URI is used; they do not fork.
@@ -304,7 +305,8 @@ class DialogTracker:
         return found
 
     def _move_ended_dialog(self, key: bytes, payload: bytes, commit_stamp: int) -> bool:
-        """Move an ended dialog to a key of its own, so that a retried INVITE can use its key.
+        """Store an ended dialog under a different table key, to free its Call-ID and tag for a
+        retried INVITE.
 
         A caller retries with the same Call-ID and tag after a 407, for example (RFC 3261 §8.1.3.5).
         A crash between the two writes leaves two copies with one dialog ID. Return False if there

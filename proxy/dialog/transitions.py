@@ -157,7 +157,7 @@ def storable_sdp(message: Message) -> bytes:
 
 
 def is_setup_timeout_recently_reset(payload: bytes, store: DialogStore) -> bool:
-    """Return True if an unanswered call's setup timeout was renewed recently enough.
+    """Return True if an unanswered call's setup timeout was restarted within the last minute.
 
     The record then needs no write just to show that the call is still being handled.
     """
@@ -285,7 +285,9 @@ def _find_reusable_leg(payload: bytes) -> int:
 
 
 def _mark_answered(draft: bytearray, store: DialogStore, status: int, cancelled: bool) -> None:
-    """Mark a call as answered by its first 2xx and start its lifetime."""
+    """Mark the dialog record `draft` as answered after the first 2xx, and start the timer for the
+    maximum call duration.
+    """
     p = draft
     draft[STATE_OFFSET] = CONFIRMED_NA
     until = store.wall + get_u32(p, LIFETIME_OFFSET)

@@ -1,4 +1,6 @@
-"""Placeholder for a dialog whose BYE arrives before its record is replicated to this node."""
+"""A placeholder `Dialog` for handling a BYE that arrives before the call's record has been
+replicated to this node.
+"""
 
 from __future__ import annotations
 

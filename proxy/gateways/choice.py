@@ -201,7 +201,8 @@ class GatewaySelector:
         return [candidates[index], candidates[other + (other >= index)]]
 
     def _free_capacity_score(self, gateway: Gateway) -> float:
-        """Return a gateway's fraction of free capacity.
+        """Return the unused fraction of a gateway's concurrent call limit, as its score for load
+        balancing.
 
         Without a call limit, return minus its calls per unit of weight, so that fewer calls score
         higher.

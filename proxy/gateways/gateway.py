@@ -181,7 +181,8 @@ def _uri_host_port_params(uri: bytes) -> bytes:
 
 
 class GatewaySet:
-    """A set of interchangeable gateways; `order` is one of `ORDERS`.
+    """A group of interchangeable gateways for load balancing and failover. `order` is the selection
+    strategy, such as by weight.
 
     With `first_ignores_priority`, any member can be the first choice and priority only orders the
     failover, as in OpenSIPS' dispatcher.
@@ -198,8 +199,8 @@ class GatewaySet:
         self.cumulative_weights: list[int] = []  # cumulative weights of those members
 
     def compute_first_choices(self) -> list[Gateway]:
-        """Compute and return the gateways from which the first attempt is chosen when all are
-        up.
+        """Compute and return the gateways among which a call's first attempt is balanced, normally
+        those with the best priority.
         """
         self.first_choices, self.cumulative_weights = [], []
         lowest = min([gateway.priority for gateway in self.members]) if self.members else 0

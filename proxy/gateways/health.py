@@ -88,7 +88,8 @@ def suspend_gateway(table: GatewayTable, row: int, seconds: int, wall_ms: int) -
 
 
 def record_trial_call(table: GatewayTable, row: int, wall_ms: int) -> None:
-    """Note that a call is being sent to a gateway.
+    """Record that a call is being sent to a gateway, so that a gateway that is down gets no further
+    test call for a while.
 
     A gateway that is down gets one real call per interval as a test, so the next such call is
     postponed.

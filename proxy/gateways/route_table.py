@@ -85,7 +85,9 @@ class RouteTable:
 
     @property
     def extra_data(self) -> bytes:
-        """The additional data that was stored with the routing rules when the file was created."""
+        """The opaque bytes that the creator of the routing table file has stored beside the prefix
+        rules.
+        """
         return self.arena.copy(self._extra_data_offset, self._extra_data_bytes)
 
     def matching_prefixes(self, group: int, number: bytes) -> list[tuple[bytes, bytes]]:
@@ -134,5 +136,7 @@ def _prefix_key(group: int, prefix: bytes) -> bytes:
 
 
 def _record_size(length: int) -> int:
-    """Return the size of a record with `length` bytes of data, with header and padding."""
+    """Return the size in the routing table file of a record with `length` bytes of data, including
+    header and padding.
+    """
     return (_RECORD_HEADER_BYTES + length + 7) // 8 * 8

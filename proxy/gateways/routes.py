@@ -130,7 +130,9 @@ class DynamicRouter:
 def order_destinations(
     destinations: WeightedNames, order: str, random_float: UniformRandom
 ) -> list[str]:
-    """Return gateway and carrier names in listed order, or weighted at random if `order` is "W"."""
+    """Return gateway and carrier names in the order in which to try them: as listed, or shuffled by
+    weight if `order` is "W".
+    """
     if order != WEIGHTED_ORDER_LETTER:
         return [name for name, _ in destinations]
     left = list(destinations)

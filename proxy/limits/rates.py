@@ -20,7 +20,8 @@ def sliding_window_count(previous_count: int, current_count: int, elapsed: int, 
 
 
 def is_sampled(sequence_number: int, numerator: int, denominator: int) -> bool:
-    """Return True if the event with `sequence_number` falls into a sample.
+    """Return True for a fixed fraction of sequence numbers, to select that share of events
+    deterministically.
 
     Of any long run of consecutive numbers, the fraction `numerator`/`denominator` is selected,
     evenly spread. Multiples of the golden ratio achieve this for any fraction, even while the

@@ -62,7 +62,9 @@ class LocationErrorCounts:
 @cython.freelist(64)
 @cython.cclass
 class Binding:
-    """One registered contact of an AoR, with all its registrar state (R8)."""
+    """One registered contact of an address of record (AoR), with its expiry, Call-ID, CSeq, Path
+    and source address (R8).
+    """
 
     def __init__(self, contact: bytes, call_id: bytes = b"", cseq: int = 0) -> None:
         self.contact = contact

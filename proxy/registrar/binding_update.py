@@ -50,7 +50,8 @@ class BindingUpdate:
 
     @property
     def history_event_kind(self) -> int:
-        """The code of the history event for this update.
+        """The code that tells the registration history whether this REGISTER has added, moved or
+        removed a contact.
 
         It is 1 if a contact was added, 2 if one changed its address, 3 if one was removed, and 0
         for no event.
@@ -132,8 +133,8 @@ def _apply_contact(
 
 
 def _binding_with_key_fields(contact: ContactValue) -> Binding:
-    """Return a binding that has only a contact's URI, instance and reg-id, to record its
-    removal.
+    """Return a minimal `Binding` that identifies `contact` by its URI, +sip.instance and reg-id. It
+    serves to record the contact's removal.
     """
     binding = Binding(contact.uri)
     binding.instance = contact.instance

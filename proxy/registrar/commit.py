@@ -1,4 +1,4 @@
-"""Committing an AoR's record to the location table, with its expiry time and binding count."""
+"""Writing of an AoR's bindings to the shared location table."""
 
 from __future__ import annotations
 

@@ -27,7 +27,8 @@ def contact_id(aor: bytes, contact: bytes, call_id: bytes = b"") -> int:
 
 
 def contact_ids(aor: bytes, contacts: Iterable[tuple[bytes, bytes]]) -> list[int]:
-    """Return distinct IDs for a user's contacts, given as (contact, Call-ID or empty) pairs.
+    """Return a distinct value for OpenSIPS' `contact_id` column for each of a user's contacts.
+    `contacts` holds pairs of contact URI and Call-ID, where the Call-ID may be empty.
 
     `aor` is the AoR as OpenSIPS knows it: only the user name without `use_domain`.
     """

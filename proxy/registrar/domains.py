@@ -37,7 +37,7 @@ class Domains:
         self.add_hosts(machine_host_names)
 
     def add_hosts(self, hosts: Iterable[bytes]) -> None:
-        """Add host names of this machine."""
+        """Add host names of this machine to the names that count as local."""
         known = (*self.configured_domains, *self.machine_host_names)
         self.machine_host_names += [host for host in dict.fromkeys(hosts) if host not in known]
         self.load_rows(self.domain_table_rows)
@@ -80,7 +80,9 @@ class Domains:
         return self._find_domain_for_variant(host) if home is None else home
 
     def _find_domain_for_variant(self, host: bytes) -> bytes | None:
-        """Return the local domain for a subdomain or a non-canonical spelling, or None."""
+        """Return the local domain that `host` stands for if it is a subdomain, has a trailing dot
+        or is a non-canonical IPv6 address; otherwise None.
+        """
         if b":" in host:
             return self.domain_by_host.get(canonical_ipv6(host))
         if host.endswith(b"."):  # a fully qualified name (RFC 1034 §3.1)
@@ -104,8 +106,8 @@ class Domains:
         return aor_key(uri, self.local_domain_for_host(uri.host) or b"")
 
     def fallback_aors(self, uri: Uri) -> list[bytes]:
-        """Return the further AoRs to look up if a user has no binding, such as in other local
-        domains.
+        """Return the alternative AoRs to look up if `uri` has no binding, such as the same user in
+        other local domains.
         """
         found: list[bytes] = []
         if not uri.is_sip or not uri.user or self.local_domain_for_host(uri.host) is None:

@@ -17,7 +17,9 @@ BINDINGS_CODEC = BindingsCodec()
 
 
 class BindingExpiryCutoffs(NamedTuple):
-    """The times and the version that decide which bindings and removal markers have expired."""
+    """The limits by which an expiry scan decides which bindings and which tombstones (markers of
+    removed bindings) to delete.
+    """
 
     local_node_id: int  # this node's ID
     now: int  # Unix time

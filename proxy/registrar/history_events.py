@@ -12,7 +12,9 @@ EVENT_KINDS = (0, EventKind.REGISTERED, EventKind.MOVED, EventKind.UNREGISTERED)
 
 
 class RegistrationEventLogger:
-    """Writes added, moved and removed registrations to the event history, through the logger."""
+    """A logger that records in the event history when a contact registers, changes its address or
+    unregisters.
+    """
 
     def __init__(self, log: Any) -> None:
         self.log = log

@@ -293,8 +293,8 @@ class NatPingScheduler:
         return True
 
     def record_ping_responses(self, ping_ids: list[int], wall_ms: int) -> list[int]:
-        """Record the responses to the NAT pings `ping_ids`; return the IDs that other workers have
-        sent.
+        """Record that the NAT keepalive pings `ping_ids` got a response. Return the IDs of the
+        pings that this worker has not sent.
 
         Bits above the low 32 of each number are ignored.
         """

@@ -1,4 +1,5 @@
-"""The source hosts of a REGISTER, stored if its Contact or Path points to another host.
+"""Recording of the hosts that a REGISTER came from, for toll fraud checks on a Contact or Path that
+points elsewhere.
 
 The proxy needs this to decide whether a Contact or a Path may lead to a gateway
 (proxy/features/toll_fraud). Most bindings are reached at the source of their REGISTER and store

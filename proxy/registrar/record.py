@@ -166,7 +166,8 @@ def _is_tombstone(payload: bytes, offset: int) -> bool:
 
 
 def location_gauge_weight(payload: bytes, count: int) -> int:
-    """Return the amount that a location record adds to the table's statistics gauge.
+    """Return the value that a location record adds to the location table's running count of
+    bindings.
 
     That is its number of bindings. A record in which all bindings are removed adds
     `TOMBSTONE_GAUGE_VALUE` instead, so that one gauge counts both.
@@ -240,7 +241,9 @@ def contact_lines(payload: bytes, count: int, now: int) -> bytes:
 
 
 def _add_contact_line(draft: BytesBuilder, payload: bytes, offset: int, now: int) -> None:
-    """Append the Contact header line of the binding at `offset` to `draft`."""
+    """Append a Contact header line for the binding at `offset` of the location record `payload` to
+    the buffer `draft`.
+    """
     p = payload
     expires = get_u32(p, offset + EXPIRES_OFFSET)
     draft.add(b"Contact: <")

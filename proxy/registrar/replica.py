@@ -1,4 +1,5 @@
-"""Merging of an AoR's bindings between nodes: the union, with each binding's newer state (R11).
+"""Merging of an AoR's bindings between cluster nodes. The result has the bindings of both, each in
+its newer version (R11).
 
 A location record (table 1) is replicated as it is stored (`proxy/registrar/layout.py`). Two
 bindings are the same if they have the same nonzero reg-id and the same instance, ignoring case;
@@ -185,7 +186,9 @@ def _apply_wildcard_removal(
 
 
 def is_binding_older(payload: bytes, offset: int, other: bytes, other_offset: int) -> bool:
-    """Return True if one binding has a lower (version, origin) than another."""
+    """Return True if the binding at `offset` of `payload` has a lower version than the one in
+    `other`. The ID of the writing node breaks a tie.
+    """
     left = get_u64(payload, offset)
     right = get_u64(other, other_offset)
     if left != right:
@@ -335,8 +338,8 @@ class BindingsCodec(RecordCodec):
         return 0
 
     def hash_static_part(self, body: bytes) -> int:
-        """Return the hash of a location record's strings, which a registration refresh does not
-        change.
+        """Return a hash of the parts of a location record that a registration refresh leaves
+        unchanged, such as Contact and Call-ID.
         """
         p = body
         return hash_words(body, HEADER_BYTES + p[1] * BINDING_BYTES)
@@ -359,7 +362,8 @@ class BindingsCodec(RecordCodec):
         return draft.to_bytes()
 
     def expand_delta(self, body: bytes, local: bytes | None) -> bytes | None:
-        """Rebuild a full location record from the short form that a peer sent for a refresh.
+        """Rebuild a full location record from a delta, the short form without strings in which a
+        peer replicates a registration refresh.
 
         The omitted strings are taken from the local record `local`. The result is None if they do
         not match the hash that was sent. A full record is returned unchanged.

@@ -1,4 +1,5 @@
-"""Differences between the location table and its database rows, in both directions.
+"""Comparison of the in-memory location table with its database rows: which rows to write or delete,
+and which bindings to load.
 
 A row is deleted only if this node has removed its binding. Bindings that only the database has are
 loaded, and of two states of one binding the newer wins, wherever it is.

@@ -161,7 +161,9 @@ def read_kv_store_version(kv_store: Any) -> int:
 
 
 def parse_kv_store(kv_store: Any) -> dict[str, str]:
-    """Return the string values of a row's kv_store, ignoring everything else."""
+    """Parse the JSON in the `kv_store` column of a `location` row, and return its entries that have
+    string values.
+    """
     if not isinstance(kv_store, str):
         return {}
     try:

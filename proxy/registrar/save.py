@@ -195,7 +195,9 @@ class Registrar:
     def _refresh_binding(
         self, registration: Registration, payload: bytes, count: int, commit_stamp: int, offset: int
     ) -> RegisterResult | None:
-        """Refresh the binding at `offset`; return None on a commit conflict."""
+        """Renew the expiry of the binding at `offset` of an AoR's location record and write it.
+        Return None if another process has changed the record meanwhile.
+        """
         contact = registration.contacts[0]
         record = copy_with_refreshed_binding(
             payload,
@@ -218,7 +220,9 @@ class Registrar:
     def _update_bindings(
         self, registration: Registration, payload: bytes | None, count: int, commit_stamp: int
     ) -> RegisterResult | None:
-        """Decode the record, apply the whole REGISTER and commit; return None on a conflict."""
+        """Apply all contacts of a REGISTER to the AoR's location record and write it. Return None
+        if another process has changed the record meanwhile.
+        """
         stored = decode(payload) if count and payload is not None else []
         live = [binding for binding in stored if binding.is_live(registration.now)]
         rules = registration.rules
@@ -261,7 +265,9 @@ class Registrar:
 
 
 def _find_refreshed_binding(payload: bytes, count: int, registration: Registration) -> int:
-    """Return the offset of the binding that a REGISTER only refreshes, or 0 otherwise."""
+    """Return the offset in a location record of the binding that a REGISTER merely refreshes; 0 if
+    the REGISTER changes more than that.
+    """
     contact = registration.contacts[0]
     offset = find_contact_offset(payload, count, contact.uri)
     if (

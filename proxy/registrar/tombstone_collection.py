@@ -1,4 +1,5 @@
-"""Limit on the part of the location table that tombstone-only records may occupy.
+"""Deletion of tombstones (markers of removed bindings) when they take up too much of the location
+table.
 
 Tombstones stay until every node has them, so they accumulate while a node is down. Live
 registrations have priority. If there are too many tombstones or the table is nearly full, those
@@ -86,8 +87,8 @@ class TombstoneCollector:
             return False
 
     def _cutoff_version(self, count: int) -> int:
-        """Return a version number that is just above the `count` oldest tombstones of the last
-        scan.
+        """Return the version below which tombstones must be deleted in order to remove the `count`
+        oldest ones found in the last scan.
 
         The result is 0 if no tombstone is to be deleted.
         """

@@ -1,4 +1,4 @@
-"""Tombstones for removed bindings in a cluster (R11).
+"""Tombstones: markers that tell other cluster nodes that a binding has been removed (R11).
 
 Without a tombstone, a node that missed the removal would bring the binding back.
 

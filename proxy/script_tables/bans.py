@@ -1,4 +1,6 @@
-"""Cluster-wide address bans, replicated through a dedicated script table."""
+"""Cluster-wide bans of IP addresses, which are replicated as entries of a shared key-value table
+(script table).
+"""
 
 from __future__ import annotations
 

@@ -9,7 +9,9 @@ from proxy.versions.record_codec import RecordCodec
 
 
 class ScriptRecordCodec(RecordCodec):
-    """Replication codec for script table records, which are sent in their stored form."""
+    """The codec that validates and merges the records of policies' key-value tables (script tables)
+    for replication.
+    """
 
     def is_valid_body(self, body: bytes) -> bool:
         """Return True if `body` decodes as a valid record."""
@@ -20,7 +22,7 @@ class ScriptRecordCodec(RecordCodec):
         return True
 
     def highest_version(self, body: bytes) -> int:
-        """Return the highest version in the record."""
+        """Return the highest replication version in the encoded script table record `body`."""
         return decode(body).newest_version
 
     def compute_fingerprints(self, body: bytes) -> int:
@@ -45,7 +47,8 @@ class ScriptRecordCodec(RecordCodec):
     def remove_expired_parts(
         self, body: bytes, local_node_id: int, now_s: int, grace_s: int, tombstone_cutoff: int
     ) -> bytes | None:
-        """Return `body`, or None if the record has expired and its grace period is over.
+        """Return the encoded script table record `body` unchanged, or None if it expired at least
+        `grace_s` seconds ago.
 
         The tombstone of a removed or replaced permanent value can be dropped once every node has
         it.

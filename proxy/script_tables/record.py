@@ -1,4 +1,5 @@
-"""The record format of script tables: a text or number that nodes can merge in any order.
+"""The record format of policies' key-value tables (script tables). A record holds a text or an
+integer, and cluster nodes can merge their copies in any order.
 
 A record is a list of parts, each written by one node. A text value is that of the newest part. A
 number is the sum of all parts, so concurrent increments on different nodes are not lost. Only the
@@ -58,7 +59,7 @@ _NUMBER_LENGTH_MARKER: Final = 0xFFFF
 
 
 class RecordPart:
-    """The part of a script table value that one node has written.
+    """One cluster node's contribution to the value of a key in a script table.
 
     A counter is the sum of its parts, so concurrent increments on different nodes are not lost. A
     text value is that of the newest part.
@@ -91,7 +92,9 @@ class RecordPart:
 
     @property
     def merge_key(self) -> tuple[int, int, bool, TableValue]:
-        """The sort key that decides between two nodes' copies of this part (higher wins)."""
+        """The sort key that selects the newer of two replicas of this value in a merge; the higher
+        one wins.
+        """
         return self.change_count, self.expires_at_ms, self.is_number, self.value
 
 
@@ -122,7 +125,9 @@ class ScriptRecord:
 
     @property
     def newest_version(self) -> int:
-        """The highest version in the record."""
+        """The replication version of the newest value in this record, or that of its deletion if it
+        has no value.
+        """
         return (self.parts[-1].created_version if self.parts else self.invalid_up_to_version)[0]
 
     @property
@@ -134,8 +139,8 @@ class ScriptRecord:
         return self.latest_expiry_ms(self.invalidation_expires_at_ms)
 
     def latest_expiry_ms(self, at_least_ms: int) -> int:
-        """Return the time in ms at which the record's last value expires, but at least
-        `at_least_ms`.
+        """Return the latest expiry time in ms among the values that nodes have written to this
+        record, or `at_least_ms` if that is later.
         """
         for part in self.parts:
             at_least_ms = max(at_least_ms, part.expires_at_ms)
@@ -279,7 +284,7 @@ def _sorted_parts(parts: dict[NodeVersion, RecordPart]) -> tuple[RecordPart, ...
 
 
 def encode(record: ScriptRecord) -> bytes:
-    """Serialize a record for storage and replication."""
+    """Serialize a script table record for storage and replication."""
     size = _RECORD_HEADER_BYTES
     for part in record.parts:
         size += _PART_HEADER_BYTES + (

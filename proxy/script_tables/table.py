@@ -147,7 +147,9 @@ class ScriptTable:
         return now_ms + max(int(1_000 * lifetime_s), 1) if lifetime_s else NEVER_EXPIRES
 
     def _storage_key(self, key: Text) -> bytes:
-        """Return the storage key: the table prefix plus `key`, shortened by a hash if too long."""
+        """Return the key in shared memory for a policy's `key`. It starts with this table's prefix,
+        and a key that is too long is shortened with a hash.
+        """
         if not isinstance(key, (str, bytes)):
             raise TypeError(f"a table key must be str or bytes, not {key!r}")
         name = as_bytes(key)
@@ -157,7 +159,8 @@ class ScriptTable:
         return self._key_prefix + name
 
     def _update_record(self, key: Text, update: RecordUpdate) -> ScriptRecord:
-        """Replace the record of `key` with what the callback `update` returns, and return that.
+        """Atomically replace the record of `key` with the result of the callback `update`, and
+        return the new record.
 
         On a lock timeout the update is lost and counted.
         """

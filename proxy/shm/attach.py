@@ -198,7 +198,7 @@ def _repair_and_mark_chains(
 def _sweep_unlinked_slots(
     table: SharedHashTable, linked_slots: bytearray, damaged_buckets: bytearray
 ) -> tuple[int, int]:
-    """Deal with the slots that are in no hash chain after a crash.
+    """Recover or free the slots of a shared table that a crash has left outside all hash chains.
 
     A valid record whose bucket was damaged is put back into its chain, and every other such slot is
     freed. Return the number of freed slots and the number of recovered records.

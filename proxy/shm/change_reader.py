@@ -51,7 +51,9 @@ class TableChange:
 def make_table_change(
     table: int, key: bytes, stripe: int = -1, end_position: int = 0
 ) -> TableChange:
-    """Create a `TableChange` without a constructor call, for speed: every REGISTER needs one."""
+    """Create a `TableChange`, bypassing its constructor for speed because every REGISTER needs
+    one.
+    """
     change = TableChange.__new__(TableChange)
     change.table = table
     change.key = key
@@ -75,7 +77,8 @@ class ChangeReader:
         self._unpublished_since_ms = -1
 
     def skip_to_ring_head(self) -> None:
-        """Discard all unread entries of the change log and clear the `overrun` flag.
+        """Discard all unread entries of the shared log of table writes, and clear the flag which
+        says that entries were lost.
 
         Call this before rereading the tables in full, so that no change made during the reread is
         missed.

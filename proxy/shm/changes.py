@@ -1,4 +1,5 @@
-"""The change ring (R10): a shared memory log of the table and key of every commit.
+"""The change ring (R10): a ring buffer in shared memory that logs the table and key of every write,
+for replication and database storage.
 
 A writer appends an entry during its commit (about 50 ns), without a lock and without waiting for
 readers. An entry holds a key, never a value. Each reader has its own cursor and fetches the records
@@ -190,7 +191,8 @@ class ChangeRing:
         return self.arena.u64(_LOST_CHANGE_COUNT_OFFSET)
 
     def read_entry(self, position: int) -> int:
-        """Read the change ring entry at `position` and return a code for what was found.
+        """Read the entry at `position` of the shared log of table writes. Return one of the
+        `ENTRY_*` codes, which tells its type.
 
         A change to one record, or to a whole lock stripe, sets `table`, `key` and `next_position`;
         for a stripe, the key is its number. A skipped entry sets only `next_position`. The
@@ -289,13 +291,15 @@ class ChangeRing:
         return self.arena.u32(self._reader_state_offset(reader)) != 0
 
     def set_processed_position(self, reader: int, position: int) -> int:
-        """Record that a reader has stored or sent all changes before `position`."""
+        """Record that the reading process `reader` has written to the database, or replicated, all
+        table changes before `position`.
+        """
         self.arena.put_u64(self._reader_state_offset(reader) + _PROCESSED_POSITION_OFFSET, position)
         return 0
 
     def processed_position(self, reader: int) -> int:
-        """Return the ring position up to which the reading process `reader` has stored or sent the
-        logged changes.
+        """Return the ring position up to which the reading process `reader` has written the table
+        changes to the database, or replicated them.
         """
         return self.arena.u64(self._reader_state_offset(reader) + _PROCESSED_POSITION_OFFSET)
 

@@ -43,7 +43,8 @@ def mark_table_complete(table: SharedHashTable, now: float) -> None:
 
 
 def init_complete_since(table: SharedHashTable, now: float) -> None:
-    """Set, at startup, the time since which a table has lost no records.
+    """Initialise at server start the timestamp that says since when a shared table has lost no
+    records.
 
     The stored time is kept unless a power cut or damage has lost records, in which case it becomes
     `now`.
@@ -54,7 +55,8 @@ def init_complete_since(table: SharedHashTable, now: float) -> None:
 
 
 def copy_completeness_state(table: SharedHashTable, larger_table: SharedHashTable) -> None:
-    """Copy a table's data-loss bookkeeping to the larger table that replaces it.
+    """Copy the header fields with which record loss is detected from a shared table to the larger
+    table that replaces it.
 
     This is the time since which the table has lost no records, and the token stored at the last
     shutdown.
@@ -77,7 +79,8 @@ def record_shutdown(table: SharedHashTable, token: int, now: int) -> None:
 
 
 def last_shutdown(table: SharedHashTable) -> tuple[int, int]:
-    """Return the token and the time that were stored in a table at the last shutdown.
+    """Return the random token and the time that were written to a shared table at the server's last
+    clean shutdown.
 
     Both are 0 if the table has been used since, or was lost.
     """

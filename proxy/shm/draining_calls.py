@@ -40,7 +40,9 @@ class DrainingCalls:
 
     @staticmethod
     def create(path: str | None = None) -> DrainingCalls:
-        """Create an empty set; anonymous shared memory if `path` is None."""
+        """Create an empty set of Call-ID hashes in the file `path`, or in anonymous shared memory
+        if `path` is None.
+        """
         size = _HASH_SLOTS_OFFSET + _HASH_SLOTS_BYTES
         arena = layout.allocate_shared_file(path, size)
         layout.write_header(arena, FILE_KIND, FILE_LAYOUT, (HASH_SLOT_COUNT,))
@@ -95,7 +97,8 @@ class DrainingCalls:
             self.arena.put_u32(offset, _SLOT_REMOVED)
 
     def _find_slot(self, call_id_hash: int) -> int:
-        """Return the offset of a hash's slot, or of the free slot that ends the search.
+        """Return the offset of the hash table slot that holds `call_id_hash`, or else of the free
+        slot where it would go.
 
         `MAX_ENTRIES` guarantees that a free slot exists.
         """

@@ -144,7 +144,9 @@ class EventRing:
         )
 
     def newest_in_bucket(self, bucket: int) -> int:
-        """Return the position of a bucket's newest event, which may have been overwritten."""
+        """Return the ring position of the newest event in a bucket of the search index. That event
+        may have been overwritten since.
+        """
         return self.arena.u64(_INDEX_BUCKETS_OFFSET + 8 * bucket)
 
     def previous_in_bucket(self, position: int, bucket: int) -> int:

@@ -143,7 +143,8 @@ class FloodSourceTable:
         return _ALLOWED if least == 0 else _EVICTED_OTHER_SOURCE
 
     def _eviction_cost(self, offset: int, interval_number: int, now_ms: int) -> int:
-        """Return a score for keeping a source address in the flood table; the lowest is evicted.
+        """Return how important it is to keep the source address in the slot at `offset`. When its
+        bucket is full, the lowest score is evicted.
 
         The score is 0 for an unused or outdated slot, and otherwise the source's current datagram
         count. A banned source scores higher than any count.

@@ -119,7 +119,7 @@ class FlowTable:
         return self.process_index << 56 | slot << 32 | serial
 
     def set_peer_address(self, slot: int, sockaddr: bytes) -> None:
-        """Store the peer address of the connection in `slot`."""
+        """Store the remote socket address of the connection in `slot`."""
         self.arena.put_u16(_slot_offset(slot) + _SOCKADDR_LENGTH_OFFSET, len(sockaddr))
         self.arena.put(_slot_offset(slot) + _SOCKADDR_OFFSET, sockaddr)
 
@@ -211,7 +211,9 @@ class FlowTable:
 
 
 class FlowTables:
-    """The connection tables of all streams processes on this node."""
+    """The tables of open TCP, TLS and WebSocket connections of all processes on this node that
+    handle such connections.
+    """
 
     def __init__(self, tables: list[FlowTable]) -> None:
         self.tables = tables

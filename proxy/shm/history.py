@@ -134,7 +134,9 @@ class HistoryEvent(NamedTuple):
 
     @property
     def category(self) -> EventCategory:
-        """The category under which this event is listed."""
+        """The `EventCategory` under which operators can list this event, such as failures or lost
+        registrations.
+        """
         if self.kind in FAILURE_KINDS or self.code not in NON_FAILURE_CODES:
             return EventCategory.FAILURES
         if self.rejected_by.startswith(LIMIT_REJECTION_PREFIXES):
@@ -201,7 +203,8 @@ class HistoryEvent(NamedTuple):
         )
 
     def replaces(self, earlier: HistoryEvent) -> bool:
-        """Return True if this repeated call should replace the stored event `earlier`.
+        """Return True if this call event should overwrite `earlier`, the stored event of a previous
+        attempt at the same call.
 
         Replacing it keeps the newest Call-ID in the history. During a flood of rapid repeats the
         result is False, so that only the repeat count is increased.
@@ -268,7 +271,8 @@ class History(EventFile):
             position -= 8 * step
 
     def find_duplicate_or_repeat(self, event: HistoryEvent) -> tuple[int, HistoryEvent] | None:
-        """Find a recent stored event that is the same as `event` or that `event` repeats.
+        """Find a recent stored event with which `event` can be merged: the same event reported
+        twice, or an earlier occurrence of it.
 
         Return its position and the stored event, or None if there is none.
         """

@@ -116,7 +116,9 @@ def join_events(bodies: list[bytes]) -> bytes:
 
 
 def split_events(batch: bytes) -> list[bytes]:
-    """Return the complete events in a message from `join_events`."""
+    """Split a batch of length-prefixed history events into single encoded events, ignoring a
+    truncated last one.
+    """
     p = batch
     bodies = []
     offset = 2
@@ -144,7 +146,9 @@ def _text_offset(event: bytes, field_index: int) -> int:
 
 
 def is_answered_call(body: bytes) -> bool:
-    """Return True if `body` is the complete event of an answered call."""
+    """Return True if the encoded history event `body` is not truncated and describes an answered
+    call.
+    """
     p = body
     if len(body) < _TEXT_FIELDS_OFFSET or len(body) < _text_offset(p, _TEXT_FIELD_COUNT):
         return False
@@ -172,7 +176,8 @@ def add_answered_call(ring: EventRing, body: bytes) -> bool:
 
 
 def list_similar_events(ring: EventRing, body: bytes, depth: int) -> list[tuple[int, bytes]]:
-    """Return the position and body of each recent event that `body` may duplicate or repeat.
+    """Return (position, encoded event) for each recent history event with the same kind and parties
+    as the encoded event `body`.
 
     The newest `depth` events of the user's index bucket are searched.
     """
@@ -197,7 +202,9 @@ def list_similar_events(ring: EventRing, body: bytes, depth: int) -> list[tuple[
 
 
 def _have_same_parties(body: bytes, other_body: bytes) -> bool:
-    """Return True if two events have the same kind, user and other party."""
+    """Return True if two encoded history events are of the same kind and involve the same two
+    parties.
+    """
     if len(other_body) < _TEXT_FIELDS_OFFSET or body[0] != other_body[0]:
         return False
     return _have_same_text(body, other_body, _USER_FIELD) and _have_same_text(

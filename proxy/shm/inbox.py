@@ -1,4 +1,5 @@
-"""A worker's inbox: a shared ring of the datagrams that other workers received for it.
+"""A worker's inbox: a ring buffer in shared memory through which other workers pass it the
+datagrams of its calls.
 
 Producers append under a robust lock, and the single consumer (the owner) reads without one. Storing
 the head commits a message, so a producer that dies leaves nothing to repair. The tail advances
@@ -257,8 +258,8 @@ class Inbox:
         return False
 
     def cancel_wakeup_request(self) -> int:
-        """Cancel the request of the process that reads this inbox to be woken by the next
-        message.
+        """Tell senders that the process which reads this inbox is awake, and so needs no wake-up
+        for the next message.
         """
         self.arena.put_u32(
             _WAKEUP_REQUEST_OFFSET,

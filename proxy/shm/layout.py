@@ -136,7 +136,9 @@ class TableCheckReport(NamedTuple):
         return not self.errors
 
     def labelled_counts(self) -> dict[str, int]:
-        """Return the table's statistics with labels for the operator."""
+        """Return the checked table's record and slot counts as a dict, keyed by the labels that the
+        operator sees.
+        """
         found = {"records": self.records}
         if self.kind == "location":
             removed, contacts = divmod(self.gauge_total, TOMBSTONE_GAUGE_VALUE)
@@ -197,7 +199,9 @@ def write_header(
     boot_id: bytes = b"",
     created_at: int = 0,
 ) -> None:
-    """Write a new file's header. The magic comes last, so an incomplete file is rejected."""
+    """Write the header of a new shared memory file. The magic number is written last, so that an
+    incomplete file is rejected.
+    """
     arena.put_u32(8, HEADER_VERSION)
     arena.put(_FILE_KIND_OFFSET, kind.ljust(16, b"\0"))
     arena.put_u64(_LAYOUT_HASH_OFFSET, hash64(layout.encode(), HEADER_VERSION))

@@ -67,7 +67,9 @@ _ACCEPTED_WITH_EVICTION = ACCEPTED_WITH_EVICTION
 
 
 class NonceUsage(NamedTuple):
-    """The usage state of one nonce, in a form that can be sent to another node."""
+    """The nonce counts (`nc`) that have been used with one digest nonce, in a form that can be sent
+    to another node.
+    """
 
     serial: int
     issued_ms: int
@@ -198,7 +200,7 @@ class NonceTable:
         return sum(self.arena.u64(offset + _EVICTION_COUNT_OFFSET) for offset in ends)
 
     def close(self) -> None:
-        """Unmap the table."""
+        """Unmap the nonce table's shared memory."""
         self.arena.close()
 
     def _checked_created_ms(self, now_s: int) -> int:

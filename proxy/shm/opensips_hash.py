@@ -46,7 +46,8 @@ def opensips_dialog_id(did: bytes, call_id: bytes, size: int) -> bytes:
 
 
 def shared_dialog_id(did: bytes, common_id: int) -> bytes:
-    """Return a dialog ID that works on either node if two nodes handle the same INVITE.
+    """Return a variant of the dialog ID `did` that is the same on all cluster nodes that handle one
+    INVITE.
 
     The low 31 bits of `did` are replaced by `common_id`, a number that is equal on all nodes. The
     ID then finds the dialog record of either node. An ID that is not in OpenSIPS format is returned

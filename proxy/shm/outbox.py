@@ -72,7 +72,8 @@ class EventOutbox(EventFile):
 
     @property
     def processed_until_ms(self) -> int:
-        """The wall-clock time in ms up to which the writing process has handled all events.
+        """The wall-clock time in ms up to which the process that fills this outbox has handled all
+        events.
 
         It is stored in the file, so that it survives a restart of that process.
         """

@@ -27,7 +27,8 @@ class PipeHashIndex:
         self._hash_seed = seed
 
     def clear_deletion_markers(self, index: int) -> int:
-        """Clear the markers of deleted pipes in the hash index, up to position `index`.
+        """Free the slots that deleted rate limits (pipes) have left in the open-addressing hash
+        index, up to the position `index`.
 
         This keeps failed lookups short. Markers on the probe path of a live pipe stay, and no entry
         moves, so concurrent lookups still succeed.
@@ -49,7 +50,8 @@ class PipeHashIndex:
         return 0
 
     def _probe_length(self, index: int) -> int:
-        """Return how many index positions a lookup examines to find the pipe at position `index`.
+        """Return how many slots of the hash index a lookup probes to find the rate limit (pipe) at
+        the position `index`.
 
         Return 0 if that position of the hash index holds no rate limit pipe.
         """

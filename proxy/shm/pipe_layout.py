@@ -110,7 +110,7 @@ class PipeFileGeometry(NamedTuple):
 
 
 def compute_pipe_file_geometry(capacity: int, timing: PipeTiming) -> PipeFileGeometry:
-    """Compute the geometry of a file for `capacity` pipes."""
+    """Compute the sizes and offsets in a shared memory file for `capacity` rate limit pipes."""
     slots = timing.window_slots
     if capacity < 1 or not 1 <= slots <= bounds.MAX_PIPE_SLOTS or timing.timer_interval < 1:
         raise ShmError(f"pipes: {capacity} with {slots} slots each are not possible")

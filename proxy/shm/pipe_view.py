@@ -73,7 +73,7 @@ def declare_pipe(
 def list_pipes(
     pipes: RateLimitTable, now_ms: int, algorithm: int | None = None
 ) -> list[PipeSnapshot]:
-    """Return all pipes, or those with one algorithm, sorted by name."""
+    """Return all rate limit pipes, or those that use one algorithm, sorted by name."""
     return sorted(
         _read_pipe_snapshot(pipes, entry, now_ms)
         for entry in pipes.all_pipe_offsets()
@@ -82,7 +82,7 @@ def list_pipes(
 
 
 def has_pipe_with_algorithm(pipes: RateLimitTable, algorithm: int) -> bool:
-    """Return True if any pipe uses this algorithm."""
+    """Return True if any rate limit pipe uses this algorithm."""
     return any(
         pipes.arena.u32(entry + at.ALGORITHM_OFFSET) == algorithm
         for entry in pipes.all_pipe_offsets()
@@ -90,7 +90,7 @@ def has_pipe_with_algorithm(pipes: RateLimitTable, algorithm: int) -> bool:
 
 
 def dump_pipe(pipes: RateLimitTable, name: bytes, now_ms: int) -> PipeDump | None:
-    """Return the full state of the named pipe, or None if it does not exist."""
+    """Return the full state of the named rate limit pipe, or None if it does not exist."""
     entry = pipes.find_pipe_offset(name)
     if not entry:
         return None
@@ -113,7 +113,9 @@ def _window_counts(pipes: RateLimitTable, entry: int, now_ms: int) -> list[int]:
 
 
 def reset_pipe(pipes: RateLimitTable, name: bytes) -> bool:
-    """Reset a pipe's local counts, but not those of peers; return False if it does not exist."""
+    """Reset a rate limit pipe's local counts, keeping the peers'; return False if it does not
+    exist.
+    """
     entry = pipes.find_pipe_offset(name)
     if not entry:
         return False
@@ -242,7 +244,7 @@ def _is_peer_count_fresh(packed_count: int, now_ms: int) -> bool:
 
 
 def _counts_by_peer(pipes: RateLimitTable, entry: int, now_ms: int) -> dict[int, int]:
-    """Return the unexpired counts of peer nodes for a pipe, by node ID."""
+    """Return the request count that each peer node recently reported for a rate limit pipe."""
     counts = {}
     for index in range(bounds.MAX_PIPE_NODES):
         where = entry + at.PEER_COUNTS_OFFSET + index * at.PEER_COUNT_BYTES

@@ -98,7 +98,9 @@ class RateLimitTable:
 
     @staticmethod
     def from_arena(arena: Arena) -> RateLimitTable:
-        """Return the pipe table in an existing mapping, without modifying it."""
+        """Attach to the rate limit table in an existing shared memory mapping, without modifying
+        it.
+        """
         header = layout.read_header(arena, pipe_layout.FILE_KIND, pipe_layout.FILE_LAYOUT)
         words = header.geometry
         timing = PipeTiming(words[1], words[2], words[3], bool(words[4]), words[5])
@@ -318,7 +320,9 @@ class RateLimitTable:
     # -- lookup, creation and removal ---------------------------------------------------------
 
     def find_pipe_offset(self, name: bytes) -> int:
-        """Return the offset of a pipe's entry, or 0 if it does not exist. Takes no lock."""
+        """Return the offset of a rate limit pipe's entry, or 0 if it does not exist. Takes no
+        lock.
+        """
         if len(name) > _NAME_BYTES:
             name = self._shorten_pipe_name(name)
         tag = self._find_in_hash_index(name)
@@ -354,7 +358,9 @@ class RateLimitTable:
         return name[: _NAME_BYTES - 17] + b"~%016x" % hash64(name, 0)
 
     def find_or_create_pipe(self, name: bytes, limit: int, algorithm: int, now_ms: int) -> int:
-        """Return the offset of a pipe's entry, creating it if needed; 0 if that fails."""
+        """Return the offset of a rate limit pipe's entry, creating it if needed; 0 if that
+        fails.
+        """
         if len(name) > _NAME_BYTES:
             name = self._shorten_pipe_name(name)
         if not self._lock():
@@ -490,7 +496,7 @@ class RateLimitTable:
         return 0
 
     def all_pipe_offsets(self) -> list[int]:
-        """Return the entry offsets of all pipes."""
+        """Return the shared memory offsets of the entries of all rate limit pipes."""
         found = []
         for index in range(self.hash_index):
             number = self.arena.u64(_HASH_INDEX_OFFSET + 8 * index) & _MASK32
@@ -513,5 +519,5 @@ class RateLimitTable:
 
     @property
     def pipe_count(self) -> int:
-        """The number of pipes in the table."""
+        """The number of rate limit pipes in the table."""
         return self.arena.u32(_PIPE_COUNT_OFFSET)

@@ -140,7 +140,9 @@ class ProcessTable:
 
     @staticmethod
     def from_arena(arena: Arena) -> ProcessTable:
-        """Return the process table in an existing mapping, without modifying it."""
+        """Attach to the process table in an existing shared memory mapping, without modifying
+        it.
+        """
         header = layout.read_header(arena, FILE_KIND, FILE_LAYOUT)
         slots = ProcessTable(arena, header.geometry[0], header.geometry[1])
         layout.raise_if_header_mismatch(

@@ -88,7 +88,9 @@ class ProfileTable:
 
     @staticmethod
     def from_arena(arena: Arena) -> ProfileTable:
-        """Return the profile table in an existing mapping, without modifying it."""
+        """Attach to the dialog profile table in an existing shared memory mapping, without
+        modifying it.
+        """
         header = layout.read_header(arena, FILE_KIND, FILE_LAYOUT)
         groups, members = header.geometry[:2]
         layout.raise_if_header_mismatch(
@@ -109,7 +111,7 @@ class ProfileTable:
         now: int,
         may_be_member: bool = False,
     ) -> bool:
-        """Add a dialog to a profile group (a dialog profile with one value) if its limit allows.
+        """Add a dialog to a dialog profile, unless that would exceed the profile's call limit.
 
         Return False if the group already has `limit` dialogs; a limit of 0 means unlimited. Call
         this once per dialog, or pass `may_be_member` so that an existing member is not added twice.
@@ -159,7 +161,8 @@ class ProfileTable:
     def store_peer_count(
         self, key: bytes, node: int, incarnation: int, count: int, expires_at: int, now: int
     ) -> bool:
-        """Store the number of dialogs that a peer node has in a dialog profile with one value.
+        """Store the number of dialogs that a peer node reports for the profile name and value
+        `key`.
 
         Return False if the report predates that node's last restart, or if there is no room for
         another peer's count.
@@ -192,7 +195,7 @@ class ProfileTable:
     # -- lock-free queries --------------------------------------------------------------------
 
     def member_count(self, key: bytes, now: int) -> int:
-        """Return the cluster-wide number of dialogs in a dialog profile with one value (`key`)."""
+        """Return the number of dialogs on all nodes that have the profile name and value `key`."""
         hash32 = self.hash_group_key(key)
         while True:
             group = self._find_group(key, hash32)
@@ -239,14 +242,14 @@ class ProfileTable:
         return found
 
     def list_members(self, key: bytes) -> list[bytes]:
-        """Return the IDs of this node's dialogs in a dialog profile with one value (`key`)."""
+        """Return the IDs of this node's dialogs that have the profile name and value `key`."""
         return [
             self.arena.copy(offset + _DIALOG_ID_OFFSET, 16) for offset in self._member_offsets(key)
         ]
 
     def list_dialog_hashes(self, key: bytes) -> list[int]:
-        """Return the hashes of the dialog keys of this node's dialogs in a dialog profile with one
-        value (`key`). They locate the records in the dialog table.
+        """Return the hashes that locate, in the dialog table, this node's dialogs with the profile
+        name and value `key`.
         """
         return [
             self.arena.u32(offset + _DIALOG_HASH_OFFSET) for offset in self._member_offsets(key)
@@ -402,7 +405,8 @@ class ProfileTable:
     def _write_intent(
         self, stripe_offset: int, op: int, group: int, member: int, old_count: int
     ) -> int:
-        """Record that a dialog is about to be added to or removed from a profile group.
+        """Record that a dialog is about to be added to or removed from a profile, for crash
+        recovery.
 
         If this process crashes midway, the next holder of the lock uses the record to correct the
         group's count. The operation code is written last, because it marks the record as valid.
@@ -440,7 +444,9 @@ class ProfileTable:
         return found
 
     def _find_group(self, key: bytes, hash32: int) -> int:
-        """Return the table index of a dialog profile with one value, or `NO_GROUP` if absent."""
+        """Return the index of the table entry for the profile name and value `key`, or -1 if
+        absent.
+        """
         mask = self.group_capacity - 1
         first = hash32 & mask
         if self._group_has_key(first, key, hash32):
@@ -470,7 +476,7 @@ class ProfileTable:
         )
 
     def _create_group(self, key: bytes, hash32: int) -> int:
-        """Create the entry for a dialog profile with one value (`key`) and return its index.
+        """Create the table entry for the profile name and value `key`, and return its index.
 
         The lock for the key's hash must be held.
         """

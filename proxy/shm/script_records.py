@@ -1,4 +1,6 @@
-"""Shared storage for a policy's script table, keyed by table name, a zero byte and the key."""
+"""Shared memory storage for a policy's key-value table. Each record key consists of the table name,
+a zero byte and the policy's key.
+"""
 
 from __future__ import annotations
 

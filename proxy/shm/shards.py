@@ -36,7 +36,9 @@ class ShardTable:
 
     @staticmethod
     def from_arena(arena: Arena) -> ShardTable:
-        """Return the shard table in an existing mapping, without modifying it."""
+        """Attach to the Call-ID-to-worker table in an existing shared memory mapping, without
+        modifying it.
+        """
         header = layout.read_header(arena, FILE_KIND, FILE_LAYOUT)
         layout.raise_if_header_mismatch(
             arena,

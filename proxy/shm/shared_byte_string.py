@@ -41,7 +41,7 @@ class SharedByteString:
 
     @staticmethod
     def from_arena(arena: Arena) -> SharedByteString:
-        """Return the shared byte string in an existing memory mapping, without modifying it."""
+        """Attach to the byte string in an existing shared memory mapping, without modifying it."""
         layout.raise_if_header_mismatch(
             arena, layout.read_header(arena, FILE_KIND, FILE_LAYOUT).geometry[0] != arena.size
         )
@@ -64,7 +64,7 @@ class SharedByteString:
         self.arena.put_u32(_CHANGE_SERIAL_OFFSET, serial)  # commit point
 
     def read(self) -> bytes:
-        """Return the current text, or b"" before the first write."""
+        """Return the stored bytes, or b"" if nothing has been written yet."""
         for _ in range(_MAX_READ_ATTEMPTS):
             serial = self.arena.u32(_CHANGE_SERIAL_OFFSET)
             offset = _BUFFERS_OFFSET + (serial & 1) * self.buffer_bytes

@@ -100,7 +100,9 @@ class SharedClusterState:
     def from_arena(
         arena: Arena, node: int, tags: Sequence[str] = (), clusters: Sequence[int] = (1,)
     ) -> SharedClusterState:
-        """Return the shared cluster state in an existing memory mapping, without modifying it."""
+        """Attach to the cluster state in an existing shared memory mapping, without modifying
+        it.
+        """
         header = layout.read_header(arena, FILE_KIND, FILE_LAYOUT)
         layout.raise_if_header_mismatch(
             arena,
@@ -215,7 +217,8 @@ class SharedClusterState:
         self.arena.put_u64(offset, word)
 
     def peer_state(self) -> int:
-        """Return whether a peer node may have dialog updates that this node has not received.
+        """Return a `PEERS_*` constant that tells whether this node may be missing a peer's dialog
+        updates.
 
         `PEERS_IN_SYNC` means no, or that the wait for them has timed out. `PEERS_RESYNC_PENDING`
         means that a peer is unreachable or has just reconnected. `PEERS_UNREACHABLE_ISOLATED` means
@@ -226,7 +229,8 @@ class SharedClusterState:
         return state
 
     def set_peer_state(self, state: int) -> None:
-        """Publish whether a peer node may have dialog updates that this node has not received.
+        """Publish to the other processes whether this node may be missing dialog updates from a
+        peer.
 
         `state` is one of the `PEERS_*` constants. Only the clusterer process may call this.
         """

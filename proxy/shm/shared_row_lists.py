@@ -41,7 +41,9 @@ class SharedRowLists:
 
     @staticmethod
     def create(path: str | None, lists: int, max_list_bytes: int) -> SharedRowLists:
-        """Create the file with `lists` empty lists of `max_list_bytes` bytes each."""
+        """Create the shared memory file for `lists` database table copies of up to `max_list_bytes`
+        each.
+        """
         max_list_bytes = (max_list_bytes + 63) & ~63
         size = _ROW_LISTS_OFFSET + lists * (
             layout.CACHE_LINE_BYTES + 2 * (_BUFFER_HEADER_BYTES + max_list_bytes)
@@ -61,14 +63,16 @@ class SharedRowLists:
 
     @staticmethod
     def from_arena(arena: Arena) -> SharedRowLists:
-        """Return the row lists in an existing mapping, without modifying it."""
+        """Attach to the database table copies in an existing shared memory mapping, without
+        modifying them.
+        """
         geometry = layout.read_header(arena, FILE_KIND, FILE_LAYOUT).geometry
         page = SharedRowLists(arena, geometry[0], geometry[1])
         layout.raise_if_header_mismatch(arena, page._list_offset(page.list_count) != arena.size)
         return page
 
     def generation(self, list_index: int) -> int:
-        """Return the version of the row list with the index `list_index`.
+        """Return the version number of the shared copy of a database table.
 
         The version changes whenever the rows are replaced. It is 0 if they were never stored.
         """

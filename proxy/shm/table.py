@@ -269,7 +269,7 @@ class SharedHashTable(HashChains):
 
     @property
     def gauge_total(self) -> int:
-        """The table's statistics total: the sum of a count that is stored with each record.
+        """The sum over all records of a per-record count that is kept for statistics.
 
         What is counted depends on the table. In the location table it is the live bindings.
         """

@@ -1,4 +1,6 @@
-"""IDs of the tables and readers in the change ring. An ID is never reused."""
+"""Numeric IDs of the shared tables, and of the processes that read their change log. An ID is never
+reused.
+"""
 
 from typing import Final
 

@@ -91,7 +91,7 @@ class WorkerTable:
 
     @staticmethod
     def from_arena(arena: Arena) -> WorkerTable:
-        """Return the worker table in an existing mapping, without modifying it."""
+        """Attach to the worker table in an existing shared memory mapping, without modifying it."""
         header = layout.read_header(arena, FILE_KIND, FILE_LAYOUT)
         layout.raise_if_header_mismatch(
             arena,
@@ -138,7 +138,7 @@ class WorkerTable:
         self.arena.put_u32(offset + _ACKED_VERSION_OFFSET, self.version)
 
     def set_command(self, worker_slot: int, command: WorkerCommand) -> None:
-        """Set the command for the worker in a slot."""
+        """Set what the supervisor tells a worker to do, such as serve, drain or exit."""
         self.arena.put_u32(_slot_offset(worker_slot) + _COMMAND_OFFSET, command)
 
     def set_stopping(self) -> None:
@@ -170,7 +170,9 @@ class WorkerTable:
         self.arena.put_u64(_slot_offset(worker_slot) + _DROP_BASELINE_OFFSET, drop_count & _MASK64)
 
     def socket_drop_baseline(self, worker_slot: int) -> int | None:
-        """Return the stored baseline drop count of a worker's sockets, or None if unset."""
+        """Return the kernel's drop count from which a worker's socket drops are counted; None if
+        unset.
+        """
         word = self.arena.u64(_slot_offset(worker_slot) + _DROP_BASELINE_OFFSET)
         if word == _DROP_BASELINE_UNSET:
             return None
@@ -183,7 +185,9 @@ class WorkerTable:
     # -- read by any process -----------------------------------------------------------------------
 
     def get_command(self, worker_slot: int) -> WorkerCommand:
-        """Return the current command for the worker in a slot."""
+        """Return what the supervisor currently tells a worker to do, such as serve, drain or
+        exit.
+        """
         return WorkerCommand(self.arena.u32(_slot_offset(worker_slot) + _COMMAND_OFFSET))
 
     @property
@@ -192,7 +196,9 @@ class WorkerTable:
         return self.arena.u32(_IS_STOPPING_OFFSET) != 0
 
     def phase(self, worker_slot: int) -> WorkerPhase:
-        """Return the phase that the worker in a slot has reported."""
+        """Return the lifecycle phase, such as serving or draining, that a worker has last
+        reported.
+        """
         return WorkerPhase(self.arena.u32(_slot_offset(worker_slot) + _PHASE_OFFSET))
 
     def acknowledged_version(self, worker_slot: int) -> int:
@@ -210,7 +216,8 @@ class WorkerTable:
         return self.arena.u64(_slot_offset(worker_slot) + _LISTENER_MASK_OFFSET)
 
     def generation(self, worker_slot: int) -> int:
-        """Return the generation of the worker in the slot `worker_slot`.
+        """Return the generation number of a worker, which tells old workers from their
+        replacements.
 
         Workers that were started together have the same generation number. The value is meaningless
         for an empty slot.

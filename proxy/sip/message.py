@@ -1,4 +1,4 @@
-"""The SIP message parser, which stores offsets into the datagram instead of copies (R6)."""
+"""The SIP message parser, which stores offsets into the datagram instead of copying values."""
 
 from __future__ import annotations
 

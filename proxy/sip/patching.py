@@ -1,4 +1,4 @@
-"""Builders for outgoing messages that copy unchanged parts of the received one (R6)."""
+"""Builders for outgoing SIP messages, which copy the unchanged parts of a received message."""
 
 from __future__ import annotations
 
@@ -282,7 +282,9 @@ class MessageEdits:
         return 0
 
     def apply(self, draft: BytesBuilder, message: Message) -> bytes:
-        """Append the message's edited headers and body to `draft`, and return the result."""
+        """Append the message's headers and body to the buffer `draft` with all edits applied, and
+        return the resulting bytes.
+        """
         data = message.data
         copied_end = message.first_line_end
         for index in range(self.count):

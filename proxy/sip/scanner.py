@@ -59,7 +59,8 @@ def classify_datagram(data: bytes) -> int:
 
 
 def is_stateless_request(data: bytes) -> bool:
-    """Return True if a datagram is probably a request that any worker can handle statelessly.
+    """Return True if a datagram looks like a request that any worker may handle, whatever its
+    Call-ID.
 
     These are REGISTER, and OPTIONS without a user part (keepalives).
     """

@@ -61,7 +61,7 @@ class ProvisionedRecordState(NamedTuple):
 
 
 def record_id_for_key(table: str, key: Sequence[object]) -> int:
-    """Return the id of a record: a hash of its table name and key."""
+    """Return the numeric ID of a provisioned record, which is a hash of its table name and key."""
     return _hash_text("\x1f".join([table, *map(str, key)]))
 
 
@@ -89,7 +89,8 @@ def _hash_text(text: str) -> int:
 
 
 def initial_record_version(node: int) -> int:
-    """Return the version for records that existed before replication started.
+    """Return the version assigned to provisioned records that existed before replication was
+    enabled.
 
     Any later change wins over it. Between two initial versions, the lowest node id wins.
     """
@@ -117,7 +118,9 @@ class ProvisionedRecordIndex:
         self.bucket_checksums = array("Q", bytes(8 * BUCKET_COUNT))
 
     def set_record_state(self, table: str, record_id: int, state: ProvisionedRecordState) -> None:
-        """Store the new state of a record and update its bucket's checksum."""
+        """Store a provisioned record's version and checksums, and update the checksum of its
+        bucket.
+        """
         former = self.tables[table].get(record_id)
         if former is not None:
             self._xor_into_bucket_checksum(record_id, former.origin_checksum)
@@ -135,7 +138,9 @@ class ProvisionedRecordIndex:
 
     @property
     def root_hash(self) -> int:
-        """A hash of all bucket checksums, equal on nodes that hold the same records."""
+        """A hash over the checksums of all provisioned records, equal on nodes that hold the same
+        data.
+        """
         return int.from_bytes(
             blake2b(self.bucket_checksums.tobytes(), digest_size=8).digest(), "little"
         )
@@ -178,7 +183,8 @@ class ProvisionedRecordIndex:
 
 
 def is_mass_deletion(deleted_count: int, remaining_count: int) -> bool:
-    """Return True if so many provisioned records vanished that a re-import may be under way.
+    """Return True if so many provisioned records were deleted at once that the table is probably
+    being re-imported.
 
     `deleted_count` is the number of records that disappeared from the table at once, and
     `remaining_count` is the number that remain.

@@ -67,7 +67,7 @@ class RowSyncResponse(NamedTuple):
 
 
 def table_names_hash(tables: Sequence[str]) -> int:
-    """Return a hash of the names of the tables that a node shares."""
+    """Return a hash of the names of the provisioning tables that a node replicates."""
     digest = blake2b("\n".join(sorted(tables)).encode(), digest_size=8).digest()
     return int.from_bytes(digest, "little")
 
@@ -103,7 +103,7 @@ def encode_sync_response(tables_hash: int, response: RowSyncResponse) -> bytes:
 
 
 def encoded_record_size(record: ProvisionedRecord) -> int:
-    """Return the size in bytes of a record in a sync response."""
+    """Return the size in bytes that a provisioned record occupies in a replication response."""
     return len(_encode_json(tuple(record)))
 
 

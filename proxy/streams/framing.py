@@ -137,8 +137,8 @@ class SipStreamFramer:
         return size
 
     def _set_error(self, reason: str, status: int) -> int:
-        """Record a framing error, after which the stream cannot be split into messages any more.
-        The result is always 0.
+        """Record a framing error, after which no further message can be read from the stream;
+        return 0.
         """
         self.error = BadMessage(reason, status)
         return 0

@@ -45,7 +45,7 @@ _SIX_BYTE_MASK = 0xFFFFFFFFFFFF
 
 
 class HeaderScan:
-    """The few facts about a SIP message that stream transports need without a full parse.
+    """The result of a quick header scan of a SIP message: its Call-ID hash, Via branch and method.
 
     `branch_start` is the offset of the topmost Via's branch (0: none). `method_kind` is ord("A")
     for ACK, ord("C") for a CANCEL or its response, 1 for other methods, and 0 if not determined.
@@ -138,7 +138,9 @@ class HeaderScan:
             i = find_byte(p, i, end, 10) + 1
 
     def reset(self, data: bytes, start: int, end: int) -> int:
-        """Reset the scan result, and set `method_kind` from the request line if there is one."""
+        """Clear the result of the previous header scan, and classify the method if the message is a
+        request.
+        """
         self.branch_start = self.branch_end = 0
         self.call_id_hash = 0
         self.method_kind = (

@@ -1,4 +1,4 @@
-"""Internal retransmission of stream requests to a worker until it responds (R17).
+"""Retransmission of TCP, TLS and WebSocket requests to a worker process until it responds.
 
 Over UDP, a request survives a worker crash because the phone retransmits it. Phones do not
 retransmit over a stream, so the streams process does it at the same intervals (RFC 3261 §17.1.2.2).
@@ -135,7 +135,7 @@ class StreamRetransmitter:
     def _find_request(
         self, header_scan: HeaderScan, data: bytes, branch_hash: int
     ) -> PendingStreamRequest | None:
-        """Return the pending request with the same Via branch and type of method, or None.
+        """Return the pending request that has the scanned message's Via branch and method, or None.
 
         The method must be compared because a CANCEL has the same branch as its INVITE.
         """
@@ -204,7 +204,7 @@ class StreamRetransmitter:
         return False
 
     def drop_connection(self, connection: Any) -> list[bytes]:
-        """Remove and return the pending requests of a closing connection, unordered."""
+        """Stop retransmitting the requests of a connection that is closing, and return them."""
         found: list[bytes] = []
         if self.pending_count == 0:
             return found

@@ -165,8 +165,8 @@ class WebSocketFrameReader:
             self.fragments = []
 
     def _fail(self, close_code: int) -> int:
-        """Stop parsing after an error, and record the WebSocket close code to send. The result is
-        always 0.
+        """Stop parsing after a protocol error, record the WebSocket close code to send, and return
+        0.
         """
         self.close_code = close_code
         return 0

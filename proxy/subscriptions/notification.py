@@ -52,7 +52,9 @@ class Notification(NamedTuple):
         return cls(aor, decode(watcher)[0], int(number), int(left), body)
 
     def routing(self, real_address: bytes) -> DialogRouting:
-        """Return the routing to the watcher; `real_address` is its real address if behind a NAT."""
+        """Return the target URI and route set for sending this NOTIFY to the watcher.
+        `real_address` is the watcher's public address if it is behind NAT.
+        """
         watcher = self.watcher
         party = Leg(contact=watcher.contact, route_set=watcher.path, socket=watcher.socket)
         party.real_address = real_address

@@ -184,7 +184,7 @@ class Notifier:
                     watched.notified_states[name] = notified._replace(state=None)
 
     def probe_watched_calls(self) -> None:
-        """Queue a check of whether each call of a watched user is still up.
+        """Schedule a check of whether each call of a BLF-watched user is still in progress.
 
         The end of a call may have been missed, which would leave its BLF state busy.
         """
@@ -198,7 +198,8 @@ class Notifier:
         self._calls_to_probe = list(watched)
 
     def tick(self, now: float, wall_ms: int) -> None:
-        """Do the notifier's periodic work.
+        """Send the BLF and presence NOTIFYs that are due, and run the periodic call and connection
+        checks.
 
         Workers are asked to verify the queued calls that may have ended. NOTIFYs are sent as needed
         for the watched users whose scheduled update time has come.
@@ -266,7 +267,9 @@ class Notifier:
     def _update_indexes(
         self, aor: bytes, watchers: list[Binding], phones: frozenset[bytes], wall_s: int
     ) -> dict[bytes, NotifiedState]:
-        """Update the indexes of a user's watchers and phones; return the states last sent."""
+        """Update the cached watchers and phones of a watched user. Return the states that were last
+        sent to the watchers in a NOTIFY.
+        """
         old, new = self._watched_users.pop(aor, None) or WatchedUser(), WatchedUser()
         new.phone_ids = phones
         new.watchers = [

@@ -47,7 +47,7 @@ def normalize_contact(uri: bytes) -> bytes:
 
 
 def phone_id(phone: Target) -> bytes:
-    """Return the ID by which a registered phone is recognised in calls, for BLF.
+    """Return the ID that is used to match a registered phone to its calls, for BLF.
 
     It consists of the normalized Contact URI and the host at which the phone is really reached.
     """

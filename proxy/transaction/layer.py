@@ -171,7 +171,8 @@ class Transaction(TransactionEntry):
                 self.layer.stats[STAT_RESPONSE_RESENT] += 1
 
     def start_user_timer(self, now: float, duration: float, timer: int) -> None:
-        """Call the transaction user's `on_timer` after `duration`, unless it is detached by then.
+        """Start a timer that calls the transaction user's `on_timer` after `duration` seconds,
+        unless the user has been detached from the transaction by then.
 
         Unlike a timer of its own, this does not keep the user in memory after the final response.
         """
@@ -494,7 +495,9 @@ class TransactionLayer:
         return STAT_RESENT_T1 + (interval >= 2 * self.t1) + (interval >= 4 * self.t1)
 
     def _send_ack(self, client: Transaction, response: Message | None) -> None:
-        """Send the ACK for a non-2xx final response; it replaces the stored INVITE."""
+        """Send the ACK for a non-2xx final response, and store it for retransmission in place of
+        the INVITE.
+        """
         if response is not None and not client.datagram.startswith(b"ACK "):
             try:
                 client.datagram = build_ack(parse(client.datagram), response)

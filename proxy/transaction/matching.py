@@ -59,8 +59,8 @@ class TransactionTable:
         self.keys_are_own_via_branches = keys_are_own_via_branches
 
     def hash_key(self, key: bytes) -> int:
-        """Return the hash of a transaction key; this server's own Via branches are already
-        random.
+        """Return the hash of a transaction key. A Via branch generated here is random, so it needs
+        no hashing.
         """
         if self.keys_are_own_via_branches and len(key) == BRANCH_BYTES:
             return hash_random_bytes(key, MAGIC_COOKIE_BYTES)
@@ -122,7 +122,9 @@ class TransactionTable:
 
 
 def server_transaction_key(request: Message) -> bytes:
-    """Return the key that a request shares with its retransmissions, ACK and CANCEL (§17.2.3)."""
+    """Return the transaction matching key, which a request shares with its retransmissions, its
+    non-2xx ACK and its CANCEL (RFC 3261 §17.2.3).
+    """
     if not request.transaction_key:
         request.transaction_key = _build_server_transaction_key(request)
     return request.transaction_key

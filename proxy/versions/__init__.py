@@ -1,1 +1,1 @@
-"""Versions of replicated records."""
+"""Version numbers and merge operations for records that are replicated between cluster nodes."""

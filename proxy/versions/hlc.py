@@ -1,4 +1,4 @@
-"""The hybrid logical clock (HLC) that assigns a version to every change (R11).
+"""The hybrid logical clock (HLC) that assigns a version to every change of a replicated record.
 
 A version is an unsigned 64-bit integer: 48 bits of wall clock milliseconds and a 16-bit counter.
 The caller passes in the wall clock time. Versions always increase, even if that time jumps, stops

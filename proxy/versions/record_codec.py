@@ -44,7 +44,8 @@ class RecordCodec:
         return self.live_fingerprint, self.tombstone_fingerprint
 
     def hash_static_part(self, body: bytes) -> int:
-        """Return the hash of a record's static part, or 0 if the record is always sent in full.
+        """Return a hash of the part of a record that rarely changes, for delta replication. Return
+        0 if the record is always sent in full.
 
         The static part is the data that most changes leave untouched.
         """

@@ -26,8 +26,8 @@ class ReplicationAdapter:
         return self.table.scan(cursor, limit)
 
     def body_to_replicate(self, key: bytes, payload: bytes) -> bytes | None:
-        """Return a stored record in the form in which it is sent to peers, or None if it must not
-        be sent.
+        """Return the form of a stored record that is sent to peers, or None if it is not
+        replicated.
         """
         return payload
 

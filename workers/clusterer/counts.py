@@ -166,7 +166,9 @@ class ClusterCountExchange:
         expires_at: int,
         now_s: int,
     ) -> None:
-        """Store a peer's count for one profile value, if the profile is declared here."""
+        """Store a peer node's dialog count for one profile value, unless the profile is unknown
+        here.
+        """
         if key.partition(b"\0")[0] not in self._profile_names:
             return
         try:

@@ -1,4 +1,4 @@
-"""Delivers the `auth_drop` command to all other nodes of the cluster.
+"""Propagation of credential cache invalidations (`auth_drop`) to all other cluster nodes.
 
 A removed user or an old password then stops working on every node. The body of an AUTH_DROP frame
 is a `CredentialInvalidation` as a JSON array; later versions may append fields.

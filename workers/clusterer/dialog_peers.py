@@ -91,7 +91,8 @@ class DialogPeerPublisher:
         return max(0, min(settled, wall - cluster.settings.max_clock_lead_ms))
 
     def _stale_call_cutoff_ms(self) -> int:
-        """Return the cutoff time for rejecting dialogs from a peer as already ended, or 0 for none.
+        """Return the creation time before which an unknown dialog received from a peer counts as
+        ended.
 
         A dialog that was created before the cutoff and is unknown here has ended. Only a peer that
         returns after an outage sends such dialogs. At other times the result is 0, so that a clock

@@ -56,7 +56,7 @@ class HandoverDecision:
         is_peer_active: bool | None,
         now: int,
     ) -> int:
-        """Return the ID of the peer that should take over, or 0 if this node should keep serving.
+        """Decide on a failover: return the ID of the peer that should take over, or 0 for none.
 
         Args:
             local_severity_level: This node's `Severity`.
@@ -83,7 +83,7 @@ class HandoverDecision:
 
 
 class HealthExchange:
-    """Exchanges impairment severities with the peers, to decide whether to fail over.
+    """Exchanges the severity of local faults with the peer nodes, to decide whether to fail over.
 
     Only an impaired node sends HEALTH frames, so a peer that sends none, such as one of an earlier
     version, counts as healthy. Only the main cluster, `[cluster]`, takes part, because additional

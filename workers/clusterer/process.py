@@ -70,7 +70,7 @@ class TickPacer:
         self.last_iteration_was_long = False  # the last iteration exceeded `YIELD_AFTER_CPU_NS`
 
     def on_tick(self, now: int) -> None:
-        """Record that a replication step is starting, and set the earliest time of the next.
+        """Record that a replication step starts now, and compute when the next one may start.
 
         A step may start before its scheduled time if work was left over.
         """

@@ -108,7 +108,9 @@ def load_saved_state(child: ChildProcessContext, wall: int) -> ClustererSavedSta
 
 
 def read_table_hash_seeds(child: ChildProcessContext) -> list[int]:
-    """Return the hash seed of each replicated table, which changes when it is recreated."""
+    """Return the hash seed of each replicated table. A changed seed shows that a table was
+    recreated.
+    """
     shared = [
         kind.name
         for kind in REPLICATED_DATA_KINDS

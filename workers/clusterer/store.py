@@ -1,4 +1,4 @@
-"""Implementation of `ReplicatedTables` on this node's shared tables and change ring.
+"""Access to this node's shared tables, and to the log of their changes, for cluster replication.
 
 Changes that the store has applied itself are not reported back to the cluster.
 """
@@ -97,7 +97,9 @@ class ReplicatedTableStore:
     def _encode_records(
         self, adapter: ReplicationAdapter | None, keys: list[bytes], encoder: ChangeEncoder
     ) -> int:
-        """Pass the current state of the records with these keys to the encoder."""
+        """Read the records with these keys and add them to the encoder of outgoing replication
+        frames.
+        """
         if adapter is None:
             return 0
         adapter.table.prefetch(keys)

@@ -1,4 +1,4 @@
-"""Activates and releases this node's sharing tags and publishes them to other processes (R13).
+"""Activates and releases this node's sharing tags, and publishes their state to other processes.
 
 A tag with an address follows that virtual IP, so whatever moves the IP decides which node is
 active. A tag without one waits for `clusterer_shtag_set_active`. Changes reach the shared page in

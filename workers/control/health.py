@@ -1,4 +1,5 @@
-"""Node health: whether the node is serving, unimpaired and in sync, read from shared memory.
+"""The health check, which reads from shared memory whether the node is serving, fault-free and in
+sync.
 
 `sipherd health`, `GET /health`, the metrics and `uptime` all use this check. It involves no process
 but the caller, so it is just as fast under overload and a frozen server cannot block it.
@@ -60,7 +61,7 @@ class HealthStatus(enum.IntEnum):
 
 
 class HealthCheckResult(NamedTuple):
-    """The result of a health check: a status, a one-line reason and the node's impairments."""
+    """The result of a health check: a status, a one-line reason and the node's current faults."""
 
     status: HealthStatus
     reason: str

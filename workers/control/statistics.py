@@ -130,7 +130,7 @@ class NodeStatistics:
         return dict(sorted(values.items(), key=lambda item: order.index(item[0].partition(":")[0])))
 
     def _policy_counters(self) -> PolicyCounters:
-        """Return the counters that the policy defines."""
+        """Return the custom statistics counters that the routing policy increments."""
         return PolicyCounters(
             self._child.tables.policy_counters, self._child.config.metrics.counters
         )

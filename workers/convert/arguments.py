@@ -51,7 +51,9 @@ def check_arguments(
 def reject_call(
     scope: TranslationScope, call: Call, reason: str, severity: str = SEVERITY_ROUTING
 ) -> PythonExpression:
-    """Report a call as not converted, and return the code that rejects the request."""
+    """Report a script function call as unsupported, and return code that fails the request with
+    500.
+    """
     return scope.report_unsupported(format_expression(call), reason, severity)
 
 

@@ -71,7 +71,7 @@ def translate_assignment(scope: TranslationScope, statement: AssignStatement) ->
 
 
 def _build_operand_not_null_test(scope: TranslationScope, value: Expression) -> PythonExpression:
-    """Return the condition under which an assignment runs: that no arithmetic operand is null.
+    """Return the condition that an assignment's arithmetic operand is not null.
 
     OpenSIPS skips an assignment that calculates with null.
     """

@@ -28,7 +28,9 @@ from workers.convert.variables import ParsedVariable
 def translate_route_call(
     scope: TranslationScope, call: Call, result_type: str = ""
 ) -> PythonExpression:
-    """Translate `route(X)`. `result_type` is BOOL or INT if the script uses the route's result."""
+    """Translate a `route(X)` call. `result_type` is the type as which the script uses the route's
+    return code, or "" if it is ignored.
+    """
     name = re.sub(r"[\"'\s]", "", format_expression(call.arguments[0])) if call.arguments else ""
     kind = SUBROUTE_TYPES[scope.context]
     if not name or (kind, name) not in scope.route_blocks:

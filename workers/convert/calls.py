@@ -1,4 +1,4 @@
-"""Translates a call of a script function by its row in mappings.py."""
+"""Translation of calls to script functions, according to the function table in mappings.py."""
 
 from __future__ import annotations
 

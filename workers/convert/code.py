@@ -1,4 +1,4 @@
-"""Generated Python expressions, combined and simplified so that they read naturally."""
+"""Helpers that build, combine and simplify the Python expressions of a generated policy."""
 
 from __future__ import annotations
 
@@ -247,7 +247,7 @@ def constant_number(value: PythonExpression) -> int | None:
 
 
 def is_unsupported(value: PythonExpression) -> bool:
-    """Return True for the placeholder that raises NotImplementedError when it is evaluated."""
+    """Return True if generated code is only the placeholder for an unsupported script construct."""
     return bool(re.fullmatch(rf"missing\((?:{STRING_REGEX})\)", value.text))
 
 

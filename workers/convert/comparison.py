@@ -122,8 +122,8 @@ def find_peer_addresses(text: str) -> list[tuple[str, int]]:
 
 
 def build_comparison_plan(conversion: ConversionResult, lines: list[SourceLine]) -> ComparisonPlan:
-    """Plan call scenarios for the numbers, methods and addresses in a script and in the files that
-    it references.
+    """Return the test set-up for `--compare`, with call scenarios for the phone numbers, methods
+    and addresses that the script and its referenced files mention.
     """
     listeners = " ".join(tomllib.loads(conversion.files["sipherd.toml"])["listen"]["udp"])
     host, port = [*_IPV4_ADDRESS_PATTERN.findall(listeners), ("127.0.0.1", "")][0]

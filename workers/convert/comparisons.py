@@ -310,7 +310,9 @@ def build_integer_comparison(
 def _compare_call_result(
     scope: TranslationScope, value: BinaryOperation, comparator: str
 ) -> PythonExpression:
-    """Translate `f() == 1`. In an expression, a function yields 1 or 0, not its return code."""
+    """Translate a comparison of a function call with a number, such as `f() == 1`. As in the
+    original server, the call counts as 1 for success and 0 for failure.
+    """
     expression, right = (
         scope.translate_as_condition(value.left),
         translate_number(scope, value.right),

@@ -170,8 +170,8 @@ def translate_if(scope: TranslationScope, statement: IfStatement) -> None:
 
 
 def _variables_read(scope: TranslationScope) -> dict[str, int]:
-    """Return the script variables that the current route has read so far, each with the bit mask of
-    the request kinds for which it is read.
+    """Return the script variables read so far in the current route. Each maps to a bit mask of the
+    request types (SIP method, initial or in-dialog) for which it is read.
     """
     usages = scope.current_function.variable_usage.items()
     return {
@@ -222,7 +222,9 @@ def _report_ack_and_cancel(scope: TranslationScope, statements: list[Statement])
 
 
 def _lost_statements(scope: TranslationScope, branch: list[Statement]) -> list[Statement]:
-    """Return a branch that is never taken, with the statements that only it would reach."""
+    """Return the script statements that can never run because the `if` branch `branch` is never
+    taken.
+    """
     if scope.flow_state or (branch and isinstance(branch[-1], JumpStatement)):
         return branch
     return [*branch, *scope.following_statements()]

@@ -122,7 +122,7 @@ def _assign_uri(scope: TranslationScope, variable: ParsedVariable, code: PythonE
 
 
 def _emit_host_change(scope: TranslationScope, host: PythonExpression, port: str) -> None:
-    """Emit a change of the host; `port` is the code for the port if `host` names none."""
+    """Emit code that changes the Request-URI's host. `port` is used if `host` includes no port."""
     match = re.fullmatch(r"([\w.-]+)(?::([0-9]+))?", constant_value(host) or "")
     if match:
         port = str(int(match[2])) if match[2] else port
@@ -245,7 +245,8 @@ def _convert_lookup(scope: TranslationScope, call: Call) -> PythonExpression:
 
 
 def _is_other_table(scope: TranslationScope, call: Call) -> bool:
-    """Return True, and report it, if a call uses a location table that the script never saves to.
+    """Return True, and add a report note, if a call reads a location table that the script never
+    fills.
 
     An example is the table "aliases".
     """
@@ -313,7 +314,9 @@ def emit_next_hop(
 
 
 def _stop_following_route(scope: TranslationScope) -> None:
-    """Emit code for a statement that clears the next hop which `loose_route()` may have set."""
+    """Emit code that removes the Route headers, if `loose_route()` may have made one the next
+    hop.
+    """
     if scope.may_have_fact(Fact.ROUTE_FOLLOWED) and scope.context != REPLY_CONTEXT:
         scope.emit_line("request.remove_routes()")
         scope.add_report_note("further Route headers are removed, not only ignored", SEVERITY_MINOR)
@@ -344,7 +347,7 @@ def _convert_set_next_hop(scope: TranslationScope, call: Call) -> PythonExpressi
 
 
 def emit_relay_option(scope: TranslationScope, name: str, value: str) -> None:
-    """Emit the code that sets an argument of the later relays, such as `timeout`."""
+    """Emit policy code that sets an option, such as `timeout`, for later `relay()` calls."""
     if scope.context == REPLY_CONTEXT:
         scope.add_report_note(f"{name} cannot be changed once the request is relayed")
         return
@@ -371,7 +374,9 @@ def _convert_send_socket(scope: TranslationScope, call: Call) -> PythonExpressio
 
 
 def _convert_ruri_alias(scope: TranslationScope, call: Call) -> PythonExpression:
-    """Translate `handle_ruri_alias()`, which is needed only for an alias that the script builds."""
+    """Translate `handle_ruri_alias()`, which needs no code in sipherd. Add a report note if the
+    script writes an `;alias=` parameter itself.
+    """
     if ";alias=" in re.sub(r'[=!]~\s*"[^"]*"', "", scope.script_text):
         scope.add_report_note(
             "sipherd does not decode the ;alias= that the script writes:"

@@ -33,7 +33,9 @@ _OPAQUE_TOKEN_PATTERNS: Final = {
 
 
 def describe_message(captured: CapturedMessage) -> list[str]:
-    """Return the lines by which a message is compared: flow and start line, headers, body."""
+    """Return a SIP message as text lines for comparison: addresses and start line, headers,
+    body.
+    """
     (transport, (host, port), server), message = captured.flow, parse(captured.data)
     head, _, body = captured.data.decode("utf-8", "replace").partition("\r\n\r\n")
     start, *lines = head.split("\r\n")
@@ -74,7 +76,9 @@ def describe_step(step: Step | None) -> list[str]:
 
 
 def find_differences(old: list[Step], new: list[Step]) -> list[str]:
-    """Return a diff of the first step that differs, with `-` for the old server, or []."""
+    """Return a diff of the first scenario step in which two servers' messages differ, or [] if none
+    does.
+    """
     for theirs, ours in zip_longest(old, new):
         lines = list(unified_diff(describe_step(theirs), describe_step(ours), n=999, lineterm=""))
         if lines:

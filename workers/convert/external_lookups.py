@@ -71,7 +71,7 @@ _SQL_ESCAPE_TRANSFORMATION: Final = re.compile(
 
 
 class UnsafeStatementError(ValueError):
-    """A statement that cannot be run with bound parameters."""
+    """Raised for an SQL statement whose variables cannot be turned into bound parameters."""
 
 
 # -- SQL ------------------------------------------------------------------------------------------
@@ -289,7 +289,7 @@ def _unescape_quoted_variable(scope: TranslationScope, variable: str) -> str:
 
 @cache
 def _assigns_sql_escaped_value(script: str) -> bool:
-    """Return True if a script assigns a value that it has escaped for SQL."""
+    """Return True if a script assigns a value escaped with `{s.escape.common}` to a variable."""
     return bool(re.search(r"(?m)(?:^|[;{])\s*\$[^=;\"]*=[^;]*\{s\.escape\.common\}", script))
 
 

@@ -31,7 +31,8 @@ IN_DIALOG_MASK: Final = sum(2 << 2 * at for at in range(len(METHODS)))
 
 
 class Fact(StrEnum):
-    """Something that is true of a request on at least one path to a point of the script.
+    """A condition, such as "the request has been relayed", that the converter's flow analysis
+    tracks through a script.
 
     Facts are strings. Besides these, the flow analysis stores the key of each route that
     `t_on_failure()` or a similar function has set, such as "failure_route[X]".
@@ -127,7 +128,9 @@ class FlowState:
         )
 
     def kinds_with_fact(self, fact: str) -> int:
-        """Return the bit mask of the request kinds for which `fact` may be true here; 0 if none."""
+        """Return a bit mask of the request types (SIP method, initial or in-dialog) for which
+        `fact` may be true at this point of the script.
+        """
         return sum(kinds for facts, kinds in self.request_kinds_by_facts.items() if fact in facts)
 
     def facts_with_prefix(self, prefix: str) -> list[str]:

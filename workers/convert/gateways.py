@@ -73,7 +73,9 @@ def _build_gateway_selection(
 
 
 def _gateway_set_name(scope: TranslationScope, module: str, group: PythonExpression) -> str:
-    """Return the code for the name of a module's gateway set."""
+    """Return Python code for the name of the gateway set that corresponds to a module's group
+    ID.
+    """
     is_listed = module == "dispatcher" and DISPATCHER_FROM_FILE_KEY in scope.constants
     return concatenate([str_literal(f"{module}{'-' if is_listed else ':'}"), group]).text
 

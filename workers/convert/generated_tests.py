@@ -124,7 +124,9 @@ def generate_policy_tests(directory: Path, domain: str, policy: str) -> str:
 
 
 def _explain_failure(log: list[str], lines: list[str]) -> str:
-    """Return why a sample request got a server error, which no test should expect, or ""."""
+    """Return the reason why a sample request failed with a server error, or "" if it did not
+    fail.
+    """
     if match := re.search(r"NotImplementedError\(?[\"': ]*([\w./-]+:\d+)", " ".join(log)):
         return f"{match[1]} is not converted: see convert.txt"
     if any(line.split()[1] == "500" for line in lines):
@@ -133,7 +135,9 @@ def _explain_failure(log: list[str], lines: list[str]) -> str:
 
 
 def _format_test(case: SampleRequest, lines: list[str], failure: str) -> str:
-    """Return a test that expects `lines`, or after a `failure` one that is expected to fail."""
+    """Return the source of a generated test that sends a sample request and expects the output
+    `lines`. If `failure` gives a reason, the test is marked xfail.
+    """
     extra_arguments = "".join(f", {name}={value!r}" for name, value in case.extra_arguments.items())
     arguments = f"{case.method!r}, {case.uri!r}{extra_arguments}".replace("'", '"')
     out = [f"def test_{case.test_name}() -> None:"]

@@ -88,7 +88,9 @@ def report_ignored_changes(scope: TranslationScope, call: Call) -> None:
 
 
 def _challenge_arguments(scope: TranslationScope, call: Call) -> list[str]:
-    """Return the realm and the kind of challenge, where they differ from sipherd's defaults."""
+    """Return the Python code of the realm and `www` arguments for a digest challenge, omitting
+    those that equal sipherd's defaults.
+    """
     is_own_domain = argument_text(scope, call) in ("", "$fd", "$td")
     arguments = [] if is_own_domain else [text_argument(scope, call).text]
     if "www" in call.name and scope.flow_state.methods != {"REGISTER"}:
@@ -115,7 +117,9 @@ def _convert_challenge(scope: TranslationScope, call: Call) -> PythonExpression:
 
 
 def _convert_consume_credentials(scope: TranslationScope, call: Call) -> PythonExpression:
-    """Translate `consume_credentials()`. `authorize()` leaves them only in a REGISTER."""
+    """Translate `consume_credentials()`. Only a REGISTER needs code, because `authorize()` already
+    removes the credentials from other requests.
+    """
     if scope.may_have_fact(Fact.UNHANDLED) and "REGISTER" in scope.flow_state.methods:
         is_verified = PythonExpression('request.values.get("user")', BOOL)
         test = logical_and(build_method_test(scope, {"REGISTER"}), is_verified)
@@ -188,7 +192,9 @@ def _convert_check_address(scope: TranslationScope, call: Call) -> PythonExpress
 
 
 def _convert_source_group(scope: TranslationScope, call: Call) -> PythonExpression:
-    """Translate `get_source_group($var(x))`, or Kamailio's function that returns the group."""
+    """Translate `get_source_group()` or Kamailio's equivalent, which look up the group of the
+    source IP address in the `address` table.
+    """
     if scope.context == REPLY_CONTEXT:
         return reject_call(scope, call, _REPLY_SOURCE_HINT, SEVERITY_SECURITY)
     is_listed = PythonExpression("request.source_group is not None", BOOL, COMPARISON_PRECEDENCE)
@@ -238,7 +244,9 @@ def _is_statement_conditional(scope: TranslationScope) -> bool:
 
 
 def _ban_seconds(scope: TranslationScope, action: str) -> int:
-    """Return how long `$sht(table=>$si) = 1` bans a source; 0 if `action` is no such ban."""
+    """Return the ban duration in seconds if the script statement `action` bans the source address
+    with `$sht(table=>$si) = 1`; otherwise return 0.
+    """
     ban = re.fullmatch(r"\$sht\((\w+)\s*=>\s*\$si\) = 1", action)
     pattern = rf"(?m)^\s*{ban and ban[1]}\s*=>.*autoexpire\s*=\s*(\d+)"
     found = ban and re.search(pattern, scope.modparam("htable.htable"))
@@ -260,7 +268,9 @@ def _convert_rate_limit(scope: TranslationScope, call: Call) -> PythonExpression
 
 
 def _convert_update_stat(scope: TranslationScope, call: Call) -> PythonExpression:
-    """Translate `update_stat("name", "+1")`; any other form has been reported."""
+    """Translate `update_stat("name", "+1")` into `request.count()`. Emit nothing for other
+    forms.
+    """
     name = re.sub(r"\W", "_", argument_text(scope, call))
     by = argument_text(scope, call, 1).lstrip("+")
     if name[:1].isalpha() and by.isdigit():

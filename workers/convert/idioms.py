@@ -57,8 +57,8 @@ Routes = Mapping[tuple[str, str], RouteBlock]
 
 
 def conversion_modes(value: Expression) -> set[str]:
-    """Return the conversion mode (see mappings.py) of each script function that an expression
-    calls.
+    """Return the names of the conversion rules that apply to the function calls in an
+    expression.
     """
     calls = (each.name for each in walk_expression(value) if isinstance(each, Call))
     return {FUNCTION_MAP[name].conversion_mode for name in calls if name in FUNCTION_MAP}
@@ -75,7 +75,9 @@ def _tested_methods(test: Expression) -> set[str] | None:
 
 
 def selects_ack_or_cancel(test: Expression, result: bool = True) -> bool:
-    """Return True if a condition names ACK or CANCEL, so that it may have `result` for them."""
+    """Return True if a script condition tests for ACK or CANCEL and may evaluate to `result` for
+    them.
+    """
     if isinstance(test, UnaryOperation) and test.operator == "!":
         return selects_ack_or_cancel(test.operand, not result)
     if isinstance(test, BinaryOperation) and test.operator == "!=":
@@ -116,8 +118,8 @@ def walk_statements(
 def find_unconverted_actions(
     statements: list[Statement], routes: Routes, for_ack_or_cancel: bool = False
 ) -> Iterator[str]:
-    """Yield the script text of each action in these statements that would be missing if they were
-    not converted.
+    """Yield the script text of each call or assignment in `statements` whose effect would be lost
+    by not converting them.
     """
     for statement in walk_statements(statements, routes, for_ack_or_cancel):
         if isinstance(statement, AssignStatement):
@@ -156,8 +158,8 @@ def _first_argument(call: Call) -> str:
 
 
 def is_called_conditionally(name: str, routes: Routes) -> bool:
-    """Return True unless the main route always calls route[name], directly or through other routes,
-    outside any `if`.
+    """Return True if some requests may not reach `route[name]`, because the main route does not
+    call it unconditionally, either directly or through other routes.
     """
     reached = [""]
     for caller in reached:  # the list grows by the routes that are called

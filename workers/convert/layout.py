@@ -1,4 +1,4 @@
-"""Tree form of the generated Python functions, its simplification and its formatting.
+"""The syntax tree of the generated Python functions, with its simplification and formatting.
 
 Output lines are at most 100 columns wide, and the script's comments keep their positions.
 """
@@ -155,7 +155,7 @@ class PythonFunctionWriter:
             )
 
     def _write_if(self, node: IfNode, depth: int, is_last: bool) -> None:
-        """Write an `if` with its `elif` branches, in several parts if Python needs that."""
+        """Write an `if`/`elif` chain, splitting it if it is too long for the Python compiler."""
         chain, part = [node], f"_part_{depth}"
         while len(rest := chain[-1].else_body) == 1 and isinstance(rest[0], IfNode):
             chain.append(rest[0])

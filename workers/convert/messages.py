@@ -246,7 +246,7 @@ def _convert_add_diversion(scope: TranslationScope, call: Call) -> PythonExpress
 
 
 def _emit_from_to_change(scope: TranslationScope, header: str, arguments: list[str]) -> None:
-    """Emit `change_from()` or `change_to()`, which only an initial request needs."""
+    """Emit a `change_from()` or `change_to()` call that runs only for initial requests."""
     test = FALSE if scope.context == REPLY_CONTEXT else build_initial_request_test(scope)
     if test == FALSE:
         text = f"{header.title()} is not changed here; sipherd keeps the initial request's change"
@@ -261,7 +261,7 @@ def _report_change_to_all_branches(scope: TranslationScope, part: str) -> None:
 
 
 def _unquote_display_name(code: PythonExpression) -> str:
-    """Return the code for a display name without the quotes that the script puts around it."""
+    """Return Python code that yields a display name with its surrounding quotes removed."""
     constant = constant_value(as_str(code))
     if constant is None:
         return f"""{as_str(code).as_operand(ATOM_PRECEDENCE)}.strip('" ')"""

@@ -155,7 +155,9 @@ class TranslationPass(RouteTranslator):
         )
 
     def _entry_state(self, key: str) -> FlowState | None:
-        """Return the flow analysis state at a route's start; None if no caller is known yet."""
+        """Return what is known about the request on entry to a route; None if no caller is known
+        yet.
+        """
         states = [*self.route_entry_states.get(key, {}).values()]
         known = dict.get(self.previous_pass_routes, key)
         if self.pass_number >= PASSES_BEFORE_WIDENING and known and known.entry_state:
@@ -200,7 +202,9 @@ class TranslationPass(RouteTranslator):
         )
 
     def _merge_result(self, key: str, translation: RouteTranslation) -> None:
-        """Store a route's summary, variable usage and verdicts."""
+        """Add one route's translation (its code, variable usage and report entries) to this
+        pass.
+        """
         self.route_summaries[key] = translation.summary
         for name, usage in translation.function.variable_usage.items():
             total = self.variable_usage.setdefault(name, VariableUsage())

@@ -22,7 +22,8 @@ from workers.convert.variables import (
 
 
 def password_argument(scope: TranslationScope, call: Call) -> str | None:
-    """Return the code for `authorize(password=)`, or None if the server finds it by itself.
+    """Return Python code for the `password` argument of `authorize()`, or None if the standard
+    subscriber lookup is sufficient.
 
     This may emit an SQL query, which also sets the AVPs of `load_credentials`.
     """
@@ -44,7 +45,9 @@ def _build_password_code(value: PythonExpression, is_hash: bool) -> str:
 
 
 def _password_from_modparams(scope: TranslationScope, call: Call) -> str:
-    """Return the password of OpenSIPS' `pv_www_authorize()`, which is valid for one user name."""
+    """Return Python code for the password that `pv_www_authorize()` takes from the `password_spec`
+    modparam. It applies only to the user named by `username_spec`.
+    """
     specs = [scope.modparam(f"auth.{item}_spec") for item in ("username", "password")]
     if not all(specs):
         reason = "username_spec or password_spec is not set"
@@ -58,7 +61,9 @@ def _password_from_modparams(scope: TranslationScope, call: Call) -> str:
 
 
 def _load_credentials_columns(scope: TranslationScope) -> dict[str, str]:
-    """Return the column for each AVP of `load_credentials` that the script reads."""
+    """Return the database column of each AVP that auth_db's `load_credentials` sets and the script
+    reads.
+    """
     found = {}
     for item in scope.modparam("auth_db.load_credentials").split(";"):
         avp, _, column = (part.strip() for part in item.rpartition("="))

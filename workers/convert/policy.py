@@ -116,7 +116,7 @@ class PolicyBuilder:
         return "\n\n".join([f'"""{self.title}\n"""', *filter(None, head)]) + f"\n\n\n{body}\n"
 
     def _add_route_checks(self) -> None:
-        """Add code that the original script did not need to the start of the main route.
+        """Insert the checks that only sipherd needs at the start of the generated main route.
 
         It rejects initial requests with a preloaded Route, which the original t_relay() ignores but
         sipherd would follow. For B2BUA calls, it also relays in-dialog requests.

@@ -1,4 +1,4 @@
-"""Run-time helpers that give a converted policy the routing state of a script.
+"""Run-time helpers that implement OpenSIPS and Kamailio routing functions in a converted policy.
 
 The converter copies the source of each function that a policy uses into that policy. The state is
 in `request.values`: "destination" is `$du`, as a URI, a registered contact or a gateway, and
@@ -31,7 +31,9 @@ if TYPE_CHECKING:
 
 
 def missing(what: str) -> Any:
-    """Stand in for an unconverted expression: the caller gets 500 and the reason is logged."""
+    """Raise NotImplementedError for an unconverted script construct, so that the request gets a
+    500.
+    """
     raise NotImplementedError(what)
 
 
@@ -39,7 +41,7 @@ def missing(what: str) -> Any:
 
 
 def find_contacts(request: sipherd.Request, uri: Any = None) -> list[sipherd.Target]:
-    """Return a user's contacts. Without usrloc's use_domain, the URI may have any host."""
+    """Return a user's registered contacts. If AoRs have no domain, the URI's host is ignored."""
     contacts = request.lookup(uri)
     if contacts or IS_DOMAIN_IN_AOR:
         return contacts
@@ -50,7 +52,9 @@ def find_contacts(request: sipherd.Request, uri: Any = None) -> list[sipherd.Tar
 
 
 def lookup(request: sipherd.Request, uri: str | None = None, limit: int | None = None) -> bool:
-    """lookup(): the first contact becomes the Request-URI, and the others become branches."""
+    """Implement `lookup()`: set the Request-URI to the first contact, and add the others as
+    branches.
+    """
     contacts = find_contacts(request, uri)
     if not contacts:
         return False
@@ -65,7 +69,9 @@ def lookup(request: sipherd.Request, uri: str | None = None, limit: int | None =
 
 
 def change_host(request: sipherd.Request, text: str, port: int | None = None) -> None:
-    """Set the host of the Request-URI. `text` may add parameters, and a port in place of `port`."""
+    """Set the Request-URI's host from `text`, which has the form `host[:port][;params]`. `port` is
+    used if `text` has no port.
+    """
     text, semicolon, added = text.partition(";")
     found = re.fullmatch(r"(\[.*\]|[^:]*):([0-9]+)", text)
     if text:
@@ -75,7 +81,7 @@ def change_host(request: sipherd.Request, text: str, port: int | None = None) ->
 
 
 def destination_uri(request: sipherd.Request) -> str | None:
-    """$du: the URI of the next hop; None if the request goes to its Request-URI."""
+    """Return `$du`, the URI of the next hop, or None if the request goes to its Request-URI."""
     destination = request.values.get("destination")
     if isinstance(destination, sipherd.Target):
         is_behind_nat = destination.behind_nat and destination.received
@@ -86,7 +92,7 @@ def destination_uri(request: sipherd.Request) -> str | None:
 
 
 def current_target(request: sipherd.Request) -> sipherd.Target:
-    """Return the target that the Request-URI and $du describe."""
+    """Return the request's current destination, built from its Request-URI and `$du`."""
     destination, uri = request.values.get("destination"), request.uri
     if not isinstance(destination, sipherd.Target):
         return sipherd.Target(uri, next_hop=getattr(destination, "uri", destination) or None)
@@ -99,7 +105,7 @@ def current_target(request: sipherd.Request) -> sipherd.Target:
 
 
 def append_branch(request: sipherd.Request, uri: str | None = None) -> None:
-    """append_branch(): add a target, by default the present one."""
+    """Implement `append_branch()`: add a forking target, by default the current Request-URI."""
     target = current_target(request)
     target = sipherd.Target(uri, next_hop=target.next_hop) if uri else target
     request.values.setdefault("branches", []).append(target)
@@ -108,7 +114,9 @@ def append_branch(request: sipherd.Request, uri: str | None = None) -> None:
 
 
 def redirect_contacts(request: sipherd.Request, status: int) -> list[tuple[str, str]]:
-    """Return the Contact of a 3xx response: a changed Request-URI, and the branches."""
+    """Return the Contact header for a 3xx response, listing the rewritten Request-URI and all
+    branches.
+    """
     uris = [request.uri] if request.uri != request.original_uri else []
     uris += [each.uri for each in request.values.get("branches", ())]
     contacts = ", ".join(f"<{each}>" for each in uris)
@@ -118,7 +126,9 @@ def redirect_contacts(request: sipherd.Request, status: int) -> list[tuple[str, 
 def select_gateways(
     request: sipherd.Request, name: Any, limit: int = 0, in_uri: bool = False, **options: Any
 ) -> bool:
-    """ds_select_dst(): make the first gateway the destination, and keep the rest for failover."""
+    """Implement `ds_select_dst()`: route to a set's first gateway and keep the rest for
+    failover.
+    """
     try:
         request.values["gateways"] = request.select_gateways(name, **options)[: limit or None]
     except ValueError:  # there is no such set
@@ -128,7 +138,7 @@ def select_gateways(
 
 
 def next_gateway(request: sipherd.Request, in_uri: bool = False) -> bool:
-    """ds_next_dst(): make the next gateway the destination; False if none is left."""
+    """Implement `ds_next_dst()`: fail over to the next gateway; return False if none is left."""
     if not request.values.get("gateways"):
         return False
     gateway = request.values["gateways"].pop(0)
@@ -144,13 +154,15 @@ def next_gateway(request: sipherd.Request, in_uri: bool = False) -> bool:
 
 
 def set_relay_option(request: sipherd.Request, name: str, value: Any) -> None:
-    """Set an argument of all later relays; an empty value restores its default."""
+    """Set an option for later `relay()` calls of this request; an empty value restores the
+    default.
+    """
     options = request.values.get("relay_options", {}) | {name: value}
     request.values["relay_options"] = RELAY_OPTIONS | {k: v for k, v in options.items() if v}
 
 
 def set_send_socket(request: sipherd.Request, socket: str) -> None:
-    """$fs = "udp:192.0.2.1:5060". An address that is not a listener is ignored."""
+    """Implement `$fs = socket`: send from that listener. An address that is not ours is ignored."""
     found = re.fullmatch(r"(?:([a-z]+):)?(\[.*\]|[0-9.]+)(?::([0-9]+))?", socket, re.I)
     sockets = [
         f"{found[2]}:{found[3] or (5061 if each == 'tls' else 5060)};transport={each}"
@@ -162,7 +174,9 @@ def set_send_socket(request: sipherd.Request, socket: str) -> None:
 
 
 def set_outbound_proxy(request: sipherd.Request, next_hop: str) -> None:
-    """The address argument of t_relay(): it applies to all branches, but not to later attempts."""
+    """Implement the address argument of `t_relay()`: set the next hop of all branches, for this
+    relay attempt only.
+    """
     values = request.values
     values.setdefault("first_attempt", (request.save_changes(), values.get("destination")))
     values["destination"] = next_hop
@@ -172,7 +186,7 @@ def set_outbound_proxy(request: sipherd.Request, next_hop: str) -> None:
 
 
 def take_targets(request: sipherd.Request) -> list[sipherd.Target]:
-    """Return the present target and the branches, which a later relay does not use again."""
+    """Return the current destination and the appended branches, and clear the list of branches."""
     first, branches = current_target(request), request.values.pop("branches", None)
     if not branches:
         return [first]
@@ -183,7 +197,9 @@ def take_targets(request: sipherd.Request) -> list[sipherd.Target]:
 
 
 def relay(request: sipherd.Request, targets: list[sipherd.Target] | None = None) -> Any:
-    """t_relay(). A relay to a gateway only starts when the result is awaited."""
+    """Implement `t_relay()`. If the destination is a gateway, the request is only sent once the
+    returned object is awaited.
+    """
     values = request.values
     destination, options = values.get("destination"), values.get("relay_options", RELAY_OPTIONS)
     if options and request.method != "INVITE":  # fr_timer limits the whole transaction
@@ -217,7 +233,7 @@ async def branch_targets(request: sipherd.Request, on_branch: Any) -> list[siphe
 
 
 async def relay_with_routes(request: sipherd.Request) -> None:
-    """t_relay() with the routes that t_on_branch() and t_on_failure() have armed."""
+    """Implement `t_relay()`, running the routes set by `t_on_branch()` and `t_on_failure()`."""
     values, targets = request.values, None
     on_branch = values.pop("on_branch", None) if IS_KAMAILIO else values.get("on_branch")
     if HAS_FAILURE_ROUTES and "first_attempt" not in values:
@@ -252,7 +268,9 @@ async def relay_with_routes(request: sipherd.Request) -> None:
 
 
 def failure(request: sipherd.Request) -> Any:
-    """Return the response that a failure_route handles; the relay's result if none arrived."""
+    """Return the response that triggered the failure_route, or the relay result if there was
+    none.
+    """
     result = request.values["failure"]
     return result.response or result  # the result has 500 in place of a 503
 
@@ -275,7 +293,7 @@ def header_pairs(text: str) -> list[tuple[str, str]]:
 
 
 def insert_header(message: sipherd.Request | sipherd.Reply, name: str, value: str) -> None:
-    """insert_hf(): add a line above all lines of a header, even those from append_hf()."""
+    """Implement `insert_hf()`: add a header line above all existing lines with that name."""
     existing = message.headers.get_all(name)
     message.headers[name] = value
     for each in existing:
@@ -283,7 +301,9 @@ def insert_header(message: sipherd.Request | sipherd.Reply, name: str, value: st
 
 
 def remove_received(message: sipherd.Request | sipherd.Reply, names: list[str]) -> bool:
-    """remove_hf(): remove the received lines of headers, but not those that the policy added."""
+    """Implement `remove_hf()`: remove received header lines, but keep those that the policy
+    added.
+    """
     headers, received = message.headers, message.received.headers
     for name in names:
         added = headers.get_all(name)
@@ -297,7 +317,7 @@ def remove_received(message: sipherd.Request | sipherd.Reply, names: list[str]) 
 
 
 def is_myself(request: sipherd.Request, text: str) -> bool:
-    """is_myself(): True if a URI or a host names this server."""
+    """Implement `is_myself()`: return True if a URI or host name refers to this server."""
     try:
         uri = text if re.match("sips?:", text, re.I) else f"sip:{text}"
         return request.is_local_host(text) or request.is_local(uri)
@@ -306,14 +326,16 @@ def is_myself(request: sipherd.Request, text: str) -> bool:
 
 
 def auth_error(request: sipherd.Request) -> int:
-    """Return the code of a failed authentication. An unknown user counts as a wrong password."""
+    """Return the negative script return code that describes why authentication failed. An unknown
+    user gets the code for a wrong password.
+    """
     no_credentials, other_error = (-5, -1) if IS_KAMAILIO else (-4, -5)
     codes = {"": no_credentials, "password": -2, "other user": -8}
     return codes.get(request.refused_by, other_error)
 
 
 def is_first_hop(request: sipherd.Request, reply: sipherd.Reply) -> bool:
-    """is_first_hop() for a response: no later proxy has added a Record-Route."""
+    """Implement `is_first_hop()` for a response: True if the top Record-Route is ours or absent."""
     route = reply.received.headers.get("Record-Route")
     return route is None or is_myself(request, name_addr(route, "uri") or "")
 
@@ -324,7 +346,7 @@ def is_nat_contact(request: sipherd.Request) -> bool:
 
 
 def nat_test(message: sipherd.Snapshot, source: sipherd.Address | None, tests: int) -> bool:
-    """nat_uac_test(): True if any of the tests, numbered as in Kamailio, finds NAT."""
+    """Implement `nat_uac_test()`: True if a test in the Kamailio bit mask `tests` detects NAT."""
     if source is None:
         return False
     if (tests & 16 and (message.via_port or 5060) != source.port) or (
@@ -370,13 +392,17 @@ def rtpengine_options(flags: str) -> dict[str, Any]:
 
 
 def media_options(request: sipherd.Request, **options: Any) -> dict[str, Any]:
-    """Add arguments for `anchor_media()` to those given so far, and return all of them."""
+    """Merge `options` into the request's stored `anchor_media()` arguments and return the
+    result.
+    """
     request.values["media"] = request.values.get("media", {}) | options
     return dict(request.values["media"])
 
 
 def fix_nated_sdp(sdp: sipherd.Sdp, lines: str, address: str) -> None:
-    """fix_nated_sdp(): put an address into the SDP's "c" or "o" lines, unless it is on hold."""
+    """Implement `fix_nated_sdp()`: write `address` into the SDP lines named by `lines` ("c", "o" or
+    both). The hold address 0.0.0.0 is left unchanged.
+    """
     starts = f"[{lines}]=" + "|a=rtcp:" * (IS_KAMAILIO and "c" in lines)
     pattern = rf"(?m)^((?:{starts}).*IN IP4 )(?!0\.0\.0\.0)\S+"
     sdp.text = re.sub(pattern, rf"\g<1>{address}", sdp.text)

@@ -138,8 +138,8 @@ def convert_relay(scope: TranslationScope, call: Call) -> PythonExpression:
 
 
 def _ignore_preloaded_route(scope: TranslationScope) -> None:
-    """Emit code that removes a preloaded Route before a relay if the script has not checked it on
-    this path.
+    """Emit code that removes preloaded Route headers before relaying, if the script has not handled
+    them on this code path.
 
     If no path of the script looks at it, the main route rejects such requests instead.
     """
@@ -152,7 +152,8 @@ def _ignore_preloaded_route(scope: TranslationScope) -> None:
 
 
 def _build_repeated_relay_test(scope: TranslationScope) -> PythonExpression:
-    """Return the condition under which the original server would relay a request again.
+    """Return the condition under which the original server would accept another `t_relay()` of a
+    request.
 
     Kamailio needs a new destination, and OpenSIPS must not have received a 6xx.
     """
@@ -241,7 +242,9 @@ def _report_missing_route_headers(scope: TranslationScope) -> None:
 
 
 def default_relay_options(scope: TranslationScope) -> dict[str, float]:
-    """Return the arguments of every relay: tm's `disable_6xx_block`, and a short `fr_timer`."""
+    """Return the default `relay()` options that tm's `fr_timer` and `disable_6xx_block` translate
+    to.
+    """
     text = scope.modparam("tm.fr_timer") or scope.modparam("tm.fr_timeout")
     seconds = float(text) if text.isdigit() else 0
     seconds /= 1000 if seconds > 120 else 1  # Kamailio takes small values for seconds
@@ -298,7 +301,7 @@ def _emit_timeout_avps(scope: TranslationScope) -> None:
 
 
 def _routes_disarmed_by_relay(scope: TranslationScope) -> list[str]:
-    """Return the routes set by `t_on_failure()` and similar that `t_relay()` resets.
+    """Return the failure and branch routes whose `t_on_*()` setting is cleared by `t_relay()`.
 
     OpenSIPS keeps its branch route.
     """
@@ -307,7 +310,7 @@ def _routes_disarmed_by_relay(scope: TranslationScope) -> list[str]:
 
 
 def _record_armed_route_states(scope: TranslationScope, kind: str) -> bool:
-    """Record the flow analysis state at the start of the routes set by a `t_on_*()` function.
+    """Record what is known about the request on entry to the routes set by a `t_on_*()` function.
 
     `kind` is the route type, such as "failure_route". Return True if any of the routes has an
     effect.

@@ -81,7 +81,9 @@ def add_required_settings(
 
 
 def _track_only_created_dialogs(builder: SettingsBuilder, policy: str) -> None:
-    """Turn off automatic tracking if the script tests for a dialog, and no feature needs one."""
+    """Set `[dialog] automatic = false` if the script checks whether a dialog is known, unless a
+    feature such as CDRs or media relay needs every call to be tracked.
+    """
     needs_dialog = r'anchor_media|b2bua\(|hide_topology|_profile\(|"load_balancer|"route_params"'
     is_needed = builder.get_setting("dialog", "cdr_file") or re.search(needs_dialog, policy)
     if (
@@ -146,7 +148,7 @@ def _gateway_set_options(builder: SettingsBuilder, probe_parameter: str) -> dict
 
 
 def _add_database_gateway_sets(builder: SettingsBuilder, policy: str) -> None:
-    """Add the database gateway sets that the policy uses; only drouting changes the URI."""
+    """Add a `[gateways]` section for each gateway database table that the generated policy uses."""
     for mark, table, probe in (
         ('"dispatcher:', "dispatcher", "dispatcher.ds_ping_interval"),
         ('"load_balancer:', "load_balancer", "load_balancer.probing_interval"),

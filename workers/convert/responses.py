@@ -83,7 +83,9 @@ def _convert_reply(scope: TranslationScope, call: Call) -> PythonExpression:
 
 
 def _convert_options_reply(scope: TranslationScope, call: Call) -> PythonExpression:
-    """Translate `options_reply()`, which only responds to an OPTIONS request without a user."""
+    """Translate `options_reply()`, which sends 200 to an OPTIONS whose Request-URI has no user
+    part.
+    """
     report_ignored_changes(scope, call)
     has_no_user = PythonExpression("not request.uri.user", BOOL, NOT_PRECEDENCE)
     test = logical_and(build_method_test(scope, {"OPTIONS"}), has_no_user)

@@ -56,7 +56,8 @@ class ScenarioNetwork(Protocol):
 
 
 class Scenario(NamedTuple):
-    """An initial request, and how the peers that receive it respond.
+    """A test call for comparing two servers: an initial request and the simulated callees'
+    responses.
 
     `responses` has one entry per branch, and the last one repeats: status codes such as "180 486",
     "180 CANCEL" if the caller hangs up, or "" for no response. `in_dialog` lists the requests that
@@ -81,7 +82,9 @@ Step = tuple[str, list[CapturedMessage]]  # what a peer sent, and what the serve
 
 
 def _build_message(lines: list[str], replacements: Sequence[str], body: str) -> bytes:
-    """Join a start line, headers and a body. A replacement without a value removes the header."""
+    """Build a SIP message from `lines` and `body`. Each header in `replacements` replaces the one
+    with the same name, or removes it if its value is empty.
+    """
     lines += ["Content-Type: application/sdp"] if body.startswith("v=0") else []
     names = {item.partition(":")[0] for item in replacements}
     lines = [item for item in lines if item.partition(":")[0] not in names]
@@ -139,7 +142,9 @@ class ScenarioPlayer:
         return steps
 
     def _receive(self, wait_s: float) -> list[CapturedMessage]:
-        """Return new messages, except 100 Trying and those of earlier scenarios."""
+        """Return the messages that the server under test has newly sent, except 100 Trying and
+        those that belong to earlier scenarios.
+        """
         found: list[CapturedMessage] = []
         waited_s = 0.0
         while not found and waited_s <= wait_s and (got := self.network.receive(wait_s - waited_s)):
@@ -242,7 +247,9 @@ class ScenarioPlayer:
             self._send_in_dialog(self.in_dialog.pop(0))
 
     def _send_in_dialog(self, name: str) -> None:
-        """Send an in-dialog request, unless the route set and Contact bypass the server."""
+        """Send an in-dialog request, such as BYE, to the server under test. Send nothing if the
+        dialog's route set and Contact bypass that server.
+        """
         assert self.answer is not None
         is_callee, _, method = name.rpartition(":")
         flow, learned = self.flow, parse(self.answer[0].data) if is_callee else self.dialog
@@ -268,7 +275,9 @@ class ScenarioPlayer:
 def standard_scenarios(
     domain: str, numbers: list[str], methods: list[str], wait_s: float
 ) -> list[Scenario]:
-    """Return registrations, calls, rejections, and requests for a script's numbers and methods."""
+    """Return the test scenarios for comparing two servers: registrations, calls, rejected requests,
+    and requests for the numbers and methods that the script mentions.
+    """
     server, bob, failures = f"sip:{domain}", f"sip:bob@{domain}", ("503", "180 200")
     scanner, number = ["User-Agent: friendly-scanner"], f"sip:0049301234567@{domain}"
     return [

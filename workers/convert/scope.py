@@ -1,4 +1,4 @@
-"""Translation state at one point of the script: current route, flow facts and variables."""
+"""The converter's state while translating a script: current route, flow analysis and variables."""
 
 from __future__ import annotations
 
@@ -126,7 +126,7 @@ ResultT = TypeVar("ResultT")
 
 
 class PreviousPassResults(dict[str, ResultT]):
-    """The results of the previous translation pass, by key.
+    """A dict of the results that the converter's previous pass over the script produced.
 
     Every lookup is recorded, so that a route is only translated again if a result it depends on has
     changed.
@@ -137,7 +137,9 @@ class PreviousPassResults(dict[str, ResultT]):
         self.dependencies: dict[str, ResultT | None] = {}
 
     def get(self, key: str, default: Any = None) -> Any:
-        """Return the value for `key` and record the lookup as a dependency."""
+        """Return the previous pass's result for `key`, and record that the current route depends on
+        it.
+        """
         found = super().get(key)
         self.dependencies[key] = found
         return default if found is None else found
@@ -155,7 +157,7 @@ class PreviousPassResults(dict[str, ResultT]):
 
 @dataclass(slots=True)
 class RouteFunction:
-    """State of the route that is currently being translated into a function."""
+    """The converter's state for the script route that it is translating into a Python function."""
 
     name: str
     context: str
@@ -171,7 +173,7 @@ class RouteFunction:
 
 @dataclass(slots=True)
 class RouteTranslation:
-    """The translation of one route, stored with the inputs that it depended on.
+    """The cached translation of one script route, with the inputs from which it was produced.
 
     The next translation pass reuses it if none of those inputs has changed.
     """
@@ -319,7 +321,7 @@ class TranslationScope:
         self.flow_state = self.flow_state.with_facts(added, removed)
 
     def skip_statement(self, reason: str) -> PythonExpression:
-        """Note in the conversion report why a statement needs no code; return the expression
+        """Record for the report why a script statement needs no Python code, and return the code
         `True`.
         """
         self.skip_reasons.append(reason)
@@ -355,7 +357,7 @@ class TranslationScope:
         return known is None or known.has_effect
 
     def is_variable_assigned(self, name: str) -> bool:
-        """Return True if any statement assigns the variable."""
+        """Return True if the script assigns a value to this variable anywhere."""
         usage = self.previous_pass_variables.get(name) or self.current_function.variable_usage.get(
             name
         )
@@ -440,7 +442,9 @@ class TranslationScope:
         return f"raise NotImplementedError({self._quote_with_location(construct)})"
 
     def _quote_with_location(self, construct: str) -> str:
-        """Return a string literal of the current statement's file and line, then `construct`."""
+        """Return a Python string literal with the current script file and line, followed by
+        `construct`.
+        """
         return quote_python_string(f"{self.line_locations[self.statement_first_line]} {construct}")
 
     def report_unsupported(
@@ -522,8 +526,8 @@ class TranslationScope:
         return is_in_several or (usage.persists_across_runs and bool(writers))
 
     def read_variable(self, name: str, kind: str = BOOL) -> PythonExpression:
-        """Return the Python code that reads a script flag or, if `kind` is `ANY`, a route's
-        argument.
+        """Return the Python code that reads a script flag or a route's argument, and record the
+        read.
         """
         self.get_variable_usage(name).reading_routes.add(self.current_function.name)
         self.get_variable_usage(
@@ -541,7 +545,9 @@ class TranslationScope:
         return PythonExpression(name, kind)
 
     def write_variable(self, name: str, value: PythonExpression) -> None:
-        """Emit an assignment to a variable, or only its side effects if it is never read."""
+        """Emit an assignment to a script variable. If the variable is never read, emit only the
+        side effects of evaluating the value.
+        """
         usage = self.get_variable_usage(name)
         usage.value_types.add(value.kind)
         if not self.request_kinds_reading_flag(name) & self.flow_state.request_kinds_mask:

@@ -1,4 +1,4 @@
-"""Converts single core settings and module parameters, as setting_map.py assigns them."""
+"""The functions that convert individual core settings and module parameters to sipherd settings."""
 
 from __future__ import annotations
 
@@ -63,7 +63,7 @@ class DispatcherEntry(NamedTuple):
 
 
 def _set_number(builder: SettingsBuilder, mapping: NameMapping, name: str, number: float) -> None:
-    """Set a number, and report it if it is outside the range that sipherd allows."""
+    """Set a numeric sipherd setting, and report the value if it is outside the allowed range."""
     section, key = mapping.sipherd_equivalent[1:].split("] ")
     model: Any = Config.model_fields[section].annotation
     allowed = number
@@ -75,7 +75,9 @@ def _set_number(builder: SettingsBuilder, mapping: NameMapping, name: str, numbe
 
 
 def _convert_number(builder: SettingsBuilder, mapping: NameMapping, name: str, value: str) -> None:
-    """Convert a number. For the mode `limit`, 0 means unlimited; a `timeout` becomes seconds."""
+    """Convert a numeric script setting. A limit of 0 becomes unlimited, and a timeout is converted
+    to seconds.
+    """
     match = re.fullmatch(r"(\d+)(?:\s+use_auto_scaling_profile.*)?", value)
     if not match:
         builder.report_decision(f"{name}: {value} is not a number")
@@ -176,7 +178,8 @@ def _convert_listener(
 def _convert_websocket_listeners(
     builder: SettingsBuilder, mapping: NameMapping, name: str, value: str
 ) -> None:
-    """Move the listeners on which Kamailio accepts WebSocket; sipherd cannot share their ports.
+    """Convert the Kamailio TCP and TLS listeners that accept WebSocket into WS and WSS listeners,
+    because sipherd cannot serve both protocols on one port.
 
     They are those that the HTTP route requires by `$Rp != PORT`, or else the only one.
     """
@@ -418,7 +421,9 @@ def _report_custom_table_name(
 def _report_module_variable(
     builder: SettingsBuilder, mapping: NameMapping, name: str, value: str
 ) -> None:
-    """Report a variable that a module sets or reads, if the script uses it too."""
+    """Flag a modparam that names a script variable for manual review, if the routes use that
+    variable.
+    """
     own = re.escape(re.sub(r"^\$\(?\w+\((?:[si]:)?|\)+$", "", value))
     is_used = re.search(rf"(?:av[piu]|var)\((?:[si]:)?{own}\b", builder.route_blocks_source)
     if is_used or re.match(r"\$(?!\(?(?:x?avp|var)\()", value):  # or another module sets it
@@ -430,7 +435,9 @@ def _report_module_variable(
 def _report_if_function_called(
     builder: SettingsBuilder, mapping: NameMapping, name: str, value: str
 ) -> None:
-    """Report a parameter only if a route calls the function that it affects."""
+    """Flag a module parameter for manual review, but only if the script calls the function it
+    affects.
+    """
     if mapping.sipherd_equivalent in builder.route_blocks_source.replace('""', ""):
         builder.report_decision(f"{name} is not applied to {mapping.sipherd_equivalent}")
     else:
@@ -442,7 +449,7 @@ def _report_if_function_called(
 def _convert_address_family(
     builder: SettingsBuilder, mapping: NameMapping, name: str, value: str
 ) -> None:
-    """Report `dns_try_ipv6=no` only if the script has an IPv6 listener."""
+    """Convert `dns_try_ipv6=no`. It needs manual review only if the script has an IPv6 listener."""
     if any("[" in listener for listener in builder.listeners):
         builder.report_decision(f"{name}: with an IPv6 listener, sipherd uses AAAA", SEVERITY_MINOR)
     else:
@@ -542,7 +549,7 @@ def _report_htable_options(
 
 
 def _ignore_setting(builder: SettingsBuilder, mapping: NameMapping, name: str, value: str) -> None:
-    """Do nothing for a setting that other code looks up in `SettingsBuilder.original_values`."""
+    """Do nothing, because this setting is converted together with another one."""
 
 
 CONVERTERS: Final[dict[str, Callable[[SettingsBuilder, NameMapping, str, str], None]]] = {

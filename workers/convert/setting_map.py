@@ -350,7 +350,9 @@ _WILDCARD_SETTING_NAMES: Final = [name for name in SETTING_MAP if "*" in name or
 
 
 def find_setting(name: str, value: str) -> NameMapping:
-    """Return the table's entry for a setting with a value, or an entry that reports it."""
+    """Return the conversion rule for a script setting; a rule that only reports it if it is
+    unknown.
+    """
     for key in (f"{name}={value}", name):
         if key in SETTING_MAP:
             return SETTING_MAP[key]

@@ -109,7 +109,9 @@ class SettingsBuilder:
             self.convert_setting(name, normalize_boolean_text(value))
 
     def _names_and_values(self, setting: GlobalSetting) -> list[tuple[str, str]]:
-        """Return the settings on a line, named as in setting_map.py."""
+        """Return the names and values of the settings on one script line, with the names that
+        setting_map.py uses.
+        """
         first, second, third, *_ = map(self.resolve_defines, [*setting.values, "", "", ""])
         if setting.name.startswith("modparam"):
             return [(f"{module}.{second}", third) for module in first.split("|")]
@@ -138,7 +140,7 @@ class SettingsBuilder:
         )
 
     def convert_setting(self, name: str, value: str) -> None:
-        """Convert one setting of the current line by its row in setting_map.py."""
+        """Convert one script setting to sipherd's settings, using its rule in setting_map.py."""
         # tls_mgm has `[domain]value`
         word = find_setting(name, normalize_boolean_text(value.rpartition("]")[2]))
         text, mode = word.sipherd_equivalent, word.conversion_mode
@@ -166,7 +168,7 @@ class SettingsBuilder:
         )
 
     def report_decision(self, text: str, severity: str = SEVERITY_ROUTING) -> None:
-        """Report that the current script setting needs a decision by the operator."""
+        """Note in the conversion report that the current script setting needs manual review."""
         self.record_verdict(VERDICT_NEEDS_DECISION, text, severity)
 
     def set_setting(self, setting: NameMapping | str, value: Value, note: str = "") -> None:

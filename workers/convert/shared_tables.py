@@ -23,7 +23,7 @@ from workers.convert.variables import ParsedVariable, translate_text
 
 
 class _TableEntryCode(NamedTuple):
-    """The Python code for a table and for one of its keys, with the table's options."""
+    """The generated Python expressions for a `$sht()` entry: its table, key and default value."""
 
     table: str
     key: str
@@ -38,7 +38,9 @@ def policy_table_name(name: str) -> str:
 
 
 def build_table(scope: TranslationScope, name: str, seconds: int) -> str:
-    """Return the code for a table whose entries expire after `seconds`; never, if it is 0."""
+    """Declare a shared table in the generated settings and return the Python code that accesses it.
+    Its entries expire after `seconds`, or never if that is 0.
+    """
     name = policy_table_name(name)
     scope.constants[f"[tables.{name}] seconds"] = str(seconds)
     return f"request.table({quote_python_string(name)})"
@@ -47,7 +49,9 @@ def build_table(scope: TranslationScope, name: str, seconds: int) -> str:
 def _translate_table_entry(
     scope: TranslationScope, variable: ParsedVariable
 ) -> _TableEntryCode | None:
-    """Translate `name=>key`; return None if the script defines no such table."""
+    """Translate the table and key of a `$sht(table=>key)` or `$shv(name)` variable into Python
+    code. Return None if the script does not define the table.
+    """
     if variable.variable_class == "shv":
         module = "pv" if scope.is_kamailio else "cfgutils"
         initial = initial_parameter_value(scope, f"{module}.shvset", variable.argument).text

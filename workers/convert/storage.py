@@ -1,4 +1,4 @@
-"""Storage of the variables that a script sets itself: `$var`, `$avp`, `$xavp` and `$json`.
+"""Translation of the variables that a script sets itself: `$var`, `$avp`, `$xavp` and `$json`.
 
 A variable is a Python local if one function uses it, and an entry of `request.values` otherwise.
 Two cases need more. A `$var` that may be read before it is set keeps its value from request to
@@ -70,7 +70,9 @@ _AVP_READ_BY_INDEX, _AVP_POPPED, _AVP_WRITTEN_REPEATEDLY = "indexed", "popped", 
 
 
 def translate_index(scope: TranslationScope, text: str) -> str:
-    """Return the Python code for an index, which is a number or a variable."""
+    """Translate the index of a script variable, which is a number or another variable, into
+    Python.
+    """
     if re.fullmatch(r"-?\d+", text):
         return str(int(text))
     if text.startswith("$"):
@@ -79,7 +81,7 @@ def translate_index(scope: TranslationScope, text: str) -> str:
 
 
 def sql_result_key(name: str) -> str:
-    """Return the code for the key of a named SQL result in `request.values`."""
+    """Return a Python string literal: the key under which `request.values` stores an SQL result."""
     return quote_python_string(f"result {name.strip().lower()}")
 
 
@@ -93,7 +95,9 @@ def initial_parameter_value(scope: TranslationScope, setting: str, name: str) ->
 
 
 def modparam_using_variable(scope: TranslationScope, variable: ParsedVariable) -> str:
-    """Return the "modparam MODULE.NAME" that shares a variable with a module, or ""."""
+    """Return the name of the module parameter whose value is this script variable, in the form
+    "modparam MODULE.NAME", or "" if there is none.
+    """
     if _MODPARAM_VARIABLE_KEY_PREFIX not in scope.constants:
         scope.constants[_MODPARAM_VARIABLE_KEY_PREFIX] = ""
         for setting, value in list(scope.constants.items()):
@@ -112,7 +116,9 @@ def modparam_using_variable(scope: TranslationScope, variable: ParsedVariable) -
 
 
 def _known_types(scope: TranslationScope, name: str) -> set[str]:
-    """Return the value types recorded for a variable by the previous pass and the current route."""
+    """Return the types of the values assigned to a script variable, as far as they are known
+    yet.
+    """
     previous = scope.previous_pass_variables.get(name)
     return scope.get_variable_usage(name).value_types | (
         previous.value_types if previous else set()
@@ -120,7 +126,7 @@ def _known_types(scope: TranslationScope, name: str) -> set[str]:
 
 
 def _union_type(members: set[str]) -> str:
-    """Return the union type of the given value types.
+    """Return the single value type that covers all the given types, such as "str | None".
 
     A variable that has only been null gets `ANY`, because a later route may still set it.
     """
@@ -136,7 +142,7 @@ def _record_write(scope: TranslationScope, name: str, kind: str) -> None:
 
 
 def _avp_needs_stack(scope: TranslationScope, name: str) -> bool:
-    """Return True if the script can see an AVP's older values, so that it needs a stack."""
+    """Return True if an AVP must be stored as a list, because the script reads its older values."""
     facts = _known_types(scope, f"stack {name}")
     writes = len(facts - {_AVP_READ_BY_INDEX, _AVP_POPPED, _AVP_WRITTEN_REPEATEDLY})
     return _AVP_READ_BY_INDEX in facts or (
@@ -205,7 +211,7 @@ def read_script_variable(
 
 
 def _may_be_set_elsewhere(scope: TranslationScope, variable: ParsedVariable) -> bool:
-    """Return True if a variable that no converted statement assigns may still get a value.
+    """Return True if a script variable may get a value from a module or from unconverted code.
 
     An unconverted function that could set it is not considered, because it is reported itself.
     """
@@ -227,7 +233,9 @@ def _assigned_variables(script: str) -> set[tuple[str, str]]:
 
 
 def _is_avp_hidden_in_reply(scope: TranslationScope, name: str) -> bool:
-    """Return True in a reply route that cannot see the value which another route has set."""
+    """Return True if an AVP is read in a reply route to which its value from the request is not
+    visible.
+    """
     if scope.context != REPLY_CONTEXT or name in scope.current_function.assigned_variables:
         return False
     is_off = not scope.is_kamailio and (scope.modparam("tm.onreply_avp_mode") or "0") == "0"
@@ -311,7 +319,9 @@ def build_json_field(
 def write_script_variable(
     scope: TranslationScope, text: str, variable: ParsedVariable, code: PythonExpression
 ) -> None:
-    """Emit an assignment, even if nothing reads the variable: an unconverted statement may."""
+    """Emit an assignment to a script variable. It is emitted even if no converted code reads the
+    variable, because an unconverted statement might.
+    """
     is_member = variable.variable_class == "json" and variable.argument != script_variable_name(
         variable
     )

@@ -18,7 +18,9 @@ from workers.convert.grammar import (
 
 
 class CaseTest(BinaryOperation):
-    """The comparison of a `switch` value with a label, whose type decides how they are compared."""
+    """Syntax node that compares a `switch` value with a case label, as the label's type
+    requires.
+    """
 
 
 def is_volatile(value: Expression) -> bool:

@@ -135,7 +135,7 @@ SERVER_METHODS: Final = frozenset(
 
 
 def _needs_no_message(body: str) -> bool:
-    """Return True if a function body only uses `Server` methods that need no request."""
+    """Return True if generated code can run without a SIP request, as a timer function must."""
     code = _REQUEST_IDENTIFIER_PATTERN.sub(lambda match: "" if match[1] else match[0], body)
     return all(match[1] in SERVER_METHODS for match in _SERVER_METHOD_PATTERN.finditer(code))
 

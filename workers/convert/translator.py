@@ -1,4 +1,4 @@
-"""Translates route blocks into functions, statement by statement, using the flow facts."""
+"""Translation of a script's route blocks into Python functions, statement by statement."""
 
 from __future__ import annotations
 
@@ -158,7 +158,9 @@ class RouteTranslator(TranslationScope):
         )
 
     def _collect_effect_kinds(self, nodes: Nodes) -> frozenset[str]:
-        """Return the kinds of effect that a route's code has; debug logging counts as none."""
+        """Return the kinds of side effect, such as setting flags, that a route's generated code
+        has. Debug logging is ignored.
+        """
         called = {self.function_name(key): key for key in self.current_function.reached_routes}
         found = set()
         for node in walk_nodes(nodes):

@@ -213,7 +213,9 @@ def _convert_dialog_value(scope: TranslationScope, call: Call) -> PythonExpressi
 def _emit_optional_output(
     scope: TranslationScope, code: str, target: str, function: str
 ) -> PythonExpression:
-    """Emit code that assigns a value to `target` unless it is null; return that condition."""
+    """Emit code that assigns a value to the script variable `target` unless the value is null.
+    Return the expression that is true if it was assigned.
+    """
     value = PythonExpression(f"{function}(found[0])", STR if function == "str" else INT)
     return emit_lookup_with_outputs(scope, f"non_null({code})", {target: value})
 

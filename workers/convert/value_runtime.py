@@ -1,4 +1,5 @@
-"""Run-time helpers that give a converted policy the script language's values.
+"""Run-time helpers that implement OpenSIPS and Kamailio variables and operators in a converted
+policy.
 
 The converter copies the source of each function that a policy uses into that policy. So a function
 may use only the others, the imports below and the built-ins. None stands for `$null`.
@@ -46,7 +47,7 @@ def number_of(value: Any) -> int:
 
 
 def to_int(value: Any) -> int | None:
-    """{s.int}: the value of a decimal number; null for anything else."""
+    """Implement `{s.int}`: convert a decimal number to an int; return None for anything else."""
     return int(value) if re.fullmatch(r"[+-]?[0-9]{1,20}", str(value)) else None
 
 
@@ -56,29 +57,31 @@ def if_null(value: Any, default: Any) -> Any:
 
 
 def fill(template: str, *values: Any) -> str:
-    """Insert values into a string; null becomes "<null>"."""
+    """Format `values` into a template, printing None as "<null>" as the original server does."""
     return template.format(*(if_null(each, "<null>") for each in values))
 
 
 def encode(text: str) -> bytes:
-    """Return the bytes of a string, as they were received."""
+    """Encode a string as UTF-8, restoring any invalid bytes that it was decoded from."""
     return text.encode(errors="surrogateescape")
 
 
 def decode(data: bytes) -> str:
-    """Return bytes as a string, without losing any."""
+    """Decode bytes as UTF-8, preserving invalid bytes so that encoding restores them."""
     return data.decode(errors="surrogateescape")
 
 
 def equals(left: Any, right: Any) -> bool:
-    """Kamailio's ==: the left operand's type decides; null is 0 or "", as the right one needs."""
+    """Implement Kamailio's `==`: compare as integers if the first non-null operand is one, and
+    otherwise as strings. Null counts as 0 or "".
+    """
     if isinstance(right if left is None else left, int):
         return number_of(left) == number_of(right)
     return text_of(left) == text_of(right)
 
 
 def compare(left: Any, sign: str, right: Any) -> bool:
-    """OpenSIPS' comparisons: strings ignore case, and null equals only null."""
+    """Compare two values by OpenSIPS' rules: strings ignore case, and null equals only null."""
     if left is None or right is None:
         return sign == "==" and left is right
     if not (isinstance(left, int) and isinstance(right, int)):
@@ -87,7 +90,7 @@ def compare(left: Any, sign: str, right: Any) -> bool:
 
 
 def plus(left: Any, right: Any) -> str | int:
-    """Add if the left operand is an integer; otherwise concatenate."""
+    """Implement the script operator `+`: add if `left` is an integer, otherwise concatenate."""
     return left + number_of(right) if isinstance(left, int) else text_of(left) + text_of(right)
 
 
@@ -103,17 +106,17 @@ def remainder(number: int, by: int) -> int:
 
 
 def non_null(value: Any) -> list[Any]:
-    """Return a list with the value; an empty list for null."""
+    """Return `[value]`, or an empty list if the value is None (the script's null)."""
     return [] if value is None else [value]
 
 
 def joined(values: list[Any], separator: str = ", ") -> str | None:
-    """The index [*]: all values in one string; null if there are none."""
+    """Implement the script index `[*]`: join all values into one string; None if there are none."""
     return separator.join(map(str, values)) if values else None
 
 
 def item(values: list[Any], index: int = 0) -> Any:
-    """Return a list's item; null if the index is out of range."""
+    """Return the item of a list at an index, or None if the index is out of range."""
     return values[index] if -len(values) <= index < len(values) else None
 
 
@@ -122,17 +125,17 @@ def item(values: list[Any], index: int = 0) -> Any:
 
 @functools.cache
 def worker_variables() -> dict[str, Any]:
-    """Return the last value of each $var() in this worker process."""
+    """Return the dict in which this worker process keeps `$var()` values between requests."""
     return {}
 
 
 def var(request: sipherd.Request, name: str, initial: Any = None) -> Any:
-    """$var(name). Until this request sets it, it has the value from an earlier request."""
+    """Read `$var(name)`. Until the current request sets it, it keeps an earlier request's value."""
     return request.values.get(name, worker_variables().get(name, initial))
 
 
 def set_var(request: sipherd.Request, name: str, value: Any) -> None:
-    """$var(name) = value."""
+    """Implement `$var(name) = value`. The value also persists for this worker's later requests."""
     request.values[name] = worker_variables()[name] = value
 
 
@@ -143,12 +146,12 @@ def avps(request: sipherd.Request, name: str) -> list[Any]:
 
 
 def avp(request: sipherd.Request, name: str, index: int = 0) -> Any:
-    """$(avp(name)[index])."""
+    """Read `$(avp(name)[index])`; return None if the AVP has no value at that index."""
     return item(avps(request, name), index)
 
 
 def push_avp(request: sipherd.Request, name: str, value: Any) -> None:
-    """$avp(name) = value. Null removes the newest value."""
+    """Implement `$avp(name) = value`: push a value, or remove the newest one if `value` is None."""
     if value is None:
         del avps(request, name)[:1]
     else:
@@ -156,21 +159,21 @@ def push_avp(request: sipherd.Request, name: str, value: Any) -> None:
 
 
 def delete_avp(stack: list[Any], every: bool) -> bool:
-    """avp_delete(): remove the newest value, or every one. Return False if there was none."""
+    """Implement `avp_delete()`: remove an AVP's newest value, or all; False if it had none."""
     had_value = bool(stack)
     del stack[: None if every else 1]
     return had_value
 
 
 def xavp(request: sipherd.Request, name: str, field: str, index: int = 0) -> Any:
-    """$xavp(name[index]=>field)."""
+    """Read `$xavp(name[index]=>field)`; return None if it is not set."""
     return item((avp(request, name, index) or {}).get(field, []))
 
 
 def set_xavp(
     request: sipherd.Request, name: str, field: str, value: Any, index: int | None = None
 ) -> None:
-    """$xavp(name[index]=>field) = value. Without an index, the value starts a new XAVP."""
+    """Implement `$xavp(name[index]=>field) = value`. Without an index, push a new XAVP first."""
     if index is None and value is not None:
         push_avp(request, name, {})
     stack = if_null(avp(request, name, index or 0), {}).setdefault(field, [])
@@ -183,7 +186,7 @@ def gateway_field(request: sipherd.Request, name: str) -> str | None:
 
 
 def dialog_variable(request: sipherd.Request, name: str) -> str | None:
-    """$dlg_var(name). Until there is a dialog, the request holds the value."""
+    """Read `$dlg_var(name)` from the dialog, or from the request if there is no dialog yet."""
     stored = request.dialog.variable(name) if request.dialog else None
     return request.values.get(f"dlg {name}") if stored is None else stored
 
@@ -191,7 +194,9 @@ def dialog_variable(request: sipherd.Request, name: str) -> str | None:
 def set_dialog_variable(
     request: sipherd.Request, name: str, value: Any, creates: bool = True
 ) -> None:
-    """$dlg_var(name) = value. Unless it `creates` a dialog, the value waits for create_dialog()."""
+    """Implement `$dlg_var(name) = value`. With `creates`, an initial INVITE gets a dialog if it has
+    none. Without a dialog, the value is kept in the request until one is created.
+    """
     if creates and request.dialog is None and request.method == "INVITE" and not request.in_dialog:
         request.create_dialog()
     request.values[f"dlg {name}"] = text = None if value is None else str(value)
@@ -200,7 +205,7 @@ def set_dialog_variable(
 
 
 def create_dialog(request: sipherd.Request, flags: str = "") -> bool:
-    """dlg_manage(): start tracking the call, with the $dlg_var() values that were set before."""
+    """Implement `dlg_manage()`: create the dialog and copy earlier `$dlg_var()` values into it."""
     is_created = request.create_dialog(flags)
     for key, value in request.values.items():
         if key.startswith("dlg ") and request.dialog:
@@ -209,7 +214,9 @@ def create_dialog(request: sipherd.Request, flags: str = "") -> bool:
 
 
 def dialog_state(request: sipherd.Request) -> int | None:
-    """$DLG_status."""
+    """Return `$DLG_status`: the dialog's state as a number from 1 to 5, or None without a
+    dialog.
+    """
     states = ["trying", "early", "answered", "confirmed", "terminated"]
     if request.dialog is None:
         return None
@@ -217,7 +224,7 @@ def dialog_state(request: sipherd.Request) -> int | None:
 
 
 def set_entry(table: sipherd.Table, key: str, value: Any, seconds: int | None = None) -> None:
-    """$sht(table=>key) = value. Null removes the entry."""
+    """Implement `$sht(table=>key) = value`; a value of None removes the entry."""
     if value is None:
         table.remove(key)
     else:
@@ -225,14 +232,16 @@ def set_entry(table: sipherd.Table, key: str, value: Any, seconds: int | None = 
 
 
 def cache_value(text: str) -> str | int:
-    """Return a value for cache_store(); a number becomes an int, so that it can be incremented."""
+    """Convert a numeric string to an int before `cache_store()`, so that it can be incremented."""
     return int(text) if re.fullmatch(r"0|-?[1-9][0-9]{0,8}", text) else text
 
 
 def add_to_entry(
     table: sipherd.Table, key: str, by: int, initial: int | None, **expiry: Any
 ) -> int | None:
-    """$shtinc() and $shtdec(): null for a string, and for a missing key without `initval`."""
+    """Implement `$shtinc()` and `$shtdec()`: add `by` to a table entry and return the new value.
+    Return None if the entry is a string, or is missing and `initial` is None.
+    """
     value = table.get(key) if initial is None else table.setdefault(key, initial)
     return table.increment(key, by, **expiry) if isinstance(value, int) else None
 
@@ -246,7 +255,7 @@ def applied(request: sipherd.Request) -> Any:
 
 
 def credential(request: sipherd.Request, name: str) -> str | None:
-    """Return a parameter of the digest credentials.
+    """Return one parameter, such as "username", of the request's digest credentials.
 
     If they name several users, only the verified ones count. Before authentication, the result is
     then their whole text, which equals no user, and in which a filter still finds its pattern.
@@ -265,7 +274,9 @@ def credential(request: sipherd.Request, name: str) -> str | None:
 
 
 def ha1_password(value: Any) -> str:
-    """Return an HA1 in the form for authorize(); without one, "", which always fails."""
+    """Return an HA1 hash in the form that `authorize()` accepts as a password. Without a hash
+    return "", which never authenticates.
+    """
     return f"0x{value}" if re.fullmatch("[0-9a-fA-F]{32,}", text_of(value)) else ""
 
 
@@ -275,7 +286,9 @@ def transport_suffix(address: sipherd.Address) -> str:
 
 
 def accounting_user(request: sipherd.Request) -> str:
-    """$Au: user@realm after authentication, and user@host of From before it."""
+    """Return `$Au`: the authenticated user@realm, or the From URI's user@host if
+    unauthenticated.
+    """
     user, caller = request.values.get("user"), request.received.from_uri
     return f"{user.name}@{user.realm}" if user else f"{caller.user}@{caller.host}"
 
@@ -284,23 +297,25 @@ def accounting_user(request: sipherd.Request) -> str:
 
 
 def transform(value: Any, function: Any) -> Any:
-    """Apply a function to a value as a string; null stays null."""
+    """Return `function(str(value))`, or None if the value is None (the script's null)."""
     return None if value is None else function(str(value))
 
 
 def substring(text: str, start: int, length: int) -> str | None:
-    """{s.substr,start,length}: length 0 takes the rest; null if `start` is outside the text."""
+    """Implement `{s.substr,start,length}`: return a substring, to the end if `length` is 0. Return
+    None if `start` is outside the text.
+    """
     return text[start:][: length or None] if -len(text) <= start < len(text) else None
 
 
 def field_at(value: Any, index: int, separator: str, default: str | None = None) -> str | None:
-    """{s.select,index,separator}; `default` if there is no such field."""
+    """Implement `{s.select,index,separator}`: split a value and return one field, or `default`."""
     fields = str(value).split(separator)
     return None if value is None else if_null(item(fields, index), default)
 
 
 def index_of(position: int) -> int | None:
-    """{s.index} and {s.rindex}: null in place of the -1 of str.find()."""
+    """Convert a `str.find()` result for `{s.index}` and `{s.rindex}`: -1 becomes None."""
     return None if position < 0 else position
 
 
@@ -320,7 +335,9 @@ def from_base64(text: str, needs_padding: bool = True) -> str | None:
 
 
 def uri_part(uri: str, name: str) -> str | None:
-    """{uri.user} and the other parts: "" if the part is absent, null if the URI is invalid."""
+    """Implement `{uri.user}` and similar: return a URI part, "" if absent, None if the URI is
+    invalid.
+    """
     found = re.fullmatch(
         r"(?P<scheme>sips?):(?:(?P<user>[^:@]+)(?::(?P<passwd>[^@]*))?@)?"
         r"(?P<host>\[[0-9a-f:.]+\]|[\w.-]+)(?::(?P<port>[0-9]*))?"
@@ -332,13 +349,15 @@ def uri_part(uri: str, name: str) -> str | None:
 
 
 def uri_param(uri: str, name: str, default: str | None = None) -> str | None:
-    """{uri.param,name}: `default` if the parameter is absent, null if the URI is invalid."""
+    """Implement `{uri.param,name}`: return a URI parameter's value. Return `default` if the
+    parameter is absent, and None if the URI is invalid.
+    """
     params = uri_part(uri, "params")
     return None if params is None else param_value(params + ";", name, default=default)
 
 
 def name_addr(text: str, part: str, bare: bool = False) -> str | None:
-    """Return the "name", "uri" or "params" of `"Bob" <sip:bob@example.com>;tag=1`.
+    """Return one part ("name", "uri" or "params") of a name-addr such as `"Bob" <sip:bob@x>;tag=1`.
 
     `bare` is for Kamailio's {nameaddr}: without angle brackets, all of the text is the URI, and a
     name keeps the blanks behind it.
@@ -353,7 +372,7 @@ def name_addr(text: str, part: str, bare: bool = False) -> str | None:
 
 
 def params_of(text: str, separator: str = ";") -> list[tuple[str, str]]:
-    """Return the names and unquoted values of a parameter list."""
+    """Parse a parameter list such as `a=1;b="x"` into (name, unquoted value) pairs."""
     mark = re.escape(separator)
     if separator != ",":  # a comma starts the next value of a header
         text = re.sub(r'(?s)^((?:"(?:\\.|[^"\\])*"|[^,"])*),.*', r"\1", text)
@@ -364,7 +383,8 @@ def params_of(text: str, separator: str = ";") -> list[tuple[str, str]]:
 def param_value(
     text: str, name: str, separator: str = ";", default: str | None = None
 ) -> str | None:
-    """{param.value,name}: `default` if the parameter is absent, null if the list is empty.
+    """Implement `{param.value,name}`: return a parameter's value from a parameter list. Return
+    `default` if the parameter is absent, and None if the list is empty.
 
     Of repeated parameters, OpenSIPS (no `default`) takes the first, and Kamailio the last.
     """
@@ -398,7 +418,9 @@ def python_regex(pattern: str) -> str:
 
 @functools.lru_cache(256)
 def matches(text: str | None, pattern: str) -> bool:
-    """The operator =~, which ignores case. Null and an invalid pattern never match."""
+    """Implement the script operator `=~`: a case-insensitive regular expression search. Return
+    False if the text is null or the pattern is invalid.
+    """
     if text and text.endswith("\n"):  # Python's $ would also match before it
         pattern = re.sub(r"(?<!\\)\$(?=$|[|)])", r"\\Z", pattern)
     try:
@@ -408,7 +430,9 @@ def matches(text: str | None, pattern: str) -> bool:
 
 
 def substitute(text: str, pattern: str, replacement: str, count: int = 1) -> str | None:
-    """{re.subst}: null if the text or a match is empty."""
+    """Implement `{re.subst}`: replace regular expression matches in `text`. Return None if the text
+    or the first match is empty.
+    """
     first = re.search(pattern, text)
     is_valid = text and (first is None or first[0])
     replace = re.compile(pattern).sub
@@ -435,7 +459,9 @@ def parse_network(text: str) -> ipaddress.IPv4Network | ipaddress.IPv6Network:
 
 
 def sql_number(value: Any) -> int | float | None:
-    """Return a value that stood unquoted in an SQL statement, where only a number is data."""
+    """Convert a value to a number for use as an SQL parameter; raise ValueError if it is not
+    one.
+    """
     if value is not None and not re.fullmatch(r"[+-]?[0-9]+(\.[0-9]+)?", str(value)):
         raise ValueError(f"{value!r} is not a number, and must not become part of an SQL statement")
     return float(value) if "." in str(value) else to_int(value)
@@ -449,18 +475,18 @@ def column(result: sipherd.SqlResult | None, index: int) -> list[Any]:
 
 
 def cell(result: sipherd.SqlResult | None, row: int, index: int) -> Any:
-    """$dbr(result=>[row,index])."""
+    """Implement `$dbr(result=>[row,index])`: return one cell of an SQL result, or None."""
     return item(column(result, index), row)
 
 
 def xavp_rows(result: sipherd.SqlResult) -> list[dict[str, list[Any]]]:
-    """Return the rows of a result as XAVPs."""
+    """Convert the rows of an SQL result to XAVP values: one dict per row, keyed by column name."""
     columns = {name: column(result, at) for at, name in enumerate(result.first)}
     return [{name: [columns[name][at]] for name in row} for at, row in enumerate(result.rows)]
 
 
 def json_field(text: str, *path: str | int, quoted: bool | None = None) -> list[Any]:
-    """Return a list with the JSON value at a path; an empty list if there is none.
+    """Parse JSON text and return the value at `path` as a one-item list, or [] if it is absent.
 
     With `quoted`, the value is JSON text, as the json module gives it; if False, except a string.
     """

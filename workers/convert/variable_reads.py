@@ -159,7 +159,7 @@ _REPLY_ROUTE_VARIABLES: Final = _parse_rows(_MESSAGE_VARIABLE_TABLE) | _parse_ro
 
 
 def received_message_code(scope: TranslationScope) -> str:
-    """Return the code for the SIP message as the script's variables see it.
+    """Return the Python expression for the SIP message from which script variables are read.
 
     As in the original server, this is the received message without the script's own changes.
     """

@@ -57,7 +57,9 @@ class ParsedVariable(NamedTuple):
 
 @cache
 def parse_variable(text: str) -> ParsedVariable:
-    """Parse a variable's text; whatever is malformed ends up in the subscript."""
+    """Split a script variable into class, name, subscript and transformations. Text that cannot be
+    parsed is left in the subscript.
+    """
     inner = text.lstrip("$")
     if inner.startswith("(") and inner.endswith(")"):
         inner = inner[1:-1].lstrip("$")
@@ -175,8 +177,8 @@ def split_format_string(text: str) -> Iterator[str | Variable]:
 
 
 def preserve_original_digits(value: Expression) -> Expression:
-    """Rewrite a script variable that ends in `{s.int}` so that it keeps its original digits when
-    inserted into a string.
+    """Rewrite a script variable that ends in `{s.int}` so that it is inserted into a string with
+    its original digits, rather than as a reformatted number.
 
     Any other expression is returned unchanged.
     """

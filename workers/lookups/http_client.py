@@ -304,7 +304,9 @@ def _send_close_notify(sock: ssl.SSLSocket) -> None:
 
 
 def build_request(url: str, body: bytes | None, content_type: str) -> tuple[Origin, bytes]:
-    """Return the server and the bytes of a GET or POST; raise ValueError if they are invalid."""
+    """Build an HTTP GET or POST, and return its origin server and its bytes. Raise ValueError if
+    the URL or content type is invalid.
+    """
     parts = _URL_PATTERN.match(url)
     if parts is None or not content_type.isprintable():
         raise ValueError("invalid URL or content type")

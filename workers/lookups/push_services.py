@@ -68,7 +68,8 @@ class PushAuthToken:
         self.renewal_lock = asyncio.Lock()
 
     async def get(self, rejected_token: str = "") -> str:
-        """Return the current auth token, renewing it if it has expired or equals `rejected_token`.
+        """Return the token that authenticates this server to the push service. It is renewed first
+        if it has expired or if it is `rejected_token`, which the service has just rejected.
 
         Renewals back off, because the services also reject tokens that are renewed too often.
         """

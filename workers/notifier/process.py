@@ -154,10 +154,11 @@ class NotifierProcess:
         return phone.other_flow is not None and self._is_connected(phone.other_flow)
 
     def _check_renotify_triggers(self, now: float) -> None:
-        """Check for events outside the tables after which subscribers must be notified again.
+        """Check whether BLF subscribers must be notified again although no dialog or subscription
+        has changed.
 
-        These are a change of the domains or BLF settings, the exit of a process, and a sharing tag
-        failover. NOTIFYs may have been lost or become outdated in each case.
+        The causes are a change of the domains or BLF settings, the exit of a process, and a sharing
+        tag failover. NOTIFYs may have been lost or become outdated in each case.
         """
         config, lists = self._child.config, self._child.tables.row_lists
         generation = 0 if lists is None else lists.generation(DOMAINS_LIST)
@@ -180,7 +181,9 @@ class NotifierProcess:
         )
 
     def _rescan(self, notifier: Notifier, now: float, wall_s: int) -> None:
-        """Rebuild the call index and the list of watched users with a full table scan."""
+        """Scan the whole dialog and subscription tables to rebuild the index of each user's calls
+        and the list of users that are watched by BLF.
+        """
         self._change_reader.skip_to_ring_head()
         notifier.user_calls.clear()
         parties: set[bytes] = set()
@@ -226,7 +229,7 @@ class NotifierProcess:
         return True
 
     def _publish_watchers_at_limit(self, watchers: list[bytes]) -> None:
-        """Tell the workers which subscribers have reached their limit of watched users.
+        """Tell the workers which BLF subscribers already watch the maximum number of users.
 
         The list is only sent if it has changed since the last time.
         """

@@ -59,7 +59,7 @@ class Sheet:
 
     @property
     def columns(self) -> Collection[str]:
-        """The known columns that the file has."""
+        """The names of the expected columns that are present in the CSV file's header row."""
         return self._column_positions.keys()
 
     @property

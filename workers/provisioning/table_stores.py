@@ -79,7 +79,9 @@ class TableStore(Store[BodyT]):
 
     @abstractmethod
     def record_ids_of_row(self, row: Row) -> Iterable[str]:
-        """Return the ids of the records that a row belongs to; ValueError if it is unusable."""
+        """Return the ids of the API records that a database row belongs to. Raise ValueError if the
+        row is invalid.
+        """
 
     @abstractmethod
     def render(self, rows: list[Row]) -> Document:
@@ -90,8 +92,8 @@ class TableStore(Store[BodyT]):
         """Convert an API record to the database rows that store it."""
 
     def pop_record_rows(self, record_id: str) -> list[Row]:
-        """Return a record's database rows, to be overwritten or deleted, and drop it from the
-        cache.
+        """Return the database rows of an API record and remove them from this object's cache. The
+        caller then overwrites or deletes those rows.
         """
         return sorted(
             self._rows_by_record_id.pop(record_id, []), key=lambda row: row[self.primary_key_column]
@@ -107,13 +109,15 @@ class TableStore(Store[BodyT]):
         return {"id": record_id, **self.render(rows)}
 
     def page(self, after: str, limit: int) -> Page:
-        """Return records, sorted by id as text."""
+        """Return up to `limit` records that follow the id `after`, sorted by id as text."""
         ids = sorted(item for item in self._rows_by_record_id if item > after)
         items = [document for item in ids[:limit] if (document := self.get(item))]
         return Page(items, ids[limit - 1] if len(ids) > limit else None)
 
     def put(self, entries: Sequence[Entry[BodyT]]) -> int:
-        """Write records, reusing their rows so that row ids and unknown columns are kept."""
+        """Create or replace API records and return how many were new. Existing rows are updated in
+        place, so they keep their row ids and any columns that the API does not know.
+        """
         created = sum(entry.id not in self._rows_by_record_id for entry in entries)
         changed: list[tuple[Row, Row]] = []
         surplus: list[Row] = []
@@ -170,7 +174,9 @@ class TableStore(Store[BodyT]):
         return {name: value for name, value in row.items() if name in self._columns}
 
     def _check_shared_list_size(self) -> None:
-        """Reject a write after which the server could no longer load the table."""
+        """Reject a write that would make the table too large for the server's shared-memory copy of
+        it (`[storage] list_bytes`).
+        """
         rows = _read_rows(self.connection, self.table_name)
         fields = [
             [column_to_field(row.get(name)) for name in self.shared_list_columns] for row in rows
@@ -191,11 +197,13 @@ class DomainStore(TableStore[Domain]):
         return normalize_domain(record_id.encode()).decode()
 
     def record_ids_of_row(self, row: Row) -> Iterable[str]:
-        """Return the row's domain."""
+        """Return the API id of the record that a `domain` row belongs to, which is the domain
+        name.
+        """
         return [self.canonical_id(read_text_column(row, "domain"), self.config)]
 
     def render(self, rows: list[Row]) -> Document:
-        """Return the fields of a domain."""
+        """Convert a domain's database row to the fields of its API response."""
         row = rows[0]
         return {
             "accept_subdomain": read_text_column(row, "accept_subdomain") not in ("", "0"),
@@ -218,17 +226,21 @@ class AddressStore(TableStore[AddressGroup]):
 
     @staticmethod
     def canonical_id(record_id: str, config: Config) -> str:
-        """Check that the group number fits its column."""
+        """Return the id of an address group after checking that this group number fits its database
+        column.
+        """
         if int(record_id) > MAX_ADDRESS_GROUP:
             raise ValueError(f"the highest group number is {MAX_ADDRESS_GROUP}")
         return record_id
 
     def record_ids_of_row(self, row: Row) -> Iterable[str]:
-        """Return the row's group number."""
+        """Return the API id of the address group that an `address` row belongs to, which is its
+        group number, as a one-element list.
+        """
         return [str(_parse_address(row).group)]
 
     def render(self, rows: list[Row]) -> Document:
-        """Return the addresses of a group."""
+        """Convert the `address` rows of one address group to the fields of its API response."""
         addresses = []
         for entry in map(_parse_address, rows):
             ip = ip_address(entry.ip)
@@ -265,11 +277,13 @@ class GatewayStore(TableStore[Gateway]):
     opensips_only_column = "state"
 
     def record_ids_of_row(self, row: Row) -> Iterable[str]:
-        """Return the row's gateway name."""
+        """Return the API id of the record that a `dr_gateways` row belongs to, which is the gateway
+        name.
+        """
         return [read_text_column(row, "gwid")]
 
     def render(self, rows: list[Row]) -> Document:
-        """Return the fields of a gateway."""
+        """Convert a gateway's `dr_gateways` row to the fields of its API response."""
         row = rows[0]
         mode = read_text_column(row, "probe_mode")
         return {
@@ -342,7 +356,9 @@ class RouteStore(TableStore[Route]):
     primary_key_column = "ruleid"
 
     def record_ids_of_row(self, row: Row) -> Iterable[str]:
-        """Return GROUP/PREFIX for each of the row's groups."""
+        """Return the API ids of the routes that a `dr_rules` row belongs to: one "GROUP/PREFIX" for
+        each routing group that the row lists.
+        """
         prefix = gateway_rows.parse_prefix_column(row, "prefix") or EMPTY_PREFIX_PLACEHOLDER
         _rule_priority(row)  # raises for a row that `render` could not convert
         return {f"{group}/{prefix}" for group in _group_ids(row)}
@@ -361,7 +377,7 @@ class RouteStore(TableStore[Route]):
         return own_rows
 
     def render(self, rows: list[Row]) -> Document:
-        """Return the rules of a route."""
+        """Convert the `dr_rules` rows of one route to the fields of its API response."""
         rules = [
             {
                 "gateways": [{"name": name, "weight": share} for name, share in _split_gwlist(row)],
@@ -379,7 +395,7 @@ class RouteStore(TableStore[Route]):
         return {"rules": rules}
 
     def record_to_rows(self, entry: Entry[Route]) -> list[Row]:
-        """Return one row per rule."""
+        """Convert a route from the API to `dr_rules` rows, one for each of its rules."""
         group, _, prefix = entry.id.partition("/")
         return [
             {

@@ -49,7 +49,7 @@ class Progress:
         self._next_update_at = 0.0
 
     def show(self, activity: str, completed: int, total: int) -> None:
-        """Update the line, at most ten times a second."""
+        """Update the progress line on the terminal, at most ten times a second."""
         if self._is_terminal and (now := time.monotonic()) >= self._next_update_at:
             self._next_update_at = now + PROGRESS_INTERVAL_S
             percent = 100 * completed // max(total, 1)
@@ -57,7 +57,7 @@ class Progress:
             print(line, end="", file=sys.stderr, flush=True)
 
     def clear(self) -> None:
-        """Erase the line."""
+        """Erase the progress line from the terminal."""
         if self._is_terminal:
             self._next_update_at = 0.0
             print("\r\x1b[K", end="", file=sys.stderr, flush=True)
@@ -131,7 +131,9 @@ class UserImport:
         return dict(zip(self._users, outcomes, strict=True))
 
     def _read_database_context(self, connection: Connection) -> list[str]:
-        """Read the served domains and the users without a domain, to interpret the CSV."""
+        """Read from the database this server's SIP domains and the names of the users that are
+        stored without a domain. Both are needed to interpret the CSV rows.
+        """
         if inspect(connection).has_table(schema.domain.name):
             rows = [row_to_fields(row) for row in connection.execute(build_domains_query([]))]
             self._served_domains.load_rows(rows)

@@ -55,7 +55,9 @@ def _read_page(
     after: str,
     limit: int,
 ) -> Page:
-    """Read one page in the order of the table's unique index on `key`: name and domain."""
+    """Read one page of users or aliases for a list request, sorted by the two columns in `key`
+    (name and domain).
+    """
     name, domain = key
     if after:
         last_name, last_domain = _split_user_id(after) if "@" in after else (after, "")

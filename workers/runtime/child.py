@@ -265,7 +265,9 @@ class ConfigReloadFollower:
         board.set_active_revision(row, board.committed_revision_number)
 
     def poll(self, child: ChildProcessContext) -> None:
-        """Prepare for a newly offered configuration revision, and apply it once it is committed."""
+        """Take this process's next step in a configuration reload: prepare for a new configuration
+        when the supervisor proposes one, and apply it once the supervisor commits it.
+        """
         board = self._revision_board
         if board.offered_revision_number != self._offered_revision:
             # committed since the last poll
@@ -319,7 +321,9 @@ class ConfigReloadFollower:
 
 
 def _prepare_noop_reload(child: ChildProcessContext) -> CommitReload:
-    """Return a no-op commit function, for processes that read their settings on demand."""
+    """Prepare a configuration reload in a process that has nothing to rebuild: return a commit
+    callback that does nothing.
+    """
     return lambda: None
 
 

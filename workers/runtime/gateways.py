@@ -62,7 +62,9 @@ GatewaySetsByName = dict[str, GatewaySetDefinition]
 
 
 def gateway_snapshot_path(directory: Path, generation: int) -> Path:
-    """Return the path of the gateway table snapshot with the given generation number."""
+    """Return the path of a numbered snapshot file, which holds the gateways and routes loaded from
+    the database.
+    """
     return directory / f"gateways-{generation}.book"
 
 
@@ -83,8 +85,8 @@ class GatewayDefinitionSource:
         self.gateway_sets: GatewaySetsByName = {}
 
     def reload_if_changed(self, sets: Mapping[str, settings.GatewaySetSettings]) -> bool:
-        """Rebuild the gateway sets if the configuration or the database snapshot has changed, and
-        return True if so.
+        """Rebuild the gateway sets if the configuration or the gateway data loaded from the
+        database has changed. Return True if they were rebuilt.
         """
         generation = self._gateway_table.snapshot_generation
         if _has_same_gateways(sets, self._configured_sets):
@@ -162,7 +164,8 @@ def build_gateway_set_definitions(
 
 
 def gateway_account_fields(entry: GatewayEntry) -> dict[str, Any]:
-    """Return the settings of a gateway that describe this server's account with the carrier.
+    """Return, by name, those settings of a gateway that belong to this server's account with the
+    carrier, such as its credentials.
 
     They include the credentials, the outbound registration and `our_name`. They apply in every
     gateway set that contains the gateway.
@@ -294,8 +297,8 @@ def build_carrier_entry(name: str, enabled: bool) -> GatewayEntry:
 
 
 def decode_routing_rules(value: bytes) -> list[DynamicRoutingRule]:
-    """Decode the routing rules that the routing snapshot stores for one rule group and number
-    prefix.
+    """Decode a JSON list of dynamic routing rules (`dr_rules`), as stored for one routing group and
+    number prefix.
     """
     return [DynamicRoutingRule(*load) for load in orjson.loads(value)]
 

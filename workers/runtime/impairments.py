@@ -19,7 +19,9 @@ HANDOVER_NODE_KEY: Final = "hand_over_to"  # in the clusterer's status: a health
 
 
 class Severity(enum.IntEnum):
-    """The degree to which a node is impaired. Nodes exchange these numbers in HEALTH frames."""
+    """How badly a fault impairs a node's service. Cluster nodes send each other these numbers to
+    decide on a failover.
+    """
 
     NONE = 0  # nothing that a failover would improve
     PARTIAL = 1  # calls work, but with outdated data or without CDRs
@@ -47,7 +49,7 @@ class Impairment(NamedTuple):
 def list_impairments(
     storage_status: Mapping[str, Any], conditions: NamedSharedIntegers | None
 ) -> tuple[Impairment, ...]:
-    """Return this node's current impairments, the most severe first."""
+    """Return the faults that currently impair this node's service, the most severe first."""
     reasons = dict(storage_status.get(IMPAIRMENTS_KEY, {}))
     if conditions is not None and (errno := read_condition(conditions, CDR_FILE_ERRNO)):
         reasons["cdr_file"] = f"the CDR file cannot be written: {os.strerror(errno)}"
@@ -57,7 +59,7 @@ def list_impairments(
 
 
 def worst_severity(impairments: Iterable[Impairment]) -> Severity:
-    """Return the highest severity among the impairments."""
+    """Return the highest severity among a node's faults."""
     return max(
         (SEVERITY_BY_IMPAIRMENT[impairment.name] for impairment in impairments),
         default=Severity.NONE,

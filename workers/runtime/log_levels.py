@@ -50,7 +50,8 @@ def create_memfd(size: int) -> int:
 
 
 def log_level_threshold(level: str) -> int:
-    """Return the threshold for logging a line of the named level, such as "debug".
+    """Convert a log level name, such as "debug", to the form in which log levels are stored in
+    shared memory.
 
     A process logs the line if its log level byte in shared memory is at least this value.
     """

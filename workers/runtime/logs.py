@@ -113,7 +113,7 @@ class Log:
         return self._history_inbox is not None
 
     def add_to_history(self, event: HistoryEvent) -> None:
-        """Queue an event for the history and for webhook delivery."""
+        """Queue an event, such as a registration, for the event history and for the webhook."""
         inbox = self._history_inbox
         if inbox is not None and not inbox.push(0, b"", 0, event.encode()):
             self._count_lost_event()
@@ -330,7 +330,7 @@ class LogSink:
         return True
 
     def flush(self) -> None:
-        """Write as much of the backlog as the destination accepts without blocking."""
+        """Write as many buffered log lines as the destination accepts without blocking."""
         with contextlib.suppress(BlockingIOError):
             while self._backlog:
                 chunk = bytes(self._backlog[:65_536])

@@ -1,4 +1,6 @@
-"""Outcome of the last reload, published on a shared page for `sipherd reload` to read."""
+"""The result of the last configuration reload, stored in shared memory for `sipherd reload` to
+read.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Configuration revisions (settings plus policy) and their two-phase distribution.
+"""Distributes a reloaded configuration and policy to all processes with a two-phase commit.
 
 The `ConfigRevisionBoard` is mapped before the first fork. The supervisor offers a revision there;
 each process prepares for it and votes in its row; the supervisor then either commits it, and all
@@ -98,8 +98,8 @@ class ConfigRevisionBoard:
         self.set_active_revision(SUPERVISOR_ROW, revision_number)
 
     def get_vote(self, row: int) -> bool | None:
-        """Return whether the process in this process table row can apply the new configuration, or
-        None if it has not responded yet.
+        """Return True if a process can apply the new configuration, False if it cannot, or None if
+        it has not responded yet. `row` is the process's row in the process table.
         """
         revision_number, ready = divmod(self._header_u32s[_FIRST_VOTE_INDEX + row], 2)
         return bool(ready) if revision_number == self.offered_revision_number else None
@@ -107,7 +107,9 @@ class ConfigRevisionBoard:
     # -- every process -----------------------------------------------------------------------------
 
     def load_revision(self) -> ConfigRevision:
-        """Return the revision stored by `store_revision()`."""
+        """Read the new configuration and compiled policy that the supervisor has written to shared
+        memory for a reload.
+        """
         return ConfigRevision.from_bytes(
             self._mmap[
                 _REVISION_DATA_OFFSET : _REVISION_DATA_OFFSET
@@ -117,7 +119,9 @@ class ConfigRevisionBoard:
 
     @property
     def offered_revision_number(self) -> int:
-        """The number of the last configuration revision offered to the processes in a reload."""
+        """The number of the latest configuration revision that the supervisor has asked the
+        processes to prepare for.
+        """
         return self._header_u32s[_OFFERED_REVISION_INDEX]
 
     @property
@@ -131,13 +135,15 @@ class ConfigRevisionBoard:
         return self._header_u32s[_COMMITTED_REVISION_INDEX]
 
     def get_active_revision(self, row: int) -> int:
-        """Return the number of the configuration revision that the process in this process table
-        row is running.
+        """Return the number of the configuration revision that a process is running. `row` is the
+        process's row in the process table.
         """
         return self._header_u32s[_FIRST_ACTIVE_REVISION_INDEX + row]
 
     def set_active_revision(self, row: int, revision_number: int) -> None:
-        """Record which configuration revision the process in this process table row is running."""
+        """Record which configuration revision a process is running. `row` is the process's row in
+        the process table.
+        """
         self._header_u32s[_FIRST_ACTIVE_REVISION_INDEX + row] = revision_number
 
     def cast_vote(self, row: int, revision_number: int, ready: bool) -> None:

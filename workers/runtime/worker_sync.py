@@ -1,4 +1,5 @@
-"""Lets a process wait until all workers use the latest database lists or gateways.
+"""Lets a process wait until all workers use the latest domains, addresses, dialplan or gateways
+from the database.
 
 Workers check for new tables only once a second. A sync message makes them check at once. Its
 payload is the address of a Unix datagram socket, to which each worker sends its slot number when it
@@ -20,7 +21,8 @@ SYNC_RESEND_INTERVAL_S: Final = 0.25  # a full inbox or socket drops messages
 
 
 def sync_workers(child: ChildProcessContext, message: InternalMessage) -> None:
-    """Send SYNC_LISTS or SYNC_GATEWAYS to all workers and wait for their confirmations.
+    """Ask all workers to apply the latest database tables or gateways, and wait for their
+    confirmations. `message` says which of the two.
 
     A timeout is not an error: a worker that is being replaced loads the tables when it starts, and
     one of an older version has checked for new tables by then.
@@ -40,7 +42,8 @@ def sync_workers(child: ChildProcessContext, message: InternalMessage) -> None:
 
 
 def confirm_sync(child: ChildProcessContext, address: bytes) -> None:
-    """Confirm to the requesting process that this worker now uses the latest lists or gateways.
+    """Confirm to the requesting process that this worker now uses the latest database tables or
+    gateways.
 
     The confirmation is sent to the Unix socket at `address`, without blocking.
     """

@@ -33,7 +33,8 @@ def clusters_sharing_profile_counts(config: Config) -> list[int]:
 
 
 def gateway_quota_cluster_id(config: Config) -> int:
-    """Return the id of the cluster that divides gateway call limits into quotas, or 0.
+    """Return the id of the cluster whose nodes share each gateway's concurrent call limit among
+    themselves, or 0 if there is none.
 
     A cluster that spans several sites is preferred.
     """
@@ -43,7 +44,8 @@ def gateway_quota_cluster_id(config: Config) -> int:
 
 
 def _max_record_lifetime_s(config: Config, contents: frozenset[str]) -> int:
-    """Return the longest time in seconds that a record can live without a new version.
+    """Return how many seconds a replicated registration or dialog can stay valid without being
+    updated.
 
     For that long, a stale copy could bring a removed record back.
     """
@@ -56,7 +58,9 @@ def _max_record_lifetime_s(config: Config, contents: frozenset[str]) -> int:
 def build_cluster_protocol_settings(
     config: Config, member: ClusterMembershipSettings, peers: tuple[int, ...]
 ) -> ClusterProtocolSettings:
-    """Build the runtime settings of one cluster. The store supplies the list of tables."""
+    """Build the settings of the cluster protocol, such as peers, timers and sharing tags, for one
+    cluster that this node belongs to.
+    """
     cluster = config.cluster
     cluster_timers = ClusterTimers(
         heartbeat_ms=cluster.beat_ms,

@@ -27,7 +27,9 @@ RELOADABLE_SETTINGS: Final[dict[str, frozenset[str]]] = {
 
 
 def restart_only_settings(config: Config) -> dict[str, dict[str, Any]]:
-    """Return the settings that require a restart, in a form that other versions can read."""
+    """Return the settings that a reload cannot change, as plain JSON data that another program
+    version can compare in a live upgrade.
+    """
     found = {
         section: getattr(config, section).model_dump(mode="json", exclude=live)
         for section, live in RELOADABLE_SETTINGS.items()
@@ -67,7 +69,8 @@ def restart_required_errors(old: dict[str, dict[str, Any]], config: Config) -> l
 
 
 def _value_changed(old: Any, new: Any, new_unserialized: Any) -> bool:
-    """Return True if a setting changed. `new_unserialized` is the new value before serialization.
+    """Return True if a setting's serialized values `old` and `new` differ. `new_unserialized` is
+    the object from which `new` was serialized.
 
     A field that only one version knows is ignored, but an added or removed table key counts as a
     change.

@@ -201,7 +201,8 @@ def _find_read_only_assignments(analysis: ScriptAnalysis) -> Iterator[LintError]
 
 
 def _property_with_setter(node: ast.Attribute) -> str:
-    """Return the first name in an attribute chain such as `a.b.c` that has a setter method.
+    """Return the first name in an attribute chain such as `a.b.c` that is a read-only property of
+    the policy API for which a separate setter method exists.
 
     Return "" if there is none.
     """
@@ -309,7 +310,9 @@ def _awaitable_call_name(analysis: ScriptAnalysis, call: ast.Call, wrappers: set
 
 
 def _returning_function(analysis: ScriptAnalysis, call: ast.Call) -> ast.AST | None:
-    """Return the non-async function that directly returns this call's result, or None."""
+    """Return the non-async function whose `return` statement returns the result of the call `call`,
+    or None if there is none.
+    """
     node: ast.AST = call
     for above in analysis.ancestor_nodes(call):
         if isinstance(above, ast.Return):
@@ -360,7 +363,9 @@ def _is_never_awaited(analysis: ScriptAnalysis, target: ast.Name, await_optional
 
 
 def _consumes_value(node: ast.AST | None, child: ast.AST) -> bool:
-    """Return True if `node` uses the value of `child` rather than passing it on."""
+    """Return True if the AST node `node` operates on the value of its child expression `child`, as
+    a comparison or an `if` does, rather than just passing it on.
+    """
     if isinstance(node, ast.Attribute):
         return node.attr not in COROUTINE_METHODS
     if isinstance(node, ast.Subscript | ast.For | ast.comprehension):

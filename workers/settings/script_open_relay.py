@@ -82,7 +82,9 @@ def _changes_destination_host(analysis: ScriptAnalysis) -> bool:
 
 
 class _RelayPathTracer:
-    """Abstract interpreter that records the `relay()` calls it reaches."""
+    """Simulates a policy on a forged in-dialog request, without running it, and records the
+    `relay()` calls that the request can reach.
+    """
 
     def __init__(self, analysis: ScriptAnalysis) -> None:
         self._analysis = analysis
@@ -96,7 +98,7 @@ class _RelayPathTracer:
         self.open_relays: dict[ast.Call, None] = {}
 
     def trace_return_values(self, function: FunctionNode) -> list[object]:
-        """Trace a policy function once and return its possible return values; the list is empty if
+        """Simulate a policy function and return the values that it can return; the list is empty if
         it always raises.
         """
         if function not in self._returns_by_function:
@@ -109,7 +111,9 @@ class _RelayPathTracer:
         return self._returns_by_function[function]
 
     def _trace_block(self, block: list[ast.stmt], variables: Variables) -> bool:
-        """Trace statements; return True if control can reach the end of the block."""
+        """Simulate a block of policy statements. Return True if execution can reach the end of the
+        block.
+        """
         return all(self._trace_statement(statement, variables) for statement in block)
 
     def _trace_statement(self, statement: ast.stmt, variables: Variables) -> bool:
@@ -137,7 +141,9 @@ class _RelayPathTracer:
         return True
 
     def _trace_compound_statement(self, node: ast.AST, variables: Variables) -> None:
-        """Trace a loop, `try`, `match` or other statement, any block of which may be skipped."""
+        """Simulate a loop, `try`, `match` or other compound statement of the policy, assuming that
+        each of its blocks may or may not run.
+        """
         for _, field in ast.iter_fields(node):
             parts = field if isinstance(field, list) else [field]
             if parts and isinstance(parts[0], ast.stmt):
@@ -150,7 +156,9 @@ class _RelayPathTracer:
                     self._trace_compound_statement(part, variables)
 
     def _trace_alternatives(self, blocks: list[list[ast.stmt]], variables: Variables) -> bool:
-        """Trace alternative blocks and keep the variable values on which they agree."""
+        """Simulate alternative blocks, such as the branches of an `if`. Afterwards, a variable has
+        a known value only if all blocks that continue agree on it.
+        """
         outcomes = [dict(variables) for _ in blocks]
         alive = [
             item

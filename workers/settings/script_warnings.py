@@ -133,7 +133,7 @@ def _is_collection_never_modified(analysis: ScriptAnalysis, node: ast.expr) -> b
 
 
 def _are_other_string_type(values: list[object], kind: type) -> bool:
-    """Return True if all values are str or bytes and none is of type `kind`."""
+    """Return True if `kind` is str and all values are bytes, or the other way round."""
     return bool(values) and {type(value) for value in values} <= {*STRING_TYPES} - {kind}
 
 

@@ -161,7 +161,9 @@ class Config(Section):
         )
 
     def is_content_replicated(self, content: str) -> bool:
-        """Return True if any of this node's clusters replicates the given content."""
+        """Return True if any of this node's clusters replicates the kind of data named `content`,
+        such as "location".
+        """
         return any(
             content in self.replicated_contents(cluster) for cluster in self.cluster.clusters
         )

@@ -77,7 +77,9 @@ class TrustStore:
     def _build_chain(
         self, leaf: x509.Certificate, intermediates: list[x509.Certificate], now: float
     ) -> list[x509.Certificate]:
-        """Return the chain from `leaf` to a trusted authority; raise _Rejected if there is none."""
+        """Return the certificate chain from `leaf` to a trusted authority. Raise
+        `_CertificateRejected` if there is none.
+        """
         time = datetime.fromtimestamp(now, UTC)
         if time > leaf.not_valid_after_utc:
             raise _CertificateRejected("has expired")

@@ -34,8 +34,8 @@ class CdrRow(NamedTuple):
 def select_new_rows(
     connection: Connection, tables: Mapping[str, Table], rows: list[CdrRow]
 ) -> list[CdrRow]:
-    """Return the CDR rows that must be inserted, and delete the stored rows of the same calls that
-    they replace.
+    """Deduplicate CDR rows by call: return those that must be inserted, and delete from the
+    database any earlier rows that they supersede.
     """
     best: dict[int, CdrRow] = {}
     for row in rows:

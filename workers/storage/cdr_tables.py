@@ -188,7 +188,8 @@ class CdrTableWriter:
             yield table, [row.values for row in rows if row.table_name == name]
 
     def _reflect_table(self, connection: Connection, name: str) -> Table:
-        """Return a table with its current columns, reusing the object while they are unchanged.
+        """Read a CDR table's columns from the database and return an SQLAlchemy `Table`. The
+        previous object is reused while the columns are unchanged.
 
         SQLAlchemy caches compiled statements by table object, and keeps hundreds of them alive.
         """

@@ -128,7 +128,9 @@ class DatabaseSet:
 
     @property
     def has_active_databases(self) -> bool:
-        """True if each configured kind of database (SQL, key-value) has one to write to."""
+        """True if, for each configured kind of database (SQL, key-value), at least one database is
+        currently receiving writes.
+        """
         return all(group.active_databases for group in self.database_groups)
 
     def are_tables_loaded(self, tables: set[int]) -> bool:
@@ -158,7 +160,7 @@ class DatabaseSet:
                 mirrored_table.discard_known_state()
 
     def resync_table(self, table_id: int) -> None:
-        """Compare an in-memory table with every database again from scratch.
+        """Synchronize an in-memory table with the databases again by rereading all of their rows.
 
         What this node has recorded about the databases' contents for that table is discarded first.
         """
@@ -188,7 +190,7 @@ class DatabaseSet:
                         mirrored_table.queue_stripe_records(change.stripe)
 
     def queue_all_records(self) -> None:
-        """Queue every in-memory record for comparison with the databases.
+        """Queue every in-memory record to be written to each database whose copy of it is outdated.
 
         This is needed when notifications of table changes were missed.
         """
@@ -256,7 +258,8 @@ class DatabaseSet:
         return refused
 
     def tombstone_cutoffs(self, now: int) -> dict[str, int]:
-        """Return, for each table, the record version below which tombstones can be dropped.
+        """Return, for each in-memory table, the record version below which deletion markers
+        (tombstones) can be purged.
 
         A tombstone marks a deleted record in memory, and is needed until the deletion has been
         written to the databases. A database that is not in use may keep a removed contact until it
@@ -279,7 +282,9 @@ class DatabaseSet:
 
     @property
     def is_in_sync(self) -> bool:
-        """True if every database in use has been compared with memory and is writable."""
+        """True if the in-memory tables have been synchronized with every database that currently
+        receives writes.
+        """
         return all(mirror.is_in_sync for store in self.active_databases for mirror in store.mirrors)
 
     @property

@@ -232,7 +232,8 @@ class DialogSqlMirror(SqlMirror):
         return False
 
     def _has_ended(self, record: DialogRecord) -> bool:
-        """Return True if a dialog that exists only in the database must have ended.
+        """Return True if a dialog that was found in the database but not in memory is known to have
+        ended.
 
         That is the case if it was created in this node's in-memory table and is no longer there.
         """

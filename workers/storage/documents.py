@@ -56,8 +56,8 @@ def compute_document_version(record: bytes) -> bytes:
 
 
 def has_newer_contact(version: bytes, known_version: bytes) -> bool:
-    """Return True if the document version `version` has a newer contact change than
-    `known_version`.
+    """Compare two versions of an AoR's stored registrations. Return True if `version` includes a
+    more recent contact change than `known_version`.
 
     Both are version strings of an AoR's JSON document, which start with the version of its newest
     contact.

@@ -73,7 +73,9 @@ def configured_gateway_tables(config: Config) -> ConfiguredGatewayTables:
 
 
 class GatewayTableLoader:
-    """Loads the gateway tables on a configuration change or a command, retrying on outages."""
+    """Loads the gateway and routing tables from the database after a configuration change or a
+    management command, and retries while the database is down.
+    """
 
     def __init__(self, child: ChildProcessContext, databases: Sequence[Database]) -> None:
         self._child = child
@@ -254,7 +256,9 @@ def _uses_new_table(new_set: GatewaySetSettings, old_set: GatewaySetSettings | N
 
 
 def _to_snapshot_tuple(gateway_or_carrier: GatewayEntry | Carrier) -> tuple[Any, ...]:
-    """Convert a gateway or carrier to the tuple that is stored in a snapshot."""
+    """Convert a gateway or carrier to a tuple for the snapshot file through which all processes
+    read the routing data.
+    """
     return (
         gateway_or_carrier.legacy_fields
         if isinstance(gateway_or_carrier, GatewayEntry)
@@ -318,7 +322,9 @@ class _TableSource:
         return table if self._has_rows(table) else "uacreg"
 
     def rows(self, table: str) -> Iterator[Row]:
-        """Yield all rows of a table, with the columns that OpenSIPS has."""
+        """Yield all rows of a gateway or routing table, converting Kamailio's rows to OpenSIPS'
+        columns if necessary.
+        """
         if table.startswith("dr_") and self.lcr_tables is not None:
             return iter(self.lcr_tables.rows[table])
         if (

@@ -22,7 +22,8 @@ _CONDITION_COLUMNS: Final = ("from_uri", "request_uri", "mt_tvalue")
 
 
 class LcrTables:
-    """The `lcr_*` tables in the form of the `dr_*` tables. `lcr_id` becomes the rule group.
+    """Kamailio's least-cost routing tables (`lcr_*`), converted to rows of OpenSIPS' dynamic
+    routing tables (`dr_*`). Each `lcr_id` becomes a routing group.
 
     `rows` holds the converted rows by table name, and `errors` the rules that cannot be converted.
     """

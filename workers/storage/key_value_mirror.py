@@ -118,7 +118,8 @@ class LocationKeyValueMirror(MirroredTable[bytes]):
     def _needs_write(
         self, key: bytes, document: bytes, unmerged_records: dict[bytes, bytes]
     ) -> bool:
-        """Merge a document from the key-value store into the in-memory location table.
+        """Merge an AoR's document from the key-value store into the in-memory location table, and
+        report whether the document must be rewritten.
 
         Return True if the document may lack data that this node has, so that it must be written
         again.
@@ -304,8 +305,8 @@ class LocationKeyValueMirror(MirroredTable[bytes]):
         self.is_standby = True
 
     def discard_known_state(self) -> None:
-        """Discard what this node knows about the key-value store's contents, and the pending
-        writes. The store also leaves standby.
+        """Forget which registrations the key-value store is known to contain, drop the pending
+        writes, and clear the store's standby flag.
 
         Its next use then starts with a full load.
         """
@@ -345,7 +346,8 @@ class LocationKeyValueMirror(MirroredTable[bytes]):
             yield True
 
     def record_written_until_time(self, unix_time: int) -> None:
-        """Do nothing, so that the in-memory location table keeps its tombstones.
+        """Override the base class to do nothing, so that the in-memory location table does not
+        purge its markers of removed contacts.
 
         Tombstones are markers of removed contacts. The base class records up to which time all
         changes were written, which lets the table drop older ones. That would be wrong here

@@ -216,7 +216,9 @@ class LocationSqlMirror(SqlMirror):
         )
 
     def _apply_domain_settings(self) -> None:
-        """Read from the configuration which domain, if any, is left out of `location` rows."""
+        """Apply `[storage] use_domain`: if it is off, `location` rows are stored without a domain
+        and read as belonging to the default domain.
+        """
         self.omitted_domain = omitted_location_domain(self.child)
         self.reader = LocationRowReader(
             default_domain(self.child), self.clock.to_unix_time, not self.omitted_domain
@@ -322,7 +324,8 @@ class LocationSqlMirror(SqlMirror):
         return group
 
     def execute_batch(self, connection: Connection, batch: WriteBatch) -> None:
-        """Execute a batch of `location` row changes, starting with the registration refreshes.
+        """Execute a batch of `location` row changes, starting with the updates for contacts that
+        have only refreshed their registration.
 
         Most batches contain only refreshes.
         """

@@ -256,7 +256,9 @@ class SqlMirror(MirroredTable[KnownDatabaseRows]):
         return group
 
     def add_to_batch(self, batch: WriteBatch, key: bytes, payload: bytes | None) -> None:
-        """Add one record's row changes to a write batch."""
+        """Add to `batch` the SQL upserts and deletes that bring the database up to date with one
+        in-memory record.
+        """
         row_changes = self.compute_row_changes(key, payload)
         if row_changes is not None:
             batch.rows_to_upsert += row_changes.rows_to_write
@@ -372,5 +374,7 @@ def default_domain(child: ChildProcessContext) -> bytes:
 
 
 def omitted_location_domain(child: ChildProcessContext) -> bytes:
-    """Return the domain that is omitted from `location` rows, or b"" if none is."""
+    """Return the default SIP domain if `location` rows are stored without it (`[storage]
+    use_domain` is off), otherwise b"".
+    """
     return b"" if child.config.storage.use_domain else default_domain(child)

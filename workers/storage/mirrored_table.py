@@ -111,7 +111,9 @@ class MirroredTable(Generic[StoredState]):
         )
 
     def queue_all_records(self) -> None:
-        """Queue every record for comparison with the database."""
+        """Queue every in-memory record to be written to the database if its stored copy is
+        outdated.
+        """
         self.counters.add(ids.STORAGE_COMPARISONS)
         for keys in self._iter_key_batches():
             self.queue_changed_keys(keys)
@@ -141,7 +143,9 @@ class MirroredTable(Generic[StoredState]):
         self.discard_known_state()
 
     def record_written_until_time(self, unix_time: int) -> None:
-        """Record that all changes up to `unix_time` have been written."""
+        """Record that the database has received all changes made to the in-memory table up to
+        `unix_time`.
+        """
         self.written_until_time = unix_time
 
     def continue_rescan(self) -> bool:

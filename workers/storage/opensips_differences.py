@@ -31,7 +31,9 @@ CompatibilityCheck = Callable[[Connection, Config], Iterator[str]]
 
 
 def find_opensips_differences(url: str, config: Config) -> list[str]:
-    """Return a message for each difference from OpenSIPS that the database's rows suggest."""
+    """Inspect an OpenSIPS database and return a message for each way in which sipherd, as
+    configured, would behave differently from OpenSIPS.
+    """
 
     def operation(connection: Connection) -> list[str]:
         kamailio = KamailioTables(connection)
@@ -51,7 +53,9 @@ def _sample_rows(connection: Connection, *columns: Any) -> Sequence[Any]:
 
 
 def _check_location_rows(connection: Connection, config: Config) -> Iterator[str]:
-    """Yield the differences suggested by OpenSIPS rows in the `location` table."""
+    """Inspect the `location` rows that OpenSIPS wrote, and yield a message for each way in which
+    sipherd's configuration would treat them differently.
+    """
     table, settings = schema.location.c, config.registrar
     columns = (table.username, table.domain, table.expires, table.last_modified, table.kv_store)
     rows = [
@@ -95,7 +99,9 @@ def _apparent_lifetime_s(row: Any) -> int:
 
 
 def _check_dialog_rows(connection: Connection, config: Config) -> Iterator[str]:
-    """Yield the differences suggested by OpenSIPS rows in the `dialog` table."""
+    """Inspect the `dialog` rows that OpenSIPS wrote, and yield a message for each way in which
+    sipherd's configuration would treat them differently.
+    """
     table, settings = schema.dialog.c, config.dialog
     columns = (table.dlg_id, table.callid, table.profiles, table.vars, table.caller_sock)
     rows = [row for row in _sample_rows(connection, *columns) if not read_row_version(row._mapping)]

@@ -73,8 +73,8 @@ class PolicySqlSession:
         is_typed: bool,
         results: list[StatusAndRows],
     ) -> None:
-        """Run an SQL query for the next sets of values in `parameters`, and append their results to
-        `results`. Sets that already have a result there are skipped.
+        """Run an SQL query once for each set of values in `parameters`, and append each result to
+        `results`. If `results` already has N entries, the first N sets are skipped.
 
         At least one result is appended, unless an exception is raised. The exception concerns the
         first set of values that is still without a result. Columns are encoded as text, or with

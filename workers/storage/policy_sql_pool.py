@@ -153,7 +153,9 @@ class PolicySqlPool:
     def _run_batch(
         self, readers: list[PolicySqlSession], writers: list[PolicySqlSession], batch: JobBatch
     ) -> None:
-        """Run the jobs that have not timed out yet, and send their results to the workers."""
+        """Execute a batch of a policy's SQL statements, skipping those that have timed out, and
+        send the results to the workers.
+        """
         began = time.monotonic()
         jobs = [job for job in batch if job.deadline > began]
         if not jobs:
@@ -185,7 +187,7 @@ class PolicySqlPool:
                 return self.batch_queue.get(timeout=PROBE_INTERVAL_S if failed else None)
 
     def close_batch(self, batch: JobBatch) -> None:
-        """Stop adding jobs to a batch, because it is about to run."""
+        """Stop adding SQL queries to a batch, because the batch is about to be executed."""
         with self._lock:
             self._queued_count -= len(batch)
             self._batches_accepting_jobs = {
@@ -193,7 +195,9 @@ class PolicySqlPool:
             }
 
     def _record_duration(self, statement: str, started_at: float) -> None:
-        """Suspend batching of an SQL statement that was slow; allow it after a fast first run."""
+        """Decide from an SQL query's run time whether its executions may be batched: a slow run
+        suspends batching for a while, and a fast first run enables it.
+        """
         now = time.monotonic()
         if len(self._state_by_statement) >= MAX_KNOWN_STATEMENTS:
             self._state_by_statement.clear()
@@ -205,7 +209,8 @@ class PolicySqlPool:
     def run_queries(
         self, readers: list[PolicySqlSession], jobs: JobBatch, timeout_s: float
     ) -> list[StatusAndRows]:
-        """Run a batch on the first database that responds, and return each job's result.
+        """Execute a batch of SQL queries on the first database that responds, and return each
+        query's result.
 
         A read-only server comes last, because it may not have the policy's latest writes yet.
         """

@@ -94,7 +94,9 @@ class VirtualIpTakeoverWatcher:
                 self._address_watcher = NetlinkAddressWatcher()
 
     def tick(self, now: float) -> None:
-        """Start a background rescan of the databases if a listening address has just appeared."""
+        """Start rereading the registrations from the databases if one of the listening addresses,
+        such as a virtual IP, has just moved to this machine.
+        """
         if self._address_watcher is None or now < self._next_poll_at:
             return
         self._next_poll_at = now + ADDRESS_POLL_INTERVAL_S
@@ -420,7 +422,9 @@ class StorageProcess:
         self._flush_now(query)
 
     def _restore_dialogs(self, query: StorageQuery) -> None:
-        """Rewrite all active dialogs and delete all other rows (`dlg_restore_db`)."""
+        """Handle the `dlg_restore_db` command: write all active dialogs to the `dialog` table again
+        and delete its other rows.
+        """
         self.database_set.rewrite_dialogs()
         self.database_set.select_active_databases()
         self._flush_now(query)

@@ -57,14 +57,16 @@ class ScannedPage(NamedTuple):
 
 
 class TableScanResult(NamedTuple):
-    """The records that a table scan found to have possibly changed."""
+    """The result of scanning a provisioned table: the records that may have changed since the
+    previous scan.
+    """
 
     record_ids: set[int]
     checksums: dict[int, int]  # checksums of the records that exist
     keys_by_record_id: dict[int, list[str]]  # keys of the records whose rows were re-read
 
     def add_page(self, page: ScannedPage) -> None:
-        """Add a page's record ids and row checksums to the scan result."""
+        """Add the record ids and checksums of one scanned range of rows to this result."""
         self.record_ids.update(page.record_ids)
         for number, checksum in zip(page.record_ids, page.checksums, strict=True):
             self.checksums[number] = combine_checksums(self.checksums.get(number, 0), checksum)

@@ -90,7 +90,8 @@ class ProvisioningReplicator:
         signal_eventfd(self._wake_fd)
 
     def deliver_thread_output(self) -> None:
-        """Process the output of the provisioning replication thread in the main loop.
+        """Handle, in the main loop, the messages for peers and the row changes that the replication
+        thread has queued.
 
         Messages for peers are passed to the clusterer, and changed rows cause the caches that
         depend on them to be refreshed.

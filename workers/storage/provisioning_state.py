@@ -124,7 +124,9 @@ class ProvisioningSyncState:
         connection: Connection,
         states: Sequence[tuple[str, list[str], ProvisionedRecordState]],
     ) -> None:
-        """Store the new version and checksums of the given records."""
+        """Write the replication version and checksums of the given provisioned records to the
+        replication state table.
+        """
         rows = [
             {
                 "id": record_id_for_key(table, key),
@@ -141,7 +143,9 @@ class ProvisioningSyncState:
     # -- Local changes -----------------------------------------------------------------------------
 
     def scan_for_changes(self, now_ms: int) -> dict[str, RecordKeys]:
-        """Scan for local writes since the last scan. Return the changed keys by table."""
+        """Find the provisioned records that have changed in the local database since the last scan,
+        and return their keys by table.
+        """
         if (
             not self.read_database.run_in_transaction(self._may_have_changed)
             and not self._mass_delete_seen_at
@@ -318,7 +322,8 @@ class ProvisioningSyncState:
     def _read_buckets(
         self, connection: Connection, buckets: Sequence[int]
     ) -> dict[int, list[ProvisionedRecord]]:
-        """Read the provisioned records of these checksum buckets, to send them to a peer.
+        """Read the provisioned records in the given buckets (ranges of record ids that nodes
+        compare by checksum), to send them to a peer.
 
         Records that have changed since the last scan are skipped.
         """
@@ -435,8 +440,8 @@ class ProvisioningSyncState:
             self.log.error("row not replicated", table=table, reason=reason)
 
     def clear_record_errors(self) -> None:
-        """Discard the replication errors of individual records. Called when a peer is found to have
-        exactly the same records.
+        """Forget why individual records could not be replicated, but keep the errors of whole
+        tables. Called once this node and a peer have identical data.
         """
         self.errors = {key: reason for key, reason in self.errors.items() if not key[1]}
 

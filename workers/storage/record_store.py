@@ -113,8 +113,8 @@ class KeyValueLocationStore(MonitoredDatabase, ABC):
 
     @abstractmethod
     def read_change_feed(self, feed_position: str) -> ChangeFeedBatch:
-        """Return the next batch of the store's log of written AoRs, after the position
-        `change_feed_position`.
+        """Return the next batch of entries after `feed_position` from the store's change feed, the
+        log of which AoRs were written.
         """
 
     @classmethod

@@ -130,8 +130,8 @@ class Store(KeyValueLocationStore):
         return int(self.change_feed_end_position().partition("-")[0])
 
     def read_change_feed(self, feed_position: str) -> ChangeFeedBatch:
-        """Return the AoRs that were written after the position `change_feed_position` in the Redis
-        change stream.
+        """Return the next batch of entries after `feed_position` from the Redis stream that logs
+        which AoRs were written.
 
         If the entry at that position has been trimmed from the stream, later ones may be lost too,
         so the batch is marked as incomplete.

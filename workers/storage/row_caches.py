@@ -1,4 +1,6 @@
-"""Reloads the lists, gateways and cached users that depend on changed provisioned rows."""
+"""Refreshes the in-memory copies of domains, addresses, the dialplan, gateways and users after
+their database rows have changed.
+"""
 
 from __future__ import annotations
 
@@ -34,7 +36,7 @@ class RowCacheInvalidator:
         self._child, self._gateway_loader = child, gateway_loader
 
     def on_rows_changed(self, changes: ChangedKeys) -> None:
-        """Reload or invalidate everything that depends on these changed records."""
+        """Reload or invalidate this node's cached copies of the database rows that have changed."""
         for name in LIST_IDS.keys() & changes.keys():
             worker = self._child.tables.shards.owning_worker(0)  # any active worker will do
             number = bytes((LIST_IDS[name],))

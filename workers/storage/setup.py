@@ -141,7 +141,8 @@ def upgrade_tables(url: str) -> list[str]:
 
 
 def _change_schema(url: str, *steps: Callable[[Connection], list[str]]) -> list[str]:
-    """Run schema-changing functions on a database in one transaction and return their messages.
+    """Run the given schema migration steps on a database in one transaction, and return their
+    messages for the operator.
 
     A read-only standby is skipped, because it gets the changes from its primary.
     """
@@ -275,7 +276,9 @@ def _upgrade_schema(connection: Connection) -> list[str]:
 
 
 def _update_versions(connection: Connection) -> list[str]:
-    """Update the `version` table for each table whose columns are all suitable."""
+    """Write the current schema version to the `version` table for each table whose columns have
+    compatible types.
+    """
     if KamailioTables(connection).is_kamailio_database:
         return []
     have, versions = set(inspect(connection).get_table_names()), _read_versions(connection)

@@ -1,4 +1,5 @@
-"""A clean-shutdown marker that tells the next start whether a database was complete.
+"""A marker written at a clean shutdown. It tells the next start that a database had received all
+in-memory changes.
 
 At shutdown, everything in the tables has been written, and the same random number is stored in the
 tables and in the database. If the two match at the next start, any missing row was deleted by
@@ -31,7 +32,8 @@ _marker_table: Final = schema.removed_contacts
 def write_shutdown_marker(
     databases: Iterable[Database], node: int, tables: Iterable[SharedHashTable]
 ) -> None:
-    """Record a clean shutdown by storing one random number in the databases and in-memory tables.
+    """Mark a clean shutdown by storing the same random number in each database and in each
+    persistent shared-memory table.
 
     Call this after all changes have been written. If the numbers match at the next start, the
     database is known to have been complete.

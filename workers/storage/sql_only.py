@@ -1,4 +1,5 @@
-"""The sql-only mode: each REGISTER is one transaction and each lookup one query.
+"""The sql-only storage mode, which keeps no registrations in memory: each REGISTER is one SQL
+transaction and each location lookup is one query.
 
 The AoR's rows are loaded into a private table, the normal registrar processes the request, and the
 difference is written back. The rows stay locked from the first read until the commit.
@@ -109,7 +110,9 @@ class SqlOnlyRegistrar:
             self.query_handler.send_result(query, QueryStatus.ANSWERED, [row])
 
     def _refresh_domains(self) -> None:
-        """Update the registrar's domains from the `domain` list that the workers use."""
+        """Reload the registrar's local domains from the shared-memory copy of the `domain` table,
+        if that has changed.
+        """
         access = self.child.tables.access_tables
         if access is None or access.row_lists.generation(DOMAINS_LIST) == self.domains_generation:
             return

@@ -33,7 +33,7 @@ class MirroredDatabase:
 
     @property
     def is_up_to_date(self) -> bool:
-        """True if all tables are in sync and nothing is pending."""
+        """True if this database is in sync with all in-memory tables and no writes are pending."""
         return all(mirror.is_in_sync and not mirror.keys_to_write for mirror in self.mirrors)
 
     @property
@@ -45,7 +45,8 @@ class MirroredDatabase:
         return bool(database.breaker.failures or (database.is_read_only and self.mirrors))
 
     def requires_table(self, mirror: MirroredTable[Any]) -> bool:
-        """Return True if a failure to write this table means that the database must not be used.
+        """Return True if a failure to write the table of `mirror` should take the whole database
+        out of use.
 
         That is the case if the table is essential, or if the database itself is down or read-only.
         """
@@ -83,7 +84,9 @@ class DatabaseGroup:
 
     @property
     def is_down(self) -> bool:
-        """True if all databases of the group are down or read-only."""
+        """True if no database of this failover group can be used, because each is down or
+        read-only.
+        """
         return all(store.is_unusable for store in self.mirrored_databases)
 
     def databases_by_preference(self) -> list[MirroredDatabase]:

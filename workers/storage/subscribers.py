@@ -267,7 +267,7 @@ class _WritePlanner:
         return WriteOutcome.ADDED
 
     def flush(self) -> None:
-        """Write the collected rows."""
+        """Execute the collected inserts and updates of `subscriber` rows."""
         if not self.inserts and not self.updates:
             self._connection.execute(select(1))  # keeps the transaction from being idle
         for statement, rows in self._statements():

@@ -31,7 +31,7 @@ class ConnectionCallbacks:
     """The callbacks that a connection makes to the event loop that manages it."""
 
     def on_connection_timer(self, connection: StreamConnection, timer_id: int, now: float) -> None:
-        """Handle the expiry of one of a connection's timers; `timer_id` is the timer ID."""
+        """Handle the expiry of the connection's timer that `timer_id` identifies."""
 
     def set_client_address(self, connection: StreamConnection, client_address: Address) -> None:
         """Set a connection's client address to the one that a load balancer reported.

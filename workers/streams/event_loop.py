@@ -263,7 +263,8 @@ class StreamLoop(OpenConnections):
             self.pending_writes.append(connection)
 
     def _process_fragments(self, connection: StreamConnection, data: bytes) -> None:
-        """Handle input that is not a series of complete SIP messages, on the slow path.
+        """Handle received data that does not consist only of complete SIP messages, such as part of
+        a message or a keepalive.
 
         Partial messages, keepalives and WebSocket frames go through the connection's framer, and
         any messages that result are dispatched.

@@ -47,7 +47,9 @@ class WorkerDispatcher:
     def dispatch(
         self, call_id_hash: int, listener: int, source: Address, received_ns: int, data: bytes
     ) -> None:
-        """Push a message to the worker that owns its call; `call_id_hash` is the Call-ID hash."""
+        """Put a SIP message into the inbox of the worker that owns its call, as determined by
+        `call_id_hash`.
+        """
         self._push_to_worker_inbox(call_id_hash, listener, source.sockaddr, received_ns, data)
 
     def report_unsent_request(self, data: bytes) -> None:

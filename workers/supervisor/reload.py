@@ -147,7 +147,8 @@ class ReloadProcedure:
         return self._process_names_with_vote(None) or ("the new workers" if waits else "")
 
     def _process_names_with_vote(self, vote: bool | None) -> str:
-        """Return the names of the processes that gave a certain response to the new configuration.
+        """Return the comma-separated names of the processes that have accepted, rejected or not yet
+        responded to the new configuration, as selected by `vote`.
 
         `vote` is True for those that can apply it, False for those that cannot, and None for
         those that have not responded. Processes that still run an older program version do not take

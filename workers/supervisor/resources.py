@@ -81,7 +81,7 @@ class LogOutput:
         return cls(page, LogPipe(), sink, settings.format == "json")
 
     def create_supervisor_log(self) -> Log:
-        """Create the supervisor's logger, which writes directly to the sink."""
+        """Create the supervisor's logger, which writes directly to stderr or the log file."""
         return Log(LogStyle(SUPERVISOR_TITLE, 0, self.is_json), self.log_levels, self.sink.write)
 
     def create_child_log(self, slot: ChildSlot, count_dropped: Callable[[], object]) -> Log:
@@ -96,7 +96,7 @@ class LogOutput:
         return Log(LogStyle(slot.process_title, slot.row, self.is_json), self.log_levels, write)
 
     def forward_child_lines(self) -> None:
-        """Copy the children's pending log lines from the pipe to the sink."""
+        """Copy the child processes' pending log lines from the pipe to stderr or the log file."""
         if lines := self.pipe.read():
             self.sink.write(lines)
 
@@ -364,7 +364,8 @@ class SupervisorResources:
 def _map_listeners_to_old_workers(
     generation: WorkerGeneration, generations: list[WorkerGeneration]
 ) -> dict[int, tuple[int, ...]]:
-    """Map each listening address of `generation` to its listener number in older workers.
+    """For each worker of an older generation, return the listener numbers by which it knows the
+    listening addresses of `generation`.
 
     The same address can have a different number in each generation of workers. The result has a
     tuple for each older worker's index, with -1 for an address on which that worker does not

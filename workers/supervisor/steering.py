@@ -79,7 +79,8 @@ def build_steering_program(
 
 
 def _emit_header_search(label: str, search_bytes: int) -> list[InstructionOrLabel]:
-    """Return BPF instructions that scan a datagram for any four bytes of the Call-ID header name.
+    """Return BPF instructions that search a datagram for a four-byte fragment of the header name
+    "Call-ID".
 
     They leave the position of the match in the BPF index register.
     """
@@ -160,7 +161,9 @@ def _emit_call_id_hash(max_bytes: int) -> list[InstructionOrLabel]:
 
 
 def _resolve_labels(code: Sequence[InstructionOrLabel]) -> list[bpf.Instruction]:
-    """Resolve labels into relative jump offsets and return the instructions."""
+    """Replace the jump labels in a BPF program with relative offsets, and return the plain
+    instructions.
+    """
     label_offsets: dict[str, int] = {}
     plain: list[tuple[int, int | str, int, int | str]] = []
     for line in code:

@@ -156,7 +156,8 @@ class LiveUpgradeProcedure:
         return slot.program_number == self.resources.program_history.program_count
 
     def _needs_no_replacement(self, slot: ChildSlot) -> bool:
-        """Return True if a live upgrade has nothing left to do for a child process.
+        """Return True if a live upgrade does not need to replace this child process, or has already
+        done so.
 
         That is the case if it already runs the new version, is exiting, or is a streams process.
         Streams processes are not replaced, because all phones would have to reconnect.

@@ -327,7 +327,9 @@ class ProgramHistory:
 
     @classmethod
     def from_upgrade_state(cls, state: UpgradeState) -> ProgramHistory:
-        """Create the upgrade record of a program that was started by an upgrade or rollback."""
+        """Create the supervisor's record of live upgrades from the state that the previous program
+        handed over in an upgrade or rollback.
+        """
         command = (
             ProgramCommand.from_current_process()
             if state.restored_program is None

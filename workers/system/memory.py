@@ -29,7 +29,9 @@ def set_memory_limit(megabytes: int) -> None:
 
 
 def _trim(padding: int) -> int:
-    """Return the free memory of both allocators to the system; the result is `malloc_trim`'s."""
+    """Release the unused memory of the Python object allocator and of malloc to the operating
+    system. Return the result of `malloc_trim`.
+    """
     allocator.release_unused_pages()
     return _malloc_trim(padding)
 

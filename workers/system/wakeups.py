@@ -25,7 +25,8 @@ class ChangeRingReaders:
         self.last_wakeup_position = 0  # change ring position at the last wake-up
 
     def wake(self) -> None:
-        """Wake the processes that are waiting for new entries in the change ring.
+        """Wake the processes that are waiting for new entries in the shared log of table writes
+        (the change ring).
 
         Do nothing unless this process has written to the ring since the previous wake-up.
         """

@@ -69,8 +69,8 @@ def opensips_hash_size(settings: DialogSettings) -> int:
 
 
 def _packed_dialog_counts(payload: bytes) -> int:
-    """Return a serialized dialog's contribution to the counts of early and active dialogs, packed
-    into one integer.
+    """Return an integer that encodes whether a serialized dialog counts as early, as active or as
+    neither.
 
     The dialog table sums these integers to count its early and active dialogs.
     """

@@ -36,7 +36,9 @@ def _open_rate_limit_table(context: SharedFileOpenContext) -> RateLimitTable:
 
 
 def build_pipe_timing(settings: RatelimitSettings) -> PipeTiming:
-    """Convert the [ratelimit] settings to the pipes' timing parameters in ms."""
+    """Build the timing parameters of the rate limits, in milliseconds, from the `[ratelimit]`
+    settings.
+    """
     return PipeTiming(
         timer_interval=settings.timer_interval * 1_000,
         window_size=settings.window_size * 1_000,
@@ -47,7 +49,7 @@ def build_pipe_timing(settings: RatelimitSettings) -> PipeTiming:
 
 
 def create_configured_pipes(pipes: RateLimitTable, config: Config) -> None:
-    """Create the pipes listed in the configuration, with their limits."""
+    """Create the rate limits (pipes) that `[ratelimit]` declares."""
     settings = config.ratelimit
     for pipe in settings.pipes:
         algorithm = rate_limit_algorithm_id(pipe.algorithm or settings.default_algorithm)

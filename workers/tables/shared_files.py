@@ -179,7 +179,8 @@ class SharedTables:
         return AccessTables(self.query_cache, self.row_lists, self.extra_row_lists, self.nonces)
 
     def prepare_worker_slot(self, worker_index: int, directory: Path, inbox_bytes: int) -> None:
-        """Prepare the shared files of the worker slot `worker_index` for a new worker.
+        """Create or reset the per-worker shared files for a new worker with the index
+        `worker_index`.
 
         The slot's inbox and its set of Call-IDs that are kept while draining are created, or
         emptied if they exist.
@@ -225,7 +226,9 @@ def inbox_file_name(worker_index: int) -> str:
 
 
 def draining_calls_file_name(worker_index: int) -> str:
-    """Return the file name of a worker slot's set of draining calls."""
+    """Return the name of the shared file that lists the calls which a replaced (draining) worker is
+    still handling.
+    """
     return f"kept-{worker_index + 1}.set"
 
 
@@ -257,7 +260,8 @@ def open_shared_tables(config: Config, log: Log) -> SharedTables:
 def assemble_tables(
     context: SharedFileOpenContext, open_file: Callable[[SharedFileSpec], Any]
 ) -> SharedTables:
-    """Open every shared file with the function `open_file` and return all tables.
+    """Open each declared shared-memory file by calling `open_file`, and return the resulting
+    `SharedTables`.
 
     Tables that are replicated or stored in a database are set to log their writes in the change
     ring.

@@ -112,7 +112,9 @@ def _build_checker_call(
 
 
 def load_checked_policy(path: Path) -> tuple[RoutingScript, MixedTextChecker]:
-    """Load a policy; one that defines a plain `on_request` is loaded with the checks."""
+    """Load a policy for a test. If it defines an undecorated `on_request`, add run-time checks that
+    report where it mixes bytes with str.
+    """
     compile_script(path)  # raises ConfigError for an unreadable file or a syntax error
     checker = MixedTextChecker(path)
     tree = ast.parse(read_script_source(path))

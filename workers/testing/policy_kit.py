@@ -101,7 +101,7 @@ class FakeDatabase:
         self.connection.executescript(statements)
 
     def ask(self, kind: int, fields: Fields, pending: Pending, seconds: float) -> None:
-        """Record a policy's SQL query and finish `pending` with its result immediately."""
+        """Record a policy's SQL query and complete the future `pending` with its result at once."""
         _, statement, values = decode_sql_query(fields)
         self.asked.append((statement, dict(values)))
         is_change, is_typed = kind == QueryKind.CHANGE, kind == QueryKind.TYPED_QUERY
@@ -155,7 +155,9 @@ class FakeUsers:
         self.aliases: dict[str, str] = {}
 
     def ask(self, kind: bytes, fields: list[bytes | None], pending: Pending) -> None:
-        """Finish a subscriber or alias query immediately."""
+        """Handle a subscriber or alias query by completing the future `pending` with the result at
+        once.
+        """
         pending.finish(FakeRows(0, self.rows(kind, fields)))
 
     def rows(self, kind: bytes, fields: list[bytes | None]) -> list[list[bytes | None]]:

@@ -51,7 +51,9 @@ class CdrFileProbe:
         return self._counters.get(CDR_FAILURES), self._counters.get(CDR_WRITTEN)
 
     def tick(self, now: float) -> None:
-        """Inspect the file system and the outcome of the latest writes, and publish the result."""
+        """Check whether the CDR file is writable, judging by the file system and by recent write
+        failures, and publish the result for the health check.
+        """
         (failures, written), self._last_write_counts = (
             self._last_write_counts,
             self._read_write_counts(),

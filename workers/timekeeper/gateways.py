@@ -214,7 +214,8 @@ class GatewayHealthMonitor:
     def _adopt_shared_state(
         self, name: str, row: int, record: GatewayStateRecord, wall_ms: int
     ) -> None:
-        """Mark a gateway as up or down according to the health state stored for this site.
+        """Mark a gateway as up or down according to the replicated health check result for this
+        node's site (data centre).
 
         That state was detected by another node of the site, or by this node before a restart.
         """

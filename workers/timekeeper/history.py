@@ -153,14 +153,16 @@ class EventHistoryWriter:
             self._child.log.add_to_history(event)
 
     def _dispatch_event(self, event: HistoryEvent) -> None:
-        """Store an event; local events also go to the webhook and to the other nodes."""
+        """Store an event in the history. If it occurred on this node, also pass it to the webhook
+        and to the other nodes.
+        """
         if event.node == 0 and self._is_not_repeated(event):
             self.webhook.queue_event(event)
         self._store_event(event)
 
     def _is_not_repeated(self, event: HistoryEvent) -> bool:
-        """Return False if the event repeats a rejected request that the history already contains,
-        otherwise True.
+        """Return True unless the event is a duplicate of a rejected-request event that is already
+        in the history.
         """
         is_refusal = event.code not in (0, STATUS_OK)
         return (

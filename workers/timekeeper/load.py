@@ -72,7 +72,9 @@ class SystemLoadSampler:
         self.has_load_based_pipes = False
 
     def tick(self, now: float) -> None:
-        """Sample the receive queues and, once a second, the CPU load, if a pipe needs them."""
+        """Sample the sockets' receive queues and, once a second, the CPU load, if a rate limit
+        depends on them.
+        """
         if now >= self._next_pipe_expiry_at:
             self._next_pipe_expiry_at = now + PIPE_EXPIRY_INTERVAL_S
             self._rate_limit_table.remove_idle_pipes(int(now * 1_000))

@@ -217,7 +217,8 @@ class TableSweeper:
         return expired
 
     def _expiry_cutoffs(self, now_wall: int) -> BindingExpiryCutoffs:
-        """Return the cutoffs up to which location records may be purged.
+        """Return the thresholds that decide which expired bindings and deletion markers
+        (tombstones) may be purged from the location table.
 
         Bindings may be purged once they have expired, and tombstones once every node and database
         has received them.

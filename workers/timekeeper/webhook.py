@@ -116,9 +116,9 @@ class WebhookOutboxWriter:
 
     @property
     def is_ready(self) -> bool:
-        """True if webhook events need not be held back any longer.
+        """True unless webhook events must wait because the outbox file has yet to be opened.
 
-        That is the case when the outbox file is open, is not used, or could not be opened and has
+        They need not wait when the outbox file is open, is not used, or could not be opened and has
         been given up on.
         """
         is_open = self.outbox is not None or not self._child.config.webhook.url

@@ -71,7 +71,8 @@ class AnycastRouter:
         self.cluster_via_prefixes: list[bytes] = []  # this node's Via values, up to the node ID
 
     def update_via_prefixes(self) -> None:
-        """Recompute the text by which this cluster's own Via header is recognized in responses.
+        """Recompute the Via header prefixes that identify a response to a request sent by any node
+        of this anycast cluster.
 
         It is each listener's Via value up to the node ID. Call this after the worker's addresses
         have been set or changed.
@@ -134,7 +135,8 @@ class AnycastRouter:
         )
 
     def _on_remote_cancel(self, cancel: Message) -> None:
-        """End this node's forwarding of an INVITE that another anycast node has ended.
+        """Handle a CANCEL from another anycast node: cancel the branches that this node has
+        forwarded for the same INVITE, without responding to the caller.
 
         This applies when both nodes received and forwarded the same INVITE.
         """
@@ -247,12 +249,13 @@ class RequestAwaitingDialog(TimerOwner):
         return True
 
     def _schedule_check(self, now: float) -> None:
-        """Schedule the next check for the request's owner."""
+        """Start the timer for the next check of which anycast node owns the held request."""
         self.poll_count += 1
         self.router.worker.transaction_layer.timers.start(now, OWNER_POLL_INTERVAL_S, self, 0)
 
     def on_timer(self, timer: int, now: float) -> None:
-        """Check again which anycast node owns the held request, and pass it on if known.
+        """Check again which anycast node owns the waiting request's dialog, and forward the request
+        to that node if it is now known.
 
         If the owner is still unknown after the last attempt, this node handles the request itself.
         """

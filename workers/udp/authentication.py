@@ -149,7 +149,9 @@ class DatabaseListLoader:
         self.send_query(QueryKind.HASHES, [], pending)
 
     def on_digest_algorithms(self, pending: Pending) -> None:
-        """Handle the result of the digest algorithm query; retry later if it failed."""
+        """Handle the result of the query for which digest algorithms the subscribers have password
+        hashes. Retry later if it failed.
+        """
         result = pending.result
         if not result or result.status == QueryStatus.UNAVAILABLE:
             self.next_algorithm_query_at = self.worker.now + QUERY_RETRY_S
@@ -161,7 +163,9 @@ class DatabaseListLoader:
             self.apply_digest_algorithms()
 
     def apply_digest_algorithms(self) -> None:
-        """Set the digest algorithms offered in challenges from the last database result."""
+        """Choose the digest algorithms to offer in challenges, according to which password hashes
+        the database has.
+        """
         if self.available_digest_hashes is not None and Authentication in self.worker.features:
             self.worker.features[Authentication].set_available_hashes(self.available_digest_hashes)
 
@@ -324,8 +328,8 @@ class PendingListQuery(Pending):
         self.callback = callback
 
     def finish(self, result: Any) -> None:
-        """Pass a result to the callback; after a `TIMED_OUT` timeout, the real result may still
-        follow.
+        """Complete the query and pass its result to the callback. This may happen twice: with
+        `TIMED_OUT`, and again if the real result arrives late.
         """
         Pending.finish(self, result)
         self.callback(result)
@@ -345,7 +349,9 @@ class CallbackWaiter:
 def setup_database_access(
     child: ChildProcessContext, worker: WorkerContext, send_query: StorageQueryFunction
 ) -> DatabaseListLoader | None:
-    """Set up a worker's user lookup, authentication and lists; None if no database is used."""
+    """Set up a worker's user lookup, authentication and cached `domain`, `address` and `dialplan`
+    tables. Return the loader of those tables, or None if no database is used.
+    """
     tables = child.tables.access_tables
     if tables is None:
         return None

@@ -48,7 +48,9 @@ DROP_COUNTER_MODULUS: Final = 1 << 32  # the kernel's per-socket drop counter wr
 
 
 class WorkerCounterPublisher:
-    """Copies one worker's internal counts into its row of the shared counters."""
+    """Copies one worker's transaction, DNS, location and socket statistics to the counters in
+    shared memory.
+    """
 
     def __init__(
         self,

@@ -77,7 +77,8 @@ class CallDispatcher:
         self.draining_workers = draining_workers or None
 
     def hand_over_stateful_request(self, listener: int, sockaddr: bytes, data: bytes) -> bool:
-        """Pass a request that turned out to need state to the worker that owns its Call-ID.
+        """Pass a request to the worker that owns its Call-ID, because this worker has found that it
+        cannot be handled statelessly.
 
         That worker is woken. Return False if the current worker is the owner.
         """

@@ -123,7 +123,8 @@ class WorkerEventLoop:
         self.cpu_time_at_full_batch = 0.0  # CPU time after the last full batch
 
     def run_until_event(self, last_heartbeat_at: float) -> list[EpollEvent]:
-        """Run the event loop until an unrelated epoll event arrives or a heartbeat is due.
+        """Run the event loop until epoll reports a descriptor that the caller must handle, or until
+        it is time for the heartbeat to the supervisor.
 
         Return the events that this loop does not handle; the caller must run an iteration after
         handling them. Return no events once a heartbeat interval has passed since
@@ -218,7 +219,9 @@ class WorkerEventLoop:
         self.keepalive_responses = pongs
 
     def process_internal_messages(self) -> list[Incoming]:
-        """Process internal messages during start-up; return the datagrams found in the inbox."""
+        """Process the inter-process messages in this worker's inbox during start-up. Return the SIP
+        datagrams found there, unprocessed.
+        """
         self._update_clocks()
         messages = self.inbox.pop_batch(MAX_BATCH_DATAGRAMS)
         self.core.receive_batch([item for item in messages if item[0] == INTERNAL_LISTENER])
@@ -239,7 +242,8 @@ class WorkerEventLoop:
             self.batch_size = min(self.batch_size * 2, MAX_BATCH_DATAGRAMS)
 
     def receive_batch(self, now_ns: int, batch: list[Incoming]) -> int:
-        """Read datagrams from the readable sockets and append this worker's own to `batch`.
+        """Read datagrams from the readable sockets, and append to `batch` those that this worker
+        must process itself.
 
         Return the total number read, including those that were passed to other workers.
         """
@@ -302,7 +306,8 @@ class WorkerEventLoop:
         return count
 
     def _discard_stale_datagrams(self, stalled_s: float) -> None:
-        """Discard the datagrams that were queued while this process was stopped or starved.
+        """Discard the datagrams that piled up in the sockets while this process was suspended or
+        got no CPU time.
 
         Their senders will retransmit or have failed over to another node, where an old REGISTER
         would undo newer registrations.
@@ -413,7 +418,9 @@ class WorkerEventLoop:
         return others
 
     def _poll(self, timeout_s: float) -> list[EpollEvent] | None:
-        """Note which of this loop's descriptors are readable; return the other events, if any."""
+        """Call epoll and record which of this loop's descriptors are readable. Return the events of
+        all other descriptors, or None if there are none.
+        """
         self.ready_count = self.poller.wait(timeout_s)
         others: list[EpollEvent] | None = None
         for index in range(self.ready_count):

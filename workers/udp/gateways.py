@@ -52,7 +52,8 @@ class GatewayUpdater:
 
     @property
     def is_initial_load_done(self) -> bool:
-        """True once the worker need not wait for the gateway tables any longer.
+        """True once the first attempt to load the gateway tables has ended, so that a starting
+        worker can begin to serve.
 
         The tables are then loaded, possibly from an old snapshot, or have proved unreadable.
         """

@@ -177,7 +177,8 @@ class WorkerLifecycle:
         )
 
     def on_worker_table_change(self) -> None:
-        """React to a change in the worker table, such as another worker draining or exiting.
+        """Update this worker after the shared table of worker states has changed, for example
+        because another worker is draining or has exited.
 
         This updates the list of old workers that still get their calls' messages, and the set of
         sockets that this worker reads.

@@ -80,7 +80,9 @@ class NatPinger:
         self.worker.counters.add(NAT_PINGS, len(due))
 
     def _on_keepalive_responses(self, responses: list[int], workers: list[int]) -> None:
-        """Record keepalive responses and pass those for other workers' pings on to them."""
+        """Record the responses to this worker's NAT keepalive pings, and forward the remaining
+        responses to the other workers.
+        """
         self.traffic_stats.count_keepalive_responses(responses)
         self.worker.counters.add(RCV_REPLIES, len(responses))
         others = self.ping_scheduler.record_ping_responses(responses, self.worker.wall_ms)

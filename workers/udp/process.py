@@ -146,7 +146,9 @@ class UdpWorker:
         child.prepare_reload = self.prepare_reload
 
     def _setup_features(self, revision: WorkerConfigRevision) -> None:
-        """Attach the features and their periodic tasks to the event loop."""
+        """Set up overload control, dialogs, media relays, storage, gateways and the worker's other
+        components, with their periodic tasks.
+        """
         self._setup_housekeeping()
         self._setup_overload_control()
         self._setup_dialog_tasks()
@@ -268,7 +270,7 @@ class UdpWorker:
         return commit
 
     def _apply_revision(self, revision: WorkerConfigRevision) -> None:
-        """Switch the worker to a revision's settings and policy."""
+        """Switch the worker to the settings and policy of a configuration revision."""
         self.policy_script = revision.policy_script
         self.periodic_tasks.set_jobs(self.policy_script.periodic_tasks)
         self.policy_tasks.set_handlers(self.policy_script.on_start, self.policy_script.on_event)
@@ -382,7 +384,9 @@ class UdpWorker:
             self.loop.core.log_internal_error(error)
 
     def wait_for_initial_data(self) -> None:
-        """Wait at start-up for the database lists and gateways, deferring SIP messages."""
+        """Wait at start-up until the domains, addresses, dialplan and gateways are loaded from the
+        database. SIP messages are buffered meanwhile.
+        """
         longest = (
             RESTART_LOAD_TIMEOUT_S if self.child.previous_heartbeat_at else INITIAL_LOAD_TIMEOUT_S
         )

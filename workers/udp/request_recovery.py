@@ -66,7 +66,9 @@ class StoredRequestRecovery:
             self.call_takeover.virtual_ip_watcher = self.virtual_ip_watcher
 
     def tick(self, now: float = 0.0) -> None:
-        """Drop or take over requests after a failover, and delete expired stored requests."""
+        """Run the periodic work: react to a failover by taking over or giving up pending requests,
+        and delete the stored requests that have expired.
+        """
         if self.virtual_ip_watcher is not None:
             self.virtual_ip_watcher.poll()
             if self.is_waiting_for_cluster_sync:

@@ -106,7 +106,8 @@ def create_flood_guard(
 
 
 def _peer_hosts(child: ChildProcessContext) -> set[bytes]:
-    """Return the other nodes' hosts, the cluster's virtual IPs and its home node addresses.
+    """Return the IP addresses of the rest of the cluster: the other nodes, the virtual IPs and the
+    addresses in `[cluster] homes`.
 
     They are protected from being used as a request's destination. This node's own hosts are left
     out, because on those only the listening ports are protected.

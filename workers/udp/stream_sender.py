@@ -105,7 +105,8 @@ class StreamSender:
         return reconnect_address(data, closed_address)
 
     def _process_for_address(self, address: Address) -> int:
-        """Return the index of the streams process that connects to `address`, or -1 if none is up.
+        """Return the index of the streams process that is to open connections to `address`, or -1
+        if none is accepting connections.
 
         The choice is stable, so that one connection is reused.
         """

@@ -34,7 +34,7 @@ class TraceTapInstaller:
         worker.internal_messages[int(InternalMessage.TRACES_CHANGED)] = self._on_traces_changed
 
     def _on_traces_changed(self, data: bytes) -> None:
-        """Handle the internal message that a trace has started or ended."""
+        """Handle the notification from the tracer process that a SIP trace has started or ended."""
         self.update_tap()
 
     def update_tap(self) -> None:

@@ -1,4 +1,5 @@
-"""Ledger test: mixed calls through the tutorial's two nodes while faults are injected.
+"""Runs mixed calls through the two nodes of docs/provider.md while injecting faults, and compares
+the nodes' CDRs with what the parties observed.
 
     python -m loadtests.reliability.ledger [--faults move,kill] [--seconds 8] [--keepalived]
 

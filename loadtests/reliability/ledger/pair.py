@@ -105,7 +105,9 @@ class ProviderNode(Sipherd):
         )
 
     def set_switch_port(self, *options: str) -> None:
-        """Change the node's port on the bridge, with options of `ip link set`."""
+        """Reconfigure the node's port on the Linux network bridge with `ip link set` options, for
+        example to unplug it.
+        """
         self.network.run_ip_command(
             PHONES_NAMESPACE, "link", "set", f"node{self.node_number}", *options
         )
@@ -267,7 +269,9 @@ class ProviderPair:
         self._boot(self.standby)
 
     def inject_isolate(self, seconds: float) -> None:
-        """Unplug the standby, which then takes the virtual IP as well."""
+        """Disconnect the standby node from the network for `seconds`, so that it also claims the
+        virtual IP.
+        """
         self.standby.set_switch_port("nomaster")
         time.sleep(0.8)
         if not self._uses_keepalived:

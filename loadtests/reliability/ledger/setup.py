@@ -1,4 +1,4 @@
-"""The configuration and the policy of docs/provider.md, as the ledger test runs them."""
+"""Builds the test nodes' configuration and policy from the example in docs/provider.md."""
 
 from __future__ import annotations
 
@@ -32,7 +32,9 @@ def _replace(text: str, *changes: tuple[str, str]) -> str:
 
 
 def build_policy() -> str:
-    """Return the tutorial's policy, which also hides the topology of calls that ask for it."""
+    """Return the policy of docs/provider.md, extended to hide the topology of calls that request it
+    with a header.
+    """
     return _replace(
         _read_tutorial("python")[0],
         (re.escape(_ROUTING_LINE), _TOPOLOGY_HIDING_LINES + _ROUTING_LINE),

@@ -1,4 +1,5 @@
-"""The calls of the ledger test: their kinds, and what each party does.
+"""The simulated calls whose outcomes are later compared with the CDRs: their kinds, and what each
+party does.
 
 The numbers and addresses are those of docs/provider.md. Every call has its own phones and dials its
 own number, which identifies it in the CDRs and at the carriers.
@@ -29,7 +30,7 @@ _DIALLED_NUMBER_PATTERN: Final = re.compile(r"sip:(\+\d+)@")
 
 
 class CallKind(NamedTuple):
-    """A kind of call, with the outcome that it must have."""
+    """A kind of test call, with the result that it is expected to have."""
 
     weight: int
     prefix: str  # of the dialled number
@@ -119,7 +120,9 @@ class Traffic:
         return self.calls.get(match[1]) if match else None
 
     def find_call_of_message(self, agent: Agent, data: bytes) -> Call | None:
-        """Return the call to which an agent's message belongs; for a transfer, the original."""
+        """Return the test call to which a simulated user agent's message belongs; for a transferred
+        call, return the original call.
+        """
         if agent in self._call_by_phone:
             return self._call_by_phone[agent]
         for number in _DIALLED_NUMBER_PATTERN.findall(data.decode()):
@@ -219,8 +222,8 @@ class Traffic:
             self.scheduler.call_later(5.0, leg.end, "CANCEL")
 
     def _run_mid_call_actions(self, call: Call, caller: Leg) -> None:
-        """Perform a call's planned mid-call action, such as hold or transfer, and schedule its
-        end.
+        """Perform the action planned for an established test call, such as hold or transfer, and
+        schedule its hang-up.
         """
         callee = next((leg for leg in call.answered_legs if leg.is_up), None)
         if not caller.is_up or callee is None:

@@ -119,7 +119,8 @@ def on_in_dialog(*methods: Any) -> Any:
 
 
 def on_every_request(handler: RequestHandler) -> RequestHandler:
-    """Register `async def handler(request)` for all requests, and turn the safe defaults off.
+    """Register `async def handler(request)` for all requests. This disables the server's built-in
+    default checks and actions, so the handler must do everything itself.
 
     This is the model of a Kamailio or OpenSIPS script, so `sipherd convert` uses it. The handler
     itself must add Record-Route, check `came_by_our_route` before it relays an in-dialog request,

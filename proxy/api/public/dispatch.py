@@ -1,4 +1,5 @@
-"""Routes each request to its handler, or applies the safe default for it.
+"""Passes each request to the policy's handler for it, or applies the built-in default action if
+there is none.
 
 The defaults run in compiled code, so a BYE or an OPTIONS ping never enters the interpreter.
 """
@@ -130,7 +131,9 @@ class EveryRequestHandler:
         self._function = function
 
     def route(self, request: InternalRequest) -> Any:
-        """Return the handler's coroutine for a request."""
+        """Call the policy's `on_every_request` handler with a request, and return the resulting
+        coroutine.
+        """
         return self._function(wrap_request(request))
 
 
@@ -177,8 +180,8 @@ async def _handle_without_own_route(
 
 
 async def _raise_when_awaited(errors: list[BadMessage]) -> None:
-    """Raise a parse error when awaited, so that the policy runner replies with its status. The
-    error is passed in a list to avoid a reference cycle.
+    """Raise the parse error of a malformed request when awaited, so that the request is rejected
+    with that error's status code. The error is passed in a list to avoid a reference cycle.
     """
     raise errors.pop()
 

@@ -28,7 +28,8 @@ _REPEATABLE_DECORATORS: Final = ("on_start", "on_event", "every")
 
 
 class Handlers:
-    """The decorated functions of one policy, adapted to the internal request and task classes.
+    """The handlers that one policy has registered with decorators, wrapped so that a worker can
+    call them with its internal objects.
 
     The loader frees a replaced policy once nothing refers to `namespace[POLICY]` any more. Requests
     refer to it anyway, and each task does so while it runs.
@@ -144,8 +145,8 @@ def _adapt_task_handler(
     namespace: dict[str, object],
     convert: Callable[..., Sequence[object]] = lambda: (),
 ) -> Any:
-    """Wrap a policy handler that takes a `Server` instead of a request, for the internal runner.
-    `convert` turns the runner's further arguments into those that the handler gets.
+    """Adapt a policy handler that runs without a request, such as `on_start`, so that it is called
+    with a `sipherd.Server`. `convert` builds the handler's other arguments from the internal ones.
     """
 
     @wraps(handler)

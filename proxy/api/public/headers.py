@@ -32,7 +32,7 @@ _CONTROL_CHARS_TO_SPACE = bytes.maketrans(bytes([*range(32), 127]), b" " * 33)  
 @cython.freelist(8)
 @cython.cclass
 class Headers:
-    """The headers of a message, as a mapping from name to the value of the first line.
+    """The headers of a message, as a mapping from each header name to the value of its first line.
 
     Names ignore case, and a compact form such as "f" is the same as its full name. Changes apply
     to the forwarded message, and later reads see them. Assignment replaces all lines of a header.
@@ -224,7 +224,9 @@ class Headers:
 
 
 def wrap_headers(relay: Relay | None, reply: Reply | None, received: Message | None) -> Headers:
-    """Return the headers of a request, of a response in transit, or of a read-only message."""
+    """Create the `sipherd.Headers` object for a request being forwarded (`relay`), a response being
+    forwarded (`reply`) or a read-only message (`received`).
+    """
     view = Headers.__new__(Headers)
     view._relay = relay
     view._reply = reply

@@ -73,11 +73,14 @@ class Dialog:
 
     @property
     def profiles(self) -> list[tuple[str, str]]:
-        """The name and value of each profile in which the call is counted."""
+        """The name and value of each dialog profile (a named group of calls, used for limits) in
+        which this call is counted.
+        """
         return [(decode_text(name), decode_text(value)) for name, value in self._dialog.profiles()]
 
     def variable(self, name: str) -> str | None:
-        """Return the value of a dialog variable, or None if it is not set.
+        """Return the value of a variable that the policy has stored in the dialog, or None if it is
+        not set.
 
         Example:
             tariff = request.dialog.variable("tariff")
@@ -98,7 +101,8 @@ class Dialog:
         return self._dialog.set_variable(encode_text(name), encoded)
 
     def set_timeout(self, seconds: int) -> bool:
-        """End the call after this many seconds: from now, or from its answer if it has none yet.
+        """End the call `seconds` from now or, if it is not answered yet, `seconds` after it is
+        answered.
 
         Returns:
             False if the call has already ended.
@@ -234,7 +238,8 @@ class SqlResult:
 
 
 class Translation(NamedTuple):
-    """The result of `translate`.
+    """The result of translating a phone number with the `dialplan` table: the new number and the
+    matching rule's attributes.
 
     Attributes:
         number: The number after the matching rule was applied.

@@ -77,7 +77,7 @@ class Response:
 
     @property
     def sdp(self) -> Sdp:
-        """The SDP in the body; false if there is none."""
+        """The SDP in the body. The object is falsy if the response has no SDP."""
         return Sdp(self._message, getattr(self, "replace_body", None))
 
     @property

@@ -394,7 +394,8 @@ class Request(RequestEditor):
         )
 
     def discard_failures(self) -> None:
-        """Ignore the failures so far when the best one is chosen for the caller.
+        """Ignore the failure responses received so far when the best final response is selected for
+        the caller.
 
         The caller then gets the failure of the next relay, as in Kamailio and OpenSIPS. Without a
         further relay, this has no effect.
@@ -440,7 +441,9 @@ class Request(RequestEditor):
 
     @property
     def came_by_our_route(self) -> bool:
-        """True if the request has this server's signed Route, so it belongs to a relayed dialog."""
+        """True if the request has the signed Route entry that this server added with Record-Route,
+        which proves that it belongs to a dialog set up through this server.
+        """
         return self._request.own_route
 
     @property
@@ -495,7 +498,7 @@ class Request(RequestEditor):
         return self._request.join_profile(name, value, limit)
 
     def leave_profile(self, name: str, value: str = "") -> bool:
-        """Stop counting the call in a profile; return False if it was not counted there.
+        """Stop counting the call in a dialog profile; return False if it was not counted there.
 
         Example:
             request.leave_profile("trunk", "north")
@@ -528,7 +531,8 @@ class Request(RequestEditor):
         return self._request.fix_route()
 
     def peer_supports(self, method: str) -> bool:
-        """Return True if the receiver of this in-dialog request can be sent `method`.
+        """Return True if the party that will receive this in-dialog request supports the SIP method
+        `method`.
 
         In a tracked dialog, only a registered phone that allows the method counts. Otherwise the
         result is True, because the server could not act in the receiver's place. For a REFER, the
@@ -552,7 +556,8 @@ class Request(RequestEditor):
         music: str = "",
         renegotiate: bool = False,
     ) -> Awaitable[None]:
-        """Carry out an in-dialog REFER with other options than the server's defaults.
+        """Perform the call transfer that an in-dialog REFER requests, with options that override
+        the server's defaults.
 
         The call to the transfer target enters the INVITE handler, and is billed to the transferor.
 
@@ -709,7 +714,7 @@ def _make_authorization(
 
 
 def wrap_request(request: InternalRequest) -> Request:
-    """Return the public view of a request."""
+    """Wrap an internal request in the `sipherd.Request` object that policy handlers receive."""
     view = Request.__new__(Request)
     view._runner = view._request = request
     return view

@@ -123,7 +123,9 @@ class RequestFields(Server):
 
     @property
     def sdp(self) -> Sdp:
-        """The SDP in the body, for reading and editing; false if there is none."""
+        """The SDP in the body, for reading and editing. The object is falsy if the request has no
+        SDP.
+        """
         return Sdp(self._forwarded_message, self._request.replace_body)
 
     @property
@@ -200,7 +202,9 @@ class RequestFields(Server):
 
     @property
     def must_authenticate(self) -> bool:
-        """True if `[auth]` is enabled, and this is a REGISTER or `is_from_us` is true."""
+        """True if authentication is enabled in `[auth]`, and the request is a REGISTER or its
+        caller claims to be a user of a local domain.
+        """
         return needs_authentication(self._request)
 
     @property
@@ -210,12 +214,16 @@ class RequestFields(Server):
 
     @property
     def has_identity(self) -> bool:
-        """True if P-Asserted-Identity, P-Preferred-Identity or Remote-Party-ID was received."""
+        """True if the request arrived with a P-Asserted-Identity, P-Preferred-Identity or
+        Remote-Party-ID header.
+        """
         return has_identity_headers(self._request.message)
 
     @property
     def transferred_by(self) -> User | None:
-        """The user whose transfer or 3xx redirect caused this call, and who pays; else None."""
+        """The user whose transfer or 3xx redirect caused this call, and to whom it is billed; None
+        for any other call.
+        """
         return wrap_user(self._request.forwarded_by)
 
     # -- the destination --------------------------------------------------------------------------
@@ -235,7 +243,9 @@ class RequestFields(Server):
 
     @property
     def is_emergency(self) -> bool:
-        """True for an emergency call by `[routing] emergency`, to which no limit applies."""
+        """True if the request is an emergency call as defined in `[routing] emergency`. No limits
+        apply to such calls.
+        """
         return self._request.is_emergency
 
     @property
@@ -255,7 +265,9 @@ class RequestFields(Server):
 
     @property
     def next_hop(self) -> Uri:
-        """Where `relay()` without targets would send the request: by Route or Request-URI."""
+        """The URI to which `relay()` without targets would send the request, taken from its Route
+        or its Request-URI.
+        """
         relay = self._request.relay_state
         self._request._dialog()  # a tracked dialog knows the real address of a party behind NAT
         return wrap_uri(relay.next_hop(target_for_request_uri(relay)))

@@ -1,5 +1,7 @@
 # cython: embedsignature=True, embedsignature.format=clinic
-"""`sipherd.SavedChanges`: a state of a request to which the policy can return."""
+"""`sipherd.SavedChanges`: a checkpoint of a request's Request-URI, headers and body, which the
+policy can restore later.
+"""
 
 from __future__ import annotations
 
@@ -55,7 +57,9 @@ class SavedChanges:
 
 
 def capture_changes(relay: Relay, received: Message) -> SavedChanges:
-    """Return the changes that the policy has made to a request so far."""
+    """Return a checkpoint of the changes that the policy has made to a request so far, for
+    `undo_changes`.
+    """
     changes = relay.pending_header_changes
     saved = SavedChanges.__new__(SavedChanges)
     saved._received_message = received
@@ -69,7 +73,8 @@ def capture_changes(relay: Relay, received: Message) -> SavedChanges:
 def undo_changes(
     relay: Relay, received: Message, saved: SavedChanges, target: Target | None
 ) -> bytes:
-    """Undo the header and body changes since `saved`; return the Request-URI of that time.
+    """Undo the policy's header and body changes made after the checkpoint `saved`, and return the
+    Request-URI as it was at that checkpoint.
 
     With `target`, the undone header changes apply to that target instead. From, To and the body
     cannot differ between targets, so they then stay as they are.

@@ -74,7 +74,7 @@ class Server:
         level: Literal["debug", "info", "warning", "error"] = "info",
         **fields: object,
     ) -> None:
-        """Write a log line. For a request, it includes the Call-ID and the method.
+        """Write a log line. When called on a request, the line includes its Call-ID and method.
 
         Args:
             event: A constant phrase.
@@ -350,7 +350,8 @@ class Server:
         return self._runner.ban(address, seconds)
 
     def translate(self, number: str, plan: int = 1) -> Translation | None:
-        """Translate a number by the rules with `dpid` = `plan` in the `dialplan` table.
+        """Rewrite a phone number with the rules in the `dialplan` table whose `dpid` column equals
+        `plan`.
 
         Returns:
             The new number and the rule's attributes, or None if no rule matches.

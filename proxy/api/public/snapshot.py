@@ -18,7 +18,8 @@ from proxy.sip.uri import parse_uri
 @cython.freelist(8)
 @cython.cclass
 class Snapshot:
-    """A read-only request or response, from `received` or from `Request.snapshot`.
+    """A read-only copy of a request or response, as returned by the `received` property or by
+    `Request.snapshot`.
 
     Example:
         del request.headers["X-Account"]
@@ -107,7 +108,7 @@ class Snapshot:
 
 
 def wrap_snapshot(message: Message) -> Snapshot:
-    """Return the read-only view of a message."""
+    """Wrap an internal message in the read-only `sipherd.Snapshot` object that policies use."""
     view = Snapshot.__new__(Snapshot)
     view._message = message
     return view

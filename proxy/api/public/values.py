@@ -30,7 +30,9 @@ _NON_SIP_TARGET_SCHEMES = (b"tel", b"urn")
 
 
 def decode_text(data: bytes) -> str:
-    """Decode UTF-8 so that `encode_text` restores even invalid bytes."""
+    """Decode UTF-8, keeping invalid bytes as surrogate escapes so that `encode_text` can restore
+    them.
+    """
     return data.decode("utf-8", "surrogateescape")
 
 
@@ -329,7 +331,9 @@ class Target:
 
     @property
     def next_hop(self) -> Uri | None:
-        """The server to send the request to; None follows Path, Route or `uri`. Writable."""
+        """The URI of the server to send the request to; it can be assigned. With None, the request
+        follows its Path or Route, or else goes to `uri`.
+        """
         return wrap_uri(parse_uri(self._target.next_hop)) if self._target.next_hop else None
 
     @next_hop.setter
@@ -338,7 +342,9 @@ class Target:
 
     @property
     def socket(self) -> str | None:
-        """The listener to send from, as "host:port"; None selects one by routing. Writable."""
+        """The local listening socket to send from, as "host:port"; it can be assigned. With None,
+        the server selects one that can reach the target.
+        """
         return decode_text(self._target.socket) or None
 
     @socket.setter
@@ -347,7 +353,9 @@ class Target:
 
     @property
     def q(self) -> float:
-        """The preference, from 0 to 1. Equal values fork in parallel, others serially. Writable."""
+        """The target's q value (preference), from 0 to 1; it can be assigned. Targets with equal q
+        are tried in parallel, and those with a lower q afterwards.
+        """
         return self._target.q / 1_000.0
 
     @q.setter
@@ -373,7 +381,9 @@ class Target:
 
     @property
     def flags(self) -> int:
-        """The flags of the contact's binding, as a bit mask; 0 for any other target."""
+        """The flags stored with the registered contact, as a bit mask; 0 if the target is not a
+        registered contact.
+        """
         return self._target.flags
 
     @property
@@ -446,14 +456,14 @@ class Branch(Target):
 
 
 def wrap_uri(uri: InternalUri) -> Uri:
-    """Return the public view of a parsed URI."""
+    """Wrap an internal parsed URI in the `sipherd.Uri` object that policies use."""
     view = Uri.__new__(Uri)
     view._uri = uri
     return view
 
 
 def wrap_address(address: InternalAddress) -> Address:
-    """Return the public view of an address."""
+    """Wrap an internal address in the `sipherd.Address` object that policies use."""
     view = Address.__new__(Address)
     view._address = address
     return view
@@ -469,7 +479,7 @@ def wrap_user(user: InternalUser | None) -> User | None:
 
 
 def wrap_gateway(gateway: Any) -> Gateway:
-    """Return the public view of a gateway."""
+    """Wrap an internal gateway in the `sipherd.Gateway` object that policies use."""
     view = Gateway.__new__(Gateway)
     view._gateway = gateway
     view._single_gateway_routes = None
@@ -477,21 +487,25 @@ def wrap_gateway(gateway: Any) -> Gateway:
 
 
 def wrap_selected_gateway(routes: Any) -> Gateway:
-    """Return the `sipherd.Gateway` for a `Routes` object that holds a single gateway."""
+    """Wrap a gateway that `select_gateways` has chosen in a `sipherd.Gateway`; `routes` is the
+    internal gateway list with only that member.
+    """
     view = wrap_gateway(routes.members[0])
     view._single_gateway_routes = routes
     return view
 
 
 def unwrap_selected_gateway(gateway: Gateway) -> Any:
-    """Return the single-gateway `Routes` object of a gateway that `select_gateways` returned."""
+    """Return the internal gateway list (`Routes`) that `relay_to` needs for a gateway returned by
+    `select_gateways`.
+    """
     if gateway._single_gateway_routes is None:
         raise ValueError("relay_to() takes only a gateway that select_gateways() has returned")
     return gateway._single_gateway_routes
 
 
 def wrap_target(target: InternalTarget) -> Target:
-    """Return the public view of a target."""
+    """Wrap an internal forwarding target in the `sipherd.Target` object that policies use."""
     view = Target.__new__(Target)
     view._parsed_uri = None
     view._target = target
@@ -499,7 +513,9 @@ def wrap_target(target: InternalTarget) -> Target:
 
 
 def wrap_branch(target: InternalTarget, gateway: str | None) -> Branch:
-    """Return the view of a target that an `on_branch` handler gets."""
+    """Wrap a forwarding target in the `sipherd.Branch` object that an `on_branch` handler
+    receives.
+    """
     view = Branch.__new__(Branch)
     view._parsed_uri = None
     view._target = target
@@ -508,7 +524,7 @@ def wrap_branch(target: InternalTarget, gateway: str | None) -> Branch:
 
 
 def unwrap_target(target: Target | Uri | str) -> InternalTarget:
-    """Return the internal target for a `Target` or a URI."""
+    """Convert a `sipherd.Target` or a URI from the policy to the core's internal target object."""
     if isinstance(target, Target):
         view = target
         return view._target
@@ -536,7 +552,9 @@ def checked_target_uri(uri: Uri | str) -> InternalUri:
 
 
 def checked_next_hop(uri: Uri | str | None) -> bytes:
-    """Return a next hop as a SIP URI, or empty bytes for None."""
+    """Validate that a next hop from the policy is a SIP or SIPS URI, and return it as bytes; return
+    empty bytes for None.
+    """
     if uri is None:
         return b""
     parsed = checked_uri(uri)

@@ -37,7 +37,8 @@ def is_reachable(worker: WorkerContext, target: Target) -> bool:
 
 
 def switch_to_current_flow(worker: WorkerContext, aor: bytes, target: Target) -> None:
-    """Redirect a target whose connection has closed to the phone's new connection.
+    """If a target's TCP, TLS or WebSocket connection has closed, point the target to the connection
+    over which the phone has re-registered.
 
     The phone is looked up among the contacts registered for `aor`, by the user part of its Contact,
     because it may have re-registered from another port or network. Of several candidates, one with
@@ -58,7 +59,8 @@ def switch_to_current_flow(worker: WorkerContext, aor: bytes, target: Target) ->
 def current_received_address(
     worker: WorkerContext, aor: bytes, contact: bytes, real_address: bytes
 ) -> bytes:
-    """Return the address at which a party of a call can be reached now.
+    """Return the address at which a caller or callee can be reached now, which changes if its phone
+    has reconnected during the call.
 
     That is the stored address `real_address`, unless its connection has closed and the phone has
     registered for `aor` over a new one.
@@ -73,7 +75,8 @@ def current_received_address(
 def current_phone_address(
     worker: WorkerContext, request: Message, address: Address
 ) -> Address | None:
-    """Return the current address of the phone to which `request` was sent at `address`.
+    """Return the address at which a phone can be reached now, given that `request` was earlier sent
+    to it at `address`.
 
     The phone may have reconnected since. The result is None if it is no longer connected.
     """

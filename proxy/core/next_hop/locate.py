@@ -115,7 +115,9 @@ def static_addresses(hop: NextHop, hosts: Sequence[bytes]) -> tuple[Address, ...
 
 
 def _with_transport(address: Address | None, transport: int, domain: bytes) -> Address | None:
-    """Return an address with `transport` set; for TLS, the certificate must name `domain`."""
+    """Return a copy of `address` with the given transport. For TLS, `domain` is recorded as the
+    name that the server's certificate must have.
+    """
     if address is None or transport == UDP:
         return address
     return address_with_transport(

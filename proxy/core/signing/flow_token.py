@@ -123,7 +123,8 @@ def callee_token_edits(
 
 
 def callee_contact_token(signer: Signer, message: Message, contact: bytes, host: bytes) -> bytes:
-    """Return a signed Record-Route parameter that records which Contact `host` answered with.
+    """Return a signed Record-Route parameter that records the Contact in the 2xx received from
+    `host`.
 
     `message` is that 2xx, or a later request of the caller. Only the Contact's user is signed.
     """

@@ -30,7 +30,9 @@ def encode_from_to_token(
 def decode_from_to_token(
     signer: Signer, call_id: bytes, route_params: bytes, param_prefix: bytes = FROM_TO_PARAM
 ) -> list[bytes]:
-    """Decrypt the values of a token parameter in our Route; [] if it is missing or forged."""
+    """Decrypt the From and To values that `encode_from_to_token` put into a parameter of this
+    server's Route entry; return [] if the parameter is missing or forged.
+    """
     token = route_params.partition(param_prefix)[2].partition(b";")[0]
     return decrypt_token(signer, call_id, token)
 

@@ -72,7 +72,8 @@ class Signer:
         self.token_cache: dict[bytes, tuple[bytes, list[bytes]]] = {}
 
     def loop_hash(self, request: Message, request_uri: bytes, routes: bytes) -> int:
-        """Return a 32-bit hash of the fields that determine routing (RFC 5393 §4.2.1).
+        """Return a 32-bit hash of the request fields that determine routing, for loop detection
+        (RFC 5393 §4.2.1).
 
         The To tag is excluded, because the ACK for a failed INVITE has one and must get the
         INVITE's branch.

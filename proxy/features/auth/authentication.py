@@ -106,7 +106,8 @@ class Authentication(Feature):
         return self.rules.realm == realm
 
     def is_challenge_response(self, request: Message, source: Address, now_ms: int) -> bool:
-        """Return True if the first credentials carry a fresh nonce that this cluster issued.
+        """Return True if a request's first Authorization header has an unexpired nonce that this
+        cluster issued.
 
         The realm is taken from the credentials, because the nonce is valid only for its realm.
         """
@@ -171,7 +172,9 @@ class Authentication(Feature):
     def _credentials_for_realm(
         self, request: ServerRequest, header: int, realm: bytes
     ) -> Credentials | None:
-        """Return the credentials for `realm` with the strongest enabled algorithm (§22.3)."""
+        """Return the request's digest credentials for `realm` that use the strongest enabled
+        algorithm (RFC 3261 §22.3).
+        """
         message = request.message
         best: Credentials | None = None
         algorithms = self.rules.algorithms
@@ -453,7 +456,9 @@ class Authentication(Feature):
         )
 
     def consume_credentials(self, request: ServerRequest, realm: bytes) -> None:
-        """Remove the credentials for our realm from the request to be forwarded (§22.3)."""
+        """Remove the digest credentials for `realm` from a request before it is forwarded (RFC 3261
+        §22.3).
+        """
         message = request.message
         for header in (AUTHORIZATION, PROXY_AUTHORIZATION):
             index = message.first_header_index(header)
@@ -528,7 +533,7 @@ def request_credentials(
     as_registrar: bool,
     check_user: bool,
 ) -> None:
-    """Challenge a request that has no usable credentials; the arguments are those of `authorize`.
+    """Reply with a digest challenge (401 or 407) to a request that has no usable credentials.
 
     A REGISTER for a foreign domain gets 404 instead, because after a challenge the phone would
     report a wrong password.

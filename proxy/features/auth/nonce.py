@@ -95,7 +95,9 @@ class DigestNonceIssuer:
         return int(head[:12], 16)
 
     def is_tracked_locally(self, nonce: bytes) -> bool:
-        """Return True if this node is the one that records the use of a nonce."""
+        """Return True if replay protection for a nonce is this node's task, because this node has
+        issued it.
+        """
         return self.node == 0 or int(nonce[12:16], 16) == self.node
 
     def is_fresh(self, issued_ms: int, now_ms: int) -> bool:

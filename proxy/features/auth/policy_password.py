@@ -20,7 +20,9 @@ Ha1Columns = tuple[bytes | None, bytes | None, bytes | None]
 
 
 def ha1_columns(username: bytes, realm: bytes, password: bytes) -> Ha1Columns:
-    """Return the HA1 for each hash function, from a password or from "0x" plus an HA1."""
+    """Return the digest HA1 for each supported hash algorithm. `password` is either plain text, or
+    a ready HA1 in hex with the prefix "0x".
+    """
     if not 0 < len(password) <= PASSWORD_BYTES:
         raise ValueError(f"a password must have 1 to {PASSWORD_BYTES} bytes")
     if match := _HEX_HA1_PATTERN.fullmatch(password):
@@ -29,7 +31,9 @@ def ha1_columns(username: bytes, realm: bytes, password: bytes) -> Ha1Columns:
 
 
 def subscriber_with_password(username: bytes, realm: bytes, password: bytes) -> CachedResult:
-    """Return a subscriber lookup result for a password; an empty one is an unknown user."""
+    """Build a subscriber lookup result from a password that the policy supplies. An empty password
+    gives "user not found".
+    """
     if not password:
         return make_cached_result(RESULT_NOT_FOUND, b"", 0)
     return make_cached_result(RESULT_FOUND, pack_ha1s(ha1_columns(username, realm, password)), 0)

@@ -8,7 +8,9 @@ from proxy.features.auth.authentication import Authentication, authorize
 
 
 def needs_authentication(request: ProxyRequest) -> bool:
-    """Return True if [auth] is on and the request is a REGISTER or claims to be from a user."""
+    """Return True if digest authentication is enabled and the request is a REGISTER or its caller
+    claims to be in a local domain.
+    """
     if Authentication not in request.worker.features:
         return False
     return request.method == "REGISTER" or request.is_from_us

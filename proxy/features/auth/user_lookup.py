@@ -259,7 +259,9 @@ class UserLookup:
         self._resume_waiters(key, None)
 
     def on_worker_notification(self, notification: bytes) -> None:
-        """Handle another worker's notification of a query result: a state byte and the key."""
+        """Resume the requests that wait for a user query which another worker has finished.
+        `notification` is a result code byte followed by the cache key.
+        """
         state, key = notification[0], notification[1:]
         if state in (RESULT_UNKNOWN, QUERY_REJECTED, QUERY_SLOW):
             self._fail_waiters(key, state)

@@ -31,7 +31,7 @@ class UserQuery:
     cache_key: bytes
 
     def query_parameters(self) -> list[ColumnValue]:
-        """Return the query parameters for the storage process."""
+        """Return the values for the placeholders of this query's SQL statement."""
         raise NotImplementedError
 
     def encode_result_rows(self, rows: ResultRows) -> bytes | None:
@@ -66,7 +66,9 @@ class SubscriberQuery(UserQuery):
         self.full_name = full_name
 
     def query_parameters(self) -> list[ColumnValue]:
-        """Return the username and, with `use_domain`, the domain."""
+        """Return the SQL parameters: the username, and the domain or None if `use_domain` is
+        off.
+        """
         return [self.username, self.domain if self.use_domain else None]
 
     def encode_result_rows(self, rows: ResultRows) -> bytes | None:
@@ -131,6 +133,8 @@ class UrisQuery(UserQuery):
         return [self.username, self.domain]
 
     def encode_result_rows(self, rows: ResultRows) -> bytes | None:
-        """Encode the user's names, NUL-separated, matching the username case-sensitively."""
+        """Encode for the cache the URI user parts that the subscriber may use, separated by NUL.
+        Rows whose username differs in case are ignored.
+        """
         names = b"\0".join(row[1] for row in rows if row[0] == self.username and row[1])
         return names or None

@@ -143,7 +143,8 @@ def request_target_offer(
 
 
 class TargetOfferRequest(Reinvite):
-    """The re-INVITE that gets the transfer target's SDP in its existing call.
+    """The re-INVITE that asks the transfer target of an attended transfer for its SDP, in the
+    consultation call.
 
     It has no SDP, and so asks for an offer. If the target rejects that, or offers to stay on hold,
     a second re-INVITE offers the transferee's SDP, and the transfer continues with the answer.
@@ -179,7 +180,8 @@ class TargetOfferRequest(Reinvite):
         super().send_reinvite()
 
     def on_timer(self, timer: int, now: float) -> None:
-        """Handle a timer of the re-INVITE to the transfer target.
+        """Retry the re-INVITE to the transfer target after glare, or discard this object once it
+        has expired.
 
         Timer 0 retries the request after glare. The other timer discards it once no response can
         arrive any more.
@@ -251,7 +253,8 @@ class TargetOfferRequest(Reinvite):
         return True
 
     def close(self, transfer_state: TransferState) -> None:
-        """Clear a failed transfer from the consultation call.
+        """Clean up the consultation call (transferor to transfer target) after the attended
+        transfer has failed.
 
         If the transfer target has sent an SDP offer that is still unanswered, its 2xx gets an ACK.
         """
@@ -308,7 +311,9 @@ class TargetOfferRequest(Reinvite):
 def restore_consultation(
     bridge_manager: BridgedCalls, transfer_state: TransferState, status: bytes
 ) -> None:
-    """Return the transfer target to the consultation call after a failed transfer."""
+    """Reconnect the transfer target to the transferor in their consultation call, after an attended
+    transfer has failed.
+    """
     dialog = bridge_manager.load_dialog(transfer_state.target_call_key)
     if dialog is None:
         return

@@ -1,4 +1,6 @@
-"""Basic operations on one worker's bridged calls: lookup, notification, ACK and hang-up."""
+"""Basic operations on calls that the B2BUA transfers, parks or bridges: finding their dialogs,
+notifying the owning worker, and sending ACK and BYE.
+"""
 
 from __future__ import annotations
 

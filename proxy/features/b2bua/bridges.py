@@ -1,4 +1,5 @@
-"""Message handling for bridged calls: those that are transferred, in transfer or parked.
+"""SIP message handling for calls that are parked, are being transferred, or have been bridged by a
+transfer.
 
 `CallTracker` delegates every message of such a call here. A flag in the dialog record marks these
 calls, so all others have no overhead.
@@ -101,7 +102,7 @@ class BridgeManager(BridgedCalls):
         self.resume_transfer: ResumeTransfer | None = None
 
     def get_or_create_transfer(self, key: bytes) -> Transfer:
-        """Return the object that runs the transfer in the dialog `key`.
+        """Return the `Transfer` state machine for the dialog with the key `key`.
 
         If this worker is running none, a new one is created, which works from the stored transfer
         state.
@@ -221,8 +222,8 @@ class BridgeManager(BridgedCalls):
     def _mark_other_leg_ended(
         self, dialog: Dialog, reason: EndReason | None = None, headers: bytes = b""
     ) -> Dialog | None:
-        """Mark the call that is bridged with `dialog` for termination, and return its dialog.
-        Without a `reason`, the recorded end reason is a BYE.
+        """Mark the dialog that is bridged with `dialog` as due for a BYE, and return it. If no
+        `reason` is given, the call is recorded as ended by a party's BYE.
 
         `headers` are extra header lines for that leg's BYE.
         """
@@ -263,7 +264,9 @@ class BridgeManager(BridgedCalls):
         return ours is not None
 
     def bridge_ack_or_cancel(self, relay: Relay, dialog: Dialog) -> bool:
-        """Redirect an ACK or CANCEL to the other leg; return False if it does not go there."""
+        """Rewrite an ACK or CANCEL so that it is forwarded in the other dialog of a bridged call.
+        Return False if it is not meant for that dialog.
+        """
         partner = self.find_bridged_dialog(dialog)
         bridge = read_bridge(dialog.encoded_record)
         if partner is None or bridge is None or bool(bridge.is_caller_vacant) == dialog.from_caller:
@@ -387,7 +390,9 @@ class BridgeManager(BridgedCalls):
     # -- server-initiated actions -----------------------------------------------------------------
 
     def refresh_response_handler(self, call_end: CallEnd) -> ResponseHandler:
-        """Return the response handler for a re-INVITE or UPDATE ping to one party."""
+        """Return the callback for the response to a keepalive or session refresh (re-INVITE or
+        UPDATE) that is sent to the party `call_end`.
+        """
         return SessionRefreshResponseHandler(self, call_end).on_response
 
     def run_due_actions(self, dialog: Dialog) -> None:
@@ -571,8 +576,8 @@ class BridgeManager(BridgedCalls):
         return is_waiting and 200 <= response.status < 300
 
     def is_transfer_active(self, key: bytes, transfer_call_key: bytes) -> bool:
-        """Return True if the dialog `transfer_call_key` has a transfer in progress, and the call
-        `key` takes part in it.
+        """Return True if the call with the dialog key `key` takes part in a running transfer.
+        `transfer_call_key` is the key of the dialog in which that transfer was requested.
         """
         dialog = self.load_dialog(transfer_call_key) if transfer_call_key else None
         transfer_state = (

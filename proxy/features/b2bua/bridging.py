@@ -49,7 +49,8 @@ def bridge_records(
     transferee_call: Dialog,
     target_call: Dialog,
 ) -> bool:
-    """Link the records of the two calls; return False if the transfer was already bridged.
+    """Store in the dialog records of the transferee and the transfer target that they are bridged
+    to each other. Return False if that was already done.
 
     `dialog` is the call in which the transfer was requested. It differs from `transferee_call` if
     an earlier transfer has bridged the two.
@@ -130,7 +131,7 @@ def _link_record(
 
 
 def _store_consultation_final_step(record: DialogRecord, transfer_state: TransferState) -> bool:
-    """Store the last step of an attended transfer in the record of the consultation call.
+    """Record in the consultation call's dialog record that its attended transfer has succeeded.
 
     That call's worker then sends the ACK to the transfer target and releases the transferor.
     """

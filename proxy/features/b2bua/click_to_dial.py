@@ -76,7 +76,9 @@ class ClickToCall(Transfer):
             )
 
     def on_timer(self, timer: int, now: float) -> None:
-        """Handle the heartbeat timer or one of the transfer's timers."""
+        """Handle a timer. The periodic heartbeat timer records that this worker still handles the
+        call, and all others are passed to `Transfer`.
+        """
         if timer == HEARTBEAT_TIMER:
             self.mark_still_in_progress()
             self.refresh_heartbeat()
@@ -182,7 +184,9 @@ def start_click_to_call(core: ProxyCore, dialog: Dialog, transfer_state: Transfe
 
 
 def _first_local_user(worker: WorkerContext, invite: Message) -> User | None:
-    """Return the first local user among an INVITE's Request-URI and From, or None."""
+    """Return the local user in an INVITE's Request-URI, or else the one in its From; None if
+    neither is local.
+    """
     for item in (invite.request_uri, invite.from_uri):
         uri = parse_uri(item)
         home = worker.registrar.rules.domains.local_domain_for_host(uri.host)

@@ -236,7 +236,7 @@ class MusicOnHold(TimerOwner):
     def _reinvite_transferee(self, cseq_field: str, offer: bytes, on_sdp: SdpCallback) -> None:
         """Send the transferee a re-INVITE with the SDP `offer`.
 
-        `cseq_field_name` names the `TransferState` field in which the re-INVITE's CSeq is stored.
+        `cseq_field` names the `TransferState` field in which the re-INVITE's CSeq is stored.
         """
         Reinvite(
             self.transfer,
@@ -247,7 +247,7 @@ class MusicOnHold(TimerOwner):
         ).send_reinvite()
 
     def _defer_steps_during_reinvite(self, on_sdp: SdpCallback) -> SdpCallback:
-        """Postpone the transfer's steps until a re-INVITE to the transferee has completed.
+        """Pause the transfer until the pending re-INVITE to the transferee has completed.
 
         Return the result callback for that re-INVITE. It calls `on_sdp`, and afterwards runs the
         postponed steps.
@@ -264,7 +264,9 @@ class MusicOnHold(TimerOwner):
         return go_on
 
     def on_timer(self, timer: int, now: float) -> None:
-        """Put the transferor on hold if it is still in the call."""
+        """Send a hold re-INVITE to a transferor who has not hung up shortly after starting the
+        transfer.
+        """
         _, transfer_state = self.transfer.load_dialog_and_state()
         if (
             transfer_state is not None

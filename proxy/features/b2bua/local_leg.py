@@ -1,4 +1,5 @@
-"""The server acting as the callee (UAS) of a parked or waiting caller.
+"""The built-in UAS, with which this server itself answers a call in order to park it or to retrieve
+a parked call.
 
 To all other code this is an ordinary answered call: it can be transferred, shows in BLF, and has a
 CDR and profiles. This module generates the callee's responses and handles server-generated requests

@@ -1,4 +1,6 @@
-"""Helpers for server-generated in-dialog messages: media relay input and ACKs for 2xx."""
+"""Helpers for the B2BUA: ACKs for 2xx responses, and dummy requests that carry an SDP to the media
+relay.
+"""
 
 from __future__ import annotations
 

@@ -65,8 +65,8 @@ def reusable_sdp_offer(dialog: Dialog, call_end: CallEnd) -> bytes:
 
 
 def is_sdp_compatible(current_sdp: bytes, offered_sdp: bytes, peer_answer: bytes) -> bool:
-    """Return True if a party's new SDP `current_sdp` can be used without renegotiating with its
-    peer.
+    """Return True if a party's new SDP `current_sdp` is so similar to its earlier offer that the
+    other party needs no re-INVITE.
 
     `offered_sdp` is the party's earlier SDP, which the peer was offered, and `peer_answer` the
     peer's answer. The new SDP must have the same addresses and transport as the first, and all

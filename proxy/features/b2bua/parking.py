@@ -213,7 +213,8 @@ def _parked_party_sdp(parked_dialog: Dialog) -> bytes:
 def run_parking_actions(
     bridge_manager: BridgeManager, dialog: Dialog, parked: ParkingState
 ) -> None:
-    """Take the next step for a call that is parked or is retrieving a parked call.
+    """Do what is due for a parked call or for a call that retrieves one: bridge the two, or ring
+    back the user who parked it.
 
     If its ACK was lost, the call is treated as confirmed. A retrieving call is bridged to the
     parked one. A parked call whose time is up is transferred back (recall), or ended if there is no
@@ -240,7 +241,8 @@ def _confirm_without_ack(record: DialogRecord) -> bool:
 
 
 def start_recall(bridge_manager: BridgeManager, dialog: Dialog, parked: ParkingState) -> bool:
-    """Transfer a waiting caller to its recall target, by default the user who parked the call.
+    """Ring back after a parking timeout: transfer the parked caller to the recall URI, by default
+    the user who parked the call.
 
     Return False if there is no such target.
     """

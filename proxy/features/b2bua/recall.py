@@ -1,4 +1,4 @@
-"""Recall of a transferor who has hung up before a blind transfer failed.
+"""Calling back (recalling) a transferor who has already hung up when a blind transfer fails.
 
 The recall is another transfer of the same transferee, with the transferor as its target and payer.
 It replaces the failed one in a single write, so a worker crash cannot lose the transferee.

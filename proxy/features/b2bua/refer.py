@@ -80,7 +80,8 @@ def _local_sender_uri(refer: Message, domains: Domains, user: User | None) -> Ur
 
 
 def _default_uri(refer: Message, domains: Domains) -> Uri | None:
-    """Return a URI that supplies the domain for a Refer-To number if the transferor has none.
+    """Return a URI whose domain completes a Refer-To phone number, for a transferor that is not in
+    a local domain.
 
     It names the transferee's local domain, or else this server's default domain. The result is None
     if there is no local domain.

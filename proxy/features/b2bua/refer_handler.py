@@ -1,4 +1,5 @@
-"""Acceptance of a REFER for a server-side transfer: the start of `request.transfer()`.
+"""Handling of a REFER that the policy passes to `request.transfer()`, so that this server carries
+out the transfer.
 
 The resulting INVITE is routed by the policy as if the transferor had sent it. The policy coroutine
 that handled the REFER continues with that INVITE as its request.
@@ -371,9 +372,7 @@ def _fill_state_from_refer(
     user: User | None,
     call_end: CallEnd | None,
 ) -> None:
-    """Copy the details of a REFER into `transfer_state`, which has the policy's
-    options.
-    """
+    """Add a REFER's details, such as its CSeq and source address, to a new `transfer_state`."""
     refer = request.message
     transfer_state.step, transfer_state.refer, transfer_state.refer_cseq = (
         STEP_CALLING_TARGET,
@@ -519,7 +518,9 @@ def _inherited_topology_hiding(
 
 
 async def _relay_to_request_uri(call: ProxyRequest) -> None:
-    """Route a call to an operator-configured URI, bypassing the routing policy."""
+    """Forward an INVITE to its Request-URI, or to that user's registered contacts, without running
+    the routing policy.
+    """
     call.relay(call.lookup() if call.is_for_us else None)
 
 
@@ -531,7 +532,9 @@ def _branch_from_refer(worker: WorkerContext, refer: Message, purpose: bytes) ->
 
 
 def _tag_from_refer(worker: WorkerContext, purpose: bytes, refer: Message) -> bytes:
-    """Return a local tag that is derived from a REFER."""
+    """Return a From or To tag for this server that is derived from a REFER, so that it is the same
+    for a retransmission.
+    """
     seed = b"%b %b %b %d" % (purpose, refer.call_id, refer.from_tag, refer.cseq)
     return worker.signer.via_branch_for_own_request(seed)[len(BRANCH_COOKIE) :]
 
@@ -613,7 +616,9 @@ class ResumedPolicy:
         self.policy = policy
 
     def __call__(self, request: ServerRequest) -> Coroutine[Any, Any, None]:
-        """Return the suspended coroutine the first time, and a new policy run afterwards."""
+        """Return the coroutine that routes a transfer's INVITE. The first call continues the policy
+        that handled the REFER, and later calls start the policy afresh.
+        """
         rest, self.suspended_coroutine = self.suspended_coroutine, None
         if rest is not None:
             return rest

@@ -224,7 +224,7 @@ class SessionRefreshResponseHandler:
 def record_reinvite_2xx(
     bridge_manager: BridgedCalls, call_end: CallEnd, response: Message, offer: bytes = b""
 ) -> bool:
-    """Store what a 2xx to this server's re-INVITE changes in the dialog.
+    """Update the dialog record from the 2xx to a re-INVITE that this server has sent.
 
     That is the session timer, the party's Contact and the accepted SDP offer. Return True if the
     Contact changed.
@@ -262,4 +262,4 @@ def update_remote_target(record: DialogRecord, call_end: CallEnd, contact: bytes
 
 
 def ignore_sdp(raw_sdp: bytes, sdp_answer: bytes) -> None:
-    """Ignore the result of a re-INVITE."""
+    """Do nothing; this is the callback for a re-INVITE whose resulting SDP is not needed."""

@@ -30,7 +30,8 @@ class OtherSide:
         self.relay = relay
 
     def takes(self, method: str) -> bool:
-        """Return True if the other party supports `method`, per the Allow of its registration.
+        """Return True if the recipient of an in-dialog request supports `method`, according to the
+        Allow header of its REGISTER.
 
         Unregistered parties such as carriers count as not supporting it, because they may advertise
         a method and ignore it. Without dialog tracking the result is True, because the server could

@@ -53,7 +53,7 @@ class SdpOrigin(NamedTuple):
         return b"o=%b %d %b" % (self.username_and_session_id, self.version, self.address)
 
     def encode(self) -> bytes:
-        """Serialize the origin for the dialog record."""
+        """Serialize this SDP o= line and its SDP's hash for storage in the dialog record."""
         return b"%d%b\n%b" % (self.is_rewritten, self.sdp_hash, self.line())
 
 
@@ -81,7 +81,9 @@ def _stored_origins(payload: bytes) -> dict[bytes, bytes]:
 
 
 def has_origins(dialog: Dialog) -> bool:
-    """Return True if a dialog's record has an origin for any party."""
+    """Return True if a dialog's record stores the SDP o= line that was last sent to either
+    party.
+    """
     return read_extension_field(dialog.encoded_record, ORIGINS_RECORD_FIELD) != b""
 
 
@@ -183,7 +185,9 @@ class OriginRewriter:
         receiver: Address | None = None,
         branch: bytes = b"",
     ) -> bool:
-        """Rewrite a message's SDP and call `callback`; see `MediaAnchor.rewrite_sdp`."""
+        """Pass a message's SDP through the call's media relay, if any, adapt its o= line to the
+        recipient, and call `callback` with the result.
+        """
         media = self.media
         if not extract_sdp(message):
             return media is not None and media.rewrite_sdp(
@@ -209,7 +213,9 @@ class OriginRewriter:
 
 
 def with_next_version(tracker: DialogTracker, party: CallEnd, message: Message) -> Message:
-    """Return a message whose SDP has the o= line that `party` knows, with the version updated."""
+    """Return a message whose SDP o= line continues the SDP session that `party` has seen so far,
+    with an updated version number.
+    """
     sdp = extract_sdp(message)
     continued = rewrite_sdp_origin(tracker, party, sdp)
     return message if continued == sdp else with_sdp(message, continued)

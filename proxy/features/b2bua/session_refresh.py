@@ -1,4 +1,5 @@
-"""Session refresh by re-INVITE for a waiting transferee that does not support UPDATE.
+"""Session refresh (RFC 4028) by re-INVITE, for a transferee that waits for the transfer target and
+does not support UPDATE.
 
 It applies if the server is the refresher. The re-INVITE repeats the SDP that the transferee last
 received, so nothing changes (RFC 4028 §7.4). The transfer's steps wait for its response.

@@ -27,7 +27,7 @@ from proxy.dialog.bridge import (
 
 
 class TransferEvent(Enum):
-    """An event that moves a transfer to another step."""
+    """An event in the state machine of a call transfer."""
 
     TARGET_SDP = 1  # the target's offer or answer has arrived
     GLARE = 2  # a re-INVITE got 491, and is sent again after a pause (RFC 3261 §14.1)
@@ -74,5 +74,7 @@ TRANSITIONS: Final[dict[bytes, dict[TransferEvent, bytes]]] = {
 
 
 def next_transfer_step(step: bytes, event: TransferEvent) -> bytes | None:
-    """Return the step that follows an event; None if the event is ignored at this step."""
+    """Return the state of a call transfer that follows `event` in the state `step`; None if the
+    event is ignored there.
+    """
     return TRANSITIONS.get(step, {}).get(event)

@@ -112,7 +112,9 @@ class StoredTransfer(TimerOwner):
 
 
 def apply_transfer_event(transfer_state: TransferState, event: TransferEvent) -> bool:
-    """Move a transfer to the step that follows `event`; return False if the event is ignored."""
+    """Advance the state machine in `transfer_state` by `event`; return False if its current state
+    ignores the event.
+    """
     step = next_transfer_step(transfer_state.step, event)
     if step is not None:
         transfer_state.step = step
@@ -120,7 +122,7 @@ def apply_transfer_event(transfer_state: TransferState, event: TransferEvent) ->
 
 
 def transferee_party(dialog: Dialog, transfer_state: TransferState) -> CallEnd:
-    """Return a reference to the transferee's end of its call.
+    """Return the `CallEnd` (dialog key, tag and role) that identifies a transfer's transferee.
 
     The transferee is the transferor's peer. After an earlier transfer it may be in the dialog that
     is bridged to `dialog`.

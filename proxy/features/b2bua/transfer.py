@@ -1,4 +1,5 @@
-"""State machine of a server-side transfer: the transferee moves only once the target answers.
+"""The state machine of a call transfer that this server carries out. The transferee is connected to
+the transfer target only after the target has answered.
 
     CALLING   INVITE to the transfer target with the transferee's latest SDP
     MOVING    re-INVITE to the transferee with the target's SDP
@@ -182,7 +183,7 @@ class Transfer(TransferorDialog):
         self.ack_request = self._ack_and_bye(transfer_state.target_call_key, tag, answer)
 
     def _ack_and_bye(self, key: bytes, tag: bytes, sdp_answer: bytes) -> AckRequest | None:
-        """Send ACK and BYE for a 2xx; for its retransmissions, only the ACK."""
+        """Reject an unwanted 2xx by sending ACK and BYE. A retransmitted 2xx gets only the ACK."""
         end = CallEnd(key, b"", tag, False)
         if end in self.late_2xx_acks:
             self.late_2xx_acks[end].send()
@@ -549,7 +550,8 @@ class Transfer(TransferorDialog):
         return True
 
     def clean_up_after_failure(self) -> None:
-        """Decide what becomes of the transferee after the transferor was told of the failure.
+        """Reconnect or release the transferee once the transferor has been notified that the
+        transfer failed.
 
         The original call continues. If the transferor has hung up, it is called back or the call is
         ended.
@@ -686,7 +688,9 @@ class Transfer(TransferorDialog):
         layer.timers.start(self.worker.now, layer.transaction_timeout, self, timer)
 
     def on_timer(self, timer: int, now: float) -> None:
-        """Handle one of the transfer's timers."""
+        """Handle the expiry of a transfer timer: glare backoff, unanswered SDP offer, watchdog or
+        final cleanup.
+        """
         if timer == GLARE_TIMER:
             self.retry_transferee_reinvite()
         elif timer == OFFER_TIMER and self.answer_pending_offer_with_hold(lambda: None):

@@ -33,7 +33,9 @@ class NotifySender:
         self.queued_notifies: dict[bytes, Notification] = {}
 
     def set_watchers_at_limit(self, data: bytes) -> None:
-        """Update the set of watchers that have reached their subscription limit."""
+        """Store which BLF subscribers have reached their subscription limit; `data` is the encoded
+        list of them.
+        """
         self.subscriptions.watchers_at_limit = frozenset(name for _, name in decode_pairs(data))
 
     def send_or_queue_notify(self, data: bytes) -> None:

@@ -502,7 +502,8 @@ class CallTracker(DialogObserver):
             self.bridge_manager.on_target_refresh(dialog, sender_contact, sender_address)
 
     def on_fork_succeeded(self, fork: BranchOwner) -> None:
-        """Keep only the dialog's key and ID in a fork after its first 2xx, which frees memory.
+        """Store the dialog's key and ID in a fork after its first 2xx, so that the dialog object
+        can be freed.
 
         They are enough to find the dialog again for further 2xx responses within 64*T1.
         """
@@ -521,7 +522,9 @@ class CallTracker(DialogObserver):
         return dialog
 
     def on_fork_failed(self, fork: BranchOwner, best_branch: Branch | None) -> None:
-        """Record the failure of an initial INVITE or a BYE; `best_branch` has the best response."""
+        """Update the dialog record after all branches of an initial INVITE or a BYE have failed.
+        `best_branch` is the one with the best failure response.
+        """
         relay = fork.relay
         dialog = relay.dialog
         if dialog is None:
@@ -590,7 +593,9 @@ class CallTracker(DialogObserver):
                 _store_dialog_sdp(dialog, relay.message.from_tag, None, relay.message)
 
     def restore_response(self, response: Message) -> Message:
-        """Return a stateless response with its request's original CSeq and dialog identifiers."""
+        """Restore the original CSeq, Call-ID and tags in a response that is forwarded without a
+        transaction, and return it.
+        """
         if (
             self.bridge_manager is not None
             and (crossed := self.bridge_manager.translate_response(response)) is not None
@@ -668,7 +673,8 @@ def _with_dialog_options(
 
 
 def _from_identity_flags(relay: Relay) -> int:
-    """Return the dialog flag that describes an INVITE's From header, or 0 if none applies.
+    """Return the dialog record flag for an INVITE whose From is authenticated or anonymous; 0 if it
+    is neither.
 
     It is `AUTHENTICATED_FROM` if From names the authenticated user, and `ANONYMOUS_FROM` if From is
     anonymous.
@@ -680,7 +686,9 @@ def _from_identity_flags(relay: Relay) -> int:
 
 
 def _has_identity_headers(invite: Message) -> bool:
-    """Return True if an INVITE has an asserted identity or a forwarding history."""
+    """Return True if an INVITE has P-Asserted-Identity, Remote-Party-ID, Diversion or
+    History-Info.
+    """
     if invite.has(P_ASSERTED_IDENTITY) or invite.has(REMOTE_PARTY_ID):
         return True
     return invite.has(DIVERSION) or invite.has(HISTORY_INFO)

@@ -53,7 +53,8 @@ def _is_named_by_to(relay: Relay, aor: bytes) -> bool:
 
 
 def _is_route_stored(dialog: Dialog, relay: Relay, target: Target) -> bool:
-    """Return True if the dialog record already has the CDR fields for the call's route to `target`.
+    """Return True if the dialog record already names the gateway `target` and the number sent to
+    it, for the CDR.
 
     That can only be the case if `target` is the only gateway that was tried.
     """

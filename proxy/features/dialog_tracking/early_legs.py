@@ -1,4 +1,6 @@
-"""The early dialogs in a dialog record: matches them with the branches of a fork, and ends them."""
+"""Matching of a forked INVITE's branches to the early dialogs in its dialog record, and ending of
+those dialogs.
+"""
 
 from __future__ import annotations
 

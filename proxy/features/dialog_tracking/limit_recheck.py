@@ -1,4 +1,5 @@
-"""Call limits in a split brain: checks the counted calls before a new one is rejected.
+"""Concurrent call limits during a cluster split brain: before a new call is rejected, check whether
+the counted calls are still up.
 
 Some of them may have ended through the unreachable peer. They are pinged, and the INVITE gets no
 response for a moment, so that its retransmission finds the corrected count.

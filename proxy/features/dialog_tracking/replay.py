@@ -1,4 +1,5 @@
-"""Rebuilds an unanswered call's fork after a takeover, by running the policy again (R22).
+"""Recovery of an unanswered call from another worker or node: the routing policy runs again to
+rebuild the INVITE's branches (R22).
 
 Each `relay()` call of that run gets the branches that the dialog record has stored for it. A branch
 that had failed fails again at once, with the same response. A pending branch gets a client
@@ -107,7 +108,9 @@ class CallReplay(TimerOwner):
     # -- the core's `Replay` interface ------------------------------------------------------------
 
     def peek_next_stored_branch(self) -> StoredBranch:
-        """Return the first stored branch that the policy's next `relay()` call will restore."""
+        """Return, without consuming it, the next branch that is to be restored from the dialog
+        record of a taken-over call.
+        """
         return self.unrestored_relays[0][0]
 
     def cancel_after_restore(self, reason: bytes) -> None:
@@ -131,7 +134,9 @@ class CallReplay(TimerOwner):
         self._wait_for_branches(fork, stored[-1].deadline_ms)
 
     def continue_without_policy(self) -> None:
-        """Restore the remaining stored branches, because the policy did not repeat its routing."""
+        """Restore the remaining branches of a taken-over call directly from its dialog record,
+        because running the policy again has not recreated them.
+        """
         request, relay = self.request, self.request.relay_state
         request.replay = request.coroutine = request.awaited = None
         request.dropped, request.rejected_by = False, b""
@@ -157,7 +162,8 @@ class CallReplay(TimerOwner):
     # -- restoring branches -----------------------------------------------------------------------
 
     def _wait_for_branches(self, fork: Fork, deadline_ms: int) -> None:
-        """Wait for the restored branches for the rest of their original timeout.
+        """Wait for responses on the branches of a taken-over call, for the rest of the original
+        ring timeout.
 
         If all of them have already failed, report the failure instead.
         """
@@ -300,7 +306,8 @@ def _outbound_flow_targets(target: Target) -> list[Target]:
 
 
 def _add_untried_targets(fork: Fork, targets: list[Target], tried: list[Target]) -> None:
-    """Add the targets for which no branch was stored before the call was taken over.
+    """Add to a fork that was taken over from another worker the targets that the previous worker
+    had not tried yet.
 
     Those that were still waiting for DNS or a push notification start now. Those with a lower
     q-value are queued.

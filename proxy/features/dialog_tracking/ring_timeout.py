@@ -45,7 +45,8 @@ def ringing_branches(fork: Fork) -> list[Branch]:
 
 
 class RingTimeoutConfirmation(TimerOwner):
-    """The wait for the 487 responses of a fork whose ring timeout has expired.
+    """A check that a call's callees were still ringing at its ring timeout: it sends CANCEL and
+    waits for their 487 responses.
 
     If one is missing, the callee is either down or has finished through the peer.
     `should_drop_fork` decides whether the call is then left alone. Its argument is True if the

@@ -1,4 +1,5 @@
-"""The state of a call in setup, as stored in its dialog record until the answer or failure (R22).
+"""Storage of an unanswered INVITE and its branches in the dialog record, so that another worker can
+take the call over (R22).
 
 It is written before each branch leaves, and has all that another worker or node needs to continue
 or cancel the call. It is a sequence of blocks, one for the call and one for each branch. Integers
@@ -146,7 +147,9 @@ def load_setup_state(record: bytes) -> SetupState | None:
 
 
 def find_stored_branch(dialog: Dialog, via_branch: bytes) -> StoredBranch | None:
-    """Return the stored branch that was sent with this Via branch parameter, or None."""
+    """Return the branch with this Via branch parameter from an unanswered call's dialog record, or
+    None.
+    """
     state = load_setup_state(dialog.encoded_record)
     for branch in () if state is None else state.branches:
         if branch.via_branch == via_branch:
@@ -201,7 +204,9 @@ def _encode_setup_state(request: ServerRequest, fork: Any, pid: int) -> bytes:
 
 
 def _put_branch(buffer: bytearray, start: int, branch: Branch, gateway: bytes) -> int:
-    """Write a branch's block at offset `start`, and return the offset after it."""
+    """Serialize one branch of an unanswered INVITE into `buffer` at the offset `start`; return the
+    offset after it.
+    """
     target, destination = branch.target, branch.destination
     put_u16(buffer, start + 2, branch.relay_call_number)
     put_u16(buffer, start + 4, branch.failure_status)
@@ -229,7 +234,9 @@ def _put_branch(buffer: bytearray, start: int, branch: Branch, gateway: bytes) -
 
 
 def _put_string(buffer: bytearray, offset: int, text: bytes) -> int:
-    """Write a string and return the offset after it, or `MAX_SETUP_BYTES` if it does not fit."""
+    """Write `text` with a length prefix into `buffer` and return the offset after it. If it does
+    not fit, return the buffer's size limit.
+    """
     size = len(text)
     if offset + 2 + size >= MAX_SETUP_BYTES:
         return MAX_SETUP_BYTES
@@ -239,7 +246,9 @@ def _put_string(buffer: bytearray, offset: int, text: bytes) -> int:
 
 
 def _gateway_name(relay: Relay, target: Target) -> bytes:
-    """Return the name of the gateway that a target stands for, or empty bytes."""
+    """Return the name of the gateway to which `target` leads; empty bytes if it is not a
+    gateway.
+    """
     if relay.gateways_tried is not None:
         for tried in relay.gateways_tried:
             if tried[0] is target:
@@ -265,7 +274,9 @@ def _split_blocks(encoded: bytes) -> list[bytes]:
 
 
 def _read_strings(block: bytes, offset: int, count: int) -> list[bytes]:
-    """Return `count` strings from `offset` of a block; raise ValueError if one is cut off."""
+    """Decode `count` length-prefixed strings from `block`, starting at `offset`; raise ValueError
+    if one is truncated.
+    """
     texts = []
     for _ in range(count):
         if offset + 2 > len(block) or offset + 2 + get_u16(block, offset) > len(block):
@@ -276,7 +287,8 @@ def _read_strings(block: bytes, offset: int, count: int) -> list[bytes]:
 
 
 def _make_target(strings: list[bytes], methods: int) -> Target:
-    """Build a `Target` from a stored branch's strings.
+    """Rebuild the `Target` of an INVITE branch from the strings that the dialog record stores for
+    it.
 
     They are the Request-URI, the received address, the Path, this server's name for the target, and
     the AoR.

@@ -120,8 +120,8 @@ def _store_branch_cdr_fields(
 def _store_inferred_cdr_fields(
     call_tracker: CallTracker, dialog: Dialog, response: Message, source: Address
 ) -> int:
-    """Infer and store the routing CDR fields for a response whose branch only a cluster peer knows.
-    Return the flags for the callee leg in the dialog record.
+    """Store the gateway and called number for the CDR, deduced from a response to an INVITE that
+    another cluster node has forwarded. Return the flags for the callee leg in the dialog record.
 
     The response's source identifies the gateway. The number is known only if the Via branch shows
     that the policy has not changed it.

@@ -1,4 +1,4 @@
-"""Takeover of unanswered calls: decides which worker owns each, and changes the owner (R22).
+"""Takeover of unanswered calls by another worker or cluster node after a crash or failover (R22).
 
 The setup state in a call's dialog record names the owner. A worker takes a call over when it
 starts, when its node becomes active for the call's sharing tag, or when it receives a message of
@@ -219,7 +219,9 @@ class CallTakeover:
     # -- taking calls over ------------------------------------------------------------------------
 
     def tick(self) -> None:
-        """Resume the calls that could not be resumed before; call this several times a second."""
+        """Retry taking over the unanswered calls that had to wait, for example for a cluster peer.
+        Call this several times a second.
+        """
         self._poll_peer_state()
         now = self.worker.now
         if now >= self.rescan_at:
@@ -235,8 +237,9 @@ class CallTakeover:
             self._resume_calls(keys)
 
     def _poll_peer_state(self) -> None:
-        """Check whether the cluster peers are reachable, and record when this node's isolation
-        ends. Once the peers are in sync again, apply the dialog events that they have seen.
+        """Check whether the cluster peers are reachable, and record when a network outage of this
+        node begins and ends. After it, apply the ACKs, BYEs and responses that the peers have
+        received for this worker's calls.
         """
         before, state = self.peer_state, self.store.peer_state()
         # A late heartbeat is no outage, and must not cost a scan of the table.
@@ -305,7 +308,8 @@ class CallTakeover:
     def resume_for_message(
         self, message: Message, data: bytes, source: Address, listener: int
     ) -> bool:
-        """Take over the call of a response or CANCEL without a transaction; False if there is none.
+        """Take over the unanswered call to which a response or CANCEL belongs that matches no
+        transaction here. Return False if there is no such call.
 
         The sharing tag is not consulted, because it follows the virtual IP with a delay. `data` is
         processed again once the call's transactions exist.

@@ -143,7 +143,8 @@ def recover_unreplicated_dialog(tracker: DialogTracker, relay: Relay) -> Dialog 
 
 
 def infer_missed_answer(dialog: Dialog, method: str) -> None:
-    """Mark a ringing call as answered if it gets a request that needs a confirmed dialog.
+    """Mark a ringing call as answered when a re-INVITE or REFER shows that its 2xx went through
+    another cluster node.
 
     The 2xx has then passed an unreachable peer, which later supplies its time.
     """
@@ -161,19 +162,24 @@ def infer_missed_answer(dialog: Dialog, method: str) -> None:
 
 
 def shift_cseq_without_record(tracker: DialogTracker, relay: Relay) -> None:
-    """Apply the CSeq shift in the Route to a request whose dialog record is missing."""
+    """Renumber the CSeq of an in-dialog request whose dialog record is missing, by the offset that
+    this server noted in its Route.
+    """
     if read_cseq_shift(relay.flow_tokens):
         shift_request_cseq(relay, _placeholder_dialog_for_request(tracker, relay))
 
 
 def read_cseq_shift_of_response(response: Message) -> int:
-    """Return the CSeq shift in a response's Record-Route, or 0 if it has none."""
+    """Return the amount by which this server has raised the dialog's CSeq numbers, as noted in a
+    response's Record-Route; 0 if absent.
+    """
     return max(map(read_cseq_shift, response.values(RECORD_ROUTE)), default=0)
 
 
 def _restore_cseq_shift(dialog: Dialog, tag: bytes, shift: int) -> None:
-    """Store the CSeq offset for a callee leg that was missing from the dialog record. It is
-    `shift`, from the request's Route, or else the offset of the INVITE's only pending branch.
+    """Store how far CSeq numbers are shifted towards a callee whose leg was missing from the dialog
+    record. `shift` is the value in the request's Route; if it is 0, the value is derived from the
+    INVITE's only pending branch.
     """
     state = load_setup_state(dialog.encoded_record)
     sent = [branch.cseq for branch in state.branches if not branch.failure_status] if state else []
@@ -196,7 +202,9 @@ def _placeholder_dialog_for_request(tracker: DialogTracker, relay: Relay) -> Dia
 
 
 def _callee_leg_from_request(relay: Relay, tag: bytes, by_caller: bool) -> Leg:
-    """Build a callee leg from a request; the caller's requests supply contact and route set."""
+    """Build the callee leg that a dialog record lacks from an in-dialog request. If the caller has
+    sent it, its Request-URI and Route give the callee's Contact and route set.
+    """
     leg = Leg(tag, state=DialogState.EARLY)
     if by_caller:
         leg.contact, leg.route_set = relay.request_uri, b",".join(relay.get_remaining_routes())
@@ -205,7 +213,9 @@ def _callee_leg_from_request(relay: Relay, tag: bytes, by_caller: bool) -> Leg:
 
 
 def _add_callee_leg(record: DialogRecord, new_leg: Leg) -> bool:
-    """Add an early callee leg to a dialog record; return False if present or at the limit."""
+    """Add an early callee leg to a dialog record. Return False if the record already has that leg
+    or the maximum number of legs.
+    """
     if len(record.callees) >= MAX_DIALOG_LEGS or record.find_callee(new_leg.tag) is not None:
         return False
     new_leg.caller_cseq, new_leg.socket = record.invite_cseq, record.caller.socket

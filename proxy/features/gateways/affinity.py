@@ -1,4 +1,6 @@
-"""Keeps related requests on one gateway when the policy passes no `key` to `relay_to`."""
+"""Gateway affinity: sends a user's related requests, such as a retry after a digest challenge, to
+the same gateway unless the policy passes its own `key` to `relay_to`.
+"""
 
 from __future__ import annotations
 

@@ -19,7 +19,9 @@ UNLIMITED_CALLS = -1
 
 
 def _profile_value(gateway: Gateway, resource: str) -> bytes:
-    """Return the value of the dialog profile that counts a gateway's calls for a resource."""
+    """Return the dialog profile value under which a gateway's calls are counted, per load_balancer
+    `resource` if one is given.
+    """
     if not resource:
         return gateway.encoded_name
     return gateway_profile_value(gateway.name, resource).encode()

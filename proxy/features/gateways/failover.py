@@ -173,7 +173,9 @@ class GatewayFailover:
         timeout: float | None,
         resource: str,
     ) -> None:
-        """Initialise the state; this is cheaper than passing arguments to `__init__`."""
+        """Initialise the failover state for one request. This is a separate method because passing
+        arguments to `__init__` is slower.
+        """
         self.is_awaited = False
         self.request = request
         self.max_attempts = max_attempts
@@ -463,7 +465,8 @@ def _branches_to(fork: Fork, target: Target) -> list[Branch]:
 
 
 def _deciding_branch(fork: Fork, target: Target) -> Branch:
-    """Return the branch whose status counts as a gateway's result.
+    """Return the branch of `fork` whose response counts as the result of the attempt at the gateway
+    `target`.
 
     A gateway has one branch per address tried. One with a 2xx is preferred, otherwise the last one
     counts.
@@ -478,7 +481,8 @@ def _deciding_branch(fork: Fork, target: Target) -> Branch:
 
 
 def _is_transfer_back_to_gateway(request: ProxyRequest) -> bool:
-    """Return True if an INVITE carries out a gateway's REFER and is addressed to a gateway's host.
+    """Return True if this server has generated an INVITE because of a gateway's REFER, and the
+    transfer target is at a gateway too.
 
     Its Request-URI must then stay as the Refer-To gave it, because Microsoft Teams identifies the
     transfer target by the parameters of that URI.

@@ -75,7 +75,7 @@ class Gateways(Feature):
         self._sets_by_resource: dict[tuple[int, str], GatewaySet] = {}
 
     def attach_hooks(self, features: Features) -> None:
-        """Subscribe to the routing hooks, and register the gateways with toll fraud protection."""
+        """Subscribe to the routing hooks, and tell toll fraud protection which gateways exist."""
         Feature.attach_hooks(self, features)
         features[ProtectedAddresses].set_gateways(self)
 

@@ -61,14 +61,18 @@ class GatewayRegistration(NamedTuple):
 
     @classmethod
     def decode(cls, data: bytes) -> GatewayRegistration:
-        """Decode a registration request from the timekeeper."""
+        """Decode the JSON order to register a trunk that the `timekeeper` process has sent to this
+        worker.
+        """
         call_id, cseq, name, attempt, *account = orjson.loads(data)
         entry = GatewayEntry(name, **dict(zip(REGISTRATION_FIELDS, account, strict=True)))
         return cls(call_id, cseq, attempt, entry)
 
     @property
     def encoded_message(self) -> bytes:
-        """The encoded form in which the timekeeper sends this request to a worker."""
+        """This trunk registration order as JSON, the form in which the `timekeeper` process sends
+        it to a worker.
+        """
         return orjson.dumps(
             (
                 self.call_id,
@@ -86,7 +90,9 @@ class GatewayRegistration(NamedTuple):
 
     @property
     def unregistration(self) -> GatewayRegistration:
-        """A copy of this request that unregisters the binding."""
+        """A copy of this trunk registration order with an expiry of 0, which unregisters the
+        trunk.
+        """
         return self._replace(entry=self.entry._replace(register=0))
 
 
@@ -146,7 +152,9 @@ class TrunkRegistration:
     def on_final_status(
         self, status: int, response: Message | None, addresses: tuple[Address, ...]
     ) -> None:
-        """Handle the REGISTER's final status; `response` is None if it is locally generated."""
+        """Handle the final status of the trunk's REGISTER. `response` is None if none was received,
+        as after a timeout.
+        """
         if response is None:
             self.on_failure(TIMEOUT if status == STATUS_TIMEOUT else INTERNAL_ERROR, status)
         elif 200 <= status < 300:
@@ -197,7 +205,8 @@ class TrunkRegistration:
             )
 
     def _store_state(self, state: int, expires_at: int = 0) -> None:
-        """Store the registration state in the gateway table, for the timekeeper and `reg_list`.
+        """Store the trunk's registration state in the shared gateway table, where the `timekeeper`
+        process and the `reg_list` command read it.
 
         Nothing is stored if a newer registration of the gateway has started.
         """

@@ -111,7 +111,9 @@ class InDialogAuthRetry(ForkOwner):
         self.trunk_auth = trunk_auth
 
     def on_all_branches_failed(self, fork: Fork, now: float) -> None:
-        """Retry with credentials after a challenge; pass any other failure on to the owner."""
+        """Resend the in-dialog request with trunk credentials after a 401 or 407. Pass any other
+        failure on to the fork's original handler.
+        """
         branch = fork.branches[-1]
         credentials = self.trunk_auth
         if is_challenged(credentials.gateway, branch):
@@ -128,7 +130,7 @@ class InDialogAuthRetry(ForkOwner):
         self.fork_owner.on_all_branches_failed(fork, now)
 
     def on_fork_succeeded(self, fork: Fork, now: float) -> None:
-        """Pass the fork's success on to its owner."""
+        """Pass the 2xx result of the in-dialog request on to the fork's original handler."""
         self.fork_owner.on_fork_succeeded(fork, now)
 
 

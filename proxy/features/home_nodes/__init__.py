@@ -1,1 +1,3 @@
-"""Routing to contacts that only their home node can reach."""
+"""Routing to contacts that are reachable only through the cluster node at which they registered,
+their home node.
+"""

@@ -1,4 +1,5 @@
-"""Routing to phones that only their home node can reach, because of a connection or NAT.
+"""Routing to phones that are reachable only through the cluster node at which they registered
+(their home node), because of NAT or a TCP, TLS or WebSocket connection.
 
 Each binding records its node of origin. If that node has another home address, the request is sent
 there with its Request-URI unchanged and a Route signed for this call. That node delivers it only to

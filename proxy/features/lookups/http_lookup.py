@@ -103,7 +103,9 @@ class HttpLookupRequest(NamedTuple):
 
 
 def encode_http_result(lookup_id: int, status: int, failure: int, body: bytes = b"") -> bytes:
-    """Encode a lookup's result as an internal message."""
+    """Encode the result of an HTTP lookup for sending it from the `lookups` process to the
+    worker.
+    """
     return _RESULT_HEADER_STRUCT.pack(lookup_id, status, failure) + body
 
 
@@ -182,7 +184,9 @@ class HttpLookupClient:
         return lookup
 
     def on_result(self, data: bytes) -> None:
-        """Handle a lookup's result; late results and those for a former worker are ignored."""
+        """Handle an HTTP result from the `lookups` process. It is ignored if the lookup has timed
+        out or was started by this worker's predecessor.
+        """
         number, status, failure = _RESULT_HEADER_STRUCT.unpack_from(data)
         lookup = self.lookups_by_id.pop(number, None)
         if lookup is not None:
@@ -192,7 +196,9 @@ class HttpLookupClient:
             )
 
     def _complete_lookup(self, lookup: HttpLookup, result: HttpResult) -> None:
-        """Complete a lookup with its result, reporting a failure."""
+        """Pass `result` to the policy that awaits an HTTP lookup, and log and count it if it is a
+        failure.
+        """
         if result.failure:
             self._report_failure(lookup, result.failure)
         if lookup.is_done:  # rejected: replace TIMED_OUT with the more specific failure

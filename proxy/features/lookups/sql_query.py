@@ -101,7 +101,7 @@ class PendingSqlChange(Pending):
         Pending.finish(self, result)
 
     def outcome(self) -> SqlChange:
-        """Return the write's result as an `SqlChange`."""
+        """Return the result of the SQL write: the number of changed rows, or the failure."""
         answer = to_sql_result(self.result)
         return SqlChange(int(answer.first.get("count") or 0), answer.failure)
 

@@ -78,7 +78,8 @@ class AnchoredFork(Fork):
             on_rewritten(self.original_request)
 
     def _offer_key(self, branch: Branch, address: Address) -> bytes:
-        """Return the key in `offers` for the SDP offer that the media relay rewrites for a branch.
+        """Return the key under which a branch's SDP offer, as rewritten by the media relay, is
+        cached in this fork.
 
         Branches normally share one offer, with an empty key. A branch whose callee needs its own
         encryption or network gets its own offer, and the key is its Via branch.
@@ -108,7 +109,9 @@ class AnchoredFork(Fork):
                 self.send_branch(branch, now)
 
     def free_failure_responses(self) -> None:
-        """Free the failure responses, and roll back a rejected in-dialog offer at the relay."""
+        """Discard the branches' stored failure responses. For an in-dialog request, also undo its
+        rejected SDP offer at the media relay.
+        """
         Fork.free_failure_responses(self)
         if self.is_in_dialog:
             self.media.roll_back_offer(self.anchored_dialog, self.original_request)
@@ -148,7 +151,9 @@ class AnchoredFork(Fork):
         self._process_queued_responses()
 
     def _process_response(self, branch: Branch, message: Message) -> None:
-        """Handle a response as a plain `Fork` does."""
+        """Pass a branch's response to the base class `Fork`, once any SDP in it has been
+        rewritten.
+        """
         now = self.worker.now
         try:
             Fork.on_branch_response(self, branch, message, now)
@@ -157,7 +162,9 @@ class AnchoredFork(Fork):
 
 
 def _is_plain_rtp_session(session: MediaSession) -> bool:
-    """Return True if a session asks for no particular networks, codecs or encryption."""
+    """Return True if a media session uses plain RTP on both sides, with no choice of relay
+    interfaces or codecs.
+    """
     if session.networks or session.codecs:
         return False
     return session.caller_profile in ("", "rtp") and session.callee_profile in ("", "rtp")

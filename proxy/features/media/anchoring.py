@@ -407,7 +407,9 @@ class SdpRewrite:
     def _store_result(
         self, session: MediaSession, ng_response: NgResponse, rewritten_sdp: bytes
     ) -> None:
-        """Store the rewritten SDP in the session, and release a replaced relay session."""
+        """Store the media relay's rewritten SDP in the media session. If the call has moved to
+        another relay, delete its old session there.
+        """
         session.record_sdp(self.message, self.sdp, rewritten_sdp)
         if self.via_branch:
             session.branches += b" " + self.via_branch

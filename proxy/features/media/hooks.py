@@ -51,7 +51,9 @@ class MediaHooks(Feature):
 
 
 def install_media(worker: WorkerContext, media: MediaAnchor | None) -> None:
-    """Turn media anchoring on in a worker, or off with None."""
+    """Enable media anchoring in a worker with the `MediaAnchor` `media`, or disable it if `media`
+    is None.
+    """
     worker.features[MediaAnchor] = media
     is_needed = media is not None or worker.dialogs is not None
     worker.features[MediaHooks] = MediaHooks(worker) if is_needed else None

@@ -53,7 +53,8 @@ def callee_codec_options(codecs: str) -> dict[str, BencodeValue]:
 
 
 def caller_codec_options(codecs: str, caller_sdp: bytes) -> dict[str, BencodeValue]:
-    """Return relay options for an offer from the callee, whose codecs the caller may lack.
+    """Return the rtpengine transcoding options for an SDP offer that the callee sends to the
+    caller, who may not support its codecs.
 
     If it lacks them all, the first codec of the caller's SDP `caller_sdp` is added by transcoding.
     """

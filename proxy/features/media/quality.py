@@ -28,7 +28,9 @@ def parse_relay_quality(ng_response: NgResponse, caller: bytes) -> QualityStats:
 
 
 def _stats_by_party(tags: Any, reports: Any, caller: bytes) -> QualityStats:
-    """Build the per-party statistics from the `tags` and `SSRC` parts of a relay response."""
+    """Build the call quality statistics of caller and callee from the `tags` and `SSRC` entries of
+    an rtpengine response.
+    """
     found: QualityStats = {}
     for tag, party in tags.items():
         side = "caller" if tag == caller else "callee"
@@ -83,7 +85,9 @@ def decode_quality_stats(stored_json: bytes) -> QualityStats:
 
 
 def merge_quality_stats(stored_json: bytes, new_stats: QualityStats) -> bytes:
-    """Merge new statistics into the stored JSON and return the result."""
+    """Merge new call quality statistics into the JSON that the dialog record stores, and return the
+    new JSON.
+    """
     known = decode_quality_stats(stored_json)
     for name, stats in new_stats.items():
         known[name] = known.get(name, {}) | stats if isinstance(stats, dict) else stats

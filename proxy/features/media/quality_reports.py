@@ -1,4 +1,5 @@
-"""Voice quality reports from phones (RFC 6035): `request.accept_quality_report()`.
+"""Collection of the voice quality reports that phones publish (RFC 6035), for
+`request.accept_quality_report()`.
 
 A phone sends its report after the call, as a PUBLISH for `vq-rtcpxr`. It describes the audio
 received from the other party, and identifies the call by both tags, which only the parties know.

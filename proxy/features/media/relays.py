@@ -285,4 +285,4 @@ def parse_ng_response(body: bytes) -> NgResponse:
 
 
 def ignore_response(ng_response: NgResponse | None) -> None:
-    """Discard a relay's response."""
+    """Do nothing; this is the callback for a media relay command whose response is not needed."""

@@ -99,7 +99,9 @@ class MediaSession:
 
     @property
     def relay_set(self) -> int:
-        """The number of the relay set that this call may use."""
+        """The number of the configured set of media relays from which this call's relay is
+        chosen.
+        """
         return int(self.relay_set_number) if self.relay_set_number.isdecimal() else 0
 
     def has_sdp_of_both(self, tag: bytes, other_tag: bytes) -> bool:
@@ -167,8 +169,8 @@ class MediaSession:
         return side.rewritten if self.carries_sdp_answer(message) else b""
 
     def record_sdp(self, message: Message, received: bytes, rewritten: bytes) -> None:
-        """Update the offer/answer state with an SDP as `received` and as rewritten
-        (`rewritten`).
+        """Update the offer/answer state with a message's SDP. `received` is the original SDP, and
+        `rewritten` the media relay's version of it.
         """
         by, to = sender_receiver_tags(message)
         if self.carries_sdp_answer(message):

@@ -1,4 +1,6 @@
-"""Media relay handling for stateless messages: ACKs, and responses after a worker crash."""
+"""Media relay SDP rewriting for messages that are forwarded without a transaction: ACKs, and
+responses after a worker crash.
+"""
 
 from __future__ import annotations
 

@@ -55,14 +55,16 @@ for each in range(30):
 
 
 def compress(text: bytes) -> bytes:
-    """Return `text` in the zlib format."""
+    """Compress the bytes `text` to the zlib format (RFC 1950)."""
     if len(text) <= MAX_UNCOMPRESSED_BYTES:
         return _append_checksum(_build_stored_block(text), text)
     return _append_checksum(_build_compressed_block(text), text)
 
 
 def decompress(data: bytes, max_bytes: int) -> bytes:
-    """Return up to `max_bytes` of the text in `data`; raise `zlib.error` if it is invalid."""
+    """Decompress the zlib `data` and return at most `max_bytes` of it; raise `zlib.error` if it is
+    invalid.
+    """
     if not data or data.startswith(STORED_BLOCK_START):
         return data[STORED_BLOCK_HEADER_BYTES:-CHECKSUM_BYTES]
     return zlib.decompressobj(0).decompress(data, max_bytes)
@@ -127,7 +129,9 @@ def _put_symbol(q: bytearray, bit: int, symbol: int) -> int:
 
 
 def _put_bits(q: bytearray, bit: int, value: int, width: int) -> int:
-    """Write up to 25 bits at a bit position after which all are 0; return the next position."""
+    """Append the `width` low bits of `value` (at most 25) to the zero-filled buffer `q` at the bit
+    position `bit`. Return the next bit position.
+    """
     put_u32(q, bit >> 3, q[bit >> 3] | value << (bit & 7))
     return bit + width
 

@@ -50,7 +50,8 @@ TRANSPORT_PARAM: Final = re.compile(rb";transport=[^;]*", re.IGNORECASE)
 
 
 def add_path(relay: Relay) -> None:
-    """Add a Path with flow tokens, so that the registrar routes the phone's requests via us.
+    """Add a Path header with flow tokens to a REGISTER, so that the registrar sends requests for
+    the phone through this server.
 
     Registrars reject Path without `Supported: path`, so that is added if missing. Some phones then
     reject Path in the response (`strips_path_from_response`).
@@ -73,7 +74,9 @@ def add_path(relay: Relay) -> None:
 
 
 class EdgeProxy(Feature):
-    """Routes requests that arrive along our Path, and keeps the NAT bindings of its phones open."""
+    """The edge proxy role (RFC 3327): it routes requests from the registrar to phones by this
+    server's Path entry, and keeps their NAT bindings open.
+    """
 
     def __init__(self) -> None:
         # the registrar for accepted bindings, with the worker's rules that it was derived from

@@ -119,7 +119,9 @@ def _expires_header(message: Message) -> int:
 
 
 def _contact_with_expiry(contact: ContactValue, seconds: int) -> bytes:
-    """Return a Contact value with the parameters that a binding stores; -1 omits the expiry."""
+    """Build a Contact value with the URI, +sip.instance, reg-id and q of `contact`, and the expiry
+    `seconds` unless that is -1.
+    """
     if contact.star:
         return b"*"
     value = b"<%b>" % contact.uri

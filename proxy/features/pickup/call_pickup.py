@@ -97,7 +97,9 @@ def reject_unauthorized_pickup(
 
 
 def _may_pick_up(request: ProxyRequest, pickup_user: User | None) -> bool:
-    """Return True if the user picking up belongs to the called domain, even if anonymous."""
+    """Return True if the user who wants to pick up a call is in the same domain as the ringing
+    user, even if the request's From is anonymous.
+    """
     if pickup_user is None or request.is_from_colleague:
         return request.is_from_colleague
     domains = request.worker.registrar.rules.domains

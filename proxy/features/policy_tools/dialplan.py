@@ -81,7 +81,9 @@ class DialplanRuleSet:
         self.regex_rules: list[DialplanRule] = []
 
     def add(self, rule: DialplanRule) -> None:
-        """Add a rule; of equal exact-match rules, only the best ranked is kept."""
+        """Add a dial plan rule. If two exact-match rules have the same number, only the one with
+        the higher precedence is kept.
+        """
         if rule.pattern is not None:
             self.regex_rules.append(rule)
             return
@@ -91,7 +93,7 @@ class DialplanRuleSet:
         rules[text] = min(rule, rules.get(text, rule))
 
     def find_rule(self, number: str) -> DialplanRule | None:
-        """Return the best-ranked rule that matches a number, or None."""
+        """Return the dial plan rule with the highest precedence that matches `number`, or None."""
         exact_matches = (self.exact_rules.get(number), self.caseless_rules.get(number.lower()))
         found = [rule for rule in exact_matches if rule is not None]
         matching = (
@@ -112,7 +114,9 @@ class Dialplan:
         self._rule_sets_by_dpid: dict[int, DialplanRuleSet] = {}
 
     def replace_rules(self, rows: Iterable[DatabaseRow]) -> None:
-        """Replace all rules with `rows` (in COLUMNS order), counting and skipping invalid rows."""
+        """Replace all dial plan rules with the `dialplan` table rows `rows`, counting and skipping
+        invalid rows.
+        """
         for _ in self.replace_rules_in_steps(rows):
             pass
 
@@ -141,7 +145,9 @@ class Dialplan:
         self._rule_sets_by_dpid, self.bad_rows, self.errors = rule_sets, bad, errors
 
     def translate(self, number: str | bytes, plan: int) -> Translation | None:
-        """Translate a number by one plan; return None if no rule matches or it is too long."""
+        """Translate `number` with the dial plan whose `dpid` is `plan`. Return None if no rule
+        matches or the number is too long.
+        """
         rules, text = self._rule_sets_by_dpid.get(plan), as_text(number)
         if rules is None or len(text) > DIALPLAN_NUMBER_BYTES:
             return None

@@ -23,7 +23,9 @@ class RateLimitPipeConfig(NamedTuple):
 
 
 class Ratelimit:
-    """Checks requests against the shared rate limit pipes and counts rejections."""
+    """A worker's access to the named rate limits (pipes) in shared memory, which also counts
+    rejected requests.
+    """
 
     def __init__(
         self,
@@ -40,7 +42,9 @@ class Ratelimit:
     def admit_request(
         self, name: str, limit: int | None, algorithm: str | None, now: float
     ) -> bool:
-        """Return True if a pipe admits one more request; raise ValueError if it has no limit."""
+        """Return True if the rate limit (pipe) called `name` admits one more request. Raise
+        ValueError if no limit is given or configured.
+        """
         chosen = self._default_algorithm
         declared = self._configured_pipes.get(name)
         if declared is not None:

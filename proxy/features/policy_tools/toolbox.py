@@ -16,11 +16,13 @@ class BanList(Protocol):
         """Make all nodes drop an address's traffic for `seconds`; False if it is trusted."""
 
     def count_wrong_password(self, address: str) -> None:
-        """Count a wrong password from an address, and ban it after too many."""
+        """Count a failed authentication from an IP address, and ban the address after too many."""
 
 
 class CustomCounters(Protocol):
-    """The interface of the policy's custom counters."""
+    """The protocol of the object through which a policy increments the statistics counters that it
+    has declared.
+    """
 
     def count(self, name: str, by: int) -> None:
         """Increase a custom counter; raise KeyError if its name is not declared."""

@@ -1,4 +1,5 @@
-"""Push notifications (RFC 8599): a branch that starts once its phone has re-registered.
+"""Push notifications (RFC 8599): wake a phone, and hold its branch of a request until it has
+re-registered.
 
 A phone whose connection is closed gets a push. Its branch waits, like one in DNS lookup, until the
 phone has registered again over any flow. The user's location record is polled several times a
@@ -155,7 +156,9 @@ class PushNotifier(Feature):
         context.start_branch(target, branch.max_breadth, now)
 
     def _store_and_push(self, waiting_branch: BranchAwaitingPush, now: float) -> bool:
-        """Store the request and send the push; return False if it cannot be stored."""
+        """Store a request in shared memory for crash recovery, then send the push notification.
+        Return False if it cannot be stored.
+        """
         relay, now_s = cast("Fork", waiting_branch.branch.fork).relay, self.worker.wall
         push = self.worker.registrar.rules.push
         key = stored_request_key(waiting_branch.request, waiting_branch.push_contact.token)
@@ -255,7 +258,9 @@ class PushNotifier(Feature):
         return True
 
     def _reregistered_target(self, waiting_branch: BranchAwaitingPush) -> Target | None:
-        """Return the phone's target if it has re-registered and is reachable, else None."""
+        """Return the routing target for a phone that has re-registered after a push notification
+        and is reachable; otherwise None.
+        """
         worker, push_client = self.worker, waiting_branch.push_contact
         table = worker.registrar.table
         commit_stamp = table.read_with_commit_stamp(push_client.aor)[1]

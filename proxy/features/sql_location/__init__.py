@@ -1,1 +1,3 @@
-"""Responses and requests that have to wait for the location database."""
+"""Location modes that depend on an SQL database: write-through, which delays the 200 to a REGISTER,
+and sql-only, which fetches bindings for each request.
+"""

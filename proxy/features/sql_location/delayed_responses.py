@@ -24,7 +24,9 @@ from proxy.versions.hlc import HybridClock
 
 
 class CommittedTable(Protocol):
-    """The interface of the location table to which a REGISTER was committed."""
+    """The protocol with those members of the location table that are needed to check whether a
+    REGISTER's change has reached the database.
+    """
 
     last_change_position: int
 

@@ -88,7 +88,9 @@ class SqlOnlyClient(Feature):
         return None if self._prefetch_location(request, policy) else policy
 
     def save_registration(self, request: Any) -> bool:
-        """Pass every REGISTER to the storage process."""
+        """Pass a REGISTER to the storage process, which saves its bindings in the database. Always
+        return True, meaning that it is handled.
+        """
         self.pass_register_to_storage(request)
         return True
 

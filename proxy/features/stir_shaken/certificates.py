@@ -34,12 +34,14 @@ class CertificateResult(NamedTuple):
     trust_id: str = ""  # identifies the settings under which the certificate was accepted
 
     def encode(self) -> bytes:
-        """Encode the result as the body of a lookup result."""
+        """Encode the result as JSON, for sending it from the `lookups` process to the worker."""
         return orjson.dumps(tuple(self))
 
 
 class Credential(NamedTuple):
-    """A trusted signer's public key."""
+    """The validated certificate of a STIR/SHAKEN signer: its public key, service provider code and
+    expiry.
+    """
 
     is_valid_signature: SignatureCheck
     provider: str

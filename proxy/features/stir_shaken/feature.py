@@ -1,4 +1,6 @@
-"""The policy operations `attest` and `verify_caller`, and the hooks that they need."""
+"""STIR/SHAKEN for policies: `attest` signs an outgoing INVITE, and `verify_caller` verifies an
+incoming one.
+"""
 
 from __future__ import annotations
 
@@ -181,7 +183,8 @@ class StirShaken(Feature):
         self.states_by_relay: dict[Relay, StirShakenCallState] = {}
 
     def attach_hooks(self, features: Features) -> None:
-        """Subscribe to the routing hooks, as the first subscriber of `create_fork`.
+        """Subscribe to the routing hooks, so that this feature's `create_fork` hook runs before all
+        others.
 
         It must be first because that hook stops at the first feature that creates a fork.
         """
@@ -189,7 +192,7 @@ class StirShaken(Feature):
         features.create_fork = (self, *features.create_fork[:-1])
 
     def state_of(self, request: ProxyRequest) -> StirShakenCallState:
-        """Return the state of an INVITE, creating it on first use."""
+        """Return the STIR/SHAKEN state of an INVITE, creating it on first use."""
         call = self.states_by_relay.get(request.relay_state)
         if call is None:
             call = self.states_by_relay[request.relay_state] = StirShakenCallState(
@@ -212,7 +215,8 @@ class StirShaken(Feature):
             call.update_cdr()
 
     def create_fork(self, relay: Relay) -> None:
-        """Store the STIR/SHAKEN CDR fields in the call's dialog record; no fork is created.
+        """Store the STIR/SHAKEN CDR fields in the call's dialog record. This routing hook could
+        create a fork, but does not.
 
         This hook is used because automatic dialog tracking creates that record only when the INVITE
         is first forwarded.

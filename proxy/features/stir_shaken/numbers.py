@@ -55,7 +55,9 @@ def number_in_address(value: bytes) -> str:
 
 
 def split_addresses(lines: list[bytes]) -> list[bytes]:
-    """Return the comma-separated values of header lines, without the lines that are malformed."""
+    """Split header values such as P-Asserted-Identity at their commas into single addresses,
+    skipping malformed values.
+    """
     values: list[bytes] = []
     for line in lines:
         try:

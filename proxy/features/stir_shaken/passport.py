@@ -55,7 +55,9 @@ class Passport(NamedTuple):
 
 
 class PassportEncoder:
-    """Builds signed Identity header values; `sign` returns the ES256 signature of its argument."""
+    """An encoder of PASSporTs as signed Identity header values. Its callback `sign` computes the
+    ES256 signature.
+    """
 
     def __init__(self, certificate_url: str, sign: Callable[[bytes], bytes]) -> None:
         self._sign = sign
@@ -75,7 +77,8 @@ class PassportEncoder:
 def parse_identity_headers(
     lines: Iterable[bytes],
 ) -> tuple[list[Passport], list[VerificationError]]:
-    """Return the `shaken` and `div` PASSporTs in Identity lines, and an error per malformed one.
+    """Parse Identity header values. Return a list of the `shaken` and `div` PASSporTs, and a list
+    of errors for the malformed ones.
 
     PASSporTs of other types, such as `rcd`, are skipped.
     """
@@ -151,7 +154,9 @@ _read_header_cached: Final = lru_cache(1_024)(_read_header)
 def _read_claims(
     ppt: str, url: str, claims: dict[str, Any], signed_data: bytes, signature: bytes
 ) -> Passport:
-    """Check the type of every required claim, and return the PASSporT."""
+    """Validate the required claims of a PASSporT's JSON payload, and return them as a
+    `Passport`.
+    """
     iat = claims.get("iat")
     if isinstance(iat, bool) or not isinstance(iat, (int, float)):
         raise _invalid_identity_error("the iat claim is not a number")

@@ -100,7 +100,9 @@ class AuthenticationService:
     def _add_passport(
         self, relay: Relay, ppt: str, caller: str, callee: str, claims: dict[str, object]
     ) -> None:
-        """Add an Identity header with these claims and the common ones, and Date if missing."""
+        """Add an Identity header whose PASSporT has `claims` plus `orig`, `dest` and `iat`. Add a
+        Date header too if the request has none.
+        """
         worker, changes = relay.worker, relay.header_changes()
         claims.update(dest={"tn": [callee]}, iat=worker.wall, orig={"tn": caller})
         may_have_date = changes.lines or relay.message.has(DATE)

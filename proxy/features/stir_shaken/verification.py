@@ -72,7 +72,9 @@ class VerificationService:
         return Verdict(VERIFIED, original.attest, original.origid, credential.provider)
 
     async def _check_signature(self, request: ProxyRequest, passport: Passport) -> Credential:
-        """Return the credential that has signed a PASSporT; raise VerificationError if none has."""
+        """Verify a PASSporT's signature and return the signer's certificate; raise
+        VerificationError if that fails.
+        """
         url = passport.certificate_url
         credential = self._credentials.cached(url, request.worker.wall)
         if credential is None:

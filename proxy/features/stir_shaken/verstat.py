@@ -1,4 +1,6 @@
-"""Writes the `verstat` parameter, which tells phones the result of the verification."""
+"""The `verstat` URI parameter, which tells the called phone the result of STIR/SHAKEN
+verification.
+"""
 
 from __future__ import annotations
 
@@ -37,7 +39,8 @@ _VERSTAT_PARAM_PATTERN: Final = re.compile(
 
 
 def set_verstat(relay: Relay, number: str, verstat: str) -> None:
-    """Remove every received `verstat`, and add ours to the address that has the calling number.
+    """Remove all received `verstat` parameters from a request, and add this server's result to the
+    URI that has the calling number.
 
     That address is in P-Asserted-Identity, else in From. An asserted identity with another number
     gets no `verstat`, because the result does not apply to it.

@@ -44,7 +44,9 @@ class StoredRequest(NamedTuple):
     data: bytes
 
     def to_binding(self) -> Binding:
-        """Encode the stored request as a binding for the table."""
+        """Encode the request as a `Binding`, because the table of stored requests uses the location
+        table's format.
+        """
         binding = Binding(PLACEHOLDER_CONTACT)
         binding.expires, binding.origin = self.expires_at, self.owner_node
         binding.extensions = {
@@ -56,7 +58,9 @@ class StoredRequest(NamedTuple):
 
 
 def _decode_stored_request(payload: bytes | None) -> StoredRequest | None:
-    """Decode a stored request from a table record; return None if it no longer waits."""
+    """Decode a request that was stored for crash recovery; return None if the record is absent or
+    the request was removed.
+    """
     if payload is None or binding_count(payload) < 1:
         return None
     binding = decode(payload)[0]
@@ -111,7 +115,9 @@ class RequestStore(Feature):
             self._write(key, ended)
 
     def _write(self, key: bytes, binding: Binding) -> bool:
-        """Write a row with a new version; return False on failure."""
+        """Write a stored request, encoded as `binding`, to the shared table; return False on
+        failure.
+        """
         binding.version = self.worker.clock.next_version(self.worker.wall_ms, 0)
         try:
             return commit_bindings(

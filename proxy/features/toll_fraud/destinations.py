@@ -1,4 +1,5 @@
-"""The rules by which a URI from a user agent may lead to a protected address (protected.py).
+"""Toll fraud rules that decide whether a URI supplied by a user agent may route a request to a
+gateway or another trusted address (protected.py).
 
 `Target.provenance` says where the URI came from. A target that the policy built is not checked.
 
@@ -140,7 +141,8 @@ def address_in_uri(uri: bytes) -> Address | None:
 
 
 def mark_target_as_referred(relay: Relay, target: Target) -> None:
-    """Mark a target that came from a 3xx Contact or a Refer-To for toll fraud checks.
+    """Mark a target whose URI came from a 3xx Contact or a Refer-To, so that toll fraud protection
+    checks it.
 
     A target whose host the policy has replaced is not marked.
     """
@@ -154,7 +156,8 @@ def mark_target_as_referred(relay: Relay, target: Target) -> None:
 
 
 def _binding_may_reach(worker: WorkerContext, binding: Target, address: Address) -> bool:
-    """Return True if a registered contact may be called at `address`, such as a gateway's.
+    """Return True if toll fraud protection allows a request for a registered contact to be sent to
+    `address`, a gateway or trusted host.
 
     That address is protected against toll fraud. It is allowed if the REGISTER came from there, or
     if the policy has set the next hop.
@@ -300,8 +303,8 @@ def _reinvite_dials_new_number(dialog: Dialog, request_uri: bytes) -> bool:
 
 
 def _has_trusted_party_token(relay: Relay) -> bool:
-    """Return True if the Route proves that an in-dialog request's receiver is at a protected
-    address.
+    """Return True if an in-dialog request's Route proves that its recipient is a gateway or another
+    trusted host.
 
     Such addresses are gateways and other trusted hosts. The proof is a signed parameter that this
     server put into its Record-Route.
@@ -356,8 +359,8 @@ def _party_may_reach(
 
 
 def _may_use_other_host(worker: WorkerContext, party_host: bytes, other_host: bytes) -> bool:
-    """Return True if in-dialog requests for a party at the host `party_host` may be sent to
-    `other_host`.
+    """Return True if toll fraud protection allows in-dialog requests for a party at `party_host` to
+    be sent to a different host, `other_host`.
 
     Both hosts are gateways or trusted addresses. A carrier may use several hosts, but a customer's
     PBX must not name the carrier as its Contact.
@@ -374,7 +377,8 @@ def _may_use_other_host(worker: WorkerContext, party_host: bytes, other_host: by
 
 
 def _dials_new_number(request_uri: bytes, contact: bytes, number: bytes) -> bool:
-    """Return True if an in-dialog Request-URI dials a new phone number.
+    """Return True if the Request-URI of an in-dialog request contains a phone number that the
+    dialog has not used before.
 
     A number is new if it is neither `number` nor the one in `contact`. This matters because some
     gateways treat an INVITE with an unknown To tag as a new call (RFC 3261 §12.2.2).
@@ -403,8 +407,8 @@ def protected_party_tokens(relay: Relay, caller: bool, callee: bool) -> bytes:
 
 
 def _trusted_party_token(relay: Relay, name: bytes, caller_tag: bytes) -> bytes:
-    """Return the signed Record-Route parameter that marks a party as being at a protected
-    address.
+    """Return the signed Record-Route parameter which says that a party of the call is a gateway or
+    another trusted host.
     """
     return name + relay.worker.signer.route_cookie(
         relay.message.call_id, caller_tag, name + relay.did

@@ -1,4 +1,5 @@
-"""Attaches toll-fraud protection to the core.
+"""The routing hooks through which the proxy core applies toll fraud protection to forwarded
+requests.
 
 This module decides the ordinary cases. Only a REFER, or a request for a protected
 address that the policy has not chosen, reaches the rules in refer.py and destinations.py.

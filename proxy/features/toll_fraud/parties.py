@@ -1,4 +1,4 @@
-"""Which local user is at each end of a tracked dialog.
+"""Identification of the local users who are the caller and the callee of a tracked dialog.
 
 From, To and Contact are chosen by the parties, so they prove nothing. The caller is the user who
 authenticated, and the callee is the owner of the binding that answered.
@@ -31,7 +31,9 @@ from proxy.subscriptions.user_calls import normalize_contact
 
 
 class DialogParty(NamedTuple):
-    """The caller or callee of a dialog, as far as the server can verify its identity."""
+    """The verified identity of a dialog's caller or callee: its AoR, its host and its registered
+    binding, as far as known.
+    """
 
     aor: bytes  # user@domain; empty unless it is known to be a local user
     host: bytes  # where the INVITE came from, or was sent to
@@ -113,7 +115,9 @@ def find_binding_by_contact(bindings: list[Target], contact: bytes) -> Target | 
 
 
 def _is_reached_at(worker: WorkerContext, binding: Target, host: bytes) -> bool:
-    """Return True if requests for a binding are sent to `host`, or come from there."""
+    """Return True if `host` is where a registered contact is: the source of its REGISTER, its next
+    hop, or the cluster node at which it registered.
+    """
     homes = worker.features.get(HomeNodeRouter)
     home = b"" if homes is None else homes.peer_addresses.get(binding.origin, b"")
     if home and canonical_uri_host(b"sip:" + home) == host:

@@ -1,4 +1,4 @@
-"""The user who pays for a call that the server places on a user's behalf."""
+"""Selection of the user to bill for a call that this server places on a user's behalf."""
 
 from __future__ import annotations
 

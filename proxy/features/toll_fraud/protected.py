@@ -1,4 +1,5 @@
-"""Protected addresses: the destinations that may trust a request because it comes from us.
+"""The addresses that toll fraud protection guards: destinations, such as gateways, that may accept
+any request from this server without authentication.
 
 These are the gateways, the entries of the `address` table, this node's listeners and the other
 nodes of its cluster. Every port and transport of such a host is protected, except on this node's
@@ -24,7 +25,8 @@ IPV4_IN_IPV6_PREFIXES = (bytes(10) + b"\xff\xff", b"\x00\x64\xff\x9b" + bytes(8)
 
 
 class ProtectedAddresses:
-    """The addresses that toll fraud protection guards, as one worker knows them.
+    """One worker's set of the addresses that toll fraud protection guards, such as those of
+    gateways.
 
     They are the gateways, the entries of the `address` table and the cluster's own nodes, all of
     which may trust a request because it comes from this server.
@@ -36,7 +38,8 @@ class ProtectedAddresses:
         self.cluster_hosts: frozenset[bytes] = frozenset()
 
     def attach_hooks(self, features: Features) -> None:
-        """Reset `gateways` to None when the worker's features are attached again, as on a reload.
+        """Forget the known gateways when the worker's features are set up again, as on a
+        configuration reload.
 
         If gateways are still configured, `Gateways.attach_hooks` sets them afterwards.
         """

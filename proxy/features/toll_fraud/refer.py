@@ -92,7 +92,9 @@ def is_refer_sender_exempt(relay: Relay) -> bool:
 
 
 def _tracked_parties(relay: Relay) -> tuple[DialogParty, DialogParty] | None:
-    """Return the sender and the receiver of an in-dialog request; None if it is not tracked."""
+    """Return the sender and the recipient of an in-dialog request; None if it has no dialog
+    record.
+    """
     calls = relay.worker.features.dialogs
     dialog = None if calls is None or not relay.message.to_tag else calls.find_dialog(relay)
     return (

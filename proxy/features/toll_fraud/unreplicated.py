@@ -1,4 +1,5 @@
-"""REFERs, and re-INVITEs to a gateway, for a call whose record has not been replicated here.
+"""Toll fraud checks for REFERs, and for re-INVITEs to a gateway, whose dialog record has not been
+replicated to this node yet.
 
 Without the record, a Request-URI with a number cannot be told from an attempt to dial, and is
 denied (destinations.py). Such a request therefore first waits for the record (record_wait.py).

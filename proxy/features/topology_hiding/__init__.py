@@ -1,1 +1,3 @@
-"""Topology hiding: each party sees only this server; hidden headers travel encrypted."""
+"""Topology hiding: each party sees only this server's addresses. The removed Via, Route and Contact
+values are encrypted into the message or kept in the dialog record.
+"""

@@ -1,4 +1,5 @@
-"""B2BUA mode of topology hiding: each party sees a server-generated tag for the other.
+"""From and To tags in the B2BUA mode of topology hiding: each party sees a tag that this server
+generates in place of the other party's.
 
     B2B.kD0x…      a prefix, then encrypted: the party, its dialog ID and its real tag
 
@@ -50,7 +51,9 @@ RECEIVER_TAG_PARAM_NAMES = (b"to", b"local")
 
 
 class DecodedB2buaTag:
-    """The decrypted content of a B2BUA tag: the party, its dialog ID and its real tag."""
+    """The decrypted content of a From or To tag that B2BUA mode has generated: which party it
+    stands for, the dialog ID and that party's original tag.
+    """
 
     def __init__(self, party: bytes, did: bytes, tag: bytes) -> None:
         self.party = party
@@ -152,7 +155,9 @@ def encode_id_translation(hiding_state: TopologyHidingState, to_callee: bool) ->
 
 
 def internal_id_changes(signer: Signer, message: Message, translation: bytes) -> HeaderLineChanges:
-    """Return the changes that restore the internal Call-ID, tag and CSeq of a received message."""
+    """Return the header changes that undo topology hiding in a received message by restoring its
+    original Call-ID, tag and CSeq.
+    """
     changes: HeaderLineChanges = {}
     if not translation:
         return changes
@@ -166,7 +171,9 @@ def internal_id_changes(signer: Signer, message: Message, translation: bytes) ->
 
 
 def internalize_response(signer: Signer, response: Message) -> Message:
-    """Restore the internal tags in a response to a server-generated request."""
+    """Undo B2BUA tag masking in the response to a request that this server has generated, restoring
+    the parties' original tags.
+    """
     changes: HeaderLineChanges = {}
     for header, tag in ((FROM, response.from_tag), (TO, response.to_tag)):
         if tag.startswith(TAG_PREFIX):
@@ -243,7 +250,9 @@ def external_dialog_ref(
 
 
 def to_tag_from_replaces(request: Message) -> bytes:
-    """Return the receiver's tag from Replaces; in B2BUA mode only this identifies the target."""
+    """Return the to-tag in a request's Replaces header. In B2BUA mode, only this tag tells to which
+    party the request must go.
+    """
     value = request.header(REPLACES)
     for match in DIALOG_TAG_PARAM_PATTERN.finditer(value) if value else ():
         if match[1].lower() in RECEIVER_TAG_PARAM_NAMES:

@@ -1,4 +1,5 @@
-"""Call-ID masking for topology hiding: the callee gets the caller's Call-ID, encrypted.
+"""Call-ID masking for topology hiding: the callee sees only an encrypted form of the caller's
+Call-ID.
 
     th.x0Jc9kq…R7b      a prefix, the encrypted Call-ID, and three letters
 
@@ -48,7 +49,9 @@ def external_call_id(signer: Signer, prefix: bytes, call_id: bytes, caller_tag: 
 
 
 def new_call_id_for_same_worker(token: bytes, call_id: bytes) -> bytes:
-    """Return a new Call-ID that starts with `token` and belongs to the same worker as `call_id`."""
+    """Return a new Call-ID that starts with `token` and hashes to the same worker process as
+    `call_id`.
+    """
     return token + _shard_suffix(hash_call_id(token), hash_call_id(call_id))
 
 

@@ -44,7 +44,9 @@ class TopologyHiding(TopologyFilter):
         return unhide_request(self.worker, request)
 
     def restore_response(self, response: Message) -> Message:
-        """Return a response with the Via and Record-Route headers that its request had."""
+        """Undo topology hiding in a received response: restore the Via and Record-Route headers
+        that were removed from its request.
+        """
         token = read_via_token(self.worker.signer, response)
         if token is None:
             return response
@@ -74,12 +76,16 @@ class TopologyHiding(TopologyFilter):
         return build_hidden_request(relay, target, branch, listener, breadth)
 
     def rewrite_response(self, response: Message, datagram: bytes, dialog: Dialog | None) -> bytes:
-        """Return a forwarded response without the other leg's Contact and Record-Route."""
+        """Apply topology hiding to a response that is being forwarded, so that it reveals neither
+        the responder's Contact nor its Record-Route.
+        """
         token = self._last_via_token if response is self._last_restored_response else None
         return hide_response(self.worker, response, datagram, dialog, token)
 
     def rewrite_local_response(self, relay: Relay, datagram: bytes) -> bytes:
-        """Return a local response with the Call-ID and tags that its receiver knows."""
+        """Apply topology hiding to a response that this server generates, so that it has the
+        Call-ID and tags that its recipient uses.
+        """
         return hide_local_response(relay, datagram)
 
     def on_stateless_response(self, response: Message) -> None:

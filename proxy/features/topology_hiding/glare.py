@@ -21,7 +21,9 @@ RETRY_AFTER_HEADER: Final = b"Retry-After: 5\r\n"  # §14.2 asks for up to ten s
 
 
 def reply_locally_if_needed(relay: Relay, dialog: Dialog) -> None:
-    """Check whether the B2BUA responds to an in-dialog request itself.
+    """Stop an in-dialog request that the B2BUA responds to itself instead of forwarding it: a
+    re-INVITE in glare or with too short a session interval, or an UPDATE that only refreshes the
+    session.
 
     If so, raise `RequestRejected` with the response to send.
     """

@@ -42,7 +42,9 @@ def find_referenced_dialog(worker: Any, request: Message, did: bytes) -> Dialog 
 def dialog_ref_changes(
     signer: Signer, request: Message, hiding_state: TopologyHidingState, to_callee: bool
 ) -> dict[int, bytes | None]:
-    """Return the changes that translate a request's dialog references for its receiver."""
+    """Return the header changes that translate a request's Replaces, Join and Target-Dialog to the
+    Call-ID and tags that its recipient knows.
+    """
     changes: dict[int, bytes | None] = {}
     for index in _dialog_ref_lines(request):
         written = request.value(index)
@@ -55,7 +57,8 @@ def dialog_ref_changes(
 
 
 def translate_replaces(worker: Any, request: Message) -> Message | None:
-    """Return an INVITE with its Replaces header translated for the receiver.
+    """Return an INVITE whose Replaces header has the Call-ID and tags that its recipient knows
+    under topology hiding.
 
     Return None if the header needs no change.
     """

@@ -1,4 +1,5 @@
-"""Topology hiding for incoming requests: restores those sent to a masked Contact.
+"""Undoes topology hiding in incoming requests that are addressed to a Contact which this server has
+issued.
 
 All later processing sees the request as it would be without topology hiding.
 """

@@ -1,4 +1,6 @@
-"""Topology hiding for responses: restores data from our Via, then hides the responder."""
+"""Topology hiding for responses: restores the headers that were encrypted into this server's Via,
+and hides the responder's Contact and Record-Route.
+"""
 
 from __future__ import annotations
 
@@ -162,7 +164,9 @@ def apply_stateless_refresh(worker: WorkerContext, response: Message) -> None:
 def _with_callee_routes(
     hiding_state: TopologyHidingState, routes: list[bytes]
 ) -> TopologyHidingState:
-    """Return the hiding state with the callee's route set from a response's Record-Route."""
+    """Return the topology hiding state with the route set towards the callee, taken from a
+    response's Record-Route values `routes`.
+    """
     if len(routes) == 1:
         if routes[0] == hiding_state.own_routes and not hiding_state.routes_to_callee:
             return hiding_state

@@ -88,7 +88,8 @@ def strip_timer_headers(message: Message) -> HeaderLineChanges:
 def session_timer_request_changes(
     request: Message, dialog: Dialog | None, receiver_hiding: TopologyHidingState, to_callee: bool
 ) -> tuple[HeaderLineChanges, bytes]:
-    """Return the header changes and new lines for a forwarded session refresh request.
+    """Return the header changes and the added header lines that adapt the session timer (RFC 4028)
+    of a re-INVITE or UPDATE for forwarding.
 
     They replace the sender's session timer with that of the receiver's leg.
     """
@@ -202,7 +203,9 @@ def on_own_refresh_2xx(worker: Any, dialog: Dialog, to_caller: bool, response: M
 def _store_bridged_leg_timer(
     worker: Any, dialog: Dialog | None, timer: SessionTimer | None
 ) -> None:
-    """Store the session timer of a bridged leg's party; the other leg stores its own."""
+    """Store the session timer of the party that remains in `dialog` after a transfer has bridged it
+    to another call.
+    """
     bridge = None if dialog is None else read_bridge(dialog.encoded_record)
     if dialog is not None and bridge is not None and is_b2bua_record(dialog.encoded_record):
         store_session_timers(worker, dialog, {not bridge.is_caller_vacant: timer})

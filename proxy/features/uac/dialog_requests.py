@@ -115,7 +115,8 @@ class InDialogSender:
         return None if calls is None else calls.bridge_manager
 
     def run_due_actions(self, key: bytes, has_message: bool = False) -> None:
-        """Run the actions that are pending in the record of the dialog `key`.
+        """Do what the record of the dialog `key` says is due, such as sending a BYE or a keepalive
+        ping.
 
         These may be sending BYEs or keepalive pings, releasing the media relay, or the next step of
         a transfer. Other processes request this when the dialog's timer expires.
@@ -166,8 +167,8 @@ class InDialogSender:
         return partner is None or not partner.is_live
 
     def _is_peer_still_handling_call(self, dialog: Dialog) -> bool:
-        """Return True if a cluster peer has changed this call in the last few seconds, after this
-        node became active for it. That happens at the end of a split brain.
+        """Return True if a cluster peer still updates this call's record although the call has
+        failed over to this node. That happens at the end of a split brain.
 
         Both nodes then have the virtual IP, and the peer is the one that gets the call's messages.
         It stops once it learns of this node's activation.
@@ -541,8 +542,8 @@ class InDialogSender:
     def _with_next_sdp_version(
         self, party: CallEnd, method: str, content: RequestContent
     ) -> RequestContent:
-        """Return the content of a re-INVITE or UPDATE with the SDP o= line that `party` already
-        knows.
+        """Return the `content` of a re-INVITE or UPDATE with its SDP o= line rewritten to continue
+        the SDP session that `party` has seen.
 
         The party then sees a new version of the same SDP session (RFC 3264 §8).
         """
@@ -634,13 +635,15 @@ class InDialogSender:
 
 
 class OneShotCallback(TimerOwner):
-    """A one-shot callback that runs on a request's result or on a timer, whichever is first."""
+    """A callback that runs only once, when a request gets its final response or when a timer
+    expires.
+    """
 
     def __init__(self, callback: Callable[[], None] | None) -> None:
         self.callback = callback
 
     def on_final_status(self, status: int) -> None:
-        """Run the callback if it has not run yet."""
+        """Run the callback because the request has completed, unless it has already run."""
         then, self.callback = self.callback, None
         if then is not None:
             then()
@@ -690,7 +693,9 @@ def via_branch_seed(call_end: CallEnd, method: str, cseq: int) -> bytes:
 def current_routing_to_party(
     worker: WorkerContext, record: DialogRecord, leg: Leg, to_caller: bool
 ) -> DialogRouting:
-    """Return the route to one party over its current connection, or raise BadMessage."""
+    """Return the Request-URI, Route and next hop for an in-dialog request to one party, using its
+    current connection. Raise BadMessage if its remote target is unknown.
+    """
     side = record.caller if to_caller else leg
     aor = record.from_uri if to_caller else record.to_uri
     side.real_address = current_received_address(worker, aor, side.contact, side.real_address)

@@ -61,7 +61,8 @@ class SendResult(NamedTuple):
 
 
 def validate_request_spec(spec: PolicyRequestSpec) -> PolicyRequestSpec:
-    """Validate and return a request description.
+    """Check the method, headers and URIs of a request that a policy wants to send, and return
+    `spec`.
 
     Raises ValueError for a request that a policy may not send, and BadMessage for an invalid URI.
     """
@@ -112,7 +113,8 @@ class PolicyRequestSender(Pending):
 
     @property
     def message(self) -> PolicyRequestSender:
-        """This object, standing in for the SIP message, which has not been built yet.
+        """This sender itself, as a substitute for the SIP message in code that needs only a Call-ID
+        and a From tag.
 
         Routing via another cluster node reads only `call_id` and `from_tag` from a message, and
         this object has both.
@@ -139,7 +141,9 @@ class PolicyRequestSender(Pending):
             copy.send_to(_next_hop_of(target), target.socket)
 
     def _targets(self) -> list[Target]:
-        """Return the registered contacts of a local user, else the URI itself."""
+        """Return the targets for the request: the registered contacts if its URI is a local user's,
+        and otherwise the URI itself.
+        """
         worker, uri = self.worker, parse_uri(self.request_spec.uri)
         is_user = worker.registrar.rules.domains.is_local_host(uri.host) and not uri.port
         if not is_user and not worker.identity.is_ours(uri):
@@ -213,8 +217,8 @@ class PolicyRequestBranch(ClientRequest):
         self.response: Message | None = None
 
     def on_response_received(self, client: Transaction, response: Message, now: float) -> None:
-        """Keep the response for the policy's result, then pass it to the base class for normal
-        processing.
+        """Handle a response on this branch, and store it if it is final, so that it can be reported
+        to the policy.
         """
         if response.status >= 200 and not self.is_finished:
             self.response = response
@@ -226,7 +230,7 @@ class PolicyRequestBranch(ClientRequest):
 
 
 def _result_rank(result: SendResult) -> int:
-    """Return how informative a branch's result is, for choosing the best; higher is better.
+    """Return the precedence of a branch's result; the highest is reported to the policy.
 
     A timeout ranks 0, a 480 ranks 1, any other failure 2, and a 2xx 3.
     """

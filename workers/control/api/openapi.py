@@ -65,7 +65,9 @@ IF_NONE_MATCH_PARAMETER: Final = {
 
 
 class _WithoutFieldTitles(GenerateJsonSchema):
-    """Omits field titles, from which client generators would derive clashing class names."""
+    """A JSON schema generator that omits field titles, because OpenAPI client generators would
+    derive clashing class names from them.
+    """
 
     def field_title_should_be_set(self, _schema: Any) -> bool:
         return False

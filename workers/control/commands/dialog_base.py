@@ -64,7 +64,9 @@ class DialogCommandBase(CommandGroup):
                 yield dialog
 
     def _is_in_delete_delay(self, dialog: Dialog) -> bool:
-        """Return True if an ended dialog is still within its delete delay."""
+        """Return True if an ended dialog is still kept in the table because `delete_delay` has not
+        passed.
+        """
         store = self._require_dialog_tracker().store
         return not is_dialog_removable(dialog.encoded_record, store.wall, store.rules.delete_delay)
 
