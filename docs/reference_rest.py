@@ -8,7 +8,7 @@ from collections.abc import Iterator
 from reference_markdown import code_list, page, paragraph, table
 
 from workers.control.api.openapi import ERROR_DESCRIPTIONS, JsonObject, build_document
-from workers.provisioning.resources import RESOURCES
+from workers.provisioning.resources import API_RESOURCES_BY_NAME
 
 INTRODUCTION = """\
 This page lists every operation and schema in the OpenAPI document of the provisioning API.
@@ -27,7 +27,7 @@ CONSTRAINTS = {
 
 def render_rest_api() -> str:
     """Render docs/reference/rest-api.md."""
-    document = build_document(RESOURCES.values())
+    document = build_document(API_RESOURCES_BY_NAME.values())
     blocks = [INTRODUCTION, "## Operations"]
     for path, item in document["paths"].items():
         for method, operation in item.items():

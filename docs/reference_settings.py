@@ -10,7 +10,7 @@ from pydantic.fields import FieldInfo
 from reference_markdown import code_block, page, paragraph
 
 from workers.settings.gateways import GatewaySettings
-from workers.settings.reloadable import RELOADABLE_SETTINGS, TABLES_SECTION
+from workers.settings.reloadable import RELOADABLE_SETTINGS, SCRIPT_TABLES_SECTION_NAME
 from workers.settings.value_types import Section
 
 INTRODUCTION = """\
@@ -54,7 +54,7 @@ def _is_reloadable(title: str, name: str) -> bool:
     """Return True if a reload applies the setting, as `restart_only_settings` decides."""
     if title in RELOADABLE_SETTINGS:
         return name in RELOADABLE_SETTINGS[title]
-    return (title, name) != (f"{TABLES_SECTION}.NAME", "capacity")
+    return (title, name) != (f"{SCRIPT_TABLES_SECTION_NAME}.NAME", "capacity")
 
 
 def _default(field: FieldInfo) -> str:

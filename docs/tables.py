@@ -16,7 +16,7 @@ from pydantic_core import PydanticUndefined
 
 from workers.convert.mappings import FUNCTION_MAP
 from workers.convert.setting_map import SETTING_MAP
-from workers.settings.declaration import RELOADABLE, SettingValueDocLabel
+from workers.settings.declaration import RELOADABLE, SettingUnitAnnotation
 from workers.settings.gateways import GatewaySetSettings, GatewaySettings
 from workers.settings.script_tables import TableSettings
 from workers.settings.sections import Config
@@ -82,7 +82,7 @@ def describe_values(field: FieldInfo) -> str:
 def _describe_type(kind: Any, notes: list[Any]) -> str:
     kind, notes = _unwrap_type(kind, notes)
     what = next(
-        (note.text for note in reversed(notes) if isinstance(note, SettingValueDocLabel)), ""
+        (note.text for note in reversed(notes) if isinstance(note, SettingUnitAnnotation)), ""
     )
     least = next((note.ge for note in notes if isinstance(note, Ge)), None)
     most = next((note.le for note in notes if isinstance(note, Le)), None)

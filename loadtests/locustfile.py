@@ -28,8 +28,8 @@ from loadtests.phones.sip_user import (
 )
 from loadtests.results.charts import Timeline, draw_timeline
 
-STORM_INTERVAL_S = 15.0
-STORM_EXPIRES_S = 60
+REGISTRATION_STORM_INTERVAL_S = 15.0
+STORM_REGISTER_EXPIRES_S = 60
 FAILOVER_TIMEOUT_S = 3.0  # response timeout before failing over to the other server
 MAX_REGISTER_ATTEMPTS = 4
 
@@ -42,12 +42,12 @@ class SteadyRegistrar(SipUser):
 
     @task(9)
     @on_phone_loop
-    async def refresh(self) -> None:
+    async def refresh_registration(self) -> None:
         await self.register("refresh")
 
     @task(1)
     @on_phone_loop
-    async def restart(self) -> None:
+    async def restart_phone(self) -> None:
         await self.register("unregister", 0)
         self.phone.restart()
         await self.register("first")
@@ -63,12 +63,14 @@ class MorningStorm(SipUser):
     @on_phone_loop
     async def reboot_and_register(self) -> None:
         await asyncio.sleep(
-            STORM_INTERVAL_S - time.time() % STORM_INTERVAL_S + random.uniform(0, 0.2)
+            REGISTRATION_STORM_INTERVAL_S
+            - time.time() % REGISTRATION_STORM_INTERVAL_S
+            + random.uniform(0, 0.2)
         )
         await self.change_port()
         self.phone.restart()
         await self.register(
-            "storm", STORM_EXPIRES_S
+            "storm", STORM_REGISTER_EXPIRES_S
         )  # so that bindings for earlier ports expire soon
 
 
@@ -80,12 +82,12 @@ class CallMix(SipUser):
 
     def on_start(self) -> None:
         super().on_start()
-        self.callable_users[self.name] = self
+        self.users_available_as_callee[self.name] = self
 
     @on_phone_loop
     async def call_random_user(self, call: Callable[..., Coroutine[Any, Any, None]], *args: object):
         """Call a random other phone, if any, and finish the call even if Locust stops this user."""
-        if others := [user for user in self.callable_users if user != self.name]:
+        if others := [user for user in self.users_available_as_callee if user != self.name]:
             await asyncio.shield(call(random.choice(others), *args))
 
     @task(6)
@@ -102,7 +104,7 @@ class CallMix(SipUser):
 
     @task(2)
     @on_phone_loop
-    async def refresh(self) -> None:
+    async def refresh_registration(self) -> None:
         await self.register("refresh")
 
 
@@ -119,7 +121,7 @@ class FailoverPair(SipUser):
 
     @task
     @on_phone_loop
-    async def refresh(self) -> None:
+    async def refresh_registration(self) -> None:
         tally = TrafficCounters()
         with self.measure_operation("REGISTER", "at either of two", tally):
             for _ in range(MAX_REGISTER_ATTEMPTS):

@@ -4,9 +4,9 @@
 
 #include "proxy/bytes_operators.h"
 
-/* What runs once, when a module is imported: optimising it would take longer. */
+/* Module initialisation runs once, so it is not optimised. */
 #define CYTHON_SMALL_CODE __attribute__((cold, optimize("O0")))
 
-/* Every compiled function leaves through this when an exception passes. Told that it is seldom
-   called, GCC moves all that leads there out of the way of what runs all the time. */
+/* Every compiled function calls this when an exception propagates. Marking it cold makes GCC move
+   the error handling out of the hot path. */
 static void __Pyx_AddTraceback(const char *, int, int, const char *) __attribute__((cold, unused));

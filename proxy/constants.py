@@ -29,16 +29,17 @@ TRANSPORT_SPECS: Final = (
 TRANSPORT_NAMES: Final = tuple(each.name for each in TRANSPORT_SPECS)
 UDP, TCP, TLS, WS, WSS = range(len(TRANSPORT_SPECS))  # transport IDs, stored with an address
 
-FNV_OFFSET: Final = 2166136261  # FNV-1a with 32 bits, which spreads calls over workers
+FNV_OFFSET_BASIS: Final = 2166136261  # FNV-1a with 32 bits, which spreads calls over workers
 FNV_PRIME: Final = 16777619
-FIRST_STREAM_LISTENER: Final = 64  # first stream listener ID; lower IDs are [listen] udp
-INTERNAL_LISTENER: Final = 0xFFFF  # listener ID of a non-SIP message in an inbox
-LOCAL_LISTENER: Final = 0xFFFE  # listener ID of a request that this worker generated
-PICKUP_MESSAGE: Final = 31  # type of the worker-to-worker message for call pickup
-DIALOG_DUE_MESSAGE: Final = 32  # type of the worker-to-worker message that a dialog has work due
-BRANCH_COOKIE: Final = b"z9hG4bK"  # §8.1.1.7
+FIRST_STREAM_LISTENER_ID: Final = 64  # first stream listener ID; lower IDs are [listen] udp
+INTERNAL_MESSAGE_LISTENER_ID: Final = 0xFFFF  # listener ID of a non-SIP message in an inbox
+LOCAL_REQUEST_LISTENER_ID: Final = 0xFFFE  # listener ID of a request that this worker generated
+CALL_PICKUP_MESSAGE_TYPE: Final = 31  # type of the worker-to-worker message for call pickup
+# type of the worker-to-worker message that a dialog has work due
+DIALOG_WORK_DUE_MESSAGE_TYPE: Final = 32
+VIA_BRANCH_MAGIC_COOKIE: Final = b"z9hG4bK"  # §8.1.1.7
 # length of our own Via branch, see signing/signer.py
-BRANCH_BYTES: Final = len(BRANCH_COOKIE) + 32
+OWN_VIA_BRANCH_BYTES: Final = len(VIA_BRANCH_MAGIC_COOKIE) + 32
 LOCAL_TO_TAG_BYTES: Final = 16  # length of the To tag in our stateless responses
 
 # REFER is omitted: a UA that sees it would expect us to place the new call of a transfer, which a

@@ -13,11 +13,11 @@ class ExitStatus(enum.IntEnum):
 
     FAILED = 1  # command rejected, or any error without its own code
     NOT_RUNNING = 3
-    NO_ANSWER = 4  # the server is running but hung or too busy
-    NOT_ALLOWED = 5  # the runtime directory belongs to another user
+    SERVER_UNRESPONSIVE = 4  # the server is running but hung or too busy
+    PERMISSION_DENIED = 5  # the runtime directory belongs to another user
     BAD_CONFIGURATION = 6
-    IN_USE = 7  # another server is using the runtime directory
-    NO_ADDRESS = 8  # cannot bind a configured listen address
+    RUNTIME_DIR_IN_USE = 7  # another server is using the runtime directory
+    BIND_FAILED = 8  # cannot bind a configured listen address
 
 
 class SipherdError(Exception):
@@ -71,15 +71,15 @@ class CorruptRecord(ShmError):
     """A stored record has a payload that cannot be decoded."""
 
 
-class ClockExhausted(SipherdError):
+class VersionClockExhausted(SipherdError):
     """The hybrid logical clock has run out of versions, due to a broken clock or peer."""
 
 
-class BadFrame(SipherdError):
+class BadClusterFrame(SipherdError):
     """A frame on the cluster bus violates the protocol; no state was changed."""
 
 
-class DeltaBaseMissing(SipherdError):
+class ReplicationDeltaBaseMissing(SipherdError):
     """A peer sent only the changes to a record, but this node lacks the version that they apply
     to.
     """
@@ -88,10 +88,10 @@ class DeltaBaseMissing(SipherdError):
 class SocketError(SipherdError):
     """A listen address cannot be bound."""
 
-    exit_status = ExitStatus.NO_ADDRESS
+    exit_status = ExitStatus.BIND_FAILED
 
 
-class LocateError(SipherdError):
+class NextHopUnreachable(SipherdError):
     """A next hop is unreachable from this server, regardless of DNS results."""
 
 
@@ -111,5 +111,5 @@ class RequestRejected(BadMessage):
         self.headers = headers
 
 
-class ProfileUnknown(SipherdError):
+class UnknownDialogProfile(SipherdError):
     """A dialog profile, or a profile value, that the configuration does not define."""

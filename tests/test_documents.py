@@ -21,7 +21,7 @@ from tests.support.calls.scripted_phone import ScriptedPhone
 from tests.support.calls.world import World, address, policy_from
 from tests.support.markdown import anchors
 from tests.support.streams.pki import certificate
-from workers.control.statistics import DERIVED_STATISTICS
+from workers.control.statistics import COMPUTED_STATISTICS
 from workers.runtime.child import ExitCode
 from workers.settings.policy_script import load_policy
 from workers.settings.sections import Config
@@ -141,7 +141,7 @@ def test_statistics_mentioned_in_docs_exist():
         for name in re.findall(
             r"`((?:core|sl|tm|usrloc|registrar|sipherd):\w[\w-]*)`", path.read_text()
         ):
-            assert name in counters.COUNTER_NAMES or name in DERIVED_STATISTICS, (
+            assert name in counters.COUNTER_NAMES or name in COMPUTED_STATISTICS, (
                 f"{path.name}: {name}"
             )
 

@@ -22,19 +22,19 @@ USED_ELSEWHERE = {
         "inherit_cache", "isolation_level", "linger", "model_config", "num_tickets",
     },
     "references that only keep an object alive": {
-        "_policy_keepalive_ref",
+        "_policy_gc_guard",
     },
     "parameters of OpenSIPS commands": {
         "partition_name",
     },
     "dialog fields that are read in place, or only by tests": {
-        "end_reason_text", "ended_at_ms", "media_relay_state", "sent_number",
+        "end_reason_text", "ended_at_ms", "media_relay_state", "outgoing_called_number",
     },
     "fields of the CDR type": {
         "billed_to", "hung_up", "setup_time",
     },
     "fields that are set by their names": {
-        "last_reinvite", "return_reinvite_cseq", "sdp_origins",
+        "last_reinvite", "transferee_return_reinvite_cseq", "sdp_origins",
         "target_reinvite_cseq", "timerec", "transferor_hold_cseq",
     },
     "fields of a tuple that is unpacked or only built": {
@@ -44,7 +44,7 @@ USED_ELSEWHERE = {
     },
     "only tests use them": {
         "STIMULI_BY_MACHINE", "rejected_lookup_count",
-        "CALLEE", "COUNTER_COUNT", "check_table", "cluster_total", "corruption_count",
+        "COUNTER_COUNT", "check_table", "cluster_total", "corruption_count",
         "counter_totals", "fingerprints", "from_sockaddr", "get_usage", "highest_nonce_count",
         "json_text", "notify_status", "outstanding_query_count", "pipe_count", "read_aor",
         "recovered_slot_count", "refresh_updates", "remaining_state", "retransmission_count",

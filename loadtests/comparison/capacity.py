@@ -18,14 +18,15 @@ from loadtests.comparison.rounds import WARMUP_S, count_failures, require_succes
 from loadtests.nodes.servers import DOMAIN
 from loadtests.nodes.setups.settings import SUBSCRIBER_PREFIX
 from proxy.shm.history import EventKind, History, HistoryEvent
-from workers.tables.runtime_dir import HISTORY_FILE
+from workers.tables.runtime_dir import EVENT_HISTORY_FILE
 from workers.timekeeper.history import HISTORY_BYTES_PER_PHONE
 
 ROUNDS_PER_TRIAL: Final = 4  # a trial lasts as long as this many rounds, to include deferred work
-MAX_TRIALS: Final = 7
-RATE_STEP_FACTOR: Final = 1.25  # between trials, until one rate has been sustained and one has not
-RATE_RESOLUTION_FACTOR: Final = 1.07  # the search ends when those two rates are this close
-MAX_RETRANSMITTED_FRACTION: Final = 0.001  # share of calls
+MAX_RATE_SEARCH_TRIALS: Final = 7
+# between trials, until one rate has been sustained and one has not
+RATE_SEARCH_STEP_FACTOR: Final = 1.25
+RATE_SEARCH_PRECISION_FACTOR: Final = 1.07  # the search ends when those two rates are this close
+MAX_RETRANSMITTED_CALL_FRACTION: Final = 0.001  # share of calls
 CALL_DURATION_S: Final = 0.1  # from ACK to BYE
 FULL_TABLES_MAX_CPU_RATIO: Final = 1.1  # the cost must not grow; rounds differ by about this much
 
@@ -41,14 +42,15 @@ def find_sustained_rate(start_server: Callable[[], Deployment], seconds: float) 
     require_success(deployment, busy)
     rate, sustained, too_high = round(busy["per_second"]), 0, 0
     is_sustained = True
-    for _ in range(MAX_TRIALS):
+    for _ in range(MAX_RATE_SEARCH_TRIALS):
         if not is_sustained:
             deployment.stop()
             deployment = start_server()
             deployment.run_load(WARMUP_S)
         run = deployment.run_load(ROUNDS_PER_TRIAL * seconds, "-r", rate, "-H", CALL_DURATION_S)
         is_sustained = (
-            not count_failures(run) and run["resent"] <= MAX_RETRANSMITTED_FRACTION * run["done"]
+            not count_failures(run)
+            and run["resent"] <= MAX_RETRANSMITTED_CALL_FRACTION * run["done"]
         )
         print(
             f"{deployment.title} at {rate} CPS: {count_failures(run)} failed, "
@@ -58,8 +60,10 @@ def find_sustained_rate(start_server: Callable[[], Deployment], seconds: float) 
         )
         sustained, too_high = (rate, too_high) if is_sustained else (sustained, rate)
         if not sustained or not too_high:
-            rate = round(rate * RATE_STEP_FACTOR if is_sustained else rate / RATE_STEP_FACTOR)
-        elif too_high > RATE_RESOLUTION_FACTOR * sustained:
+            rate = round(
+                rate * RATE_SEARCH_STEP_FACTOR if is_sustained else rate / RATE_SEARCH_STEP_FACTOR
+            )
+        elif too_high > RATE_SEARCH_PRECISION_FACTOR * sustained:
             rate = (sustained + too_high) // 2
         else:
             break
@@ -78,7 +82,7 @@ def measure_latency(
     runs = [deployment.run_load(seconds, "-r", rate, "-H", CALL_DURATION_S) for _ in range(rounds)]
     for run in runs:
         require_success(deployment, run)
-    prefix = "setup_" if deployment.case.load_mode == "call" else ""
+    prefix = "setup_" if deployment.case.load_generator_mode == "call" else ""
     return {
         "server": deployment.title,
         "rate": rate,
@@ -94,12 +98,12 @@ def start_with_full_tables(phones: int, directory: Path, cleanup: ExitStack) -> 
 
     It gets one routing prefix per phone, one established call per two phones, and a full history.
     """
-    row = replace(ALL_CASES["provider-carrier"], feature="lcr", phone_count=phones)
+    row = replace(ALL_CASES["provider-carrier"], setup_variant="lcr", phone_count=phones)
     deployment = SipherdDeployment(
         row, SharedServices(row, directory, cleanup), directory / str(phones)
     )
     deployment.title = f"{phones:,} phones"
-    _write_full_history(deployment.directory / "var" / HISTORY_FILE, phones)
+    _write_full_history(deployment.directory / "var" / EVENT_HISTORY_FILE, phones)
     deployment.start(cleanup)
     require_success(deployment, deployment.run_load(0, "-L", "-u", phones // 2))
     return deployment

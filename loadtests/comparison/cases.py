@@ -21,8 +21,8 @@ class BenchmarkCase:
 
     title: str
     setup: str  # see `Deployment`
-    feature: str  # a variant of the set-up, or ""
-    load_mode: str  # of the load generator, or of `run_stream_benchmark`
+    setup_variant: str  # a variant of the set-up, or ""
+    load_generator_mode: str  # of the load generator, or of `run_stream_benchmark`
     generator_options: GeneratorOptions
     max_cpu_ratio: float  # the highest acceptable ratio to Kamailio
     phone_count: int = PHONE_COUNT
@@ -30,22 +30,22 @@ class BenchmarkCase:
     @property
     def uses_streams(self) -> bool:
         """True if the phones use TCP or TLS."""
-        return self.feature == "streams"
+        return self.setup_variant == "streams"
 
     @property
     def needs_registrations(self) -> bool:
         """True if the phones must register before the first round."""
-        return self.load_mode != "options" and (
+        return self.load_generator_mode != "options" and (
             "-n" not in self.generator_options or "-a" in self.generator_options
         )
 
 
 _CLOSED_LOOP_CALL_OPTIONS: Final = ("-w", 64)  # calls in flight
-_REGISTER_OPTIONS: Final = ("-w", 128)
-_FIXED_RATE_OPTIONS: Final = ("-r", 500, "-H", 0.1)
+_REGISTER_GENERATOR_OPTIONS: Final = ("-w", 128)
+_FIXED_RATE_GENERATOR_OPTIONS: Final = ("-r", 500, "-H", 0.1)
 _MEDIA_RELAY_OPTIONS: Final = ("-r", 300)  # rtpengine cannot take the full rate
-_SUBSCRIBER_OPTIONS: Final = ("-U", SUBSCRIBER_PREFIX, "-a", PASSWORD, "-N")
-_CARRIER_CALL_OPTIONS: Final = (*_SUBSCRIBER_OPTIONS, "-n", E164_PREFIX)
+_SUBSCRIBER_GENERATOR_OPTIONS: Final = ("-U", SUBSCRIBER_PREFIX, "-a", PASSWORD, "-N")
+_CARRIER_CALL_OPTIONS: Final = (*_SUBSCRIBER_GENERATOR_OPTIONS, "-n", E164_PREFIX)
 _PBX_CALL_OPTIONS: Final = ("-n", NATIONAL_PREFIX)
 
 PROVIDER_CASES: Final = {
@@ -54,7 +54,7 @@ PROVIDER_CASES: Final = {
         "provider",
         "",
         "refresh",
-        (*_REGISTER_OPTIONS, *_SUBSCRIBER_OPTIONS, "-C"),
+        (*_REGISTER_GENERATOR_OPTIONS, *_SUBSCRIBER_GENERATOR_OPTIONS, "-C"),
         0.5,
     ),
     "provider-phone": BenchmarkCase(
@@ -62,7 +62,7 @@ PROVIDER_CASES: Final = {
         "provider",
         "",
         "call",
-        (*_CLOSED_LOOP_CALL_OPTIONS, *_SUBSCRIBER_OPTIONS),
+        (*_CLOSED_LOOP_CALL_OPTIONS, *_SUBSCRIBER_GENERATOR_OPTIONS),
         0.7,
     ),
     "provider-carrier": BenchmarkCase(
@@ -93,7 +93,12 @@ PROVIDER_CASES: Final = {
         "Trunk", "trunk", "", "call", (*_CLOSED_LOOP_CALL_OPTIONS, *_PBX_CALL_OPTIONS), 0.7
     ),
     "trunk-500": BenchmarkCase(
-        "Trunk, 500 CPS", "trunk", "", "call", (*_FIXED_RATE_OPTIONS, *_PBX_CALL_OPTIONS), 0.9
+        "Trunk, 500 CPS",
+        "trunk",
+        "",
+        "call",
+        (*_FIXED_RATE_GENERATOR_OPTIONS, *_PBX_CALL_OPTIONS),
+        0.9,
     ),
     "cluster": BenchmarkCase(
         "Trunk on two nodes",
@@ -128,7 +133,12 @@ PROVIDER_CASES: Final = {
         0.7,
     ),
     "debian-register": BenchmarkCase(
-        "Debian's script: REGISTER", "debian", "nat", "refresh", (*_REGISTER_OPTIONS, "-N"), 0.5
+        "Debian's script: REGISTER",
+        "debian",
+        "nat",
+        "refresh",
+        (*_REGISTER_GENERATOR_OPTIONS, "-N"),
+        0.5,
     ),
     "debian-call": BenchmarkCase(
         "Debian's script: call", "debian", "", "call", _CLOSED_LOOP_CALL_OPTIONS, 0.7
@@ -145,12 +155,14 @@ PROVIDER_CASES: Final = {
         "Default policy: call", "plain", "", "call", _CLOSED_LOOP_CALL_OPTIONS, 0.5
     ),
     "plain-500": BenchmarkCase(
-        "Default policy: call, 500 CPS", "plain", "", "call", _FIXED_RATE_OPTIONS, 0.9
+        "Default policy: call, 500 CPS", "plain", "", "call", _FIXED_RATE_GENERATOR_OPTIONS, 0.9
     ),
 }
-MINIMAL_CASES: Final = {
-    "options": BenchmarkCase("OPTIONS", "minimal", "", "options", _REGISTER_OPTIONS, 0.4),
-    "refresh": BenchmarkCase("REGISTER refresh", "minimal", "", "refresh", _REGISTER_OPTIONS, 0.4),
+MINIMAL_CONFIG_CASES: Final = {
+    "options": BenchmarkCase("OPTIONS", "minimal", "", "options", _REGISTER_GENERATOR_OPTIONS, 0.4),
+    "refresh": BenchmarkCase(
+        "REGISTER refresh", "minimal", "", "refresh", _REGISTER_GENERATOR_OPTIONS, 0.4
+    ),
     "call": BenchmarkCase(
         "Call, 64 in flight", "minimal", "", "call", _CLOSED_LOOP_CALL_OPTIONS, 0.52, 1_000
     ),
@@ -172,11 +184,11 @@ MINIMAL_CASES: Final = {
         "minimal",
         "auth",
         "refresh",
-        (*_REGISTER_OPTIONS, "-a", PASSWORD),
+        (*_REGISTER_GENERATOR_OPTIONS, "-a", PASSWORD),
         0.45,
     ),
 }
-STREAM_CASES: Final = {
+STREAM_TRANSPORT_CASES: Final = {
     mode.replace(" ", "-"): BenchmarkCase(title, "minimal", "streams", mode, (), max_cpu_ratio)
     for mode, title, max_cpu_ratio in (
         ("tls memory", "Idle TLS connection, in kB", 0.5),
@@ -188,4 +200,4 @@ STREAM_CASES: Final = {
         ("tls return", "TLS 1.2 session resumption", 1.0),
     )
 }
-ALL_CASES: Final = {**PROVIDER_CASES, **MINIMAL_CASES, **STREAM_CASES}
+ALL_CASES: Final = {**PROVIDER_CASES, **MINIMAL_CONFIG_CASES, **STREAM_TRANSPORT_CASES}

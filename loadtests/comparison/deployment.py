@@ -55,16 +55,16 @@ class SharedServices:
     """The media relay, database or web service, and the gateway, that compared servers share."""
 
     def __init__(self, row: BenchmarkCase, directory: Path, cleanup: ExitStack) -> None:
-        self.generator_port = free_port(2)
-        self.gateway_address = f"127.0.0.2:{self.generator_port + 1}"
+        self.load_generator_port = free_port(2)
+        self.gateway_address = f"127.0.0.2:{self.load_generator_port + 1}"
         self.media_relay_address = self.database = self.web_service = self.auth_settings = ""
-        if row.feature in ("media", "nat"):
+        if row.setup_variant in ("media", "nat"):
             self.media_relay_address = cleanup.enter_context(Rtpengine(directory)).address
-        elif row.feature == "sql":
+        elif row.setup_variant == "sql":
             self._start_database(row.phone_count, directory, cleanup)
-        elif row.feature == "http":
+        elif row.setup_variant == "http":
             self._start_web_service(cleanup)
-        elif row.feature == "auth":
+        elif row.setup_variant == "auth":
             users = cleanup.enter_context(run_subscriber_database(row.phone_count))
             self.auth_settings = users.auth_settings_toml()
 
@@ -104,10 +104,12 @@ class Deployment:
 
     title = ""
     # Seconds after the last request until all timers have fired and all state is freed.
-    deferred_work_s = 0.0
+    state_cleanup_wait_s = 0.0
 
-    def __init__(self, case: BenchmarkCase, services: SharedServices, directory: Path) -> None:
-        self.case, self.services, self.directory = case, services, directory
+    def __init__(
+        self, case: BenchmarkCase, shared_services: SharedServices, directory: Path
+    ) -> None:
+        self.case, self.shared_services, self.directory = case, shared_services, directory
         self.nodes: list[Server] = []
         directory.mkdir()
 
@@ -124,13 +126,13 @@ class Deployment:
         """Start the nodes, and register the phones if the benchmark case needs them."""
         self.nodes = self.create_nodes()
         for node in self.nodes:
-            node.generator_port = self.services.generator_port
+            node.load_generator_port = self.shared_services.load_generator_port
             cleanup.callback(node.kill_all_processes)
             node.start()
         self.wait_until_ready()
         if self.case.needs_registrations and not self.case.uses_streams:
             options = ("-u", self.case.phone_count, *self.case.generator_options, "-d", 0)
-            run_load_generator(self.nodes[0], self.case.load_mode, *options)
+            run_load_generator(self.nodes[0], self.case.load_generator_mode, *options)
 
     def wait_until_ready(self) -> None:
         """Wait for start-up work that may continue after the server first responds to OPTIONS."""
@@ -140,13 +142,14 @@ class Deployment:
         node, row = self.nodes[0], self.case
         if not row.uses_streams:
             words = ("-K", "-u", row.phone_count, *row.generator_options, "-d", seconds, *options)
-            return run_load_generator(node, row.load_mode, *words, strict=False)
+            return run_load_generator(node, row.load_generator_mode, *words, strict=False)
         try:
-            return run_stream_benchmark(node, row.load_mode, seconds)
+            return run_stream_benchmark(node, row.load_generator_mode, seconds)
         except TimeoutError:
             if isinstance(node, Sipherd):
                 raise
-            return run_stream_benchmark(node, row.load_mode, seconds)  # Kamailio may lose a message
+            # Kamailio may lose a message
+            return run_stream_benchmark(node, row.load_generator_mode, seconds)
 
     def cpu_seconds(self) -> float:
         """Return the CPU time that all processes of all nodes have used so far."""
@@ -165,11 +168,11 @@ class Deployment:
         generate_certificate(self.directory)
         return free_port(2)
 
-    def _write_debian_script(self) -> Path:
+    def _write_debian_kamailio_config(self) -> Path:
         """Write Debian's kamailio.cfg with the changes that every installation needs."""
         text = replace_once(DEBIAN_KAMAILIO_SCRIPT.read_text(), "^children=8$", "children=2")
-        text = text.replace("udp:127.0.0.1:2223", f"udp:{self.services.media_relay_address}")
-        defines = "#!define WITH_NAT\n#!define WITH_RTPENGINE\n" if self.case.feature else ""
+        text = text.replace("udp:127.0.0.1:2223", f"udp:{self.shared_services.media_relay_address}")
+        defines = "#!define WITH_NAT\n#!define WITH_RTPENGINE\n" if self.case.setup_variant else ""
         local = (
             f'#LISTEN#\nalias="{DOMAIN}"\nauto_aliases=no\ndisable_tcp=yes\nshm_force_alloc=yes\n'
         )
@@ -182,20 +185,20 @@ class SipherdDeployment(Deployment):
     """A sipherd installation configured for one benchmark case (`BenchmarkCase`)."""
 
     title = "sipherd"
-    deferred_work_s = 33.0  # transactions are kept for 64*T1
+    state_cleanup_wait_s = 33.0  # transactions are kept for 64*T1
     source_root = PROJECT_ROOT  # the source tree to run
 
     def create_nodes(self) -> list[Server]:
         nodes: list[Server]
         capacity = 2 * self.case.phone_count
-        if self.case.feature == "cluster":
+        if self.case.setup_variant == "cluster":
             directories = [self.directory / f"node-{number}" for number in (1, 2)]
             sections = [self._build_settings_toml(item) for item in directories]
             nodes = [
                 *make_cluster_pair(self.directory, capacity, sections, ("dialogs", "profiles"))
             ]
         elif self.case.setup == "debian":
-            nodes = [self._convert_debian_script()]
+            nodes = [self._convert_debian_kamailio_config()]
         else:
             port = self._allocate_streams_port()
             listen = {"tcp": [f"127.0.0.1:{port}"], "tls": [f"127.0.0.1:{port + 1}"]}
@@ -203,7 +206,7 @@ class SipherdDeployment(Deployment):
                 self.directory,
                 capacity=capacity,
                 settings=self._build_settings_toml(self.directory),
-                streams=listen if port else None,
+                stream_listen_addresses=listen if port else None,
             )
             node.streams_port = port
             nodes = [node]
@@ -219,10 +222,10 @@ class SipherdDeployment(Deployment):
 
     def _build_settings_toml(self, directory: Path) -> str:
         """Return the TOML sections that this benchmark case adds to the default test settings."""
-        row, services = self.case, self.services
+        row, services = self.case, self.shared_services
         if row.setup in ("plain", "minimal"):
             return TRANSACTION_LIMIT_TOML + MINIMAL_SETTINGS.get(
-                row.feature, services.auth_settings
+                row.setup_variant, services.auth_settings
             )
         sections = (
             TRANSACTION_LIMIT_TOML + NO_KEEPALIVES_TOML + '[routing]\nscript = "routing.py"\n'
@@ -232,13 +235,13 @@ class SipherdDeployment(Deployment):
                 "sql": f'[storage]\nurls = ["{services.database}"]\n',
                 "http": "[lookups]\nenabled = true\n",
                 "table": f"[tables.calls]\ncapacity = {2 * row.phone_count}\n",
-            }[row.feature]  # fmt: skip
+            }[row.setup_variant]  # fmt: skip
         sections += f'[storage]\nurls = ["sqlite:///{directory}/sipherd.db"]\n'
         if row.setup == "trunk":
             return sections + settings.trunk_settings(services.gateway_address, DIALOG_CAPACITY)
-        if row.feature == "media":
+        if row.setup_variant == "media":
             sections += f'[media]\nrtpengine = ["{services.media_relay_address}"]\n'
-        if row.feature == "lcr":
+        if row.setup_variant == "lcr":
             sections += '[gateways.lcr]\ntable = "dr_gateways"\nprobe = 0\n'
             sections += f"[control]\nhistory_bytes = {HISTORY_BYTES_PER_PHONE * row.phone_count}\n"
         auth = f"nonces = 2_000_000\ncache = {2 * row.phone_count}\n"
@@ -247,10 +250,10 @@ class SipherdDeployment(Deployment):
         )
 
     def _write_policy_and_database(self, directory: Path) -> None:
-        row, services = self.case, self.services
+        row, services = self.case, self.shared_services
         if row.setup == "lookup":
             policy = settings.lookup_policy(
-                row.feature, services.web_service, services.gateway_address
+                row.setup_variant, services.web_service, services.gateway_address
             )
         elif row.setup == "trunk":
             policy = settings.trunk_policy()
@@ -258,7 +261,9 @@ class SipherdDeployment(Deployment):
             _insert_rows(directory, "address (grp, ip, mask, context_info)", accounts)
         elif row.setup == "provider":
             statements = {"hiding": "request.hide_topology()", "media": "request.anchor_media()"}
-            policy = settings.provider_policy(statements.get(row.feature, ""), row.feature == "lcr")
+            policy = settings.provider_policy(
+                statements.get(row.setup_variant, ""), row.setup_variant == "lcr"
+            )
             self._insert_provider_rows(directory)
         else:
             return
@@ -269,17 +274,17 @@ class SipherdDeployment(Deployment):
         names = (f"{SUBSCRIBER_PREFIX}{number}" for number in numbers)
         users = [(n, DOMAIN, md5(f"{n}:{DOMAIN}:{PASSWORD}".encode()).hexdigest()) for n in names]
         _insert_rows(directory, "subscriber (username, domain, ha1)", users)
-        if self.case.feature == "lcr":
+        if self.case.setup_variant == "lcr":
             gateways = [
-                (f"gw{n}", f"sip:{self.services.gateway_address};trunk={n}") for n in (1, 2)
+                (f"gw{n}", f"sip:{self.shared_services.gateway_address};trunk={n}") for n in (1, 2)
             ]
             _insert_rows(directory, "dr_gateways (gwid, address)", gateways)
             rules = [("0", f"{E164_PREFIX}{number}", "gw1,gw2") for number in numbers]
             _insert_rows(directory, "dr_rules (groupid, prefix, gwlist)", rules)
 
-    def _convert_debian_script(self) -> Sipherd:
+    def _convert_debian_kamailio_config(self) -> Sipherd:
         node = Sipherd(self.directory)
-        script = self._write_debian_script()
+        script = self._write_debian_kamailio_config()
         listen = f"listen=udp:{node.host}:{node.port}"
         script.write_text(script.read_text().replace("#LISTEN#", listen))
         converted = node.run_command(
@@ -299,41 +304,43 @@ class KamailioDeployment(Deployment):
     """A Kamailio installation configured for one benchmark case (`BenchmarkCase`)."""
 
     title = "Kamailio"
-    deferred_work_s = 7.0  # `wt_timer` keeps a completed transaction for five seconds
+    state_cleanup_wait_s = 7.0  # `wt_timer` keeps a completed transaction for five seconds
 
     def create_nodes(self) -> list[Server]:
         row = self.case
         nodes = [Kamailio(self.directory)]
-        if row.feature == "cluster":
+        if row.setup_variant == "cluster":
             nodes.append(Kamailio(self.directory / "second"))
             nodes[1].directory.mkdir()
         for node, peer in zip(nodes, reversed(nodes), strict=True):
             node.streams_port = self._allocate_streams_port()
-            if not row.uses_streams and (row.load_mode != "call" or "-r" in row.generator_options):
+            if not row.uses_streams and (
+                row.load_generator_mode != "call" or "-r" in row.generator_options
+            ):
                 node.memory_mb = 512  # it takes a second per gigabyte to allocate
             elif row.setup != "minimal":
                 node.memory_mb = 2_560
-            node.defines = (row.feature.upper(),) if row.feature else ()
+            node.preprocessor_defines = (row.setup_variant.upper(),) if row.setup_variant else ()
             node.values = {
                 "SELF": f"{node.host}:{node.port}",
                 "PEER": f"{peer.host}:{peer.port}",
                 "DIRECTORY": str(node.directory),
                 "PASSWORD": PASSWORD,
-                "GATEWAY": self.services.gateway_address,
-                "RELAY": self.services.media_relay_address,
-                "DATABASE": self.services.database,
-                "WEB_SERVICE": self.services.web_service,
+                "GATEWAY": self.shared_services.gateway_address,
+                "RELAY": self.shared_services.media_relay_address,
+                "DATABASE": self.shared_services.database,
+                "WEB_SERVICE": self.shared_services.web_service,
             }
             if row.setup == "debian":
-                node.template, node.defines = self._write_debian_script(), ()
+                node.template, node.preprocessor_defines = self._write_debian_kamailio_config(), ()
             elif row.setup != "minimal":
                 node.template = settings.SETUPS_DIR / "kamailio.cfg"
-                node.defines += (row.setup.upper(),)
+                node.preprocessor_defines += (row.setup.upper(),)
                 self._write_lookup_tables(node.directory)
         return [*nodes]
 
     def _write_lookup_tables(self, directory: Path) -> None:
-        north = f"sip:{self.services.gateway_address}"
+        north = f"sip:{self.shared_services.gateway_address}"
         south = f"{north};trunk=2"
         sets = f"1 {north}\n1 {south}\n2 {south}\n3 sip:127.0.9.250\n"
         (directory / "gateways.list").write_text(sets)
@@ -345,7 +352,7 @@ class OpenSipsDeployment(Deployment):
     """OpenSIPS as a plain registrar and proxy, configured for one benchmark case."""
 
     title = "OpenSIPS"
-    deferred_work_s = 10.0
+    state_cleanup_wait_s = 10.0
     program = "opensips"
 
     def create_nodes(self) -> list[Server]:

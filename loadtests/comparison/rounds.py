@@ -18,8 +18,9 @@ from typing import Any, Final
 from loadtests.comparison.deployment import Deployment
 
 WARMUP_S: Final = 0.5
-IDLE_SAMPLE_COUNT: Final = 3  # the lowest counts, so that late work is not taken for the idle load
-MAX_TIMEOUT_FRACTION: Final = 0.001  # share of operations
+# the lowest counts, so that late work is not taken for the idle load
+IDLE_CPU_SAMPLE_COUNT: Final = 3
+MAX_TIMED_OUT_OPERATION_FRACTION: Final = 0.001  # share of operations
 
 
 class LoadFailed(Exception):
@@ -32,13 +33,13 @@ class CpuCostMeter:
 
     deployment: Deployment
     load_results: list[dict[str, Any]] = field(default_factory=list)  # the first is the warm-up
-    deferred_cpu_us: float = 0.0  # per operation
+    cleanup_cpu_us_per_operation: float = 0.0  # per operation
     idle_cpu_fraction: float = 0.0  # of one core
 
     def __post_init__(self) -> None:
-        self._started_at = self._last_run_at = time.monotonic()
-        self._cpu_at_start = self.deployment.cpu_seconds()
-        self._cdrs_at_start = self.deployment.count_cdrs()
+        self._started_at = self._last_round_ended_at = time.monotonic()
+        self._cpu_seconds_at_start = self.deployment.cpu_seconds()
+        self._cdr_count_at_start = self.deployment.count_cdrs()
         self._seconds_under_load = self._cpu_seconds_under_load = 0.0
 
     def run_round(self, seconds: float) -> None:
@@ -47,31 +48,38 @@ class CpuCostMeter:
         began, before = time.monotonic(), deployment.cpu_seconds()
         run = deployment.run_load(seconds)
         cpu_s = deployment.cpu_seconds() - before
-        self._last_run_at = time.monotonic()
-        self._seconds_under_load += self._last_run_at - began
+        self._last_round_ended_at = time.monotonic()
+        self._seconds_under_load += self._last_round_ended_at - began
         self._cpu_seconds_under_load += cpu_s
         if not deployment.case.uses_streams:  # that benchmark leaves out its own set-up
             require_success(deployment, run)
             run["server_cpu_us"] = 1e6 * cpu_s / run["done"]
         self.load_results.append(run)
 
-    def add_deferred_work(self) -> None:
+    def add_cleanup_cpu_time(self) -> None:
         """Wait until the server is idle, record the CPU time used outside its load rounds, and stop
         it.
         """
         deployment = self.deployment
         if not deployment.case.uses_streams:
-            time.sleep(max(0.0, self._last_run_at + deployment.deferred_work_s - time.monotonic()))
+            time.sleep(
+                max(
+                    0.0,
+                    self._last_round_ended_at + deployment.state_cleanup_wait_s - time.monotonic(),
+                )
+            )
             self.idle_cpu_fraction = min(
-                self._sample_cpu_fraction() for _ in range(IDLE_SAMPLE_COUNT)
+                self._sample_cpu_fraction() for _ in range(IDLE_CPU_SAMPLE_COUNT)
             )
             ended_at, cpu_s = time.monotonic(), deployment.cpu_seconds()
             idle_cpu_s = self.idle_cpu_fraction * (
                 ended_at - self._started_at - self._seconds_under_load
             )
-            deferred_s = cpu_s - self._cpu_at_start - self._cpu_seconds_under_load - idle_cpu_s
+            deferred_s = (
+                cpu_s - self._cpu_seconds_at_start - self._cpu_seconds_under_load - idle_cpu_s
+            )
             done = sum(run["done"] for run in self.load_results)
-            self.deferred_cpu_us = 1e6 * max(0.0, deferred_s) / done
+            self.cleanup_cpu_us_per_operation = 1e6 * max(0.0, deferred_s) / done
             self._require_cdrs(done)
         deployment.stop()
 
@@ -86,27 +94,30 @@ class CpuCostMeter:
         calls.
         """
         row = self.deployment.case
-        if row.load_mode == "call" and row.setup in ("provider", "trunk"):
-            written = self.deployment.count_cdrs() - self._cdrs_at_start
-            if written < call_count * (1 - MAX_TIMEOUT_FRACTION):
+        if row.load_generator_mode == "call" and row.setup in ("provider", "trunk"):
+            written = self.deployment.count_cdrs() - self._cdr_count_at_start
+            if written < call_count * (1 - MAX_TIMED_OUT_OPERATION_FRACTION):
                 raise LoadFailed(
                     f"{self.deployment.title} wrote {written} CDRs for {call_count} calls"
                 )
 
     @property
-    def costs_us(self) -> list[float]:
+    def cpu_us_per_operation(self) -> list[float]:
         """The CPU microseconds per operation in each load round, including the server's cleanup
         after the load.
         """
-        return [run["server_cpu_us"] + self.deferred_cpu_us for run in self.load_results[1:]]
+        return [
+            run["server_cpu_us"] + self.cleanup_cpu_us_per_operation
+            for run in self.load_results[1:]
+        ]
 
     def summarize(self) -> dict[str, Any]:
         """Return the medians, the number of failed operations and the raw results."""
         return {
             "server": self.deployment.title,
-            "us": median(self.costs_us),
-            "us_range": [min(self.costs_us), max(self.costs_us)],
-            "deferred_us": self.deferred_cpu_us,
+            "us": median(self.cpu_us_per_operation),
+            "us_range": [min(self.cpu_us_per_operation), max(self.cpu_us_per_operation)],
+            "deferred_us": self.cleanup_cpu_us_per_operation,
             "idle_share": self.idle_cpu_fraction,
             "per_second": median(run.get("per_second", 0) for run in self.load_results[1:]),
             "failed": sum(map(count_failures, self.load_results)),
@@ -124,7 +135,7 @@ def require_success(deployment: Deployment, run: dict[str, Any]) -> None:
     if (
         run["refused"]
         or not run["done"]
-        or count_failures(run) > MAX_TIMEOUT_FRACTION * run["done"]
+        or count_failures(run) > MAX_TIMED_OUT_OPERATION_FRACTION * run["done"]
     ):
         raise LoadFailed(
             f"{deployment.title} completed {run['done']} operations, rejected {run['refused']} "
@@ -142,23 +153,28 @@ def run_alternating_rounds(
     meters = [CpuCostMeter(deployment) for deployment in deployments]
     for meter in meters:
         meter.run_round(WARMUP_S)
-    if deployments[0].case.load_mode == "tls memory":
+    if deployments[0].case.load_generator_mode == "tls memory":
         rounds, seconds = 1, 1.0  # later rounds would reuse the memory that the first has freed
     for number in range(rounds):
         for meter in meters if number % 2 == 0 else reversed(meters):
             meter.run_round(seconds)
     for meter in meters:
-        costs = " ".join(f"{cost:.0f}" for cost in meter.costs_us)
+        costs = " ".join(f"{cost:.0f}" for cost in meter.cpu_us_per_operation)
         title = f"{meter.deployment.case.title}, {meter.deployment.title}"
         print(f"{title}: {costs} µs, before deferred work", file=sys.stderr, flush=True)
     return meters
 
 
-def compare_costs(
+def compare_cpu_costs(
     sipherd_meter: CpuCostMeter, other_meter: CpuCostMeter, title: str, max_ratio: float
 ) -> dict[str, Any]:
     """Return one row of the result table: both servers' CPU times, and their ratio."""
-    ratios = [a / b for a, b in zip(sipherd_meter.costs_us, other_meter.costs_us, strict=True)]
+    ratios = [
+        a / b
+        for a, b in zip(
+            sipherd_meter.cpu_us_per_operation, other_meter.cpu_us_per_operation, strict=True
+        )
+    ]
     return {
         "title": title,
         "ratio": median(ratios),

@@ -42,10 +42,10 @@ class DatabaseProxy:
 
     server_port: int
     idle_timeout_s: float = 0.0  # idle timeout of a connection; 0 disables it
-    version: str = ""  # server version to report; "" keeps the real one
+    reported_server_version: str = ""  # server version to report; "" keeps the real one
     injected_errors: list[InjectedSqlError] = field(default_factory=list)
     # text substitutions in statements
-    substitutions: dict[bytes, bytes] = field(default_factory=dict)
+    statement_substitutions: dict[bytes, bytes] = field(default_factory=dict)
     port: int = field(default_factory=free_port)
     is_link_down: bool = False
     # the latest statements
@@ -114,7 +114,7 @@ class DatabaseProxy:
             await self.wait_while_link_down()
             last_used_at[0] = asyncio.get_running_loop().time()
             if number == 0 and payload[:1] == bytes((COM_QUERY,)):
-                for word, other in self.substitutions.items():
+                for word, other in self.statement_substitutions.items():
                     payload = payload.replace(word, other)
                 statement = payload[1:].decode("utf-8", "replace")
                 self.recent_statements.append(statement)
@@ -133,9 +133,9 @@ class DatabaseProxy:
     ) -> None:
         """Forward server data to the client, replacing the version in the greeting if set."""
         number, greeting = await read_mysql_packet(server)
-        if self.version:
+        if self.reported_server_version:
             _, _, rest = greeting[1:].partition(b"\0")
-            greeting = greeting[:1] + self.version.encode() + b"\0" + rest
+            greeting = greeting[:1] + self.reported_server_version.encode() + b"\0" + rest
         client_writer.write(build_mysql_packet(number, greeting))
         while data := await server.read(1 << 16):
             await self.wait_while_link_down()

@@ -25,7 +25,7 @@ LOCATION_KEY_PREFIX = b"sipherd:location:"
 class RedisServer(DatabaseServerProcess):
     """A Redis server process for tests; `database_url()` returns the URL for sipherd."""
 
-    short_timeout_query = "?socket_timeout=1"  # URL suffix that sets a short timeout
+    short_timeout_url_suffix = "?socket_timeout=1"  # URL suffix that sets a short timeout
 
     def __init__(self, directory: Path, *options: str) -> None:
         self.directory = directory

@@ -21,7 +21,7 @@ class SqlServer(DatabaseServerProcess):
 
     scheme = ""  # URL scheme
     start_timeout_s = 60.0
-    short_timeout_query = "?read_timeout=1"  # URL suffix that sets a short timeout
+    short_timeout_url_suffix = "?read_timeout=1"  # URL suffix that sets a short timeout
 
     def __init__(self, directory: Path, *options: str) -> None:
         self.directory = directory

@@ -16,7 +16,7 @@ from collections.abc import Mapping
 from pathlib import Path
 from typing import Final
 
-LIBRARY_SOURCE: Final = Path(__file__).with_name("failing_calls.c")
+FAULT_INJECTION_LIBRARY_SOURCE: Final = Path(__file__).with_name("failing_calls.c")
 # The calls that can fail and their errno. The C source numbers them in this order.
 ERRNO_BY_SYSCALL: Final[Mapping[str, int]] = {
     "malloc": errno.ENOMEM,
@@ -47,9 +47,9 @@ ERRNO_BY_SYSCALL: Final[Mapping[str, int]] = {
     "sendmmsg": errno.ENOBUFS,
 }
 MAX_PID: Final = 1 << 62  # higher than any PID
-_PID_RANGE: Final = struct.Struct("2q")  # lowest and highest targeted PID
-_FAULT_STRUCT: Final = struct.Struct("5q")  # call, first, times, errno, failure count
-_CALL_COUNTS_STRUCT: Final = struct.Struct(f"{len(ERRNO_BY_SYSCALL) + 2}q")
+_PID_RANGE_STRUCT: Final = struct.Struct("2q")  # lowest and highest targeted PID
+_SYSCALL_FAULT_STRUCT: Final = struct.Struct("5q")  # call, first, times, errno, failure count
+_SYSCALL_COUNTS_STRUCT: Final = struct.Struct(f"{len(ERRNO_BY_SYSCALL) + 2}q")
 
 PidRange = tuple[int, int]  # lowest and highest targeted PID
 
@@ -59,7 +59,9 @@ def build_fault_injection_library(directory: Path) -> Path:
     library = directory / "failing_calls.so"
     order = "-DCALLS=" + ",".join(call.upper() for call in ERRNO_BY_SYSCALL)
     flags = ["-O2", "-Wall", "-Wextra", "-Werror", "-shared", "-fPIC", order]
-    subprocess.run(["cc", *flags, "-o", str(library), str(LIBRARY_SOURCE), "-ldl"], check=True)
+    subprocess.run(
+        ["cc", *flags, "-o", str(library), str(FAULT_INJECTION_LIBRARY_SOURCE), "-ldl"], check=True
+    )
     return library
 
 
@@ -67,7 +69,7 @@ class SyscallFaultInjector:
     """Controller of the system call faults injected into one process tree."""
 
     def __init__(self, path: Path) -> None:
-        size = _PID_RANGE.size + _FAULT_STRUCT.size + _CALL_COUNTS_STRUCT.size
+        size = _PID_RANGE_STRUCT.size + _SYSCALL_FAULT_STRUCT.size + _SYSCALL_COUNTS_STRUCT.size
         self.path = path
         path.write_bytes(bytes(size))
         with path.open("r+b") as file:
@@ -85,43 +87,43 @@ class SyscallFaultInjector:
         """
         self.stop()
         number = list(ERRNO_BY_SYSCALL).index(syscall) + 1 if syscall else 0
-        _FAULT_STRUCT.pack_into(
+        _SYSCALL_FAULT_STRUCT.pack_into(
             self._control_mmap,
-            _PID_RANGE.size,
+            _PID_RANGE_STRUCT.size,
             number,
             first_occurrence,
             times,
             ERRNO_BY_SYSCALL.get(syscall, 0),
             0,
         )
-        _CALL_COUNTS_STRUCT.pack_into(
+        _SYSCALL_COUNTS_STRUCT.pack_into(
             self._control_mmap,
-            _PID_RANGE.size + _FAULT_STRUCT.size,
+            _PID_RANGE_STRUCT.size + _SYSCALL_FAULT_STRUCT.size,
             *bytes(len(ERRNO_BY_SYSCALL) + 2),
         )
 
     def set_target_pids(self, pid_range: PidRange) -> None:
         """Set the range of PIDs of the processes whose system calls are made to fail."""
-        _PID_RANGE.pack_into(self._control_mmap, 0, *pid_range)
+        _PID_RANGE_STRUCT.pack_into(self._control_mmap, 0, *pid_range)
 
     def stop(self) -> None:
         """Stop injecting faults."""
-        _PID_RANGE.pack_into(self._control_mmap, 0, 0, 0)
+        _PID_RANGE_STRUCT.pack_into(self._control_mmap, 0, 0, 0)
 
     @property
-    def call_counts(self) -> dict[str, int]:
+    def syscall_counts(self) -> dict[str, int]:
         """The number of system calls of each kind that the targeted processes made since
         `inject`.
         """
-        counts = _CALL_COUNTS_STRUCT.unpack_from(
-            self._control_mmap, _PID_RANGE.size + _FAULT_STRUCT.size
+        counts = _SYSCALL_COUNTS_STRUCT.unpack_from(
+            self._control_mmap, _PID_RANGE_STRUCT.size + _SYSCALL_FAULT_STRUCT.size
         )
         return dict(zip(ERRNO_BY_SYSCALL, counts[1:-1], strict=True))
 
     @property
-    def failed_call_count(self) -> int:
+    def failed_syscall_count(self) -> int:
         """The number of system calls that were made to fail."""
-        return int(_FAULT_STRUCT.unpack_from(self._control_mmap, _PID_RANGE.size)[4])
+        return int(_SYSCALL_FAULT_STRUCT.unpack_from(self._control_mmap, _PID_RANGE_STRUCT.size)[4])
 
 
 def write_target_pids(path: str, pid_range: PidRange) -> None:
@@ -130,6 +132,6 @@ def write_target_pids(path: str, pid_range: PidRange) -> None:
     """
     file = os.open(path, os.O_RDWR)
     try:
-        os.pwrite(file, _PID_RANGE.pack(*pid_range), 0)
+        os.pwrite(file, _PID_RANGE_STRUCT.pack(*pid_range), 0)
     finally:
         os.close(file)

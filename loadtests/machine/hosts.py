@@ -118,7 +118,7 @@ class SimulatedHost:
             PHONES_NAMESPACE, "link", "set", f"node{self.node_number}", state
         )
 
-    def isolate(self, is_cut: bool) -> None:
+    def set_isolated_from_peers(self, is_cut: bool) -> None:
         """Cut this host off from the other cluster nodes, or reconnect it. The phones can reach it
         in both cases.
         """

@@ -40,8 +40,8 @@ class LinkQuality:
     delay_ms: float = 0.0
 
 
-PERFECT_LINK: Final = LinkQuality()
-CUT_LINK: Final = LinkQuality(loss_fraction=1.0)
+PERFECT_LINK_QUALITY: Final = LinkQuality()
+TOTAL_LOSS_LINK_QUALITY: Final = LinkQuality(loss_fraction=1.0)
 
 
 def link_address(node_number: int) -> str:
@@ -54,9 +54,9 @@ class LossyNodeLinks(NamespaceNetwork):
 
     def __init__(self, nodes: int, seed: int) -> None:
         super().__init__(nodes)
-        self.directions = list(itertools.permutations(self.nodes, 2))
+        self.ordered_node_pairs = list(itertools.permutations(self.nodes, 2))
         self.quality_by_direction: dict[LinkDirection, LinkQuality] = dict.fromkeys(
-            self.directions, PERFECT_LINK
+            self.ordered_node_pairs, PERFECT_LINK_QUALITY
         )
         self.forwarded_packets = self.dropped_packets = 0
         self._random = random.Random(seed)
@@ -100,7 +100,7 @@ class LossyNodeLinks(NamespaceNetwork):
 
     def set_quality_of_all_links(self, quality: LinkQuality) -> None:
         """Set the quality of all links in both directions."""
-        self.quality_by_direction = dict.fromkeys(self.directions, quality)
+        self.quality_by_direction = dict.fromkeys(self.ordered_node_pairs, quality)
 
     def set_quality_between_nodes(self, node_a: int, node_b: int, quality: LinkQuality) -> None:
         """Set the quality of both directions between two nodes."""
@@ -139,7 +139,7 @@ class LossyNodeLinks(NamespaceNetwork):
         return max(0, min(int((self._delayed_packets[0][0] - time.monotonic()) * 1_000), 50))
 
     def _on_packet(self, direction: LinkDirection, packet: bytes) -> None:
-        quality = self.quality_by_direction.get(direction, CUT_LINK)
+        quality = self.quality_by_direction.get(direction, TOTAL_LOSS_LINK_QUALITY)
         if self._random.random() < quality.loss_fraction:
             self.dropped_packets += 1
         elif quality.delay_ms:

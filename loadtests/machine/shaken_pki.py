@@ -56,7 +56,7 @@ def shaken_claims(orig: str, dest: str, iat: float, attest: str = "A") -> dict[s
     return {"attest": attest, "iat": int(iat), "origid": ORIGID, **numbers}
 
 
-def encode_provider_code(code: str) -> x509.UnrecognizedExtension:
+def encode_tn_auth_list(code: str) -> x509.UnrecognizedExtension:
     """Return a TNAuthList with one service provider code."""
     size = len(code)
     der = bytes([0x30, size + 4, 0xA0, size + 2, 0x16, size]) + code.encode()
@@ -110,7 +110,7 @@ def issue_signer_certificate(
     policies = x509.CertificatePolicies([x509.PolicyInformation(SHAKEN_POLICY_OID, None)])
     extensions = (x509.BasicConstraints(False, None), build_key_usage(False), policies)
     return issue_certificate(
-        f"SHAKEN {code}", issuer, *extensions, encode_provider_code(code), **options
+        f"SHAKEN {code}", issuer, *extensions, encode_tn_auth_list(code), **options
     )
 
 

@@ -14,7 +14,7 @@ FILLER_FILE_NAME: Final = "filler"
 FILL_CHUNK_BYTES: Final = (1 << 20, 1 << 12)
 
 
-def may_mount() -> bool:
+def can_mount_filesystems() -> bool:
     """Return True if this process may mount a file system."""
     return os.geteuid() == 0
 

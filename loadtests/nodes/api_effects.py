@@ -37,8 +37,8 @@ async def on_request(request):
     else:
         request.reply(404)
 """
-ALICE: Final = "alice@example.com"
-DID: Final = "+12125550100"
+ALICE_AOR: Final = "alice@example.com"
+DID_PHONE_NUMBER: Final = "+12125550100"
 
 Address = tuple[str, int]
 
@@ -60,7 +60,8 @@ class ApiEffectsScenario:
 
     def __init__(self, api: ApiClient, nodes: Sequence[Address]) -> None:
         self.api, self.nodes = api, nodes
-        self.peer_delays_s: list[float] = []  # seconds from each response to its effect on a peer
+        # seconds from each response to its effect on a peer
+        self.propagation_delays_s: list[float] = []
         self._exit_stack = ExitStack()
         names = ("caller", "alice", "bob", "north", "south")
         self.phones = {
@@ -70,31 +71,31 @@ class ApiEffectsScenario:
     def run(self) -> None:
         """Run all steps; raise AssertionError if one has no effect."""
         with self._exit_stack:
-            self._check_users()
-            self._check_domains()
-            self._check_addresses()
-            self._check_aliases()
-            self._check_routes()
+            self._check_user_provisioning()
+            self._check_domain_provisioning()
+            self._check_address_provisioning()
+            self._check_alias_provisioning()
+            self._check_route_provisioning()
             self._check_deleted_user()
 
-    def _check_users(self) -> None:
+    def _check_user_provisioning(self) -> None:
         # caches "no such user"
-        self._expect_on_all_nodes(False, self._can_register, ALICE, "first")
-        self.api.expect(201, "PUT", f"users/{ALICE}", {"password": "first"})
-        self._expect_on_all_nodes(True, self._can_register, ALICE, "first")
-        self.api.expect(200, "PUT", f"users/{ALICE}", {"password": "second"})
-        self._expect_on_all_nodes(False, self._can_register, ALICE, "first")
-        self._expect_on_all_nodes(True, self._can_register, ALICE, "second")
-        self.api.expect(200, "PUT", f"users/{ALICE}", {})
-        self._expect_on_all_nodes(True, self._can_register, ALICE, "second")
+        self._expect_on_all_nodes(False, self._can_register, ALICE_AOR, "first")
+        self.api.expect(201, "PUT", f"users/{ALICE_AOR}", {"password": "first"})
+        self._expect_on_all_nodes(True, self._can_register, ALICE_AOR, "first")
+        self.api.expect(200, "PUT", f"users/{ALICE_AOR}", {"password": "second"})
+        self._expect_on_all_nodes(False, self._can_register, ALICE_AOR, "first")
+        self._expect_on_all_nodes(True, self._can_register, ALICE_AOR, "second")
+        self.api.expect(200, "PUT", f"users/{ALICE_AOR}", {})
+        self._expect_on_all_nodes(True, self._can_register, ALICE_AOR, "second")
         ha1 = hashlib.md5(b"alice:example.com:third").hexdigest()
-        users = [{"id": ALICE, "ha1": ha1}, {"id": "bob@example.com", "password": "bob's"}]
+        users = [{"id": ALICE_AOR, "ha1": ha1}, {"id": "bob@example.com", "password": "bob's"}]
         self.api.expect(200, "PATCH", "users", {"put": users})
-        self._expect_on_all_nodes(False, self._can_register, ALICE, "second")
-        self._expect_on_all_nodes(True, self._can_register, ALICE, "third")
+        self._expect_on_all_nodes(False, self._can_register, ALICE_AOR, "second")
+        self._expect_on_all_nodes(True, self._can_register, ALICE_AOR, "third")
         self._expect_on_all_nodes(True, self._can_register, "bob@example.com", "bob's")
 
-    def _check_domains(self) -> None:
+    def _check_domain_provisioning(self) -> None:
         self.api.expect(201, "PUT", "users/bob@example.net", {"password": "tenant"})
         self._expect_on_all_nodes(421, self._register, "bob@example.net", "tenant")
         self.api.expect(201, "PUT", "domains/example.net", {})
@@ -102,7 +103,7 @@ class ApiEffectsScenario:
         self.api.expect(204, "DELETE", "domains/example.net")
         self._expect_on_all_nodes(421, self._register, "bob@example.net", "tenant")
 
-    def _check_addresses(self) -> None:
+    def _check_address_provisioning(self) -> None:
         self._expect_on_all_nodes("403", self._call, "nobody")
         self.api.expect(201, "PUT", "addresses/7", {"addresses": [{"ip": "127.0.0.0/8"}]})
         self._expect_on_all_nodes("404", self._call, "nobody")
@@ -112,19 +113,19 @@ class ApiEffectsScenario:
         self.api.expect(200, "PATCH", "addresses", {"put": [group]})
         self._expect_on_all_nodes("404", self._call, "nobody")
 
-    def _check_aliases(self) -> None:
-        path = f"aliases/{DID}@example.com"
-        self._expect_on_all_nodes("404", self._call, DID)
+    def _check_alias_provisioning(self) -> None:
+        path = f"aliases/{DID_PHONE_NUMBER}@example.com"
+        self._expect_on_all_nodes("404", self._call, DID_PHONE_NUMBER)
         self.api.expect(201, "PUT", path, {"user": "bob@example.com"})
-        self._expect_on_all_nodes("bob got bob", self._call, DID)
+        self._expect_on_all_nodes("bob got bob", self._call, DID_PHONE_NUMBER)
         self.api.expect(204, "DELETE", path)
-        self._expect_on_all_nodes("404", self._call, DID)
+        self._expect_on_all_nodes("404", self._call, DID_PHONE_NUMBER)
         self.api.expect(201, "PUT", path, {"user": "bob@example.com"})
-        self._expect_on_all_nodes("bob got bob", self._call, DID)
-        self.api.expect(200, "PUT", path, {"user": ALICE})
-        self._expect_on_all_nodes("alice got alice", self._call, DID)
+        self._expect_on_all_nodes("bob got bob", self._call, DID_PHONE_NUMBER)
+        self.api.expect(200, "PUT", path, {"user": ALICE_AOR})
+        self._expect_on_all_nodes("alice got alice", self._call, DID_PHONE_NUMBER)
 
-    def _check_routes(self) -> None:
+    def _check_route_provisioning(self) -> None:
         north, south = (f"sip:{self.phones[name].address}" for name in ("north", "south"))
         gateways = [{"id": "north", "address": north}, {"id": "south", "address": south}]
         self.api.expect(200, "PATCH", "gateways", {"put": gateways})
@@ -147,10 +148,10 @@ class ApiEffectsScenario:
         self._expect_on_all_nodes("404", self._call, "sip:bob@example.net")
         self._expect_on_all_nodes("bob got bob", self._call, "bob")
         self._expect_on_all_nodes("alice got alice", self._call, "alice")
-        self.api.expect(204, "DELETE", f"users/{ALICE}")
-        self._expect_on_all_nodes(False, self._can_register, ALICE, "third")
+        self.api.expect(204, "DELETE", f"users/{ALICE_AOR}")
+        self._expect_on_all_nodes(False, self._can_register, ALICE_AOR, "third")
         self._expect_on_all_nodes("404", self._call, "alice")
-        self._expect_on_all_nodes("404", self._call, DID)
+        self._expect_on_all_nodes("404", self._call, DID_PHONE_NUMBER)
 
     def _expect_on_all_nodes(
         self, expected: object, probe: Callable[..., object], *values: str
@@ -167,7 +168,7 @@ class ApiEffectsScenario:
                 values,
                 expected,
             )
-            self.peer_delays_s.append(time.monotonic() - started)
+            self.propagation_delays_s.append(time.monotonic() - started)
 
     def _can_register(self, node: Address, aor: str, password: str) -> bool:
         status = self._register(node, aor, password)

@@ -22,16 +22,16 @@ from proxy.dialog.clock_steps import SteadyClock
 from proxy.features.lookups.http_lookup import HttpLookupRequest, encode_http_result
 from proxy.features.lookups.typed_columns import column_to_typed_field
 from proxy.features.media.bencode import bencode_dumps, bencode_loads
-from proxy.shm.changes import MAX_READERS
+from proxy.shm.changes import MAX_RING_READERS
 from proxy.sip.address import Address
 from proxy.sip.message import parse
 from proxy.storage import queries
 from workers.runtime.child import ChildProcessContext
 from workers.runtime.internal_messages import InternalMessage, send_internal_message
 from workers.runtime.log_levels import SharedLogLevels
-from workers.runtime.logs import Log, LogStyle
+from workers.runtime.logs import Log, LoggerSettings
 from workers.runtime.mailbox import Mailbox
-from workers.runtime.revision import ConfigRevisionBoard
+from workers.runtime.revision import SharedConfigReloadState
 from workers.settings.file import load_config
 from workers.settings.policy_script import compile_script
 from workers.tables.runtime_dir import prepare_runtime_dir
@@ -45,7 +45,7 @@ from workers.udp import event_loop, process
 DIALOG_CAPACITY: Final = 256
 AUTH_SETTINGS: Final = "cache_ttl = 86_400\nstale_seconds = 86_400\n"  # outlasts all waves
 UNUSED_CARRIER_ADDRESS: Final = "127.0.9.251:5060"  # for calls to phones
-WORKER_PROCESS_ROW, TIMEKEEPER_PROCESS_ROW = 1, 2  # in the process table
+WORKER_PROCESS_TABLE_INDEX, TIMEKEEPER_PROCESS_TABLE_INDEX = 1, 2  # in the process table
 
 
 class CallKind(NamedTuple):
@@ -87,7 +87,7 @@ class NodeBenchmark(WorkerBenchmark):
         config = load_config(self._write_config(directory, has_media=operation == "media"))
         prepare_runtime_dir(config.node.runtime_dir)
         levels = SharedLogLevels("warning")
-        log = Log(LogStyle("counted", 0, False), levels, lambda line: bool(os.write(2, line)))
+        log = Log(LoggerSettings("counted", 0, False), levels, lambda line: bool(os.write(2, line)))
         tables = open_shared_tables(config, log)
         if tables.dialogs is not None:  # or the fake clocks would count as a step of the real one
             SteadyClock(tables.dialogs).start(counted_worker.WALL_MS, 0)
@@ -95,27 +95,31 @@ class NodeBenchmark(WorkerBenchmark):
         shared = {
             **dict.fromkeys(("stream_tables", "clusterer_mailbox")),
             "lookups_mailbox": self.lookups,
-            **dict.fromkeys(("stop_fd", "parent_fd", "wakeup_fd"), bell),
+            **dict.fromkeys(("stop_fd", "supervisor_liveness_fd", "wakeup_fd"), bell),
             "config": config,
             "tables": tables,
             "log": log,
             "log_levels": levels,
             "index": 0,
-            "is_first_of_role": True,
-            "draining_listener_maps": {},
-            "previous_heartbeat_at": 1.0,
+            "is_first_process_of_role": True,
+            "listener_ids_by_draining_worker": {},
+            "predecessor_last_heartbeat_at": 1.0,
             "inbox_eventfds": [bell] * len(tables.inboxes),
-            "reader_eventfds": [bell] * MAX_READERS,
+            "change_reader_eventfds": [bell] * MAX_RING_READERS,
             "sockets": [[self.server.fileno()]],
-            "neighbour_sockets": [[]],
+            "next_worker_sockets": [[]],
             "listeners": [Address.parse(b"127.0.0.1", self.server.getsockname()[1])],
             "secret": bytes(32),
-            "revision_board": ConfigRevisionBoard(),
+            "config_reload_state": SharedConfigReloadState(),
             "policy_bytecode": compile_script(config.routing.script),
         }
-        self.child = ChildProcessContext(lambda: None, process_row=WORKER_PROCESS_ROW, **shared)
+        self.child = ChildProcessContext(
+            lambda: None, process_row=WORKER_PROCESS_TABLE_INDEX, **shared
+        )
         self.udp = process.UdpWorker(self.child)
-        timekeeper = ChildProcessContext(lambda: None, process_row=TIMEKEEPER_PROCESS_ROW, **shared)
+        timekeeper = ChildProcessContext(
+            lambda: None, process_row=TIMEKEEPER_PROCESS_TABLE_INDEX, **shared
+        )
         self.history = EventHistoryWriter(timekeeper)
         self.dialogs = DialogMaintenance(timekeeper, self.history)
         self.udp.loop.sockets_being_read = self.udp.loop.sockets
@@ -148,7 +152,8 @@ class NodeBenchmark(WorkerBenchmark):
             '[node]\ndomains = ["example.com", "example.net"]\nruntime_dir = "var"\n'
             f'[listen]\nudp = ["{self.server_hostport}"]\n[workers]\n'
             'udp = 1\n[routing]\nscript = "routing.py"\n'
-            f"[registrar]\nmax_expires = {counted_worker.EXPIRES_S}\n[location]\ncapacity = 1_000\n"
+            f"[registrar]\nmax_expires = {counted_worker.REGISTER_EXPIRES_S}\n"
+            "[location]\ncapacity = 1_000\n"
             f'[storage]\nurls = ["sqlite:///{directory}/unused.db"]\n{sections}'
         )
         return path
@@ -160,7 +165,7 @@ class NodeBenchmark(WorkerBenchmark):
             self.advance_clocks(1.0)
         # From here on, these would run once per wave instead of once per thousands of calls.
         self.loop.once_per_second_tasks.clear()
-        self.loop.timeout_checks.clear()
+        self.loop.timeout_check_callbacks.clear()
         if self.kind.dialled_prefix != SUBSCRIBER_PREFIX:
             return
         users = [f"{SUBSCRIBER_PREFIX}{i}" for i in range(self.batch_size)]
@@ -176,7 +181,8 @@ class NodeBenchmark(WorkerBenchmark):
 
     def _register(self, user: str, cseq: int, authorization: str = "") -> str:
         contact = (
-            f"Contact: <sip:{user}@{self.callee_hostport}>;expires={counted_worker.EXPIRES_S}\r\n"
+            "Contact: "
+            f"<sip:{user}@{self.callee_hostport}>;expires={counted_worker.REGISTER_EXPIRES_S}\r\n"
         )
         return self.build_request(
             *("REGISTER", "sip:example.com", user, f"<sip:{user}@example.com>"),
@@ -227,19 +233,19 @@ class NodeBenchmark(WorkerBenchmark):
             "INVITE", uri, call, f"<{uri}>", cseq=cseq, user=user, headers=headers, body=SDP
         )
 
-    def run_counted_iteration(self) -> None:
+    def run_profiled_loop_iteration(self) -> None:
         """Run the worker's event loop and count its instructions, until no database query or
         rtpengine command is pending.
         """
-        super().run_counted_iteration()
+        super().run_profiled_loop_iteration()
         while self._respond_to_queries() or self._respond_to_http_lookups():
-            super().run_counted_iteration()
+            super().run_profiled_loop_iteration()
         while self._respond_to_rtpengine():
-            self.counter.send_client_request(ValgrindCounter.TOGGLE)
+            self.valgrind_counter.send_client_request(ValgrindCounter.TOGGLE_COLLECT_REQUEST)
             for read_responses in self.loop.read_handler_by_fd.values():
                 read_responses()
             self.loop.run_iteration()
-            self.counter.send_client_request(ValgrindCounter.TOGGLE)
+            self.valgrind_counter.send_client_request(ValgrindCounter.TOGGLE_COLLECT_REQUEST)
 
     def _respond_to_queries(self) -> bool:
         """Answer the worker's database queries; return True if there were any."""
@@ -290,18 +296,18 @@ class NodeBenchmark(WorkerBenchmark):
         before = self._count_cdrs()
         self._run_timekeeper()
         if not self.loop.inbox.is_empty:  # the worker is asked to delete the media sessions first
-            self.run_counted_iteration()
-            self.advance_clocks(counted_worker.STATE_EXPIRY_S)
+            self.run_profiled_loop_iteration()
+            self.advance_clocks(counted_worker.TRANSACTION_EXPIRY_WAIT_S)
             self._run_timekeeper()
         if (written := self._count_cdrs() - before) != self.batch_size:
             raise SystemExit(f"{written} CDRs were written for {self.batch_size} calls")
 
     def _run_timekeeper(self) -> None:
         wall_ms = event_loop.time.time_ns() // 1_000_000  # type: ignore[attr-defined]
-        self.counter.send_client_request(ValgrindCounter.TOGGLE)
+        self.valgrind_counter.send_client_request(ValgrindCounter.TOGGLE_COLLECT_REQUEST)
         self.history.tick(self.now, wall_ms)
         self.dialogs.tick(self.now, wall_ms)
-        self.counter.send_client_request(ValgrindCounter.TOGGLE)
+        self.valgrind_counter.send_client_request(ValgrindCounter.TOGGLE_COLLECT_REQUEST)
 
     def close(self) -> None:
         """Close all sockets."""
@@ -312,7 +318,7 @@ class NodeBenchmark(WorkerBenchmark):
         return self.cdr_file.read_bytes().count(b"\n") if self.cdr_file.exists() else 0
 
 
-def _result_rows_for_query(query: queries.StorageQuery, gateway: str) -> list[queries.Fields]:
+def _result_rows_for_query(query: queries.StorageQuery, gateway: str) -> list[queries.FieldValues]:
     """Return the rows with which the storage process would answer a query."""
     if query.kind == queries.QueryKind.SUBSCRIBER:
         user = query.fields[0] or b""

@@ -20,14 +20,18 @@ from typing import Any, Final
 from loadtests.machine.certificates import generate_certificate
 from loadtests.nodes import counted_worker
 from loadtests.nodes.counted_node import CALL_KINDS_BY_OPERATION, NodeBenchmark
-from loadtests.nodes.counted_worker import STATE_EXPIRY_S, ValgrindCounter, WorkerBenchmark
+from loadtests.nodes.counted_worker import (
+    TRANSACTION_EXPIRY_WAIT_S,
+    ValgrindCounter,
+    WorkerBenchmark,
+)
 from loadtests.phones.streaming import (
     OPERATION_BY_MODE,
     StreamPhone,
     insecure_tls_context,
     register_all_phones,
 )
-from proxy.constants import FIRST_STREAM_LISTENER, TCP, TLS
+from proxy.constants import FIRST_STREAM_LISTENER_ID, TCP, TLS
 from proxy.core.local_names import ServerIdentity
 from proxy.shm.flows import FlowTable, FlowTables
 from proxy.streams.admission import ConnectionAdmission, StreamLimits
@@ -45,7 +49,7 @@ from workers.udp import event_loop as worker_loop
 from workers.udp.stream_sender import StreamSender
 
 WARMUP_BATCHES: Final = 2  # waves that warm the caches before counting starts
-LARGE_LIMIT: Final = 1 << 20
+UNREACHABLY_HIGH_CAPACITY: Final = 1 << 20
 
 
 class LoopDrivingSocket:
@@ -77,15 +81,15 @@ class StreamBenchmark(WorkerBenchmark):
         sock = open_listening_socket(transport, Endpoint("127.0.0.1", 0))
         self.port = sock.getsockname()[1]
         endpoint = Endpoint("127.0.0.1", self.port)
-        self.listener = StreamListener(FIRST_STREAM_LISTENER, transport, endpoint, sock)
-        flows, self.mailbox = FlowTable.create(0, 7), Mailbox.open(LARGE_LIMIT)
+        self.listener = StreamListener(FIRST_STREAM_LISTENER_ID, transport, endpoint, sock)
+        flows, self.mailbox = FlowTable.create(0, 7), Mailbox.open(UNREACHABLY_HIGH_CAPACITY)
         flows.reset()
         worker = self.loop.worker
         worker.identity = ServerIdentity(
             [address(self.server_hostport)], (b"example.com",), (self.listener.address,)
         )
-        worker.flows = FlowTables([flows])
-        streams: Any = SimpleNamespace(flow_tables=worker.flows, mailboxes=[self.mailbox])
+        worker.flow_tables = FlowTables([flows])
+        streams: Any = SimpleNamespace(flow_tables=worker.flow_tables, mailboxes=[self.mailbox])
         self.loop.stream_sender = StreamSender(streams)
         self.streams = self._create_streams_loop(directory, flows)
         self.streams.set_accepting(True)
@@ -108,12 +112,12 @@ class StreamBenchmark(WorkerBenchmark):
         )
         silent: Any = SimpleNamespace(debug=lambda *_, **__: None)
         bounds = StreamLimits(
-            LARGE_LIMIT,
-            LARGE_LIMIT,
-            LARGE_LIMIT,
+            UNREACHABLY_HIGH_CAPACITY,
+            UNREACHABLY_HIGH_CAPACITY,
+            UNREACHABLY_HIGH_CAPACITY,
             lambda _: True,
-            LARGE_LIMIT,
-            LARGE_LIMIT,
+            UNREACHABLY_HIGH_CAPACITY,
+            UNREACHABLY_HIGH_CAPACITY,
             600.0,
             213.0,
         )
@@ -137,11 +141,11 @@ class StreamBenchmark(WorkerBenchmark):
         """Run one iteration of the event loops of the TCP/TLS process and of the worker, and count
         their instructions.
         """
-        self.counter.send_client_request(ValgrindCounter.TOGGLE)
+        self.valgrind_counter.send_client_request(ValgrindCounter.TOGGLE_COLLECT_REQUEST)
         self.streams.run_iteration(self.streams.wait_for_events(0.0))
         self.loop.wait_for_events(lambda *_: [])
         self.loop.run_iteration()
-        self.counter.send_client_request(ValgrindCounter.TOGGLE)
+        self.valgrind_counter.send_client_request(ValgrindCounter.TOGGLE_COLLECT_REQUEST)
 
     def connect_new_phone(self) -> StreamPhone:
         """Return a new connected phone."""
@@ -187,13 +191,15 @@ def run_batches(benchmark: StreamBenchmark, mode: str, batch_count: int) -> None
     register_all_phones(phones)
     for index in range(batch_count + WARMUP_BATCHES):
         if index == WARMUP_BATCHES:
-            benchmark.counter.send_client_request(ValgrindCounter.START)
+            benchmark.valgrind_counter.send_client_request(
+                ValgrindCounter.START_INSTRUMENTATION_REQUEST
+            )
         OPERATION_BY_MODE[mode](phones)
         for _ in range(3):  # same as in `WorkerBenchmark.run_call_batch`
-            benchmark.advance_clocks(STATE_EXPIRY_S if mode == "call" else 0.6)
+            benchmark.advance_clocks(TRANSACTION_EXPIRY_WAIT_S if mode == "call" else 0.6)
             benchmark.run_event_loops_once()
-    benchmark.counter.send_client_request(ValgrindCounter.DUMP)
-    benchmark.counter.send_client_request(ValgrindCounter.STOP)
+    benchmark.valgrind_counter.send_client_request(ValgrindCounter.DUMP_STATS_REQUEST)
+    benchmark.valgrind_counter.send_client_request(ValgrindCounter.STOP_INSTRUMENTATION_REQUEST)
     for phone in phones:
         phone.sock.close()
 

@@ -24,15 +24,15 @@ from workers.settings.policy_script import RoutingScript, load_policy
 from workers.settings.routing import DEFAULT_SCRIPT
 from workers.settings.sections import Config
 from workers.settings.storage import DialogSettings
-from workers.system.wakeups import ChangeRingReaders
+from workers.system.wakeups import ChangeRingReaderWaker
 from workers.testing import policy_kit
 from workers.testing.fake_worker import WALL_MS, FakeWorker
 from workers.udp import event_loop, loop_io
 from workers.udp.datagrams import DatagramSocket
 from workers.udp.dispatch import CallDispatcher
 
-STATE_EXPIRY_S: Final = 34.0  # slightly more than 64*T1
-EXPIRES_S: Final = 86_400  # longer than all waves of calls together
+TRANSACTION_EXPIRY_WAIT_S: Final = 34.0  # slightly more than 64*T1
+REGISTER_EXPIRES_S: Final = 86_400  # longer than all waves of calls together
 SDP: Final = (
     "v=0\r\no=- 1 1 IN IP4 127.0.0.1\r\ns=-\r\nc=IN IP4 127.0.0.1\r\nt=0 0\r\n"
     "m=audio 49170 RTP/AVP 0 8 101\r\na=rtpmap:0 PCMU/8000\r\na=rtpmap:8 PCMA/8000\r\n"
@@ -44,7 +44,7 @@ REGISTER_TEMPLATE_BY_VENDOR: Final = {  # REGISTER template per phone vendor
 }
 PRIVATE_ADDRESS: Final = "192.168.1.17:5062"  # the phone's private address behind NAT
 # headers copied into a response
-COPIED_HEADERS_PATTERN: Final = re.compile("Via|Record-Route|From|To|Call-ID|CSeq")
+HEADERS_TO_ECHO_PATTERN: Final = re.compile("Via|Record-Route|From|To|Call-ID|CSeq")
 
 
 TOPOLOGY_HIDING_ACTIONS: Final = {  # call type -> what the policy does before routing
@@ -63,7 +63,12 @@ NON_CALL_OPERATIONS: Final = (
 class ValgrindCounter:
     """Valgrind client requests, which are no-ops outside Valgrind."""
 
-    TOGGLE, DUMP, START, STOP = 2, 3, 4, 5
+    (
+        TOGGLE_COLLECT_REQUEST,
+        DUMP_STATS_REQUEST,
+        START_INSTRUMENTATION_REQUEST,
+        STOP_INSTRUMENTATION_REQUEST,
+    ) = 2, 3, 4, 5
     _CLIENT_REQUEST_MACHINE_CODE = "4889f831d248c1c70348c1c70d48c1c73d48c1c7334887db4889d0c3"
 
     def __init__(self) -> None:
@@ -73,8 +78,13 @@ class ValgrindCounter:
         self._executable_memory.write(bytes.fromhex(self._CLIENT_REQUEST_MACHINE_CODE))
         at = ctypes.addressof(ctypes.c_char.from_buffer(self._executable_memory))
         self._client_request_function = ctypes.CFUNCTYPE(ctypes.c_long, ctypes.c_void_p)(at)
-        self._dump_name = ctypes.create_string_buffer(b"")  # dump name
-        requests = (self.TOGGLE, self.DUMP, self.START, self.STOP)
+        self._profile_dump_name = ctypes.create_string_buffer(b"")  # dump name
+        requests = (
+            self.TOGGLE_COLLECT_REQUEST,
+            self.DUMP_STATS_REQUEST,
+            self.START_INSTRUMENTATION_REQUEST,
+            self.STOP_INSTRUMENTATION_REQUEST,
+        )
         # Built in advance, because everything after the call that starts counting is counted.
         self._request_arguments = {item: self._build_request_arguments(item) for item in requests}
         self._argument_addresses = {
@@ -82,18 +92,18 @@ class ValgrindCounter:
         }
 
     def _build_request_arguments(self, request: int) -> ctypes.Array[ctypes.c_long]:
-        return (ctypes.c_long * 6)(0x43540000 + request, ctypes.addressof(self._dump_name))
+        return (ctypes.c_long * 6)(0x43540000 + request, ctypes.addressof(self._profile_dump_name))
 
     def send_client_request(self, request: int) -> None:
         """Send a client request to Valgrind: toggle, dump, start or stop counting."""
         self._client_request_function(self._argument_addresses[request])
 
 
-class UnusedResolver:
+class StubDnsResolver:
     """A DNS resolver stub that is never queried."""
 
     active_lookups: Final[dict[int, Any]] = {}
-    lookups_by_query: Final[dict[int, Any]] = {}
+    waiting_lookups_by_dns_query: Final[dict[int, Any]] = {}
 
 
 class WorkerBenchmark:
@@ -102,7 +112,7 @@ class WorkerBenchmark:
     hosts = ("127.0.0.1", "127.0.0.1", "127.0.0.1")  # of the server, the phone and the callee
 
     def __init__(self, directory: Path, operation: str, batch_size: int) -> None:
-        self.counter, self.batch_size, self.now = ValgrindCounter(), batch_size, 1_000.0
+        self.valgrind_counter, self.batch_size, self.now = ValgrindCounter(), batch_size, 1_000.0
         self.server, self.phone, self.callee = map(open_socket, self.hosts)
         names = [sock.getsockname() for sock in (self.server, self.phone, self.callee)]
         self.server_hostport, self.caller_hostport, self.callee_hostport = (
@@ -126,7 +136,7 @@ class WorkerBenchmark:
             *(directory, policy, (self.server_hostport,)),
             capacity=100_000,
             dialogs=dialogs,
-            max_expires=EXPIRES_S,
+            max_expires=REGISTER_EXPIRES_S,
         )
         if operation == "digest" or operation in REGISTER_TEMPLATE_BY_VENDOR:
             users = policy_kit.FakeUsers({f"u{i}": "secret" for i in range(self.batch_size)})
@@ -137,7 +147,7 @@ class WorkerBenchmark:
         shards = ShardTable.create(None, 1)
         dispatch = CallDispatcher(0, shards, [inbox], [wake], worker.worker.counters)
         sockets = [DatagramSocket(self.server.fileno(), 0)]
-        readers = ChangeRingReaders(ring, [])
+        readers = ChangeRingReaderWaker(ring, [])
         loop = event_loop.WorkerEventLoop(
             worker.core,
             sockets,
@@ -145,7 +155,7 @@ class WorkerBenchmark:
             inbox,
             wake,
             readers,
-            UnusedResolver(),
+            StubDnsResolver(),
             loop_io.Poller(select.epoll()),
         )
         loop.sockets_being_read = loop.sockets
@@ -162,9 +172,9 @@ class WorkerBenchmark:
         clock = {name: itertools.repeat(value).__next__ for name, value in read.items()}
         event_loop.time = loop_io.time = type("Clock", (), clock)  # type: ignore[attr-defined]
         if seconds > 1:
-            self.counter.send_client_request(ValgrindCounter.TOGGLE)
+            self.valgrind_counter.send_client_request(ValgrindCounter.TOGGLE_COLLECT_REQUEST)
             self.loop.run_timers(self.now)
-            self.counter.send_client_request(ValgrindCounter.TOGGLE)
+            self.valgrind_counter.send_client_request(ValgrindCounter.TOGGLE_COLLECT_REQUEST)
             self.loop.last_iteration_at = self.now
 
     def exchange_datagrams(
@@ -173,14 +183,14 @@ class WorkerBenchmark:
         """Send datagrams, run one loop iteration, and return what caller and callee received."""
         for text in datagrams:
             sender.sendto(text.encode(), self.server.getsockname())
-        self.run_counted_iteration()
+        self.run_profiled_loop_iteration()
         return _read_pending_datagrams(self.phone), _read_pending_datagrams(self.callee)
 
-    def run_counted_iteration(self) -> None:
+    def run_profiled_loop_iteration(self) -> None:
         """Run one iteration of the worker's event loop, and count its instructions."""
-        self.counter.send_client_request(ValgrindCounter.TOGGLE)
+        self.valgrind_counter.send_client_request(ValgrindCounter.TOGGLE_COLLECT_REQUEST)
         self.loop.run_iteration()
-        self.counter.send_client_request(ValgrindCounter.TOGGLE)
+        self.valgrind_counter.send_client_request(ValgrindCounter.TOGGLE_COLLECT_REQUEST)
 
     def close(self) -> None:
         """Close all sockets."""
@@ -241,14 +251,14 @@ class WorkerBenchmark:
                 user=f"u{i}",
                 headers="Contact: "
                 f"<sip:u{i}@{contact_hostport or self.caller_hostport};transport=udp>"
-                f";expires={EXPIRES_S}\r\n"
+                f";expires={REGISTER_EXPIRES_S}\r\n"
                 f"Allow: INVITE, ACK, BYE, CANCEL, OPTIONS, NOTIFY\r\n{authorization(i)}",
             )
             for i in range(self.batch_size)
         ]
         return self.exchange_datagrams(sent, self.phone)[0]
 
-    def register_as_vendor(
+    def register_in_vendor_format(
         self, vendor: str, cseq: int, authorization: Callable[[int], str] = lambda i: ""
     ) -> list[str]:
         """Send a batch of REGISTERs from behind NAT in one vendor's format; return the
@@ -319,7 +329,7 @@ class WorkerBenchmark:
     def expire_calls(self) -> None:
         """Advance time until the state of all ended calls has expired."""
         for _ in range(3):  # 64*T1, plus the timers started at that point
-            self.advance_clocks(STATE_EXPIRY_S)
+            self.advance_clocks(TRANSACTION_EXPIRY_WAIT_S)
 
     def _build_in_dialog_request(self, answer: str, method: str) -> str:
         call = re.findall("c17f3-([^@]+)", answer)[0]
@@ -368,7 +378,7 @@ def header_value(message: str, name: str) -> str:
 
 def _build_response(request: str, status: str, to_tag_param: str = "", body: str = "") -> str:
     """Build the callee's response; `to_tag_param` is appended to the To header."""
-    lines = [line for line in request.split("\r\n") if COPIED_HEADERS_PATTERN.match(line)]
+    lines = [line for line in request.split("\r\n") if HEADERS_TO_ECHO_PATTERN.match(line)]
     copied_lines = [line + (to_tag_param if line.startswith("To:") else "") for line in lines]
     copied_lines += ["Content-Type: application/sdp"] if body else []
     return "\r\n".join(
@@ -384,7 +394,7 @@ def run_batches(
     uri, register = "sip:example.com", benchmark.send_register_batch
     if operation in REGISTER_TEMPLATE_BY_VENDOR:
         uri = REGISTER_TEMPLATE_BY_VENDOR[operation].split()[1].replace("@DOMAIN@", "example.com")
-        register = partial(benchmark.register_as_vendor, operation)
+        register = partial(benchmark.register_in_vendor_format, operation)
     if calls:
         benchmark.prepare_calls()
     responses = [] if calls else register(1)
@@ -402,7 +412,9 @@ def run_batches(
 
     for batch_number in range(batch_count + warmup_batch_count):
         if batch_number == warmup_batch_count:
-            benchmark.counter.send_client_request(ValgrindCounter.START)
+            benchmark.valgrind_counter.send_client_request(
+                ValgrindCounter.START_INSTRUMENTATION_REQUEST
+            )
         if calls:
             completed = benchmark.run_call_batch(batch_number)
         elif operation == "options":
@@ -419,5 +431,5 @@ def run_batches(
             raise SystemExit(
                 f"{operation}: {done} of {benchmark.batch_size} came to their right end"
             )
-    benchmark.counter.send_client_request(ValgrindCounter.DUMP)
-    benchmark.counter.send_client_request(ValgrindCounter.STOP)
+    benchmark.valgrind_counter.send_client_request(ValgrindCounter.DUMP_STATS_REQUEST)
+    benchmark.valgrind_counter.send_client_request(ValgrindCounter.STOP_INSTRUMENTATION_REQUEST)

@@ -58,12 +58,16 @@ class FaultInjectionNode(Sipherd):
     """A sipherd cluster node in its own network namespace."""
 
     def __init__(
-        self, links: LossyNodeLinks, directory: Path, node_number: int, clock_shift_library: Path
+        self,
+        lossy_links: LossyNodeLinks,
+        directory: Path,
+        node_number: int,
+        clock_shift_library: Path,
     ) -> None:
         directory.mkdir()
         super().__init__(directory, port=5060)
-        self.links, self.node_number, self.clock_shift_library = (
-            links,
+        self.lossy_links, self.node_number, self.clock_shift_library = (
+            lossy_links,
             node_number,
             clock_shift_library,
         )
@@ -98,7 +102,7 @@ class FaultInjectionNode(Sipherd):
             f"LD_PRELOAD={self.clock_shift_library}",
             f"CLOCK_SHIFT_FILE={self.clock_shift_file}",
         ]
-        return self.links.command_in_namespace(
+        return self.lossy_links.command_in_namespace(
             self.node_number, ["env", *clock, *super().command()]
         )
 

@@ -11,10 +11,15 @@ from contextlib import suppress
 from dataclasses import dataclass
 from typing import Final
 
-from loadtests.machine.lossy_links import CUT_LINK, PERFECT_LINK, LinkQuality, LossyNodeLinks
+from loadtests.machine.lossy_links import (
+    PERFECT_LINK_QUALITY,
+    TOTAL_LOSS_LINK_QUALITY,
+    LinkQuality,
+    LossyNodeLinks,
+)
 from loadtests.nodes.fault_nodes import FaultInjectionNode
 
-Fault = Callable[[LossyNodeLinks, list[FaultInjectionNode], float], None]
+FaultInjectionFunction = Callable[[LossyNodeLinks, list[FaultInjectionNode], float], None]
 CLOCK_SKEW_MS: Final = 300_000
 WORKER_REPLACEMENT_WAIT_S: Final = 13.0  # hang_seconds plus a margin
 KILL_INTERVAL_S: Final = 0.7
@@ -27,19 +32,20 @@ class ClusterFaultScenario:
     name: str
     node_count: int
     description: str
-    fault: Fault
+    inject_fault: FaultInjectionFunction
     phones_use_any_node: bool = True  # phones use any node; if False, each sticks to one node
     settings: str = ""  # extra [cluster] settings
-    phones_stop_early: bool = False  # phones stop sending for good before the fault ends
+    # phones stop sending for good before the fault ends
+    phones_stop_before_fault_ends: bool = False
 
 
-def make_packet_loss_fault(loss_fraction: float, delay_ms: float = 0.0) -> Fault:
+def make_packet_loss_fault(loss_fraction: float, delay_ms: float = 0.0) -> FaultInjectionFunction:
     """Return a fault in which all links lose this fraction of their packets."""
 
     def fault(links: LossyNodeLinks, _nodes: list[FaultInjectionNode], seconds: float) -> None:
         links.set_quality_of_all_links(LinkQuality(loss_fraction, delay_ms))
         time.sleep(seconds)
-        links.set_quality_of_all_links(PERFECT_LINK)
+        links.set_quality_of_all_links(PERFECT_LINK_QUALITY)
 
     return fault
 
@@ -48,9 +54,9 @@ def cut_link_one_way(
     links: LossyNodeLinks, _nodes: list[FaultInjectionNode], seconds: float
 ) -> None:
     """Drop all packets from node 1 to node 2, but not the other way."""
-    links.set_one_way_quality(1, 2, CUT_LINK)
+    links.set_one_way_quality(1, 2, TOTAL_LOSS_LINK_QUALITY)
     time.sleep(seconds)
-    links.set_quality_of_all_links(PERFECT_LINK)
+    links.set_quality_of_all_links(PERFECT_LINK_QUALITY)
 
 
 def partition_first_node(
@@ -58,18 +64,18 @@ def partition_first_node(
 ) -> None:
     """Partition node 1 from all other nodes."""
     for node in nodes[1:]:
-        links.set_quality_between_nodes(1, node.node_number, CUT_LINK)
+        links.set_quality_between_nodes(1, node.node_number, TOTAL_LOSS_LINK_QUALITY)
     time.sleep(seconds)
-    links.set_quality_of_all_links(PERFECT_LINK)
+    links.set_quality_of_all_links(PERFECT_LINK_QUALITY)
 
 
 def cut_direct_link(
     links: LossyNodeLinks, _nodes: list[FaultInjectionNode], seconds: float
 ) -> None:
     """Cut the link between nodes 1 and 2, so that they can only communicate via node 3."""
-    links.set_quality_between_nodes(1, 2, CUT_LINK)
+    links.set_quality_between_nodes(1, 2, TOTAL_LOSS_LINK_QUALITY)
     time.sleep(seconds)
-    links.set_quality_of_all_links(PERFECT_LINK)
+    links.set_quality_of_all_links(PERFECT_LINK_QUALITY)
 
 
 def flap_first_node_links(
@@ -109,7 +115,7 @@ def freeze_worker(_links: LossyNodeLinks, nodes: list[FaultInjectionNode], secon
     time.sleep(max(seconds, WORKER_REPLACEMENT_WAIT_S))
 
 
-def make_repeated_kill_fault(process_role: str) -> Fault:
+def make_repeated_kill_fault(process_role: str) -> FaultInjectionFunction:
     """Return a fault that repeatedly kills processes of one role on each node, on lossy links."""
 
     def fault(links: LossyNodeLinks, nodes: list[FaultInjectionNode], seconds: float) -> None:
@@ -125,7 +131,7 @@ def make_repeated_kill_fault(process_role: str) -> Fault:
                 with suppress(ProcessLookupError):
                     os.kill(chance.choice(pids), signal.SIGKILL)
                 time.sleep(KILL_INTERVAL_S)
-        links.set_quality_of_all_links(PERFECT_LINK)
+        links.set_quality_of_all_links(PERFECT_LINK_QUALITY)
 
     return fault
 
@@ -139,7 +145,7 @@ def kill_and_restart_supervisor(
     nodes[0].kill_all_processes()
     time.sleep(seconds / 2)
     nodes[0].start(30.0)
-    links.set_quality_of_all_links(PERFECT_LINK)
+    links.set_quality_of_all_links(PERFECT_LINK_QUALITY)
 
 
 def kill_nodes_in_turn(
@@ -164,7 +170,7 @@ def restart_node_without_tables(
     nodes[-1].start(30.0)
 
 
-def make_clock_jump_fault(shift_ms: int) -> Fault:
+def make_clock_jump_fault(shift_ms: int) -> FaultInjectionFunction:
     """Return a fault that shifts the last node's clock and then corrects it."""
 
     def fault(_links: LossyNodeLinks, nodes: list[FaultInjectionNode], seconds: float) -> None:
@@ -175,7 +181,7 @@ def make_clock_jump_fault(shift_ms: int) -> Fault:
     return fault
 
 
-def make_clock_skew_fault(shift_ms: int) -> Fault:
+def make_clock_skew_fault(shift_ms: int) -> FaultInjectionFunction:
     """Return a fault that permanently shifts the last node's clock and partitions node 1."""
 
     def fault(links: LossyNodeLinks, nodes: list[FaultInjectionNode], seconds: float) -> None:
@@ -196,7 +202,7 @@ def inject_mixed_faults(
             LinkQuality(chance.choice((0.0, 0.1, 0.3)), chance.choice((0.0, 20.0)))
         )
         first, other = chance.sample([node.node_number for node in nodes], 2)
-        links.set_one_way_quality(first, other, CUT_LINK)
+        links.set_one_way_quality(first, other, TOTAL_LOSS_LINK_QUALITY)
         node = chance.choice(nodes)
         kind = chance.choice(("clusterer", "udp worker", "frozen"))
         if kind == "frozen":
@@ -206,11 +212,11 @@ def inject_mixed_faults(
                 with suppress(ProcessLookupError):
                     os.kill(pid, signal.SIGKILL)
         time.sleep(1.0)
-    links.set_quality_of_all_links(PERFECT_LINK)
+    links.set_quality_of_all_links(PERFECT_LINK_QUALITY)
 
 
-KILLED_ROLES: Final = ("udp worker", "clusterer", "timekeeper", "control")
-LARGE_CLOCK_LEAD_TOML: Final = "max_clock_lead_seconds = 600"
+PROCESS_ROLES_TO_KILL: Final = ("udp worker", "clusterer", "timekeeper", "control")
+ALLOW_LARGE_CLOCK_SKEW_TOML: Final = "max_clock_lead_seconds = 600"
 ALL_SCENARIOS: Final = (
     ClusterFaultScenario(
         "loss-10", 2, "links lose a tenth of their packets", make_packet_loss_fault(0.1)
@@ -240,19 +246,19 @@ ALL_SCENARIOS: Final = (
         2,
         "the same; nobody speaks after it",
         freeze_last_node,
-        phones_stop_early=True,
+        phones_stop_before_fault_ends=True,
     ),
     ClusterFaultScenario(
         "partition-last-words",
         2,
         "no link; nobody speaks after",
         partition_first_node,
-        phones_stop_early=True,
+        phones_stop_before_fault_ends=True,
     ),
     ClusterFaultScenario("frozen-of-3", 3, "SIGSTOP of a whole node", freeze_last_node),
     ClusterFaultScenario("frozen-clusterer", 2, "SIGSTOP of a clusterer alone", freeze_clusterer),
     ClusterFaultScenario(
-        "frozen-worker", 2, "SIGSTOP of a worker", freeze_worker, phones_stop_early=True
+        "frozen-worker", 2, "SIGSTOP of a worker", freeze_worker, phones_stop_before_fault_ends=True
     ),
     *(
         ClusterFaultScenario(
@@ -261,7 +267,7 @@ ALL_SCENARIOS: Final = (
             f"kill -9 of each {kind}",
             make_repeated_kill_fault(kind),
         )
-        for kind in KILLED_ROLES
+        for kind in PROCESS_ROLES_TO_KILL
     ),
     ClusterFaultScenario(
         "kill-supervisor", 2, "kill -9 of a supervisor", kill_and_restart_supervisor
@@ -295,7 +301,7 @@ ALL_SCENARIOS: Final = (
         "300 s ahead for good, 600 s allowed, and a partition",
         make_clock_skew_fault(CLOCK_SKEW_MS),
         False,
-        LARGE_CLOCK_LEAD_TOML,
+        ALLOW_LARGE_CLOCK_SKEW_TOML,
     ),
     ClusterFaultScenario(
         "skew-behind",
@@ -303,7 +309,7 @@ ALL_SCENARIOS: Final = (
         "300 s behind for good, 600 s allowed, and a partition",
         make_clock_skew_fault(-CLOCK_SKEW_MS),
         False,
-        LARGE_CLOCK_LEAD_TOML,
+        ALLOW_LARGE_CLOCK_SKEW_TOML,
     ),
     ClusterFaultScenario("everything", 3, "loss, cuts, kills, frozen nodes", inject_mixed_faults),
 )

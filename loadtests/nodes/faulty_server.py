@@ -146,7 +146,7 @@ wait_seconds = 2
 _ERROR_OR_WARNING_PATTERN: Final = re.compile(r"^\S+Z (error|warning) ", re.MULTILINE)
 _CRASH_LINE_PATTERN: Final = re.compile(r": process (replaced|ended) ")
 _TRACEBACK_HEADER: Final = "Traceback (most recent call last)"
-_INTERPRETER_TRACEBACKS: Final = (
+_INTERPRETER_TRACEBACK_MARKERS: Final = (
     "Exception ignored in",  # printed by the interpreter at a fork, which then continues
     "SystemError: error return without exception set",  # when compiling runs out of memory
 )
@@ -156,8 +156,8 @@ _INTERPRETER_TRACEBACKS: Final = (
 class FaultOutcome:
     """The result of one injected fault."""
 
-    syscall_failed: bool = False  # the system call was reached and made to fail
-    operation_rejected: bool = False  # the requested operation was not performed
+    was_fault_injected: bool = False  # the system call was reached and made to fail
+    was_operation_rejected: bool = False  # the requested operation was not performed
     crashes: int = 0
     problems: list[str] = field(default_factory=list)
     log: list[str] = field(default_factory=list)
@@ -180,8 +180,8 @@ class FaultBench:
         self.uses_database = False
         self._crash_count = 0
         self._log_offset = 0
-        self._server_count = 0
-        self._killed_runtime_dir: Path | None = None
+        self._created_server_count = 0
+        self._killed_server_runtime_dir: Path | None = None
 
     # -- servers -----------------------------------------------------------------------------------
 
@@ -190,8 +190,8 @@ class FaultBench:
     ) -> PreloadedSipherd:
         """Create an unstarted server in a new directory, optionally with existing tables."""
         self.discard_server()
-        self._server_count += 1
-        directory = self._directory / str(self._server_count)
+        self._created_server_count += 1
+        directory = self._directory / str(self._created_server_count)
         directory.mkdir()
         settings = (SETTINGS + (SQLITE_SETTINGS if uses_database else "")).format(folder=directory)
         if uses_database:
@@ -224,17 +224,17 @@ class FaultBench:
         """Return a copy of the runtime directory that a server left behind when it was killed with
         users registered.
         """
-        if self._killed_runtime_dir is None:
+        if self._killed_server_runtime_dir is None:
             server = self.ensure_running(uses_database=False)
             server.kill_supervisor()
-            self._killed_runtime_dir = self._directory / "kept"
+            self._killed_server_runtime_dir = self._directory / "kept"
             shutil.copytree(
                 server.runtime_dir,
-                self._killed_runtime_dir,
+                self._killed_server_runtime_dir,
                 ignore=shutil.ignore_patterns("*.sock"),
             )
             self.discard_server()
-        return self._killed_runtime_dir
+        return self._killed_server_runtime_dir
 
     def discard_server(self) -> None:
         """Kill the current server and delete its directory."""
@@ -312,7 +312,7 @@ class FaultBench:
             outcome.problems += self._find_service_problems()
             crashes = len(_CRASH_LINE_PATTERN.findall(self.log_since_mark()))
         # Log messages are rate-limited per cause, so an earlier line also counts.
-        if outcome.operation_rejected and not _ERROR_OR_WARNING_PATTERN.search(
+        if outcome.was_operation_rejected and not _ERROR_OR_WARNING_PATTERN.search(
             self.current_server.log
         ):
             outcome.problems.append("something was not done, and no line says why")
@@ -376,4 +376,4 @@ class FaultBench:
 
 def has_traceback(text: str) -> bool:
     """Return True if the log contains an uncaught exception from sipherd's own code."""
-    return text.count(_TRACEBACK_HEADER) > sum(map(text.count, _INTERPRETER_TRACEBACKS))
+    return text.count(_TRACEBACK_HEADER) > sum(map(text.count, _INTERPRETER_TRACEBACK_MARKERS))

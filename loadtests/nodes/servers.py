@@ -24,10 +24,10 @@ from workers.control.client import send_command
 PROJECT_ROOT = Path(__file__).resolve().parents[2]
 DOMAIN = "example.com"
 NO_LOAD_SHEDDING_TOML = "[overload]\ntarget_ms = 1_000\nstale_ms = 32_000\n"
-DRAIN_S = 1  # do not wait for transactions left over from a run
+SHUTDOWN_DRAIN_S = 1  # do not wait for transactions left over from a run
 RUNNING_LOG_MARKER = " running udp="
 ALL_PROCESSES_UP_TIMEOUT_S = 5.0  # counted from the first worker's response
-_ping_ids = itertools.count()
+_options_ping_id_counter = itertools.count()
 
 
 class ServerFailed(Exception):
@@ -58,7 +58,7 @@ def options_ping(host: str, port: int, timeout: float = 0.25) -> bool:
 
 def _build_options_request(name: str) -> bytes:
     """Build a unique OPTIONS request with `name` as its Via address."""
-    probe = f"ready-{os.getpid()}-{next(_ping_ids)}"
+    probe = f"ready-{os.getpid()}-{next(_options_ping_id_counter)}"
     return (
         f"OPTIONS sip:{DOMAIN} SIP/2.0\r\n"
         f"Via: SIP/2.0/UDP {name};branch=z9hG4bK{probe};rport\r\n"
@@ -79,7 +79,7 @@ class Server:
         self.port = port or free_port()
         self.ipv6 = ipv6
         self.domain = DOMAIN
-        self.generator_port = 0
+        self.load_generator_port = 0
         self.streams_port = 0  # TCP port, with TLS on the next one; 0 for UDP only
         self.log_path = directory / f"{self.name}.log"
         self.process: subprocess.Popen[bytes] | None = None
@@ -189,10 +189,11 @@ class Sipherd(Server):
         capacity: int = 10_000,
         settings: str = "",
         sheds_load: bool = False,
-        streams: dict[str, list[str]] | None = None,
+        stream_listen_addresses: dict[str, list[str]] | None = None,
     ) -> None:
         super().__init__(directory, port, ipv6)
-        self.streams = streams or {}  # addresses by transport, as in [listen]
+        # addresses by transport, as in [listen]
+        self.stream_listen_addresses = stream_listen_addresses or {}
         # load shedding; off by default, or a busy machine would reject test calls
         self.sheds_load = sheds_load
         self.workers = workers
@@ -203,12 +204,14 @@ class Sipherd(Server):
 
     def _build_config_toml(self, capacity: int) -> str:
         listen = [f"{self.host}:{self.port}"] + ([f"[::1]:{self.port}"] if self.ipv6 else [])
-        streams = "".join(f"{name} = {json.dumps(at)}\n" for name, at in self.streams.items())
+        streams = "".join(
+            f"{name} = {json.dumps(at)}\n" for name, at in self.stream_listen_addresses.items()
+        )
         return (
             f'[node]\nid = 1\ndomains = ["{DOMAIN}"]\nsecret = "load-and-end-to-end-tests-0001"\n'
             f"runtime_dir = {json.dumps(str(self.runtime_dir))}\n"
             f"[listen]\nudp = {json.dumps(listen)}\n{streams}[workers]\nudp = {self.workers}\n"
-            f"drain_seconds = {DRAIN_S}\n"
+            f"drain_seconds = {SHUTDOWN_DRAIN_S}\n"
             f"[location]\ncapacity = {capacity}\n"
         ) + ("" if self.sheds_load else NO_LOAD_SHEDDING_TOML)
 
@@ -287,7 +290,7 @@ class Kamailio(Server):
     """
 
     name = "kamailio"
-    defines: tuple[str, ...] = ()
+    preprocessor_defines: tuple[str, ...] = ()
     template = Path(__file__).with_name("kamailio.cfg")
     values: Mapping[str, str] = {}
     memory_mb = 4_096  # 1,024 are exhausted by about 25,000 calls within five seconds
@@ -324,7 +327,7 @@ class Kamailio(Server):
             str(self.directory),
             "-Y",
             str(self.directory),
-            *(word for define in self.defines for word in ("-A", define)),
+            *(word for define in self.preprocessor_defines for word in ("-A", define)),
         ]
 
 

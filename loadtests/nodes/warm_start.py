@@ -84,7 +84,7 @@ def run_in_child(request: dict[str, Any]) -> None:
         if request["environment"] is not None:
             os.environ.clear()
             os.environ.update(request["environment"])
-        select_fault_targets(request["who"])
+        select_fault_target_processes(request["who"])
         status = run_python_command(request["words"])
     except SystemExit as end:
         status = end.code if isinstance(end.code, int) else 1
@@ -108,7 +108,7 @@ def run_python_command(argv: list[str]) -> int:
     return 0
 
 
-def select_fault_targets(fault_target: str) -> None:
+def select_fault_target_processes(fault_target: str) -> None:
     """Select the processes whose system calls are made to fail: this one ("itself") or those that
     it starts ("children").
     """

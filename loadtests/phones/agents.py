@@ -30,7 +30,7 @@ from loadtests.phones.wire import (
 )
 
 MAX_REGISTER_RETRIES = 20  # consecutive REGISTER retries, for example after 503
-_unique_ids = itertools.count(1)
+_unique_id_counter = itertools.count(1)
 
 
 @dataclass
@@ -48,7 +48,7 @@ class TrafficCounters:
     register_timeouts: int = 0
     retransmissions: int = 0
     calls_with_retransmission: int = 0
-    merged_requests: int = 0
+    merged_request_count: int = 0
     failures: list[str] = field(default_factory=list)
 
 
@@ -84,12 +84,12 @@ class Registrant:
             counters,
             domain,
         )
-        self.is_bound: bool | None = False  # None: unknown, the last REGISTER failed
+        self.has_binding: bool | None = False  # None: unknown, the last REGISTER failed
         self.restart()
 
     def restart(self) -> None:
         """Simulate a reboot: use a new Call-ID and reset the CSeq and the challenge."""
-        self.call_id = f"reg-{self.user}-{next(_unique_ids)}@{self.phone_socket.address}"
+        self.call_id = f"reg-{self.user}-{next(_unique_id_counter)}@{self.phone_socket.address}"
         self.cseq = 0
         self.credentials.challenge = {}
 
@@ -98,7 +98,7 @@ class Registrant:
         return f"sip:{self.user}@{self.phone_socket.address}"
 
     async def register(self, expires: int) -> None:
-        """Register, retrying as needed, and record in `is_bound` whether a binding now exists.
+        """Register, retrying as needed, and record in `has_binding` whether a binding now exists.
 
         A server that cannot store the binding at the moment sends 503 with Retry-After (§20.33).
         """
@@ -113,14 +113,14 @@ class Registrant:
                 break
             answer = await self.send_register(expires)
         if answer is None or answer.status != 200:
-            self.is_bound = None
+            self.has_binding = None
             description = answer.start_line if answer else "no answer"
             self.counters.failures.append(f"REGISTER {self.call_id} {self.cseq}: {description}")
             return
         listed = any(self.contact in value for value in answer.all("contact"))
         if listed != (expires > 0):
             self.counters.failures.append(f"REGISTER {self.call_id} {self.cseq}: wrong 200")
-        self.is_bound = expires > 0
+        self.has_binding = expires > 0
         if expires:
             self.counters.registered += 1
         else:
@@ -204,7 +204,7 @@ class Callee:
             if call.kind != "cancel":
                 self.spawn_task(self.answer_or_reject(call))
         else:
-            self.counters.merged_requests += packet.branch != call.invite.branch
+            self.counters.merged_request_count += packet.branch != call.invite.branch
             if call.last_response:
                 self.phone_socket.send(call.last_response)
 
@@ -278,17 +278,18 @@ class OutgoingCall:
             rng,
         )
         self.credentials = credentials or Credentials("caller", "")
-        self.call_id = f"{kind}-{next(_unique_ids)}@{phone_socket.address}"
+        self.call_id = f"{kind}-{next(_unique_id_counter)}@{phone_socket.address}"
         uri, us = (
             f"sip:{user}@{domain}",
-            f"<sip:{self.credentials.user}@{domain}>;tag=c{next(_unique_ids)}",
+            f"<sip:{self.credentials.user}@{domain}>;tag=c{next(_unique_id_counter)}",
         )
         self.dialog = Dialog(self.call_id, us, f"<{uri}>", uri)
         self.is_in_setup = self.has_ended = False
         self.remote_hang_up_event = asyncio.Event()  # by the remote party
-        self.ack = ""
+        self.ack_text = ""
         self.transaction = self.create_invite_transaction()
-        self.earlier_retransmissions = 0  # retransmissions of all requests except the latest INVITE
+        # retransmissions of all requests except the latest INVITE
+        self.earlier_request_retransmissions = 0
         phone_socket.handlers_by_call_id[self.call_id] = self.handle
 
     def create_invite_transaction(self) -> UacTransaction:
@@ -307,8 +308,8 @@ class OutgoingCall:
         respond_in_dialog(self.phone_socket, packet, not self.has_ended)
         if packet.method == "BYE" and not packet.status:
             self.remote_hang_up_event.set()
-        elif packet.method == "INVITE" and packet.status >= 200 and self.ack:
-            self.phone_socket.send(self.ack)
+        elif packet.method == "INVITE" and packet.status >= 200 and self.ack_text:
+            self.phone_socket.send(self.ack_text)
 
     def record_failure(self, description: str) -> None:
         self.counters.failures.append(f"call {self.call_id}: {description}")
@@ -321,14 +322,14 @@ class OutgoingCall:
         finally:
             self.is_in_setup = False
             self.counters.retransmissions += (
-                self.transaction.retransmissions + self.earlier_retransmissions
+                self.transaction.retransmissions + self.earlier_request_retransmissions
             )
             self.counters.calls_with_retransmission += self.has_retransmitted
 
     @property
     def has_retransmitted(self) -> bool:
         """Whether any request of the call had to be retransmitted."""
-        return self.transaction.retransmissions + self.earlier_retransmissions > 0
+        return self.transaction.retransmissions + self.earlier_request_retransmissions > 0
 
     async def place_call(self) -> None:
         """Send the INVITE, then complete or cancel the call as its scenario (`kind`) prescribes."""
@@ -348,7 +349,7 @@ class OutgoingCall:
             and self.credentials.store_challenge(answer)
         ):
             self.ack_failure(answer)
-            self.earlier_retransmissions += self.transaction.retransmissions
+            self.earlier_request_retransmissions += self.transaction.retransmissions
             self.dialog.cseq += 1
             self.transaction = self.create_invite_transaction()
             self.transaction.send()
@@ -386,10 +387,10 @@ class OutgoingCall:
 
     def ack_failure(self, final: Packet) -> None:
         """Send the hop-by-hop ACK for a failure response."""
-        self.ack = build_cancel_or_failure_ack(
+        self.ack_text = build_cancel_or_failure_ack(
             self.phone_socket, "ACK", self.transaction.request_text, final.get("to")
         )
-        self.phone_socket.send(self.ack)
+        self.phone_socket.send(self.ack_text)
 
     async def cancel(self) -> bool:
         if await self.transaction.next_response(180) is None:
@@ -419,7 +420,7 @@ class OutgoingCall:
                 self.phone_socket, self.dialog.request(self.phone_socket, method)
             )
         answer = await inquiry.send_and_await_final()
-        self.earlier_retransmissions += inquiry.retransmissions
+        self.earlier_request_retransmissions += inquiry.retransmissions
         if answer is None or answer.status not in (200, *others):
             self.record_failure(f"{method}: {answer.start_line if answer else 'no answer'}")
         elif method == "INVITE" and answer.status == 200:
@@ -433,8 +434,8 @@ class OutgoingCall:
     def acknowledge(self, answer: Packet) -> None:
         """ACK a 2xx along the recorded route."""
         self.dialog.confirm(answer)
-        self.ack = self.dialog.request(self.phone_socket, "ACK")
-        self.phone_socket.send(self.ack)
+        self.ack_text = self.dialog.request(self.phone_socket, "ACK")
+        self.phone_socket.send(self.ack_text)
         self.is_in_setup = False
 
     async def ack_talk_and_hang_up(self, final: Packet) -> None:

@@ -9,8 +9,8 @@ from typing import ClassVar
 from loadtests.phones.agents import Callee, IncomingCall, OutgoingCall, TrafficCounters
 from loadtests.phones.wire import Packet, SharedPhoneSocket
 
-KINDS_RINGING_AT_FAILOVER = ("answered", "repeated", "unheard", "cancelled")
-KINDS_ENDING_AT_FAILOVER = ("ended", "hanging", "operator")
+CALL_KINDS_RINGING_AT_FAILOVER = ("answered", "repeated", "unheard", "cancelled")
+CALL_KINDS_ENDING_AT_FAILOVER = ("ended", "hanging", "operator")
 CALL_KIND_WEIGHTS = {  # call kind -> weight; a third are being set up when the node fails
     "caller": 2,  # the caller hangs up
     "callee": 1,  # the callee hangs up
@@ -26,7 +26,7 @@ CALL_KIND_WEIGHTS = {  # call kind -> weight; a third are being set up when the 
     "unheard": 1,  # not even ringing before the failover
     "cancelled": 1,  # ringing, cancelled after the failover
 }
-CDR_REASON_BY_KIND = {
+CDR_REASON_BY_CALL_KIND = {
     "callee": ("Upstream BYE", 200),
     "forever": ("Lifetime Timeout", 200),
     "operator": ("MI Termination", 200),
@@ -39,9 +39,9 @@ class FailoverEvents:
     """The phases of a failover, as events that the phones wait for."""
 
     def __init__(self) -> None:
-        self.about_to_fail = asyncio.Event()  # the node is about to fail
+        self.node_about_to_fail = asyncio.Event()  # the node is about to fail
         self.virtual_ip_moved = asyncio.Event()
-        self.calls_may_end = asyncio.Event()
+        self.hang_up_allowed = asyncio.Event()
 
 
 class CseqChecker:
@@ -98,7 +98,7 @@ class FailoverCallee(Callee):
             super().ring(call)
 
     async def answer_or_reject(self, call: IncomingCall) -> None:
-        if call.kind in KINDS_RINGING_AT_FAILOVER:
+        if call.kind in CALL_KINDS_RINGING_AT_FAILOVER:
             await self.failover_events.virtual_ip_moved.wait()
         if call.kind == "unheard":
             self.ring(call)
@@ -107,7 +107,7 @@ class FailoverCallee(Callee):
             return
         await self.send_final_response(call)
         if call.kind == "callee":
-            await self.failover_events.calls_may_end.wait()
+            await self.failover_events.hang_up_allowed.wait()
             await asyncio.sleep(self.rng.uniform(0.0, 0.5))
             await self.hang_up(call)
 
@@ -136,7 +136,7 @@ class FailoverCall(OutgoingCall):
 
     async def place_call(self) -> None:
         self.transaction.send()
-        if self.kind in KINDS_RINGING_AT_FAILOVER:
+        if self.kind in CALL_KINDS_RINGING_AT_FAILOVER:
             status = 100 if self.kind == "unheard" else 180
             ringing = await self.transaction.next_response(status)
             if ringing is None or ringing.status != status:
@@ -160,12 +160,12 @@ class FailoverCall(OutgoingCall):
         self.is_up = True
         self.ready_for_failover.set()
         await (
-            self.failover_events.about_to_fail
-            if self.kind in KINDS_ENDING_AT_FAILOVER
-            else self.failover_events.calls_may_end
+            self.failover_events.node_about_to_fail
+            if self.kind in CALL_KINDS_ENDING_AT_FAILOVER
+            else self.failover_events.hang_up_allowed
         ).wait()
         await asyncio.sleep(
-            self.rng.uniform(0.0, 0.1 if self.kind in KINDS_ENDING_AT_FAILOVER else 0.5)
+            self.rng.uniform(0.0, 0.1 if self.kind in CALL_KINDS_ENDING_AT_FAILOVER else 0.5)
         )
         if self.kind == "reinvite" and await self.send_request("INVITE") != 200:
             return

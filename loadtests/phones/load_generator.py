@@ -40,9 +40,9 @@ def generator_first_port(server: Server) -> int:
     The port is fixed per server, so that repeated runs refresh the same contacts instead of adding
     new ones.
     """
-    if not server.generator_port:
-        server.generator_port = free_port(2)
-    return server.generator_port
+    if not server.load_generator_port:
+        server.load_generator_port = free_port(2)
+    return server.load_generator_port
 
 
 def run_load_generator(

@@ -8,7 +8,7 @@ from collections.abc import Callable
 
 from loadtests.nodes.servers import DOMAIN
 
-NUMBER_PLACEHOLDER = b"%NUMBER%"  # eight bytes, replaced by a number of eight digits
+MESSAGE_NUMBER_PLACEHOLDER = b"%NUMBER%"  # eight bytes, replaced by a number of eight digits
 SDP = (
     b"v=0\r\no=- 1 1 IN IP4 127.0.0.1\r\ns=-\r\nc=IN IP4 127.0.0.1\r\nt=0 0\r\n"
     b"m=audio 9 RTP/AVP 0\r\n"
@@ -100,10 +100,10 @@ COMPACT_HEADER_NAMES = {
 def build_request_template(
     method: str, user: str, local: str, extra: str = "", body: bytes = b"", uri: str = ""
 ) -> bytes:
-    """Build a valid request template with `NUMBER_PLACEHOLDER` in its Call-ID, branch, tag and
-    CSeq.
+    """Build a valid request template with `MESSAGE_NUMBER_PLACEHOLDER` in its Call-ID, branch, tag
+    and CSeq.
     """
-    aor, mark = f"sip:{user}@{DOMAIN}", NUMBER_PLACEHOLDER.decode()
+    aor, mark = f"sip:{user}@{DOMAIN}", MESSAGE_NUMBER_PLACEHOLDER.decode()
     kind = "Content-Type: application/sdp\r\n" if body else ""
     target = uri or (f"sip:{DOMAIN}" if method in {"REGISTER", "OPTIONS"} else aor)
     return (
@@ -115,13 +115,15 @@ def build_request_template(
 
 
 def instantiate_template(template: bytes, number: int) -> bytes:
-    """Make a unique message from a template by replacing `NUMBER_PLACEHOLDER` with a number."""
-    return template.replace(NUMBER_PLACEHOLDER, b"%08d" % (10_000_000 + number))
+    """Make a unique message from a template by replacing `MESSAGE_NUMBER_PLACEHOLDER` with a
+    number.
+    """
+    return template.replace(MESSAGE_NUMBER_PLACEHOLDER, b"%08d" % (10_000_000 + number))
 
 
 def build_template_corpus(local: str, server: str) -> list[bytes]:
     """Return a valid template for every kind of message."""
-    mark = NUMBER_PLACEHOLDER.decode()
+    mark = MESSAGE_NUMBER_PLACEHOLDER.decode()
     contact = f"Contact: <sip:mutant@{local}>\r\n"
     many = (
         f"Contact: <sip:a@{local}>;q=0.5, <sip:b@{local};x=%41>;expires=60;q=1.0\r\n"
@@ -153,7 +155,7 @@ def build_template_corpus(local: str, server: str) -> list[bytes]:
             f"{local};branch=z9hG4bKp{mark}\r\nf: <sip:a@{DOMAIN}>;tag=1\r\nt: <sip:b@{DOMAIN}>\r\n"
             f"i: p{mark}\r\nCSeq: 1 INVITE\r\nl: 0\r\n\r\n"
         ).encode(),
-        b"\0\1\0\0\x21\x12\xa4\x42abcd" + NUMBER_PLACEHOLDER,
+        b"\0\1\0\0\x21\x12\xa4\x42abcd" + MESSAGE_NUMBER_PLACEHOLDER,
     ]
 
 
@@ -284,7 +286,7 @@ HOST_PATTERN = re.compile(
 )
 
 
-def names_only_local_hosts(data: bytes) -> bool:
+def contains_only_local_hosts(data: bytes) -> bool:
     """Return True if every host in a message is local to the test, so that it is safe to send
     without a private network namespace.
     """

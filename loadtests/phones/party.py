@@ -39,7 +39,7 @@ class SharedUdpTransport:
     ) -> None:
         self.host, self.port = host, port or free_port()
         self.address = f"{host}:{self.port}"
-        self.send_to_peer: SendFunction = lambda data: self.sock.sendto(data, server)
+        self.send_to_last_sender: SendFunction = lambda data: self.sock.sendto(data, server)
         self.party_by_user: dict[str, Party] = {}
         # messages being retransmitted
         self.pending_retransmissions: dict[tuple[str, ...], tuple[str, SendFunction]] = {}
@@ -63,11 +63,11 @@ class SharedUdpTransport:
 
     def send(self, text: str, send_function: SendFunction | None = None) -> None:
         with suppress(OSError):
-            (send_function or self.send_to_peer)(text.encode())
+            (send_function or self.send_to_last_sender)(text.encode())
 
     def send_reliably(self, transaction_key: tuple[str, ...], text: str) -> None:
         """Send a message and retransmit it until its response or ACK arrives."""
-        self.pending_retransmissions[transaction_key] = text, self.send_to_peer
+        self.pending_retransmissions[transaction_key] = text, self.send_to_last_sender
         self.send(text)
 
     def serve(self) -> None:
@@ -84,7 +84,7 @@ class SharedUdpTransport:
 
     def dispatch(self, data: bytes, send_back: SendFunction) -> None:
         """Deliver a message to the party that it is addressed to."""
-        self.send_to_peer, got = send_back, Packet(data)
+        self.send_to_last_sender, got = send_back, Packet(data)
         if party := self.party_by_user.get(addressed_user(got)) or self.party_by_user.get(""):
             party.on_message(got)
 
@@ -92,8 +92,8 @@ class SharedUdpTransport:
 class SharedStreamTransport(SharedUdpTransport):
     """A `SharedUdpTransport` that accepts TCP or TLS connections and never needs to retransmit."""
 
-    def __init__(self, host: str, context: ssl.SSLContext | None = None) -> None:
-        self.context, self.transport = context, "TLS" if context else "TCP"
+    def __init__(self, host: str, tls_context: ssl.SSLContext | None = None) -> None:
+        self.tls_context, self.transport = tls_context, "TLS" if tls_context else "TCP"
         self.lock = threading.RLock()  # a TLS connection is not thread-safe
         super().__init__(host=host)
 
@@ -126,8 +126,8 @@ class SharedStreamTransport(SharedUdpTransport):
         framer = SipStreamFramer()
         with suppress(OSError):
             self.connections.append(connection)
-            if self.context is not None:
-                connection = self.context.wrap_socket(connection, server_side=True)
+            if self.tls_context is not None:
+                connection = self.tls_context.wrap_socket(connection, server_side=True)
                 self.connections.append(connection)
             while data := self.read(connection):
                 for message in framer.feed(data):
@@ -166,7 +166,7 @@ class Party:
 
     The default is 200; "" means no response. Without a user it acts as a carrier and accepts every
     number. With `credentials`, it challenges every request except OPTIONS. The callbacks
-    `before_response` and `after_response` are called for each new request.
+    `before_response_callback` and `after_response_callback` are called for each new request.
     """
 
     timeout_s = WAIT_TIMEOUT_S
@@ -193,14 +193,14 @@ class Party:
         # requests and final responses, without retransmissions
         self.received_messages: list[Packet] = []
         self.message_arrived = threading.Condition()
-        self.before_response: PacketCallback = lambda asked: None
-        self.after_response: PacketCallback = lambda asked: None
+        self.before_response_callback: PacketCallback = lambda asked: None
+        self.after_response_callback: PacketCallback = lambda asked: None
         self.cseq_number = 0
         self.sdp = SDP
         self.ack_by_transaction: dict[tuple[str, ...], str] = {}
         # transactions that were challenged
         self.challenged_transactions: set[tuple[str, ...]] = set()
-        self.remote_targets: dict[str, str] = {}  # current remote target by Call-ID
+        self.remote_target_by_call_id: dict[str, str] = {}  # current remote target by Call-ID
         shared_transport.party_by_user[user] = self
 
     def transaction_key(self, message: Packet) -> tuple[str, ...]:
@@ -223,12 +223,12 @@ class Party:
                 self.shared_transport.send(self.ack_by_transaction[name])
             return
         if is_new:
-            self.before_response(message)
+            self.before_response_callback(message)
         if message.method == "ACK" or not self.response_status:
             return
         contact, body = self.contact, ""
         if message.method == "INVITE":
-            self.remote_targets[message.get("Call-ID")] = message.target
+            self.remote_target_by_call_id[message.get("Call-ID")] = message.target
             body = self.sdp
         elif message.method == "REGISTER":
             contact = f"{message.get('Contact')};expires={message.get('Expires')}"
@@ -240,7 +240,7 @@ class Party:
         else:
             self.shared_transport.send(text)
         if is_new:
-            self.after_response(message)
+            self.after_response_callback(message)
 
     def challenge_if_needed(self, request: Packet, transaction_key: tuple[str, ...]) -> bool:
         """Send a digest challenge for an unauthenticated request.
@@ -299,7 +299,7 @@ class Party:
         via = f"SIP/2.0/{self.shared_transport.transport} {self.address};branch={branch};rport"
         extra = f"Contact: {self.contact}\r\n{extra}"
         if dialog is not None:
-            dialog.target = self.remote_targets.get(dialog.call_id, dialog.target)
+            dialog.target = self.remote_target_by_call_id.get(dialog.call_id, dialog.target)
             text = dialog.request(self, method, self.cseq_number, extra, via=via)
         else:
             to = self.from_address if method == "REGISTER" else f"<{uri}>"

@@ -16,7 +16,7 @@ from loadtests.phones.wire import Dialog, Packet
 
 WAIT_TIMEOUT_S = 20.0  # generous, because the machine may be busy
 SDP = wire.SDP.replace("m=audio 9 RTP/AVP 0", "m=audio 23998 RTP/AVP 0 8")
-_unique_ids = itertools.count(1)
+_unique_id_counter = itertools.count(1)
 
 
 class Phone:
@@ -104,7 +104,7 @@ class Phone:
     def send_authenticated(self, method: str, user: str, credentials: Credentials) -> Packet:
         """Send a request, authenticate if challenged, and return the final response."""
         uri = f"sip:{user}@{DOMAIN}" if user else f"sip:{DOMAIN}"
-        to, call_id = f"<{uri}>" if user else "", f"ask-{next(_unique_ids)}@{self.address}"
+        to, call_id = f"<{uri}>" if user else "", f"ask-{next(_unique_id_counter)}@{self.address}"
         contact = f"Contact: {self.contact}\r\n"
         while True:
             headers = contact + credentials.authorization_header(method, uri, "once")
@@ -131,7 +131,7 @@ class Phone:
 
     def via(self) -> str:
         """Return a Via value with a new branch."""
-        branch = f"z9hG4bK-e2e-{next(_unique_ids)}"
+        branch = f"z9hG4bK-e2e-{next(_unique_id_counter)}"
         return f"SIP/2.0/{self.transport} {self.address};branch={branch};rport"
 
     def request(
@@ -147,7 +147,7 @@ class Phone:
     ) -> str:
         """Build a request from this phone; `headers` are complete lines ending in CRLF."""
         self.cseq = cseq or self.cseq + 1
-        serial = next(_unique_ids)
+        serial = next(_unique_id_counter)
         call_id = call_id or f"e2e-{serial}-{self.user}@{self.address}"
         names = (f"<{self.aor}>;tag=f{serial}", to_uri or f"<{self.aor}>")
         rows = (headers, body, self.via())

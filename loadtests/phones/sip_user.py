@@ -25,14 +25,14 @@ from loadtests.phones.agents import Callee, IncomingCall, OutgoingCall, Registra
 from loadtests.phones.credentials import Credentials
 from loadtests.phones.wire import TRANSACTION_TIMEOUT_S, SharedPhoneSocket
 
-KEEP_ALIVE_S = 25.0
+NAT_KEEPALIVE_INTERVAL_S = 25.0
 CALLEE_HANGUP_RATIO = 0.25  # fraction of calls that the callee ends
 MAX_CALL_DURATION_S = 60.0
 SOCKET_LINGER_S = 40.0  # keep the socket open for late retransmissions
 REGISTER_EXPIRES_S = 600
 BYE_GLARE_STATUSES = (481, 487, 408)  # acceptable statuses when a request crosses the peer's BYE
 RUN_ID = f"{os.getpid():x}{time.time_ns() // 1_000_000 & 0xFFFFFF:x}"
-_unique_ids = itertools.count()
+_unique_id_counter = itertools.count()
 
 
 @functools.cache
@@ -107,15 +107,15 @@ class SipUser(User):
 
     abstract = True
     host = "sip://127.0.0.1:5060"
-    callable_users: ClassVar[dict[str, SipUser]] = {}  # users in this process that can be called
+    # users in this process that can be called
+    users_available_as_callee: ClassVar[dict[str, SipUser]] = {}
 
     def __init__(self, environment: object) -> None:
         super().__init__(environment)
         options = self.environment.parsed_options
         self.server = parse_server_address(self.host or SipUser.host)
-        self.name = (
-            f"{getattr(options, 'sip_user', '') or 'load-' + RUN_ID + '-'}{next(_unique_ids)}"
-        )
+        prefix = getattr(options, "sip_user", "") or f"load-{RUN_ID}-"
+        self.name = f"{prefix}{next(_unique_id_counter)}"
         own = f"[{self.server[0]}]" if ":" in self.server[0] else self.server[0]
         self.domain = getattr(options, "sip_domain", "") or own
         password = getattr(options, "sip_password", "") or "not-a-secret"
@@ -135,7 +135,7 @@ class SipUser(User):
     @on_phone_loop
     async def on_stop(self) -> None:
         """Unregister and close the socket."""
-        self.callable_users.pop(self.name, None)
+        self.users_available_as_callee.pop(self.name, None)
         await self.register("unregister", 0)
         self.close_socket_later()
 
@@ -243,7 +243,8 @@ class SipUser(User):
                 on_ringing()
 
             status = await call.connect(heard)
-            if call.user not in self.callable_users:  # the callee has unregistered in the meantime
+            # the callee has unregistered in the meantime
+            if call.user not in self.users_available_as_callee:
                 others += (404, 480)
             if status not in (200, *others):
                 call.record_failure(f"{status or 'no answer'}")
@@ -273,7 +274,7 @@ def send_nat_keepalives(phone_socket: SharedPhoneSocket) -> None:
     if phone_socket.transport and not phone_socket.transport.is_closing():
         phone_socket.send("\r\n\r\n")
         phone_event_loop().call_later(
-            random.uniform(0.8, 1.0) * KEEP_ALIVE_S, send_nat_keepalives, phone_socket
+            random.uniform(0.8, 1.0) * NAT_KEEPALIVE_INTERVAL_S, send_nat_keepalives, phone_socket
         )
 
 

@@ -17,7 +17,7 @@ PHONE_COUNT = 128
 IDLE_PHONE_COUNT = 1_000
 WAIT_TIMEOUT_S = 5.0
 END_OF_HEADERS = b"\r\n\r\n"
-_unique_ids = count()  # unique users, so that contacts from earlier runs do not interfere
+_unique_id_counter = count()  # unique users, so that contacts from earlier runs do not interfere
 
 
 def insecure_tls_context() -> ssl.SSLContext:
@@ -34,7 +34,7 @@ class StreamPhone:
     tls_session: ssl.SSLSession | None = None  # TLS session to resume
 
     def __init__(self, port: int, tls_context: ssl.SSLContext | None) -> None:
-        self.user, self.port, self.tls_context = f"c{next(_unique_ids)}", port, tls_context
+        self.user, self.port, self.tls_context = f"c{next(_unique_id_counter)}", port, tls_context
         self.transport = "TCP" if tls_context is None else "TLS"
         self.cseq = 0
         self.buffer = b""

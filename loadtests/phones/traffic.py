@@ -33,15 +33,18 @@ class TrafficProfile:
     calls_per_second: float = 20.0
     generator_rate: float = 3_000.0  # operations per second by generator.c; 0: none
     generator_user_count: int = 9_000
-    generator_run_s: float = 4.0  # alternate between refreshes and calls at this interval
-    tolerates_register_delays: bool = False  # a REGISTER may get 503 or time out
+    # alternate between refreshes and calls at this interval
+    generator_phase_duration_s: float = 4.0
+    allows_register_503_or_timeout: bool = False  # a REGISTER may get 503 or time out
 
 
 class BackgroundTraffic:
     """The phones that register and call for the duration of a run."""
 
-    def __init__(self, server: Sipherd, profile: TrafficProfile, rng: random.Random) -> None:
-        self.server, self.profile, self.rng = server, profile, rng
+    def __init__(
+        self, server: Sipherd, traffic_profile: TrafficProfile, rng: random.Random
+    ) -> None:
+        self.server, self.traffic_profile, self.rng = server, traffic_profile, rng
         self.counters = TrafficCounters()
         self.phone_sockets: list[SharedPhoneSocket] = []
         self.callee_sockets: list[SharedPhoneSocket] = []
@@ -72,9 +75,9 @@ class BackgroundTraffic:
                 f"phone{i}",
                 self.phone_sockets[i % SOCKET_COUNT],
                 self.counters,
-                self.profile.tolerates_register_delays,
+                self.traffic_profile.allows_register_503_or_timeout,
             )
-            for i in range(self.profile.phones)
+            for i in range(self.traffic_profile.phones)
         ]
 
     def start(self) -> None:
@@ -82,8 +85,8 @@ class BackgroundTraffic:
         for phone in self.phones[SOCKET_COUNT:]:
             self.spawn(self._keep_registering(phone))
         self.spawn(self._keep_calling())
-        if rate := self.profile.generator_rate:
-            refreshes = ("refresh", "-u", self.profile.generator_user_count, "-r", rate)
+        if rate := self.traffic_profile.generator_rate:
+            refreshes = ("refresh", "-u", self.traffic_profile.generator_user_count, "-r", rate)
             self.spawn(
                 self.run_generator_until_stopped([refreshes, ("call", "-u", 100, "-r", rate / 20)])
             )
@@ -115,12 +118,12 @@ class BackgroundTraffic:
 
     async def _keep_registering(self, phone: Registrant) -> None:
         """Register and refresh in a loop, occasionally unregistering."""
-        while not self.is_stopping and phone.is_bound is not None:
+        while not self.is_stopping and phone.has_binding is not None:
             await asyncio.sleep(self.rng.uniform(0.2, 2.8))
-            await phone.register(0 if phone.is_bound and self.rng.random() < 0.2 else 3600)
+            await phone.register(0 if phone.has_binding and self.rng.random() < 0.2 else 3600)
 
     async def _keep_calling(self) -> None:
-        pause = 1.0 / self.profile.calls_per_second
+        pause = 1.0 / self.traffic_profile.calls_per_second
         while not self.is_stopping:
             await asyncio.sleep(self.rng.expovariate(1.0) * pause)
             kind = self.rng.choices(("answer", "busy", "cancel"), (8, 1, 1))[0]
@@ -152,21 +155,23 @@ class BackgroundTraffic:
         for number, (mode, *options) in enumerate(itertools.cycle(loads)):
             if self.is_stopping:
                 return
-            words = (str(mode), *options, "-d", self.profile.generator_run_s)
+            words = (str(mode), *options, "-d", self.traffic_profile.generator_phase_duration_s)
             try:
                 found = await asyncio.to_thread(
                     run_load_generator, self.server, *words, strict=False
                 )
             except RuntimeError as error:  # the generator could not even register its phones
                 self.failed_generator_starts += 1
-                if not self.profile.tolerates_register_delays:
+                if not self.traffic_profile.allows_register_503_or_timeout:
                     self.counters.failures.append(f"background run {number}: {error}")
                 continue
             self.generator_results.append(found)
             rejected = (
-                found["statuses"].get("503", 0) if self.profile.tolerates_register_delays else 0
+                found["statuses"].get("503", 0)
+                if self.traffic_profile.allows_register_503_or_timeout
+                else 0
             )
-            gave_up = 0 if self.profile.tolerates_register_delays else found["gave_up"]
+            gave_up = 0 if self.traffic_profile.allows_register_503_or_timeout else found["gave_up"]
             if gave_up or found["refused"] > rejected:
                 self.counters.failures.append(f"background run {number}: {found}")
 
@@ -194,7 +199,7 @@ def traffic_report(traffic: BackgroundTraffic) -> dict[str, Any]:
         "background_refused": traffic.sum_generator_counter("refused"),
         "background_skipped": traffic.sum_generator_counter("skipped"),
         "background_waited": traffic.failed_generator_starts,
-        "merged_invites": tally.merged_requests,
+        "merged_invites": tally.merged_request_count,
         "failures": tally.failures[:50],
         "failure_count": len(tally.failures),
     }
@@ -206,15 +211,17 @@ def compare_bindings(
     """Compare the registrations that the server confirmed to the phones with the contacts that it
     has stored; return the missing, surplus and duplicate ones.
     """
-    expected = {phone.user: phone for phone in traffic.phones if phone.is_bound is not None}
+    expected = {phone.user: phone for phone in traffic.phones if phone.has_binding is not None}
     return {
-        "confirmed": sum(phone.is_bound is True for phone in traffic.phones),
+        "confirmed": sum(phone.has_binding is True for phone in traffic.phones),
         "missing": [
             u
             for u, p in expected.items()
-            if p.is_bound and p.contact not in contacts_by_user.get(u, ())
+            if p.has_binding and p.contact not in contacts_by_user.get(u, ())
         ],
-        "surplus": [u for u, p in expected.items() if not p.is_bound and contacts_by_user.get(u)],
+        "surplus": [
+            u for u, p in expected.items() if not p.has_binding and contacts_by_user.get(u)
+        ],
         "doubled": [u for u, contacts in contacts_by_user.items() if len(contacts) > 1],
     }
 

@@ -23,7 +23,7 @@ SDP = (
     "v=0\r\no=- 1 1 IN IP4 127.0.0.1\r\ns=-\r\nc=IN IP4 127.0.0.1\r\nt=0 0\r\n"
     "m=audio 9 RTP/AVP 0\r\n"
 )
-_unique_ids = itertools.count(1)
+_unique_id_counter = itertools.count(1)
 
 
 class Packet:
@@ -273,7 +273,9 @@ def build_request(
     via: str = "",
 ) -> str:
     """Build a request as text; `extra` holds complete header lines ending in CRLF."""
-    via = via or f"SIP/2.0/UDP {phone_socket.address};branch=z9hG4bKs{next(_unique_ids)};rport"
+    via = (
+        via or f"SIP/2.0/UDP {phone_socket.address};branch=z9hG4bKs{next(_unique_id_counter)};rport"
+    )
     kind = "Content-Type: application/sdp\r\n" if body else ""
     return (
         f"{method} {uri} SIP/2.0\r\nVia: {via}\r\nMax-Forwards: 70\r\nFrom: {from_}\r\nTo: {to}\r\n"
@@ -372,7 +374,7 @@ class Dialog:
     from_header: str  # local From value, with tag
     to_header: str  # To value of outgoing requests
     target: str
-    routes: str = ""
+    route_headers: str = ""
     cseq: int = 1
 
     @classmethod
@@ -395,7 +397,7 @@ class Dialog:
         self.target = answer.target or self.target
         if "tag=" not in self.to_header:
             self.to_header = answer.get("to")
-            self.routes = format_route_headers(answer.route[::-1])
+            self.route_headers = format_route_headers(answer.route[::-1])
 
     def request(
         self,
@@ -407,7 +409,7 @@ class Dialog:
         via: str = "",
     ) -> str:
         """Build an in-dialog request along the route set; `cseq` 0 reuses the current CSeq."""
-        rows = (self.routes + extra, body, via)
+        rows = (self.route_headers + extra, body, via)
         names = (self.from_header, self.to_header)
         return build_request(
             phone_socket, method, self.target, self.call_id, cseq or self.cseq, *names, *rows

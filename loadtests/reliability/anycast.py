@@ -37,7 +37,7 @@ from loadtests.machine.namespaces import (
 from loadtests.nodes.servers import DOMAIN, ServerFailed, wait_until
 from loadtests.phones.agents import Registrant, TrafficCounters
 from loadtests.phones.failover_calls import (
-    CDR_REASON_BY_KIND,
+    CDR_REASON_BY_CALL_KIND,
     CDR_REASON_CALLER_BYE,
     FailoverCall,
     FailoverCallee,
@@ -49,10 +49,11 @@ from loadtests.results.command import build_option_parser, run_and_report
 
 CALL_KINDS: Final = ("caller", "callee", "reinvite", "answered", "cancelled", "repeated", "unheard")
 REPLICATION_WAIT_S: Final = 0.5  # time for registrations to reach all nodes
-ROUTING_TABLE_BASE: Final = 100  # routing table base; node N uses this plus N
+IP_ROUTING_TABLE_ID_BASE: Final = 100  # routing table base; node N uses this plus N
 SOCKET_COUNT: Final = 4
-SLOW_NODE_FROZEN_S: Final = 0.3  # freeze time of a slow node; below the failure detection timeout
-SLOW_NODE_RUNNING_S: Final = 0.2
+# freeze time of a slow node; below the failure detection timeout
+SLOW_NODE_FREEZE_DURATION_S: Final = 0.3
+SLOW_NODE_RUN_DURATION_S: Final = 0.2
 SETTINGS = """
 [node]
 id = {id}
@@ -91,7 +92,7 @@ class AnycastNetwork(NamespaceNetwork):
         super()._create_namespaces()
         for node in self.nodes:
             self.run_ip_command(node, "addr", "add", f"{VIRTUAL_IP}/32", "dev", "lo")
-            table = str(ROUTING_TABLE_BASE + node)
+            table = str(IP_ROUTING_TABLE_ID_BASE + node)
             self.run_ip_command(
                 PHONES_NAMESPACE,
                 "route",
@@ -133,12 +134,12 @@ class RandomNodeRouter:
         self.rng = rng
         # the nodes that it has a route to
         self.reachable_nodes = [node.node_number for node in nodes]
-        self.nodes_by_call: dict[str, set[int]] = defaultdict(set)  # nodes used, by Call-ID
+        self.used_nodes_by_call_id: dict[str, set[int]] = defaultdict(set)  # nodes used, by Call-ID
 
     def pick_node(self, text: str) -> int:
         """Pick the node that receives a message."""
         node = self.rng.choice(self.reachable_nodes)
-        self.nodes_by_call[Packet(text.encode()).get("call-id")].add(node)
+        self.used_nodes_by_call_id[Packet(text.encode()).get("call-id")].add(node)
         return node
 
 
@@ -169,9 +170,9 @@ async def keep_node_slow(node: AnycastNode) -> AsyncIterator[None]:
     async def take_turns() -> None:
         while True:
             node.freeze()
-            await asyncio.sleep(SLOW_NODE_FROZEN_S)
+            await asyncio.sleep(SLOW_NODE_FREEZE_DURATION_S)
             node.thaw()
-            await asyncio.sleep(SLOW_NODE_RUNNING_S)
+            await asyncio.sleep(SLOW_NODE_RUN_DURATION_S)
 
     turns = asyncio.ensure_future(take_turns())
     try:
@@ -214,7 +215,7 @@ class AnycastRun:
         ]
         await asyncio.gather(*(user.register(3600) for user in users))
         await asyncio.sleep(REPLICATION_WAIT_S)
-        self.failover_events.about_to_fail.set()
+        self.failover_events.node_about_to_fail.set()
         tasks = []
         for number in range(self.args.calls):
             to = number % SOCKET_COUNT
@@ -232,7 +233,7 @@ class AnycastRun:
             await asyncio.to_thread(lost.kill_all_processes)
             self.router.reachable_nodes.remove(lost.node_number)  # the router withdraws the route
         self.failover_events.virtual_ip_moved.set()
-        self.failover_events.calls_may_end.set()
+        self.failover_events.hang_up_allowed.set()
         answering = {task for phone in phones for task in phone.tasks}
         await asyncio.wait([*tasks, *answering], timeout=120)
         for task in (*tasks, *answering):
@@ -248,7 +249,7 @@ class AnycastRun:
         found: dict[str, list[str]] = {"for it": [], "for others": []}
         for call in self.calls:
             if call.has_retransmitted:
-                has_part = slow in self.router.nodes_by_call[call.call_id]
+                has_part = slow in self.router.used_nodes_by_call_id[call.call_id]
                 found["for it" if has_part else "for others"].append(call.call_id)
         return found
 
@@ -270,7 +271,8 @@ class AnycastRun:
             (call.call_id, count[call.call_id], outcomes.get(call.call_id))
             for call in self.calls
             if count[call.call_id] != 1
-            or outcomes[call.call_id] != CDR_REASON_BY_KIND.get(call.kind, CDR_REASON_CALLER_BYE)
+            or outcomes[call.call_id]
+            != CDR_REASON_BY_CALL_KIND.get(call.kind, CDR_REASON_CALLER_BYE)
         ]
 
 

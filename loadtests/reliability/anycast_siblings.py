@@ -41,8 +41,8 @@ DIALOG_CAPACITY: Final = 200  # dialog capacity
 POLICY_DELAY_S: Final = 0.5  # policy delay for requests with a Subject header
 # half the time that a CANCEL waits to learn which node has its INVITE
 MIN_CANCEL_DELAY_S: Final = 0.15
-SLOW_POLICY_HEADER: Final = "Subject: think about it\r\n"
-RETRANSMISSION_CHECKS: Final = 5  # checks for retransmissions; a transaction lives for 32 s
+POLICY_DELAY_TRIGGER_HEADER: Final = "Subject: think about it\r\n"
+RETRANSMISSION_CHECK_COUNT: Final = 5  # checks for retransmissions; a transaction lives for 32 s
 SETTINGS: Final = """
 [auth]
 enabled = true
@@ -77,30 +77,30 @@ async def on_request(request):
 """
 
 
-class Router:
+class SimulatedAnycastRouter:
     """A simulated router that picks the node for each datagram."""
 
-    def __init__(self, nodes: int, seed: int) -> None:
-        self.nodes, self.last_node = nodes, 0
+    def __init__(self, node_count: int, seed: int) -> None:
+        self.node_count, self.last_picked_node = node_count, 0
         self.rng = random.Random(seed) if seed else None
         self.chosen_nodes: list[int] = []
         self.skipped_node = 0  # a node to skip for now
 
     def pick_next_node(self) -> int:
         """Return the number of the anycast node to which the phones' next datagram is delivered."""
-        self.last_node = self.last_node % self.nodes + 1
+        self.last_picked_node = self.last_picked_node % self.node_count + 1
         if self.rng is not None:
-            self.last_node = self.rng.randint(1, self.nodes)
-        if self.last_node == self.skipped_node:
+            self.last_picked_node = self.rng.randint(1, self.node_count)
+        if self.last_picked_node == self.skipped_node:
             return self.pick_next_node()
-        self.chosen_nodes.append(self.last_node)
-        return self.last_node
+        self.chosen_nodes.append(self.last_picked_node)
+        return self.last_picked_node
 
 
 class AnycastPhone(Phone):
-    """A phone with digest credentials whose datagrams go through the `Router`."""
+    """A phone with digest credentials whose datagrams go through the `SimulatedAnycastRouter`."""
 
-    def __init__(self, user: str, router: Router) -> None:
+    def __init__(self, user: str, router: SimulatedAnycastRouter) -> None:
         super().__init__(user, (VIRTUAL_IP, 5060), PHONES_IP)
         self.router = router
         self.credentials = Credentials(user, PASSWORD)
@@ -170,15 +170,15 @@ class AnycastPhone(Phone):
 class ScenarioRound:
     """One pass through all call scenarios, with its own phones."""
 
-    def __init__(self, router: Router, around: AnycastServers, number: int) -> None:
+    def __init__(self, router: SimulatedAnycastRouter, around: AnycastServers, number: int) -> None:
         self.nodes, self.received_pushes = around.nodes, around.received_pushes
         self.callee = f"bob{number}"
         self.alice = AnycastPhone(f"alice{number}", router)
         self.bob, self.bob_desk_phone = (AnycastPhone(self.callee, router) for _ in range(2))
-        self.suspended_app, self.resumed_app = (
+        self.suspended_mobile_app, self.woken_mobile_app = (
             AnycastPhone(f"app{number}", router) for _ in range(2)
         )
-        self.phones = [self.alice, self.bob, self.bob_desk_phone, self.resumed_app]
+        self.phones = [self.alice, self.bob, self.bob_desk_phone, self.woken_mobile_app]
         # expected CDR reason and code, by Call-ID
         self.expected_cdrs: dict[str, tuple[str, int]] = {}
 
@@ -293,30 +293,30 @@ class ScenarioRound:
 
     def call_with_push(self) -> None:
         """Call a suspended app, which gets a push notification and registers from a new port."""
-        for app in (self.suspended_app, self.resumed_app):
+        for app in (self.suspended_mobile_app, self.woken_mobile_app):
             push = f"pn-provider=apns;pn-param=TEAM.org.example.voip;pn-prid={app.user}"
             app.contact = f"<sip:{app.user}@{app.address};{push}>;+sip.pnsreg"
-        self.suspended_app.register_with_digest()
-        self.wait_for_bindings_replicated(self.suspended_app.user, 1)
-        self.suspended_app.sock.close()
-        text = self.alice.call(self.suspended_app.user)
+        self.suspended_mobile_app.register_with_digest()
+        self.wait_for_bindings_replicated(self.suspended_mobile_app.user, 1)
+        self.suspended_mobile_app.sock.close()
+        text = self.alice.call(self.suspended_mobile_app.user)
         assert self.received_pushes.get(timeout=WAIT_TIMEOUT_S)["event"] == "call"
-        self.resumed_app.register_with_digest()
-        packet = self.resumed_app.expect(method="INVITE")
+        self.woken_mobile_app.register_with_digest()
+        packet = self.woken_mobile_app.expect(method="INVITE")
         self.expected_cdrs[packet.get("call-id")] = ("Downstream BYE", 200)
-        self.resumed_app.respond(packet, 200, "OK", body=SDP)
+        self.woken_mobile_app.respond(packet, 200, "OK", body=SDP)
         answer = self.alice.acknowledge(text)
-        self.resumed_app.expect(method="ACK")
-        hang_up(self.alice, self.alice, self.resumed_app, (text, packet, answer))
+        self.woken_mobile_app.expect(method="ACK")
+        hang_up(self.alice, self.alice, self.woken_mobile_app, (text, packet, answer))
 
     def cancel_during_policy(self) -> None:
         """Cancel a call while the routing policy is still running for its INVITE. The CANCEL goes
         to other nodes than the INVITE did.
         """
-        alice, text = self.alice, self.alice.invite(self.callee, SLOW_POLICY_HEADER)
+        alice, text = self.alice, self.alice.invite(self.callee, POLICY_DELAY_TRIGGER_HEADER)
         call = Packet(text.encode()).get("call-id")
         alice.send(text)
-        alice.router.skipped_node, began = alice.router.last_node, time.monotonic()
+        alice.router.skipped_node, began = alice.router.last_picked_node, time.monotonic()
         alice.cancel(text)
         if packet := self.bob.receive_matching(
             lambda got: got.get("call-id") == call, MIN_CANCEL_DELAY_S
@@ -340,11 +340,11 @@ class ScenarioRound:
     def retransmit_to_other_node(self) -> None:
         """Send the same MESSAGE to two nodes before either has responded."""
         text = self.alice.request(
-            "MESSAGE", f"sip:{self.callee}@{DOMAIN}", headers=SLOW_POLICY_HEADER
+            "MESSAGE", f"sip:{self.callee}@{DOMAIN}", headers=POLICY_DELAY_TRIGGER_HEADER
         )
         self.alice.send(text)
-        last_node = self.alice.router.last_node
-        while self.alice.router.last_node == last_node:
+        last_node = self.alice.router.last_picked_node
+        while self.alice.router.last_picked_node == last_node:
             self.alice.send(text)
         for phone in (self.bob, self.bob_desk_phone):
             first = phone.expect(method="MESSAGE")
@@ -382,7 +382,7 @@ def count_bindings(node: anycast.AnycastNode, user: str) -> int:
         return 0
 
 
-def late_retransmissions(rounds: list[ScenarioRound]) -> list[str]:
+def find_late_retransmissions(rounds: list[ScenarioRound]) -> list[str]:
     """Return the messages that the nodes still retransmit although the phones have responded to
     them.
 
@@ -394,7 +394,7 @@ def late_retransmissions(rounds: list[ScenarioRound]) -> list[str]:
         for scenario_round in rounds
         for anycast_phone in scenario_round.phones
     }
-    for _ in range(RETRANSMISSION_CHECKS):
+    for _ in range(RETRANSMISSION_CHECK_COUNT):
         for phone in phones.values():
             phone.discard_received()
         late, _, _ = select.select(list(phones), [], [], 1.1 * T2)
@@ -442,7 +442,7 @@ class AnycastServers:
         node.run_command("db", "create", "-c", str(node.config_path))
         return node
 
-    def is_relay_idle(self) -> bool:
+    def is_media_relay_idle(self) -> bool:
         """Return True if the media relay has no calls left."""
         with self.network.in_namespace(PHONES_NAMESPACE):
             return self.rtpengine is None or not self.rtpengine.active_call_ids()
@@ -456,7 +456,7 @@ def run_load_test(args: argparse.Namespace, directory: Path) -> tuple[dict[str, 
         try:
             anycast.start_all_nodes(nodes)
             failures, wrong = run_rounds(around, args)
-            if not wait_until(around.is_relay_idle, 20.0, 0.1):
+            if not wait_until(around.is_media_relay_idle, 20.0, 0.1):
                 failures.append("media goes on after the calls")
             errors = sum(node.count_tracebacks() for node in nodes)
         finally:
@@ -471,14 +471,14 @@ def run_rounds(servers: AnycastServers, args: argparse.Namespace) -> tuple[list[
     calls: dict[str, tuple[str, int]] = {}
     rounds = []
     for number in range(args.rounds):
-        router = Router(args.nodes, args.seed and args.seed + number)
-        router.last_node = number
+        router = SimulatedAnycastRouter(args.nodes, args.seed and args.seed + number)
+        router.last_picked_node = number
         with servers.network.in_namespace(PHONES_NAMESPACE):
             rounds.append(ScenarioRound(router, servers, number))
         if failure := rounds[-1].run_scenarios():
             return [f"round {number}, nodes {router.chosen_nodes}: {failure}"], []
         calls |= rounds[-1].expected_cdrs
-    return late_retransmissions(rounds), find_wrong_cdrs(servers.nodes, calls)
+    return find_late_retransmissions(rounds), find_wrong_cdrs(servers.nodes, calls)
 
 
 if __name__ == "__main__":

@@ -36,7 +36,7 @@ from loadtests.results.command import Report, build_option_parser, run_and_repor
 from loadtests.speed import blf
 
 REPLICATION_WAIT_S: Final = 0.3  # long enough to replicate, too short for a retransmission
-SETTLE_TIMEOUT_S: Final = 40.0  # phones retransmit for up to 32 s
+BLF_CONVERGENCE_TIMEOUT_S: Final = 40.0  # phones retransmit for up to 32 s
 
 
 class CumulativeBlfTracker(blf.BlfTracker):
@@ -46,16 +46,16 @@ class CumulativeBlfTracker(blf.BlfTracker):
     """
 
     def set_expected_state(self, phone: int, state: str) -> None:
-        _, since = self.stale_phones.get(phone, ("", time.monotonic()))
-        self.stale_phones[phone] = (state, since)
-        self.check_phone(phone)
+        _, since = self.phones_with_stale_blf.get(phone, ("", time.monotonic()))
+        self.phones_with_stale_blf[phone] = (state, since)
+        self.record_latency_if_current(phone)
 
     def longest_stale_time_s(self, first_sample_index: int) -> float:
         """Return the longest stale time from sample `first_sample_index` on, including ongoing
         ones.
         """
         now = time.monotonic()
-        lasting = [now - since for _, since in self.stale_phones.values()]
+        lasting = [now - since for _, since in self.phones_with_stale_blf.values()]
         return max(
             [ms / 1_000 for ms in self.latencies_ms[first_sample_index:]] + lasting, default=0.0
         )
@@ -72,8 +72,8 @@ class BlfFaultRun(blf.BlfRun):
     ) -> None:
         super().__init__(nodes[0], args, VIRTUAL_IP, PHONES_IP)
         self.network, self.nodes = network, nodes
-        self.last_cseqs: dict[str, int] = {}  # the last CSeq of each subscription
-        self.longest_stale_s: dict[str, float] = {}  # by the process that was killed
+        self.last_cseq_by_subscription: dict[str, int] = {}  # the last CSeq of each subscription
+        self.longest_stale_blf_s_by_fault: dict[str, float] = {}  # by the process that was killed
         self.is_finished = False
 
     async def run_phases(self) -> None:
@@ -95,25 +95,27 @@ class BlfFaultRun(blf.BlfRun):
             if self.args.only in ("", name):
                 await self.inject_fault(name, die)
         self.is_finished = True
-        await asyncio.wait_for(calls, SETTLE_TIMEOUT_S)
+        await asyncio.wait_for(calls, BLF_CONVERGENCE_TIMEOUT_S)
 
     def on_notify(self, phone_socket: SharedPhoneSocket, packet: Packet) -> None:
         """Handle a NOTIFY, ignoring one with an older CSeq as real phones do."""
         call, number = packet.get("call-id"), int(packet.get("cseq").split()[0])
-        if packet.status or number >= self.last_cseqs.get(call, 0):
-            self.last_cseqs[call] = number
+        if packet.status or number >= self.last_cseq_by_subscription.get(call, 0):
+            self.last_cseq_by_subscription[call] = number
             super().on_notify(phone_socket, packet)
 
     async def inject_fault(self, fault_name: str, inject: Callable[[], None]) -> None:
         """Inject a fault, wait, and record the longest time that BLF state was stale."""
-        first = len(self.blf.latencies_ms)
+        first = len(self.blf_tracker.latencies_ms)
         if fault_name == "node":
             # block the event loop, so that no phone sends until the node is gone
             time.sleep(REPLICATION_WAIT_S)
             self.nodes[0].kill_all_processes()
         await asyncio.to_thread(inject)
         await asyncio.sleep(self.args.pause)
-        self.longest_stale_s[fault_name] = round(self.blf.longest_stale_time_s(first), 2)
+        self.longest_stale_blf_s_by_fault[fault_name] = round(
+            self.blf_tracker.longest_stale_time_s(first), 2
+        )
 
     def kill_and_restart_first_node(self) -> None:
         """Kill the first node's supervisor and its children, then restart the node."""
@@ -146,19 +148,21 @@ def run_load_test(args: argparse.Namespace, directory: Path) -> tuple[Report, bo
                 run = BlfFaultRun(network, nodes, args)
                 asyncio.run(run.run_phases())
             internal = sum(node.log.count("internal error") for node in nodes)
-    lit = sum(state != blf.IDLE_STATE for state in run.blf.state_by_watcher)
+    lit = sum(state != blf.IDLE_STATE for state in run.blf_tracker.state_by_watcher)
     failures = run.counters.failures
     report = {
         "calls": run.counters.answered,
-        "notified": run.blf.notify_count,
-        "longest_s": run.longest_stale_s,
+        "notified": run.blf_tracker.notify_count,
+        "longest_s": run.longest_stale_blf_s_by_fault,
         "lit": lit,
-        "wrong": len(run.blf.stale_phones),
+        "wrong": len(run.blf_tracker.phones_with_stale_blf),
         "internal_errors": internal,
         "failures": failures[:10],
     }
-    late = max(run.longest_stale_s.values()) > args.bar
-    return report, not (late or lit or run.blf.stale_phones or internal or failures)
+    late = max(run.longest_stale_blf_s_by_fault.values()) > args.bar
+    return report, not (
+        late or lit or run.blf_tracker.phones_with_stale_blf or internal or failures
+    )
 
 
 if __name__ == "__main__":

@@ -139,7 +139,7 @@ class ScriptedCallee(Callee):
             await self.hang_up(call)
 
 
-class Caller(OutgoingCall):
+class ScriptedOutgoingCall(OutgoingCall):
     """An outgoing call whose scenario name (`kind`) selects how it ends."""
 
     expected_status_by_kind: ClassVar = {
@@ -184,8 +184,8 @@ class CallEndingsRun:
         self.server, self.args = server, args
         self.rng = random.Random(args.seed)
         self.counters = TrafficCounters()
-        self.calls: list[Caller] = []
-        self.peak_counts: dict[str, Any] = {}
+        self.calls: list[ScriptedOutgoingCall] = []
+        self.peak_dialog_counts: dict[str, Any] = {}
         self.killed_workers = 0
 
     async def run_calls(self) -> None:
@@ -214,12 +214,12 @@ class CallEndingsRun:
         for number in range(self.args.calls):
             kind = self.rng.choices(kinds, weights)[0]
             to = number % 16
-            call = Caller(lines[to], users[to].user, kind, callees[to])
+            call = ScriptedOutgoingCall(lines[to], users[to].user, kind, callees[to])
             self.calls.append(call)
             tasks.append(asyncio.ensure_future(call.run()))
             await asyncio.sleep(1 / self.args.rate)
         await asyncio.sleep(1.5)
-        await asyncio.to_thread(self.record_peak)
+        await asyncio.to_thread(self.record_peak_dialog_counts)
         release.set()
         answering = {task for callee in callees for task in callee.tasks}
         await asyncio.wait([*tasks, *answering], timeout=self.args.lifetime + 120)
@@ -230,9 +230,9 @@ class CallEndingsRun:
         for line in lines + [callee.phone_socket for callee in callees]:
             line.close()
 
-    def record_peak(self) -> None:
+    def record_peak_dialog_counts(self) -> None:
         """Record the dialog and profile counts while all calls are up."""
-        self.peak_counts = {
+        self.peak_dialog_counts = {
             "dialogs": self.server.statistics("dialog:active_dialogs", "dialog:early_dialogs"),
             "profile": self.server.ctl("profile_get_size", profile="all")["Profile"]["count"],
         }
@@ -253,7 +253,7 @@ def read_cdrs(directory: Path) -> list[dict[str, Any]]:
     return [json.loads(line) for line in path.read_text().splitlines()] if path.exists() else []
 
 
-def final_accounting(
+def audit_dialogs_and_cdrs(
     run: CallEndingsRun, directory: Path, timeout_s: float = 60.0
 ) -> dict[str, Any]:
     """After the test, report the dialogs and call counts left on the server, and the calls that do
@@ -300,7 +300,7 @@ def run_load_test(args: argparse.Namespace, directory: Path) -> tuple[dict[str, 
         server = stack.enter_context(Sipherd(directory, settings=settings))
         run = CallEndingsRun(server, args)
         asyncio.run(run.run_calls())
-        found = final_accounting(run, directory)
+        found = audit_dialogs_and_cdrs(run, directory)
         if args.media:
             streams = engine.active_call_ids()
         counted = server.statistics("dialog:", "sipherd:dialog_byes", "sipherd:dialog_pings")
@@ -310,7 +310,7 @@ def run_load_test(args: argparse.Namespace, directory: Path) -> tuple[dict[str, 
         "calls": args.calls,
         "kills": run.killed_workers,
         "seconds": round(time.monotonic() - began, 1),
-        "peak": run.peak_counts,
+        "peak": run.peak_dialog_counts,
         "streams_left": len(streams),
         **found,
         "statistics": counted,

@@ -58,15 +58,16 @@ trusted = ["127.0.0.0/8"]
 """
 WAIT_TIMEOUT_S = 120.0
 CONCURRENT_HANDSHAKES = 60  # concurrent handshakes, except in the storm
-RELOADS_PER_CERTIFICATE = 100  # reloads between certificate renewals
+RELOADS_PER_CERTIFICATE_RENEWAL = 100  # reloads between certificate renewals
 MAX_MEMORY_GROWTH_FACTOR = 1.1
-LATENCY_ALLOWANCE_S = 0.005  # allowance for other load on the machine at the 99th percentile
-STORM_PROCESS_COUNT = 2  # processes for the storm's phones; one cannot open enough connections
+P99_LATENCY_TOLERANCE_S = 0.005  # allowance for other load on the machine at the 99th percentile
+# processes for the storm's phones; one cannot open enough connections
+CONNECTION_STORM_PROCESS_COUNT = 2
 # concurrent handshakes per process; real phones each have their own CPU
-STORM_HANDSHAKES_PER_PROCESS = 100
-SILENT_TRUNK_COUNT = 25
+CONCURRENT_HANDSHAKES_PER_PROCESS = 100
+UNRESPONSIVE_TRUNK_COUNT = 25
 LATENCY_SAMPLE_COUNT = 3_000  # each has one REGISTER over TLS and one over UDP
-_storm_phones: list[TlsPhone] = []  # this process's phones, connected until it exits
+_connection_storm_phones: list[TlsPhone] = []  # this process's phones, connected until it exits
 
 
 class TlsPhone:
@@ -140,7 +141,7 @@ async def connect_and_register(phones: list[TlsPhone]) -> None:
     await asyncio.gather(*map(one, phones))
 
 
-def streams_memory_bytes(server: Sipherd) -> int:
+def stream_process_memory_bytes(server: Sipherd) -> int:
     """Return the memory (PSS) of the streams processes in bytes."""
     return sum(map(processes.pss_bytes, processes.child_pids_by_role(server.pid)["streams"]))
 
@@ -156,7 +157,7 @@ async def wait_for_count(server: Sipherd, read_count: Callable[[], int], min_cou
 async def run_reload_test(server: Sipherd, port: int, args: argparse.Namespace) -> Report:
     phones = [TlsPhone(number, port) for number in range(args.phones)]
     await connect_and_register(phones)
-    idle = streams_memory_bytes(server)
+    idle = stream_process_memory_bytes(server)
 
     def done(name: str) -> int:  # uses counters, because the log is rate-limited
         return server.statistics(name)[f"sipherd:{name}"]
@@ -165,14 +166,14 @@ async def run_reload_test(server: Sipherd, port: int, args: argparse.Namespace) 
     number = 0
     while number < args.times and time.monotonic() - started_at < 60 * args.minutes:
         number += 1
-        if number % RELOADS_PER_CERTIFICATE == 0:
+        if number % RELOADS_PER_CERTIFICATE_RENEWAL == 0:
             generate_certificate(server.directory)
         server.process.send_signal(signal.SIGHUP)  # type: ignore[union-attr]
         await wait_for_count(server, partial(done, "reloads"), number)
         # measure after the first reload, whose memory is never freed
-        before = before or streams_memory_bytes(server)
+        before = before or stream_process_memory_bytes(server)
     took, worked = time.monotonic() - started_at, processes.tree_cpu_seconds(server.pid) - worked
-    after = streams_memory_bytes(server)
+    after = stream_process_memory_bytes(server)
     server.process.send_signal(signal.SIGUSR2)  # type: ignore[union-attr]
     await wait_for_count(server, partial(done, "upgrades"), 1)
     await asyncio.sleep(1)
@@ -191,21 +192,26 @@ async def run_reload_test(server: Sipherd, port: int, args: argparse.Namespace) 
     }
 
 
-def run_storm_phones(port: int, first_phone_number: int, count: int) -> int:
+def run_connection_storm_phones(port: int, first_phone_number: int, count: int) -> int:
     """Connect and register a share of the connection storm's TLS phones in this process; return the
     number of connection resets.
     """
     waits = itertools.cycle((0.5, 5.0))
 
     async def come() -> None:
-        context, turn = insecure_tls_context(), asyncio.Semaphore(STORM_HANDSHAKES_PER_PROCESS)
+        context, turn = insecure_tls_context(), asyncio.Semaphore(CONCURRENT_HANDSHAKES_PER_PROCESS)
         await asyncio.gather(
-            *(phone.register_with_retries(context, next(waits), turn) for phone in _storm_phones)
+            *(
+                phone.register_with_retries(context, next(waits), turn)
+                for phone in _connection_storm_phones
+            )
         )
 
-    _storm_phones.extend(TlsPhone(first_phone_number + number, port) for number in range(count))
+    _connection_storm_phones.extend(
+        TlsPhone(first_phone_number + number, port) for number in range(count)
+    )
     asyncio.run(come())
-    return sum(phone.connection_reset_count for phone in _storm_phones)
+    return sum(phone.connection_reset_count for phone in _connection_storm_phones)
 
 
 async def run_connection_storm_test(server: Sipherd, port: int, args: argparse.Namespace) -> Report:
@@ -213,20 +219,24 @@ async def run_connection_storm_test(server: Sipherd, port: int, args: argparse.N
     started_at = time.monotonic()
     await connect_and_register(trial)
     rate = len(trial) / (time.monotonic() - started_at)
-    share, loop = args.phones // STORM_PROCESS_COUNT, asyncio.get_running_loop()
-    with ProcessPoolExecutor(STORM_PROCESS_COUNT, multiprocessing.get_context("spawn")) as pool:
+    share, loop = args.phones // CONNECTION_STORM_PROCESS_COUNT, asyncio.get_running_loop()
+    with ProcessPoolExecutor(
+        CONNECTION_STORM_PROCESS_COUNT, multiprocessing.get_context("spawn")
+    ) as pool:
         started_at = time.monotonic()
         resets = sum(
             await asyncio.gather(
                 *(
-                    loop.run_in_executor(pool, run_storm_phones, port, share * number, share)
-                    for number in range(STORM_PROCESS_COUNT)
+                    loop.run_in_executor(
+                        pool, run_connection_storm_phones, port, share * number, share
+                    )
+                    for number in range(CONNECTION_STORM_PROCESS_COUNT)
                 )
             )
         )
         took = time.monotonic() - started_at
     return {
-        "phones": share * STORM_PROCESS_COUNT,
+        "phones": share * CONNECTION_STORM_PROCESS_COUNT,
         "seconds": round(took, 1),
         "handshakes_per_second_before": round(rate),
         "resets": resets,
@@ -258,12 +268,16 @@ async def run_slow_client_test(server: Sipherd, port: int, args: argparse.Namesp
     }
 
 
-async def run_silent_trunk_test(server: Sipherd, port: int, _args: argparse.Namespace) -> Report:
+async def run_unresponsive_trunk_test(
+    server: Sipherd, port: int, _args: argparse.Namespace
+) -> Report:
     phones = [TlsPhone(number, port) for number in range(CONCURRENT_HANDSHAKES)]
     await connect_and_register(phones)
     before = await measure_register_latency(server, phones)
     with contextlib.ExitStack() as stack:
-        trunks = [stack.enter_context(blackhole_listener()) for _ in range(SILENT_TRUNK_COUNT)]
+        trunks = [
+            stack.enter_context(blackhole_listener()) for _ in range(UNRESPONSIVE_TRUNK_COUNT)
+        ]
         members = "".join(
             f't{port} = {{ uri = "sip:127.0.0.1:{port};transport=tcp" }}\n' for port in trunks
         )
@@ -273,15 +287,15 @@ async def run_silent_trunk_test(server: Sipherd, port: int, _args: argparse.Name
         )
         server.process.send_signal(signal.SIGHUP)  # type: ignore[union-attr]
         await wait_for_count(
-            server, lambda: server.log.count("gateway is down"), SILENT_TRUNK_COUNT
+            server, lambda: server.log.count("gateway is down"), UNRESPONSIVE_TRUNK_COUNT
         )
         busy = await measure_register_latency(server, phones)
     quick = all(
-        now < 2 * then + LATENCY_ALLOWANCE_S for then, now in zip(before, busy, strict=True)
+        now < 2 * then + P99_LATENCY_TOLERANCE_S for then, now in zip(before, busy, strict=True)
     )
     words = ("tls_median_ms", "tls_p99_ms", "udp_median_ms", "udp_p99_ms")
     return {
-        "trunks": SILENT_TRUNK_COUNT,
+        "trunks": UNRESPONSIVE_TRUNK_COUNT,
         "before": {word: round(1_000 * item, 2) for word, item in zip(words, before, strict=True)},
         "meanwhile": {word: round(1_000 * item, 2) for word, item in zip(words, busy, strict=True)},
         "ok": quick,
@@ -327,7 +341,7 @@ TEST_BY_NAME = {
     "reloads": run_reload_test,
     "storm": run_connection_storm_test,
     "slow": run_slow_client_test,
-    "silent": run_silent_trunk_test,
+    "silent": run_unresponsive_trunk_test,
 }
 
 
@@ -345,7 +359,10 @@ def run(args: argparse.Namespace, directory: Path) -> tuple[Report, bool]:
             f"connections = {max_connections}\nprocesses = {1 + args.phones // max_connections}\n"
         )
     server = Sipherd(
-        directory, streams=listen, settings=SETTINGS + bounds, capacity=3 * args.phones
+        directory,
+        stream_listen_addresses=listen,
+        settings=SETTINGS + bounds,
+        capacity=3 * args.phones,
     )
     server.start()
     try:

@@ -28,11 +28,11 @@ from workers.storage.setup import create_tables
 
 STORAGE_MODE_TOML = 'mode = "single-instance-sql-write-through"\nwait_seconds = 1.0'
 USER_COUNT = 60
-ConfirmedCseqs = dict[str, int]  # user -> highest CSeq that got a 200
+ConfirmedCseqByUser = dict[str, int]  # user -> highest CSeq that got a 200
 
 
-def record_confirmation(
-    phone: Phone, confirmed_cseqs: ConfirmedCseqs, timeout_s: float = WAIT_TIMEOUT_S
+def record_next_200_cseq(
+    phone: Phone, confirmed_cseqs: ConfirmedCseqByUser, timeout_s: float = WAIT_TIMEOUT_S
 ) -> bool:
     """Receive the next response and, if it is a 200, record its user and CSeq in `confirmed_cseqs`.
     Return False on timeout.
@@ -44,13 +44,13 @@ def record_confirmation(
     return answer is not None
 
 
-def run_kill_round(
+def kill_during_register_burst(
     round_number: int,
     rng: random.Random,
     server: MariaDb,
     node: StorageNode,
     phone: Phone,
-    confirmed_cseqs: ConfirmedCseqs,
+    confirmed_cseqs: ConfirmedCseqByUser,
 ) -> str:
     """Kill MariaDB, sipherd or both during a burst of REGISTERs, and return which."""
     victim = rng.choice(["MariaDB", "sipherd", "both"])
@@ -62,13 +62,13 @@ def run_kill_round(
     for user in users:
         phone.send(build_register(user, phone.port, cseq=2 * round_number + 2))
     for _ in range(rng.randrange(1, USER_COUNT - 10)):  # kill in the middle of the burst
-        assert record_confirmation(phone, confirmed_cseqs)
+        assert record_next_200_cseq(phone, confirmed_cseqs)
     time.sleep(rng.random() * 0.002)
     if victim != "sipherd":
         server.signal(signal.SIGKILL)
     if victim != "MariaDB":
         node.kill()
-    while record_confirmation(phone, confirmed_cseqs, 0.3):
+    while record_next_200_cseq(phone, confirmed_cseqs, 0.3):
         pass
     if victim != "sipherd":
         server.start()
@@ -83,7 +83,7 @@ def main() -> int:
     directory = Path(tempfile.mkdtemp(prefix="sipherd-durability-"))
     server = MariaDb(directory)
     server.idle_timeout_s = arguments.idle
-    promised: ConfirmedCseqs = {}
+    promised: ConfirmedCseqByUser = {}
     node = None
     try:
         server.start()
@@ -95,7 +95,7 @@ def main() -> int:
         destination = ("127.0.0.1", node.port)
         phone = Phone("durable", destination)
         for index in range(arguments.deaths):
-            victim = run_kill_round(index, chance, server, node, phone, promised)
+            victim = kill_during_register_burst(index, chance, server, node, phone, promised)
             found = server.sql("SELECT username, cseq FROM location", "durability").split()
             held = dict(zip(found[::2], map(int, found[1::2]), strict=True))
             missing = [user for user, cseq in promised.items() if held.get(user, 0) < cseq]

@@ -55,7 +55,7 @@ from proxy.errors import ExitStatus
 # Scenarios: the processes in which system calls fail, and what the server is doing meanwhile.
 
 
-UNREACHABLE_OCCURRENCE: Final = 1 << 60  # a call number that is never reached
+NEVER_REACHED_SYSCALL_OCCURRENCE: Final = 1 << 60  # a call number that is never reached
 WAIT_TIMEOUT_S: Final = 15.0
 NEW_WORKERS_TIMEOUT_S: Final = 60.0  # includes 30 s for a worker that never starts
 USER_COUNT: Final = 6
@@ -74,31 +74,31 @@ def child_pid_range(bench: FaultBench) -> PidRange:
     return min(pids), max(pids)
 
 
-def future_pid_range(bench: FaultBench) -> PidRange:
+def future_process_pid_range(bench: FaultBench) -> PidRange:
     """Return the PID range of processes forked from now on, allowing for PID wraparound."""
     last = int(Path("/proc/loadavg").read_text().split()[-1])
     family = [bench.current_server.pid, *bench.child_pids_by_title().values()]
     return last + 1, min((pid for pid in family if pid > last), default=MAX_PID) - 1
 
 
-def control_pid_range(bench: FaultBench) -> PidRange:
+def control_process_pid_range(bench: FaultBench) -> PidRange:
     pid = bench.child_pids_by_title()["control"]
     return pid, pid
 
 
-def storage_pid_range(bench: FaultBench) -> PidRange:
+def storage_process_pid_range(bench: FaultBench) -> PidRange:
     pid = bench.child_pids_by_title()["storage"]
     return pid, pid
 
 
 @dataclass(frozen=True)
 class SyscallFaultScenario:
-    """An action on a running server during which a system call fails in the `target_pids`
+    """An action on a running server during which a system call fails in the `get_target_pid_range`
     processes.
     """
 
     name: str
-    target_pids: Callable[[FaultBench], PidRange]
+    get_target_pid_range: Callable[[FaultBench], PidRange]
     perform_action: Callable[[FaultBench], bool]  # returns True if the action succeeded completely
     uses_database: bool = False
 
@@ -112,18 +112,18 @@ class SyscallFaultScenario:
     def count_system_calls(self, bench: FaultBench) -> dict[str, int]:
         """Run the scenario without faults and return the count of each system call."""
         bench.ensure_running(self.uses_database)
-        self._perform_action_with_fault(bench, "", UNREACHABLE_OCCURRENCE, FaultOutcome())
-        return bench.fault_injector.call_counts
+        self._perform_action_with_fault(bench, "", NEVER_REACHED_SYSCALL_OCCURRENCE, FaultOutcome())
+        return bench.fault_injector.syscall_counts
 
     def _perform_action_with_fault(
         self, bench: FaultBench, syscall: str, occurrence: int, outcome: FaultOutcome
     ) -> None:
         bench.mark_log_position()
         bench.fault_injector.inject(syscall, occurrence)
-        bench.fault_injector.set_target_pids(self.target_pids(bench))
-        outcome.operation_rejected = not self.perform_action(bench)
+        bench.fault_injector.set_target_pids(self.get_target_pid_range(bench))
+        outcome.was_operation_rejected = not self.perform_action(bench)
         bench.fault_injector.stop()
-        outcome.syscall_failed = bool(bench.fault_injector.failed_call_count)
+        outcome.was_fault_injected = bool(bench.fault_injector.failed_syscall_count)
 
 
 def reload_server(bench: FaultBench) -> bool:
@@ -217,10 +217,10 @@ def run_control_commands(bench: FaultBench) -> bool:
 
 
 @dataclass(frozen=True)
-class StartScenario(SyscallFaultScenario):
+class ServerStartFaultScenario(SyscallFaultScenario):
     """A start, fresh or after a kill, with faults in the supervisor or in its children."""
 
-    fault_target: str = "itself"
+    fault_target_processes: str = "itself"
     is_restart_after_kill: bool = False
 
     def run_with_fault(self, bench: FaultBench, syscall: str, occurrence: int) -> FaultOutcome:
@@ -231,11 +231,11 @@ class StartScenario(SyscallFaultScenario):
             bench.killed_server_runtime_dir() if self.is_restart_after_kill else None,
         )
         bench.fault_injector.inject(syscall, occurrence)
-        server.start_without_waiting(self.fault_target)
+        server.start_without_waiting(self.fault_target_processes)
         up = server.wait_until_running(START_TIMEOUT_S)
         bench.fault_injector.stop()
-        outcome.syscall_failed, outcome.operation_rejected = (
-            bool(bench.fault_injector.failed_call_count),
+        outcome.was_fault_injected, outcome.was_operation_rejected = (
+            bool(bench.fault_injector.failed_syscall_count),
             not up,
         )
         if not up:
@@ -269,15 +269,15 @@ class StartScenario(SyscallFaultScenario):
             self.uses_database,
             bench.killed_server_runtime_dir() if self.is_restart_after_kill else None,
         )
-        bench.fault_injector.inject("", UNREACHABLE_OCCURRENCE)
-        server.start_without_waiting(self.fault_target)
+        bench.fault_injector.inject("", NEVER_REACHED_SYSCALL_OCCURRENCE)
+        server.start_without_waiting(self.fault_target_processes)
         server.wait_until_running(START_TIMEOUT_S)
         bench.discard_server()
-        return bench.fault_injector.call_counts
+        return bench.fault_injector.syscall_counts
 
 
 @dataclass(frozen=True)
-class StopScenario(SyscallFaultScenario):
+class ServerStopFaultScenario(SyscallFaultScenario):
     """A test scenario in which a system call fails during shutdown; the restarted server must still
     have all its data.
     """
@@ -287,12 +287,12 @@ class StopScenario(SyscallFaultScenario):
         server = bench.ensure_running(self.uses_database)
         self._perform_action_with_fault(bench, syscall, occurrence, outcome := FaultOutcome())
         problems = outcome.problems
-        if outcome.operation_rejected:
+        if outcome.was_operation_rejected:
             problems.append(f"it ended with status {server.exit_status}")
         text = bench.log_since_mark()
         if has_traceback(text):
             problems.append("the log has a traceback")
-        outcome.operation_rejected, outcome.log = False, text.splitlines()
+        outcome.was_operation_rejected, outcome.log = False, text.splitlines()
         bench.mark_log_position()
         server.start_without_waiting()
         if not server.wait_until_running(START_TIMEOUT_S):
@@ -320,43 +320,49 @@ def empty_pid_range(bench: FaultBench) -> PidRange:
 
 
 SCENARIOS: Final = (
-    StartScenario("start of the supervisor", empty_pid_range, stop_server),
-    StartScenario("start of the children", empty_pid_range, stop_server, fault_target="children"),
-    StartScenario(
+    ServerStartFaultScenario("start of the supervisor", empty_pid_range, stop_server),
+    ServerStartFaultScenario(
+        "start of the children", empty_pid_range, stop_server, fault_target_processes="children"
+    ),
+    ServerStartFaultScenario(
         "restart of the supervisor", empty_pid_range, stop_server, is_restart_after_kill=True
     ),
-    StartScenario(
+    ServerStartFaultScenario(
         "restart of the children",
         empty_pid_range,
         stop_server,
-        fault_target="children",
+        fault_target_processes="children",
         is_restart_after_kill=True,
     ),
     SyscallFaultScenario("reload by the supervisor", supervisor_pid_range, reload_server),
-    SyscallFaultScenario("reload by its trial", future_pid_range, reload_server),
+    SyscallFaultScenario("reload by its trial", future_process_pid_range, reload_server),
     SyscallFaultScenario("reload by the children", child_pid_range, reload_server),
     SyscallFaultScenario(
         "replacement by the supervisor", supervisor_pid_range, kill_and_replace_worker
     ),
     SyscallFaultScenario(
-        "replacement by the new worker", future_pid_range, kill_and_replace_worker
+        "replacement by the new worker", future_process_pid_range, kill_and_replace_worker
     ),
     SyscallFaultScenario(
         "generation by the supervisor", supervisor_pid_range, add_and_remove_worker
     ),
-    SyscallFaultScenario("generation by the new workers", future_pid_range, add_and_remove_worker),
+    SyscallFaultScenario(
+        "generation by the new workers", future_process_pid_range, add_and_remove_worker
+    ),
     SyscallFaultScenario("registering and calling", worker_pid_range, register_and_call),
-    SyscallFaultScenario("commit", storage_pid_range, register_with_db_commit, uses_database=True),
-    SyscallFaultScenario("commands", control_pid_range, run_control_commands),
-    StopScenario("stop by the supervisor", supervisor_pid_range, stop_server),
-    StopScenario("stop by the children", child_pid_range, stop_server),
+    SyscallFaultScenario(
+        "commit", storage_process_pid_range, register_with_db_commit, uses_database=True
+    ),
+    SyscallFaultScenario("commands", control_process_pid_range, run_control_commands),
+    ServerStopFaultScenario("stop by the supervisor", supervisor_pid_range, stop_server),
+    ServerStopFaultScenario("stop by the children", child_pid_range, stop_server),
 )
 
 
 # -- the run --------------------------------------------------------------------------------------
 
 
-MAX_UNREACHED_IN_A_ROW = 2  # unreached call numbers in a row that end a series
+MAX_CONSECUTIVE_UNTRIGGERED_FAULTS = 2  # unreached call numbers in a row that end a series
 
 
 class FaultInjectionRun:
@@ -376,15 +382,15 @@ class FaultInjectionRun:
         """Run a scenario with one failing system call; return True if that system call was made."""
         outcome = scenario.run_with_fault(self.bench, syscall, occurrence)
         self.injected_fault_counts[scenario.name] += 1
-        self.failed_syscall_counts[scenario.name] += outcome.syscall_failed
-        self.rejected_operation_counts[scenario.name] += outcome.operation_rejected
+        self.failed_syscall_counts[scenario.name] += outcome.was_fault_injected
+        self.rejected_operation_counts[scenario.name] += outcome.was_operation_rejected
         self.crashes[scenario.name] += outcome.crashes
         if outcome.problems:
             fault = {"scenario": scenario.name, "call": syscall, "number": occurrence}
             self.failures.append({**fault, "problems": outcome.problems, "log": outcome.log[-8:]})
             print(json.dumps(self.failures[-1], indent=1), file=sys.stderr, flush=True)
             self.bench.discard_server()
-        return outcome.syscall_failed
+        return outcome.was_fault_injected
 
     def fail_each_occurrence(
         self,
@@ -397,7 +403,7 @@ class FaultInjectionRun:
         misses = 0
         for number in range(1, args.upto + 1):
             misses = 0 if self.inject_one_fault(scenario, syscall, number) else misses + 1
-            if misses >= MAX_UNREACHED_IN_A_ROW:
+            if misses >= MAX_CONSECUTIVE_UNTRIGGERED_FAULTS:
                 return
         beyond = range(args.upto + 1, call_count + 1)
         for number in self.rng.sample(beyond, min(args.beyond, len(beyond))):

@@ -36,9 +36,9 @@ from loadtests.nodes.servers import DOMAIN, ServerFailed, Sipherd, wait_until
 from loadtests.phones.agents import Registrant, TrafficCounters
 from loadtests.phones.failover_calls import (
     CALL_KIND_WEIGHTS,
-    CDR_REASON_BY_KIND,
+    CALL_KINDS_ENDING_AT_FAILOVER,
+    CDR_REASON_BY_CALL_KIND,
     CDR_REASON_CALLER_BYE,
-    KINDS_ENDING_AT_FAILOVER,
     FailoverCall,
     FailoverCallee,
     FailoverEvents,
@@ -227,7 +227,7 @@ class FailoverRun:
         await asyncio.wait(ready, timeout=TRANSACTION_TIMEOUT_S)
         await asyncio.sleep(self.args.pause)
         self.report_fields["before"] = await asyncio.to_thread(self.counts_by_node, self.nodes)
-        self.failover_events.about_to_fail.set()
+        self.failover_events.node_about_to_fail.set()
         await asyncio.to_thread(self.end_calls_by_command)
         await asyncio.sleep(0.3)
         await asyncio.to_thread(self.fail_over)
@@ -237,7 +237,7 @@ class FailoverRun:
         up = [
             call
             for call in self.calls
-            if call.kind != "cancelled" and call.kind not in KINDS_ENDING_AT_FAILOVER
+            if call.kind != "cancelled" and call.kind not in CALL_KINDS_ENDING_AT_FAILOVER
         ]
         for _ in range(400):
             if all(call.is_up for call in up):
@@ -246,7 +246,7 @@ class FailoverRun:
         await self.compare_dialog_counts(
             self.nodes if self.args.how == "return" else self.nodes[1:]
         )
-        self.failover_events.calls_may_end.set()
+        self.failover_events.hang_up_allowed.set()
         answering = {task for phone in phones for task in phone.tasks}
         await asyncio.wait([*tasks, *answering], timeout=self.args.lifetime + 90)
         for task in [*tasks, *ready, *answering]:
@@ -314,7 +314,7 @@ def check_call_endings(run: FailoverRun) -> dict[str, Any]:
         (call.call_id, by_call[call.call_id], outcomes.get(call.call_id))
         for call in run.calls
         if by_call[call.call_id] != 1
-        or outcomes[call.call_id] != CDR_REASON_BY_KIND.get(call.kind, CDR_REASON_CALLER_BYE)
+        or outcomes[call.call_id] != CDR_REASON_BY_CALL_KIND.get(call.kind, CDR_REASON_CALLER_BYE)
     ]
     return {
         "left": second.dialog_counts(),
@@ -358,7 +358,7 @@ def run_load_test(args: argparse.Namespace, directory: Path) -> tuple[dict[str, 
         **found,
         "answered": run.counters.answered,
         "cancelled": run.counters.cancelled,
-        "merged": run.counters.merged_requests,
+        "merged": run.counters.merged_request_count,
         "internal_errors": logs.count("internal error"),
         "table_clean": check.returncode == 0,
         "failures": run.counters.failures[:20],
@@ -379,7 +379,7 @@ def run_load_test(args: argparse.Namespace, directory: Path) -> tuple[dict[str, 
         and not found["bad"]
         and not run.counters.failures
         and run.counters.answered + run.counters.cancelled == args.calls
-        and not run.counters.merged_requests
+        and not run.counters.merged_request_count
         and not report["internal_errors"]
         and check.returncode == 0
     )

@@ -49,11 +49,11 @@ from loadtests.results.command import build_option_parser
 
 
 SIP_PORT: Final = 5060
-BURST_PERIOD_S: Final = 1.2
-BURST_DURATION_S: Final = 0.6  # active part of each wave
+REGISTER_BURST_PERIOD_S: Final = 1.2
+REGISTER_BURST_DURATION_S: Final = 0.6  # active part of each wave
 WAIT_TIMEOUT_S: Final = 5.0  # allows three retransmissions
 REGISTER_EXPIRES_S: Final = 3_600
-BATCH_SIZE: Final = 50
+REGISTER_BATCH_SIZE: Final = 50
 NodeAddress = tuple[str, int]
 
 
@@ -100,7 +100,7 @@ class RecordingRegistrant(Registrant):
         elif not status:
             self.timed_out_operations.append(operation)
 
-    def classify_binding(self, cseq: int | None) -> str:
+    def check_stored_binding(self, cseq: int | None) -> str:
         """Compare the CSeq that a node stores for this phone (None: no binding) with what was
         confirmed. Return "well" if they agree, "lost" for a missing binding, or "resurrected" for a
         removed one that is back.
@@ -126,7 +126,9 @@ class RegistrationLoad:
         self.node_addresses, self.phones_use_any_node = places, roaming
         self.rng = random.Random(seed)
         self.phones: list[RecordingRegistrant] = []
-        self.confirmed_count = self.rejected_count = self.timeout_count = 0
+        self.accepted_register_count = self.rejected_register_count = (
+            self.timed_out_register_count
+        ) = 0
         self.stop_event = asyncio.Event()
 
     async def create_and_register_phones(self, quiet_count: int, busy_count: int) -> None:
@@ -140,8 +142,8 @@ class RegistrationLoad:
             kind = "quiet" if number < quiet_count else "busy"
             home = nodes[number % len(nodes)]
             self.phones.append(RecordingRegistrant(f"{kind}{number}", lines[number % 8], home))
-        for start in range(0, len(self.phones), BATCH_SIZE):
-            batch = self.phones[start : start + BATCH_SIZE]
+        for start in range(0, len(self.phones), REGISTER_BATCH_SIZE):
+            batch = self.phones[start : start + REGISTER_BATCH_SIZE]
             await asyncio.gather(
                 *(self._register_and_count(item, True, item.home_node) for item in batch)
             )
@@ -155,8 +157,10 @@ class RegistrationLoad:
         avoided = 0
         while not self.stop_event.is_set():
             await asyncio.sleep(self.rng.uniform(0.1, 0.9))
-            if (phase := time.monotonic() % BURST_PERIOD_S) > BURST_DURATION_S:
-                await asyncio.sleep(BURST_PERIOD_S - phase + self.rng.uniform(0, BURST_DURATION_S))
+            if (phase := time.monotonic() % REGISTER_BURST_PERIOD_S) > REGISTER_BURST_DURATION_S:
+                await asyncio.sleep(
+                    REGISTER_BURST_PERIOD_S - phase + self.rng.uniform(0, REGISTER_BURST_DURATION_S)
+                )
             if self.stop_event.is_set():
                 return
             node = phone.home_node
@@ -173,11 +177,11 @@ class RegistrationLoad:
 
     async def _register_and_count(self, phone: RecordingRegistrant, binds: bool, node: int) -> bool:
         done = await phone.register_at_node(binds, node, self.node_addresses[node])
-        self.confirmed_count += done
+        self.accepted_register_count += done
         if phone.timed_out_operations:
-            self.timeout_count += 1
+            self.timed_out_register_count += 1
         elif not done:
-            self.rejected_count += 1
+            self.rejected_register_count += 1
         return done
 
     def classify_bindings(self, contacts: dict[str, int]) -> dict[str, list[str]]:
@@ -188,18 +192,18 @@ class RegistrationLoad:
         for item in self.phones:
             cseq = contacts.get(item.user)
             description = f"{item.user} has {cseq}: {'; '.join(item.history[-5:])}"
-            found[item.classify_binding(cseq)].append(description)
+            found[item.check_stored_binding(cseq)].append(description)
         return found
 
 
 # -- the run --------------------------------------------------------------------------------------
 
 
-MAX_CONVERGENCE_S: Final = 5.0
+MAX_CLUSTER_CONVERGENCE_S: Final = 5.0
 CONVERGENCE_TIMEOUT_S: Final = 60.0
-MAX_STATUS_AGE_S: Final = 0.3  # maximum age of a node's status report
-LOAD_AFTER_FAULT_S: Final = 2.0  # minimum duration of load after the fault
-QUIET_PHONE_COUNT, BUSY_PHONE_COUNT = 300, 100
+MAX_NODE_STATUS_AGE_S: Final = 0.3  # maximum age of a node's status report
+POST_FAULT_LOAD_DURATION_S: Final = 2.0  # minimum duration of load after the fault
+RARELY_REGISTERING_PHONE_COUNT, OFTEN_REGISTERING_PHONE_COUNT = 300, 100
 ScenarioResult = dict[str, Any]
 
 
@@ -209,27 +213,29 @@ class ScenarioRun:
     def __init__(
         self,
         scenario: ClusterFaultScenario,
-        links: LossyNodeLinks,
+        lossy_links: LossyNodeLinks,
         nodes: list[FaultInjectionNode],
         seed: int,
     ) -> None:
-        self.scenario, self.links, self.nodes = scenario, links, nodes
+        self.scenario, self.lossy_links, self.nodes = scenario, lossy_links, nodes
         addresses = {node.node_number: (node.host, SIP_PORT) for node in nodes}
         self.registration_load = RegistrationLoad(addresses, seed, scenario.phones_use_any_node)
 
     async def run_scenario(self, seconds: float) -> ScenarioResult:
         """Run the scenario under load and return the results."""
-        await self.registration_load.create_and_register_phones(QUIET_PHONE_COUNT, BUSY_PHONE_COUNT)
+        await self.registration_load.create_and_register_phones(
+            RARELY_REGISTERING_PHONE_COUNT, OFTEN_REGISTERING_PHONE_COUNT
+        )
         await asyncio.to_thread(wait_for_convergence, self.nodes)
         running = asyncio.create_task(self.registration_load.run())
         await asyncio.sleep(1.5)
-        if self.scenario.phones_stop_early:
+        if self.scenario.phones_stop_before_fault_ends:
             wait_s = max(1.0, seconds - WAIT_TIMEOUT_S - 1.0)
             asyncio.get_running_loop().call_later(wait_s, self.registration_load.stop_event.set)
-        await asyncio.to_thread(self.scenario.fault, self.links, self.nodes, seconds)
+        await asyncio.to_thread(self.scenario.inject_fault, self.lossy_links, self.nodes, seconds)
         healed = time.monotonic()
         first = await asyncio.to_thread(wait_until_nodes_agree, self.nodes, healed)
-        await asyncio.sleep(max(0.0, healed + LOAD_AFTER_FAULT_S - time.monotonic()))
+        await asyncio.sleep(max(0.0, healed + POST_FAULT_LOAD_DURATION_S - time.monotonic()))
         self.registration_load.stop_event.set()
         await running
         stopped = time.monotonic()
@@ -247,9 +253,9 @@ class ScenarioRun:
         back = {description for verdict in verdicts for description in verdict["resurrected"]}
         logs = "".join(node.log for node in self.nodes)
         return {
-            "acknowledged": self.registration_load.confirmed_count,
-            "unanswered": self.registration_load.timeout_count,
-            "refused": self.registration_load.rejected_count,
+            "acknowledged": self.registration_load.accepted_register_count,
+            "unanswered": self.registration_load.timed_out_register_count,
+            "refused": self.registration_load.rejected_register_count,
             "lost": len(lost),
             "resurrected": len(back),
             "tales": sorted(lost | back)[:8],
@@ -261,7 +267,7 @@ def wait_until_nodes_agree(nodes: list[FaultInjectionNode], since: float) -> flo
     """Wait until all nodes agree; return the seconds from `since`, or None on timeout."""
     while (found := time.monotonic() - since) < CONVERGENCE_TIMEOUT_S:
         if are_nodes_in_sync(nodes):
-            time.sleep(MAX_STATUS_AGE_S)  # the status reports may be stale
+            time.sleep(MAX_NODE_STATUS_AGE_S)  # the status reports may be stale
             if are_nodes_in_sync(nodes):
                 return round(found, 2)
         time.sleep(0.05)
@@ -299,7 +305,7 @@ def passes_all_checks(result: ScenarioResult) -> bool:
     equal_s = result["equal_s"]
     return (
         equal_s is not None
-        and equal_s <= MAX_CONVERGENCE_S
+        and equal_s <= MAX_CLUSTER_CONVERGENCE_S
         and result["equal_after_load_s"] is not None
         and not (result["lost"] or result["resurrected"] or result["internal_errors"])
         and not result["refused"]

@@ -81,8 +81,8 @@ class GaleraNode(MariaDb):
                 shutil.chown(path, "mysql")
             self.user = ["--user=mysql"]
         self.replication_address = f"{address}:{free_port()}"
-        self.sst_address = f"{address}:{free_port()}"
-        self.ist_address = f"{address}:{free_port()}"
+        self.snapshot_transfer_address = f"{address}:{free_port()}"
+        self.incremental_transfer_address = f"{address}:{free_port()}"
 
     def set_cluster_peers(self, peers: list[str]) -> None:
         """Set the peers to join at the next start; with none, bootstrap a new cluster."""
@@ -95,9 +95,9 @@ class GaleraNode(MariaDb):
             f"--wsrep-node-address={host}",
             f"--wsrep-node-name={host}",
             "--wsrep-sst-method=rsync",
-            f"--wsrep-sst-receive-address={self.sst_address}",
+            f"--wsrep-sst-receive-address={self.snapshot_transfer_address}",
             f"--wsrep-provider-options=gmcast.listen_addr=tcp://{self.replication_address};"
-            f"ist.recv_addr={self.ist_address};{FAST_FAILURE_DETECTION_OPTIONS}",
+            f"ist.recv_addr={self.incremental_transfer_address};{FAST_FAILURE_DETECTION_OPTIONS}",
             "--binlog-format=ROW",
             "--innodb-autoinc-lock-mode=2",
             *(() if peers else ("--wsrep-new-cluster",)),
@@ -215,7 +215,7 @@ def is_installed() -> bool:
 # -- the run --------------------------------------------------------------------------------------
 
 
-RESPONSE_PATTERN = re.compile(r"SIP/2.0 (\d+).*Call-ID: (\w+)-(\w+)\r.*CSeq: (\d+)", re.DOTALL)
+SIP_RESPONSE_PATTERN = re.compile(r"SIP/2.0 (\d+).*Call-ID: (\w+)-(\w+)\r.*CSeq: (\d+)", re.DOTALL)
 STORAGE_MODES = ("single-instance-sql-write-through", "sql-only")
 WAIT_TIMEOUT_S = 3.0  # response timeout of a round; longer than wait_seconds
 RECOVERY_TIMEOUT_S = 60.0
@@ -251,7 +251,7 @@ class ConflictingRegistrants:
         began = time.monotonic()
         while waiting and (left := began + WAIT_TIMEOUT_S - time.monotonic()) > 0:
             for sock in select.select([phone.sock for phone in self.phones], [], [], left)[0]:
-                match = RESPONSE_PATTERN.match(sock.recv(65_535).decode())
+                match = SIP_RESPONSE_PATTERN.match(sock.recv(65_535).decode())
                 if match is None:  # a NAT keepalive, sent because source port and Contact differ
                     continue
                 status, server, user, cseq = match.groups()
@@ -316,7 +316,7 @@ def retried_transactions(nodes: list[StorageNode]) -> int:
     return sum(int(node.ctl("db_status")["databases"][0]["repeated"]) for node in nodes)
 
 
-def count_missed_lookups(nodes: list[StorageNode], tries: int) -> int:
+def count_failed_cross_node_lookups(nodes: list[StorageNode], tries: int) -> int:
     """Register at one server, call via the other, and return the number of failed lookups."""
     phones = [create_phone_for_node(node) for node in nodes]
     missed = 0
@@ -365,7 +365,7 @@ def check_storage_mode(
         part("both write", args.seconds, 0)
         if set(writers.status_counts) != {200}:
             failures.append(f"{mode}: conflicts are answered {dict(writers.status_counts)}")
-        if mode == "sql-only" and (missed := count_missed_lookups(nodes, 50)):
+        if mode == "sql-only" and (missed := count_failed_cross_node_lookups(nodes, 50)):
             failures.append(f"{mode}: {missed} of 50 registrations were not seen by the other")
         for index in range(args.deaths):
             cluster.kill_node(index % 3)

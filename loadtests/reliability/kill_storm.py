@@ -61,11 +61,13 @@ from workers.tables.shared_files import PROCESS_TABLE_FILE
 
 
 POLL_INTERVAL_S = 0.002
-SLOW_POLL_INTERVAL_S = 0.02  # poll interval for several roles; faster polling would use half a CPU
+# poll interval for several roles; faster polling would use half a CPU
+MULTI_ROLE_POLL_INTERVAL_S = 0.02
 WAIT_TIMEOUT_S = 5.0  # timeout for the replacement process to exist
 FIRST_HEARTBEAT_TIMEOUT_S = 20.0  # timeout for its first heartbeat
-EARLY_KILL_RATIO = 0.2  # fraction killed before their first heartbeat; the rest make progress
-PROCESS_ROW_STRUCT = struct.Struct(
+# fraction killed before their first heartbeat; the rest make progress
+KILL_BEFORE_HEARTBEAT_FRACTION = 0.2
+PROCESS_TABLE_ROW_STRUCT = struct.Struct(
     "<I4xQQ104x"
 )  # row of processes.table: pid, started_at, heartbeat
 
@@ -78,11 +80,11 @@ class ProcessKiller:
         self.process_count_by_role = {
             role: len(pids) for role, pids in processes.child_pids_by_role(server.pid).items()
         }
-        self.replacement_times_ms: dict[str, list[float]] = defaultdict(list)  # milliseconds
-        self.heartbeat_delays_ms: dict[str, list[float]] = defaultdict(
+        self.restart_times_ms_by_role: dict[str, list[float]] = defaultdict(list)  # milliseconds
+        self.first_heartbeat_ms_by_role: dict[str, list[float]] = defaultdict(
             list
         )  # milliseconds to the first heartbeat
-        self.not_replaced_count = 0
+        self.unrestarted_process_count = 0
         self.kill_count = 0
         self.poll_interval_s = POLL_INTERVAL_S
         self._kills_left = 0
@@ -92,7 +94,7 @@ class ProcessKiller:
     async def kill(self, roles: list[str], kills: int, on_kill: Callable[[str], object]) -> None:
         """Kill processes of the given roles, `kills` times in total."""
         self._kills_left = kills
-        self.poll_interval_s = POLL_INTERVAL_S if len(roles) == 1 else SLOW_POLL_INTERVAL_S
+        self.poll_interval_s = POLL_INTERVAL_S if len(roles) == 1 else MULTI_ROLE_POLL_INTERVAL_S
         await asyncio.gather(*(self._keep_killing(role, on_kill) for role in roles))
 
     async def _keep_killing(self, role: str, on_kill: Callable[[str], object]) -> None:
@@ -115,7 +117,7 @@ class ProcessKiller:
             self.kill_count += 1
             on_kill(role)
             await self._await_replacement(role, victim, killed_at)
-            if self.rng.random() > EARLY_KILL_RATIO:
+            if self.rng.random() > KILL_BEFORE_HEARTBEAT_FRACTION:
                 await self._await_heartbeat(role, killed_at)
             pause_s = max(self.pause_between_kills_s, time.monotonic() - killed_at)
 
@@ -123,10 +125,10 @@ class ProcessKiller:
         while time.monotonic() < killed_at + WAIT_TIMEOUT_S:
             pids = self._children_by_role().get(role, [])
             if victim not in pids and len(pids) == self.process_count_by_role[role]:
-                self.replacement_times_ms[role].append(1e3 * (time.monotonic() - killed_at))
+                self.restart_times_ms_by_role[role].append(1e3 * (time.monotonic() - killed_at))
                 return
             await asyncio.sleep(self.poll_interval_s)
-        self.not_replaced_count += 1
+        self.unrestarted_process_count += 1
 
     async def _await_heartbeat(self, role: str, killed_at: float) -> None:
         while time.monotonic() < killed_at + FIRST_HEARTBEAT_TIMEOUT_S:
@@ -134,10 +136,10 @@ class ProcessKiller:
             if len(pids) == self.process_count_by_role[role] and pids <= pids_with_heartbeat(
                 self.server
             ):
-                self.heartbeat_delays_ms[role].append(1e3 * (time.monotonic() - killed_at))
+                self.first_heartbeat_ms_by_role[role].append(1e3 * (time.monotonic() - killed_at))
                 return
             await asyncio.sleep(2 * self.poll_interval_s)
-        self.not_replaced_count += 1
+        self.unrestarted_process_count += 1
 
     def _children_by_role(self) -> dict[str, list[int]]:
         """Return the children by role, cached briefly for concurrent callers."""
@@ -154,9 +156,9 @@ def pids_with_heartbeat(server: Sipherd) -> set[int]:
     """
     with (server.runtime_dir / PROCESS_TABLE_FILE).open("rb") as file:
         file.seek(layout.HEADER_BYTES)
-        rows = file.read(64 * PROCESS_ROW_STRUCT.size)
-    found = PROCESS_ROW_STRUCT.iter_unpack(
-        rows[: len(rows) // PROCESS_ROW_STRUCT.size * PROCESS_ROW_STRUCT.size]
+        rows = file.read(64 * PROCESS_TABLE_ROW_STRUCT.size)
+    found = PROCESS_TABLE_ROW_STRUCT.iter_unpack(
+        rows[: len(rows) // PROCESS_TABLE_ROW_STRUCT.size * PROCESS_TABLE_ROW_STRUCT.size]
     )
     return {pid for pid, started_at, heartbeat in found if pid and heartbeat != started_at}
 
@@ -164,8 +166,8 @@ def pids_with_heartbeat(server: Sipherd) -> set[int]:
 # -- the run --------------------------------------------------------------------------------------
 
 
-MAX_REPLACEMENT_P99_MS = 100.0
-MIN_KILLS_FOR_P99 = 100  # kills needed for a 99th percentile
+MAX_WORKER_RESTART_P99_MS = 100.0
+MIN_KILLS_TO_CHECK_P99 = 100  # kills needed for a 99th percentile
 WORKER_ROLE = "udp worker"
 KILLABLE_ROLES = (
     *(
@@ -185,7 +187,7 @@ DATABASE_FILE_NAME = "storm.db"
 DIALOG_SETTINGS = (
     '[dialog]\nenabled = true\ncapacity = 20_000\ndelete_delay = 2\ncdr_file = "cdr.jsonl"\n'
 )
-ALL_ROLES_SETTINGS = """
+ALL_PROCESS_ROLES_SETTINGS = """
 [registrar]
 retry_after = 1
 cseq_delay = 40  # whoever waits for a database that dies all the time may repeat for 32 s
@@ -210,17 +212,17 @@ class KillStormRun:
             calls_per_second=args.calls_per_second,
             generator_rate=args.background,
             generator_user_count=max(3_000, int(3 * args.background)),
-            generator_run_s=4 if args.kills > 50 else 1.5,
-            tolerates_register_delays="storage" in args.roles,
+            generator_phase_duration_s=4 if args.kills > 50 else 1.5,
+            allows_register_503_or_timeout="storage" in args.roles,
         )
         self.traffic = BackgroundTraffic(server, load, chance)
         self.killer = ProcessKiller(server, chance, args.pause)
         self.recovery_times_ms: list[float] = []
-        self.lost_probes = self.calls_in_setup_at_kills = 0
+        self.lost_options_probe_count = self.calls_in_setup_when_killed = 0
 
     def on_kill(self, role: str) -> None:
         """Count the calls in setup at a kill, and probe the server if a worker was killed."""
-        self.calls_in_setup_at_kills += self.traffic.calls_in_setup_count
+        self.calls_in_setup_when_killed += self.traffic.calls_in_setup_count
         if role == WORKER_ROLE:
             self.traffic.spawn(self.measure_recovery_time(time.monotonic()))
         if self.killer.kill_count % 50 == 0:
@@ -247,7 +249,7 @@ class KillStormRun:
                 )
                 got += 1
         except TimeoutError:
-            self.lost_probes += OPTIONS_PROBE_COUNT - got
+            self.lost_options_probe_count += OPTIONS_PROBE_COUNT - got
         if got:
             self.recovery_times_ms.append(1e3 * (last - killed_at))
         for line in self.traffic.phone_sockets:
@@ -279,7 +281,7 @@ def make_servers(args: argparse.Namespace, directory: Path) -> tuple[Sipherd, Cl
         return Sipherd(directory, capacity=LOCATION_CAPACITY), None
     lookups = json.dumps("lookups" in args.roles)
     settings = (
-        ALL_ROLES_SETTINGS.format(database=directory / DATABASE_FILE_NAME, lookups=lookups)
+        ALL_PROCESS_ROLES_SETTINGS.format(database=directory / DATABASE_FILE_NAME, lookups=lookups)
         + DIALOG_SETTINGS
     )
     create_tables(f"sqlite:///{directory / DATABASE_FILE_NAME}")
@@ -297,7 +299,7 @@ def read_database_contacts(file: Path) -> dict[str, set[str]]:
     return found
 
 
-def final_accounting(
+def audit_bindings_cdrs_dialogs(
     storm: KillStormRun, directory: Path, peer_node: ClusterNode | None
 ) -> dict[str, Any]:
     """Check the bindings in every store, the CDRs and the leftover dialogs."""
@@ -328,7 +330,7 @@ def read_cdr_call_ids(server: Sipherd, traffic: BackgroundTraffic) -> list[str]:
     return [row["call_id"] for row in read_cdrs(server.directory) if row["call_id"] in ours]
 
 
-def is_accounting_correct(accounting: dict[str, Any]) -> bool:
+def is_audit_clean(accounting: dict[str, Any]) -> bool:
     """Return True if no binding, CDR or dialog is missing or left over."""
     stores = [
         accounting[name]
@@ -351,32 +353,32 @@ def run(args: argparse.Namespace, directory: Path) -> tuple[dict[str, Any], bool
         before = (processes.private_memory_bytes(server.pid), processes.count_open_fds(server.pid))
         asyncio.run(storm.run())
         after = (processes.private_memory_bytes(server.pid), processes.count_open_fds(server.pid))
-        found = final_accounting(storm, directory, other)
+        found = audit_bindings_cdrs_dialogs(storm, directory, other)
         check = server.run_table_check()
         alive = (
             processes.is_process_alive(server.pid) and len(server.worker_pids()) == server.workers
         )
     replaced = {
         role: latency_summary_ms(values)
-        for role, values in storm.killer.replacement_times_ms.items()
+        for role, values in storm.killer.restart_times_ms_by_role.items()
     }
     report = {
         "seed": args.seed,
         "kills": storm.killer.kill_count,
         "kills_by_role": {
-            role: len(times) for role, times in storm.killer.replacement_times_ms.items()
+            role: len(times) for role, times in storm.killer.restart_times_ms_by_role.items()
         },
         "seconds": round(time.monotonic() - began, 1),
         "replaced": replaced,
         "up": {
             role: latency_summary_ms(values)
-            for role, values in storm.killer.heartbeat_delays_ms.items()
+            for role, values in storm.killer.first_heartbeat_ms_by_role.items()
         },
         "serving": latency_summary_ms(storm.recovery_times_ms),
-        "not_replaced": storm.killer.not_replaced_count,
-        "lost_probes": storm.lost_probes,
+        "not_replaced": storm.killer.unrestarted_process_count,
+        "lost_probes": storm.lost_options_probe_count,
         **found,
-        "in_setup_at_kills": storm.calls_in_setup_at_kills,
+        "in_setup_at_kills": storm.calls_in_setup_when_killed,
         **traffic_report(storm.traffic),
         "supervisor_grew_bytes": after[0] - before[0],
         "supervisor_descriptors": [before[1], after[1]],
@@ -384,15 +386,15 @@ def run(args: argparse.Namespace, directory: Path) -> tuple[dict[str, Any], bool
         "table_clean": check.returncode == 0,
         "alive": alive,
     }
-    is_timed = other is None and args.kills >= MIN_KILLS_FOR_P99
+    is_timed = other is None and args.kills >= MIN_KILLS_TO_CHECK_P99
     good = (
         alive
         and check.returncode == 0
         and not storm.traffic.counters.failures
-        and not storm.traffic.counters.merged_requests
-        and not storm.killer.not_replaced_count
-        and is_accounting_correct(found)
-        and (not is_timed or replaced[WORKER_ROLE]["p99_ms"] <= MAX_REPLACEMENT_P99_MS)
+        and not storm.traffic.counters.merged_request_count
+        and not storm.killer.unrestarted_process_count
+        and is_audit_clean(found)
+        and (not is_timed or replaced[WORKER_ROLE]["p99_ms"] <= MAX_WORKER_RESTART_P99_MS)
     )
     return report, good
 

@@ -36,31 +36,31 @@ from loadtests.phones.mutations import (
     SipMessageFuzzer,
     build_request_template,
     build_template_corpus,
+    contains_only_local_hosts,
     instantiate_template,
-    names_only_local_hosts,
 )
 from loadtests.results.command import build_option_parser
 
-BATCH_SIZE = 50  # fewer than the smallest receive buffer holds
+MESSAGES_PER_BATCH = 50  # fewer than the smallest receive buffer holds
 TIMER_EXPIRY_WAIT_S = 190.0  # longer than any timer runs (Timer C: 181 s)
-MAX_GROWTH_BYTES_PER_MILLION = 1_000_000
+MAX_LEAK_BYTES_PER_MILLION_MESSAGES = 1_000_000
 # messages; at 200,000, first use of pages still adds 3 to 8 MB per million
-MIN_COUNT_FOR_MEMORY = 1_000_000
+MIN_MESSAGES_FOR_LEAK_CHECK = 1_000_000
 
 
 class FuzzMessageSender:
     """The socket that sends mutated messages, and the callee that INVITEs are routed to."""
 
-    def __init__(self, server: Sipherd, seed: int, is_isolated: bool) -> None:
-        self.server, self.is_isolated = server, is_isolated
+    def __init__(self, server: Sipherd, seed: int, is_network_isolated: bool) -> None:
+        self.server, self.is_network_isolated = server, is_network_isolated
         self.mutator = SipMessageFuzzer(seed)
         self.sock, self.local_address = self.open()
         self.callee, self.callee_address = self.open()
         self.templates = build_template_corpus(self.local_address, f"{server.host}:{server.port}")
         self.options_template = build_request_template("OPTIONS", "x", self.local_address)
-        self.message_number = self.sent_count = self.skipped_count = self.unanswered_ping_count = (
-            self.received_count
-        ) = 0
+        self.message_number = self.sent_count = self.skipped_message_count = (
+            self.unanswered_ping_count
+        ) = self.received_count = 0
         self.slowest_response_s = 0.0
 
     def open(self) -> tuple[socket.socket, str]:
@@ -83,15 +83,15 @@ class FuzzMessageSender:
         )
 
     def send_batch(self) -> None:
-        """Send `BATCH_SIZE` mutated messages."""
+        """Send `MESSAGES_PER_BATCH` mutated messages."""
         chance = self.mutator.rng
         done = 0
-        while done < BATCH_SIZE:
+        while done < MESSAGES_PER_BATCH:
             self.message_number += 1
             good = instantiate_template(chance.choice(self.templates), self.message_number)
             mutant = self.mutator.mutate(good, chance.choice(self.templates))
-            if not self.is_isolated and not names_only_local_hosts(mutant):
-                self.skipped_count += 1
+            if not self.is_network_isolated and not contains_only_local_hosts(mutant):
+                self.skipped_message_count += 1
                 continue
             with suppress(BlockingIOError, ConnectionRefusedError):
                 self.sock.send(mutant)
@@ -157,11 +157,11 @@ class FuzzMessageSender:
             if time.monotonic() > started_at + 20:
                 started_at = time.monotonic()
                 print(f"{self.sent_count} sent", file=sys.stderr, flush=True)
-            if self.message_number % 500 < BATCH_SIZE:
+            if self.message_number % 500 < MESSAGES_PER_BATCH:
                 self.register_callee()
 
 
-def anonymous_memory(server: Sipherd) -> int:
+def anonymous_memory_bytes(server: Sipherd) -> int:
     """Return the anonymous memory of all the server's processes."""
     return sum(
         processes.private_memory_bytes(pid) for pid in processes.process_tree_pids(server.pid)
@@ -182,11 +182,11 @@ def run(
         sender.run(warm)
         if args.rest:
             time.sleep(args.rest)
-        before = anonymous_memory(server)
+        before = anonymous_memory_bytes(server)
         sender.run(args.count - warm)
         if args.rest:
             time.sleep(args.rest)
-        after = anonymous_memory(server)
+        after = anonymous_memory_bytes(server)
         sender.wait_until_batch_read()
         exited = [pid for pid in pids if not processes.is_process_alive(pid)]
         sender.sock.close()
@@ -198,7 +198,7 @@ def run(
         "heard": sender.received_count,
         "seconds": round(time.monotonic() - began, 1),
         "private_network": is_isolated,
-        "left_out": sender.skipped_count,
+        "left_out": sender.skipped_message_count,
         "good_unanswered": sender.unanswered_ping_count,
         "slowest_good_s": round(sender.slowest_response_s, 3),
         "exited": len(exited),
@@ -209,8 +209,8 @@ def run(
         "slope_per_million": round(slope),
     }
     good = not (exited or sender.unanswered_ping_count or report["tracebacks"])
-    judged = args.rest and args.count >= MIN_COUNT_FOR_MEMORY
-    return report, good and (not judged or slope < MAX_GROWTH_BYTES_PER_MILLION)
+    judged = args.rest and args.count >= MIN_MESSAGES_FOR_LEAK_CHECK
+    return report, good and (not judged or slope < MAX_LEAK_BYTES_PER_MILLION_MESSAGES)
 
 
 def main() -> int:

@@ -31,7 +31,7 @@ from typing import Any
 from loadtests.databases.mariadb import MariaDb
 from loadtests.databases.sql_server import USER
 from loadtests.databases.subscribers import PASSWORD, SubscriberDatabase, run_subscriber_database
-from loadtests.machine.small_disk import fill_disk, free_disk_space, may_mount
+from loadtests.machine.small_disk import can_mount_filesystems, fill_disk, free_disk_space
 from loadtests.nodes.servers import DOMAIN, Sipherd, wait_until
 from loadtests.phones.load_generator import run_load_generator
 from loadtests.reliability.guessing import PasswordGuesser
@@ -39,8 +39,9 @@ from loadtests.results.command import build_option_parser
 
 REGISTERS_PER_S, CALLS_PER_S = 200, 30
 MIN_MEASUREMENT_S = 1.0
-MAX_P99_RATIO = 3.0  # allowed ratio of the p99 during an outage to the p99 before it
-LATENCY_ALLOWANCE_MS = 20.0  # allowance for other load on the machine
+# allowed ratio of the p99 during an outage to the p99 before it
+MAX_P99_LATENCY_INCREASE_FACTOR = 3.0
+LATENCY_TOLERANCE_MS = 20.0  # allowance for other load on the machine
 BACKLOG_DRAIN_TIMEOUT_S = 60.0
 POLICY = """
 from proxy.api.request import Request
@@ -140,12 +141,14 @@ class OutageRun:
         during["pending"] = self.server.ctl("db_status")["pending"]
         end()
         started = time.monotonic()
-        if not self.wait_for_drain():
+        if not self.wait_for_queued_writes():
             self.failures.append(f"{name}: not drained: {self.server.ctl('db_status')}")
         during["drained_after_s"] = round(time.monotonic() - started, 1)
         for mode in ("refresh", "call"):
             baseline_ms, has = before[mode]["p99_ms"], during[mode]["p99_ms"]
-            if has > max(MAX_P99_RATIO * baseline_ms, baseline_ms + LATENCY_ALLOWANCE_MS):
+            if has > max(
+                MAX_P99_LATENCY_INCREASE_FACTOR * baseline_ms, baseline_ms + LATENCY_TOLERANCE_MS
+            ):
                 self.failures.append(
                     f"{name}: {mode}: p99 {baseline_ms} ms before, {has} ms during"
                 )
@@ -155,13 +158,13 @@ class OutageRun:
         row: dict[str, Any] = self.server.ctl("db_status")["databases"][0]
         return row
 
-    def wait_for_drain(self) -> bool:
+    def wait_for_queued_writes(self) -> bool:
         """Wait until the server has written its queued changes to the database; return False on
         timeout.
         """
-        return wait_until(self.has_drained, BACKLOG_DRAIN_TIMEOUT_S, 0.2)
+        return wait_until(self.is_primary_database_current, BACKLOG_DRAIN_TIMEOUT_S, 0.2)
 
-    def has_drained(self) -> bool:
+    def is_primary_database_current(self) -> bool:
         """Return True if the server is using its first configured database and has no changes left
         to write to it.
         """
@@ -202,7 +205,7 @@ class OutageRun:
 def run_server_and_check(run: OutageRun) -> Iterator[None]:
     """Run the server, then check the database and that no worker has been restarted."""
     with run.server:
-        wait_until(run.has_drained)
+        wait_until(run.is_primary_database_current)
         pids = run.server.worker_pids()
         yield
         run.check_database_matches()
@@ -238,7 +241,7 @@ def run_outages(run: OutageRun, args: argparse.Namespace) -> None:
     stop, go_on = signal.SIGSTOP, signal.SIGCONT
     run.run_outage("hung", args.hung, lambda: database.signal(stop), lambda: database.signal(go_on))
     run.run_outage("refused", args.other, refuse, database.create_user)
-    if may_mount():
+    if can_mount_filesystems():
         run.run_outage(
             "full",
             args.other,

@@ -35,7 +35,7 @@ from loadtests.nodes.api_effects import ApiEffectsScenario, routing_settings
 from loadtests.nodes.pair import ClusterNode, make_cluster_pair
 from loadtests.nodes.servers import wait_for
 from loadtests.results.command import Report, build_option_parser, run_and_report
-from workers.provisioning.resources import RESOURCES
+from workers.provisioning.resources import API_RESOURCES_BY_NAME
 
 CLIENT_PACKAGE: Final = "sipherd_client"
 # JSON Schema cannot say "a valid SIP URI" or "distinct ids", so such requests may get 422.
@@ -54,7 +54,7 @@ class GeneratedClient(ApiClient):
         self, method: str, path: str, body: Any = None, headers: dict[str, str] | None = None
     ) -> ApiResponse:
         name, *segments = path.split("/")
-        resource = RESOURCES[name]
+        resource = API_RESOURCES_BY_NAME[name]
         operation, model = f"{method.lower()}_{resource.singular_name}", resource.body_model
         if not segments:
             operation = f"change_{name}" if method == "PATCH" else f"list_{name}"
@@ -74,7 +74,9 @@ class GeneratedClient(ApiClient):
         return ApiResponse(response.status_code, parsed, dict(response.headers))
 
 
-def run_tool(directory: Path, tool: str, *words: str) -> subprocess.CompletedProcess[str]:
+def run_python_env_tool(
+    directory: Path, tool: str, *words: str
+) -> subprocess.CompletedProcess[str]:
     """Run the command-line program `tool` that is installed next to the current Python
     interpreter.
     """
@@ -91,7 +93,7 @@ def generate_client(api: ApiClient, directory: Path) -> None:
     OpenAPIV31SpecValidator(document).validate()
     (directory / "openapi.json").write_text(json.dumps(document))
     (directory / "generator.json").write_text('{"post_hooks": []}')
-    done = run_tool(
+    done = run_python_env_tool(
         *(directory, "openapi-python-client", "generate", "--path=openapi.json", "--meta=none"),
         *(f"--output-path={CLIENT_PACKAGE}", "--config=generator.json", "--fail-on-warning"),
     )
@@ -102,7 +104,7 @@ def generate_client(api: ApiClient, directory: Path) -> None:
 def run_schemathesis(api: ApiClient, directory: Path, args: argparse.Namespace) -> tuple[int, bool]:
     """Run schemathesis with all its checks; return the number of requests and whether it passed."""
     (directory / "schemathesis.toml").write_text(SCHEMATHESIS_SETTINGS)
-    done = run_tool(
+    done = run_python_env_tool(
         *(directory, "schemathesis", "run", f"http://127.0.0.1:{api.port}/api/v1/openapi.json"),
         *("--checks=all", f"--header=Authorization: Bearer {TOKEN}", "--no-color"),
         *(f"--max-examples={args.examples}", f"--phases={args.phases}", f"--seed={args.seed}"),
@@ -150,7 +152,7 @@ def check_database_kind(
                 effects = ApiEffectsScenario(client, [(node.host, node.port) for node in nodes])
                 effects.run()
                 assert client.expect(200, "GET", "users") == api.expect(200, "GET", "users")
-                report[f"{layout}_peer_delay_max_s"] = round(max(effects.peer_delays_s), 2)
+                report[f"{layout}_peer_delay_max_s"] = round(max(effects.propagation_delays_s), 2)
                 if layout == "shared":
                     report["requests"], is_conforming = run_schemathesis(api, directory, args)
                     checked = nodes[0].run_command("db", "check", "-c", str(nodes[0].config_path))

@@ -59,13 +59,13 @@ BROKEN_POLICIES = (
     "import os\nos.kill(os.getpid(), 9)\n",
     "async def on_request(request):\n    pass\n\ndef self_test():\n    raise ValueError('no')\n",
 )
-BROKEN_RELOAD_INTERVAL = 3  # every nth reload is broken
+BREAK_EVERY_NTH_RELOAD = 3  # every nth reload is broken
 RELOAD_COUNTER_NAMES = ("sipherd:reloads", "sipherd:reloads_refused")
 WAIT_TIMEOUT_S = 20.0
 POLL_INTERVAL_S = 0.01
-MAX_GROWTH_BYTES = 1 << 20
+MAX_MEMORY_GROWTH_BYTES = 1 << 20
 MAX_OPEN_FILE_GROWTH = 5  # allowance for control commands in progress
-SAMPLE_COUNT = 100
+RESOURCE_SAMPLE_COUNT = 100
 
 
 class ReloadTestRun:
@@ -86,9 +86,9 @@ class ReloadTestRun:
                 *(("", text) for text in BROKEN_POLICIES),
             ]
         )
-        self.revision = 1
+        self.config_revision = 1
         self.problems: list[str] = []
-        self.durations_s: list[float] = []
+        self.reload_durations_s: list[float] = []
         self.resource_samples: list[ResourceSample] = []
 
     def write_config_files(self, reload_number: int, settings: str = "", policy: str = "") -> None:
@@ -102,7 +102,7 @@ class ReloadTestRun:
 
     async def reload(self, reload_number: int) -> None:
         """Send SIGHUP and wait until the reload is rejected or applied in every process."""
-        broken = reload_number % BROKEN_RELOAD_INTERVAL == BROKEN_RELOAD_INTERVAL - 1
+        broken = reload_number % BREAK_EVERY_NTH_RELOAD == BREAK_EVERY_NTH_RELOAD - 1
         self.write_config_files(
             reload_number, *(next(self.broken_config_variants) if broken else ())
         )
@@ -114,12 +114,12 @@ class ReloadTestRun:
                 self.problems.append(f"reload {reload_number}: neither taken nor refused")
                 return
             await asyncio.sleep(POLL_INTERVAL_S)
-        self.durations_s.append(time.monotonic() - began)
+        self.reload_durations_s.append(time.monotonic() - began)
         taken, refused = (now - then for now, then in zip(after, before, strict=True))
         if (taken, refused) != ((0, 1) if broken else (1, 0)):
             self.problems.append(f"reload {reload_number}: {taken} taken, {refused} refused")
-        self.revision += taken
-        while set(config_revisions(self.server).values()) != {self.revision}:
+        self.config_revision += taken
+        while set(config_revisions(self.server).values()) != {self.config_revision}:
             if time.monotonic() > began + WAIT_TIMEOUT_S:
                 self.problems.append(
                     f"reload {reload_number}: editions {config_revisions(self.server)}"
@@ -137,7 +137,7 @@ class ReloadTestRun:
         await self.traffic.prepare()
         self.traffic.start()
         await asyncio.sleep(1.0)
-        every = max(1, self.args.times // SAMPLE_COUNT)
+        every = max(1, self.args.times // RESOURCE_SAMPLE_COUNT)
         for reload_number in range(self.args.times):
             await self.reload(reload_number)
             if reload_number % every == 0:
@@ -179,12 +179,12 @@ def run(args: argparse.Namespace, directory: Path) -> tuple[dict[str, Any], bool
     files = second_half_growth_by_key(
         reloads.resource_samples, lambda item: item.open_fds_by_process
     )
-    ordered = sorted(reloads.durations_s)
+    ordered = sorted(reloads.reload_durations_s)
     report = {
         "times": args.times,
         "seconds": round(time.monotonic() - began, 1),
         "rate": round(rate),
-        "edition": reloads.revision,
+        "edition": reloads.config_revision,
         "wrong": reloads.problems[:20],
         "reload_p50_s": round(ordered[len(ordered) // 2], 3) if ordered else None,
         "reload_max_s": round(ordered[-1], 3) if ordered else None,
@@ -205,7 +205,7 @@ def run(args: argparse.Namespace, directory: Path) -> tuple[dict[str, Any], bool
         and not (bindings["missing"] or bindings["surplus"])
         and count_retransmissions(report) <= args.repetitions
         and not any(restarts.values())
-        and max(grew.values(), default=0) < MAX_GROWTH_BYTES
+        and max(grew.values(), default=0) < MAX_MEMORY_GROWTH_BYTES
         and max(files.values(), default=0) < MAX_OPEN_FILE_GROWTH
     )
     return report, good

@@ -91,7 +91,7 @@ mode = "single-instance-sql-{mode}"
 interval_seconds = 0.3
 wait_seconds = 1.0
 """
-BATCHES_PER_ROUND: Final = 4  # per round
+REGISTER_BATCHES_PER_ROUND: Final = 4  # per round
 RESPONSE_TIMEOUT_S: Final = 15.0  # response timeout; a running server always responds
 RECOVERY_TIMEOUT_S: Final = 240.0  # generous, because the machine may be busy
 SETTLE_TIMEOUT_S: Final = 10.0  # time for each server to learn of the other's removals
@@ -203,7 +203,7 @@ def registered_users(node: StorageNode) -> set[str]:
     return {item["AOR"].partition("@")[0] for domain in domains for item in domain["AORs"]}
 
 
-class Phones:
+class RegisteringPhones:
     """Phones that use both servers and record the responses that they got."""
 
     def __init__(self, site: SharedDatabaseSite, users: int, rng: random.Random) -> None:
@@ -291,12 +291,12 @@ class Phones:
             phone.sock.close()
 
 
-def run_one_round(phones: Phones) -> list[str]:
+def run_one_round(phones: RegisteringPhones) -> list[str]:
     """Send batches of REGISTERs while injecting faults, undo the faults, and return the
     inconsistencies in the database.
     """
     site = phones.site
-    for _ in range(BATCHES_PER_ROUND):
+    for _ in range(REGISTER_BATCHES_PER_ROUND):
         phones.send_register_batch()
     site.restore_all()
     ends = time.monotonic() + SETTLE_TIMEOUT_S
@@ -315,7 +315,7 @@ def run(
     """Run rounds until one fails, and return its inconsistencies."""
     chance = random.Random(seed)
     site = SharedDatabaseSite(directory, database, mode)
-    phones = Phones(site, users, chance)
+    phones = RegisteringPhones(site, users, chance)
     try:
         site.restore_all()
         for number in range(1, rounds + 1):

@@ -26,10 +26,10 @@ from typing import Final
 from loadtests.nodes.servers import PROJECT_ROOT
 from loadtests.results.command import Report, build_option_parser, run_and_report
 
-SEEDS_PER_PROCESS: Final = 100
+RANDOM_SEEDS_PER_PROCESS: Final = 100
 
 
-def run_seeds(seeds: range) -> dict[str, int]:
+def simulate_random_seeds(seeds: range) -> dict[str, int]:
     """Run the simulation for these seeds in a subprocess, print the failed checks, and return the
     summed counts.
     """
@@ -45,10 +45,13 @@ def run_seeds(seeds: range) -> dict[str, int]:
 
 def run_all_seeds(args: argparse.Namespace, _directory: Path) -> tuple[Report, bool]:
     seeds = range(args.first, args.first + args.seeds)
-    parts = [seeds[at : at + SEEDS_PER_PROCESS] for at in range(0, len(seeds), SEEDS_PER_PROCESS)]
+    parts = [
+        seeds[at : at + RANDOM_SEEDS_PER_PROCESS]
+        for at in range(0, len(seeds), RANDOM_SEEDS_PER_PROCESS)
+    ]
     totals: Counter[str] = Counter()
     with ThreadPoolExecutor(args.jobs) as threads:
-        for item in threads.map(run_seeds, parts):
+        for item in threads.map(simulate_random_seeds, parts):
             totals.update(item)
     return dict(totals), not totals["failed_seeds"]
 

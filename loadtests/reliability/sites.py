@@ -39,8 +39,8 @@ from loadtests.phones.agents import Callee, IncomingCall, OutgoingCall, Registra
 from loadtests.phones.credentials import Credentials
 from loadtests.phones.wire import SharedPhoneSocket
 from loadtests.reliability.takeover import (
-    HOME_IP,
-    HOME_NAMESPACE,
+    BEHIND_NAT_NAMESPACE,
+    BEHIND_NAT_PHONE_IP,
     create_nat_network,
     sipherd_binary_path,
 )
@@ -108,7 +108,7 @@ class CustomerPhone(Callee):
 
 SITE_VIRTUAL_IPS: Final = ("10.77.0.10", "10.77.0.20")  # virtual IPs of the sites
 NODES_BY_SITE: Final = ((1, 2), (3, 4))
-BASELINE_DURATION_S: Final = 5.0  # duration of the baseline measurement without faults
+FAULT_FREE_BASELINE_S: Final = 5.0  # duration of the baseline measurement without faults
 POLICY: Final = """
 from proxy.routing.request import Request
 
@@ -172,7 +172,7 @@ seed = true
 """
 
 
-class Sites:
+class TwoSiteDeployment:
     """A deployment of two sites, each with a pair of simulated hosts that share a virtual IP."""
 
     def __init__(
@@ -213,13 +213,15 @@ class Sites:
             machine.start()
         if not wait_until(self.are_serving, 240.0, 0.5):
             health = {
-                node_number: self.run_sipherd(node_number, "health") for node_number in self.hosts
+                node_number: self.run_sipherd_command(node_number, "health")
+                for node_number in self.hosts
             }
             raise ServerFailed(f"the sites do not come up: {health}")
 
     def are_serving(self) -> bool:
         return all(
-            self.run_sipherd(node_number, "health") == "serving" for node_number in self.hosts
+            self.run_sipherd_command(node_number, "health") == "serving"
+            for node_number in self.hosts
         ) and all(self.virtual_ip_holder(site) for site in range(len(NODES_BY_SITE)))
 
     def virtual_ip_holder(self, site: int) -> int:
@@ -230,7 +232,7 @@ class Sites:
                 return node_number
         return 0
 
-    def run_sipherd(self, node_number: int, command: str, *words: str) -> str:
+    def run_sipherd_command(self, node_number: int, command: str, *words: str) -> str:
         """Run a `sipherd` command on a node and return its output."""
         words = (str(sipherd_binary_path()), command, "-c", "/run/sipherd/sipherd.toml", *words)
         return self.hosts[node_number].run(*words).strip()
@@ -238,17 +240,21 @@ class Sites:
     def has_registered_users(self, node_number: int, phones: int) -> bool:
         """Return True if the number of registered users on a node equals `phones`."""
         found = json.loads(
-            self.run_sipherd(node_number, "ctl", "get_statistics", "registered_users")
+            self.run_sipherd_command(node_number, "ctl", "get_statistics", "registered_users")
         )
         return int(found["usrloc:registered_users"]) == phones
 
-    def profile_sizes(self) -> list[int]:
+    def customer_call_counts(self) -> list[int]:
         """Return the number of the test customer's active calls, as counted by each node's dialog
         profile.
         """
         command = ("profile_get_size", "profile=customer", "value=acme")
         return [
-            int(json.loads(self.run_sipherd(node_number, "ctl", *command))["Profile"]["count"])
+            int(
+                json.loads(self.run_sipherd_command(node_number, "ctl", *command))["Profile"][
+                    "count"
+                ]
+            )
             for node_number in self.hosts
         ]
 
@@ -290,9 +296,9 @@ class SiteMonitor:
 
     def __init__(self, phones: list[CustomerPhone]) -> None:
         self.phones = phones
-        self.reset()
+        self.reset_measurements()
 
-    def reset(self) -> None:
+    def reset_measurements(self) -> None:
         """Reset the measurements."""
         self.silence = self.slowest = 0.0
         self.calls = self.lost = 0
@@ -331,7 +337,9 @@ class SiteMonitor:
             await asyncio.sleep(0.05)
 
 
-async def call_across_sites(sites: Sites, phones: list[CustomerPhone]) -> dict[str, Any]:
+async def call_across_sites(
+    sites: TwoSiteDeployment, phones: list[CustomerPhone]
+) -> dict[str, Any]:
     """Make as many concurrent calls within and between the two sites as the customer's limit
     allows, and check that every node counts all of them.
     """
@@ -339,9 +347,9 @@ async def call_across_sites(sites: Sites, phones: list[CustomerPhone]) -> dict[s
     pairs = [(phones[n], phones[(n + 1 + n % 3) % expected]) for n in range(expected)]
     results = await asyncio.gather(*(caller.call(callee.user) for caller, callee in pairs))
     up = [status == 200 for status, _ in results].count(True)
-    counted = lambda: sites.profile_sizes() == [expected] * len(sites.hosts)  # noqa: E731
+    counted = lambda: sites.customer_call_counts() == [expected] * len(sites.hosts)  # noqa: E731
     await asyncio.to_thread(wait_until, counted, 10.0, 0.2)
-    sizes = await asyncio.to_thread(sites.profile_sizes)
+    sizes = await asyncio.to_thread(sites.customer_call_counts)
     challenged_once = [phone.challenged_calls for phone in phones].count(1)
     over = [(await phone.call(phones[0].user))[0] for phone in (phones[0], phones[-1])]
     ended = await asyncio.gather(*(call.send_request("BYE") for _, call in results))
@@ -350,7 +358,7 @@ async def call_across_sites(sites: Sites, phones: list[CustomerPhone]) -> dict[s
     await asyncio.to_thread(wait_until, lambda: recorded() == expected, 20.0, 0.2)
     await asyncio.sleep(2.0)  # give duplicates time to appear
     rang = [
-        call_id in callee.calls and not callee.counters.merged_requests
+        call_id in callee.calls and not callee.counters.merged_request_count
         for (_, callee), call_id in zip(pairs, ids, strict=True)
     ]
     return {
@@ -366,7 +374,7 @@ async def call_across_sites(sites: Sites, phones: list[CustomerPhone]) -> dict[s
 
 
 async def power_off_first_site(
-    sites: Sites, phones: list[CustomerPhone], args: argparse.Namespace
+    sites: TwoSiteDeployment, phones: list[CustomerPhone], args: argparse.Namespace
 ) -> dict[str, Any]:
     """Power off the servers of the first site one after the other, and return the effects on the
     phones of both sites.
@@ -375,15 +383,15 @@ async def power_off_first_site(
     staying = [asyncio.ensure_future(phone.stay_registered(args.interval)) for phone in phones]
     caller, *customer_phones = spared
     watch = SiteMonitor(customer_phones)
-    line = await SharedPhoneSocket.open((SITE_VIRTUAL_IPS[1], 5060), HOME_IP)
+    line = await SharedPhoneSocket.open((SITE_VIRTUAL_IPS[1], 5060), BEHIND_NAT_PHONE_IP)
     staying += [
         asyncio.ensure_future(watch.keep_pinging(line)),
         asyncio.ensure_future(watch.keep_calling()),
     ]
     holder = await asyncio.to_thread(sites.virtual_ip_holder, 0)
-    await asyncio.sleep(BASELINE_DURATION_S)
+    await asyncio.sleep(FAULT_FREE_BASELINE_S)
     seen = {"other_site_before": watch.results()}
-    watch.reset()
+    watch.reset_measurements()
     for scope, node_number in (("server", holder), ("site", sum(NODES_BY_SITE[0]) - holder)):
         await asyncio.to_thread(sites.hosts[node_number].cut_power)
         began = time.monotonic()
@@ -411,14 +419,18 @@ def seconds_since(started_at: float) -> float:
     return round(time.monotonic() - started_at, 2)
 
 
-async def run_phases(sites: Sites, users: list[str], args: argparse.Namespace) -> dict[str, Any]:
+async def run_phases(
+    sites: TwoSiteDeployment, users: list[str], args: argparse.Namespace
+) -> dict[str, Any]:
     """Register the phones, run the calls and the outages, and return the results."""
     both = [(address, 5060) for address in SITE_VIRTUAL_IPS]
     phones = []
     for node_number, user in enumerate(users):
         first = node_number % 2
         where = [both[first], both[1 - first]]
-        phones.append(CustomerPhone(user, await SharedPhoneSocket.open(where[0], HOME_IP), where))
+        phones.append(
+            CustomerPhone(user, await SharedPhoneSocket.open(where[0], BEHIND_NAT_PHONE_IP), where)
+        )
     if not all(await asyncio.gather(*(phone.register() for phone in phones))):
         raise ServerFailed("not everybody could register")
 
@@ -444,10 +456,10 @@ def run_load_test(args: argparse.Namespace, directory: Path) -> tuple[dict[str, 
     users = [f"u{node_number}" for node_number in range(args.phones)]
     directory.chmod(0o755)
     with NamespaceNetwork(nodes=4) as network, create_nat_network(network):
-        sites = Sites(network, directory, args.phones, users)
+        sites = TwoSiteDeployment(network, directory, args.phones, users)
         try:
             sites.start()
-            with network.in_namespace(HOME_NAMESPACE):
+            with network.in_namespace(BEHIND_NAT_NAMESPACE):
                 seen = asyncio.run(run_phases(sites, users, args))
         finally:
             sites.stop()

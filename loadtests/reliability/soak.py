@@ -59,10 +59,10 @@ LABEL_BY_METRIC = {
     "dialog:active_dialogs": "calls",
     "tm:inuse_transactions": "transactions",
 }
-ABANDONED_EXPIRES_S = 10
-ABANDONED_PER_SECOND = 5.0
-MAX_GROWTH_BYTES_PER_HOUR = 2 * MEGABYTE  # per process, from the fitted line
-MAX_GROWTH_RATIO = 0.2  # fraction of the average in use
+ABANDONED_BINDING_EXPIRES_S = 10
+ABANDONED_BINDINGS_PER_S = 5.0
+MAX_LEAK_BYTES_PER_HOUR = 2 * MEGABYTE  # per process, from the fitted line
+MAX_RESOURCE_GROWTH_FRACTION = 0.2  # fraction of the average in use
 HOUR_S = 3_600.0
 
 
@@ -80,7 +80,7 @@ class SoakTestRun:
         self.fuzz_sender = FuzzMessageSender(server, args.seed, private)
         self.resource_samples: list[ResourceSample] = []
         self.cpu_seconds: list[float] = []  # the server's CPU time at each sample
-        self.abandoned_bindings = 0
+        self.abandoned_binding_count = 0
 
     async def run(self) -> None:
         """Run registrations, calls and fuzzed messages concurrently for the requested time, and
@@ -119,11 +119,11 @@ class SoakTestRun:
         """Keep registering new phones with a short expiry that never refresh."""
         traffic = self.traffic
         while not traffic.is_stopping:
-            await asyncio.sleep(1 / ABANDONED_PER_SECOND)
-            self.abandoned_bindings += 1
-            line = traffic.phone_sockets[self.abandoned_bindings % SOCKET_COUNT]
-            phone = Registrant(f"ghost{self.abandoned_bindings}", line, traffic.counters)
-            traffic.spawn(phone.register(ABANDONED_EXPIRES_S))
+            await asyncio.sleep(1 / ABANDONED_BINDINGS_PER_S)
+            self.abandoned_binding_count += 1
+            line = traffic.phone_sockets[self.abandoned_binding_count % SOCKET_COUNT]
+            phone = Registrant(f"ghost{self.abandoned_binding_count}", line, traffic.counters)
+            traffic.spawn(phone.register(ABANDONED_BINDING_EXPIRES_S))
 
     async def _send_mutated_messages(self) -> None:
         """Send 50 mutated messages per second, each batch followed by valid requests."""
@@ -147,11 +147,11 @@ def check_growth(samples: list[ResourceSample]) -> tuple[dict[str, Any], bool]:
         for name in LABEL_BY_METRIC
     }
     flat = {
-        "memory": max(memory.values(), default=0)
-        < max(MEGABYTE, MAX_GROWTH_BYTES_PER_HOUR * hours),
+        "memory": max(memory.values(), default=0) < max(MEGABYTE, MAX_LEAK_BYTES_PER_HOUR * hours),
         "descriptors": max(files.values(), default=0) < 1,
         "in_use": all(
-            grew <= MAX_GROWTH_RATIO * usual[name] + 20 for name, grew in metric_growth.items()
+            grew <= MAX_RESOURCE_GROWTH_FRACTION * usual[name] + 20
+            for name, grew in metric_growth.items()
         ),
     }
     found = {
@@ -185,7 +185,7 @@ def run(args: argparse.Namespace, directory: Path) -> tuple[dict[str, Any], bool
         "samples": len(soak.resource_samples),
         **found,
         **traffic_report(soak.traffic),
-        "forgotten": soak.abandoned_bindings,
+        "forgotten": soak.abandoned_binding_count,
         "spoilt": soak.fuzz_sender.sent_count,
         "good_unanswered": soak.fuzz_sender.unanswered_ping_count,
         **counted,

@@ -69,7 +69,7 @@ CALL_KINDS: Final = ("caller", "callee", "reinvite", "unacked", "answered", "can
 SOCKET_COUNT: Final = 4
 PING_INTERVAL_S: Final = 0.02
 REGISTER_INTERVAL_S: Final = 0.1
-STABLE_PERIOD_S: Final = 3.0  # time without a gap after which the outage is over
+OUTAGE_OVER_AFTER_STABLE_S: Final = 3.0  # time without a gap after which the outage is over
 WAIT_TIMEOUT_S: Final = 60.0
 
 
@@ -81,7 +81,7 @@ class PhoneGroup:
         self.counters, self.failover_events = TrafficCounters(), FailoverEvents()
         self.calls: list[FailoverCall] = []
         self.tasks: list[asyncio.Task[Any]] = []
-        self.new_users: list[Registrant] = []
+        self.newly_registered_users: list[Registrant] = []
         self.last_response_at = self.last_outage_ended_at = time.monotonic()
         self.longest_outage_s = 0.0
         self.rejected_count: dict[int, int] = {}
@@ -150,7 +150,7 @@ class PhoneGroup:
             if self.failover_events.virtual_ip_moved.is_set():
                 break
             registrant = Registrant(f"new{node_number}", phone_socket, self.counters)
-            self.new_users.append(registrant)
+            self.newly_registered_users.append(registrant)
             pending.add(asyncio.ensure_future(registrant.register(3600)))
             await asyncio.sleep(REGISTER_INTERVAL_S)
         await asyncio.gather(*pending)
@@ -161,20 +161,20 @@ class PhoneGroup:
         while time.monotonic() < began + WAIT_TIMEOUT_S:
             now = time.monotonic()
             if (
-                now - max(self.last_outage_ended_at, began) > STABLE_PERIOD_S
+                now - max(self.last_outage_ended_at, began) > OUTAGE_OVER_AFTER_STABLE_S
                 and now - self.last_response_at < 0.3
             ):
                 break
             await asyncio.sleep(0.05)
         outage_s = max(self.longest_outage_s, time.monotonic() - self.last_response_at)
-        self.failover_events.about_to_fail.set()
+        self.failover_events.node_about_to_fail.set()
         self.failover_events.virtual_ip_moved.set()
         await asyncio.sleep(1.0)
-        self.failover_events.calls_may_end.set()
+        self.failover_events.hang_up_allowed.set()
         probe, grow = self.tasks[-2:]
         await asyncio.wait([*self.tasks[:-2], grow], timeout=70)
         probe.cancel()
-        registered = [user for user in self.new_users if user.is_bound]
+        registered = [user for user in self.newly_registered_users if user.has_binding]
         line = await SharedPhoneSocket.open(self.server, self.host)
         reached = await asyncio.gather(*(self.is_reachable(line, user.user) for user in registered))
         return {
@@ -204,10 +204,10 @@ class PhoneGroup:
 # -- the run --------------------------------------------------------------------------------------
 
 
-HOME_NAMESPACE: Final = "home"
-HOME_IP, NAT_ROUTER_IP = "10.99.0.2", "10.99.0.1"
+BEHIND_NAT_NAMESPACE: Final = "home"
+BEHIND_NAT_PHONE_IP, NAT_ROUTER_IP = "10.99.0.2", "10.99.0.1"
 KEEPALIVED_LAYOUT: Final = "keepalived"
-LAYOUTS: Final = ("address", KEEPALIVED_LAYOUT, "database", "service")
+HA_LAYOUTS: Final = ("address", KEEPALIVED_LAYOUT, "database", "service")
 LAYOUTS_WITHOUT_DATABASE: Final = ("address", KEEPALIVED_LAYOUT)
 SETTINGS: Final = """
 [node]
@@ -473,12 +473,12 @@ def cut_power(pair: HighAvailabilityPair, active_node: int) -> None:
 
 def partition_nodes(pair: HighAvailabilityPair, active_node: int) -> None:
     for machine in pair.hosts.values():
-        machine.isolate(True)
+        machine.set_isolated_from_peers(True)
 
 
 def restore_link(pair: HighAvailabilityPair, active_node: int) -> None:
     for machine in pair.hosts.values():
-        machine.isolate(False)
+        machine.set_isolated_from_peers(False)
 
 
 FAILOVER_EVENTS: Final[dict[str, Callable[[HighAvailabilityPair, int], None]]] = {
@@ -492,15 +492,17 @@ FAILOVER_EVENTS: Final[dict[str, Callable[[HighAvailabilityPair, int], None]]] =
     "link cut": partition_nodes,
     "link back": restore_link,
 }
-PACEMAKER_ONLY_EVENTS: Final = ("standby",)
+PACEMAKER_ONLY_FAILOVER_EVENTS: Final = ("standby",)
 SPLIT_BRAIN_DURATION_S: Final = 10.0
 
 
-async def observe_event(pair: HighAvailabilityPair, event: str, call_count: int) -> dict[str, Any]:
+async def run_event_and_observe_phones(
+    pair: HighAvailabilityPair, event: str, call_count: int
+) -> dict[str, Any]:
     """Trigger one failover event, such as a crash or power loss, during calls and registrations,
     and return the effects on the phones.
     """
-    crowd = PhoneGroup((VIRTUAL_IP, 5060), HOME_IP, call_count)
+    crowd = PhoneGroup((VIRTUAL_IP, 5060), BEHIND_NAT_PHONE_IP, call_count)
     await crowd.start_traffic()
     (active_node,) = await asyncio.to_thread(pair.virtual_ip_holders)
     if event == "link back":
@@ -522,7 +524,7 @@ async def observe_event(pair: HighAvailabilityPair, event: str, call_count: int)
 @contextmanager
 def create_nat_network(network: NamespaceNetwork) -> Iterator[None]:
     """Create a home network namespace behind a NAT router in the phones' namespace."""
-    home = network.namespace_name(HOME_NAMESPACE)
+    home = network.namespace_name(BEHIND_NAT_NAMESPACE)
     run_ip_command("netns", "add", home)
     try:
         network.run_ip_command(
@@ -544,14 +546,14 @@ def create_nat_network(network: NamespaceNetwork) -> Iterator[None]:
         network.run_ip_command(PHONES_NAMESPACE, "link", "set", "home", "up")
         for words in (
             ("link", "set", "lo", "up"),
-            ("addr", "add", f"{HOME_IP}/24", "dev", "eth0"),
+            ("addr", "add", f"{BEHIND_NAT_PHONE_IP}/24", "dev", "eth0"),
             ("link", "set", "eth0", "up"),
             ("route", "add", "default", "via", NAT_ROUTER_IP),
         ):
-            network.run_ip_command(HOME_NAMESPACE, *words)
+            network.run_ip_command(BEHIND_NAT_NAMESPACE, *words)
         rules = (
             "table ip nat { chain out { type nat hook postrouting priority srcnat; "
-            f"ip saddr {HOME_IP} masquerade; }}; }}"
+            f"ip saddr {BEHIND_NAT_PHONE_IP} masquerade; }}; }}"
         )
         run_in_namespace(network, PHONES_NAMESPACE, "sysctl", "-qw", "net.ipv4.ip_forward=1")
         run_in_namespace(network, PHONES_NAMESPACE, "nft", rules)
@@ -597,8 +599,8 @@ def run_failover_event(layout: str, event: str, args: argparse.Namespace) -> dic
             pair = HighAvailabilityPair(layout, network, directory, args, url)
             try:
                 pair.start()
-                with network.in_namespace(HOME_NAMESPACE):
-                    return asyncio.run(observe_event(pair, event, args.calls))
+                with network.in_namespace(BEHIND_NAT_NAMESPACE):
+                    return asyncio.run(run_event_and_observe_phones(pair, event, args.calls))
             finally:
                 if args.keep:
                     with suppress(KeyboardInterrupt):
@@ -613,16 +615,16 @@ def main() -> int:
         calls=60,
         token=(1_000, "Corosync's, milliseconds"),
     )
-    parser.add_argument("layouts", nargs="*", metavar="LAYOUT", help=", ".join(LAYOUTS))
+    parser.add_argument("layouts", nargs="*", metavar="LAYOUT", help=", ".join(HA_LAYOUTS))
     parser.add_argument("--keep", action="store_true", help="wait before all is removed")
     args = parser.parse_args()
     for package in ("proxy", "workers"):  # as pip does; otherwise each start would compile them
         compileall.compile_dir(PROJECT_ROOT / package, quiet=1)
     lost = 0
-    for layout in args.layouts or LAYOUTS:
+    for layout in args.layouts or HA_LAYOUTS:
         for event in FAILOVER_EVENTS:
             if args.only not in event or (
-                layout == KEEPALIVED_LAYOUT and event in PACEMAKER_ONLY_EVENTS
+                layout == KEEPALIVED_LAYOUT and event in PACEMAKER_ONLY_FAILOVER_EVENTS
             ):
                 continue
             try:

@@ -94,7 +94,7 @@ CARRIER_IP: Final = "127.0.0.2"  # otherwise all phones would be identified as t
 MEDIA_SERVER_IP: Final = "127.0.0.3"
 SCENARIO_NUMBER_PATTERN: Final = re.compile(r"\d+")  # scenario number, part of each party's name
 WAIT_TIMEOUT_S: Final = 90.0  # timeout for a response and for the last CDR
-CallParty = tuple[Party, Dialog]  # one party of a call
+PartyAndDialog = tuple[Party, Dialog]  # one party of a call
 
 
 class TransferTestRun:
@@ -128,7 +128,7 @@ class TransferTestRun:
 
     # -- scenarios ---------------------------------------------------------------------------------
 
-    def establish_initial_call(self, scenario_number: int) -> tuple[CallParty, CallParty]:
+    def establish_initial_call(self, scenario_number: int) -> tuple[PartyAndDialog, PartyAndDialog]:
         """Set up a call from an external caller to Bob and return both parties."""
         self.create_party("media", f"music{scenario_number}")
         caller, bob = (
@@ -183,7 +183,7 @@ class TransferTestRun:
         party.expect("NOTIFY", "SIP/2.0 200")
         party.expect("BYE", call.call_id)
 
-    def check_connection_and_hang_up(self, *parties: CallParty) -> None:
+    def check_connection_and_hang_up(self, *parties: PartyAndDialog) -> None:
         """Check that INFO passes in both directions, then hang up from a random side."""
         for (speaker, call), (listener, _) in (parties, parties[::-1]):
             info_count = len(listener.received_requests("INFO"))
@@ -227,22 +227,22 @@ class TransferTestRun:
         return killer.kill_count
 
 
-def cdrs_without_music(server: Sipherd) -> list[dict[str, Any]]:
+def read_cdrs_except_moh(server: Sipherd) -> list[dict[str, Any]]:
     """Return the CDRs, excluding music on hold calls, which not every caller reaches."""
     lines = read_cdrs(server.directory)
     return [line for line in lines if not line["callee"].startswith("sip:music")]
 
 
-def final_accounting(
+def audit_final_counts(
     server: Sipherd, completed_scenarios: dict[int, str]
 ) -> tuple[dict[str, Any], dict[str, Any]]:
     """Return the actual and the expected numbers of CDRs, leftover dialogs, gateway calls and
     parked calls at the end of the test.
     """
     expected = sum(CDR_COUNT_BY_SCENARIO[kind] for kind in completed_scenarios.values())
-    wait_until(lambda: len(cdrs_without_music(server)) >= expected, WAIT_TIMEOUT_S, 0.5)
+    wait_until(lambda: len(read_cdrs_except_moh(server)) >= expected, WAIT_TIMEOUT_S, 0.5)
     wait_until(lambda: not server.ctl("dlg_list")["count"], WAIT_TIMEOUT_S, 0.5)
-    lines = cdrs_without_music(server)
+    lines = read_cdrs_except_moh(server)
     calls = Counter(int(SCENARIO_NUMBER_PATTERN.findall(line["call_id"])[0]) for line in lines)
     (carrier,) = server.ctl("gateway_list")["Gateways"]
     found = {
@@ -278,7 +278,7 @@ def run_load_test(args: argparse.Namespace, directory: Path) -> tuple[dict[str, 
     with Sipherd(directory, settings=settings) as server:
         test_run = TransferTestRun(args, server, carrier)
         kills = asyncio.run(test_run.run_scenarios())
-        found, right = final_accounting(server, test_run.completed_scenarios)
+        found, right = audit_final_counts(server, test_run.completed_scenarios)
         tracebacks = server.count_tracebacks()
     report = {
         "seed": args.seed,

@@ -48,14 +48,14 @@ class Carrier(Callee):
         phone_socket: SharedPhoneSocket,
         counters: TrafficCounters,
         rng: random.Random,
-        limit: int,
+        max_concurrent_calls: int,
     ) -> None:
         super().__init__(phone_socket, counters, rng)
-        self.limit = limit
+        self.max_concurrent_calls = max_concurrent_calls
         self.active_calls: set[IncomingCall] = set()
         self.peak_calls = 0
         self.total_calls = 0
-        self.limit_violations: list[str] = []
+        self.call_ids_over_limit: list[str] = []
 
     def handle(self, packet: Packet) -> None:
         super().handle(packet)
@@ -65,8 +65,8 @@ class Carrier(Callee):
         self.active_calls.add(call)
         self.total_calls += 1
         self.peak_calls = max(self.peak_calls, len(self.active_calls))
-        if len(self.active_calls) > self.limit:
-            self.limit_violations.append(call.id)
+        if len(self.active_calls) > self.max_concurrent_calls:
+            self.call_ids_over_limit.append(call.id)
         await self.send_final_response(call)
         if not call.acked.is_set():
             self.active_calls.discard(call)
@@ -117,7 +117,7 @@ class CallBurst:
         await asyncio.gather(*(attempt.run() for attempt in self.attempts))
         return sum(attempt.is_rejected for attempt in self.attempts)
 
-    def count_response(self) -> None:
+    def count_final_response(self) -> None:
         """Count one attempt that has received its final response."""
         self.pending_attempts -= 1
         if self.pending_attempts == 0:
@@ -138,12 +138,12 @@ class BurstAttempt(CallAttempt):
         self.burst = rush
 
     async def wait_call_duration(self) -> None:
-        self.burst.count_response()
+        self.burst.count_final_response()
         await self.burst.all_responded_event.wait()
 
     def ack_failure(self, final: Packet) -> None:
         super().ack_failure(final)
-        self.burst.count_response()
+        self.burst.count_final_response()
 
     def record_failure(self, description: str) -> None:
         super().record_failure(description)
@@ -186,12 +186,12 @@ probe = 0
 [gateways.carriers.members]
 north = {{ uri = "sip:{address}", calls = {limit} }}
 """
-REPLICATED_CONTENTS = ("location", "dialogs", "destinations", "profiles", "limits")
+REPLICATED_DATA_KINDS = ("location", "dialogs", "destinations", "profiles", "limits")
 SOCKETS_PER_NODE = 20  # sockets per node
 PHONE_COUNT = 100
 WAIT_TIMEOUT_S = 90.0
-STILL_COUNTED_MESSAGE = "calls are still counted"
-Report = dict[str, Any]
+LEFTOVER_CALL_COUNT_ERROR = "calls are still counted"
+RoundReport = dict[str, Any]
 
 
 class TrunkLimitRun:
@@ -204,16 +204,16 @@ class TrunkLimitRun:
         self.args = args
         self.rng = random.Random(args.seed)
         self.counters = TrafficCounters()
-        self.report_by_round: dict[str, Report] = {}
+        self.report_by_round: dict[str, RoundReport] = {}
         self.nodes: tuple[ClusterNode, ...] = ()
-        self.rejected_while_idle = 0  # rejections while the carrier had no call
+        self.rejections_with_idle_carrier = 0  # rejections while the carrier had no call
 
     async def run_test(self) -> None:
         line = await CarrierSocket.open(("", 0))
         self.carrier = Carrier(line, TrafficCounters(), self.rng, self.args.limit)
         settings = SETTINGS.format(address=line.address, limit=self.args.limit)
         self.nodes = make_cluster_pair(
-            self.directory, 10_000, (settings, settings), REPLICATED_CONTENTS
+            self.directory, 10_000, (settings, settings), REPLICATED_DATA_KINDS
         )
         for node in self.nodes:
             (node.directory / "policy.py").write_text(POLICY)
@@ -254,7 +254,7 @@ class TrunkLimitRun:
         for node in 5 * self.nodes:
             await asyncio.to_thread(
                 self.wait_for_condition,
-                STILL_COUNTED_MESSAGE,
+                LEFTOVER_CALL_COUNT_ERROR,
                 lambda: not self.total_call_count(self.nodes),
             )
             line = await SharedPhoneSocket.open((node.host, node.port))
@@ -264,7 +264,7 @@ class TrunkLimitRun:
                 await attempt.run()
                 if not attempt.is_rejected:
                     break
-                self.rejected_while_idle += 1
+                self.rejections_with_idle_carrier += 1
             else:
                 self.counters.failures.append(f"node {node.node_number} gets no place")
             line.close()
@@ -318,7 +318,9 @@ class TrunkLimitRun:
             line.close()
         counted = time.monotonic()
         await asyncio.to_thread(
-            self.wait_for_condition, STILL_COUNTED_MESSAGE, lambda: not self.total_call_count(nodes)
+            self.wait_for_condition,
+            LEFTOVER_CALL_COUNT_ERROR,
+            lambda: not self.total_call_count(nodes),
         )
         self.report_by_round[name] = {
             "most": self.carrier.peak_calls,
@@ -348,7 +350,7 @@ def gateway_quota(node: ClusterNode) -> int:
     return node.ctl("gateway_list")["Gateways"][0]["share"] or 0
 
 
-def run_load_test(args: argparse.Namespace, directory: Path) -> tuple[Report, bool]:
+def run_load_test(args: argparse.Namespace, directory: Path) -> tuple[RoundReport, bool]:
     """Run the test and return the report and whether it passed."""
     run = TrunkLimitRun(directory, args)
     asyncio.run(run.run_test())
@@ -357,14 +359,14 @@ def run_load_test(args: argparse.Namespace, directory: Path) -> tuple[Report, bo
         "attempts": args.attempts,
         "limit": args.limit,
         "rounds": run.report_by_round,
-        "refused_in_turn": run.rejected_while_idle,
-        "too_many": len(run.carrier.limit_violations),
+        "refused_in_turn": run.rejections_with_idle_carrier,
+        "too_many": len(run.carrier.call_ids_over_limit),
         "left_at_carrier": len(run.carrier.active_calls),
         "failures": run.counters.failures[:20],
     }
     full = all(item["most"] == args.limit for item in run.report_by_round.values())
     return report, full and not (
-        run.carrier.limit_violations or run.counters.failures or run.carrier.active_calls
+        run.carrier.call_ids_over_limit or run.counters.failures or run.carrier.active_calls
     )
 
 

@@ -54,8 +54,8 @@ async def on_request(request):
 """
 SETTINGS = '[routing]\nscript = "policy.py"\n[dialog]\nenabled = true\n'
 
-MakeParty = Callable[[str], Party]
-FinishCall = Callable[[], None]  # continues a call after the upgrade and ends it
+PartyFactory = Callable[[str], Party]
+FinishCallCallback = Callable[[], None]  # continues a call after the upgrade and ends it
 
 
 def _check_and_hang_up(caller: Party, dialog: Dialog, callee: Party) -> None:
@@ -65,7 +65,7 @@ def _check_and_hang_up(caller: Party, dialog: Dialog, callee: Party) -> None:
     caller.hang_up(dialog, callee)
 
 
-def _start_direct_call(party: MakeParty) -> FinishCall:
+def _start_direct_call(party: PartyFactory) -> FinishCallCallback:
     """Set up a call between two parties, and return a function that checks and ends it after the
     upgrade. The callee's name tells the policy whether to use topology hiding or B2BUA mode.
     """
@@ -73,7 +73,7 @@ def _start_direct_call(party: MakeParty) -> FinishCall:
     return partial(_check_and_hang_up, caller, caller.establish_call_with_party(callee)[0], callee)
 
 
-def _call_and_refer(party: MakeParty, target_user: str) -> tuple[Party, Dialog]:
+def _call_and_refer(party: PartyFactory, target_user: str) -> tuple[Party, Dialog]:
     """Transfer a new call to `target_user`; return the transferee and its dialog."""
     transferee, transferor = party("transferee"), party("transferor")
     dialog, transferor_dialog = transferee.establish_call_with_party(transferor)
@@ -82,13 +82,13 @@ def _call_and_refer(party: MakeParty, target_user: str) -> tuple[Party, Dialog]:
     return transferee, dialog
 
 
-def _start_transferred_call(party: MakeParty) -> FinishCall:
+def _start_transferred_call(party: PartyFactory) -> FinishCallCallback:
     """Complete a blind transfer, which leaves two dialogs bridged."""
     target = party("target")
     return partial(_check_and_hang_up, *_call_and_refer(party, target.user), target)
 
 
-def _start_parked_call(party: MakeParty) -> FinishCall:
+def _start_parked_call(party: PartyFactory) -> FinishCallCallback:
     """Park a call; it is retrieved after the upgrade."""
     retriever = party("retriever")
     slot = f"slot-{retriever.user}"

@@ -53,11 +53,13 @@ from workers.control.client import send_command
 
 LOCATION_CAPACITY = 20_000
 WAIT_TIMEOUT_S = 90.0
-PING_INTERVAL_S = 0.004
+OPTIONS_PING_INTERVAL_S = 0.004
 PING_TIMEOUT_S = 3.0
 POLL_INTERVAL_S = 0.02
-MAX_GROWTH_BYTES = 1 << 20
-FAILING_VERSION_EDITS: SourceEdits = {"control/process": ("asyncio.run(_serve(child))", "1 / 0")}
+MAX_MEMORY_GROWTH_BYTES = 1 << 20
+BROKEN_VERSION_SOURCE_EDITS: SourceEdits = {
+    "control/process": ("asyncio.run(_serve(child))", "1 / 0")
+}
 MAX_OPEN_FILE_GROWTH = 20  # allowance for workers still draining at the end of a short run
 
 
@@ -109,7 +111,7 @@ class OptionsPinger:
                 self.sockets[upgrade_number % len(self.sockets)], f"gap-{upgrade_number}"
             )
             upgrade_number += 1
-            await asyncio.sleep(PING_INTERVAL_S)
+            await asyncio.sleep(OPTIONS_PING_INTERVAL_S)
         await asyncio.sleep(PING_TIMEOUT_S)
         for line in self.sockets:
             line.close()
@@ -145,7 +147,7 @@ class UpgradeTestRun:
         self.traffic = BackgroundTraffic(server, load, random.Random(args.seed))
         self.pinger = OptionsPinger()
         self.problems: list[str] = []
-        self.durations_s: list[float] = []
+        self.upgrade_durations_s: list[float] = []
         self.longest_response_times_s: list[float] = []
         self.resource_samples: list[ResourceSample] = []
 
@@ -168,7 +170,7 @@ class UpgradeTestRun:
         """Trigger a failing upgrade and wait until it has been rolled back."""
         before = set(self.server.versions_by_pid().values())
         await self.install_and_upgrade(
-            f"{upgrade_number + 2}-failing", FAILING_VERSION_EDITS, "upgrade failed"
+            f"{upgrade_number + 2}-failing", BROKEN_VERSION_SOURCE_EDITS, "upgrade failed"
         )
         until = time.monotonic() + WAIT_TIMEOUT_S
         while not (found := set(self.server.versions_by_pid().values())) or found - before:
@@ -182,7 +184,7 @@ class UpgradeTestRun:
         version, began = str(upgrade_number + 2), time.monotonic()
         if self.args.failing:
             await self.run_failing_upgrade(upgrade_number)
-        self.durations_s.append(
+        self.upgrade_durations_s.append(
             await self.install_and_upgrade(version, {}, f" upgraded version={version} ")
         )
         found = list(self.server.versions_by_pid().values())
@@ -238,7 +240,7 @@ def run(args: argparse.Namespace, directory: Path) -> tuple[dict[str, Any], bool
     files = second_half_growth_by_key(
         upgrades.resource_samples, lambda item: item.open_fds_by_process
     )
-    gaps, taken = sorted(upgrades.longest_response_times_s), sorted(upgrades.durations_s)
+    gaps, taken = sorted(upgrades.longest_response_times_s), sorted(upgrades.upgrade_durations_s)
     report = {
         "times": args.times,
         "seconds": round(time.monotonic() - began, 1),
@@ -269,7 +271,7 @@ def run(args: argparse.Namespace, directory: Path) -> tuple[dict[str, Any], bool
         and statistics["sipherd:upgrades"] == args.times
         and not (statistics["sipherd:restarts"] or statistics["sipherd:receive_drops"])
         and gaps[-1] < args.gap
-        and grew.get(supervisor, 0) < MAX_GROWTH_BYTES
+        and grew.get(supervisor, 0) < MAX_MEMORY_GROWTH_BYTES
         and files.get(supervisor, 0) < max(args.times, MAX_OPEN_FILE_GROWTH)
     )
     return report, good

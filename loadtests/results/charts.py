@@ -17,7 +17,7 @@ def percentile(sorted_values: list[float], quantile: float) -> float:
 
 
 @dataclass(frozen=True)
-class SecondStats:
+class PerSecondStats:
     """One second's operations, failures, latency percentiles in ms, and other events."""
 
     elapsed_s: int
@@ -31,7 +31,7 @@ class SecondStats:
 class Timeline:
     """The per-second statistics of a run. Raw samples are kept only for the current second."""
 
-    stats_per_second: list[SecondStats] = field(default_factory=list)
+    stats_per_second: list[PerSecondStats] = field(default_factory=list)
     _current_second: int = -1
     _latencies_ms: list[float] = field(default_factory=list)
     _failure_count: int = 0
@@ -50,7 +50,7 @@ class Timeline:
             ordered = sorted(self._latencies_ms)
             shown = tuple(percentile(ordered, share) for share in QUANTILES)
             self.stats_per_second.append(
-                SecondStats(self._current_second, len(ordered), self._failure_count, shown)
+                PerSecondStats(self._current_second, len(ordered), self._failure_count, shown)
             )
         self._latencies_ms, self._failure_count = [], 0
 

@@ -52,7 +52,7 @@ def config_revisions(server: Sipherd) -> dict[int, int]:
     return {row["PID"]: row["Edition"] for row in rows[1:]}
 
 
-def fitted_growth(points: Sequence[tuple[float, float]]) -> float:
+def least_squares_growth(points: Sequence[tuple[float, float]]) -> float:
     """Fit a least-squares line to (time, value) points, and return how much that line rises from
     the first time to the last.
     """
@@ -71,7 +71,9 @@ def second_half_growth_by_key(
     half = samples[len(samples) // 2 :]
     names = set.intersection(*(set(values_of(item)) for item in half)) if half else set()
     return {
-        name: round(fitted_growth([(item.elapsed_s, values_of(item)[name]) for item in half]))
+        name: round(
+            least_squares_growth([(item.elapsed_s, values_of(item)[name]) for item in half])
+        )
         for name in names
     }
 

@@ -25,7 +25,7 @@ from loadtests.machine import processes
 from loadtests.machine.ports import free_port
 from loadtests.nodes.servers import Sipherd, parse_last_json_line
 from loadtests.phones.load_generator import compile_load_generator
-from loadtests.results.charts import SecondStats, Timeline, draw_timeline
+from loadtests.results.charts import PerSecondStats, Timeline, draw_timeline
 from loadtests.results.command import build_option_parser, run_and_report
 
 CHARTED_EVENT_NAMES = ("challenged", "resent", "told_to_wait", "timed_out")
@@ -91,7 +91,7 @@ def to_timeline(per_second_records: list[dict[str, Any]]) -> Timeline:
     """Convert the per-second records for charting, counting registrations as operations."""
     return Timeline(
         [
-            SecondStats(
+            PerSecondStats(
                 second["at"],
                 second["registered"],
                 second["refused"],

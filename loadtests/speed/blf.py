@@ -32,11 +32,11 @@ from loadtests.results.charts import percentile
 from loadtests.results.command import Report, build_option_parser, run_and_report
 from proxy.subscriptions.notifier import MIN_NOTIFY_INTERVAL_S
 
-MAX_LATENCY_MS: Final = 1_000.0
+MAX_NOTIFY_LATENCY_MS: Final = 1_000.0
 WATCHER_SOCKET_COUNT: Final = 64  # sockets shared by all watchers
 REGISTER_BATCH_SIZE, SUBSCRIBE_BATCH_SIZE = 100, 1_000  # batch sizes
-SUBSCRIBE_RETRY_S: Final = 2.0
-SETTLE_TIMEOUT_S: Final = 10.0
+SUBSCRIBE_RETRY_INTERVAL_S: Final = 2.0
+BLF_CONVERGENCE_TIMEOUT_S: Final = 10.0
 RUN_TIMEOUT_S: Final = 110.0  # timeout of the whole run
 IDLE_STATE: Final = "terminated"
 DIALOG_STATE_PATTERN: Final = re.compile(r"<state>(\w+)<")
@@ -55,9 +55,9 @@ class BlfTracker:
     def __init__(self, phones: int, watchers_per_phone: int) -> None:
         self.watchers_per_phone = watchers_per_phone  # per phone
         self.state_by_watcher = [""] * (phones * watchers_per_phone)
-        self.stale_phones: dict[int, tuple[str, float]] = {}
+        self.phones_with_stale_blf: dict[int, tuple[str, float]] = {}
         self.latencies_ms: list[float] = []
-        self.superseded_count = 0  # still stale when the call changed again
+        self.superseded_state_count = 0  # still stale when the call changed again
         self.notify_count = 0
 
     def set_expected_state(self, phone: int, state: str) -> None:
@@ -65,24 +65,24 @@ class BlfTracker:
         NOTIFY.
         """
         if self.watchers_per_phone:
-            self.superseded_count += phone in self.stale_phones
-            self.stale_phones[phone] = (state, time.monotonic())
+            self.superseded_state_count += phone in self.phones_with_stale_blf
+            self.phones_with_stale_blf[phone] = (state, time.monotonic())
 
     def record_notified_state(self, watcher: int, state: str) -> None:
         """Record the state that a watcher received in a NOTIFY."""
         self.notify_count += 1
         self.state_by_watcher[watcher] = state
-        self.check_phone(watcher // self.watchers_per_phone)
+        self.record_latency_if_current(watcher // self.watchers_per_phone)
 
-    def check_phone(self, phone: int) -> None:
+    def record_latency_if_current(self, phone: int) -> None:
         """Record the latency if all of a phone's watchers now show the expected state."""
-        expected, since = self.stale_phones.get(phone, ("", 0.0))
+        expected, since = self.phones_with_stale_blf.get(phone, ("", 0.0))
         first = phone * self.watchers_per_phone
         if all(
             item == expected
             for item in self.state_by_watcher[first : first + self.watchers_per_phone]
         ):
-            del self.stale_phones[phone]
+            del self.phones_with_stale_blf[phone]
             self.latencies_ms.append(1_000 * (time.monotonic() - since))
 
 
@@ -102,11 +102,11 @@ class BlfRun:
     ) -> None:
         self.server, self.args, self.local_host = server, args, local_host
         self.address = (host or server.host, server.port)
-        self.blf = BlfTracker(args.phones, 0)
+        self.blf_tracker = BlfTracker(args.phones, 0)
         self.counters = TrafficCounters()
         self.rng = random.Random(1)
         self.phone_pair_count = args.phones // 2
-        self.idle_pairs = deque(range(self.phone_pair_count))
+        self.idle_phone_pairs = deque(range(self.phone_pair_count))
         self.cpu_ms_per_call: dict[str, dict[str, float]] = {}
         self.subscribe_duration_s = 0.0
 
@@ -137,8 +137,8 @@ class BlfRun:
 
     async def subscribe(self) -> None:
         """Subscribe all watchers, retransmitting until each has received a NOTIFY."""
-        self.blf = self.tracker_class(2 * self.phone_pair_count, self.args.watchers)
-        shown = self.blf.state_by_watcher
+        self.blf_tracker = self.tracker_class(2 * self.phone_pair_count, self.args.watchers)
+        shown = self.blf_tracker.state_by_watcher
         lines = [
             await SharedPhoneSocket.open(self.address, self.local_host)
             for _ in range(WATCHER_SOCKET_COUNT)
@@ -152,7 +152,8 @@ class BlfRun:
                     line = lines[watcher % WATCHER_SOCKET_COUNT]
                     line.send(build_subscribe(watcher, watcher // self.args.watchers, line))
                 await wait_for_condition(
-                    lambda batch=batch: all(shown[batch.start : batch.stop]), SUBSCRIBE_RETRY_S
+                    lambda batch=batch: all(shown[batch.start : batch.stop]),
+                    SUBSCRIBE_RETRY_INTERVAL_S,
                 )
 
     def on_notify(self, phone_socket: SharedPhoneSocket, packet: Packet) -> None:
@@ -160,7 +161,9 @@ class BlfRun:
         if packet.method == "NOTIFY" and not packet.status:
             phone_socket.send(build_response(phone_socket, packet, "200 OK", ""))
             watcher = int(packet.get("call-id").removeprefix("lamp-"))
-            self.blf.record_notified_state(watcher, DIALOG_STATE_PATTERN.findall(packet.body)[0])
+            self.blf_tracker.record_notified_state(
+                watcher, DIALOG_STATE_PATTERN.findall(packet.body)[0]
+            )
 
     async def measure_call_cpu_time(self) -> dict[str, float]:
         """Make the calls and return the CPU time per call in milliseconds, by process role."""
@@ -180,15 +183,17 @@ class BlfRun:
         began = time.monotonic()
         while should_continue(len(tasks)):
             await asyncio.sleep(began + len(tasks) / self.args.rate - time.monotonic())
-            await wait_for_condition(lambda: self.idle_pairs, SETTLE_TIMEOUT_S)
-            tasks.append(asyncio.create_task(self.make_one_call(self.idle_pairs.popleft())))
+            await wait_for_condition(lambda: self.idle_phone_pairs, BLF_CONVERGENCE_TIMEOUT_S)
+            tasks.append(asyncio.create_task(self.make_one_call(self.idle_phone_pairs.popleft())))
         await asyncio.gather(*tasks)
-        await wait_for_condition(lambda: not self.blf.stale_phones, SETTLE_TIMEOUT_S)
+        await wait_for_condition(
+            lambda: not self.blf_tracker.phones_with_stale_blf, BLF_CONVERGENCE_TIMEOUT_S
+        )
 
     async def make_one_call(self, pair: int) -> None:
         """Make one call between a pair of idle phones."""
         await WatchedCall(self, pair).run()
-        self.idle_pairs.append(pair)
+        self.idle_phone_pairs.append(pair)
 
 
 def build_subscribe(watcher: int, phone: int, phone_socket: SharedPhoneSocket) -> str:
@@ -210,9 +215,9 @@ class RingingCallee(Callee):
 
     async def answer_or_reject(self, call: IncomingCall) -> None:
         phone = int(call.invite.uri.removeprefix("sip:u").partition("@")[0])
-        self.blf_run.blf.set_expected_state(phone, "early")
+        self.blf_run.blf_tracker.set_expected_state(phone, "early")
         await asyncio.sleep(self.blf_run.ring_s)
-        self.blf_run.blf.set_expected_state(phone, "confirmed")
+        self.blf_run.blf_tracker.set_expected_state(phone, "confirmed")
         await self.send_final_response(call)
 
 
@@ -220,19 +225,19 @@ class WatchedCall(OutgoingCall):
     """A call between two phones that have BLF watchers; the caller hangs up."""
 
     def __init__(self, run: BlfRun, phone: int) -> None:
-        self.blf, self.phones = run.blf, (phone, phone + run.phone_pair_count)
+        self.blf_tracker, self.phones = run.blf_tracker, (phone, phone + run.phone_pair_count)
         self.talk_s = run.talk_s
         user, credentials = f"u{phone + run.phone_pair_count}", Credentials(f"u{phone}", "")
         super().__init__(run.phone_socket, user, "answer", run.counters, run.rng, credentials)
 
     async def place_call(self) -> None:
-        self.blf.set_expected_state(self.phones[0], "confirmed")
+        self.blf_tracker.set_expected_state(self.phones[0], "confirmed")
         await super().place_call()
 
     async def wait_call_duration(self) -> None:
         await asyncio.sleep(self.talk_s)
         for phone in self.phones:
-            self.blf.set_expected_state(phone, IDLE_STATE)
+            self.blf_tracker.set_expected_state(phone, IDLE_STATE)
 
 
 def run_benchmark(args: argparse.Namespace, directory: Path) -> tuple[Report, bool]:
@@ -245,7 +250,7 @@ def run_benchmark(args: argparse.Namespace, directory: Path) -> tuple[Report, bo
             asyncio.run(asyncio.wait_for(run.run_phases(), RUN_TIMEOUT_S))
         except TimeoutError:
             run.counters.failures.append(f"not ready after {RUN_TIMEOUT_S:.0f} s")
-    blf_tracker = run.blf
+    blf_tracker = run.blf_tracker
     took = sorted(blf_tracker.latencies_ms) or [0.0]
     lit = sum(state != IDLE_STATE for state in blf_tracker.state_by_watcher)
     failures = run.counters.failures
@@ -260,12 +265,12 @@ def run_benchmark(args: argparse.Namespace, directory: Path) -> tuple[Report, bo
         "right_p99_ms": round(percentile(took, 0.99), 1),
         "right_most_ms": round(took[-1], 1),
         "call_ms": run.cpu_ms_per_call,
-        "overtaken": blf_tracker.superseded_count,
+        "overtaken": blf_tracker.superseded_state_count,
         "lit": lit,
         "failures": failures[:10],
     }
-    good = took[-1] <= MAX_LATENCY_MS and not (
-        lit or blf_tracker.superseded_count or blf_tracker.stale_phones or failures
+    good = took[-1] <= MAX_NOTIFY_LATENCY_MS and not (
+        lit or blf_tracker.superseded_state_count or blf_tracker.phones_with_stale_blf or failures
     )
     return report, good
 

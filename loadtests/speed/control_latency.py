@@ -25,11 +25,11 @@ from loadtests.phones.load_generator import run_load_generator
 from loadtests.results.command import Report, build_option_parser, run_and_report
 from proxy.shm.event_ring import bucket_for_name
 from proxy.shm.history import EventKind, History, HistoryEvent
-from workers.tables.runtime_dir import HISTORY_FILE
+from workers.tables.runtime_dir import EVENT_HISTORY_FILE
 
-MAX_HEALTH_MS: Final = 100.0
-MAX_HISTORY_MS: Final = 50.0
-HISTORY_BYTES: Final = 64 << 20
+MAX_HEALTH_CHECK_LATENCY_MS: Final = 100.0
+MAX_HISTORY_QUERY_LATENCY_MS: Final = 50.0
+EVENT_HISTORY_FILE_BYTES: Final = 64 << 20
 HISTORY_EVENT_COUNT: Final = 450_000  # more than the history can hold
 HISTORY_QUERY_COUNT: Final = 20
 UL_DUMP_REQUEST: Final = json.dumps({"jsonrpc": "2.0", "id": 1, "method": "ul_dump"})
@@ -46,7 +46,7 @@ def timed_request(port: int, method: str, path: str, body: str | None = None) ->
 
 def create_full_history_file(path: Path, phones: int) -> None:
     """Create a full history file with calls from every phone."""
-    history = History.create(str(path), HISTORY_BYTES)
+    history = History.create(str(path), EVENT_HISTORY_FILE_BYTES)
     now = time.time_ns() // 1_000_000 - HISTORY_EVENT_COUNT
     for number in range(HISTORY_EVENT_COUNT):
         caller, other = (b"u%d@example.com" % (item % phones) for item in (number, number * 7))
@@ -64,9 +64,9 @@ def run(args: argparse.Namespace, directory: Path) -> tuple[Report, bool]:
     settings = (
         f'[metrics]\nlisten = "127.0.0.1:{metrics}"\n[control]\nhttp = "127.0.0.1:{control}"\n'
     )
-    settings += f"history_bytes = {HISTORY_BYTES}\n"
+    settings += f"history_bytes = {EVENT_HISTORY_FILE_BYTES}\n"
     server = Sipherd(directory, capacity=args.phones, settings=settings)
-    create_full_history_file(server.runtime_dir / HISTORY_FILE, args.phones)
+    create_full_history_file(server.runtime_dir / EVENT_HISTORY_FILE, args.phones)
     with server:
         run_load_generator(server, "fill", "-u", args.phones, "-w", 256)
         until = time.monotonic() + args.seconds
@@ -103,7 +103,9 @@ def run(args: argparse.Namespace, directory: Path) -> tuple[Report, bool]:
             "history_ms": round(max(past), 1),
             "scrape_ms": round(statistics.median(item for item, _ in scrapes.result()), 1),
         }
-    return report, max(times) <= MAX_HEALTH_MS and max(past) <= MAX_HISTORY_MS
+    return report, max(times) <= MAX_HEALTH_CHECK_LATENCY_MS and max(
+        past
+    ) <= MAX_HISTORY_QUERY_LATENCY_MS
 
 
 if __name__ == "__main__":

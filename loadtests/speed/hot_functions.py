@@ -30,7 +30,7 @@ PROFILED_OPERATIONS = (
     *("provider-phone", "media", "hidden", "tcp-call"),
 )
 # Modules of which the profiled operations run only a part of what a real worker runs.
-ENTIRELY_HOT_MODULES = ("workers.udp.event_loop", "workers.udp.datagrams")
+MODULES_WITH_ALL_FUNCTIONS_HOT = ("workers.udp.event_loop", "workers.udp.datagrams")
 CallersBySymbol = dict[str, set[str]]  # the symbols that have called each symbol
 
 
@@ -47,7 +47,7 @@ def read_callers(profile: Path) -> CallersBySymbol:
     return callers
 
 
-def count_definitions() -> collections.Counter[str]:
+def count_symbol_definitions() -> collections.Counter[str]:
     """Return how many compiled modules define each function."""
     files = [*PROJECT_ROOT.glob("proxy/**/*.so"), *PROJECT_ROOT.glob("workers/**/*.so")]
     symbols = subprocess.check_output(["nm", "--defined-only", *files], text=True)
@@ -77,7 +77,7 @@ def find_modules_running_symbol(
     return set().union(*found) or {"proxy.shared_code"}
 
 
-def linker_pattern(module: str, symbol: str) -> str:
+def linker_glob_for_symbol(module: str, symbol: str) -> str:
     """Return a linker glob pattern for a symbol, without the module's name and Cython's serial
     numbers.
     """
@@ -89,13 +89,13 @@ def linker_pattern(module: str, symbol: str) -> str:
 
 def main() -> None:
     build_option_parser(__doc__).parse_args()
-    definitions = count_definitions()
-    lines = dict.fromkeys(f"{module} __pyx_f_*\n" for module in ENTIRELY_HOT_MODULES)
+    definitions = count_symbol_definitions()
+    lines = dict.fromkeys(f"{module} __pyx_f_*\n" for module in MODULES_WITH_ALL_FUNCTIONS_HOT)
     with tempfile.TemporaryDirectory() as directory:
         for profile in run_profiler(PROFILED_OPERATIONS, 1, Path(directory)).values():
             callers = read_callers(profile)
             found = [
-                f"{module} {linker_pattern(module, symbol)}\n"
+                f"{module} {linker_glob_for_symbol(module, symbol)}\n"
                 for symbol in list(callers)
                 for module in find_modules_running_symbol(symbol, callers, definitions)
             ]

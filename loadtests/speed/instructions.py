@@ -38,7 +38,7 @@ from loadtests.nodes.counted_worker import (
 from loadtests.nodes.servers import PROJECT_ROOT
 from loadtests.results.command import build_option_parser
 
-OPERATIONS = (
+BENCHMARK_OPERATIONS = (
     "options",
     "register",
     "restarted",
@@ -51,13 +51,13 @@ TOPOLOGY_HIDING_OPERATIONS = ("hidden", "between")  # calls with topology hiding
 SMALL_BATCH_OPERATIONS = ("call@8", "call@2")  # smaller batches, as on a lightly loaded server
 TCP_TLS_OPERATIONS = ("tcp-refresh", "tls-refresh", "tcp-call", "tls-call", "tls-connect")
 OPERATIONS_PER_BATCH = 32  # operations per batch, unless the name has an @ suffix
-COUNTED_BATCHES = 6  # counted batches
+PROFILED_BATCH_COUNT = 6  # counted batches
 VALGRIND_COMMAND = (
     *("valgrind", "--tool=callgrind", "--instr-atstart=no", "--collect-atstart=no"),
     *("--compress-strings=no", "--compress-pos=no"),
 )
 SIPHERD_PACKAGES = ("proxy", "workers")
-CYTHON_PREFIX = re.compile(r"^__pyx_(?:f|pf|gb)_\d+(?:proxy|workers)_")
+CYTHON_SYMBOL_PREFIX = re.compile(r"^__pyx_(?:f|pf|gb)_\d+(?:proxy|workers)_")
 ProfiledFunction = tuple[str, str]  # module, name
 CostByFunction = collections.Counter[ProfiledFunction]
 
@@ -94,7 +94,8 @@ def collect_lowest_cost_profiles(
     instruction count.
     """
     found = [
-        run_profiler(operations, COUNTED_BATCHES, directory, 1_000 * run) for run in range(runs)
+        run_profiler(operations, PROFILED_BATCH_COUNT, directory, 1_000 * run)
+        for run in range(runs)
     ]
     return {
         operation: min((run[operation] for run in found), key=instructions_per_operation)
@@ -102,7 +103,7 @@ def collect_lowest_cost_profiles(
     }
 
 
-def instructions_per_operation(profile: Path, batch_count: int = COUNTED_BATCHES) -> int:
+def instructions_per_operation(profile: Path, batch_count: int = PROFILED_BATCH_COUNT) -> int:
     """Return the number of instructions per operation in a profile."""
     total = re.findall(r"^summary: (\d+)", profile.read_text(), re.MULTILINE)[0]
     return int(total) // OPERATIONS_PER_BATCH // batch_count
@@ -143,7 +144,7 @@ def iter_profile_line_costs(
         if key == "ob":
             library = value.rsplit("/", 1)[-1]
         elif key == "fn":
-            function = (module_of_symbol(value) or library, CYTHON_PREFIX.sub("", value))
+            function = (module_of_symbol(value) or library, CYTHON_SYMBOL_PREFIX.sub("", value))
         elif key == "calls":
             is_call = True
         elif text[:1].isdigit():
@@ -161,7 +162,7 @@ def cost_by_function(profile: Path, inclusive: bool = False) -> CostByFunction:
         if not inclusive or function[0].startswith(SIPHERD_PACKAGES):
             costs[function] += cost
     return collections.Counter(
-        {item: cost // OPERATIONS_PER_BATCH // COUNTED_BATCHES for item, cost in costs.items()}
+        {item: cost // OPERATIONS_PER_BATCH // PROFILED_BATCH_COUNT for item, cost in costs.items()}
     )
 
 
@@ -178,9 +179,9 @@ class PythonCallCounter(ValgrindCounter):
         """Emulate a Valgrind client request (start, stop or toggle) by turning the counting of
         Python calls on or off.
         """
-        self._is_collecting ^= request == self.TOGGLE
-        if request in (self.START, self.STOP):
-            self._is_started = request == self.START
+        self._is_collecting ^= request == self.TOGGLE_COLLECT_REQUEST
+        if request in (self.START_INSTRUMENTATION_REQUEST, self.STOP_INSTRUMENTATION_REQUEST):
+            self._is_started = request == self.START_INSTRUMENTATION_REQUEST
         sys.setprofile(self._on_event if self._is_started and self._is_collecting else None)
 
     def _on_event(self, frame: FrameType, event: str, _argument: object) -> None:
@@ -191,11 +192,13 @@ class PythonCallCounter(ValgrindCounter):
                 self.call_counts[f"{name}: {frame.f_code.co_qualname}"] += 1
 
 
-def count_interpreted_calls(operation: str, directory: Path, batch_size: int) -> dict[str, float]:
+def count_uncompiled_function_calls(
+    operation: str, directory: Path, batch_size: int
+) -> dict[str, float]:
     """Return how often each of our functions is interpreted per operation, most frequent first."""
     kind = NodeBenchmark if operation in CALL_KINDS_BY_OPERATION else WorkerBenchmark
     benchmark = kind(directory, operation, batch_size)
-    counter = benchmark.counter = PythonCallCounter()
+    counter = benchmark.valgrind_counter = PythonCallCounter()
     try:
         run_batches(benchmark, operation, 2)
     finally:
@@ -216,11 +219,13 @@ def sum_costs_by_label(
     return found
 
 
-def print_interpreted_calls(operations: Sequence[str], rows: int) -> None:
+def print_uncompiled_function_calls(operations: Sequence[str], rows: int) -> None:
     """Print the most frequently interpreted functions of each operation."""
     for operation in operations:
         with tempfile.TemporaryDirectory() as directory:
-            calls = count_interpreted_calls(operation, Path(directory), OPERATIONS_PER_BATCH)
+            calls = count_uncompiled_function_calls(
+                operation, Path(directory), OPERATIONS_PER_BATCH
+            )
         print(f"{operation}: {sum(calls.values()):.1f} interpreted calls")
         for name, count in list(calls.items())[:rows]:
             print(f"  {count:6.2f}  {name}")
@@ -235,7 +240,7 @@ def main() -> None:
         default=",".join(
             (
                 *CALL_KINDS_BY_OPERATION,
-                *OPERATIONS,
+                *BENCHMARK_OPERATIONS,
                 *TOPOLOGY_HIDING_OPERATIONS,
                 *SMALL_BATCH_OPERATIONS,
                 *TCP_TLS_OPERATIONS,
@@ -247,7 +252,7 @@ def main() -> None:
     parser.add_argument("--by", choices=views, help="also show a profile")
     args = parser.parse_args()
     if args.by == "interpreted":
-        print_interpreted_calls(args.only.split(","), args.top)
+        print_uncompiled_function_calls(args.only.split(","), args.top)
         return
     if not shutil.which("valgrind"):
         raise SystemExit("valgrind is missing: apt-get install valgrind")

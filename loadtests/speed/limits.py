@@ -27,12 +27,12 @@ from proxy.shm.flood_sources import FloodSourceTable
 from proxy.shm.pipe_layout import PipeTiming
 from proxy.shm.pipes import ADMITTED, RateLimitTable
 
-LOAD_FACTORS = (1, 2, 10)
+OFFERED_LOAD_MULTIPLIERS = (1, 2, 10)
 RATE_LIMIT_INTERVAL_MS = 1_000
 RATE_LIMIT_TIMING = PipeTiming(
-    RATE_LIMIT_INTERVAL_MS, RATE_LIMIT_INTERVAL_MS, 20, limit_per_interval=True
+    RATE_LIMIT_INTERVAL_MS, RATE_LIMIT_INTERVAL_MS, 20, is_limit_per_interval=True
 )
-TIMED_CHECK_COUNT = 200_000
+TIMED_RATE_CHECK_COUNT = 200_000
 
 
 def now_ms() -> int:
@@ -40,7 +40,7 @@ def now_ms() -> int:
     return time.monotonic_ns() // 1_000_000
 
 
-def offer_load_to_pipe(
+def offer_load_to_rate_limiter(
     pipes: RateLimitTable, algorithm: int, limit: int, rate: float, until_ms: int, log: Path
 ) -> None:
     """Call the rate limiter `rate` times per millisecond, and write the times of the admitted
@@ -58,7 +58,7 @@ def offer_load_to_pipe(
     log.write_bytes(bytes(admitted))
 
 
-def simulate_timekeeper(pipes: RateLimitTable, load_factor: int, until_ms: int) -> None:
+def feed_load_samples(pipes: RateLimitTable, load_factor: int, until_ms: int) -> None:
     """Feed the rate limiter load samples five times per second, as the server's timekeeper process
     does.
     """
@@ -77,7 +77,9 @@ def run(algorithm: int, load_factor: int, arguments: argparse.Namespace, directo
     was never exceeded.
     """
     pipes = RateLimitTable.create(None, 16, RATE_LIMIT_TIMING, seed=7)
-    limit = {algorithms.NETWORK: 5_000, algorithms.FEEDBACK: 10}.get(algorithm, arguments.limit)
+    limit = {algorithms.ALGORITHM_NETWORK_LOAD: 5_000, algorithms.ALGORITHM_CPU_FEEDBACK: 10}.get(
+        algorithm, arguments.limit
+    )
     until_ms = now_ms() + arguments.seconds * 1_000
     rate = arguments.limit * load_factor / RATE_LIMIT_INTERVAL_MS / arguments.workers
     logs = [
@@ -86,10 +88,10 @@ def run(algorithm: int, load_factor: int, arguments: argparse.Namespace, directo
     children = []
     for log in logs:
         if not (pid := os.fork()):
-            offer_load_to_pipe(pipes, algorithm, limit, rate, until_ms, log)
+            offer_load_to_rate_limiter(pipes, algorithm, limit, rate, until_ms, log)
             os._exit(0)
         children.append(pid)
-    simulate_timekeeper(pipes, load_factor, until_ms)
+    feed_load_samples(pipes, load_factor, until_ms)
     for pid in children:
         os.waitpid(pid, 0)
     moments = sorted(m for log in logs for (m,) in struct.iter_unpack("=Q", log.read_bytes()))
@@ -101,10 +103,13 @@ def run(algorithm: int, load_factor: int, arguments: argparse.Namespace, directo
         f"({len(moments) / offered:4.0%}) most in one interval {peak:5}",
         flush=True,
     )
-    return peak <= limit or algorithm in {algorithms.NETWORK, algorithms.FEEDBACK}
+    return peak <= limit or algorithm in {
+        algorithms.ALGORITHM_NETWORK_LOAD,
+        algorithms.ALGORITHM_CPU_FEEDBACK,
+    }
 
 
-def describe_check_cost(algorithm: int) -> str:
+def describe_rate_check_cost(algorithm: int) -> str:
     """Measure and describe how many nanoseconds one rate limit check takes when it admits and when
     it rejects a request.
     """
@@ -112,9 +117,9 @@ def describe_check_cost(algorithm: int) -> str:
     descriptions = []
     for limit in (2**31 - 1, 0):
         begin = time.perf_counter_ns()
-        for _ in range(TIMED_CHECK_COUNT):
+        for _ in range(TIMED_RATE_CHECK_COUNT):
             pipes.check_request(b"load", limit, algorithm, 1_000_000)
-        descriptions.append((time.perf_counter_ns() - begin) / TIMED_CHECK_COUNT)
+        descriptions.append((time.perf_counter_ns() - begin) / TIMED_RATE_CHECK_COUNT)
     return (
         f"{algorithms.ALGORITHM_NAMES[algorithm]:9} {descriptions[0]:4.0f} ns admits, "
         f"{descriptions[1]:4.0f} ns refuses"
@@ -133,9 +138,9 @@ def describe_flood_guard_cost() -> str:
         if banned:
             sources.ban(first, 2_000_000)
         begin = time.perf_counter_ns()
-        for number in range(TIMED_CHECK_COUNT):
+        for number in range(TIMED_RATE_CHECK_COUNT):
             sources.count_datagram(first + number % spread, 1_000_000)
-        descriptions.append((time.perf_counter_ns() - begin) / TIMED_CHECK_COUNT)
+        descriptions.append((time.perf_counter_ns() - begin) / TIMED_RATE_CHECK_COUNT)
     return "flood guard {:.0f} ns one source, {:.0f} ns of 10,000 sources, {:.0f} ns banned".format(
         *descriptions
     )
@@ -149,10 +154,10 @@ def main() -> int:
         held = [
             run(algorithm, load_factor, arguments, Path(directory))
             for algorithm in range(len(algorithms.ALGORITHM_NAMES))
-            for load_factor in LOAD_FACTORS
+            for load_factor in OFFERED_LOAD_MULTIPLIERS
         ]
     for algorithm in range(len(algorithms.ALGORITHM_NAMES)):
-        print(describe_check_cost(algorithm))
+        print(describe_rate_check_cost(algorithm))
     print(describe_flood_guard_cost())
     return 0 if all(held) else 1
 

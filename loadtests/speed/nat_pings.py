@@ -28,10 +28,10 @@ from loadtests.phones.wire import build_register
 from loadtests.results.command import build_option_parser
 
 MAX_CPU_PERCENT = 5.0  # percent of one core
-MAX_BURST_RATIO = 1.5  # multiple of the normal pings per second
-ROUND_TRIP_S = (0.01, 0.06)  # round-trip time range
+MAX_PEAK_TO_NORMAL_PING_RATIO = 1.5  # multiple of the normal pings per second
+ROUND_TRIP_RANGE_S = (0.01, 0.06)  # round-trip time range
 MAX_REGISTERS_IN_FLIGHT = 200  # REGISTERs in flight
-COPIED_HEADERS_PATTERN = re.compile(rb"^(?:Via|From|To|Call-ID|CSeq):.*\r\n", re.MULTILINE)
+HEADERS_TO_ECHO_PATTERN = re.compile(rb"^(?:Via|From|To|Call-ID|CSeq):.*\r\n", re.MULTILINE)
 
 
 class PhonesBehindNat:
@@ -80,10 +80,10 @@ class PhonesBehindNat:
         for data in self.iter_received_datagrams():
             if data.startswith(b"OPTIONS"):
                 self.ping_count_by_second[int(now)] += 1
-                lines = b"".join(COPIED_HEADERS_PATTERN.findall(data))
+                lines = b"".join(HEADERS_TO_ECHO_PATTERN.findall(data))
                 answer = b"SIP/2.0 200 OK\r\n" + lines + b"Content-Length: 0\r\n\r\n"
                 heapq.heappush(
-                    self.scheduled_responses, (now + random.uniform(*ROUND_TRIP_S), answer)
+                    self.scheduled_responses, (now + random.uniform(*ROUND_TRIP_RANGE_S), answer)
                 )
             elif data.startswith(b"SIP/2.0 200"):
                 self.registered_count += 1
@@ -154,7 +154,8 @@ def main() -> None:
     assert isinstance(costs, float)
     assert isinstance(burst, int)
     raise SystemExit(
-        costs > MAX_CPU_PERCENT * args.phones / 100_000 or burst > MAX_BURST_RATIO * fair
+        costs > MAX_CPU_PERCENT * args.phones / 100_000
+        or burst > MAX_PEAK_TO_NORMAL_PING_RATIO * fair
     )
 
 

@@ -38,14 +38,14 @@ OPERATIONS_PER_CALL: Final = 5
 CALL_DURATION_S: Final = 2
 # operations in flight: enough to saturate, too few for a standing queue
 OPERATIONS_IN_FLIGHT: Final = 128
-IN_FLIGHT_WITH_SLOW_POLICY: Final = 16  # window with a slow policy
+SLOW_POLICY_OPERATIONS_IN_FLIGHT: Final = 16  # window with a slow policy
 MIN_GOODPUT_RATIO: Final = 0.9
-MAX_P99_MS: Final = 100.0
+MAX_P99_LATENCY_MS: Final = 100.0
 MAX_RECOVERY_S: Final = 5.0
-MAX_GROWTH_BYTES: Final = 32 << 20
+MAX_MEMORY_GROWTH_BYTES: Final = 32 << 20
 MEMORY_SAMPLE_INTERVAL_S: Final = 1.0
-MAX_UNTIMED_RUNS: Final = 20  # maximum number of untimed runs
-SUMMED_COUNTERS: Final = (
+MAX_LOAD_REPETITIONS: Final = 20  # maximum number of untimed runs
+GENERATOR_COUNTERS_TO_SUM: Final = (
     "calls",
     "calls_refused",
     "refreshes",
@@ -175,13 +175,13 @@ def evaluate_pass_criteria(results: dict[str, Any], untimed: bool) -> dict[str, 
         # timed only: a starved process drops packets
         "nothing was lost in queues": results["receive_drops"] == 0,
         f"goodput is {MIN_GOODPUT_RATIO:.0%} of capacity": results["goodput"] >= MIN_GOODPUT_RATIO,
-        f"p99 of what was admitted is {MAX_P99_MS:.0f} ms": max(
+        f"p99 of what was admitted is {MAX_P99_LATENCY_MS:.0f} ms": max(
             results["setup_p99_ms"], results["refresh_p99_ms"]
         )
-        <= MAX_P99_MS,
+        <= MAX_P99_LATENCY_MS,
         f"all is well after {MAX_RECOVERY_S:.0f} s": results["calm_after_s"] <= MAX_RECOVERY_S,
-        "memory is flat": results["growth_bytes"] <= MAX_GROWTH_BYTES,
-        "the generator kept up": results["generator_lag_ms"] < MAX_P99_MS
+        "memory is flat": results["growth_bytes"] <= MAX_MEMORY_GROWTH_BYTES,
+        "the generator kept up": results["generator_lag_ms"] < MAX_P99_LATENCY_MS
         and not results["skipped"],
     }
 
@@ -206,16 +206,16 @@ def offer_fixed_rate_load(
     return run_load_generator(server, "mix", *load, timeout=seconds + 180, strict=False)
 
 
-def offer_load_until_enough_done(
+def offer_load_until_min_operations(
     server: Server, max_in_flight: int, args: argparse.Namespace
 ) -> dict[str, Any]:
     """Repeat the load until more calls and REGISTER refreshes than the `--least` option requires
     have completed, and return the summed counters.
     """
-    found = dict.fromkeys(SUMMED_COUNTERS, 0)
-    for _ in range(MAX_UNTIMED_RUNS):
+    found = dict.fromkeys(GENERATOR_COUNTERS_TO_SUM, 0)
+    for _ in range(MAX_LOAD_REPETITIONS):
         last = offer_fixed_rate_load(server, max_in_flight, args.rate, args.seconds)
-        found = {name: found[name] + last[name] for name in SUMMED_COUNTERS}
+        found = {name: found[name] + last[name] for name in GENERATOR_COUNTERS_TO_SUM}
         if min(found["byes"], found["refreshes"]) > args.least:
             break
     return last | found
@@ -240,14 +240,14 @@ def measure_overload_phases(
 def run(args: argparse.Namespace, directory: Path) -> dict[str, Any]:
     """Start a server, overload it, and return the results."""
     theirs, ours = split_cpus()
-    window = IN_FLIGHT_WITH_SLOW_POLICY if args.policy_us else OPERATIONS_IN_FLIGHT
+    window = SLOW_POLICY_OPERATIONS_IN_FLIGHT if args.policy_us else OPERATIONS_IN_FLIGHT
     with pin_to_cpus(theirs):
         server = create_server(directory, args.policy_us)
         server.start()
     try:
         with pin_to_cpus(ours), MemorySampler(server) as memory:
             if args.untimed:
-                found = offer_load_until_enough_done(server, window, args)
+                found = offer_load_until_min_operations(server, window, args)
             else:
                 found = measure_overload_phases(server, window, args, memory)
         counted = server.statistics("sipherd:")

@@ -20,14 +20,14 @@ from tests.support.calls.scripted_phone import ScriptedPhone
 from workers.settings.policy_script import RoutingScript, load_policy
 from workers.testing.fake_worker import FakeWorker, address
 
-MAX_COST_US = 2.5
+MAX_POLICY_CPU_US = 2.5
 MESSAGES_PER_ROUND = 5_000
 ROUND_COUNT = 15
 DEFAULT_POLICY_PATH = Path(__file__).resolve().parents[2] / "conf" / "routing.py"
 
 
 # Substitute for a finished coroutine; resuming it runs no Python code.
-FINISHED_COROUTINE = iter(())
+FINISHED_COROUTINE_STUB = iter(())
 
 
 class PolicyBenchmark:
@@ -58,7 +58,7 @@ class PolicyBenchmark:
         else:
             request.record_route()
             request.relay(request.lookup())
-        return FINISHED_COROUTINE
+        return FINISHED_COROUTINE_STUB
 
     def build_request(self) -> bytes:
         """Build one request of the benchmarked method."""
@@ -110,8 +110,8 @@ def main() -> int:
         share = with_policy - without
         worst = max(worst, share)
         print(f"{kind:10} {without:9.2f} {with_policy:9.2f} {share:9.2f}")
-    print(f"at most {worst:.2f} of {MAX_COST_US} µs")
-    return int(worst > MAX_COST_US)
+    print(f"at most {worst:.2f} of {MAX_POLICY_CPU_US} µs")
+    return int(worst > MAX_POLICY_CPU_US)
 
 
 if __name__ == "__main__":

@@ -17,7 +17,7 @@ from loadtests.results.command import build_option_parser
 from proxy.errors import LockTimeout
 from proxy.shm.profile_table import ProfileTable
 
-PROFILE_SIZES = (10, 1_000, 20_000)
+DIALOG_PROFILE_SIZES = (10, 1_000, 20_000)
 TIMED_OPERATION_COUNT = 5_000
 FIXED_TIMESTAMP = 1
 
@@ -97,7 +97,7 @@ def main() -> int:
     """Run the cost benchmark and the race; return 1 if a round admitted the wrong number."""
     parser = build_option_parser(__doc__, workers=4, rounds=1_000, cap=10)
     arguments = parser.parse_args()
-    for size in PROFILE_SIZES:
+    for size in DIALOG_PROFILE_SIZES:
         print(describe_profile_costs(size))
     return 0 if race_for_profile_limit(arguments.workers, arguments.rounds, arguments.cap) else 1
 

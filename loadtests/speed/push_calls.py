@@ -45,10 +45,10 @@ enabled = true
 url = "http://127.0.0.1:{}/push"
 seconds = 10
 """
-MAX_SETUP_P99_MS: Final = 100.0
-MAX_KB_PER_CALL: Final = 32
+MAX_CALL_SETUP_P99_MS: Final = 100.0
+MAX_MEMORY_KB_PER_CALL: Final = 32
 ORDINARY_CALL_OPTIONS: Final = ("call", "-u", 100, "-r", 100)
-CONNECTED_APP_COUNT: Final = 100
+CONNECTED_MOBILE_APP_COUNT: Final = 100
 SOCKETS_PER_ROLE: Final = 8  # sockets per side; asyncio reads one datagram per socket and iteration
 REGISTERS_IN_FLIGHT: Final = 100  # REGISTERs in flight
 PUSH_PROCESS_ROLES: Final = ("udp worker", "lookups")
@@ -102,10 +102,10 @@ class PushCallRun:
         await runner.setup()
         await web.TCPSite(runner, "127.0.0.1", port).start()
         await asyncio.gather(
-            *(self.reregister_app(f"awake{number}") for number in range(CONNECTED_APP_COUNT))
+            *(self.reregister_app(f"awake{number}") for number in range(CONNECTED_MOBILE_APP_COUNT))
         )
         count, seconds = int(self.args.rate * self.args.seconds), self.args.seconds
-        awake = [f"awake{number % CONNECTED_APP_COUNT}" for number in range(count // 3)]
+        awake = [f"awake{number % CONNECTED_MOBILE_APP_COUNT}" for number in range(count // 3)]
         found = {
             "awake": await self.call_users(awake, seconds / 3),
             "asleep": await self.call_users(suspended_apps[:count], seconds),
@@ -195,7 +195,9 @@ def run_benchmark(args: argparse.Namespace, directory: Path) -> tuple[dict[str, 
     streams = {"tcp": [f"127.0.0.1:{port}"]}
     settings = SETTINGS.format(service)
     suspended_apps = [f"asleep{number}" for number in range(args.phones)]
-    with Sipherd(directory, capacity=2 * args.phones, settings=settings, streams=streams) as server:
+    with Sipherd(
+        directory, capacity=2 * args.phones, settings=settings, stream_listen_addresses=streams
+    ) as server:
         register_and_disconnect(server, port, suspended_apps)
         apps = PushCallRun(server, args)
         raise_open_file_limit()  # for the push service; the server keeps the shell's limit
@@ -215,9 +217,9 @@ def run_benchmark(args: argparse.Namespace, directory: Path) -> tuple[dict[str, 
         apps.counters.failures
         or counted["sipherd:pushes_refused"]
         or ordinary["resent"] + ordinary["gave_up"] + ordinary["refused"]
-        or ordinary["setup_p99_ms"] > MAX_SETUP_P99_MS
+        or ordinary["setup_p99_ms"] > MAX_CALL_SETUP_P99_MS
         or any(
-            then[role] - before[role] > MAX_KB_PER_CALL * asleep["under_way"]
+            then[role] - before[role] > MAX_MEMORY_KB_PER_CALL * asleep["under_way"]
             for role in PUSH_PROCESS_ROLES
         )
     )

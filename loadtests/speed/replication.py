@@ -52,7 +52,7 @@ REPLICATION_TIMEOUT_S = 2.0
 ServerAddress = tuple[str, int]
 
 
-def measure_user_lag(phone: Phone, server: ServerAddress, user: str) -> float:
+def measure_user_replication_lag(phone: Phone, server: ServerAddress, user: str) -> float:
     """Return the seconds until `server` forwards a request to `user`, who has just registered at
     another node; -1 on timeout.
     """
@@ -68,13 +68,15 @@ def measure_user_lag(phone: Phone, server: ServerAddress, user: str) -> float:
     return -1.0
 
 
-def measure_lag(first: ServerAddress, second: ServerAddress, count: int = 300) -> dict[str, Any]:
+def measure_replication_lag(
+    first: ServerAddress, second: ServerAddress, count: int = 300
+) -> dict[str, Any]:
     """Return lag percentiles in ms over `count` phones, and the number never replicated."""
     run = f"{time.time_ns():x}"
     with Phone("probe", first) as phone:
         users = (f"lag{run}{number}" for number in range(count))
         found = [
-            measure_user_lag(phone, second, user)
+            measure_user_replication_lag(phone, second, user)
             if phone.try_register(user, timeout=REPLICATION_TIMEOUT_S) == 200
             else -1.0
             for user in users
@@ -91,10 +93,10 @@ def measure_lag(first: ServerAddress, second: ServerAddress, count: int = 300) -
 # -- the run --------------------------------------------------------------------------------------
 
 
-Results = dict[str, Any]
+MeasurementsByName = dict[str, Any]
 REGISTERS_IN_FLIGHT = 128
 WAIT_TIMEOUT_S = 30.0
-THRESHOLDS = {
+PASS_THRESHOLDS = {
     "first_to_alone": 1.25,
     "second_to_first": 0.6,
     "idle_p50_ms": 1.0,
@@ -128,7 +130,7 @@ def wait_for_sync(first: ClusterNode, second: ClusterNode) -> None:
 # -- cost ------------------------------------------------------------------------------------------
 
 
-def measure_refresh_cost(server: Server, args: argparse.Namespace) -> Results:
+def measure_refresh_cost(server: Server, args: argparse.Namespace) -> MeasurementsByName:
     """Send REGISTER refreshes as fast as the server responds, and return the load generator's
     measurements.
     """
@@ -137,7 +139,9 @@ def measure_refresh_cost(server: Server, args: argparse.Namespace) -> Results:
     )
 
 
-def measure_pair_cost(first: ClusterNode, second: ClusterNode, args: argparse.Namespace) -> Results:
+def measure_pair_cost(
+    first: ClusterNode, second: ClusterNode, args: argparse.Namespace
+) -> MeasurementsByName:
     """Send REGISTER load to the first node, and return its result together with the CPU time that
     replication costs the second node.
     """
@@ -156,7 +160,7 @@ def measure_pair_cost(first: ClusterNode, second: ClusterNode, args: argparse.Na
 
 def compare_standalone_and_pair(
     standalone: Sipherd, first: ClusterNode, second: ClusterNode, args: argparse.Namespace
-) -> Results:
+) -> MeasurementsByName:
     """Measure the standalone node and the pair in turns, so that noise affects both alike."""
     rows = [
         (measure_refresh_cost(standalone, args), measure_pair_cost(first, second, args))
@@ -182,7 +186,7 @@ def compare_standalone_and_pair(
 
 def measure_lag_under_load(
     first: ClusterNode, second: ClusterNode, rate: float, users: int
-) -> Results:
+) -> MeasurementsByName:
     """Measure the lag while REGISTERs arrive at `rate` per second."""
     command = [
         str(compile_load_generator()),
@@ -204,7 +208,7 @@ def measure_lag_under_load(
     ]
     with subprocess.Popen(command, stdout=subprocess.DEVNULL) as load:
         time.sleep(2)
-        found = measure_lag((first.host, first.port), (second.host, second.port))
+        found = measure_replication_lag((first.host, first.port), (second.host, second.port))
         load.terminate()
     return found
 
@@ -212,19 +216,23 @@ def measure_lag_under_load(
 # -- sync ------------------------------------------------------------------------------------------
 
 
-def measure_first_node_p99(first: ClusterNode, seconds: float, args: argparse.Namespace) -> float:
+def measure_first_node_p99_latency(
+    first: ClusterNode, seconds: float, args: argparse.Namespace
+) -> float:
     """Return the 99th percentile of the first node's REGISTER latency in ms under light load."""
     options = ("-u", 1_000, "-d", seconds, "-r", args.rate)
     return float(run_load_generator(first, "refresh", *options)["p99_ms"])
 
 
-def measure_full_sync(first: ClusterNode, second: ClusterNode, args: argparse.Namespace) -> Results:
+def measure_full_sync(
+    first: ClusterNode, second: ClusterNode, args: argparse.Namespace
+) -> MeasurementsByName:
     """Measure how long the second node takes to copy all registrations: first when it is re-enabled
     under load, then when it starts empty.
     """
     second.ctl("clusterer_set_status", cluster_id=1, status=0)
     run_load_generator(first, "fill", "-u", args.phones, "-w", 256)
-    quiet = measure_first_node_p99(first, 5, args)
+    quiet = measure_first_node_p99_latency(first, 5, args)
     with start_background_load(first, 5, args) as process:
         time.sleep(1)
         began = time.monotonic()
@@ -286,7 +294,7 @@ def main() -> int:
     parser.add_argument("--only", choices=("cost", "lag", "sync"), help="one part alone")
     args = parser.parse_args()
     parts = (args.only,) if args.only else ("cost", "lag", "sync")
-    found: Results = {}
+    found: MeasurementsByName = {}
     with tempfile.TemporaryDirectory(prefix="replication-") as directory:
         first, second = make_cluster_pair(Path(directory), args.phones + 2 * args.users)
         sipherd = Sipherd(Path(directory), capacity=2 * args.users)
@@ -296,15 +304,15 @@ def main() -> int:
                 found |= compare_standalone_and_pair(sipherd, first, second, args)
             if "lag" in parts:
                 rate = found.get("pair_per_second", 10_000) / 2
-                idle = measure_lag((first.host, first.port), (second.host, second.port))
+                idle = measure_replication_lag((first.host, first.port), (second.host, second.port))
                 busy = measure_lag_under_load(first, second, rate, args.users)
                 found |= {f"idle_{name}": value for name, value in idle.items()}
                 found |= {f"busy_{name}": value for name, value in busy.items()}
             if "sync" in parts:
                 found |= measure_full_sync(first, second, args)
-    missed = [name for name, bar in THRESHOLDS.items() if name in found and found[name] > bar]
+    missed = [name for name, bar in PASS_THRESHOLDS.items() if name in found and found[name] > bar]
     lost = sum(found.get(f"{part}_lost", 0) for part in ("idle", "busy"))
-    print(json.dumps({**found, "bars": THRESHOLDS, "missed": missed, "lost": lost}))
+    print(json.dumps({**found, "bars": PASS_THRESHOLDS, "missed": missed, "lost": lost}))
     return 1 if missed or lost else 0
 
 

@@ -41,7 +41,12 @@ from pathlib import Path
 from typing import Final
 
 from loadtests.comparison import capacity, report
-from loadtests.comparison.cases import ALL_CASES, MINIMAL_CASES, PROVIDER_CASES, STREAM_CASES
+from loadtests.comparison.cases import (
+    ALL_CASES,
+    MINIMAL_CONFIG_CASES,
+    PROVIDER_CASES,
+    STREAM_TRANSPORT_CASES,
+)
 from loadtests.comparison.deployment import (
     Deployment,
     KamailioDeployment,
@@ -50,13 +55,19 @@ from loadtests.comparison.deployment import (
     SipherdDeployment,
 )
 from loadtests.comparison.report import ComparisonResult
-from loadtests.comparison.rounds import LoadFailed, compare_costs, run_alternating_rounds
+from loadtests.comparison.rounds import LoadFailed, compare_cpu_costs, run_alternating_rounds
 from loadtests.machine.isolation import enter_private_network
 from loadtests.machine.namespaces import EXIT_NOT_PERMITTED
 from loadtests.results.command import build_option_parser
 
-CASE_GROUPS: Final = {"provider": PROVIDER_CASES, "minimal": MINIMAL_CASES, "streams": STREAM_CASES}
-RATE_CASES: Final = {f"{name}-rate": ALL_CASES[name] for name in ("trunk", "call", "refresh")}
+BENCHMARK_CASES_BY_GROUP: Final = {
+    "provider": PROVIDER_CASES,
+    "minimal": MINIMAL_CONFIG_CASES,
+    "streams": STREAM_TRANSPORT_CASES,
+}
+MAX_RATE_SEARCH_CASES: Final = {
+    f"{name}-rate": ALL_CASES[name] for name in ("trunk", "call", "refresh")
+}
 FULL_TABLES_CASE: Final = "full-tables"
 DEFAULT_CASES: Final = f"trunk-rate,provider,{FULL_TABLES_CASE}"
 WAIT_AFTER_REGISTRATION_S: Final = 1.5  # for the history entries of the phones' first registrations
@@ -86,18 +97,18 @@ class Comparison:
         outcome: Future[ComparisonResult] = Future()
         try:
             with ExitStack() as cleanup:
-                if name in RATE_CASES:
-                    outcome.set_result(self._measure_rate(name, directory, cleanup))
+                if name in MAX_RATE_SEARCH_CASES:
+                    outcome.set_result(self._measure_sustained_rate(name, directory, cleanup))
                 elif name == FULL_TABLES_CASE:
-                    outcome = self._measure_full_tables(directory, cleanup)
+                    outcome = self._measure_with_full_tables(directory, cleanup)
                 else:
-                    outcome = self._measure_cost(name, directory, cleanup)
+                    outcome = self._measure_cpu_cost(name, directory, cleanup)
         except Exception as error:  # noqa: BLE001 - the other rows are still worth measuring
             print(f"{name} FAILED: {_describe_error(error)}", file=sys.stderr, flush=True)
             outcome.set_exception(error)
         self.result_futures[name] = outcome
 
-    def _measure_cost(
+    def _measure_cpu_cost(
         self, name: str, directory: Path, cleanup: ExitStack
     ) -> Future[ComparisonResult]:
         row = ALL_CASES[name]
@@ -111,11 +122,13 @@ class Comparison:
         max_ratio = 1.0 if self.args.opensips else row.max_cpu_ratio
         return self._run_rounds(deployments, row.title, max_ratio, cleanup)
 
-    def _measure_full_tables(self, directory: Path, cleanup: ExitStack) -> Future[ComparisonResult]:
+    def _measure_with_full_tables(
+        self, directory: Path, cleanup: ExitStack
+    ) -> Future[ComparisonResult]:
         sizes = (self.args.phones, self.args.phones // 10)
         deployments = [capacity.start_with_full_tables(size, directory, cleanup) for size in sizes]
         # for the transactions of the established calls
-        time.sleep(SipherdDeployment.deferred_work_s)
+        time.sleep(SipherdDeployment.state_cleanup_wait_s)
         title = "Provider: call by least-cost routing, full tables"
         return self._run_rounds(deployments, title, capacity.FULL_TABLES_MAX_CPU_RATIO, cleanup)
 
@@ -126,17 +139,19 @@ class Comparison:
         finished their cleanup after the load.
         """
         ours, theirs = run_alternating_rounds(deployments, self.args.rounds, self.args.seconds)
-        waits = [self.executor.submit(meter.add_deferred_work) for meter in (ours, theirs)]
-        result = partial(compare_costs, ours, theirs, title, max_ratio)
+        waits = [self.executor.submit(meter.add_cleanup_cpu_time) for meter in (ours, theirs)]
+        result = partial(compare_cpu_costs, ours, theirs, title, max_ratio)
         return self.executor.submit(_finish_case, waits, result, cleanup.pop_all())
 
-    def _measure_rate(self, name: str, directory: Path, cleanup: ExitStack) -> ComparisonResult:
+    def _measure_sustained_rate(
+        self, name: str, directory: Path, cleanup: ExitStack
+    ) -> ComparisonResult:
         """Find each server's highest sustained rate. Only one server runs at a time, because
         another's cleanup after its load would slow it down.
         """
         for earlier in self.result_futures.values():
             earlier.exception()
-        row, args = RATE_CASES[name], self.args
+        row, args = MAX_RATE_SEARCH_CASES[name], self.args
         services = SharedServices(row, directory, cleanup)
         starts = count(1)
 
@@ -183,7 +198,7 @@ def _describe_error(error: BaseException) -> str:
 def print_results(results: dict[str, ComparisonResult], chart: Path | None) -> None:
     """Print the tables, and draw the chart if there is a path for it."""
     costs = [result for name, result in results.items() if name in ALL_CASES]
-    rates = [result for name, result in results.items() if name in RATE_CASES]
+    rates = [result for name, result in results.items() if name in MAX_RATE_SEARCH_CASES]
     if costs:
         print(report.format_costs(costs), end="\n\n")
     if rates:
@@ -207,12 +222,14 @@ def parse_arguments() -> argparse.Namespace:
     parser.add_argument("--chart", type=Path, help="draw the CPU times in this PNG file")
     parser.add_argument("--opensips", default="", metavar="PROGRAM", help="instead of Kamailio")
     args = parser.parse_args()
-    names = [name for word in args.rows.split(",") for name in CASE_GROUPS.get(word, [word])]
-    if unknown := set(names) - {*ALL_CASES, *RATE_CASES, FULL_TABLES_CASE}:
+    names = [
+        name for word in args.rows.split(",") for name in BENCHMARK_CASES_BY_GROUP.get(word, [word])
+    ]
+    if unknown := set(names) - {*ALL_CASES, *MAX_RATE_SEARCH_CASES, FULL_TABLES_CASE}:
         parser.error(f"unknown rows: {', '.join(sorted(unknown))}")
     if args.opensips:
         OpenSipsDeployment.program = args.opensips
-        plain = {name for name, row in MINIMAL_CASES.items() if not row.feature}
+        plain = {name for name, row in MINIMAL_CONFIG_CASES.items() if not row.setup_variant}
         names = [name for name in names if name.removesuffix("-rate") in plain]
         if not names:
             parser.error("--opensips needs --rows minimal")

@@ -22,7 +22,11 @@ from pathlib import Path
 from typing import Any, Final
 
 from loadtests.machine import processes
-from loadtests.machine.lossy_links import CUT_LINK, PERFECT_LINK, LossyNodeLinks
+from loadtests.machine.lossy_links import (
+    PERFECT_LINK_QUALITY,
+    TOTAL_LOSS_LINK_QUALITY,
+    LossyNodeLinks,
+)
 from loadtests.machine.namespaces import EXIT_NOT_PERMITTED, NamespacesNotPermitted
 from loadtests.nodes.fault_nodes import FaultInjectionNode, make_nodes, wait_for_convergence
 from loadtests.phones.load_generator import run_load_generator
@@ -30,7 +34,7 @@ from loadtests.reliability.faults import wait_until_nodes_agree
 from loadtests.results.command import build_option_parser
 
 USER_COUNT: Final = 5_000
-THRESHOLDS: Final = {"throughput": 0.95, "cost": 1.05, "memory_mb": 4.0, "equal_s": 5.0}
+PASS_THRESHOLDS: Final = {"throughput": 0.95, "cost": 1.05, "memory_mb": 4.0, "equal_s": 5.0}
 
 
 def measure_register_burst(node: FaultInjectionNode, seconds: float) -> tuple[float, float]:
@@ -39,7 +43,7 @@ def measure_register_burst(node: FaultInjectionNode, seconds: float) -> tuple[fl
     return found["per_second"], found["server_cpu_us"]
 
 
-def clusterer_memory(node: FaultInjectionNode) -> int:
+def clusterer_memory_bytes(node: FaultInjectionNode) -> int:
     """Return the anonymous memory of a node's clusterer in bytes."""
     return processes.private_memory_bytes(node.pids_by_role()["clusterer"][0])
 
@@ -51,7 +55,7 @@ def take_peer_down(links: LossyNodeLinks, peer: FaultInjectionNode, outage_kind:
     elif outage_kind == "frozen":
         peer.freeze()
     else:
-        links.set_quality_of_all_links(CUT_LINK)
+        links.set_quality_of_all_links(TOTAL_LOSS_LINK_QUALITY)
 
 
 def restore_peer(links: LossyNodeLinks, peer: FaultInjectionNode, outage_kind: str) -> None:
@@ -61,7 +65,7 @@ def restore_peer(links: LossyNodeLinks, peer: FaultInjectionNode, outage_kind: s
     elif outage_kind == "frozen":
         peer.thaw()
     else:
-        links.set_quality_of_all_links(PERFECT_LINK)
+        links.set_quality_of_all_links(PERFECT_LINK_QUALITY)
 
 
 def measure_peer_outage(
@@ -74,17 +78,17 @@ def measure_peer_outage(
     measure_register_burst(living, 1.0)
     before = [measure_register_burst(living, 2.0) for _ in range(5)]
     wait_for_convergence(nodes)
-    memory = [clusterer_memory(living)]
+    memory = [clusterer_memory_bytes(living)]
     take_peer_down(links, peer, args.how)
     until = time.monotonic() + args.seconds
     samples = []
     while time.monotonic() < until:
         samples.append(measure_register_burst(living, 2.0))
         run_load_generator(living, "refresh", "-u", USER_COUNT, "-d", 5, "-r", args.rate)
-        memory.append(clusterer_memory(living))
+        memory.append(clusterer_memory_bytes(living))
     restore_peer(links, peer, args.how)
     equal_s = wait_until_nodes_agree(nodes, time.monotonic())
-    memory.append(clusterer_memory(living))
+    memory.append(clusterer_memory_bytes(living))
     after = [measure_register_burst(living, 2.0) for _ in range(3)]
 
     def ratio(pairs: list[tuple[float, float]], which: int) -> float:
@@ -136,11 +140,11 @@ def main() -> int:
             return EXIT_NOT_PERMITTED
     print(json.dumps(found))
     good = (
-        found["throughput"] >= THRESHOLDS["throughput"]
-        and found["cost"] <= THRESHOLDS["cost"]
-        and found["memory_mb"] <= THRESHOLDS["memory_mb"]
+        found["throughput"] >= PASS_THRESHOLDS["throughput"]
+        and found["cost"] <= PASS_THRESHOLDS["cost"]
+        and found["memory_mb"] <= PASS_THRESHOLDS["memory_mb"]
         and found["equal_s"] is not None
-        and found["equal_s"] <= THRESHOLDS["equal_s"]
+        and found["equal_s"] <= PASS_THRESHOLDS["equal_s"]
     )
     return 0 if good else 1
 

@@ -30,10 +30,10 @@ from loadtests.machine.shaken_pki import (
 from loadtests.nodes.servers import Server, Sipherd
 from loadtests.results.command import Report, build_option_parser, run_and_report
 
-CALLER, CALLEE = "12155551212", "12125551213"
+CALLER_NUMBER, CALLEE_NUMBER = "12155551212", "12125551213"
 CALLS_IN_FLIGHT = 16
 WARM_UP_CALLS = 200
-CLEANUP_WAIT_S = 1.5  # includes the first cleanup timers that follow the final response
+TRANSACTION_CLEANUP_WAIT_S = 1.5  # includes the first cleanup timers that follow the final response
 OPERATIONS = ("plain", "sign", "verify", "verify_chain")
 
 POLICY = """
@@ -118,9 +118,9 @@ def create_sipherd(directory: Path, files: Path, url: str, operation: str) -> Se
 class CallDriver:
     """Plays the caller and the callee on one socket."""
 
-    def __init__(self, sock: socket.socket, server: Server, expects_identity: bool) -> None:
+    def __init__(self, sock: socket.socket, server: Server, expects_identity_header: bool) -> None:
         self.sock = sock
-        self.expects_identity = expects_identity
+        self.expects_identity_header = expects_identity_header
         sock.connect((server.host, server.port))
         sock.settimeout(10)
         self.address = f"127.0.0.1:{sock.getsockname()[1]}"
@@ -129,9 +129,10 @@ class CallDriver:
     def invite(self, call_number: int, header: str) -> bytes:
         """Return the INVITE of a call."""
         return (
-            f"INVITE sip:{CALLEE}@{self.address} SIP/2.0\r\n"
+            f"INVITE sip:{CALLEE_NUMBER}@{self.address} SIP/2.0\r\n"
             f"Via: SIP/2.0/UDP {self.address};branch=z9hG4bK{call_number}\r\nMax-Forwards: 70\r\n"
-            f"From: <sip:{CALLER}@example.com>;tag=a\r\nTo: <sip:{CALLEE}@example.com>\r\n"
+            f"From: <sip:{CALLER_NUMBER}@example.com>;tag=a\r\n"
+            f"To: <sip:{CALLEE_NUMBER}@example.com>\r\n"
             f"Call-ID: {call_number}\r\nCSeq: 1 INVITE\r\nContact: <sip:{self.address}>\r\n"
             f"{header}Content-Length: 0\r\n\r\n"
         ).encode()
@@ -147,7 +148,10 @@ class CallDriver:
                 open_calls.add(self.started_call_count)
                 self.sock.send(self.invite(self.started_call_count, unsent.pop()))
             data = self.sock.recv(65_536)
-            if data.startswith(b"INVITE ") and (b"\nIdentity: " in data) == self.expects_identity:
+            if (
+                data.startswith(b"INVITE ")
+                and (b"\nIdentity: " in data) == self.expects_identity_header
+            ):
                 copied = b"".join(
                     re.findall(rb"(?m)^(?:Via|From|To|Call-ID|CSeq|Contact):.*\n", data)
                 )
@@ -173,7 +177,7 @@ def measure_cpu_us_per_call(server: Server, operation: str, headers: list[str]) 
         driver.place_calls(headers[1:WARM_UP_CALLS])
         before = cpu_seconds(server)
         driver.place_calls(headers[WARM_UP_CALLS:])
-        time.sleep(CLEANUP_WAIT_S)
+        time.sleep(TRANSACTION_CLEANUP_WAIT_S)
         return (cpu_seconds(server) - before) / (len(headers) - WARM_UP_CALLS) * 1e6
 
 
@@ -193,7 +197,7 @@ def run(args: argparse.Namespace, directory: Path) -> tuple[Report, bool]:
                     continue
                 headers = [""] * (WARM_UP_CALLS + args.calls)
                 if operation.startswith("verify"):
-                    claims = shaken_claims(CALLER, CALLEE, time.time())
+                    claims = shaken_claims(CALLER_NUMBER, CALLEE_NUMBER, time.time())
                     headers = [
                         f"Identity: {provider.sign_identity_header(url, claims)}\r\n"
                         for _ in headers

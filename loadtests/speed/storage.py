@@ -36,7 +36,7 @@ from loadtests.results.command import build_option_parser
 from workers.storage.database import make_engine
 from workers.storage.setup import create_tables
 
-MIN_COMMIT_RATIO, MAX_LOAD_S = 8.0, 3.0
+MIN_GROUP_COMMIT_SPEEDUP, MAX_STARTUP_LOAD_TIME_S = 8.0, 3.0
 
 
 def measure_single_commit_rate(url: str, seconds: float) -> float:
@@ -79,7 +79,7 @@ def run_register_load(
     return dict(json.loads(done.stdout))
 
 
-def measure_commits(directory: Path, server: MariaDb, args: argparse.Namespace) -> bool:
+def measure_commit_throughput(directory: Path, server: MariaDb, args: argparse.Namespace) -> bool:
     """Compare the server's rate of write-through REGISTERs with the database's rate of single-row
     commits; return True if the required ratio is reached.
     """
@@ -101,7 +101,7 @@ def measure_commits(directory: Path, server: MariaDb, args: argparse.Namespace) 
         )
     finally:
         node.cleanup()
-    best_rate, bar = max(single, again), args.bar or MIN_COMMIT_RATIO
+    best_rate, bar = max(single, again), args.bar or MIN_GROUP_COMMIT_SPEEDUP
     print(f"single-row commits/s   {single:8.0f} before, {again:.0f} after")
     print(f"REGISTERs/s            {rate:8.0f}")
     print(f"processor time, sipherd {float(result['server_cpu_us']):7.1f} us per REGISTER")
@@ -137,7 +137,7 @@ def measure_startup_load_time(directory: Path, server: MariaDb, args: argparse.N
         missing = [n for n in (1, phones // 2, phones) if not node.is_registered(f"u{n}")]
     finally:
         node.cleanup()
-    bar = args.bar or MAX_LOAD_S
+    bar = args.bar or MAX_STARTUP_LOAD_TIME_S
     print(f"rows                   {phones:8d}{'  MISSING ' + str(missing) if missing else ''}")
     print(f"seconds until loaded   {wall:8.2f}   (bar {bar})")
     print(f"processor seconds      {cpu:8.2f}")
@@ -167,7 +167,7 @@ def main() -> int:
         server = MariaDb(directory)
         try:
             server.start()
-            measure = measure_startup_load_time if args.load else measure_commits
+            measure = measure_startup_load_time if args.load else measure_commit_throughput
             return 0 if measure(directory, server, args) else 1
         finally:
             server.stop()

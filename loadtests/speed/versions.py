@@ -47,7 +47,7 @@ def measure_cost_pairs(
         for _ in range(pairs):
             for meter in random.sample(meters, 2):
                 meter.run_round(seconds)
-    return list(zip(meters[0].costs_us, meters[1].costs_us, strict=True))
+    return list(zip(meters[0].cpu_us_per_operation, meters[1].cpu_us_per_operation, strict=True))
 
 
 def summarize_cost_pairs(costs: list[tuple[float, float]]) -> dict[str, Any]:

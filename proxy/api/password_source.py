@@ -16,7 +16,7 @@ from proxy.api.server import Task
 from proxy.core.context import WorkerContext
 from proxy.core.pending import Pending
 from proxy.features.auth.policy_password import ha1_columns
-from proxy.features.auth.user_lookup import PendingUserQuery, SendQuery
+from proxy.features.auth.user_lookup import PendingUserQuery, QuerySender
 from proxy.features.auth.user_queries import (
     SUBSCRIBER_QUERY_KIND,
     ColumnValue,
@@ -28,7 +28,7 @@ from proxy.limits.bounds import USER_FETCH_TIMEOUT_SECONDS
 from proxy.sip.grammar import as_bytes
 from proxy.storage.queries import QueryStatus
 
-FindPassword = Callable[[Any, bytes, bytes], Coroutine[Any, Any, str | bytes | None]]
+PasswordSourceHandler = Callable[[Any, bytes, bytes], Coroutine[Any, Any, str | bytes | None]]
 
 
 @dataclass(slots=True)
@@ -44,15 +44,15 @@ class PasswordResult:
 class PolicyPasswords:
     """Sends password queries to the policy's `find_password`, and all others to the database."""
 
-    def __init__(self, worker: WorkerContext, send_storage_query: SendQuery) -> None:
+    def __init__(self, worker: WorkerContext, send_storage_query: QuerySender) -> None:
         self._worker = worker
         self._send_storage_query = send_storage_query
 
-    def send_query(self, kind: bytes, fields: list[ColumnValue], pending: Pending) -> None:
+    def send_user_query(self, kind: bytes, fields: list[ColumnValue], pending: Pending) -> None:
         """Look up a user's password with the policy's password source if it has one; pass any other
         query to the database.
         """
-        find: FindPassword | None = self._worker.features[PolicyServices].find_password
+        find: PasswordSourceHandler | None = self._worker.features[PolicyServices].find_password
         if (
             find is None
             or kind != SUBSCRIBER_QUERY_KIND
@@ -69,13 +69,16 @@ class PasswordLookup(Task):
     """One invocation of the policy's `find_password`."""
 
     def __init__(
-        self, worker: WorkerContext, find_password: FindPassword, pending_query: PendingUserQuery
+        self,
+        worker: WorkerContext,
+        find_password: PasswordSourceHandler,
+        pending_query: PendingUserQuery,
     ) -> None:
         super().__init__(worker)
-        self._find_password = find_password
+        self._password_source_handler = find_password
         self._pending_query = pending_query
         # keeps the script alive across a reload (see `PeriodicJobRun`)
-        self._policy_keepalive_ref = find_password.__globals__.get("on_request")
+        self._policy_gc_guard = find_password.__globals__.get("on_request")
         assert isinstance(pending_query.query, SubscriberQuery)
         self._subscriber_query = pending_query.query
 
@@ -85,7 +88,7 @@ class PasswordLookup(Task):
 
     async def _run(self) -> None:
         query = self._subscriber_query
-        password = await self._find_password(self, query.username, query.realm)
+        password = await self._password_source_handler(self, query.username, query.realm)
         self._pending_query.finish(
             PasswordResult(QueryStatus.ANSWERED, build_subscriber_rows(query, password))
         )

@@ -5,12 +5,12 @@ from __future__ import annotations
 from collections.abc import Callable, Iterable
 from functools import partial
 
-from proxy.api.server import PolicyJob, Task
+from proxy.api.server import PeriodicJobFunction, Task
 from proxy.core.context import WorkerContext
 from proxy.core.pending import Pending
 from proxy.limits.bounds import MAX_PERIODIC_JOB_OPERATIONS
 from proxy.limits.counters import TIMED_RUNS
-from proxy.shm.periodic_task_runs import PeriodicTaskRuns
+from proxy.shm.periodic_task_runs import PeriodicTaskCoordinator
 
 
 class PeriodicJobs:
@@ -23,17 +23,17 @@ class PeriodicJobs:
     def __init__(
         self,
         worker: WorkerContext,
-        runs: PeriodicTaskRuns,
+        runs: PeriodicTaskCoordinator,
         is_process_alive: Callable[[int], bool],
         is_active_for_tag: Callable[[str], bool],
     ) -> None:
         self._worker = worker
-        self._shared_run_table = runs
-        self._is_process_alive = is_process_alive
-        self._is_active_for_tag = is_active_for_tag
-        self._jobs: Iterable[PolicyJob] = ()
+        self._shared_job_run_table = runs
+        self._process_liveness_check = is_process_alive
+        self._sharing_tag_active_check = is_active_for_tag
+        self._jobs: Iterable[PeriodicJobFunction] = ()
 
-    def set_jobs(self, functions: Iterable[PolicyJob]) -> None:
+    def set_jobs(self, functions: Iterable[PeriodicJobFunction]) -> None:
         """Replace the set of periodic jobs; running ones continue."""
         self._jobs = functions
 
@@ -43,12 +43,14 @@ class PeriodicJobs:
         for job in self._jobs:
             seconds, tag = job.every  # type: ignore[attr-defined]
             name, every_ms = job.__name__.encode(), int(1_000 * seconds)
-            if tag and not self._is_active_for_tag(tag):
+            if tag and not self._sharing_tag_active_check(tag):
                 continue
-            if self._shared_run_table.try_begin_run(name, every_ms, now_ms, self._is_process_alive):
+            if self._shared_job_run_table.try_begin_run(
+                name, every_ms, now_ms, self._process_liveness_check
+            ):
                 self._worker.counters.add(TIMED_RUNS, 1)
                 PeriodicJobRun(
-                    self._worker, job, partial(self._shared_run_table.end_run, name)
+                    self._worker, job, partial(self._shared_job_run_table.end_run, name)
                 ).start(job)
 
 
@@ -56,21 +58,21 @@ class PeriodicJobRun(Task):
     """One run of a policy's periodic (`@every`) function, as a coroutine that may await."""
 
     def __init__(
-        self, worker: WorkerContext, job: PolicyJob, on_finished: Callable[[], None]
+        self, worker: WorkerContext, job: PeriodicJobFunction, on_finished: Callable[[], None]
     ) -> None:
         super().__init__(worker)
         self._job_name = job.__name__
         self._on_finished = on_finished
-        self._operations_at_resume = 0
+        self._operation_count_at_last_resume = 0
         # Holding the handler keeps the script alive if a reload replaces it meanwhile.
-        self._policy_keepalive_ref = job.__globals__.get("on_request")
+        self._policy_gc_guard = job.__globals__.get("on_request")
 
     def resume(self, pending: Pending) -> None:
         """Resume the periodic job after the awaited operation `pending` has completed, and reset
         its limit on operations started without waiting.
         """
-        if pending is self.awaited:
-            self._operations_at_resume = self.operation_count
+        if pending is self.awaited_operation:
+            self._operation_count_at_last_resume = self.operation_count
         super().resume(pending)
 
     def count_policy_operation(self) -> None:
@@ -81,7 +83,10 @@ class PeriodicJobRun(Task):
         that would block the worker.
         """
         self.operation_count += 1
-        if self.operation_count - self._operations_at_resume > MAX_PERIODIC_JOB_OPERATIONS:
+        if (
+            self.operation_count - self._operation_count_at_last_resume
+            > MAX_PERIODIC_JOB_OPERATIONS
+        ):
             raise RuntimeError(
                 f"the job started {MAX_PERIODIC_JOB_OPERATIONS} requests "
                 "and lookups without waiting for any"

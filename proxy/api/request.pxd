@@ -15,7 +15,7 @@ from proxy.core.relay cimport Relay
 from proxy.core.proxy_request cimport ProxyRequest
 from proxy.features.auth.address_groups cimport AddressGroups
 from proxy.features.auth.authentication cimport Authentication, request_credentials
-from proxy.features.auth.sender cimport needs_authentication, record_account
+from proxy.features.auth.sender cimport needs_authentication, record_billing_account
 from proxy.features.dialog_tracking.profiles cimport track_call, add_to_profile, remove_from_profile
 from proxy.core.outcome cimport Outcome
 from proxy.core.request cimport ServerRequest
@@ -28,8 +28,8 @@ from proxy.sip.headers cimport NameAddr
 from proxy.sip.message cimport Message
 from proxy.sip.uri cimport Uri, parse_uri, uri_with
 
-cdef list UNAWAITED_CALLS
-cdef bytes RATE_LIMIT, REQUEST
+cdef list UNAWAITED_API_CALL_NAMES
+cdef bytes REJECTED_BY_RATE_LIMIT, REJECTED_BAD_REQUEST
 cdef int AUTHORIZATION, PROXY_AUTHORIZATION
 cdef int FROM, P_ASSERTED_IDENTITY, P_PREFERRED_IDENTITY, REMOTE_PARTY_ID, TO
 cdef int REGISTRAR_ACCEPTED_REGS, REGISTRAR_REJECTED_REGS
@@ -57,8 +57,8 @@ cdef class Request(ProxyRequest):
 cdef class AuthorizeAwaitable:
     cdef Request request
     cdef bytes realm
-    cdef object www
-    cdef bint check_user
+    cdef object uses_www_authenticate
+    cdef bint requires_matching_user
 
 @cython.locals(awaitable=AuthorizeAwaitable)
 cdef AuthorizeAwaitable _make_authorize_awaitable(

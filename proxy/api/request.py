@@ -20,25 +20,25 @@ from proxy.constants import TRANSPORT_NAMES
 from proxy.core.header_changes import change_body, validate_header_value
 from proxy.core.outcome import Outcome
 from proxy.core.pending import Pending
-from proxy.core.policy_usage import UNAWAITED_CALLS, CheckedAwaitable, wrap_to_accept_str
+from proxy.core.policy_usage import UNAWAITED_API_CALL_NAMES, MustAwaitWrapper, wrap_to_accept_str
 from proxy.core.privacy import IDENTITY_HEADERS, is_anonymous_uri
-from proxy.core.proxy_request import ProxyRequest, make_billed_request
-from proxy.core.runner import Text
+from proxy.core.proxy_request import ProxyRequest, make_request_billed_to_user
+from proxy.core.runner import StrOrBytes
 from proxy.core.user import User
 from proxy.dialog.dialog import Dialog
-from proxy.dialog.layout import USES_MEDIA_RELAY
-from proxy.dialog.rejection_sources import RATE_LIMIT, REQUEST
+from proxy.dialog.layout import FLAG_USES_MEDIA_RELAY
+from proxy.dialog.rejection_sources import REJECTED_BAD_REQUEST, REJECTED_BY_RATE_LIMIT
 from proxy.dialog.topology_hiding import (
     FLAG_B2BUA,
-    FLAG_KEEP_USER,
-    FLAG_PARAMS_IN_USER,
+    FLAG_KEEP_CONTACT_USER,
+    FLAG_PARAMS_IN_CONTACT_USER,
     TopologyHidingState,
 )
 from proxy.dialog.validation import Validity
 from proxy.errors import BadMessage
 from proxy.features.auth.address_groups import AddressGroups, AddressRow, source_group
 from proxy.features.auth.authentication import Authentication, request_credentials
-from proxy.features.auth.sender import authenticate, needs_authentication, record_account
+from proxy.features.auth.sender import authenticate, needs_authentication, record_billing_account
 from proxy.features.auth.user_lookup import UserLookup, resolve_alias
 from proxy.features.b2bua.parking import park, redirect_on_hang_up, retrieve_parked_call
 from proxy.features.b2bua.refer_handler import accept_refer
@@ -210,20 +210,22 @@ class Request(ProxyRequest, Server):
             else calls.validate_in_dialog_request(self.relay_state)
         )
 
-    def pipe(self, name: Text, limit: int | None = None, algorithm: str | None = None) -> bool:
+    def pipe(
+        self, name: StrOrBytes, limit: int | None = None, algorithm: str | None = None
+    ) -> bool:
         """Check a rate limit; return True and count the request if it is within the limit.
 
         Emergency calls always pass.
         """
         if check_rate_limit(self.worker, as_text(name), limit, algorithm) or self.is_emergency:
             return True
-        self.rejected_by = RATE_LIMIT + as_bytes(name)
+        self.rejected_by = REJECTED_BY_RATE_LIMIT + as_bytes(name)
         return False
 
     # -- actions ------------------------------------------------------------------------------
 
     def hide(
-        self, call_id: Text | bool = False, user: bool = False, did_in_user: bool = False
+        self, call_id: StrOrBytes | bool = False, user: bool = False, did_in_user: bool = False
     ) -> None:
         """Enable topology hiding, so that each party sees only this server; call before `relay`.
 
@@ -236,8 +238,8 @@ class Request(ProxyRequest, Server):
             raise ValueError(f"{prefix!r} is not a valid Call-ID prefix")
         if not self.in_dialog and self.method != "REGISTER":  # a REGISTER must keep its Contact
             self.record_route()
-            flags = (FLAG_KEEP_USER if user else b"") + (
-                FLAG_PARAMS_IN_USER if did_in_user else b""
+            flags = (FLAG_KEEP_CONTACT_USER if user else b"") + (
+                FLAG_PARAMS_IN_CONTACT_USER if did_in_user else b""
             )
             self.relay_state.topology_hiding = TopologyHidingState(flags, prefix)
 
@@ -255,7 +257,7 @@ class Request(ProxyRequest, Server):
                 hiding.flags + FLAG_B2BUA, hiding.call_id_prefix
             )
 
-    def create_dialog(self, flags: str = "", timeout: int = 0, tag: Text = "") -> bool:
+    def create_dialog(self, flags: str = "", timeout: int = 0, tag: StrOrBytes = "") -> bool:
         """Track the dialog that this INVITE creates; return False if the dialog table is full.
 
         `flags` are those of OpenSIPS. `timeout` is the maximum call duration in seconds and
@@ -279,12 +281,14 @@ class Request(ProxyRequest, Server):
         If `codecs` are given, the callee is offered only those and the relay transcodes.
         """
         # decided before the redirect
-        if self.forwarded_by is not None and self.visited_aors is not None:
+        if self.forwarded_by is not None and self.redirect_visited_aors is not None:
             dialog = self._dialog()
-            return dialog is not None and dialog.record().flags & USES_MEDIA_RELAY > 0
+            return dialog is not None and dialog.record().flags & FLAG_USES_MEDIA_RELAY > 0
         return anchor_request_media(self, caller, callee, networks, record, engines, codecs)
 
-    def join_profile(self, name: Text, value: Text = "", limit: int | None = None) -> bool:
+    def join_profile(
+        self, name: StrOrBytes, value: StrOrBytes = "", limit: int | None = None
+    ) -> bool:
         """Add the dialog to a profile; return False if it already has `limit` dialogs.
 
         The check and the insertion are atomic across workers. A dialog is created if there is none
@@ -292,7 +296,7 @@ class Request(ProxyRequest, Server):
         """
         return add_to_profile(self, name, value, limit)
 
-    def leave_profile(self, name: Text, value: Text = "") -> bool:
+    def leave_profile(self, name: StrOrBytes, value: StrOrBytes = "") -> bool:
         """Remove the dialog from a profile before the call ends; return True on success."""
         return remove_from_profile(self, name, value)
 
@@ -302,17 +306,21 @@ class Request(ProxyRequest, Server):
 
         Only users of the same domain may subscribe, unless `strangers` is set.
         """
-        return CheckedAwaitable("watch", handle_blf_subscribe(self, strangers))
+        return MustAwaitWrapper("watch", handle_blf_subscribe(self, strangers))
 
-    def pick_up(self, user: Text, strangers: bool = False) -> Awaitable[bool]:
+    def pick_up(self, user: StrOrBytes, strangers: bool = False) -> Awaitable[bool]:
         """Pick up the call that is ringing at `user`; return False if none is ringing.
 
         Only users of the same domain may pick up, unless `strangers` is set.
         """
-        return CheckedAwaitable("pick_up", pick_up(self, as_bytes(user), strangers))
+        return MustAwaitWrapper("pick_up", pick_up(self, as_bytes(user), strangers))
 
     def park(
-        self, place: Text, seconds: int = 120, back_to: Text | None = None, music: Text = ""
+        self,
+        place: StrOrBytes,
+        seconds: int = 120,
+        back_to: StrOrBytes | None = None,
+        music: StrOrBytes = "",
     ) -> bool:
         """Park the caller in the parking slot named `place`; return False if that slot is occupied.
 
@@ -321,17 +329,17 @@ class Request(ProxyRequest, Server):
         """
         return park(self, as_bytes(place), seconds, as_bytes(back_to or b""), as_bytes(music))
 
-    def on_hang_up(self, uri: Text) -> None:
+    def on_hang_up(self, uri: StrOrBytes) -> None:
         """Connect the caller to `uri` when the callee hangs up; call before `relay`."""
         redirect_on_hang_up(self, as_bytes(uri))
 
-    def fetch(self, place: Text, strangers: bool = False) -> Awaitable[bool]:
+    def fetch(self, place: StrOrBytes, strangers: bool = False) -> Awaitable[bool]:
         """Connect this INVITE to the call that is parked in the slot named `place` (unpark).
 
         Await it; the result is False if the slot is empty. Only users of the parked call's domain
         may retrieve it, unless `strangers` also allows callers from other domains or from outside.
         """
-        return CheckedAwaitable("fetch", retrieve_parked_call(self, as_bytes(place), strangers))
+        return MustAwaitWrapper("fetch", retrieve_parked_call(self, as_bytes(place), strangers))
 
     def add_path(self) -> None:
         """Add a Path header to a REGISTER that is forwarded to another registrar (RFC 3327).
@@ -360,7 +368,7 @@ class Request(ProxyRequest, Server):
         self,
         on_leave: str = "go on",
         notify: str = "progress",
-        music: Text = "",
+        music: StrOrBytes = "",
         renegotiate: bool = False,
     ) -> Awaitable[Request | None]:
         """Perform the call transfer that an in-dialog REFER requests on this server. The awaited
@@ -377,7 +385,7 @@ class Request(ProxyRequest, Server):
         `renegotiate` the transferee makes a new SDP offer once the target has answered, or at once
         if it is sent to a media server.
         """
-        return CheckedAwaitable(
+        return MustAwaitWrapper(
             "transfer", self._transfer(on_leave, notify, as_bytes(music), renegotiate)
         )
 
@@ -388,10 +396,12 @@ class Request(ProxyRequest, Server):
         if accepted is None:
             return None
         transferee_address = self.source, self.listener
-        call = make_billed_request(self.worker, accepted.invite, *transferee_address, accepted.user)
+        call = make_request_billed_to_user(
+            self.worker, accepted.invite, *transferee_address, accepted.user
+        )
         if accepted.user is not None:
-            call.relay_state.referred_uri = accepted.invite.request_uri
-        await accepted.continue_policy(self, call)
+            call.relay_state.redirect_or_refer_uri = accepted.invite.request_uri
+        await accepted.continue_policy_with_invite(self, call)
         assert isinstance(call, Request)
         return call
 
@@ -407,7 +417,7 @@ class Request(ProxyRequest, Server):
         self._uri = None
         return calls is not None and calls.restore_route_from_dialog(self.relay_state)
 
-    def attest(self, level: Text, origid: Text | None = None) -> bool:
+    def attest(self, level: StrOrBytes, origid: StrOrBytes | None = None) -> bool:
         """Sign an initial INVITE with STIR/SHAKEN attestation "A", "B" or "C"; call before `relay`.
 
         A signed call that is forwarded to another number gets a `div` PASSporT instead. Return
@@ -420,7 +430,7 @@ class Request(ProxyRequest, Server):
 
         A failure does not reject the call.
         """
-        return CheckedAwaitable("verify_caller", verify_caller(self))
+        return MustAwaitWrapper("verify_caller", verify_caller(self))
 
     def remove_identity(self) -> int:
         """Remove P-Asserted-Identity, P-Preferred-Identity and Remote-Party-ID.
@@ -433,22 +443,25 @@ class Request(ProxyRequest, Server):
         """Remove auto-answer (intercom) hints; return the number of header lines affected."""
         return remove_auto_answer(self.relay_state.header_changes())
 
-    def remove_header(self, name: Text) -> int:
+    def remove_header(self, name: StrOrBytes) -> int:
         """Remove all lines of a header from the forwarded request; return how many there were."""
         return self.relay_state.header_changes().remove(as_bytes(name))
 
-    def replace_header(self, name: Text, value: Text) -> None:
+    def replace_header(self, name: StrOrBytes, value: StrOrBytes) -> None:
         """Replace all lines of a header in the forwarded request with a single one."""
         self.relay_state.header_changes().replace(as_bytes(name), as_bytes(value))
 
-    def replace_body(self, body: Text, content_type: Text | None = None) -> None:
+    def replace_body(self, body: StrOrBytes, content_type: StrOrBytes | None = None) -> None:
         """Replace the body of the forwarded request; an empty `body` removes it."""
         relay = self.relay_state
         body_and_type = as_bytes(body), as_bytes(content_type or b"")
         relay.message = change_body(self.message, relay.header_changes(), *body_and_type)
 
     def change_uri(
-        self, user: Text | None = None, host: Text | None = None, port: int | None = None
+        self,
+        user: StrOrBytes | None = None,
+        host: StrOrBytes | None = None,
+        port: int | None = None,
     ) -> None:
         """Change the Request-URI's user, host or port for later `lookup` and `relay` calls."""
         user = None if user is None else as_bytes(user)
@@ -457,10 +470,10 @@ class Request(ProxyRequest, Server):
 
     def change_from(
         self,
-        display: Text | None = None,
-        uri: Text | None = None,
-        user: Text | None = None,
-        host: Text | None = None,
+        display: StrOrBytes | None = None,
+        uri: StrOrBytes | None = None,
+        user: StrOrBytes | None = None,
+        host: StrOrBytes | None = None,
     ) -> None:
         """Change the display name or URI in the forwarded From header; not within a dialog.
 
@@ -470,26 +483,26 @@ class Request(ProxyRequest, Server):
 
     def change_to(
         self,
-        display: Text | None = None,
-        uri: Text | None = None,
-        user: Text | None = None,
-        host: Text | None = None,
+        display: StrOrBytes | None = None,
+        uri: StrOrBytes | None = None,
+        user: StrOrBytes | None = None,
+        host: StrOrBytes | None = None,
     ) -> None:
         """Change the display name or URI in the forwarded To header; not within a dialog."""
         self._change_name_addr(TO, display, uri, user, host)
 
     def authorize(
-        self, realm: Text | None = None, www: bool | None = None, own: bool = True
+        self, realm: StrOrBytes | None = None, www: bool | None = None, own: bool = True
     ) -> Awaitable[User | None]:
         """Authenticate the sender (RFC 3261 §22); await it to get the `User`.
 
         The result is None if the request got a 401, 407, 403 or 503 instead. With `own`, the To of
         a REGISTER or the From of any other request must be the user's own address.
         """
-        self.auth_unawaited = True
+        self.has_unawaited_authorize = True
         return _make_authorize_awaitable(self, None if realm is None else as_bytes(realm), www, own)
 
-    def challenge(self, realm: Text | None = None, www: bool | None = None) -> None:
+    def challenge(self, realm: StrOrBytes | None = None, www: bool | None = None) -> None:
         """Send a digest challenge: 401 for a REGISTER, 407 for any other request."""
         auth = self.worker.features.get(Authentication)
         if auth is None:
@@ -502,7 +515,7 @@ class Request(ProxyRequest, Server):
         """Replace an alias (`dbaliases`) in the Request-URI with its user; False if not an
         alias.
         """
-        return CheckedAwaitable("alias_lookup", self._alias_lookup())
+        return MustAwaitWrapper("alias_lookup", self._alias_lookup())
 
     async def _alias_lookup(self) -> bool:
         user_lookup = self.worker.features.get(UserLookup)
@@ -515,12 +528,12 @@ class Request(ProxyRequest, Server):
 
     def save(self) -> None:
         """Store a REGISTER's bindings and send the response (RFC 3261 §10.3)."""
-        if self.auth_unawaited or UNAWAITED_CALLS:
+        if self.has_unawaited_authorize or UNAWAITED_API_CALL_NAMES:
             raise self.missing_await_error()
         if self.final_status >= 300:  # the policy has challenged or rejected it, but did not return
             return
         worker = self.worker
-        for feature in worker.features.save_registration:
+        for feature in worker.features.save_registration_hooks:
             if feature.save_registration(self):
                 return
         local: Address = worker.identity.listeners[self.listener]
@@ -530,12 +543,12 @@ class Request(ProxyRequest, Server):
             return
         accepted = result.status < 300
         if not accepted:
-            self.rejected_by = REQUEST
-        if self.source.flow and accepted and worker.flows is not None:
-            worker.flows.mark_registered(self.source.flow)
+            self.rejected_by = REJECTED_BAD_REQUEST
+        if self.source.flow and accepted and worker.flow_tables is not None:
+            worker.flow_tables.mark_registered(self.source.flow)
         worker.counters.add(REGISTRAR_ACCEPTED_REGS if accepted else REGISTRAR_REJECTED_REGS, 1)
         if accepted:
-            for feature in worker.features.delay_register_response:
+            for feature in worker.features.delay_register_response_hooks:
                 if feature.delay_register_response(self, result):
                     return
         self.send_response(result.status, result.reason, result.headers, b"")
@@ -549,7 +562,7 @@ class Request(ProxyRequest, Server):
         Await it to get the new outcome, or `outcome` itself if that is not a 3xx. Loops are
         prevented, and at most `at_most` redirects are followed per call.
         """
-        return CheckedAwaitable("follow", follow_if_redirected(self, outcome, at_most))
+        return MustAwaitWrapper("follow", follow_if_redirected(self, outcome, at_most))
 
     def routes(self, number: str | bytes = "", *, group: int | None = None) -> Routes:
         """Return the gateways that the `dr_rules` routing table lists for the called number, to
@@ -558,7 +571,9 @@ class Request(ProxyRequest, Server):
         The result is false if no rule matches. `group` is the rule group; the default is the
         caller's group in dr_groups.
         """
-        called = self.worker.emergency.dialled_number(parse_uri(self.relay_state.request_uri))
+        called = self.worker.emergency_matcher.dialled_number(
+            parse_uri(self.relay_state.request_uri)
+        )
         dialled = as_text(number) or called.decode("utf-8", "replace")
         caller = parse_uri(self.message.from_uri)
         return find_routes(self.worker, dialled, caller, group)
@@ -572,7 +587,7 @@ class Request(ProxyRequest, Server):
         try_next: Collection[int] = DEFAULT_FAILOVER_STATUSES,
         timeout: float | None = None,
         silence: float | None = None,
-        resource: Text = "",
+        resource: StrOrBytes = "",
     ) -> Awaitable[GatewayResult]:
         """Forward the request to a set of [gateways] with failover; await it for the result.
 
@@ -587,10 +602,10 @@ class Request(ProxyRequest, Server):
     def _change_name_addr(
         self,
         header: int,
-        display: Text | None,
-        uri: Text | None,
-        user: Text | None,
-        host: Text | None,
+        display: StrOrBytes | None,
+        uri: StrOrBytes | None,
+        user: StrOrBytes | None,
+        host: StrOrBytes | None,
     ) -> None:
         """Change the display name or URI in the From or To header, keeping the tag and other
         parameters.
@@ -626,15 +641,19 @@ class AuthorizeAwaitable:
 
     request: Request
     realm: bytes | None
-    www: bool | None
-    check_user: bool
+    uses_www_authenticate: bool | None
+    requires_matching_user: bool
 
     def __await__(self) -> Generator[Any, Any, User | None]:
         request = self.request
-        user = try_authenticate_fast(request, self.realm, self.www, self.check_user)
+        user = try_authenticate_fast(
+            request, self.realm, self.uses_www_authenticate, self.requires_matching_user
+        )
         if user is not NotImplemented:
             return known(user)
-        return authenticate(request, self.realm, self.www, self.check_user).__await__()
+        return authenticate(
+            request, self.realm, self.uses_www_authenticate, self.requires_matching_user
+        ).__await__()
 
 
 def follow_if_redirected(
@@ -668,7 +687,7 @@ def try_authenticate_fast(
     The result is the user if the digest fast path accepts the request, None if the request had no
     credentials and was challenged, and `NotImplemented` if `authenticate` must decide.
     """
-    request.auth_unawaited = False
+    request.has_unawaited_authorize = False
     auth = request.worker.features.get(Authentication)
     if auth is None or request.forwarded_by is not None:
         return NotImplemented
@@ -683,7 +702,7 @@ def try_authenticate_fast(
     if user is None:
         return NotImplemented
     if not is_register:
-        record_account(request, user)
+        record_billing_account(request, user)
     return user
 
 
@@ -694,6 +713,6 @@ def _make_authorize_awaitable(
     awaitable = AuthorizeAwaitable.__new__(AuthorizeAwaitable)
     awaitable.request = request
     awaitable.realm = realm
-    awaitable.www = www
-    awaitable.check_user = check_user
+    awaitable.uses_www_authenticate = www
+    awaitable.requires_matching_user = check_user
     return awaitable

@@ -8,8 +8,8 @@ from typing import TYPE_CHECKING, Any
 
 from proxy.core.context import WorkerContext
 from proxy.core.pending import Pending
-from proxy.core.policy_usage import CheckedAwaitable
-from proxy.core.runner import PolicyRunner, Text
+from proxy.core.policy_usage import MustAwaitWrapper
+from proxy.core.runner import PolicyRunner, StrOrBytes
 from proxy.features.dialog_tracking.profiles import require_call_tracker
 from proxy.features.home_nodes.forwarding import filter_reachable_bindings
 from proxy.features.lookups.http_lookup import (
@@ -40,9 +40,9 @@ from proxy.script_tables.table import ScriptTable
 from proxy.sip.grammar import as_bytes, as_text
 from proxy.sip.uri import parse_uri
 
-MAX_INTERVAL_S = 2_592_000  # longest interval of a periodic job: 30 days
+MAX_JOB_INTERVAL_S = 2_592_000  # longest interval of a periodic job: 30 days
 LOG_LEVELS = ("debug", "info", "warning", "error")
-PolicyJob = Callable[[Any], Coroutine[Any, Any, None]]
+PeriodicJobFunction = Callable[[Any], Coroutine[Any, Any, None]]
 
 if TYPE_CHECKING:
     _Runner = PolicyRunner
@@ -50,15 +50,15 @@ else:
     _Runner = object  # a compiled class can have only one compiled base
 
 
-def every(seconds: float, tag: str = "") -> Callable[[PolicyJob], PolicyJob]:
+def every(seconds: float, tag: str = "") -> Callable[[PeriodicJobFunction], PeriodicJobFunction]:
     """Decorate `async def job(server)` to run every `seconds`, never overlapping itself.
 
     The job runs on every node or, with a sharing `tag`, only on the node that is active for it.
     """
-    if not 1 <= seconds <= MAX_INTERVAL_S:
-        raise ValueError(f"every() takes 1 to {MAX_INTERVAL_S} seconds, not {seconds!r}")
+    if not 1 <= seconds <= MAX_JOB_INTERVAL_S:
+        raise ValueError(f"every() takes 1 to {MAX_JOB_INTERVAL_S} seconds, not {seconds!r}")
 
-    def timed(work: PolicyJob) -> PolicyJob:
+    def timed(work: PeriodicJobFunction) -> PeriodicJobFunction:
         if not iscoroutinefunction(work):
             raise TypeError(f"@every({seconds}) must decorate an `async def`")
         work.every = seconds, tag  # type: ignore[attr-defined]
@@ -90,20 +90,20 @@ class Server(_Runner):
 
     def sleep(self, seconds: float) -> Awaitable[None]:
         """Suspend the policy for up to five minutes, without blocking the worker."""
-        return CheckedAwaitable("sleep", self.pause(seconds))
+        return MustAwaitWrapper("sleep", self.pause(seconds))
 
-    def http_get(self, url: Text, timeout: float = 1.0) -> Awaitable[HttpResult]:
+    def http_get(self, url: StrOrBytes, timeout: float = 1.0) -> Awaitable[HttpResult]:
         """Send an HTTP GET; await it for the `HttpResult`."""
-        return CheckedAwaitable(
+        return MustAwaitWrapper(
             "http_get", self._start_http_lookup(as_text(url), None, "", timeout)
         )
 
     def http_post(
         self,
-        url: Text,
-        body: Text,
+        url: StrOrBytes,
+        body: StrOrBytes,
         timeout: float = 1.0,
-        content_type: Text = "application/json",
+        content_type: StrOrBytes = "application/json",
     ) -> Awaitable[HttpResult]:
         """Send an HTTP POST; await it for the `HttpResult`."""
         return self._start_http_lookup(as_text(url), as_bytes(body), as_text(content_type), timeout)
@@ -126,7 +126,7 @@ class Server(_Runner):
         return lookup
 
     def sql_query(
-        self, statement: Text, *, timeout: float = 1.0, **values: SqlParameterValue
+        self, statement: StrOrBytes, *, timeout: float = 1.0, **values: SqlParameterValue
     ) -> Awaitable[SqlResult]:
         """Run a read-only query on the [storage] databases; await it for the `SqlResult`.
 
@@ -136,17 +136,21 @@ class Server(_Runner):
         return self._start_sql_query(statement, values, timeout, False)
 
     def _start_sql_query(
-        self, statement: Text, values: dict[str, SqlParameterValue], timeout: float, is_typed: bool
+        self,
+        statement: StrOrBytes,
+        values: dict[str, SqlParameterValue],
+        timeout: float,
+        is_typed: bool,
     ) -> Awaitable[SqlResult]:
         if PolicySqlClient not in self.worker.features:
             raise RuntimeError("this node has no databases")
         self.count_policy_operation()
         queries = self.worker.features[PolicySqlClient]
         pending = queries.start_query(as_text(statement), values, timeout, is_typed)
-        return CheckedAwaitable("sql_query", pending)
+        return MustAwaitWrapper("sql_query", pending)
 
     def sql_execute(
-        self, statement: Text, *, timeout: float = 1.0, **values: SqlParameterValue
+        self, statement: StrOrBytes, *, timeout: float = 1.0, **values: SqlParameterValue
     ) -> Awaitable[SqlChange]:
         """Run an SQL write on the [storage] databases; await it for the `SqlChange`.
 
@@ -161,11 +165,13 @@ class Server(_Runner):
         )
         return changing
 
-    def pipe(self, name: Text, limit: int | None = None, algorithm: str | None = None) -> bool:
+    def pipe(
+        self, name: StrOrBytes, limit: int | None = None, algorithm: str | None = None
+    ) -> bool:
         """Check a rate limit; return True and count the use if it is within the limit."""
         return check_rate_limit(self.worker, as_text(name), limit, algorithm)
 
-    def table(self, name: Text) -> ScriptTable:
+    def table(self, name: StrOrBytes) -> ScriptTable:
         """Return the key-value table [tables.NAME], which all workers and nodes share."""
         try:
             return (
@@ -176,7 +182,7 @@ class Server(_Runner):
         except KeyError:
             raise ValueError(f"there is no [tables.{as_text(name)}]") from None
 
-    def ban(self, address: Text, seconds: float) -> bool:
+    def ban(self, address: StrOrBytes, seconds: float) -> bool:
         """Make all nodes drop an address's traffic for `seconds`; False if it is trusted."""
         bans = self.worker.features[PolicyServices].bans
         if bans is None:
@@ -186,11 +192,11 @@ class Server(_Runner):
     def send_request(
         self,
         method: str,
-        uri: Text,
+        uri: StrOrBytes,
         *,
-        headers: Text = b"",
-        body: Text = b"",
-        caller: Text | None = None,
+        headers: StrOrBytes = b"",
+        body: StrOrBytes = b"",
+        caller: StrOrBytes | None = None,
         timeout: float = 32.0,
     ) -> Awaitable[SendResult]:
         """Send an out-of-dialog request; await it for the `SendResult`.
@@ -209,11 +215,11 @@ class Server(_Runner):
         sending.send()
         return sending
 
-    def translate(self, number: Text, plan: int = 1) -> Translation | None:
+    def translate(self, number: StrOrBytes, plan: int = 1) -> Translation | None:
         """Translate a number by the `dialplan` table; return None if no rule matches."""
         return self.worker.features[PolicyServices].dialplan.translate(number, plan)
 
-    def count(self, name: Text, by: int = 1) -> None:
+    def count(self, name: StrOrBytes, by: int = 1) -> None:
         """Increase a custom counter that is declared in `[metrics] counters`."""
         if by < 0:
             raise ValueError(
@@ -227,12 +233,12 @@ class Server(_Runner):
         except KeyError:
             raise ValueError(f"[metrics] counters has no {as_text(name)}") from None
 
-    def profile_size(self, name: Text, value: Text = "") -> int:
+    def profile_size(self, name: StrOrBytes, value: StrOrBytes = "") -> int:
         """Return the number of dialogs in a profile; without `value`, for all its values."""
         store = require_call_tracker(self.worker).tracker.store
         return store.profiles.count_dialogs(as_bytes(name), as_bytes(value), self.worker.wall)
 
-    def lookup(self, uri: Text) -> list[Target]:
+    def lookup(self, uri: StrOrBytes) -> list[Target]:
         """Return a user's registered contacts, ordered by q."""
         worker = self.worker
         phones = worker.registrar.lookup_targets(parse_uri(as_bytes(uri)), "", worker.wall)

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from proxy.api.branch_hook import BranchHandler, BranchHook
 from proxy.api.request import Request
-from proxy.core.context import EventLog, ReplyHandler, ResolveNextHop, WorkerContext
+from proxy.core.context import EventLog, NextHopResolver, ReplyHandler, WorkerContext
 from proxy.core.local_names import ServerIdentity
 from proxy.core.signing.signer import Signer
 from proxy.features.auth.address_groups import AddressGroups
@@ -28,7 +28,7 @@ def create_worker_context(
     rules: RegistrarRules,
     counters: Counters,
     log: EventLog,
-    resolve: ResolveNextHop,
+    resolve: NextHopResolver,
     timer_c: float,
 ) -> WorkerContext:
     """Create a worker's `WorkerContext` with only the features that are always enabled. The calling

@@ -5,7 +5,8 @@ A node receives at most one snapshot at a time and sends at most one.
 A node has a *baseline* (a complete copy of the data at some point) if any of these is true:
 
 - It received a complete snapshot from a node with a baseline.
-- It is a seed, and no node with a baseline was reachable for 5 s (`ClusterTimers.seed_wait_ms`,
+- It is a seed, and no node with a baseline was reachable for 5 s
+  (`ClusterTimers.seed_fallback_delay_ms`,
   OpenSIPS'
   seed_fallback_interval).
 - It is the only node, or an operator told it to start alone.
@@ -29,10 +30,10 @@ from proxy.cluster.membership import Membership
 from proxy.cluster.messages import (
     SNAPSHOT_HEADER_STRUCT,
     FrameKind,
+    SnapshotAck,
     SnapshotEnd,
-    SyncAck,
-    SyncRequest,
-    decode_request_id,
+    SnapshotRequest,
+    decode_snapshot_request_id,
     unpack,
 )
 from proxy.cluster.replication import Replication
@@ -53,28 +54,30 @@ class AntiEntropy:
         replication: Replication,
         outbox: ClusterOutbox,
         membership: Membership,
-        links: dict[int, PeerLink],
+        link_by_peer: dict[int, PeerLink],
         synced: bool,
     ) -> None:
         self.settings = settings
         self.replication = replication
         self.outbox = outbox
         self.membership = membership
-        self.links = links
-        self.has_baseline = synced  # True once this node has had a complete copy
+        self.link_by_peer = link_by_peer
+        self.has_complete_copy = synced  # True once this node has had a complete copy
         self.unsynced_reason = "" if synced else "just started"
         self.incoming_snapshot: IncomingSnapshot | None = None
         self.outgoing_snapshot: OutgoingSnapshot | None = None
-        # peer that got SYNC_LATER -> time until which it counts as load
-        self.deferred_until_by_peer: dict[int, int] = {}
+        # peer that got SNAPSHOT_DEFERRED -> time until which it counts as load
+        self.snapshot_deferral_end_by_peer: dict[int, int] = {}
         # the peer to serve next, and its request
-        self._queued_snapshot_request: tuple[int, SyncRequest] | None = None
-        self._last_completed_request = (0, 0)  # donor and request ID of the last complete snapshot
+        self._queued_snapshot_request: tuple[int, SnapshotRequest] | None = None
+        # donor and request ID of the last complete snapshot
+        self._last_snapshot_source_and_id = (0, 0)
         # summary of the last snapshot received: node, records, new, at
         self.last_snapshot_summary: dict[str, int] = {}
         self.started_at = -1
         self._snapshot_request_count = 0
-        self._retry_time_by_source: dict[int, int] = {}  # donor -> earliest time to ask it again
+        # donor -> earliest time to ask it again
+        self._snapshot_retry_at_by_peer: dict[int, int] = {}
 
     # -- sync state --------------------------------------------------------------------------------
 
@@ -84,19 +87,19 @@ class AntiEntropy:
         The node must have a baseline (a complete copy of the data at some point) and must not be
         missing changes from any reachable peer.
         """
-        return self.has_baseline and not self._unsynced_peers()
+        return self.has_complete_copy and not self._unsynced_peers()
 
     def _unsynced_peers(self) -> list[int]:
         """Return the responsive peers from which this node may be missing changes."""
         return [
             peer
-            for peer, link in self.links.items()
+            for peer, link in self.link_by_peer.items()
             if not link.is_unresponsive
             and (
                 link.receiver.state in (LinkState.GREETING, LinkState.CATCHING_UP)
                 or (
                     link.receiver.state == LinkState.FOLLOWING
-                    and link.receiver.rejected_future_version
+                    and link.receiver.rejected_future_record_version
                 )
             )
         ]
@@ -115,62 +118,64 @@ class AntiEntropy:
         This node already has a complete copy of the data, and no snapshot is running or requested.
         """
         return (
-            self.has_baseline
+            self.has_complete_copy
             and self._queued_snapshot_request is None
             and not self.is_transferring_snapshot
         )
 
     def describe_sync_state(self) -> str:
         """Return a sentence for operators that explains why this node is or is not synced."""
-        if self.incoming_snapshot is not None and not self.has_baseline:
+        if self.incoming_snapshot is not None and not self.has_complete_copy:
             return (
                 f"a snapshot of node {self.incoming_snapshot.source_node} is coming: "
                 f"{self.incoming_snapshot.record_count} records"
             )
         lacking = self._unsynced_peers()
-        troubles = "".join(f"; {t}" for t in (self.links[p].stall_reason for p in lacking) if t)
-        if not self.has_baseline:
+        troubles = "".join(
+            f"; {t}" for t in (self.link_by_peer[p].replication_stall_reason for p in lacking) if t
+        )
+        if not self.has_complete_copy:
             return f"not synced: {self.unsynced_reason}{troubles}"
         if lacking:
             nodes = ", ".join(str(peer) for peer in lacking)
             return f"comparing with node {nodes}{troubles}"
         return f"synced: {self.unsynced_reason}" if self.unsynced_reason else "synced"
 
-    def declare_baseline(self, reason: str) -> None:
+    def mark_copy_complete(self, reason: str) -> None:
         """Mark this node's replicated data as a complete copy of the cluster's data, and log
         `reason`.
 
         Called after a complete snapshot, on a seed node that found no peer to copy from, and on an
         operator's command.
         """
-        self.has_baseline = True
+        self.has_complete_copy = True
         self.unsynced_reason = reason
         self.outbox.log_event("synced", reason)
 
-    def _declare_baseline_if_seed(self, now: int) -> None:
-        if self.has_baseline or self.incoming_snapshot is not None:
+    def _mark_copy_complete_if_seed(self, now: int) -> None:
+        if self.has_complete_copy or self.incoming_snapshot is not None:
             return
-        if not self.links:
-            self.declare_baseline("the only node")
+        if not self.link_by_peer:
+            self.mark_copy_complete("the only node")
         elif self._peers_with_complete_data():
             if (
-                not self._retry_time_by_source
+                not self._snapshot_retry_at_by_peer
             ):  # otherwise keep the reason why the last attempt failed
                 self.unsynced_reason = "waiting for a donor"
         elif not self.settings.seed:
             self.unsynced_reason = "no node is synced, and this one is not a seed"
-        elif now - self.started_at >= self.settings.timers.seed_wait_ms:
-            self.declare_baseline("a seed, and no node was synced")
+        elif now - self.started_at >= self.settings.timers.seed_fallback_delay_ms:
+            self.mark_copy_complete("a seed, and no node was synced")
         else:
             self.unsynced_reason = "a seed, waiting for a donor"
 
     def _peers_with_complete_data(self) -> set[int]:
         found = set()
-        for peer, link in self.links.items():
+        for peer, link in self.link_by_peer.items():
             last_heartbeat = self.membership.peers[peer].last_heartbeat
             if (
                 last_heartbeat is not None
-                and last_heartbeat.has_baseline
+                and last_heartbeat.has_complete_copy
                 and link.receiver.accepts_changes
             ):
                 found.add(peer)
@@ -186,21 +191,21 @@ class AntiEntropy:
         """
         if self.started_at < 0:
             self.started_at = now
-        self._check_incoming_timeouts(now)
-        self._declare_baseline_if_seed(now)
-        if self.incoming_snapshot is None and self.replication.are_digests_complete:
+        self._check_snapshot_timeouts(now)
+        self._mark_copy_complete_if_seed(now)
+        if self.incoming_snapshot is None and self.replication.is_checksum_scan_complete:
             self._request_snapshot(now)
         return self._serve_snapshot(now)
 
-    def _check_incoming_timeouts(self, now: int) -> None:
+    def _check_snapshot_timeouts(self, now: int) -> None:
         pull = self.incoming_snapshot
         if pull is None:
             return
         if now - pull.last_progress_at >= self.settings.timers.snapshot_timeout_ms:
             self._abort_incoming_snapshot(now, "it timed out")
         elif (
-            not pull.has_response
-            and now - pull.requested_at >= 2 * self.settings.timers.retransmit_ms
+            not pull.has_source_responded
+            and now - pull.requested_at >= 2 * self.settings.timers.retransmit_timeout_ms
         ):
             self._send_snapshot_request(pull, now)
 
@@ -209,7 +214,7 @@ class AntiEntropy:
         donor = self.incoming_snapshot.source_node
         self._set_unsynced_reason(f"the snapshot of node {donor} was aborted: {reason}")
         self.outbox.counters["snapshots_failed"] += 1
-        self._retry_time_by_source[donor] = now + self.settings.timers.hello_retry_ms
+        self._snapshot_retry_at_by_peer[donor] = now + self.settings.timers.hello_retry_ms
         self.incoming_snapshot = None
 
     def _set_unsynced_reason(self, reason: str) -> None:
@@ -217,56 +222,60 @@ class AntiEntropy:
 
         Do nothing if the node already has such a copy.
         """
-        if not self.has_baseline:
+        if not self.has_complete_copy:
             self.unsynced_reason = reason
 
     def _request_snapshot(self, now: int) -> None:
         needy = [
             peer
-            for peer, link in self.links.items()
-            if link.receiver.accepts_changes and now >= link.receiver.resync_at
+            for peer, link in self.link_by_peer.items()
+            if link.receiver.accepts_changes and now >= link.receiver.next_resync_at
         ]
         synced = {
             peer
             for peer in self._peers_with_complete_data()
-            if now >= self._retry_time_by_source.get(peer, 0)
+            if now >= self._snapshot_retry_at_by_peer.get(peer, 0)
         }
-        needy = [peer for peer in needy if now >= self._retry_time_by_source.get(peer, 0)]
+        needy = [peer for peer in needy if now >= self._snapshot_retry_at_by_peer.get(peer, 0)]
         load = {}
-        for peer in self.links:
+        for peer in self.link_by_peer:
             last_heartbeat = self.membership.peers[peer].last_heartbeat
-            load[peer] = last_heartbeat.snapshots_to_serve if last_heartbeat is not None else 0
-        donor = choose_snapshot_source(self.settings.node, needy, synced, load, self.has_baseline)
+            load[peer] = last_heartbeat.pending_snapshot_count if last_heartbeat is not None else 0
+        donor = choose_snapshot_source(
+            self.settings.node, needy, synced, load, self.has_complete_copy
+        )
         if not donor:
             return
         last_heartbeat = self.membership.peers[donor].last_heartbeat
-        donor_synced = last_heartbeat is not None and last_heartbeat.has_baseline
+        donor_synced = last_heartbeat is not None and last_heartbeat.has_complete_copy
         self._snapshot_request_count += 1
         request_id = now << 16 | self._snapshot_request_count & 0xFFFF
-        self.links[donor].receiver.has_missed_changes = False
+        self.link_by_peer[donor].receiver.has_missed_changes = False
         self.incoming_snapshot = IncomingSnapshot(donor, request_id, donor_synced, now, now)
         self._send_snapshot_request(self.incoming_snapshot, now)
 
     def _send_snapshot_request(self, snapshot: IncomingSnapshot, now: int) -> None:
         snapshot.requested_at = now
-        ask = SyncRequest(snapshot.request_id, self.replication.digests.bucket_checksums)
-        link = self.links[snapshot.source_node]
-        link.unanswered_requests += 1
-        self.outbox.send_frame(link, FrameKind.SYNC_ASK, 0, ask.encode())
+        ask = SnapshotRequest(
+            snapshot.request_id, self.replication.record_checksums.bucket_checksums
+        )
+        link = self.link_by_peer[snapshot.source_node]
+        link.unanswered_request_count += 1
+        self.outbox.send_frame(link, FrameKind.SNAPSHOT_REQUEST, 0, ask.encode())
 
     def on_snapshot_deferred(self, link: PeerLink, frame: Frame, now: int, wall: int) -> None:
-        """Handle a peer's reply that it is too busy to send a snapshot (a SYNC_LATER frame).
+        """Handle a peer's reply that it is too busy to send a snapshot (a SNAPSHOT_DEFERRED frame).
 
         The snapshot is requested again after a delay.
         """
-        if self._find_incoming_snapshot(link, decode_request_id(frame.body)) is None:
+        if self._find_incoming_snapshot(link, decode_snapshot_request_id(frame.body)) is None:
             return
         timers = self.settings.timers
         # Add a per-node delay so that deferred nodes do not all retry at the same time.
-        self._retry_time_by_source[link.peer] = (
+        self._snapshot_retry_at_by_peer[link.peer_node_id] = (
             now + timers.hello_retry_ms + 97 * self.settings.node % timers.hello_retry_ms
         )
-        self._set_unsynced_reason(f"node {link.peer} is busy with another snapshot")
+        self._set_unsynced_reason(f"node {link.peer_node_id} is busy with another snapshot")
         self.incoming_snapshot = None
 
     def on_snapshot(self, link: PeerLink, frame: Frame, now: int, wall: int) -> None:
@@ -285,8 +294,8 @@ class AntiEntropy:
             done = self.replication.apply_records(link, records, wall)
             if done <= 0:
                 link.receiver.handle_event(LinkEvent.CHANGES_MISSED)
-                self._abort_incoming_snapshot(now, link.stall_reason)
-                link.receiver.resync_at = now + self.settings.timers.first_resync_ms
+                self._abort_incoming_snapshot(now, link.replication_stall_reason)
+                link.receiver.next_resync_at = now + self.settings.timers.first_resync_delay_ms
                 return
             pull.changed_record_count += done - 1
             pull.accept_frame(frame.sequence, records, now)
@@ -296,15 +305,15 @@ class AntiEntropy:
     def _find_incoming_snapshot(self, link: PeerLink, request_id: int) -> IncomingSnapshot | None:
         pull = self.incoming_snapshot
         is_meant = pull is not None and (pull.source_node, pull.request_id) == (
-            link.peer,
+            link.peer_node_id,
             request_id,
         )
         return pull if is_meant else None
 
-    def send_pending_sync_ack(self) -> None:
+    def send_pending_snapshot_ack(self) -> None:
         """Acknowledge the snapshot frames that this node received in this event loop iteration.
 
-        One SYNC_ACK frame to the sending peer covers all of them and reports any gap.
+        One SNAPSHOT_ACK frame to the sending peer covers all of them and reports any gap.
         """
         pull = self.incoming_snapshot
         if pull is not None and pull.is_ack_pending:
@@ -313,15 +322,15 @@ class AntiEntropy:
                 False,
                 False,
             )
-            self._send_sync_ack(
-                self.links[pull.source_node], pull.request_id, pull.next_frame_number, gap
+            self._send_snapshot_ack(
+                self.link_by_peer[pull.source_node], pull.request_id, pull.next_frame_number, gap
             )
 
-    def _send_sync_ack(
+    def _send_snapshot_ack(
         self, link: PeerLink, request_id: int, next_frame_number: int, has_gap: bool = False
     ) -> None:
-        ack = SyncAck(request_id, has_gap)
-        self.outbox.send_frame(link, FrameKind.SYNC_ACK, next_frame_number, ack.encode())
+        ack = SnapshotAck(request_id, has_gap)
+        self.outbox.send_frame(link, FrameKind.SNAPSHOT_ACK, next_frame_number, ack.encode())
 
     def on_snapshot_end(self, link: PeerLink, frame: Frame, now: int, wall: int) -> None:
         """Handle a peer's SNAPSHOT_END frame, which ends the snapshot that this node is receiving.
@@ -332,31 +341,31 @@ class AntiEntropy:
         end = SnapshotEnd.decode(frame.body)
         pull = self._find_incoming_snapshot(link, end.request_id)
         if pull is None:
-            if self._last_completed_request == (
-                link.peer,
+            if self._last_snapshot_source_and_id == (
+                link.peer_node_id,
                 end.request_id,
-            ):  # our final SYNC_ACK was lost
-                self._send_sync_ack(link, end.request_id, frame.sequence)
+            ):  # our final SNAPSHOT_ACK was lost
+                self._send_snapshot_ack(link, end.request_id, frame.sequence)
             return
         if not pull.is_complete(frame.sequence, end):
             self._abort_incoming_snapshot(
                 now, "its record count or digest does not match the received data"
             )
         else:
-            self._send_sync_ack(link, end.request_id, frame.sequence)
+            self._send_snapshot_ack(link, end.request_id, frame.sequence)
             self._finish_incoming_snapshot(link, pull, now)
 
     def _finish_incoming_snapshot(
         self, link: PeerLink, snapshot: IncomingSnapshot, now: int
     ) -> None:
         self.incoming_snapshot = None
-        self._last_completed_request = (snapshot.source_node, snapshot.request_id)
+        self._last_snapshot_source_and_id = (snapshot.source_node, snapshot.request_id)
         # a change missed during the snapshot may not have been included in it
         if not link.receiver.has_missed_changes:
-            link.stall_reason = ""
-            link.receiver.rejected_future_version = 0
+            link.replication_stall_reason = ""
+            link.receiver.rejected_future_record_version = 0
             link.receiver.handle_event(LinkEvent.SNAPSHOT_COMPLETED)
-            link.receiver.resync_at = now + self.settings.timers.resync_interval_ms
+            link.receiver.next_resync_at = now + self.settings.timers.resync_interval_ms
         link.is_ack_pending = True
         self.last_snapshot_summary = {
             "node": snapshot.source_node,
@@ -366,12 +375,12 @@ class AntiEntropy:
         }
         self.outbox.counters["snapshots"] += 1
         self.outbox.counters["repaired"] += snapshot.changed_record_count
-        if snapshot.is_source_synced and not self.has_baseline:
-            self.declare_baseline(
+        if snapshot.is_source_node_synced and not self.has_complete_copy:
+            self.mark_copy_complete(
                 f"by a snapshot of node {snapshot.source_node}, {snapshot.record_count} records"
             )
 
-    def on_peer_root_digest(self, link: PeerLink, root_digest: int, now: int) -> None:
+    def on_peer_root_checksum(self, link: PeerLink, root_digest: int, now: int) -> None:
         """Check whether a peer holds the same replicated data as this node.
 
         `root_digest` is the checksum over all of the peer's records, taken from its heartbeat. If
@@ -379,43 +388,49 @@ class AntiEntropy:
         is postponed.
         """
         if (
-            self.replication.are_digests_complete
-            and root_digest == self.replication.digests.root_digest
+            self.replication.is_checksum_scan_complete
+            and root_digest == self.replication.record_checksums.root_digest
         ):
-            link.digests_matched_at = now
-            if link.receiver.rejected_future_version:
-                link.receiver.rejected_future_version = 0
-                link.stall_reason = ""
+            link.checksums_matched_at = now
+            if link.receiver.rejected_future_record_version:
+                link.receiver.rejected_future_record_version = 0
+                link.replication_stall_reason = ""
             if link.receiver.state == LinkState.FOLLOWING:
-                link.receiver.resync_at = now + self.settings.timers.resync_interval_ms
+                link.receiver.next_resync_at = now + self.settings.timers.resync_interval_ms
 
     # -- serving snapshots -------------------------------------------------------------------------
 
     def on_snapshot_request(self, link: PeerLink, frame: Frame, now: int, wall: int) -> None:
-        """Handle a peer's request for a snapshot of this node's data (a SYNC_ASK frame).
+        """Handle a peer's request for a snapshot of this node's data (a SNAPSHOT_REQUEST frame).
 
         The snapshot is queued to start in the next event loop iteration. If this node is busy, it
-        replies with SYNC_LATER instead.
+        replies with SNAPSHOT_DEFERRED instead.
         """
-        ask = SyncRequest.decode(frame.body)
+        ask = SnapshotRequest.decode(frame.body)
         serving = self.outgoing_snapshot
-        if serving is not None and serving.peer == link.peer:
+        if serving is not None and serving.peer == link.peer_node_id:
             if serving.request_id == ask.request_id:
-                self._retransmit(link, serving)
+                self._retransmit_snapshot_frames(link, serving)
                 return
             if ask.request_id > serving.request_id:
                 self.outgoing_snapshot = None  # the peer abandoned its previous request
         busy = (
             self._queued_snapshot_request is not None
-            and self._queued_snapshot_request[0] != link.peer
+            and self._queued_snapshot_request[0] != link.peer_node_id
         )
-        if self.outgoing_snapshot is not None or busy or not self.replication.are_digests_complete:
-            self.deferred_until_by_peer[link.peer] = now + 2 * self.settings.timers.hello_retry_ms
+        if (
+            self.outgoing_snapshot is not None
+            or busy
+            or not self.replication.is_checksum_scan_complete
+        ):
+            self.snapshot_deferral_end_by_peer[link.peer_node_id] = (
+                now + 2 * self.settings.timers.hello_retry_ms
+            )
             body = SNAPSHOT_HEADER_STRUCT.pack(ask.request_id)
-            self.outbox.send_frame(link, FrameKind.SYNC_LATER, 0, body)
+            self.outbox.send_frame(link, FrameKind.SNAPSHOT_DEFERRED, 0, body)
             return
-        self.deferred_until_by_peer.pop(link.peer, None)
-        self._queued_snapshot_request = (link.peer, ask)
+        self.snapshot_deferral_end_by_peer.pop(link.peer_node_id, None)
+        self._queued_snapshot_request = (link.peer_node_id, ask)
 
     def _start_outgoing_snapshot(self, now: int) -> None:
         """Start sending the snapshot that a peer has requested.
@@ -423,32 +438,37 @@ class AntiEntropy:
         The start is delayed until this node's record checksums include all local changes, because
         the checksums decide which records are sent.
         """
-        if self._queued_snapshot_request is None or not self.replication.are_digests_current:
+        if self._queued_snapshot_request is None or not self.replication.are_checksums_current:
             return
         peer, ask = self._queued_snapshot_request
         self._queued_snapshot_request = None
-        bucket_mask = self.replication.digests.differing_buckets(ask.bucket_checksums)
+        bucket_mask = self.replication.record_checksums.differing_buckets(ask.bucket_checksums)
         self.outgoing_snapshot = OutgoingSnapshot(
             peer, ask.request_id, bucket_mask, self.replication.disabled_tables, now
         )
 
-    def on_sync_ack(self, link: PeerLink, frame: Frame, now: int, wall: int) -> None:
-        """Handle a peer's acknowledgement (SYNC_ACK) of the snapshot frames that this node sent.
+    def on_snapshot_ack(self, link: PeerLink, frame: Frame, now: int, wall: int) -> None:
+        """Handle a peer's acknowledgement (SNAPSHOT_ACK) of the snapshot frames that this node
+        sent.
 
         Acknowledged frames are discarded. If the peer reports a gap, the remaining frames are
         retransmitted.
         """
-        ack = SyncAck.decode(frame.body)
+        ack = SnapshotAck.decode(frame.body)
         serving = self.outgoing_snapshot
-        if serving is None or serving.peer != link.peer or serving.request_id != ack.request_id:
+        if (
+            serving is None
+            or serving.peer != link.peer_node_id
+            or serving.request_id != ack.request_id
+        ):
             return
         serving.on_ack(frame.sequence, now)
         if (
             ack.has_missing_frames
-            and now - serving.last_sent_at >= self.settings.timers.retransmit_ms // 4
+            and now - serving.last_sent_at >= self.settings.timers.retransmit_timeout_ms // 4
         ):
             serving.last_sent_at = now
-            self._retransmit(link, serving)
+            self._retransmit_snapshot_frames(link, serving)
         elif (
             serving.are_records_acked
             and frame.sequence >= serving.next_frame_number
@@ -461,9 +481,9 @@ class AntiEntropy:
         serving = self.outgoing_snapshot
         if serving is None:
             return False
-        link = self.links[serving.peer]
+        link = self.link_by_peer[serving.peer]
         if (
-            not link.next_hop
+            not link.next_hop_node_id
             or now - serving.last_progress_at >= self.settings.timers.snapshot_timeout_ms
         ):
             self.outgoing_snapshot = None
@@ -485,15 +505,15 @@ class AntiEntropy:
             serving.last_sent_at = now
         if serving.is_end_message_acked:
             self.outgoing_snapshot = None
-        elif now - serving.last_sent_at >= self.settings.timers.retransmit_ms:
+        elif now - serving.last_sent_at >= self.settings.timers.retransmit_timeout_ms:
             serving.last_sent_at = now
-            self._retransmit(link, serving)
+            self._retransmit_snapshot_frames(link, serving)
         return (
             serving.end_message is None
             and len(serving.frames_in_flight) < self.settings.snapshot_window_frames
         )
 
-    def _retransmit(self, link: PeerLink, snapshot: OutgoingSnapshot) -> None:
+    def _retransmit_snapshot_frames(self, link: PeerLink, snapshot: OutgoingSnapshot) -> None:
         for number, body in snapshot.frames_in_flight:
             self.outbox.send_frame(link, FrameKind.SNAPSHOT, number, body)
         if snapshot.are_records_acked:
@@ -511,7 +531,7 @@ class AntiEntropy:
 
         A node that joins the cluster requests its snapshot from the peer with the lowest number.
         """
-        waiting = sum(until > now for until in self.deferred_until_by_peer.values())
+        waiting = sum(until > now for until in self.snapshot_deferral_end_by_peer.values())
         return waiting + (self.outgoing_snapshot is not None)
 
     def abort_snapshots_with_peer(self, peer: int) -> None:

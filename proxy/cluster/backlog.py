@@ -36,8 +36,8 @@ class ReplicationBacklog:
 
     def __init__(self, capacity: int) -> None:
         self.capacity = capacity
-        self.head_position = 0
-        self.oldest_position = 0  # the oldest position from which a peer can resume
+        self.next_change_position = 0
+        self.oldest_change_position = 0  # the oldest position from which a peer can resume
         self._entry_chunks: deque[bytearray] = deque()
         self._chunk_start_positions: deque[int] = deque()  # the position of each page's first entry
 
@@ -48,16 +48,18 @@ class ReplicationBacklog:
         """
         if (
             not self._entry_chunks
-            or self.head_position - self._chunk_start_positions[-1] >= ENTRIES_PER_CHUNK
+            or self.next_change_position - self._chunk_start_positions[-1] >= ENTRIES_PER_CHUNK
         ):
             self._entry_chunks.append(bytearray())
-            self._chunk_start_positions.append(self.head_position)
+            self._chunk_start_positions.append(self.next_change_position)
         self._entry_chunks[-1] += encoded_entries
-        self.head_position += count
-        self.oldest_position = max(self.oldest_position, self.head_position - self.capacity)
+        self.next_change_position += count
+        self.oldest_change_position = max(
+            self.oldest_change_position, self.next_change_position - self.capacity
+        )
         while (
             len(self._chunk_start_positions) > 1
-            and self._chunk_start_positions[1] <= self.oldest_position
+            and self._chunk_start_positions[1] <= self.oldest_change_position
         ):
             self._chunk_start_positions.popleft()
             self._entry_chunks.popleft()
@@ -72,17 +74,17 @@ class ReplicationBacklog:
         No peer can resume from an earlier backlog position afterwards.
         """
         self.add(0, b"")
-        self.oldest_position = self.head_position
+        self.oldest_change_position = self.next_change_position
 
     def changes_since(self, position: int, limit: int) -> list[BacklogEntry]:
         """Return up to `limit` changed record keys, starting at backlog position `position`.
 
-        The position must still be in the backlog, that is, not lower than `oldest_position`.
+        The position must still be in the backlog, that is, not lower than `oldest_change_position`.
         """
-        if position < self.oldest_position:
+        if position < self.oldest_change_position:
             raise IndexError(f"position {position} has left the backlog")
         found: list[BacklogEntry] = []
-        limit = min(limit, self.head_position - position)
+        limit = min(limit, self.next_change_position - position)
         number = bisect_right(self._chunk_start_positions, position) - 1
         while len(found) < limit:
             skipped = max(0, position - self._chunk_start_positions[number])

@@ -7,31 +7,31 @@ from proxy.cluster.frames cimport append_frame_record
 from proxy.shm.packed cimport put_u32, put_u64
 from proxy.sip.bytes_builder cimport BytesBuilder
 
-cdef Py_ssize_t _RECORD_COUNT_OFFSET, _MAX_BATCH_RECORDS, _MAX_BATCH_BYTES
-cdef int _SAME_STATIC_PART
+cdef Py_ssize_t _BATCH_RECORD_COUNT_OFFSET, _MAX_BATCH_RECORDS, _MAX_BATCH_BYTES
+cdef int _ONLY_DELTA_FIELDS_CHANGED
 cdef bytes _EMPTY_BATCH_HEADER
 
 
 @cython.final
 cdef class ChangeEncoder:
     cdef readonly dict batches
-    cdef readonly long long change_count, start_position
+    cdef readonly long long change_count, first_backlog_position
     cdef readonly AntiEntropyDigests digests
     cdef dict codecs
-    cdef set disabled_tables
-    cdef BytesBuilder _backlog_entries, _batch
-    cdef long long _batch_start_position
-    cdef unsigned int _batch_record_count, _delta_record_count, _selected_table
-    cdef RecordCodec _codec
-    cdef bytes _selected_key
-    cdef unsigned long long _key_hash
+    cdef set unreplicated_table_ids
+    cdef BytesBuilder _backlog_entries, _batch_buffer
+    cdef long long _batch_backlog_position
+    cdef unsigned int _batch_record_count, _delta_record_count, _current_table_id
+    cdef RecordCodec _current_table_codec
+    cdef bytes _current_record_key
+    cdef unsigned long long _current_key_hash
 
-    cpdef begin_iteration(self, long long backlog_position)
-    cpdef int select_record(self, unsigned int table, bytes key) except -1
+    cpdef begin_collecting_changes(self, long long backlog_position)
+    cpdef int set_current_record(self, unsigned int table, bytes key) except -1
     @cython.locals(codec=RecordCodec, static_hash="unsigned long long", change_kind=int)
-    cpdef int add_record_state(self, bytes body) except -1
+    cpdef int add_record_if_changed(self, bytes body) except -1
     cdef int _append_change(self, bytes body) except -1
-    cpdef bytes finish_iteration(self)
+    cpdef bytes finish_collecting_changes(self)
     cdef int _open_batch(self) except -1
     @cython.locals(upto="long long", p="unsigned char *", body=bytes)
     cdef int _close_batch(self) except -1

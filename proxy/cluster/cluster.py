@@ -28,20 +28,20 @@ from proxy.cluster.replication import Replication
 from proxy.cluster.settings import ClusterProtocolSettings
 from proxy.cluster.store import ReplicatedTables
 from proxy.cluster.tags import SharingTags
-from proxy.errors import BadFrame
+from proxy.errors import BadClusterFrame
 from proxy.limits import bounds
 from proxy.versions.hlc import HybridClock
 
 FrameHandler = Callable[[PeerLink, Frame, int, int], None]
-SWEEP_INTERVAL_MS = 1_000
+HOUSEKEEPING_INTERVAL_MS = 1_000
 # the heartbeat fields that describe the node's state
-HEARTBEAT_STATE_FIELDS = slice(
-    *map(ClusterHeartbeat._fields.index, ("has_baseline", "steady_clock_ms"))
+HEARTBEAT_NODE_STATE_SLICE = slice(
+    *map(ClusterHeartbeat._fields.index, ("has_complete_copy", "steady_clock_ms"))
 )
 LINK_CHECK_INTERVAL_MS = 50  # interval for checking links and snapshots while there is activity
 # The most common frames, which trigger no link check. The heartbeat handler schedules one if
 # needed.
-ROUTINE_FRAME_KINDS = (FrameKind.DATA, FrameKind.ACK, FrameKind.BEAT)
+FRAME_KINDS_WITHOUT_LINK_CHECK = (FrameKind.DATA, FrameKind.ACK, FrameKind.HEARTBEAT)
 
 
 class Cluster:
@@ -64,48 +64,55 @@ class Cluster:
         self.settings = settings
         self.outbox = ClusterOutbox(settings, epoch)
         self.membership = Membership(
-            settings.node, settings.peers, timers.failure_timeout_ms, settings.rerouting
+            settings.node,
+            settings.peers,
+            timers.peer_failure_timeout_ms,
+            settings.allows_relay_via_peers,
         )
-        self.links = {
+        self.link_by_peer = {
             p: PeerLink(p, timers, settings.send_window_frames) for p in sorted(settings.peers)
         }
-        self.tags = SharingTags(settings.node, settings.tags, settings.max_clock_lead_ms)
-        self.counts = ClusterWideCounts(timers.counts_expiry_ms)
+        self.sharing_tags = SharingTags(settings.node, settings.tags, settings.max_clock_lead_ms)
+        self.cluster_wide_counts = ClusterWideCounts(timers.peer_count_ttl_ms)
         self.replication = Replication(
-            settings, store, clock, self.outbox, self.membership, self.links
+            settings, store, clock, self.outbox, self.membership, self.link_by_peer
         )
         self.anti_entropy = AntiEntropy(
-            settings, self.replication, self.outbox, self.membership, self.links, synced
+            settings, self.replication, self.outbox, self.membership, self.link_by_peer, synced
         )
-        self.quotas = QuotaCoordinator(settings, self.outbox, self.links, places)
-        self.replication.supports_quotas = places is not None
+        self.quota_coordinator = QuotaCoordinator(settings, self.outbox, self.link_by_peer, places)
+        self.replication.supports_gateway_quotas = places is not None
         self.enabled = True
         self.steady_clock_base_ms = 0  # see proxy/dialog/clock_steps.py; 0 without dialogs
         self.is_idle = False  # at the last check, only heartbeats were due
         self._heartbeat_sequence = 0
-        self._counts_sequence = 0
+        self._counts_report_sequence = 0
         self._next_link_check_at = self._next_heartbeat_at = -1
         # Heartbeat interval while idle. At least four heartbeats fit into the failure timeout.
-        self._idle_heartbeat_ms = max(
-            timers.heartbeat_ms, min(3 * timers.heartbeat_ms // 2, timers.failure_timeout_ms // 4)
+        self._idle_heartbeat_interval_ms = max(
+            timers.heartbeat_interval_ms,
+            min(3 * timers.heartbeat_interval_ms // 2, timers.peer_failure_timeout_ms // 4),
         )
-        self._heartbeat_delay_ms = 0  # extra delay of the next heartbeat, to coincide with a peer's
-        self._next_counts_report_at = self._next_counts_refresh_at = self._next_sweep_at = -1
+        # extra delay of the next heartbeat, to coincide with a peer's
+        self._heartbeat_alignment_delay_ms = 0
+        self._next_counts_report_at = self._next_full_counts_report_at = (
+            self._next_housekeeping_at
+        ) = -1
         self._frame_handlers: dict[int, FrameHandler] = {
             FrameKind.HELLO: self.replication.on_hello,
             FrameKind.WELCOME: self.replication.on_welcome,
-            FrameKind.DATA: self.replication.on_data,
+            FrameKind.DATA: self.replication.on_change_batch,
             FrameKind.ACK: self.replication.on_ack,
-            FrameKind.SYNC_ASK: self.anti_entropy.on_snapshot_request,
-            FrameKind.SYNC_LATER: self.anti_entropy.on_snapshot_deferred,
+            FrameKind.SNAPSHOT_REQUEST: self.anti_entropy.on_snapshot_request,
+            FrameKind.SNAPSHOT_DEFERRED: self.anti_entropy.on_snapshot_deferred,
             FrameKind.SNAPSHOT: self.anti_entropy.on_snapshot,
             FrameKind.SNAPSHOT_END: self.anti_entropy.on_snapshot_end,
-            FrameKind.SYNC_ACK: self.anti_entropy.on_sync_ack,
-            FrameKind.BEAT: self._on_heartbeat,
-            FrameKind.COUNTS: self._on_counts,
-            FrameKind.BYE: self._on_bye,
-            FrameKind.PLACES: self.quotas.on_quota_report,
-            FrameKind.ALLOT: self.quotas.on_quota_assignment,
+            FrameKind.SNAPSHOT_ACK: self.anti_entropy.on_snapshot_ack,
+            FrameKind.HEARTBEAT: self._on_heartbeat,
+            FrameKind.COUNTS: self._on_counts_report,
+            FrameKind.BYE: self._on_peer_shutdown,
+            FrameKind.QUOTA_REPORT: self.quota_coordinator.on_quota_report,
+            FrameKind.QUOTA_ASSIGNMENT: self.quota_coordinator.on_quota_assignment,
         }
 
     def register_frame_handler(self, kind: FrameKind, handler: FrameHandler) -> None:
@@ -119,25 +126,27 @@ class Cluster:
         try:
             frame = decode(data)
             self._dispatch_frame(frame, now, wall)
-        except BadFrame as bad:
+        except BadClusterFrame as bad:
             self.outbox.counters["bad_frames"] += 1
             self.outbox.log_event("bad frame", str(bad))
 
     def _dispatch_frame(self, frame: Frame, now: int, wall: int) -> None:
-        link = self.links.get(frame.sender)
-        if frame.cluster != self.settings.cluster or link is None:
-            raise BadFrame(f"a frame of node {frame.sender} in cluster {frame.cluster}")
-        if frame.destination != self.settings.node:
+        link = self.link_by_peer.get(frame.sender_node_id)
+        if frame.cluster_id != self.settings.cluster or link is None:
+            raise BadClusterFrame(
+                f"a frame of node {frame.sender_node_id} in cluster {frame.cluster_id}"
+            )
+        if frame.destination_node_id != self.settings.node:
             self._relay_frame(frame, now)
             return
         handler = self._frame_handlers.get(frame.kind)
         if handler is None:
             self.outbox.counters["unknown_frames"] += 1
-        elif not self._check_epoch(link, frame):
+        elif not self._check_peer_epoch(link, frame):
             self.outbox.counters["stale_frames"] += 1
-        elif self.enabled or frame.kind == FrameKind.BEAT:
-            link.unanswered_requests = 0
-            if frame.kind not in ROUTINE_FRAME_KINDS:
+        elif self.enabled or frame.kind == FrameKind.HEARTBEAT:
+            link.unanswered_request_count = 0
+            if frame.kind not in FRAME_KINDS_WITHOUT_LINK_CHECK:
                 self._next_link_check_at = -1
             handler(link, frame, now, wall)
 
@@ -145,46 +154,46 @@ class Cluster:
         """Forward a cluster frame from one peer to another peer that it cannot reach directly. A
         frame is relayed at most once.
         """
-        known = frame.destination in self.links and frame.kind not in (
-            FrameKind.BEAT,
+        known = frame.destination_node_id in self.link_by_peer and frame.kind not in (
+            FrameKind.HEARTBEAT,
             FrameKind.BYE,
         )
-        if not known or frame.relay_hop_count or not self.settings.rerouting:
-            raise BadFrame(f"a frame for node {frame.destination}")
-        if self.enabled and self.membership.has_two_way_link(frame.destination, now):
+        if not known or frame.relay_hop_count or not self.settings.allows_relay_via_peers:
+            raise BadClusterFrame(f"a frame for node {frame.destination_node_id}")
+        if self.enabled and self.membership.has_two_way_link(frame.destination_node_id, now):
             self.outbox.queue_relayed_frame(frame)
 
-    def _check_epoch(self, link: PeerLink, frame: Frame) -> bool:
+    def _check_peer_epoch(self, link: PeerLink, frame: Frame) -> bool:
         """Return False if the frame is from an earlier epoch (process run) of the peer.
 
         A frame with a higher epoch resets the link, because the peer has restarted.
         """
-        if frame.epoch < link.receiver.peer_epoch:
+        if frame.sender_start_epoch < link.receiver.peer_start_epoch:
             return False
-        if frame.epoch > link.receiver.peer_epoch:
-            self._on_peer_restart(link, frame.epoch)
+        if frame.sender_start_epoch > link.receiver.peer_start_epoch:
+            self._on_peer_restart(link, frame.sender_start_epoch)
         return True
 
     def _on_peer_restart(self, link: PeerLink, epoch: int) -> None:
         receiver = link.receiver
-        receiver.peer_epoch = epoch
-        receiver.position = 0
+        receiver.peer_start_epoch = epoch
+        receiver.applied_change_position = 0
         receiver.hello_retry_at = 0
-        receiver.rejected_future_version = 0
+        receiver.rejected_future_record_version = 0
         receiver.handle_event(LinkEvent.PEER_RESTARTED)
         link.sender.stop_sending()
-        link.is_ack_pending = link.has_missing_changes = False
-        self.anti_entropy.abort_snapshots_with_peer(link.peer)
-        self.quotas.on_peer_restart(link.peer)
+        link.is_ack_pending = link.needs_retransmission = False
+        self.anti_entropy.abort_snapshots_with_peer(link.peer_node_id)
+        self.quota_coordinator.on_peer_restart(link.peer_node_id)
         self._next_counts_report_at = (
-            self._next_counts_refresh_at
+            self._next_full_counts_report_at
         ) = -1  # the peer has lost the counts sent earlier
 
     def drain_outbox(self) -> list[tuple[int, int, bytes]]:
         """Return and clear the outgoing frames, as (next hop, channel, frame) tuples."""
-        for link in self.links.values():
+        for link in self.link_by_peer.values():
             self.replication.send_pending_ack(link)
-        self.anti_entropy.send_pending_sync_ack()
+        self.anti_entropy.send_pending_snapshot_ack()
         outbox, self.outbox.frames = self.outbox.frames, []
         return outbox
 
@@ -199,7 +208,7 @@ class Cluster:
         """Run the timers that are due and return the latest time to call this method again."""
         is_link_check_due = now >= self._next_link_check_at
         if is_link_check_due:
-            for link in self.links.values():
+            for link in self.link_by_peer.values():
                 self._check_link(link, now, wall)
             self.replication.negotiate_optional_tables(now)
         has_more = self.replication.process_local_changes(now, wall)
@@ -210,9 +219,9 @@ class Cluster:
         if now >= self._next_heartbeat_at:
             self._send_heartbeat(now, wall)
         if now >= self._next_counts_report_at:
-            self._send_counts(now)
-        if now >= self.quotas.next_tick_at:
-            self.quotas.tick(now)
+            self._send_counts_report(now)
+        if now >= self.quota_coordinator.next_tick_at:
+            self.quota_coordinator.tick(now)
         return now if has_more else self.next_deadline()
 
     def _next_link_check_time(self, now: int) -> int:
@@ -228,16 +237,22 @@ class Cluster:
             for p in self.membership.peers.values()
         ]
         deadlines = [deadline for deadline in silences if deadline > now]
-        deadlines += [link.receiver.resync_at for link in self.links.values() if link.next_hop]
-        return max(now + LINK_CHECK_INTERVAL_MS, min(deadlines, default=now + SWEEP_INTERVAL_MS))
+        deadlines += [
+            link.receiver.next_resync_at
+            for link in self.link_by_peer.values()
+            if link.next_hop_node_id
+        ]
+        return max(
+            now + LINK_CHECK_INTERVAL_MS, min(deadlines, default=now + HOUSEKEEPING_INTERVAL_MS)
+        )
 
     def _is_replication_idle(self) -> bool:
         """Return True if replication is idle, so that only heartbeats must be sent for now."""
         return (
             self.anti_entropy.is_idle
-            and self.replication.are_digests_current
-            and not self.quotas.local_quotas
-            and all(link.is_idle for link in self.links.values())
+            and self.replication.are_checksums_current
+            and not self.quota_coordinator.local_quotas
+            and all(link.is_idle for link in self.link_by_peer.values())
         )
 
     def next_deadline(self) -> int:
@@ -255,159 +270,176 @@ class Cluster:
 
         If the peer has become reachable or unreachable, its replication link is started or stopped.
         """
-        takes_part = self.enabled and self.membership.is_peer_enabled(link.peer)
-        hop = self.membership.next_hop(link.peer, now) if takes_part else 0
-        if hop != link.next_hop:
+        takes_part = self.enabled and self.membership.is_peer_enabled(link.peer_node_id)
+        hop = self.membership.next_hop_node_id(link.peer_node_id, now) if takes_part else 0
+        if hop != link.next_hop_node_id:
             self.outbox.log_event(
-                "next hop", f"node {link.peer} is reached via {hop or 'no route'}"
+                "next hop", f"node {link.peer_node_id} is reached via {hop or 'no route'}"
             )
             link.hello_wait_started_at = now
-        link.next_hop = hop
+        link.next_hop_node_id = hop
         receiver = link.receiver
         if hop and receiver.state == LinkState.DOWN:
-            receiver.handle_event(LinkEvent.UP)
-            receiver.hello_retry_at = link.unanswered_requests = 0
+            receiver.handle_event(LinkEvent.PEER_REACHABLE)
+            receiver.hello_retry_at = link.unanswered_request_count = 0
             self._next_counts_report_at = (
-                self._next_counts_refresh_at
+                self._next_full_counts_report_at
             ) = -1  # the peer has not received our counts
-            self.outbox.log_event("node up", f"node {link.peer}")
+            self.outbox.log_event("node up", f"node {link.peer_node_id}")
         elif not hop and receiver.state != LinkState.DOWN:
-            receiver.handle_event(LinkEvent.LOST)
+            receiver.handle_event(LinkEvent.PEER_UNREACHABLE)
             link.sender.stop_sending()
-            self.anti_entropy.abort_snapshots_with_peer(link.peer)
-            self.outbox.log_event("node down", f"node {link.peer}")
+            self.anti_entropy.abort_snapshots_with_peer(link.peer_node_id)
+            self.outbox.log_event("node down", f"node {link.peer_node_id}")
         if hop:
             self.replication.send_hello(link, now, wall)
-            self.replication.repeat_welcome(link, now)
+            self.replication.resend_welcome_frame(link, now)
 
     # -- heartbeats --------------------------------------------------------------------------------
 
     def _send_heartbeat(self, now: int, wall: int) -> None:
-        beat_ms = self._idle_heartbeat_ms if self.is_idle else self.settings.timers.heartbeat_ms
-        self._next_heartbeat_at = now + beat_ms + self._heartbeat_delay_ms
-        self._heartbeat_delay_ms = 0
+        beat_ms = (
+            self._idle_heartbeat_interval_ms
+            if self.is_idle
+            else self.settings.timers.heartbeat_interval_ms
+        )
+        self._next_heartbeat_at = now + beat_ms + self._heartbeat_alignment_delay_ms
+        self._heartbeat_alignment_delay_ms = 0
         self._heartbeat_sequence += 1
         heartbeat = ClusterHeartbeat(
             wall,
-            self.replication.replicated_until_ms,
-            self.replication.digests.root_digest,
-            self.replication.backlog.head_position,
-            self.anti_entropy.has_baseline,
+            self.replication.fully_replicated_until_ms,
+            self.replication.record_checksums.root_digest,
+            self.replication.backlog.next_change_position,
+            self.anti_entropy.has_complete_copy,
             self.settings.seed,
             self.anti_entropy.count_snapshots_to_serve(now),
             self.enabled,
             self.membership.list_live_peers(now),
-            tuple(self.tags.heartbeat_entries()),
+            tuple(self.sharing_tags.heartbeat_entries()),
             self.steady_clock_base_ms and self.steady_clock_base_ms + now,
         )
-        self.outbox.send_heartbeat(tuple(self.links), self._heartbeat_sequence, heartbeat.encode())
+        self.outbox.send_heartbeat(
+            tuple(self.link_by_peer), self._heartbeat_sequence, heartbeat.encode()
+        )
 
     def _on_heartbeat(self, link: PeerLink, frame: Frame, now: int, wall: int) -> None:
         heartbeat = ClusterHeartbeat.decode(frame.body)
-        before = self.membership.peers[link.peer].last_heartbeat
-        if before is None or heartbeat[HEARTBEAT_STATE_FIELDS] != before[HEARTBEAT_STATE_FIELDS]:
+        before = self.membership.peers[link.peer_node_id].last_heartbeat
+        if (
+            before is None
+            or heartbeat[HEARTBEAT_NODE_STATE_SLICE] != before[HEARTBEAT_NODE_STATE_SLICE]
+        ):
             self._next_link_check_at = -1
-        if not self.membership.is_peer_alive(link.peer, now):
+        if not self.membership.is_peer_alive(link.peer_node_id, now):
             # the peer may not have noticed the outage, so its state can be unchanged
             self._next_link_check_at = -1
             self._next_heartbeat_at = now  # confirm two-way connectivity at once
         elif (
             self.is_idle
             and self._next_heartbeat_at - now
-            < self._idle_heartbeat_ms - self.settings.timers.heartbeat_ms // 2
+            < self._idle_heartbeat_interval_ms - self.settings.timers.heartbeat_interval_ms // 2
         ):
             # align our heartbeats with the peer's to save a wake-up
             self._next_heartbeat_at = self._next_counts_report_at = now
-            self._heartbeat_delay_ms = self.settings.timers.heartbeat_ms // 8
-        self.membership.on_heartbeat(link.peer, frame.epoch, heartbeat, now, wall)
+            self._heartbeat_alignment_delay_ms = self.settings.timers.heartbeat_interval_ms // 8
+        self.membership.on_heartbeat(
+            link.peer_node_id, frame.sender_start_epoch, heartbeat, now, wall
+        )
         if self.enabled:
-            self.anti_entropy.on_peer_root_digest(link, heartbeat.root_digest, now)
+            self.anti_entropy.on_peer_root_checksum(link, heartbeat.root_checksum, now)
         if self.is_idle and self._next_link_check_at > now:
             # restart the failure timeout
             self._next_link_check_at = self._next_link_check_time(now)
-        lead_ms = self.membership.allowed_clock_lead_ms(link.peer, self.settings.max_clock_lead_ms)
+        lead_ms = self.membership.allowed_clock_lead_ms(
+            link.peer_node_id, self.settings.max_clock_lead_ms
+        )
         for name, epoch, holder in heartbeat.sharing_tags:
-            if self.tags.on_peer_tag(name, epoch, holder, wall, lead_ms):
+            if self.sharing_tags.on_peer_tag_state(name, epoch, holder, wall, lead_ms):
                 text = f"{name} is held by {holder or 'no node'} since {epoch}"
                 self.outbox.log_event("sharing tag changed", text)
 
-    def _on_bye(self, link: PeerLink, frame: Frame, now: int, wall: int) -> None:
-        self.membership.mark_down(link.peer)
-        self.counts.drop_node_counts(link.peer)
+    def _on_peer_shutdown(self, link: PeerLink, frame: Frame, now: int, wall: int) -> None:
+        self.membership.mark_down(link.peer_node_id)
+        self.cluster_wide_counts.drop_node_counts(link.peer_node_id)
         if frame.body[:1] == b"\1":
-            self.quotas.on_peer_stopped(link.peer)
+            self.quota_coordinator.on_peer_stopped(link.peer_node_id)
 
-    def announce_shutdown(self, idle: bool = False) -> None:
+    def announce_shutdown(self, accepts_no_calls: bool = False) -> None:
         """Tell all peers that this node is shutting down, with a cluster BYE frame (not a SIP BYE).
 
-        The peers then need not wait for the heartbeat timeout. `idle` is True if no worker is left
-        that could route a call to a gateway.
+        The peers then need not wait for the heartbeat timeout. `accepts_no_calls` is True if no
+        worker is left that could route a call to a gateway.
         """
-        self.outbox.send_bye(tuple(self.links), bytes((idle,)))
+        self.outbox.send_shutdown_notice(tuple(self.link_by_peer), bytes((accepts_no_calls,)))
 
     # -- tags, counts, administration --------------------------------------------------------------
 
-    def activate_tag(self, name: str, now: int, wall: int) -> int:
+    def activate_sharing_tag(self, name: str, now: int, wall: int) -> int:
         """Make this node active for a sharing tag (clusterer_shtag_set_active)."""
-        epoch = self.tags.activate(name, wall)
-        self._announce_tag_change(now, f"{name} is active here since {epoch}")
+        epoch = self.sharing_tags.activate(name, wall)
+        self._announce_sharing_tag_change(now, f"{name} is active here since {epoch}")
         return epoch
 
-    def deactivate_tag(self, name: str, now: int, wall: int) -> int:
+    def deactivate_sharing_tag(self, name: str, now: int, wall: int) -> int:
         """Make this node backup for a sharing tag.
 
         Return the tag's epoch, a number that increases with every change of the tag's state.
         """
-        epoch = self.tags.step_down(name, wall)
-        self._announce_tag_change(now, f"{name} is backup here since {epoch}")
+        epoch = self.sharing_tags.deactivate(name, wall)
+        self._announce_sharing_tag_change(now, f"{name} is backup here since {epoch}")
         return epoch
 
-    def _announce_tag_change(self, now: int, log_text: str) -> None:
+    def _announce_sharing_tag_change(self, now: int, log_text: str) -> None:
         self.outbox.log_event("sharing tag changed", log_text)
         self._next_heartbeat_at = now  # announce it at the next tick
 
-    def _send_counts(self, now: int) -> None:
+    def _send_counts_report(self, now: int) -> None:
         timers = self.settings.timers
-        self._next_counts_report_at = now + timers.counts_interval_ms
-        if self.is_idle and not self.counts.local_counts:
+        self._next_counts_report_at = now + timers.counts_report_interval_ms
+        if self.is_idle and not self.cluster_wide_counts.local_counts:
             self._next_counts_report_at = max(
                 self._next_counts_report_at, self._next_heartbeat_at
             )  # send both in one wake-up
-        if now >= self._next_sweep_at:
-            self._next_sweep_at = now + SWEEP_INTERVAL_MS
-            self.counts.expire_peer_counts(now)
-        if now >= self._next_counts_refresh_at:
-            self._next_counts_refresh_at = now + timers.counts_refresh_ms
-            all_counts = self.counts.drain_all_local_counts()
+        if now >= self._next_housekeeping_at:
+            self._next_housekeeping_at = now + HOUSEKEEPING_INTERVAL_MS
+            self.cluster_wide_counts.expire_peer_counts(now)
+        if now >= self._next_full_counts_report_at:
+            self._next_full_counts_report_at = now + timers.full_counts_report_interval_ms
+            all_counts = self.cluster_wide_counts.drain_all_local_counts()
         else:
-            all_counts = self.counts.drain_changed_counts()
-        self._counts_sequence += 1
+            all_counts = self.cluster_wide_counts.drain_changed_counts()
+        self._counts_report_sequence += 1
         for start in range(0, len(all_counts), bounds.MAX_SHARED_COUNTS_PER_FRAME):
             body = CountsReport(
                 tuple(all_counts[start : start + bounds.MAX_SHARED_COUNTS_PER_FRAME])
             ).encode()
-            for link in self.links.values():
-                self.outbox.send_frame(link, FrameKind.COUNTS, self._counts_sequence, body)
+            for link in self.link_by_peer.values():
+                self.outbox.send_frame(link, FrameKind.COUNTS, self._counts_report_sequence, body)
 
-    def _on_counts(self, link: PeerLink, frame: Frame, now: int, wall: int) -> None:
+    def _on_counts_report(self, link: PeerLink, frame: Frame, now: int, wall: int) -> None:
         counts_report = CountsReport.decode(frame.body)
-        refused = self.counts.on_peer_counts(
-            link.peer, frame.epoch, frame.sequence, list(counts_report.counts), now
+        refused = self.cluster_wide_counts.on_peer_counts(
+            link.peer_node_id,
+            frame.sender_start_epoch,
+            frame.sequence,
+            list(counts_report.counts),
+            now,
         )
         if refused:
             self.outbox.counters["counts_refused"] += refused
 
     def set_peers(self, peers: tuple[int, ...], priorities: dict[int, int]) -> None:
         """Replace the list of cluster peers (clusterer_reload, clusterer_remove_node)."""
-        for peer in [link for link in self.links if link not in peers]:
+        for peer in [link for link in self.link_by_peer if link not in peers]:
             self.anti_entropy.abort_snapshots_with_peer(peer)
-            self.counts.drop_node_counts(peer)
-            del self.links[peer]
+            self.cluster_wide_counts.drop_node_counts(peer)
+            del self.link_by_peer[peer]
             self.outbox.log_event("node removed", f"node {peer}")
         self.membership.set_peers(peers, priorities)
         for peer in peers:
-            if peer not in self.links:
-                self.links[peer] = PeerLink(
+            if peer not in self.link_by_peer:
+                self.link_by_peer[peer] = PeerLink(
                     peer, self.settings.timers, self.settings.send_window_frames
                 )
         self._next_link_check_at = self._next_heartbeat_at = -1
@@ -415,10 +447,10 @@ class Cluster:
     def resync_now(self, now: int) -> bool:
         """Resynchronize with all reachable peers (ul_cluster_sync); return False if none."""
         reached = False
-        for link in self.links.values():
+        for link in self.link_by_peer.values():
             if link.receiver.accepts_changes:
                 link.receiver.handle_event(LinkEvent.CHANGES_MISSED)
-                link.receiver.resync_at = now
+                link.receiver.next_resync_at = now
                 reached = True
         self._next_link_check_at = -1
         return reached

@@ -19,9 +19,9 @@ MAX_QUEUED_LOG_EVENTS = 256
 class ClusterOutbox:
     """Outgoing frames, log events and frame counters of one cluster."""
 
-    def __init__(self, settings: ClusterProtocolSettings, epoch: int) -> None:
+    def __init__(self, settings: ClusterProtocolSettings, node_start_epoch: int) -> None:
         self.settings = settings
-        self.epoch = epoch
+        self.node_start_epoch = node_start_epoch
         self.frames: list[tuple[int, int, bytes]] = []  # next hop, channel, frame
         self.log_events: list[tuple[str, str]] = []
         self.counters: Counter[str] = Counter()
@@ -30,9 +30,15 @@ class ClusterOutbox:
         self, link: PeerLink, kind: FrameKind, sequence: int, body: bytes, body_crc: int = -1
     ) -> None:
         """Queue a cluster frame for a peer; drop the frame if there is no route to that peer."""
-        if link.next_hop:
+        if link.next_hop_node_id:
             self._queue_frame(
-                link.next_hop, DATA_CHANNEL, kind, link.peer, sequence, body, body_crc
+                link.next_hop_node_id,
+                DATA_CHANNEL,
+                kind,
+                link.peer_node_id,
+                sequence,
+                body,
+                body_crc,
             )
 
     def send_heartbeat(self, peers: tuple[int, ...], sequence: int, body: bytes) -> None:
@@ -40,10 +46,10 @@ class ClusterOutbox:
         body_sum = crc32(body)
         for peer in peers:
             self._queue_frame(
-                peer, HEARTBEAT_CHANNEL, FrameKind.BEAT, peer, sequence, body, body_sum
+                peer, HEARTBEAT_CHANNEL, FrameKind.HEARTBEAT, peer, sequence, body, body_sum
             )
 
-    def send_bye(self, peers: tuple[int, ...], body: bytes) -> None:
+    def send_shutdown_notice(self, peers: tuple[int, ...], body: bytes) -> None:
         """Queue a cluster BYE frame to every peer, announcing this node's shutdown."""
         for peer in peers:
             self._queue_frame(peer, HEARTBEAT_CHANNEL, FrameKind.BYE, peer, 0, body, -1)
@@ -51,7 +57,7 @@ class ClusterOutbox:
     def queue_relayed_frame(self, frame: Frame) -> None:
         """Queue a frame for relaying between two nodes that have no direct link."""
         frame.relay_hop_count += 1
-        self.frames.append((frame.destination, DATA_CHANNEL, encode(frame)))
+        self.frames.append((frame.destination_node_id, DATA_CHANNEL, encode(frame)))
         self.counters["relayed"] += 1
 
     def _queue_frame(
@@ -65,7 +71,9 @@ class ClusterOutbox:
         body_crc: int,
     ) -> None:
         settings = self.settings
-        frame = Frame(kind, settings.cluster, settings.node, peer, self.epoch, sequence, body)
+        frame = Frame(
+            kind, settings.cluster, settings.node, peer, self.node_start_epoch, sequence, body
+        )
         self.frames.append((next_hop, channel, encode(frame, body_crc)))
 
     def log_event(self, event: str, detail: str) -> None:

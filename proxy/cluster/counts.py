@@ -13,12 +13,12 @@ from itertools import islice
 
 from proxy.limits import bounds
 
-CountKey = tuple[int, bytes]  # kind, name
-PROFILE_COUNT = 1
-RATE_LIMIT_COUNT = 2
+CountKindAndName = tuple[int, bytes]  # kind, name
+COUNT_KIND_DIALOG_PROFILE = 1
+COUNT_KIND_RATE_LIMIT = 2
 
 
-PeerCountKey = tuple[int, int, bytes]  # node, kind, name
+PeerCountKindAndName = tuple[int, int, bytes]  # node, kind, name
 
 
 @dataclass(slots=True)
@@ -28,8 +28,8 @@ class _PeerCounts:
     Each kind and name maps to (count, sequence number, receive time).
     """
 
-    epoch: int = 0
-    counts: dict[CountKey, tuple[int, int, int]] = field(default_factory=dict)
+    peer_start_epoch: int = 0
+    counts: dict[CountKindAndName, tuple[int, int, int]] = field(default_factory=dict)
 
 
 class ClusterWideCounts:
@@ -37,22 +37,22 @@ class ClusterWideCounts:
 
     def __init__(self, peer_count_ttl_ms: int) -> None:
         self.peer_count_ttl_ms = peer_count_ttl_ms
-        self.local_counts: dict[CountKey, int] = {}
-        self.disabled_kinds: set[int] = set()  # kinds disabled by an operator
-        self._changed_local_counts: dict[CountKey, int] = {}
+        self.local_counts: dict[CountKindAndName, int] = {}
+        self.disabled_count_kinds: set[int] = set()  # kinds disabled by an operator
+        self._changed_local_counts: dict[CountKindAndName, int] = {}
         # counts that fell to zero; sent once more in case a frame is lost
-        self._zeroed_local_counts: set[CountKey] = set()
+        self._zero_counts_to_resend: set[CountKindAndName] = set()
         self._counts_by_peer: dict[int, _PeerCounts] = {}
         # Peer counts received since the last poll, in order: changed values, and unchanged
         # refreshes.
-        self._changed_peer_counts: dict[PeerCountKey, None] = {}
-        self._refreshed_peer_counts: dict[PeerCountKey, None] = {}
+        self._changed_peer_counts: dict[PeerCountKindAndName, None] = {}
+        self._unchanged_peer_counts: dict[PeerCountKindAndName, None] = {}
 
     def set_local_count(self, kind: int, name: bytes, count: int) -> None:
         """Set this node's value of a dialog profile count or rate-limit count."""
         if count < 0:
             raise ValueError("a count must not be negative")
-        if kind in self.disabled_kinds:
+        if kind in self.disabled_count_kinds:
             count = 0
         if self.local_counts.get((kind, name), 0) == count:
             return
@@ -60,7 +60,7 @@ class ClusterWideCounts:
             self.local_counts[kind, name] = count
         else:
             self.local_counts.pop((kind, name), None)
-            self._zeroed_local_counts.add((kind, name))
+            self._zero_counts_to_resend.add((kind, name))
         self._changed_local_counts[kind, name] = count
 
     def drain_changed_counts(self) -> list[tuple[int, bytes, int]]:
@@ -78,9 +78,9 @@ class ClusterWideCounts:
         Each entry is (kind, name, count). Counts that have fallen to zero since this method last
         ran are included.
         """
-        counts = {**dict.fromkeys(self._zeroed_local_counts, 0), **self.local_counts}
+        counts = {**dict.fromkeys(self._zero_counts_to_resend, 0), **self.local_counts}
         self._changed_local_counts.clear()
-        self._zeroed_local_counts.clear()
+        self._zero_counts_to_resend.clear()
         return [(kind, name, count) for (kind, name), count in counts.items()]
 
     def on_peer_counts(
@@ -93,13 +93,13 @@ class ClusterWideCounts:
         limit was reached.
         """
         peer_counts, refused = self._counts_by_peer.setdefault(node, _PeerCounts(epoch)), 0
-        if epoch < peer_counts.epoch:
+        if epoch < peer_counts.peer_start_epoch:
             return 0
-        if epoch > peer_counts.epoch:
-            peer_counts.epoch = epoch
+        if epoch > peer_counts.peer_start_epoch:
+            peer_counts.peer_start_epoch = epoch
             self.drop_node_counts(node)
         for kind, name, count in counts:
-            if kind in self.disabled_kinds:
+            if kind in self.disabled_count_kinds:
                 continue
             old = peer_counts.counts.get((kind, name))
             if old is not None and old[1] >= sequence:
@@ -109,7 +109,7 @@ class ClusterWideCounts:
                 continue
             peer_counts.counts[kind, name] = (count, sequence, now)
             same = old is not None and old[0] == count
-            (self._refreshed_peer_counts if same else self._changed_peer_counts)[
+            (self._unchanged_peer_counts if same else self._changed_peer_counts)[
                 node, kind, name
             ] = None
         return refused
@@ -120,9 +120,9 @@ class ClusterWideCounts:
         `kind` selects which of the two. This implements `clusterer_set_cap_status`.
         """
         if enabled:
-            self.disabled_kinds.discard(kind)
+            self.disabled_count_kinds.discard(kind)
             return
-        self.disabled_kinds.add(kind)
+        self.disabled_count_kinds.add(kind)
         for known, name in list(self.local_counts):
             self.set_local_count(known, name, self.local_counts[known, name])
         for node, peer_counts in self._counts_by_peer.items():
@@ -147,13 +147,13 @@ class ClusterWideCounts:
             ]
             self._drop_peer_counts(node, expired)
 
-    def _drop_peer_counts(self, node: int, count_keys: list[CountKey]) -> None:
+    def _drop_peer_counts(self, node: int, count_keys: list[CountKindAndName]) -> None:
         counts = self._counts_by_peer[node].counts
         for kind, name in count_keys:
             del counts[kind, name]
             self._changed_peer_counts[node, kind, name] = None
 
-    def drain_peer_updates(self, limit: int, now: int) -> list[tuple[int, int, bytes, int]]:
+    def drain_peer_count_updates(self, limit: int, now: int) -> list[tuple[int, int, bytes, int]]:
         """Return up to `limit` dialog profile and rate-limit counts that have arrived from peers
         since the previous call.
 
@@ -161,13 +161,13 @@ class ClusterWideCounts:
         were only refreshed.
         """
         found: list[tuple[int, int, bytes, int]] = []
-        for pending in (self._changed_peer_counts, self._refreshed_peer_counts):
+        for pending in (self._changed_peer_counts, self._unchanged_peer_counts):
             for key in list(islice(pending, limit - len(found))):
                 del pending[key]
-                found.append((*key, self.peer_count(*key, now)))
+                found.append((*key, self.count_from_peer(*key, now)))
         return found
 
-    def peer_count(self, node: int, kind: int, name: bytes, now: int) -> int:
+    def count_from_peer(self, node: int, kind: int, name: bytes, now: int) -> int:
         """Return a peer's dialog profile or rate-limit count; 0 if unknown or expired."""
         peer_counts = self._counts_by_peer.get(node)
         entry = peer_counts.counts.get((kind, name)) if peer_counts is not None else None
@@ -175,5 +175,5 @@ class ClusterWideCounts:
 
     def cluster_total(self, kind: int, name: bytes, now: int) -> int:
         """Return the sum of a dialog profile or rate-limit count over this node and all peers."""
-        peers = sum(self.peer_count(node, kind, name, now) for node in self._counts_by_peer)
+        peers = sum(self.count_from_peer(node, kind, name, now) for node in self._counts_by_peer)
         return self.local_counts.get((kind, name), 0) + peers

@@ -15,27 +15,27 @@ from proxy.cluster import merge
 from proxy.errors import LockTimeout
 from proxy.limits import bounds
 from proxy.shm.batch_scan import iter_batches
-from proxy.shm.destination_table import DestinationTable
+from proxy.shm.destination_table import DestinationHealthTable
 from proxy.versions.hlc import HybridClock
 
 # Kinds of state records.
 # per site and gateway: one byte (0 = up), then the reason why it is down
-HEALTH_RECORD: Final = b"found"
+RECORD_KIND_GATEWAY_HEALTH: Final = b"found"
 # per gateway: whether the operator enabled it, and the earlier setting
-ADMIN_STATE_RECORD: Final = b"wanted"
-NODE_SITE_RECORD: Final = b"site"  # per node: the name of its site
+RECORD_KIND_ADMIN_STATE: Final = b"wanted"
+RECORD_KIND_NODE_SITE: Final = b"site"  # per node: the name of its site
 
 MAX_COMMIT_ATTEMPTS: Final = 64
-SCAN_BATCH_SIZE: Final = 500
+RECORDS_PER_TABLE_SCAN: Final = 500
 MIN_TOMBSTONE_AGE_S: Final = 600  # minimum age of a tombstone before it is considered for removal
 NEVER_EXPIRES: Final = 0xFFFF_FFFF_FFFF_FFFF
-CODEC: Final = merge.WholeRecordCodec()
+GATEWAY_STATE_CODEC: Final = merge.LastWriterWinsCodec()
 
 
 class GatewayStateRecord(NamedTuple):
     """The latest value of one replicated gateway state record."""
 
-    subject: tuple[bytes, ...]
+    gateway_or_node_key: tuple[bytes, ...]
     payload: bytes
     writer_node: int  # the node that wrote it
     version: int
@@ -49,7 +49,9 @@ class GatewayStateRecord(NamedTuple):
 class GatewayStateStore:
     """One process's access to the shared, replicated table of gateway state."""
 
-    def __init__(self, table: DestinationTable, node: int, version_clock: HybridClock) -> None:
+    def __init__(
+        self, table: DestinationHealthTable, node: int, version_clock: HybridClock
+    ) -> None:
         self.table = table
         self.node = node
         self.version_clock = version_clock
@@ -61,13 +63,13 @@ class GatewayStateStore:
         Return False if the record already had this value. If `TableFull` is raised, nothing has
         changed.
         """
-        return self._write(
+        return self._write_record(
             state_record_key(kind, subject), payload[: bounds.MAX_GATEWAY_DOWN_REASON_BYTES], now_ms
         )
 
     def remove_state(self, kind: bytes, subject: bytes, now_ms: int) -> bool:
         """Replace a state record with a tombstone; return False if there was no record."""
-        return self._write(state_record_key(kind, subject), None, now_ms)
+        return self._write_record(state_record_key(kind, subject), None, now_ms)
 
     def get(self, kind: bytes, subject: bytes) -> GatewayStateRecord | None:
         """Return a piece of replicated gateway state, or None if it is not stored.
@@ -81,24 +83,26 @@ class GatewayStateStore:
 
     def records_of_kind(self, kind: bytes) -> Iterator[GatewayStateRecord]:
         """Yield all replicated gateway state records of one type, such as gateway health."""
-        for records in iter_batches(self.table.scan, SCAN_BATCH_SIZE):
+        for records in iter_batches(self.table.scan, RECORDS_PER_TABLE_SCAN):
             for key, body in records:
                 found = decode_state_record(key, body) if key.startswith(kind + b"\0") else None
                 if found is not None:
                     yield found
 
-    def _write(self, key: bytes, payload: bytes | None, now_ms: int) -> bool:
+    def _write_record(self, key: bytes, payload: bytes | None, now_ms: int) -> bool:
         for _ in range(MAX_COMMIT_ATTEMPTS):
             body, commit_stamp = self.table.read_with_commit_stamp(key)
             known = (
                 merge.extract_record_payload(body)
-                if body is not None and CODEC.is_valid_body(body)
+                if body is not None and GATEWAY_STATE_CODEC.is_valid_body(body)
                 else None
             )
             if known == payload:
                 return False
             floor = (
-                CODEC.highest_version(body) if body is not None and CODEC.is_valid_body(body) else 0
+                GATEWAY_STATE_CODEC.highest_version(body)
+                if body is not None and GATEWAY_STATE_CODEC.is_valid_body(body)
+                else 0
             )
             version = self.version_clock.next_version(now_ms, floor)
             if payload is None:
@@ -119,7 +123,9 @@ def state_record_key(kind: bytes, subject: bytes) -> bytes:
 
 def decode_state_record(key: bytes, body: bytes) -> GatewayStateRecord | None:
     """Decode a gateway state record; return None for a tombstone or a malformed body."""
-    payload = merge.extract_record_payload(body) if CODEC.is_valid_body(body) else None
+    payload = (
+        merge.extract_record_payload(body) if GATEWAY_STATE_CODEC.is_valid_body(body) else None
+    )
     if payload is None:
         return None
     version, origin, _, _, _ = merge.RECORD_HEADER_STRUCT.unpack_from(body)
@@ -127,7 +133,7 @@ def decode_state_record(key: bytes, body: bytes) -> GatewayStateRecord | None:
 
 
 def commit_state_record(
-    table: DestinationTable, key: bytes, commit_stamp: int, body: bytes | None
+    table: DestinationHealthTable, key: bytes, commit_stamp: int, body: bytes | None
 ) -> bool:
     """Replace a gateway state record with `body`, or delete it if `body` is None.
 
@@ -138,19 +144,20 @@ def commit_state_record(
         return table.commit(key, commit_stamp, None, 0, 0)
     if merge.extract_record_payload(body) is not None:
         return table.commit(key, commit_stamp, body, NEVER_EXPIRES, 1)
-    due = (CODEC.highest_version(body) >> 16) // 1_000 + MIN_TOMBSTONE_AGE_S
+    due = (GATEWAY_STATE_CODEC.highest_version(body) >> 16) // 1_000 + MIN_TOMBSTONE_AGE_S
     return table.commit(key, commit_stamp, body, due, 0)
 
 
-def sweep_tombstones(table: DestinationTable, now_s: int, cutoff_version: int) -> int:
+def sweep_tombstones(table: DestinationHealthTable, now_s: int, cutoff_version: int) -> int:
     """Delete the tombstones with versions below `cutoff_version` and return their number."""
     dropped = 0
-    for keys in iter_batches(partial(table.scan_expired, now_s), SCAN_BATCH_SIZE):
+    for keys in iter_batches(partial(table.scan_expired, now_s), RECORDS_PER_TABLE_SCAN):
         for key in keys:
             body, commit_stamp = table.read_with_commit_stamp(key)
             if (
                 body is not None
-                and CODEC.remove_expired_parts(body, 0, now_s, 0, cutoff_version) is None
+                and GATEWAY_STATE_CODEC.remove_expired_parts(body, 0, now_s, 0, cutoff_version)
+                is None
             ):
                 dropped += commit_state_record(table, key, commit_stamp, None)
     return dropped

@@ -5,12 +5,12 @@ from proxy.cluster.fingerprints cimport FingerprintTable
 from proxy.shm.hash_functions cimport fnv1a, mix64
 from proxy.shm.packed cimport get_u64, put_u64
 
-cdef unsigned int _BUCKET_MASK
-cdef int _CHANGED, _SAME_STATIC_PART
+cdef unsigned int _BUCKET_INDEX_MASK
+cdef int _RECORD_CHANGED, _ONLY_DELTA_FIELDS_CHANGED
 cdef unsigned long long _U64_MASK
 
 cpdef unsigned long long hash_bytes(bytes data, unsigned long long seed) except? 0
-cpdef unsigned long long part_fingerprint(
+cpdef unsigned long long record_part_fingerprint(
     unsigned long long identity, unsigned long long version, unsigned long long origin
 ) noexcept
 cpdef int digest_bucket_index(unsigned int table, bytes key) except -1
@@ -23,7 +23,7 @@ cpdef unsigned long long _record_checksum(
 cdef class AntiEntropyDigests:
     cdef bytearray _bucket_checksums
     cdef readonly unsigned long long root_digest
-    cdef FingerprintTable _live_fingerprints
+    cdef FingerprintTable _live_record_fingerprints
     cdef dict _tombstone_fingerprints
 
     cpdef int update_record(
@@ -37,9 +37,10 @@ cdef class AntiEntropyDigests:
     @cython.locals(old_live="unsigned long long", stamps=FingerprintTable,
                    old_dead="unsigned long long",
                    change="unsigned long long", offset=Py_ssize_t, p="unsigned char *", found=int)
-    cpdef int update_by_hash(self, unsigned long long key_hash, unsigned long long live_hash,
-        unsigned long long tombstone_hash,
-                  unsigned long long static_hash) except -1
+    cpdef int update_record_by_key_hash(
+        self, unsigned long long key_hash, unsigned long long live_hash,
+        unsigned long long tombstone_hash, unsigned long long static_hash,
+    ) except -1
     @cython.locals(name="unsigned long long")
     cpdef bint is_record_unchanged(self, unsigned int table, bytes key,
         unsigned long long live_hash,

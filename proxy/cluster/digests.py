@@ -37,20 +37,21 @@ from collections.abc import Mapping, Sequence
 import cython
 
 from proxy.cluster.fingerprints import FingerprintTable
-from proxy.cluster.frames import Record
+from proxy.cluster.frames import ReplicatedRecord
 from proxy.shm.hash_functions import fnv1a, mix64
 from proxy.versions.record_codec import RecordCodec
 
 if not cython.compiled:
     from proxy.shm.little_endian import get_u64, put_u64
 
-BUCKET_COUNT = 4096
-ALL_CHECKSUMS_BYTES = 8 * BUCKET_COUNT
-CHANGED = 1  # result of `AntiEntropyDigests.update_record`: the record has changed
-SAME_STATIC_PART = 2  # it has changed, but its static part is the same as when it was last sent
-_CHANGED = CHANGED
-_SAME_STATIC_PART = SAME_STATIC_PART
-_BUCKET_MASK = BUCKET_COUNT - 1
+CHECKSUM_BUCKET_COUNT = 4096
+BUCKET_CHECKSUM_ARRAY_BYTES = 8 * CHECKSUM_BUCKET_COUNT
+RECORD_CHANGED = 1  # result of `AntiEntropyDigests.update_record`: the record has changed
+# it has changed, but its static part is the same as when it was last sent
+ONLY_DELTA_FIELDS_CHANGED = 2
+_RECORD_CHANGED = RECORD_CHANGED
+_ONLY_DELTA_FIELDS_CHANGED = ONLY_DELTA_FIELDS_CHANGED
+_BUCKET_INDEX_MASK = CHECKSUM_BUCKET_COUNT - 1
 _U64_MASK = 0xFFFFFFFFFFFFFFFF  # a literal this large would be compiled to a Python int
 
 
@@ -62,7 +63,7 @@ def hash_bytes(data: bytes, seed: int) -> int:
     return mix64(fnv1a(data, mix64(seed)))
 
 
-def part_fingerprint(identity: int, version: int, origin: int) -> int:
+def record_part_fingerprint(identity: int, version: int, origin: int) -> int:
     """Return a 64-bit hash of one part of a replicated record, such as one binding of an AoR.
 
     The hash changes whenever the part gets a new version, so nodes can use it to compare their
@@ -73,7 +74,7 @@ def part_fingerprint(identity: int, version: int, origin: int) -> int:
 
 def digest_bucket_index(table: int, key: bytes) -> int:
     """Return the index of the checksum bucket that covers the record with this table and key."""
-    return hash_bytes(key, table) & _BUCKET_MASK
+    return hash_bytes(key, table) & _BUCKET_INDEX_MASK
 
 
 def _record_checksum(key_hash: int, live_hash: int, tombstone_hash: int) -> int:
@@ -91,9 +92,9 @@ class AntiEntropyDigests:
     """
 
     def __init__(self) -> None:
-        self._bucket_checksums = bytearray(ALL_CHECKSUMS_BYTES)  # little-endian
+        self._bucket_checksums = bytearray(BUCKET_CHECKSUM_ARRAY_BYTES)  # little-endian
         self.root_digest = 0
-        self._live_fingerprints = FingerprintTable()
+        self._live_record_fingerprints = FingerprintTable()
         self._tombstone_fingerprints: dict[int, int] = {}  # only of records with tombstones
 
     def update_record(
@@ -105,24 +106,26 @@ class AntiEntropyDigests:
         are 0 if the record no longer exists. `static_hash` covers the fields that rarely change.
         Pass a nonzero value for it only if this state of the record is sent to every peer.
 
-        Return 0 if nothing changed, `SAME_STATIC_PART` if the record changed but `static_hash` did
-        not, and `CHANGED` otherwise.
+        Return 0 if nothing changed, `ONLY_DELTA_FIELDS_CHANGED` if the record changed but
+        `static_hash` did not, and `RECORD_CHANGED` otherwise.
         """
-        return self.update_by_hash(hash_bytes(key, table), live_hash, tombstone_hash, static_hash)
+        return self.update_record_by_key_hash(
+            hash_bytes(key, table), live_hash, tombstone_hash, static_hash
+        )
 
     def prefetch(self, key_hash: int) -> int:
         """Prefetch the stored content hash of the record with this key hash into the CPU cache."""
-        self._live_fingerprints.prefetch(key_hash)
+        self._live_record_fingerprints.prefetch(key_hash)
         return 0
 
-    def prefetch_records(self, records: Sequence[Record]) -> int:
+    def prefetch_records(self, records: Sequence[ReplicatedRecord]) -> int:
         """Prefetch the stored content hashes of records into the CPU cache before an update."""
         for record in records:
             table, key, _ = record
-            self._live_fingerprints.prefetch(hash_bytes(key, table))
+            self._live_record_fingerprints.prefetch(hash_bytes(key, table))
         return 0
 
-    def update_by_hash(
+    def update_record_by_key_hash(
         self, key_hash: int, live_hash: int, tombstone_hash: int, static_hash: int
     ) -> int:
         """Store the hashes of a replicated record's content and update the checksum of its bucket.
@@ -130,7 +133,7 @@ class AntiEntropyDigests:
         The record is identified by the hash of its key. The other arguments and the result are
         those of `AntiEntropyDigests.update_record`.
         """
-        stamps = self._live_fingerprints
+        stamps = self._live_record_fingerprints
         offset = stamps.find_entry_offset(key_hash)
         old_live = stamps.fingerprint_at_offset(offset)
         old_dead = (
@@ -139,9 +142,9 @@ class AntiEntropyDigests:
         if old_live == live_hash and old_dead == tombstone_hash:
             return 0
         found = (
-            _SAME_STATIC_PART
+            _ONLY_DELTA_FIELDS_CHANGED
             if static_hash and stamps.static_hash_at_offset(offset) == static_hash
-            else _CHANGED
+            else _RECORD_CHANGED
         )
         stamps.write_entry(offset, key_hash, live_hash, static_hash)
         if tombstone_hash:
@@ -152,7 +155,7 @@ class AntiEntropyDigests:
             _record_checksum(key_hash, live_hash, tombstone_hash)
             - _record_checksum(key_hash, old_live, old_dead)
         ) & _U64_MASK
-        offset = 8 * (key_hash & _BUCKET_MASK)
+        offset = 8 * (key_hash & _BUCKET_INDEX_MASK)
         p = self._bucket_checksums
         put_u64(p, offset, (get_u64(p, offset) + change) & _U64_MASK)
         self.root_digest = (self.root_digest + change) & _U64_MASK
@@ -168,11 +171,13 @@ class AntiEntropyDigests:
         """
         name = hash_bytes(key, table)
         return (
-            self._live_fingerprints.get_fingerprint(name) == live_hash
+            self._live_record_fingerprints.get_fingerprint(name) == live_hash
             and self._tombstone_fingerprints.get(name, 0) == tombstone_hash
         )
 
-    def update_records(self, codecs: Mapping[int, RecordCodec], records: Sequence[Record]) -> None:
+    def update_records(
+        self, codecs: Mapping[int, RecordCodec], records: Sequence[ReplicatedRecord]
+    ) -> None:
         """Add records to the checksums that this node compares with its peers.
 
         The peers are not assumed to have these records, so the next change to one of them is sent
@@ -182,7 +187,7 @@ class AntiEntropyDigests:
             table, key, body = record
             form = codecs[table]
             form.compute_fingerprints(body)
-            self.update_record(table, key, form.live_fingerprint, form.tombstone_fingerprint)
+            self.update_record(table, key, form.live_data_fingerprint, form.tombstone_fingerprint)
 
     @property
     def bucket_checksums(self) -> bytes:
@@ -194,7 +199,7 @@ class AntiEntropyDigests:
     @property
     def live_record_count(self) -> int:
         """The number of replicated records that hold data other than tombstones."""
-        return self._live_fingerprints.count
+        return self._live_record_fingerprints.count
 
     @property
     def tombstone_record_count(self) -> int:
@@ -207,19 +212,19 @@ class AntiEntropyDigests:
 
         Return one byte per bucket of records: 1 if the checksums differ, otherwise 0.
         """
-        if len(peer_checksums) != ALL_CHECKSUMS_BYTES:
+        if len(peer_checksums) != BUCKET_CHECKSUM_ARRAY_BYTES:
             raise ValueError(f"invalid checksum list of {len(peer_checksums)} bytes")
         p = self._bucket_checksums
         q = peer_checksums
-        found = bytearray(BUCKET_COUNT)
+        found = bytearray(CHECKSUM_BUCKET_COUNT)
         to = found
-        for bucket in range(BUCKET_COUNT):
+        for bucket in range(CHECKSUM_BUCKET_COUNT):
             to[bucket] = get_u64(p, 8 * bucket) != get_u64(q, 8 * bucket)
         return bytes(found)
 
     def clear(self) -> None:
         """Discard all record hashes and bucket checksums before a full table rescan."""
-        self._bucket_checksums = bytearray(ALL_CHECKSUMS_BYTES)
+        self._bucket_checksums = bytearray(BUCKET_CHECKSUM_ARRAY_BYTES)
         self.root_digest = 0
-        self._live_fingerprints = FingerprintTable()
+        self._live_record_fingerprints = FingerprintTable()
         self._tombstone_fingerprints.clear()

@@ -12,8 +12,8 @@ import cython
 if not cython.compiled:
     from proxy.shm.little_endian import get_u64, prefetch, put_u64
 
-ENTRY_BYTES = 24
-INITIAL_CAPACITY = 64  # initial number of cells
+FINGERPRINT_ENTRY_BYTES = 24
+INITIAL_ENTRY_CAPACITY = 64  # initial number of cells
 
 
 class FingerprintTable:
@@ -24,8 +24,8 @@ class FingerprintTable:
 
     def __init__(self) -> None:
         self.count = 0
-        self._index_mask = INITIAL_CAPACITY - 1
-        self._entries = bytearray(ENTRY_BYTES * INITIAL_CAPACITY)
+        self._index_mask = INITIAL_ENTRY_CAPACITY - 1
+        self._entries = bytearray(FINGERPRINT_ENTRY_BYTES * INITIAL_ENTRY_CAPACITY)
 
     def get_fingerprint(self, key_hash: int) -> int:
         """Return the fingerprint (content hash) of the record with this key hash; 0 if absent."""
@@ -77,17 +77,18 @@ class FingerprintTable:
         p = self._entries
         key_hash = key_hash if key_hash else 1  # 0 marks a free cell; this affects one hash in 2^64
         index = key_hash & self._index_mask
-        offset = ENTRY_BYTES * index
+        offset = FINGERPRINT_ENTRY_BYTES * index
         while get_u64(p, offset) != 0 and get_u64(p, offset) != key_hash:
             index = (index + 1) & self._index_mask
-            offset = ENTRY_BYTES * index
+            offset = FINGERPRINT_ENTRY_BYTES * index
         return offset
 
     def prefetch(self, key_hash: int) -> int:
         """Prefetch the table entry for a record's key hash into the CPU cache."""
-        offset = ENTRY_BYTES * (key_hash & self._index_mask)
+        offset = FINGERPRINT_ENTRY_BYTES * (key_hash & self._index_mask)
         prefetch(self._entries, offset)
-        prefetch(self._entries, offset + ENTRY_BYTES - 1)  # some cells span two cache lines
+        # some cells span two cache lines
+        prefetch(self._entries, offset + FINGERPRINT_ENTRY_BYTES - 1)
         return 0
 
     def _delete_entry(self, offset: int) -> None:
@@ -95,37 +96,37 @@ class FingerprintTable:
         lookups still find them.
         """
         p = self._entries
-        hole = offset // ENTRY_BYTES
+        hole = offset // FINGERPRINT_ENTRY_BYTES
         index = hole
         while True:
             index = (index + 1) & self._index_mask
-            name = get_u64(p, ENTRY_BYTES * index)
+            name = get_u64(p, FINGERPRINT_ENTRY_BYTES * index)
             if name == 0:
                 break
             # Move an entry into the hole if its home cell is at or before the hole.
             if ((index - name) & self._index_mask) >= ((index - hole) & self._index_mask):
-                _copy_entry(p, ENTRY_BYTES * hole, p, ENTRY_BYTES * index)
+                _copy_entry(p, FINGERPRINT_ENTRY_BYTES * hole, p, FINGERPRINT_ENTRY_BYTES * index)
                 hole = index
-        put_u64(p, ENTRY_BYTES * hole, 0)
-        put_u64(p, ENTRY_BYTES * hole + 8, 0)
-        put_u64(p, ENTRY_BYTES * hole + 16, 0)
+        put_u64(p, FINGERPRINT_ENTRY_BYTES * hole, 0)
+        put_u64(p, FINGERPRINT_ENTRY_BYTES * hole + 8, 0)
+        put_u64(p, FINGERPRINT_ENTRY_BYTES * hole + 16, 0)
 
     def _grow(self) -> None:
         old = self._entries
         size = self._index_mask + 1
         self._index_mask = 2 * size - 1
-        self._entries = bytearray(2 * ENTRY_BYTES * size)
+        self._entries = bytearray(2 * FINGERPRINT_ENTRY_BYTES * size)
         p = old
         q = self._entries
         for number in range(size):
-            name = get_u64(p, ENTRY_BYTES * number)
+            name = get_u64(p, FINGERPRINT_ENTRY_BYTES * number)
             if name:
-                _copy_entry(q, self.find_entry_offset(name), p, ENTRY_BYTES * number)
+                _copy_entry(q, self.find_entry_offset(name), p, FINGERPRINT_ENTRY_BYTES * number)
 
 
 def _copy_entry(
     target: bytearray, target_offset: int, source: bytearray, source_offset: int
 ) -> None:
     """Copy one hash table entry from the buffer `source` to the buffer `target`."""
-    for word in range(0, ENTRY_BYTES, 8):
+    for word in range(0, FINGERPRINT_ENTRY_BYTES, 8):
         put_u64(target, target_offset + word, get_u64(source, source_offset + word))

@@ -49,26 +49,26 @@ from zlib import crc32
 
 import cython
 
-from proxy.errors import BadFrame
+from proxy.errors import BadClusterFrame
 from proxy.limits import bounds
 from proxy.sip.bytes_builder import BytesBuilder
 
 if not cython.compiled:
     from proxy.shm.little_endian import get_u32, put_u16, put_u32
 
-MAGIC = 0x5053  # "SP"
+FRAME_MAGIC = 0x5053  # "SP"
 PROTOCOL_VERSION = 1
-HEADER_BYTES = 44
+FRAME_HEADER_BYTES = 44
 RECORD_HEADER_BYTES = 12
 _EMPTY_RECORD_HEADER = bytes(RECORD_HEADER_BYTES)
-Record = tuple[int, bytes, bytes]  # table, key, body
+ReplicatedRecord = tuple[int, bytes, bytes]  # table, key, body
 # the last two fields are the CRC-32 of the body and of the header
 FRAME_HEADER_STRUCT = Struct("<HBBHHHHBBHIQQII")
 
 # Cython compiles these to C constants.
-MAX_FRAME_RECORDS = bounds.MAX_FRAME_RECORDS
-MAX_KEY_BYTES = bounds.MAX_REPLICATED_KEY_BYTES
-MAX_BODY_BYTES = bounds.MAX_REPLICATED_RECORD_BYTES
+MAX_RECORDS_PER_CLUSTER_FRAME = bounds.MAX_RECORDS_PER_CLUSTER_FRAME
+MAX_RECORD_KEY_BYTES = bounds.MAX_REPLICATED_KEY_BYTES
+MAX_RECORD_BODY_BYTES = bounds.MAX_REPLICATED_RECORD_BYTES
 
 
 class Frame:
@@ -76,85 +76,92 @@ class Frame:
 
     __slots__ = (
         "body",
-        "cluster",
-        "destination",
-        "epoch",
+        "cluster_id",
+        "destination_node_id",
         "kind",
         "relay_hop_count",
-        "sender",
+        "sender_node_id",
+        "sender_start_epoch",
         "sequence",
     )
 
     def __init__(
         self,
         kind: int,
-        cluster: int,
-        sender: int,
-        destination: int,
-        epoch: int,
+        cluster_id: int,
+        sender_node_id: int,
+        destination_node_id: int,
+        sender_start_epoch: int,
         sequence: int,
         body: bytes = b"",
         relay_hop_count: int = 0,
     ) -> None:
         self.kind = kind
-        self.cluster = cluster
-        self.sender = sender
-        self.destination = destination
-        self.epoch = epoch
+        self.cluster_id = cluster_id
+        self.sender_node_id = sender_node_id
+        self.destination_node_id = destination_node_id
+        self.sender_start_epoch = sender_start_epoch
         self.sequence = sequence
         self.body = body
         self.relay_hop_count = relay_hop_count
 
     def __repr__(self) -> str:
-        route = f"{self.sender}>{self.destination}"
-        return f"<Frame {self.kind} {route} {self.epoch}.{self.sequence} {len(self.body)} bytes>"
+        route = f"{self.sender_node_id}>{self.destination_node_id}"
+        return (
+            f"<Frame {self.kind} {route} {self.sender_start_epoch}.{self.sequence} "
+            f"{len(self.body)} bytes>"
+        )
 
 
 def encode(frame: Frame, body_crc: int = -1) -> bytes:
     """Serialize a cluster frame. Pass `body_crc` if the body's CRC-32 is already known."""
     head = FRAME_HEADER_STRUCT.pack(
-        MAGIC,
+        FRAME_MAGIC,
         PROTOCOL_VERSION,
         frame.kind,
-        HEADER_BYTES,
-        frame.cluster,
-        frame.sender,
-        frame.destination,
+        FRAME_HEADER_BYTES,
+        frame.cluster_id,
+        frame.sender_node_id,
+        frame.destination_node_id,
         frame.relay_hop_count,
         0,
         0,
         len(frame.body),
-        frame.epoch,
+        frame.sender_start_epoch,
         frame.sequence,
         crc32(frame.body) if body_crc < 0 else body_crc,
         0,
-    )[: HEADER_BYTES - 4]
+    )[: FRAME_HEADER_BYTES - 4]
     return b"".join((head, crc32(head).to_bytes(4, "little"), frame.body))
 
 
 def decode(data: bytes) -> Frame:
-    """Parse and validate a cluster frame; raise `BadFrame` if it is malformed."""
+    """Parse and validate a cluster frame; raise `BadClusterFrame` if it is malformed."""
     size = len(data)
-    if not HEADER_BYTES <= size <= bounds.MAX_CLUSTER_FRAME_BYTES:
-        raise BadFrame(f"a frame of {size} bytes")
+    if not FRAME_HEADER_BYTES <= size <= bounds.MAX_CLUSTER_FRAME_BYTES:
+        raise BadClusterFrame(f"a frame of {size} bytes")
     fields = FRAME_HEADER_STRUCT.unpack_from(data)
     magic, version, kind, header, cluster, sender, destination, hops, _, _ = fields[:10]
     length, epoch, sequence, body_sum, head_sum = fields[10:]
-    if magic != MAGIC:
-        raise BadFrame("not a frame of this protocol")
-    if version < PROTOCOL_VERSION or not HEADER_BYTES <= header <= size or header + length != size:
-        raise BadFrame(f"a frame of version {version}, {header} and {length} bytes")
-    if crc32(data[: HEADER_BYTES - 4]) != head_sum:
-        raise BadFrame("the checksum of a frame's header is wrong")
+    if magic != FRAME_MAGIC:
+        raise BadClusterFrame("not a frame of this protocol")
+    if (
+        version < PROTOCOL_VERSION
+        or not FRAME_HEADER_BYTES <= header <= size
+        or header + length != size
+    ):
+        raise BadClusterFrame(f"a frame of version {version}, {header} and {length} bytes")
+    if crc32(data[: FRAME_HEADER_BYTES - 4]) != head_sum:
+        raise BadClusterFrame("the checksum of a frame's header is wrong")
     body = data[header:]
     if crc32(body) != body_sum:
-        raise BadFrame("the checksum of a frame's body is wrong")
+        raise BadClusterFrame("the checksum of a frame's body is wrong")
     if sender == 0 or epoch == 0:
-        raise BadFrame("a frame without a sender")
+        raise BadClusterFrame("a frame without a sender")
     return Frame(kind, cluster, sender, destination, epoch, sequence, body, hops)
 
 
-def encode_records(body_prefix: bytes, records: list[Record]) -> bytes:
+def encode_records(body_prefix: bytes, records: list[ReplicatedRecord]) -> bytes:
     """Encode replicated records, each given as (table, key, body), into a cluster frame body that
     starts with `body_prefix`.
     """
@@ -180,27 +187,29 @@ def append_frame_record(buffer: BytesBuilder, table: int, key: bytes, body: byte
     return 0
 
 
-def decode_records(data: bytes, offset: int) -> list[Record]:
-    """Parse the records of a frame body from `offset`; raise `BadFrame` on a bad length."""
+def decode_records(data: bytes, offset: int) -> list[ReplicatedRecord]:
+    """Parse the records of a frame body from `offset`; raise `BadClusterFrame` on a bad length."""
     p = data
     size = len(data)
     if offset + 4 > size:
-        raise BadFrame("a records frame is truncated before its record count")
+        raise BadClusterFrame("a records frame is truncated before its record count")
     count = get_u32(p, offset)
     offset += 4
-    if count > MAX_FRAME_RECORDS:
-        raise BadFrame(f"a frame of {count} records")
-    found: list[Record] = []
+    if count > MAX_RECORDS_PER_CLUSTER_FRAME:
+        raise BadClusterFrame(f"a frame of {count} records")
+    found: list[ReplicatedRecord] = []
     for _ in range(count):
         if offset + RECORD_HEADER_BYTES > size:
-            raise BadFrame("a record starts beyond the end of its frame")
+            raise BadClusterFrame("a record starts beyond the end of its frame")
         length = get_u32(p, offset)
         key_size = p[offset + 6] | p[offset + 7] << 8
         body_size = get_u32(p, offset + 8)
-        if key_size > MAX_KEY_BYTES or body_size > MAX_BODY_BYTES:
-            raise BadFrame(f"a record with a key of {key_size} and a body of {body_size} bytes")
+        if key_size > MAX_RECORD_KEY_BYTES or body_size > MAX_RECORD_BODY_BYTES:
+            raise BadClusterFrame(
+                f"a record with a key of {key_size} and a body of {body_size} bytes"
+            )
         if RECORD_HEADER_BYTES + key_size + body_size > length or length > size - offset:
-            raise BadFrame(f"a record of {length} bytes that does not fit")
+            raise BadClusterFrame(f"a record of {length} bytes that does not fit")
         key_at = offset + RECORD_HEADER_BYTES
         body_at = key_at + key_size
         found.append((p[offset + 4], data[key_at:body_at], data[body_at : body_at + body_size]))

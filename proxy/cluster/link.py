@@ -16,9 +16,10 @@ from enum import IntEnum
 from proxy.cluster.settings import ClusterTimers
 
 NOT_WAITING_FOR_ACK = -1
-REJECT_LOG_INTERVAL_MS = 60_000  # minimum interval between log messages about one rejected peer
+# minimum interval between log messages about one rejected peer
+REJECTED_PEER_LOG_INTERVAL_MS = 60_000
 # consecutive unanswered requests (a few seconds) that make a peer unresponsive
-MAX_UNANSWERED_REQUESTS = 8
+MAX_UNANSWERED_PEER_REQUESTS = 8
 
 
 class LinkState(IntEnum):
@@ -33,23 +34,29 @@ class LinkState(IntEnum):
 class LinkEvent(IntEnum):
     """Events that change the state of receiving a peer's replicated changes (`LinkState`)."""
 
-    UP = 0  # the peer became reachable
-    LOST = 1  # the peer became unreachable
+    PEER_REACHABLE = 0  # the peer became reachable
+    PEER_UNREACHABLE = 1  # the peer became unreachable
     PEER_RESTARTED = 2  # the peer has restarted and has a new epoch
-    RESUMED = 3  # the peer resumes from our position
-    RESUME_FAILED = 4  # it cannot resume: new changes follow, older ones need a snapshot
+    REPLICATION_RESUMED = 3  # the peer resumes from our position
+    REPLICATION_NOT_RESUMED = 4  # it cannot resume: new changes follow, older ones need a snapshot
     CHANGES_MISSED = 5  # the peer skipped changes, or one could not be applied here
     SNAPSHOT_COMPLETED = 6  # a complete snapshot arrived and no change was missed meanwhile
 
 
-_D, _G, _C, _F = LinkState
+_DOWN, _GREETING, _CATCHING_UP, _FOLLOWING = LinkState
+# The next state for each state and event. The columns are in the order of `LinkEvent`.
 # fmt: off
-#                 UP  LOST REBORN RESUMED FRESH MISSED COMPARED
 LINK_TRANSITIONS = {
-    _D:          (_G, _D,  _D,    _D,     _D,   _D,    _D),
-    _G:          (_G, _D,  _G,    _F,     _C,   _G,    _G),
-    _C:          (_C, _D,  _G,    _C,     _C,   _C,    _F),
-    _F:          (_F, _D,  _G,    _F,     _C,   _C,    _F),
+    #              reachable     lost   restarted  resumed       not resumed
+    #              changes missed  snapshot completed
+    _DOWN:        (_GREETING,    _DOWN, _DOWN,     _DOWN,        _DOWN,
+                   _DOWN,          _DOWN),
+    _GREETING:    (_GREETING,    _DOWN, _GREETING, _FOLLOWING,   _CATCHING_UP,
+                   _GREETING,      _GREETING),
+    _CATCHING_UP: (_CATCHING_UP, _DOWN, _GREETING, _CATCHING_UP, _CATCHING_UP,
+                   _CATCHING_UP,   _FOLLOWING),
+    _FOLLOWING:   (_FOLLOWING,   _DOWN, _GREETING, _FOLLOWING,   _CATCHING_UP,
+                   _CATCHING_UP,   _FOLLOWING),
 }
 # fmt: on
 
@@ -61,23 +68,29 @@ class LinkReceiver:
 
     def __init__(self) -> None:
         self.state = LinkState.DOWN
-        self.peer_epoch = 0  # the peer's latest known epoch
-        self.position = 0
-        self.can_resume = False  # True if resuming from `position` would miss nothing
-        self.hello_id = 0  # ID of the last HELLO sent
+        self.peer_start_epoch = 0  # the peer's latest known epoch
+        self.applied_change_position = 0
+        # True if resuming from `applied_change_position` would miss nothing
+        self.can_resume_replication = False
+        self.last_hello_id = 0  # ID of the last HELLO sent
         self.hello_retry_at = 0  # when to resend HELLO; 0 means that a new one is due
-        self.resync_at = 0
+        self.next_resync_at = 0
         self.has_missed_changes = False  # a change was missed since the last snapshot request
-        self.rejected_future_version = 0  # version that was too far ahead of the local clock, or 0
+        # version that was too far ahead of the local clock, or 0
+        self.rejected_future_record_version = 0
 
     def handle_event(self, event: LinkEvent) -> LinkState:
         """Update the state of replication from the peer for an event, and return the new state."""
         self.state = LINK_TRANSITIONS[self.state][event]
         self.has_missed_changes |= event == LinkEvent.CHANGES_MISSED
         if self.state == LinkState.FOLLOWING:
-            self.can_resume = True
-        elif event in (LinkEvent.PEER_RESTARTED, LinkEvent.RESUME_FAILED, LinkEvent.CHANGES_MISSED):
-            self.can_resume = False
+            self.can_resume_replication = True
+        elif event in (
+            LinkEvent.PEER_RESTARTED,
+            LinkEvent.REPLICATION_NOT_RESUMED,
+            LinkEvent.CHANGES_MISSED,
+        ):
+            self.can_resume_replication = False
         return self.state
 
     @property
@@ -85,17 +98,17 @@ class LinkReceiver:
         """True if the replication handshake with the peer is done, so its changes are accepted."""
         return self.state >= LinkState.CATCHING_UP
 
-    def classify_batch(self, start_position: int, end_position: int) -> int:
+    def check_batch_order(self, start_position: int, end_position: int) -> int:
         """Check whether a batch of replicated changes from the peer is the next one expected, a
         duplicate, or follows a gap.
 
-        The batch covers the positions above `start_position`, up to and including `end_position`.
-        Return 1 if it is the next one to apply, 0 if it is a duplicate, or -1 if earlier changes
-        are missing.
+        The batch covers the positions above `first_backlog_position`, up to and including
+        `end_position`. Return 1 if it is the next one to apply, 0 if it is a duplicate, or -1 if
+        earlier changes are missing.
         """
-        if start_position > self.position or start_position > end_position:
+        if start_position > self.applied_change_position or start_position > end_position:
             return -1
-        return 1 if end_position > self.position else 0
+        return 1 if end_position > self.applied_change_position else 0
 
 
 class LinkSender:
@@ -106,56 +119,57 @@ class LinkSender:
     def __init__(self, timers: ClusterTimers, max_frames_in_flight: int) -> None:
         self.timers = timers
         self.max_frames_in_flight = max_frames_in_flight
-        self.is_started = False
-        self.sent_position = 0
-        self.acked_position = 0
+        self.is_sending_changes = False
+        self.sent_backlog_position = 0
+        self.acked_backlog_position = 0
         self.is_peer_synced = False  # the peer has confirmed that it lacks no older changes
         self.last_progress_at = 0
         self.ack_wait_started_at = NOT_WAITING_FOR_ACK  # not reset by retransmissions
         self.last_retransmit_at = 0
-        self.retransmit_timeout_ms = timers.retransmit_ms
-        self._in_flight_end_positions: deque[int] = deque()  # end positions of the frames in flight
+        self.retransmit_timeout_ms = timers.retransmit_timeout_ms
+        # end positions of the frames in flight
+        self._unacked_batch_end_positions: deque[int] = deque()
 
     def start_sending(self, position: int, now: int) -> None:
         """Start sending this node's record changes to the peer from a backlog position."""
-        self.is_started = True
-        self.sent_position = self.acked_position = position
+        self.is_sending_changes = True
+        self.sent_backlog_position = self.acked_backlog_position = position
         self.is_peer_synced = False
         self.ack_wait_started_at = NOT_WAITING_FOR_ACK
         self.last_progress_at = now
-        self.retransmit_timeout_ms = self.timers.retransmit_ms
-        self._in_flight_end_positions.clear()
+        self.retransmit_timeout_ms = self.timers.retransmit_timeout_ms
+        self._unacked_batch_end_positions.clear()
 
     def stop_sending(self) -> None:
         """Stop sending changes, for example because the peer is unreachable."""
-        self.is_started = False
+        self.is_sending_changes = False
         self.is_peer_synced = False
         self.ack_wait_started_at = NOT_WAITING_FOR_ACK
-        self._in_flight_end_positions.clear()
+        self._unacked_batch_end_positions.clear()
 
     def may_send(self, backlog_head: int) -> bool:
         """Return True if there are record changes to send to the peer and the limit on
         unacknowledged frames allows another frame.
         """
         return (
-            self.is_started
-            and self.sent_position < backlog_head
-            and len(self._in_flight_end_positions) < self.max_frames_in_flight
+            self.is_sending_changes
+            and self.sent_backlog_position < backlog_head
+            and len(self._unacked_batch_end_positions) < self.max_frames_in_flight
         )
 
     @property
     def frames_in_flight(self) -> int:
         """The number of replication frames sent to the peer that it has not acknowledged yet."""
-        return len(self._in_flight_end_positions)
+        return len(self._unacked_batch_end_positions)
 
     def on_frame_sent(self, end_position: int, now: int) -> None:
         """Record that the changes up to backlog position `end_position` were sent to the peer."""
-        if not self._in_flight_end_positions:
+        if not self._unacked_batch_end_positions:
             self.last_progress_at = now
         if self.ack_wait_started_at == NOT_WAITING_FOR_ACK:
             self.ack_wait_started_at = now
-        self._in_flight_end_positions.append(end_position)
-        self.sent_position = end_position
+        self._unacked_batch_end_positions.append(end_position)
+        self.sent_backlog_position = end_position
 
     def on_ack(self, position: int, send_window: int, is_peer_synced: bool, now: int) -> None:
         """Handle a peer's acknowledgement of all replicated changes up to `position`.
@@ -165,17 +179,19 @@ class LinkSender:
         """
         self.max_frames_in_flight = send_window
         # otherwise the peer does not yet know that changes were skipped
-        if position >= self.acked_position:
+        if position >= self.acked_backlog_position:
             self.is_peer_synced = is_peer_synced
-        if position <= self.acked_position:
+        if position <= self.acked_backlog_position:
             return
-        self.acked_position = position
-        self.sent_position = max(self.sent_position, position)
+        self.acked_backlog_position = position
+        self.sent_backlog_position = max(self.sent_backlog_position, position)
         self.last_progress_at = now
-        self.retransmit_timeout_ms = self.timers.retransmit_ms
-        while self._in_flight_end_positions and self._in_flight_end_positions[0] <= position:
-            self._in_flight_end_positions.popleft()
-        self.ack_wait_started_at = now if self._in_flight_end_positions else NOT_WAITING_FOR_ACK
+        self.retransmit_timeout_ms = self.timers.retransmit_timeout_ms
+        while (
+            self._unacked_batch_end_positions and self._unacked_batch_end_positions[0] <= position
+        ):
+            self._unacked_batch_end_positions.popleft()
+        self.ack_wait_started_at = now if self._unacked_batch_end_positions else NOT_WAITING_FOR_ACK
 
     def ack_wait_ms(self, now: int) -> int:
         """Return how many ms the peer's acknowledgement has been pending; 0 if none is."""
@@ -191,27 +207,27 @@ class LinkSender:
         Return False and do nothing if the same retransmission was started very recently.
         """
         if (
-            self._in_flight_end_positions
-            and position == self.acked_position
-            and now - self.last_retransmit_at < self.timers.retransmit_ms // 4
+            self._unacked_batch_end_positions
+            and position == self.acked_backlog_position
+            and now - self.last_retransmit_at < self.timers.retransmit_timeout_ms // 4
         ):
             return False
-        if position >= self.sent_position:
+        if position >= self.sent_backlog_position:
             self.ack_wait_started_at = NOT_WAITING_FOR_ACK
-        self.sent_position = self.acked_position = position
+        self.sent_backlog_position = self.acked_backlog_position = position
         self.last_retransmit_at = self.last_progress_at = now
-        self._in_flight_end_positions.clear()
+        self._unacked_batch_end_positions.clear()
         return True
 
     def check_retransmit_timeout(self, now: int) -> bool:
         """Return True if the retransmission timeout has expired, and then double the timeout."""
         if (
-            not self._in_flight_end_positions
+            not self._unacked_batch_end_positions
             or now - self.last_progress_at < self.retransmit_timeout_ms
         ):
             return False
         self.retransmit_timeout_ms = min(
-            2 * self.retransmit_timeout_ms, self.timers.max_retransmit_ms
+            2 * self.retransmit_timeout_ms, self.timers.max_retransmit_timeout_ms
         )
         return True
 
@@ -219,30 +235,30 @@ class LinkSender:
 class PeerLink:
     """Replication state for one peer, in both directions."""
 
-    def __init__(self, peer: int, timers: ClusterTimers, window: int) -> None:
-        self.peer = peer
+    def __init__(self, peer_node_id: int, timers: ClusterTimers, window: int) -> None:
+        self.peer_node_id = peer_node_id
         self.receiver = LinkReceiver()
         self.sender = LinkSender(timers, window)
-        self.next_hop = 0
+        self.next_hop_node_id = 0
         self.hello_wait_started_at = 0  # start of the wait for the peer's HELLO
         self.is_ack_pending = False
-        self.has_missing_changes = False  # the pending ACK requests a retransmission
+        self.needs_retransmission = False  # the pending ACK requests a retransmission
         # when the rejection of its HELLO was last logged
-        self.reject_logged_at = -REJECT_LOG_INTERVAL_MS
+        self.hello_rejection_logged_at = -REJECTED_PEER_LOG_INTERVAL_MS
         # supports dialog IDs in OpenSIPS' format; version 0.1.0 does not
-        self.supports_opensips_dids = True
+        self.supports_opensips_dialog_ids = True
         # takes part in gateway quotas; None until its HELLO arrives
-        self.supports_quotas: bool | None = None
+        self.supports_gateway_quotas: bool | None = None
         # optional tables that it supports and older versions may not
-        self.optional_tables: tuple[int, ...] | None = None
-        self.stall_reason = ""  # a sentence that explains why replication is stalled
-        self.digests_matched_at = -1  # when its digests last matched the local ones
-        self.unanswered_requests = 0  # requests sent since its last frame
+        self.supported_optional_tables: tuple[int, ...] | None = None
+        self.replication_stall_reason = ""  # a sentence that explains why replication is stalled
+        self.checksums_matched_at = -1  # when its digests last matched the local ones
+        self.unanswered_request_count = 0  # requests sent since its last frame
 
     @property
     def is_unresponsive(self) -> bool:
         """True if the peer is reachable but ignores requests; it may have removed this node."""
-        return self.unanswered_requests >= MAX_UNANSWERED_REQUESTS
+        return self.unanswered_request_count >= MAX_UNANSWERED_PEER_REQUESTS
 
     @property
     def is_idle(self) -> bool:
@@ -250,9 +266,10 @@ class PeerLink:
 
         That lasts until a cluster frame arrives or the route to the peer changes.
         """
-        if not self.next_hop:
+        if not self.next_hop_node_id:
             return self.receiver.state == LinkState.DOWN
         is_following = (
-            self.receiver.state == LinkState.FOLLOWING and not self.receiver.rejected_future_version
+            self.receiver.state == LinkState.FOLLOWING
+            and not self.receiver.rejected_future_record_version
         )
         return is_following and self.sender.is_peer_synced and not self.sender.frames_in_flight

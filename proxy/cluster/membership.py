@@ -10,9 +10,10 @@ from dataclasses import dataclass
 
 from proxy.cluster.messages import ClusterHeartbeat
 
-UNREACHABLE = 0
-NEVER_SEEN = -(10**12)
-MAX_PAST_CLOCK_LEAD_MS = 3_600_000  # how far ahead a clock may have been before it was corrected
+NO_NEXT_HOP = 0
+NEVER_SEEN_TIMESTAMP = -(10**12)
+# how far ahead a clock may have been before it was corrected
+MAX_LEAD_BEFORE_CLOCK_FIX_MS = 3_600_000
 DEFAULT_NODE_PRIORITY = 50  # default node priority, as in OpenSIPS' clusterer table
 
 
@@ -20,9 +21,9 @@ DEFAULT_NODE_PRIORITY = 50  # default node priority, as in OpenSIPS' clusterer t
 class Peer:
     """A peer's last heartbeat, with its receive time and clock offset."""
 
-    node: int
-    epoch: int = 0
-    last_seen_at: int = NEVER_SEEN
+    node_id: int
+    start_epoch: int = 0
+    last_seen_at: int = NEVER_SEEN_TIMESTAMP
     last_heartbeat: ClusterHeartbeat | None = None
     clock_offset_ms: int = 0  # its clock minus ours, including the network delay
 
@@ -33,11 +34,15 @@ class Membership:
     """
 
     def __init__(
-        self, node: int, peers: tuple[int, ...], failure_timeout_ms: int, is_rerouting_enabled: bool
+        self,
+        local_node_id: int,
+        peers: tuple[int, ...],
+        failure_timeout_ms: int,
+        allows_relay_via_peers: bool,
     ) -> None:
-        self.node = node
+        self.local_node_id = local_node_id
         self.failure_timeout_ms = failure_timeout_ms
-        self.is_rerouting_enabled = is_rerouting_enabled
+        self.allows_relay_via_peers = allows_relay_via_peers
         self.peers: dict[int, Peer] = {}
         self.set_peers(peers, {})
 
@@ -54,14 +59,14 @@ class Membership:
     ) -> None:
         """Record a heartbeat received directly from a peer."""
         peer = self.peers[node]
-        peer.epoch = epoch
+        peer.start_epoch = epoch
         peer.last_seen_at = now
         peer.last_heartbeat = heartbeat
-        peer.clock_offset_ms = heartbeat.wall_ms - wall
+        peer.clock_offset_ms = heartbeat.wall_clock_ms - wall
 
     def mark_down(self, node: int) -> None:
         """Mark a peer as down because it has announced its shutdown (a cluster BYE frame)."""
-        self.peers[node].last_seen_at = NEVER_SEEN
+        self.peers[node].last_seen_at = NEVER_SEEN_TIMESTAMP
 
     def is_peer_alive(self, node: int, now: int) -> bool:
         """Return True if a peer's heartbeat arrived within the failure timeout."""
@@ -71,7 +76,9 @@ class Membership:
     def has_two_way_link(self, node: int, now: int) -> bool:
         """Return True if this node and the peer receive each other's heartbeats."""
         heartbeat = self.peers[node].last_heartbeat if self.is_peer_alive(node, now) else None
-        return heartbeat is not None and any(peer == self.node for peer, _ in heartbeat.live_peers)
+        return heartbeat is not None and any(
+            peer == self.local_node_id for peer, _ in heartbeat.live_peers
+        )
 
     def list_live_peers(self, now: int) -> tuple[tuple[int, bool], ...]:
         """Return the peers whose heartbeats this node receives, for inclusion in its own heartbeat.
@@ -83,24 +90,24 @@ class Membership:
             (n, self.has_two_way_link(n, now)) for n in self.peers if self.is_peer_alive(n, now)
         )
 
-    def next_hop(self, node: int, now: int) -> int:
+    def next_hop_node_id(self, node: int, now: int) -> int:
         """Return the ID of the node to which a frame for `node` is sent: `node` itself or a
         relaying peer, or 0 if it is unreachable.
         """
         if node not in self.peers:
-            return UNREACHABLE
+            return NO_NEXT_HOP
         if self.has_two_way_link(node, now):
             return node
-        if not self.is_rerouting_enabled:
-            return UNREACHABLE
+        if not self.allows_relay_via_peers:
+            return NO_NEXT_HOP
         for other, peer in self.peers.items():
             if (
                 other != node
                 and self.has_two_way_link(other, now)
-                and _can_relay_to(peer.last_heartbeat, node)
+                and _can_peer_relay_to(peer.last_heartbeat, node)
             ):
                 return other
-        return UNREACHABLE
+        return NO_NEXT_HOP
 
     def is_peer_enabled(self, node: int) -> bool:
         """Return False if a peer's last heartbeat says that it is disabled."""
@@ -116,7 +123,7 @@ class Membership:
         """
         peer = self.peers[node]
         is_right = peer.last_heartbeat is not None and peer.clock_offset_ms <= max_lead_ms
-        return max(max_lead_ms, MAX_PAST_CLOCK_LEAD_MS) if is_right else max_lead_ms
+        return max(max_lead_ms, MAX_LEAD_BEFORE_CLOCK_FIX_MS) if is_right else max_lead_ms
 
     def worst_clock_offset_ms(self, node: int) -> int:
         """Return how far the clock of `node` is from the local clock, in milliseconds.
@@ -129,7 +136,7 @@ class Membership:
         return max((abs(item.clock_offset_ms) for item in self.peers.values()), default=0)
 
 
-def _can_relay_to(heartbeat: ClusterHeartbeat | None, node: int) -> bool:
+def _can_peer_relay_to(heartbeat: ClusterHeartbeat | None, node: int) -> bool:
     """Return True if the sender of a heartbeat is enabled and can relay frames to `node`."""
     if heartbeat is None or not heartbeat.is_node_enabled:
         return False

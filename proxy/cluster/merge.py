@@ -13,7 +13,7 @@ from __future__ import annotations
 from struct import Struct
 from zlib import crc32
 
-from proxy.cluster.digests import part_fingerprint
+from proxy.cluster.digests import record_part_fingerprint
 from proxy.versions.record_codec import RecordCodec
 
 RECORD_HEADER_STRUCT = Struct("<QHBBI")
@@ -36,7 +36,7 @@ def extract_record_payload(body: bytes) -> bytes | None:
     return None if body[10] & TOMBSTONE_FLAG else body[RECORD_HEADER_BYTES:]
 
 
-class WholeRecordCodec(RecordCodec):
+class LastWriterWinsCodec(RecordCodec):
     """Last-writer-wins codec for records that are replaced as a whole."""
 
     def is_valid_body(self, body: bytes) -> bool:
@@ -58,12 +58,12 @@ class WholeRecordCodec(RecordCodec):
     def compute_fingerprints(self, body: bytes) -> int:
         """Compute the fingerprint of a record body, which nodes use to compare their data.
 
-        The result is stored in `RecordCodec.live_fingerprint`, or in
+        The result is stored in `RecordCodec.live_data_fingerprint`, or in
         `RecordCodec.tombstone_fingerprint` if the body is a tombstone.
         """
         version, origin, flags, _, _ = RECORD_HEADER_STRUCT.unpack_from(body)
-        commit_stamp = part_fingerprint(crc32(body), version, origin)
-        self.live_fingerprint, self.tombstone_fingerprint = (
+        commit_stamp = record_part_fingerprint(crc32(body), version, origin)
+        self.live_data_fingerprint, self.tombstone_fingerprint = (
             (0, commit_stamp) if flags & TOMBSTONE_FLAG else (commit_stamp, 0)
         )
         return 0

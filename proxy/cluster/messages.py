@@ -65,8 +65,8 @@ A peer's change can arrive after a local change to the same record but before th
 entry is read. The merged record then contains data that the peers have not received, so it is
 replicated like any other change.
 
-BEAT (10) is the heartbeat. It goes to every peer every 250 ms regardless of other traffic, and at
-once when a peer comes back. The sequence counts heartbeats.
+HEARTBEAT (10) is the heartbeat. It goes to every peer every 250 ms regardless of other traffic, and
+at once when a peer comes back. The sequence counts heartbeats.
 
     u64  wall clock in milliseconds
     u64  stable: local changes before this time of our clock have reached every node
@@ -95,25 +95,26 @@ its node leaves. The cluster's count is the sum over all nodes. A profile count 
 profile, a zero byte and the value. It is sent only in clusters that do not replicate dialogs, and
 covers only the calls for which the sender is active.
 
-PLACES (13) and ALLOT (14) distribute gateway channel quotas; see `QuotaReportMessage` and
-`QuotaAssignmentMessage`.
+QUOTA_REPORT (13) and QUOTA_ASSIGNMENT (14) distribute gateway channel quotas; see
+`QuotaReportMessage` and `QuotaAssignmentMessage`.
 
-ROWS (20): messages between storage processes about provisioned rows; see
+PROVISIONED_ROWS (20): messages between storage processes about provisioned rows; see
 `proxy/storage/row_messages.py`.
 
-EVENT (21): a registration or call event, encoded by `proxy/shm/history.py`.
+HISTORY_EVENT (21): a registration or call event, encoded by `proxy/shm/history.py`.
 
-EVENTS (26): several such events, each after its `u16` length. It goes only to nodes whose
-heartbeat has a steady clock, because earlier versions do not know it.
+HISTORY_EVENT_BATCH (26): several such events, each after its `u16` length. It goes only to nodes
+whose heartbeat has a steady clock, because earlier versions do not know it.
 
-STRAY (22): a datagram for a transaction in progress on the receiving node; see
+ANYCAST_HANDOVER (22): a datagram for a transaction in progress on the receiving node; see
 `workers/runtime/anycast_messages.py`.
 
-COPY (23): a bare datagram. A request means that the sender is processing it. A response means that
-the sender does not need it and that the receiver may have forwarded the same request.
+ANYCAST_DATAGRAM_COPY (23): a bare datagram. A request means that the sender is processing it. A
+response means that the sender does not need it and that the receiver may have forwarded the same
+request.
 
-AUTH_DROP (24): drop cached credentials. It is retransmitted until AUTH_DROP_ACK (25) returns the
-same body; see `workers/clusterer/credential_sync.py`.
+DROP_CREDENTIALS (24): drop cached credentials. It is retransmitted until DROP_CREDENTIALS_ACK (25)
+returns the same body; see `workers/clusterer/credential_sync.py`.
 """
 
 from __future__ import annotations
@@ -122,21 +123,21 @@ from enum import IntEnum
 from struct import Struct, error
 from typing import NamedTuple
 
-from proxy.cluster.digests import ALL_CHECKSUMS_BYTES, BUCKET_COUNT
+from proxy.cluster.digests import BUCKET_CHECKSUM_ARRAY_BYTES, CHECKSUM_BUCKET_COUNT
 from proxy.cluster.settings import SECRET_FINGERPRINT_BYTES
-from proxy.errors import BadFrame
+from proxy.errors import BadClusterFrame
 from proxy.limits import bounds
 
 _HELLO_STRUCT = Struct("<QQQQH")
 _WELCOME_STRUCT = Struct("<QQB")
-_ACK_STRUCT = Struct("<QHBB")
-_SYNC_REQUEST_STRUCT = Struct("<QH")
+_REPLICATION_ACK_STRUCT = Struct("<QHBB")
+_SNAPSHOT_REQUEST_STRUCT = Struct("<QH")
 _SNAPSHOT_END_STRUCT = Struct("<QQQ")
-_SYNC_ACK_STRUCT = Struct("<QB")
+_SNAPSHOT_ACK_STRUCT = Struct("<QB")
 MAX_STEADY_CLOCK_MS = 1 << 48
 _HEARTBEAT_STRUCT = Struct("<QQQQBBHBH")
 _HEARTBEAT_PEER_STRUCT = Struct("<HB")
-_HEARTBEAT_TAG_STRUCT = Struct("<QHB")
+_HEARTBEAT_SHARING_TAG_STRUCT = Struct("<QHB")
 _COUNTS_ENTRY_STRUCT = Struct("<QBB")
 
 
@@ -147,23 +148,23 @@ class FrameKind(IntEnum):
     WELCOME = 2
     DATA = 3
     ACK = 4
-    SYNC_ASK = 5
-    SYNC_LATER = 6
+    SNAPSHOT_REQUEST = 5
+    SNAPSHOT_DEFERRED = 6
     SNAPSHOT = 7
     SNAPSHOT_END = 8
-    SYNC_ACK = 9
-    BEAT = 10
+    SNAPSHOT_ACK = 9
+    HEARTBEAT = 10
     COUNTS = 11
     BYE = 12
-    PLACES = 13
-    ALLOT = 14
-    ROWS = 20
-    EVENT = 21
-    STRAY = 22
-    COPY = 23
-    AUTH_DROP = 24
-    AUTH_DROP_ACK = 25
-    EVENTS = 26
+    QUOTA_REPORT = 13
+    QUOTA_ASSIGNMENT = 14
+    PROVISIONED_ROWS = 20
+    HISTORY_EVENT = 21
+    ANYCAST_HANDOVER = 22
+    ANYCAST_DATAGRAM_COPY = 23
+    DROP_CREDENTIALS = 24
+    DROP_CREDENTIALS_ACK = 25
+    HISTORY_EVENT_BATCH = 26
     HEALTH = 30
 
 
@@ -175,29 +176,29 @@ class Hello(NamedTuple):
     """
 
     hello_id: int
-    epoch: int  # the recipient's epoch for which the sender has all changes, or 0
-    stream_position: int
-    wall_ms: int
+    recipient_start_epoch: int  # the recipient's epoch for which the sender has all changes, or 0
+    received_change_position: int
+    wall_clock_ms: int
     replicated_tables: tuple[int, ...]
     # fingerprint of the sender's secret; empty from earlier versions
-    secret_fingerprint: bytes = b""
-    supports_opensips_dids: bool = True  # dialog IDs in OpenSIPS' format
-    supports_quotas: bool = False  # takes part in gateway channel quotas
+    node_secret_fingerprint: bytes = b""
+    supports_opensips_dialog_ids: bool = True  # dialog IDs in OpenSIPS' format
+    supports_gateway_quotas: bool = False  # takes part in gateway channel quotas
     optional_tables: tuple[int, ...] = ()  # tables that earlier versions lack
 
     def encode(self) -> bytes:
         """Serialize the message to a frame body."""
         head = _HELLO_STRUCT.pack(
             self.hello_id,
-            self.epoch,
-            self.stream_position,
-            self.wall_ms,
+            self.recipient_start_epoch,
+            self.received_change_position,
+            self.wall_clock_ms,
             len(self.replicated_tables),
         )
         flags = bytes(
             (
-                self.supports_opensips_dids,
-                self.supports_quotas,
+                self.supports_opensips_dialog_ids,
+                self.supports_gateway_quotas,
                 len(self.optional_tables),
                 *self.optional_tables,
             )
@@ -205,8 +206,8 @@ class Hello(NamedTuple):
         return (
             head
             + bytes(self.replicated_tables)
-            + self.secret_fingerprint
-            + (flags if self.secret_fingerprint else b"")
+            + self.node_secret_fingerprint
+            + (flags if self.node_secret_fingerprint else b"")
         )
 
     @classmethod
@@ -224,18 +225,20 @@ class Hello(NamedTuple):
 class Welcome(NamedTuple):
     """Cluster message that accepts a peer's subscription (HELLO) to the sender's record changes.
 
-    The changes follow from `stream_position`. Unless `is_stream_resumed` is set, the recipient must
-    fetch older changes with a snapshot. A `hello_id` of 0 marks an unsolicited WELCOME, for example
-    when the recipient has fallen too far behind.
+    The changes follow from `first_change_position`. Unless `is_replication_resumed` is set, the
+    recipient must fetch older changes with a snapshot. A `hello_id` of 0 marks an unsolicited
+    WELCOME, for example when the recipient has fallen too far behind.
     """
 
     hello_id: int
-    stream_position: int
-    is_stream_resumed: bool
+    first_change_position: int
+    is_replication_resumed: bool
 
     def encode(self) -> bytes:
         """Serialize the message to a frame body."""
-        return _WELCOME_STRUCT.pack(self.hello_id, self.stream_position, self.is_stream_resumed)
+        return _WELCOME_STRUCT.pack(
+            self.hello_id, self.first_change_position, self.is_replication_resumed
+        )
 
     @classmethod
     def decode(cls, body: bytes) -> Welcome:
@@ -244,7 +247,7 @@ class Welcome(NamedTuple):
         return cls(greeting, position, bool(resumed))
 
 
-DATA_HEADER_STRUCT = Struct(
+CHANGE_BATCH_HEADER_STRUCT = Struct(
     "<Q"
 )  # the position that the batch follows; the frame's sequence is its end
 SNAPSHOT_HEADER_STRUCT = Struct(
@@ -259,24 +262,25 @@ class ReplicationAck(NamedTuple):
     field.
     """
 
-    epoch: int  # epoch of the acknowledged changes
+    recipient_start_epoch: int  # epoch of the acknowledged changes
     max_frames_in_flight: int  # maximum number of frames in flight
     has_missing_changes: bool  # changes are missing: retransmit from this position
-    is_synced: bool  # no older changes are missing either
+    has_all_older_changes: bool  # no older changes are missing either
 
     def encode(self) -> bytes:
         """Serialize the message to a frame body."""
-        return _ACK_STRUCT.pack(*self)
+        return _REPLICATION_ACK_STRUCT.pack(*self)
 
     @classmethod
     def decode(cls, body: bytes) -> ReplicationAck:
         """Parse an ACK frame body."""
-        epoch, credit, gap, whole = unpack(_ACK_STRUCT, body, 0)
+        epoch, credit, gap, whole = unpack(_REPLICATION_ACK_STRUCT, body, 0)
         return cls(epoch, credit, bool(gap), bool(whole))
 
 
-class SyncRequest(NamedTuple):
-    """Cluster message (SYNC_ASK) that asks a peer for a snapshot of the records that differ.
+class SnapshotRequest(NamedTuple):
+    """Cluster message (SNAPSHOT_REQUEST) that asks a peer for a snapshot of the records that
+    differ.
 
     Records are grouped into buckets. The message carries the sender's checksum of each bucket, and
     the peer sends all records of the buckets whose checksums differ from its own.
@@ -287,15 +291,22 @@ class SyncRequest(NamedTuple):
 
     def encode(self) -> bytes:
         """Serialize the message to a frame body."""
-        return _SYNC_REQUEST_STRUCT.pack(self.request_id, BUCKET_COUNT) + self.bucket_checksums
+        return (
+            _SNAPSHOT_REQUEST_STRUCT.pack(self.request_id, CHECKSUM_BUCKET_COUNT)
+            + self.bucket_checksums
+        )
 
     @classmethod
-    def decode(cls, body: bytes) -> SyncRequest:
-        """Parse a SYNC_ASK frame body."""
-        request_id, buckets = unpack(_SYNC_REQUEST_STRUCT, body, 0)
-        if buckets != BUCKET_COUNT:
-            raise BadFrame(f"checksums for {buckets} buckets instead of {BUCKET_COUNT}")
-        return cls(request_id, read_bytes(body, _SYNC_REQUEST_STRUCT.size, ALL_CHECKSUMS_BYTES))
+    def decode(cls, body: bytes) -> SnapshotRequest:
+        """Parse a SNAPSHOT_REQUEST frame body."""
+        request_id, buckets = unpack(_SNAPSHOT_REQUEST_STRUCT, body, 0)
+        if buckets != CHECKSUM_BUCKET_COUNT:
+            raise BadClusterFrame(
+                f"checksums for {buckets} buckets instead of {CHECKSUM_BUCKET_COUNT}"
+            )
+        return cls(
+            request_id, read_bytes(body, _SNAPSHOT_REQUEST_STRUCT.size, BUCKET_CHECKSUM_ARRAY_BYTES)
+        )
 
 
 class SnapshotEnd(NamedTuple):
@@ -303,7 +314,7 @@ class SnapshotEnd(NamedTuple):
 
     request_id: int
     record_count: int
-    digest: int
+    records_checksum: int
 
     def encode(self) -> bytes:
         """Serialize the message to a frame body."""
@@ -315,8 +326,8 @@ class SnapshotEnd(NamedTuple):
         return cls(*unpack(_SNAPSHOT_END_STRUCT, body, 0))
 
 
-class SyncAck(NamedTuple):
-    """Cluster message (SYNC_ACK) that acknowledges received snapshot frames.
+class SnapshotAck(NamedTuple):
+    """Cluster message (SNAPSHOT_ACK) that acknowledges received snapshot frames.
 
     The frame's sequence field holds the number of the next snapshot frame that the sender expects.
     """
@@ -326,28 +337,28 @@ class SyncAck(NamedTuple):
 
     def encode(self) -> bytes:
         """Serialize the message to a frame body."""
-        return _SYNC_ACK_STRUCT.pack(*self)
+        return _SNAPSHOT_ACK_STRUCT.pack(*self)
 
     @classmethod
-    def decode(cls, body: bytes) -> SyncAck:
-        """Parse a SYNC_ACK frame body."""
-        request_id, gap = unpack(_SYNC_ACK_STRUCT, body, 0)
+    def decode(cls, body: bytes) -> SnapshotAck:
+        """Parse a SNAPSHOT_ACK frame body."""
+        request_id, gap = unpack(_SNAPSHOT_ACK_STRUCT, body, 0)
         return cls(request_id, bool(gap))
 
 
 class ClusterHeartbeat(NamedTuple):
-    """Cluster message (BEAT) that a node sends periodically to show that it is alive.
+    """Cluster message (HEARTBEAT) that a node sends periodically to show that it is alive.
 
     It also carries the node's sync state, the peers that it can reach and its sharing tags.
     """
 
-    wall_ms: int
-    replicated_until_ms: int  # the sender's changes before this time have reached every node
-    root_digest: int
-    stream_position: int  # end of the sender's change stream
-    has_baseline: bool
+    wall_clock_ms: int
+    fully_replicated_until_ms: int  # the sender's changes before this time have reached every node
+    root_checksum: int
+    latest_change_position: int  # end of the sender's change stream
+    has_complete_copy: bool
     is_seed_node: bool
-    snapshots_to_serve: int  # snapshots that the sender is serving or has deferred
+    pending_snapshot_count: int  # snapshots that the sender is serving or has deferred
     is_node_enabled: bool
     live_peers: tuple[tuple[int, bool], ...]  # live peers, and whether each link is two-way
     sharing_tags: tuple[tuple[str, int, int], ...]  # name, epoch, holder
@@ -357,13 +368,13 @@ class ClusterHeartbeat(NamedTuple):
         """Serialize the message to a frame body."""
         pieces = [
             _HEARTBEAT_STRUCT.pack(
-                self.wall_ms,
-                self.replicated_until_ms,
-                self.root_digest,
-                self.stream_position,
-                self.has_baseline,
+                self.wall_clock_ms,
+                self.fully_replicated_until_ms,
+                self.root_checksum,
+                self.latest_change_position,
+                self.has_complete_copy,
                 self.is_seed_node,
-                self.snapshots_to_serve,
+                self.pending_snapshot_count,
                 self.is_node_enabled,
                 len(self.live_peers),
             )
@@ -372,7 +383,7 @@ class ClusterHeartbeat(NamedTuple):
         pieces.append(len(self.sharing_tags).to_bytes(2, "little"))
         for name, epoch, holder in self.sharing_tags:
             text = name.encode()
-            pieces += [_HEARTBEAT_TAG_STRUCT.pack(epoch, holder, len(text)), text]
+            pieces += [_HEARTBEAT_SHARING_TAG_STRUCT.pack(epoch, holder, len(text)), text]
         pieces.append(self.steady_clock_ms.to_bytes(8, "little"))
         return b"".join(pieces)
 
@@ -383,14 +394,14 @@ class ClusterHeartbeat(NamedTuple):
             _HEARTBEAT_STRUCT, body, 0
         )
         if count > bounds.MAX_CLUSTER_NODES:
-            raise BadFrame(f"a node with {count} neighbours")
+            raise BadClusterFrame(f"a node with {count} neighbours")
         offset = _HEARTBEAT_STRUCT.size
         neighbours = []
         for _ in range(count):
             node, mutual = unpack(_HEARTBEAT_PEER_STRUCT, body, offset)
             neighbours.append((node, bool(mutual)))
             offset += _HEARTBEAT_PEER_STRUCT.size
-        tags, offset = cls._decode_tags(body, offset)
+        tags, offset = cls._decode_sharing_tags(body, offset)
         steady = (
             int.from_bytes(body[offset : offset + 8], "little") if len(body) >= offset + 8 else 0
         )
@@ -409,19 +420,23 @@ class ClusterHeartbeat(NamedTuple):
         )
 
     @classmethod
-    def _decode_tags(cls, body: bytes, offset: int) -> tuple[tuple[tuple[str, int, int], ...], int]:
+    def _decode_sharing_tags(
+        cls, body: bytes, offset: int
+    ) -> tuple[tuple[tuple[str, int, int], ...], int]:
         """Decode the sharing tags at `offset` in a heartbeat body; return them and the next
         offset.
         """
         count = int.from_bytes(read_bytes(body, offset, 2), "little")
         if count > bounds.MAX_SHARING_TAGS:
-            raise BadFrame(f"a node with {count} sharing tags")
+            raise BadClusterFrame(f"a node with {count} sharing tags")
         offset += 2
         found = []
         for _ in range(count):
-            epoch, holder, length = unpack(_HEARTBEAT_TAG_STRUCT, body, offset)
-            offset += _HEARTBEAT_TAG_STRUCT.size
-            found.append((_decode_tag_name(read_bytes(body, offset, length)), epoch, holder))
+            epoch, holder, length = unpack(_HEARTBEAT_SHARING_TAG_STRUCT, body, offset)
+            offset += _HEARTBEAT_SHARING_TAG_STRUCT.size
+            found.append(
+                (_decode_sharing_tag_name(read_bytes(body, offset, length)), epoch, holder)
+            )
             offset += length
         return tuple(found), offset
 
@@ -447,7 +462,7 @@ class CountsReport(NamedTuple):
         """Parse a COUNTS frame body."""
         number = int.from_bytes(read_bytes(body, 0, 2), "little")
         if number > bounds.MAX_SHARED_COUNTS_PER_FRAME:
-            raise BadFrame(f"a frame of {number} counts")
+            raise BadClusterFrame(f"a frame of {number} counts")
         offset = 2
         found = []
         for _ in range(number):
@@ -458,32 +473,32 @@ class CountsReport(NamedTuple):
         return cls(tuple(found))
 
 
-def decode_request_id(body: bytes) -> int:
-    """Return the snapshot request ID in a SYNC_LATER or SNAPSHOT body."""
+def decode_snapshot_request_id(body: bytes) -> int:
+    """Return the snapshot request ID in a SNAPSHOT_DEFERRED or SNAPSHOT body."""
     request_id: int = unpack(SNAPSHOT_HEADER_STRUCT, body, 0)[0]
     return request_id
 
 
 def unpack(struct_format: Struct, body: bytes, offset: int) -> tuple[int, ...]:
-    """Unpack integers at `offset`; raise `BadFrame` if the body is too short."""
+    """Unpack integers at `offset`; raise `BadClusterFrame` if the body is too short."""
     try:
         return struct_format.unpack_from(body, offset)
     except error:
-        raise BadFrame(f"a truncated body of {len(body)} bytes") from None
+        raise BadClusterFrame(f"a truncated body of {len(body)} bytes") from None
 
 
 def read_bytes(body: bytes, offset: int, length: int) -> bytes:
-    """Return `length` bytes at `offset`; raise `BadFrame` if the body is too short."""
+    """Return `length` bytes at `offset`; raise `BadClusterFrame` if the body is too short."""
     if offset + length > len(body):
-        raise BadFrame(f"a truncated body of {len(body)} bytes")
+        raise BadClusterFrame(f"a truncated body of {len(body)} bytes")
     return body[offset : offset + length]
 
 
-def _decode_tag_name(name: bytes) -> str:
-    """Decode a sharing tag name; raise `BadFrame` if it is invalid."""
+def _decode_sharing_tag_name(name: bytes) -> str:
+    """Decode a sharing tag name; raise `BadClusterFrame` if it is invalid."""
     if not 0 < len(name) <= bounds.MAX_SHARING_TAG_BYTES:
-        raise BadFrame(f"a sharing tag name of {len(name)} bytes")
+        raise BadClusterFrame(f"a sharing tag name of {len(name)} bytes")
     try:
         return name.decode()
     except UnicodeDecodeError:
-        raise BadFrame("a sharing tag name that is not UTF-8") from None
+        raise BadClusterFrame("a sharing tag name that is not UTF-8") from None

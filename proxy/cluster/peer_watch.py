@@ -14,25 +14,25 @@ from zlib import crc32
 
 from proxy.cluster.cluster import Cluster
 from proxy.cluster.link import LinkState, PeerLink
-from proxy.cluster.membership import NEVER_SEEN
+from proxy.cluster.membership import NEVER_SEEN_TIMESTAMP
 from proxy.cluster.messages import MAX_STEADY_CLOCK_MS
 from proxy.shm.shared_cluster_state import (
     PEERS_IN_SYNC,
     PEERS_RESYNC_PENDING,
-    PEERS_UNREACHABLE_ISOLATED,
+    PEERS_UNREACHABLE_AND_NO_SIP_TRAFFIC,
 )
 
 # A peer confirms that its changes have reached every node. With another node down it cannot, and
 # its backlog is assumed to have arrived after this time.
-MAX_CATCH_UP_MS: Final = 10_000
+PEER_CATCH_UP_TIMEOUT_MS: Final = 10_000
 # intervals; the virtual IP may move before the peer counts as down
-LATE_AFTER_HEARTBEAT_INTERVALS: Final = 2.5
-REQUIRED_CLOCK_SAMPLES: Final = 3  # consecutive heartbeats that must show the same difference
-CLOCK_JITTER_MS: Final = 50
-MIN_CLOCK_DIFFERENCE_MS: Final = 250
+LATE_HEARTBEAT_INTERVAL_FACTOR: Final = 2.5
+REQUIRED_CLOCK_LAG_SAMPLES: Final = 3  # consecutive heartbeats that must show the same difference
+MAX_CLOCK_LAG_JITTER_MS: Final = 50
+MIN_CLOCK_LAG_TO_CORRECT_MS: Final = 250
 
 
-class PeerWatch:
+class PeerDialogSyncTracker:
     """Tracker of whether a peer node may have dialog updates that this node has not received."""
 
     def __init__(self, cluster: Cluster, lost_peer_wait_ms: int) -> None:
@@ -44,130 +44,143 @@ class PeerWatch:
         self._reconnect_times_by_peer: dict[
             int, tuple[int, int]
         ] = {}  # by peer: when, by our clock and by its
-        self._awaited_peers: tuple[list[int], list[int]] = [], []  # unreachable and returning peers
+        # unreachable and returning peers
+        self._lost_and_returning_peers: tuple[list[int], list[int]] = [], []
         self._lost_peer_wait_ends_at = 0
-        self._sip_count_at_peer_loss: int | None = None  # while no SIP message has arrived since
-        self._clock_samples: deque[tuple[int, int]] = deque(maxlen=REQUIRED_CLOCK_SAMPLES)
+        # while no SIP message has arrived since
+        self._sip_message_count_at_peer_loss: int | None = None
+        self._clock_lag_samples: deque[tuple[int, int]] = deque(maxlen=REQUIRED_CLOCK_LAG_SAMPLES)
 
     @property
-    def peers_hash(self) -> int:
+    def peer_ids_hash(self) -> int:
         """A hash of the peers' node IDs, used to detect a change in the cluster's membership."""
-        return crc32(repr(sorted(self.cluster.links)).encode())
+        return crc32(repr(sorted(self.cluster.link_by_peer)).encode())
 
     @property
     def has_all_peer_changes(self) -> bool:
         """True if this node had received all replicated changes from all peers when `update` was
         last called.
         """
-        links = self.cluster.links.values()
-        return len(links) > 0 and all(map(self._is_caught_up, links))
+        links = self.cluster.link_by_peer.values()
+        return len(links) > 0 and all(map(self._is_caught_up_with_peer, links))
 
     def is_heartbeat_late(self, now: int) -> bool:
         """Return True if a peer's heartbeats are overdue although it has not been declared down
         yet.
         """
         cluster = self.cluster
-        due = now - LATE_AFTER_HEARTBEAT_INTERVALS * cluster.settings.timers.heartbeat_ms
+        due = now - LATE_HEARTBEAT_INTERVAL_FACTOR * cluster.settings.timers.heartbeat_interval_ms
         return self.lost_peer_wait_ms > 0 and any(
-            link.next_hop == link.peer
-            and NEVER_SEEN < cluster.membership.peers[link.peer].last_seen_at < due
-            for link in cluster.links.values()
+            link.next_hop_node_id == link.peer_node_id
+            and NEVER_SEEN_TIMESTAMP
+            < cluster.membership.peers[link.peer_node_id].last_seen_at
+            < due
+            for link in cluster.link_by_peer.values()
         )
 
     def update(self, now: int, sip_messages: int) -> int:
         """Return whether a peer may have dialog updates that this node lacks; call every second.
 
         `PEERS_IN_SYNC` means no, or that the wait for them has timed out. `PEERS_RESYNC_PENDING`
-        means that a peer is unreachable or still catching up. `PEERS_UNREACHABLE_ISOLATED` means
-        that this node may be isolated: it reaches no peer, and `sip_messages`, its total of
-        received SIP messages, has not increased since.
+        means that a peer is unreachable or still catching up.
+        `PEERS_UNREACHABLE_AND_NO_SIP_TRAFFIC` means that this node may be isolated: it reaches no
+        peer, and `sip_messages`, its total of received SIP messages, has not increased since.
         """
-        links = self.cluster.links.values()
+        links = self.cluster.link_by_peer.values()
         for link in links:
             self._update_catch_up_state(link, now)
         missing = [
-            link.peer
+            link.peer_node_id
             for link in links
-            if not link.next_hop and not self._has_shut_down_cleanly(link)
+            if not link.next_hop_node_id and not self._has_shut_down_cleanly(link)
         ]
-        returning = [link.peer for link in links if link.next_hop and not self._is_caught_up(link)]
-        if (missing, returning) != self._awaited_peers:
-            is_alone = not any(link.next_hop for link in links)
-            self._awaited_peers = missing, returning
+        returning = [
+            link.peer_node_id
+            for link in links
+            if link.next_hop_node_id and not self._is_caught_up_with_peer(link)
+        ]
+        if (missing, returning) != self._lost_and_returning_peers:
+            is_alone = not any(link.next_hop_node_id for link in links)
+            self._lost_and_returning_peers = missing, returning
             self._lost_peer_wait_ends_at = now + self.lost_peer_wait_ms
-            self._sip_count_at_peer_loss = sip_messages if is_alone and missing else None
+            self._sip_message_count_at_peer_loss = sip_messages if is_alone and missing else None
         if not (missing or returning) or not self.lost_peer_wait_ms:
             return PEERS_IN_SYNC
-        if self._sip_count_at_peer_loss == sip_messages:
+        if self._sip_message_count_at_peer_loss == sip_messages:
             self._lost_peer_wait_ends_at = now + self.lost_peer_wait_ms
-            return PEERS_UNREACHABLE_ISOLATED
-        self._sip_count_at_peer_loss = None
+            return PEERS_UNREACHABLE_AND_NO_SIP_TRAFFIC
+        self._sip_message_count_at_peer_loss = None
         return PEERS_RESYNC_PENDING if now < self._lost_peer_wait_ends_at else PEERS_IN_SYNC
 
-    def _is_caught_up(self, link: PeerLink) -> bool:
+    def _is_caught_up_with_peer(self, link: PeerLink) -> bool:
         is_following = link.receiver.state == LinkState.FOLLOWING
         return (
             is_following
-            and self._caught_up_epoch_by_peer.get(link.peer) == link.receiver.peer_epoch
+            and self._caught_up_epoch_by_peer.get(link.peer_node_id)
+            == link.receiver.peer_start_epoch
         )
 
     def _has_shut_down_cleanly(self, link: PeerLink) -> bool:
         """Return True if a peer has shut down cleanly, after sending all its changes."""
-        peer = self.cluster.membership.peers[link.peer]
-        return peer.last_heartbeat is not None and peer.last_seen_at == NEVER_SEEN
+        peer = self.cluster.membership.peers[link.peer_node_id]
+        return peer.last_heartbeat is not None and peer.last_seen_at == NEVER_SEEN_TIMESTAMP
 
     def _update_catch_up_state(self, link: PeerLink, now: int) -> None:
         """Mark a reconnected peer as caught up once this node has received all changes that the
         peer made while it was unreachable.
 
-        Without a confirmation from the peer, this is assumed after `MAX_CATCH_UP_MS`.
+        Without a confirmation from the peer, this is assumed after `PEER_CATCH_UP_TIMEOUT_MS`.
         """
-        if self._is_caught_up(link):
+        if self._is_caught_up_with_peer(link):
             return
-        self._caught_up_epoch_by_peer.pop(link.peer, None)
+        self._caught_up_epoch_by_peer.pop(link.peer_node_id, None)
         if link.receiver.state != LinkState.FOLLOWING:
-            self._reconnect_times_by_peer.pop(link.peer, None)
+            self._reconnect_times_by_peer.pop(link.peer_node_id, None)
             return
-        last_heartbeat = self.cluster.membership.peers[link.peer].last_heartbeat
+        last_heartbeat = self.cluster.membership.peers[link.peer_node_id].last_heartbeat
         since, peer_since = self._reconnect_times_by_peer.setdefault(
-            link.peer, (now, last_heartbeat.wall_ms if last_heartbeat else 0)
+            link.peer_node_id, (now, last_heartbeat.wall_clock_ms if last_heartbeat else 0)
         )
-        is_direct = last_heartbeat is not None and link.next_hop == link.peer
+        is_direct = last_heartbeat is not None and link.next_hop_node_id == link.peer_node_id
         is_confirmed = (
             is_direct
             and last_heartbeat is not None
-            and last_heartbeat.replicated_until_ms >= peer_since
+            and last_heartbeat.fully_replicated_until_ms >= peer_since
         )
-        if is_confirmed or now - since >= MAX_CATCH_UP_MS:
-            self._caught_up_epoch_by_peer[link.peer] = link.receiver.peer_epoch
-            del self._reconnect_times_by_peer[link.peer]
+        if is_confirmed or now - since >= PEER_CATCH_UP_TIMEOUT_MS:
+            self._caught_up_epoch_by_peer[link.peer_node_id] = link.receiver.peer_start_epoch
+            del self._reconnect_times_by_peer[link.peer_node_id]
 
-    def steady_clock_lag_ms(self, tag: str, now: int) -> int:
+    def steady_clock_lag_ms(self, sharing_tag: str, now: int) -> int:
         """Return by how many ms this node's clock for dialog timers is behind that of the node to
         which the cluster aligns its clocks.
 
         The steady clock is the one that ignores wall clock steps (proxy/dialog/clock_steps.py). The
-        reference is the active node for the sharing tag `tag` or, without a tag, the running node
-        with the lowest ID. The result is 0 if no correction is needed. Call this every second.
+        reference is the active node for the sharing tag `sharing_tag` or, without a tag, the
+        running node with the lowest ID. The result is 0 if no correction is needed. Call this every
+        second.
         """
         cluster, membership = self.cluster, self.cluster.membership
         running = [node for node, _ in membership.list_live_peers(now)]
         leader = min([cluster.settings.node, *running])
-        if tag in cluster.tags.names:
-            leader = cluster.tags.get(tag).active_node
+        if sharing_tag in cluster.sharing_tags.names:
+            leader = cluster.sharing_tags.get(sharing_tag).active_node
         peer = membership.peers[leader] if leader in running else None
         if peer is None or peer.last_heartbeat is None or not cluster.steady_clock_base_ms:
-            self._clock_samples.clear()
+            self._clock_lag_samples.clear()
             return 0
         theirs = peer.last_heartbeat.steady_clock_ms or min(
-            peer.last_heartbeat.wall_ms, MAX_STEADY_CLOCK_MS
+            peer.last_heartbeat.wall_clock_ms, MAX_STEADY_CLOCK_MS
         )
         sample = peer.last_seen_at, theirs - peer.last_seen_at - cluster.steady_clock_base_ms
-        if sample not in self._clock_samples:
-            self._clock_samples.append(sample)
-        lags = [lag for _, lag in self._clock_samples]
-        is_stable = len(lags) == REQUIRED_CLOCK_SAMPLES and max(lags) - min(lags) <= CLOCK_JITTER_MS
-        if not is_stable or abs(max(lags)) < MIN_CLOCK_DIFFERENCE_MS:
+        if sample not in self._clock_lag_samples:
+            self._clock_lag_samples.append(sample)
+        lags = [lag for _, lag in self._clock_lag_samples]
+        is_stable = (
+            len(lags) == REQUIRED_CLOCK_LAG_SAMPLES
+            and max(lags) - min(lags) <= MAX_CLOCK_LAG_JITTER_MS
+        )
+        if not is_stable or abs(max(lags)) < MIN_CLOCK_LAG_TO_CORRECT_MS:
             return 0
-        self._clock_samples.clear()
+        self._clock_lag_samples.clear()
         return max(lags)  # of the heartbeat with the shortest delay

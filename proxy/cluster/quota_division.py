@@ -13,7 +13,7 @@ class ChannelDemand(NamedTuple):
 
     quota: int  # channels that the node may use
     active_calls: int  # channels in use
-    rejected_calls: int = 0  # recent calls that found no free channel
+    recently_rejected_calls: int = 0  # recent calls that found no free channel
 
     @property
     def free_channels(self) -> int:
@@ -30,7 +30,7 @@ class ChannelDemand(NamedTuple):
         return max(self.quota, self.active_calls)
 
 
-def compute_target_quotas(channels: int, demands: Sequence[ChannelDemand]) -> list[int]:
+def compute_desired_quotas(channels: int, demands: Sequence[ChannelDemand]) -> list[int]:
     """Divide a gateway's `channels` among the nodes and return each node's target quota.
 
     Every change costs messages, so the current quotas are kept until a node runs short or a channel
@@ -53,7 +53,7 @@ def compute_grantable_quotas(channels: int, demands: Sequence[ChannelDemand]) ->
     free = max(0, channels - sum(channel_demand.reserved_channels for channel_demand in demands))
     shares = []
     for channel_demand, share in zip(
-        demands, compute_target_quotas(channels, demands), strict=True
+        demands, compute_desired_quotas(channels, demands), strict=True
     ):
         shares.append(min(share, channel_demand.reserved_channels + free))
         free -= max(0, shares[-1] - channel_demand.reserved_channels)
@@ -66,7 +66,7 @@ def _needs_more_quota(demand: ChannelDemand, quota: int) -> bool:
     """
     free = quota - demand.active_calls
     return free > demand.free_channels and (
-        demand.rejected_calls > demand.free_channels or free > 2 * demand.free_channels
+        demand.recently_rejected_calls > demand.free_channels or free > 2 * demand.free_channels
     )
 
 
@@ -80,7 +80,10 @@ def _split_evenly(channels: int, demands: Sequence[ChannelDemand]) -> list[int]:
     if calls > channels:  # over the limit: scale down, so that not every ended call is replaced
         return [demand.active_calls * channels // calls for demand in demands]
     shares = [demand.active_calls for demand in demands]
-    for limits in ([demand.rejected_calls for demand in demands], [channels] * len(demands)):
+    for limits in (
+        [demand.recently_rejected_calls for demand in demands],
+        [channels] * len(demands),
+    ):
         spare = channels - sum(shares)
         among = [item for item, limit in enumerate(limits) if limit]
         among.sort(key=lambda item: shares[item] - demands[item].quota)

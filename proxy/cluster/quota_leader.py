@@ -33,17 +33,17 @@ class GatewayUsage(NamedTuple):
     max_calls: int
     active_calls: int  # active calls that this node routed to the gateway
     rejected_calls: int = 0  # calls that found no free channel since the last poll
-    orphaned_calls: int = 0  # calls still active that were routed by nodes that are gone
+    calls_of_departed_nodes: int = 0  # calls still active that were routed by nodes that are gone
 
 
 @dataclass(slots=True)
-class LocalQuota:
+class LocalGatewayQuota:
     """This node's share of one gateway's concurrent call limit, and how much of it is in use."""
 
-    usage: GatewayUsage
+    gateway_usage: GatewayUsage
     quota: int = 0
-    assignment_serial: int = 0  # serial number of the last assignment applied
-    needs_report: bool = True
+    last_assignment_serial: int = 0  # serial number of the last assignment applied
+    needs_report_to_leader: bool = True
 
     def to_report(self, gateway_name: bytes) -> GatewayQuotaReport:
         """Return this node's channel quota and usage for the gateway `gateway_name` as a quota
@@ -52,10 +52,10 @@ class LocalQuota:
         The leader node, which divides a gateway's channels, gets the same kind of report from each
         peer.
         """
-        limit, calls, rejected, orphaned = self.usage
+        limit, calls, rejected, orphaned = self.gateway_usage
         return GatewayQuotaReport(
             gateway_name,
-            self.assignment_serial,
+            self.last_assignment_serial,
             limit,
             ChannelDemand(self.quota, calls, rejected),
             orphaned,
@@ -72,22 +72,25 @@ class PeerQuotaState:
     """
 
     quota_session_id: int
-    leader: int = NO_LEADER
-    leader_epoch: int = 0
+    leader_node_id: int = NO_LEADER
+    leader_start_epoch: int = 0
     gateway_count: int = 0
-    reports: dict[bytes, GatewayQuotaReport] = field(default_factory=dict)
-    assignments: dict[bytes, QuotaAssignment] = field(default_factory=dict)
+    report_by_gateway: dict[bytes, GatewayQuotaReport] = field(default_factory=dict)
+    assignment_by_gateway: dict[bytes, QuotaAssignment] = field(default_factory=dict)
 
     def on_report(self, message: QuotaReportMessage) -> None:
         """Store the gateway channel usage that the peer has reported, ignoring outdated entries."""
-        self.leader, self.leader_epoch = message.leader, message.leader_epoch
+        self.leader_node_id, self.leader_start_epoch = (
+            message.leader_node_id,
+            message.leader_start_epoch,
+        )
         self.gateway_count = max(self.gateway_count, message.gateway_count)
-        for gateway in message.gateways:
-            known = self.reports.get(gateway.gateway_name)
-            if known is None and len(self.reports) >= bounds.MAX_GATEWAYS:
+        for gateway in message.gateway_reports:
+            known = self.report_by_gateway.get(gateway.gateway_name)
+            if known is None and len(self.report_by_gateway) >= bounds.MAX_GATEWAYS:
                 continue
-            if known is None or known.assignment_serial <= gateway.assignment_serial:
-                self.reports[gateway.gateway_name] = gateway
+            if known is None or known.last_assignment_serial <= gateway.last_assignment_serial:
+                self.report_by_gateway[gateway.gateway_name] = gateway
 
     def follows_leader(self, leader: int, epoch: int) -> bool:
         """Return True if the peer accepts the node `leader` as the one that assigns its gateway
@@ -96,27 +99,30 @@ class PeerQuotaState:
         `epoch` identifies the leader's current process run. The peer must have reported its usage
         of all its gateways.
         """
-        is_led = (self.leader, self.leader_epoch) == (leader, epoch)
-        return is_led and len(self.reports) >= min(self.gateway_count, bounds.MAX_GATEWAYS)
+        is_led = (self.leader_node_id, self.leader_start_epoch) == (leader, epoch)
+        return is_led and len(self.report_by_gateway) >= min(
+            self.gateway_count, bounds.MAX_GATEWAYS
+        )
 
     def has_pending_assignment(self, gateway_name: bytes) -> bool:
         """Return True if the peer has not yet confirmed the channel quota last assigned to it for a
         gateway.
         """
-        assignment = self.assignments.get(gateway_name)
+        assignment = self.assignment_by_gateway.get(gateway_name)
         return (
             assignment is not None
-            and self.reports[gateway_name].assignment_serial < assignment.serial
+            and self.report_by_gateway[gateway_name].last_assignment_serial
+            < assignment.serial_number
         )
 
     def reserved_channels(self, gateway_name: bytes) -> int:
         """Return the number of a gateway's channels that the peer uses or is allowed to use."""
-        report = self.reports.get(gateway_name)
+        report = self.report_by_gateway.get(gateway_name)
         if report is None:
             return 0
         return max(
-            report.demand.reserved_channels,
-            self.assignments[gateway_name].quota
+            report.channel_demand.reserved_channels,
+            self.assignment_by_gateway[gateway_name].quota
             if self.has_pending_assignment(gateway_name)
             else 0,
         )
@@ -138,18 +144,20 @@ class QuotaAllocator:
     node.
     """
 
-    def __init__(self, node: int, outbox: ClusterOutbox, links: dict[int, PeerLink]) -> None:
-        self.node = node
+    def __init__(
+        self, local_node_id: int, outbox: ClusterOutbox, link_by_peer: dict[int, PeerLink]
+    ) -> None:
+        self.local_node_id = local_node_id
         self.outbox = outbox
-        self.links = links
-        self.peer_states: dict[int, PeerQuotaState] = {}
+        self.link_by_peer = link_by_peer
+        self.quota_state_by_peer: dict[int, PeerQuotaState] = {}
 
     def assign_quotas(
         self,
         gateway_names: Iterable[bytes],
         peer_groups: PeersByReachability,
-        local_quotas: dict[bytes, LocalQuota],
-        apply_local_quota: Callable[[bytes, LocalQuota, int], None],
+        local_quotas: dict[bytes, LocalGatewayQuota],
+        apply_local_quota: Callable[[bytes, LocalGatewayQuota, int], None],
     ) -> None:
         """Redistribute the channels of the named gateways among the nodes of the cluster.
 
@@ -158,67 +166,75 @@ class QuotaAllocator:
         """
         assignments_by_peer: dict[int, list[QuotaAssignment]] = {}
         for name in sorted(gateway_names):
-            for peer, share in self._changed_quotas(
+            for peer, share in self._recompute_gateway_quotas(
                 name, peer_groups, local_quotas.get(name), apply_local_quota
             ).items():
-                serial = self.peer_states[peer].reports[name].assignment_serial + 1
-                assignment = self.peer_states[peer].assignments[name] = QuotaAssignment(
-                    name, serial, share
+                serial = (
+                    self.quota_state_by_peer[peer].report_by_gateway[name].last_assignment_serial
+                    + 1
+                )
+                assignment = self.quota_state_by_peer[peer].assignment_by_gateway[name] = (
+                    QuotaAssignment(name, serial, share)
                 )
                 assignments_by_peer.setdefault(peer, []).append(assignment)
         for peer, assignments in assignments_by_peer.items():
             self._send_assignments(peer, assignments)
 
-    def _changed_quotas(
+    def _recompute_gateway_quotas(
         self,
         gateway_name: bytes,
         peer_groups: PeersByReachability,
-        local_quota: LocalQuota | None,
-        apply_local_quota: Callable[[bytes, LocalQuota, int], None],
+        local_quota: LocalGatewayQuota | None,
+        apply_local_quota: Callable[[bytes, LocalGatewayQuota, int], None],
     ) -> dict[int, int]:
         """Recompute the division of one gateway's channels; return the changed quotas by peer ID.
 
         A change to this node's own quota is applied at once with `apply_local_quota`.
         """
         peer_reports = {
-            p: self.peer_states[p].reports[gateway_name]
+            p: self.quota_state_by_peer[p].report_by_gateway[gateway_name]
             for p in peer_groups.reachable_peers
-            if gateway_name in self.peer_states[p].reports
+            if gateway_name in self.quota_state_by_peer[p].report_by_gateway
         }
         if any(
-            self.peer_states[peer].has_pending_assignment(gateway_name) for peer in peer_reports
+            self.quota_state_by_peer[peer].has_pending_assignment(gateway_name)
+            for peer in peer_reports
         ):
             return {}
         reports = (
             peer_reports
             if local_quota is None
-            else {**peer_reports, self.node: local_quota.to_report(gateway_name)}
+            else {**peer_reports, self.local_node_id: local_quota.to_report(gateway_name)}
         )
         if not reports:
             return {}
         limit = min(report.max_calls for report in reports.values())
-        channels = limit - max(report.orphaned_calls for report in reports.values())
+        channels = limit - max(report.calls_of_departed_nodes for report in reports.values())
         channels -= sum(
-            self.peer_states[peer].reserved_channels(gateway_name)
+            self.quota_state_by_peer[peer].reserved_channels(gateway_name)
             for peer in peer_groups.unreachable_peers
         )
         channels -= sum(
             self._evenly_split_quota(limit, peer) for peer in peer_groups.never_seen_peers
         )
         quotas = compute_grantable_quotas(
-            max(0, channels), [report.demand for report in reports.values()]
+            max(0, channels), [report.channel_demand for report in reports.values()]
         )
         shares = dict(zip(reports, quotas, strict=True))
         changed = {
-            peer: share for peer, share in shares.items() if share != reports[peer].demand.quota
+            peer: share
+            for peer, share in shares.items()
+            if share != reports[peer].channel_demand.quota
         }
-        new_local_quota = changed.pop(self.node, None)
+        new_local_quota = changed.pop(self.local_node_id, None)
         if local_quota is None or new_local_quota is None:
             return changed
         releases_channels = new_local_quota < local_quota.quota
         apply_local_quota(gateway_name, local_quota, new_local_quota)
         return (
-            self._changed_quotas(gateway_name, peer_groups, local_quota, apply_local_quota)
+            self._recompute_gateway_quotas(
+                gateway_name, peer_groups, local_quota, apply_local_quota
+            )
             if releases_channels
             else changed
         )
@@ -227,21 +243,25 @@ class QuotaAllocator:
         """Return the share of a gateway's concurrent call `limit` that `peer` gets if it is split
         evenly among all nodes.
         """
-        nodes = sorted([self.node, *self.links])
+        nodes = sorted([self.local_node_id, *self.link_by_peer])
         return len(range(nodes.index(peer), limit, len(nodes)))
 
     def resend_unconfirmed_quotas(self) -> None:
         """Send again the gateway channel quotas that peers have not confirmed yet."""
-        for number, peer in self.peer_states.items():
-            if number in self.links and (
-                waiting := [*filter(peer.has_pending_assignment, peer.assignments)]
+        for number, peer in self.quota_state_by_peer.items():
+            if number in self.link_by_peer and (
+                waiting := [*filter(peer.has_pending_assignment, peer.assignment_by_gateway)]
             ):
-                self._send_assignments(number, [peer.assignments[name] for name in waiting])
+                self._send_assignments(
+                    number, [peer.assignment_by_gateway[name] for name in waiting]
+                )
 
     def _send_assignments(self, peer: int, assignments: list[QuotaAssignment]) -> None:
-        session = self.peer_states[peer].quota_session_id
+        session = self.quota_state_by_peer[peer].quota_session_id
         for start in range(0, len(assignments), bounds.MAX_SHARED_COUNTS_PER_FRAME):
             body = QuotaAssignmentMessage(
                 session, tuple(assignments[start : start + bounds.MAX_SHARED_COUNTS_PER_FRAME])
             )
-            self.outbox.send_frame(self.links[peer], FrameKind.ALLOT, 0, body.encode())
+            self.outbox.send_frame(
+                self.link_by_peer[peer], FrameKind.QUOTA_ASSIGNMENT, 0, body.encode()
+            )

@@ -1,7 +1,7 @@
 """Cluster messages for gateway channel quotas.
 
-PLACES (13) is a node's quota report. It goes to the leader after every change, and to all peers
-every second:
+QUOTA_REPORT (13) is a node's quota report. It goes to the leader after every change, and to all
+peers every second:
 
     u16  leader, 0 if none
     u64  the leader's epoch
@@ -11,7 +11,7 @@ every second:
          u32 serial of the last assignment, u32 limit, u32 quota, u32 active calls,
          u32 rejected calls, u32 calls left by nodes that are gone, u8 name length, name
 
-ALLOT (14) carries the leader's assignments to one node:
+QUOTA_ASSIGNMENT (14) carries the leader's assignments to one node:
 
     u32  that node's session
     u16  number of entries (at most 1024); each: u32 serial, u32 quota, u8 name length, name
@@ -26,7 +26,7 @@ from typing import NamedTuple
 
 from proxy.cluster.messages import read_bytes, unpack
 from proxy.cluster.quota_division import ChannelDemand
-from proxy.errors import BadFrame
+from proxy.errors import BadClusterFrame
 from proxy.limits import bounds
 
 _QUOTA_REPORT_HEADER = Struct("<HQIHH")
@@ -41,28 +41,28 @@ class GatewayQuotaReport(NamedTuple):
     """
 
     gateway_name: bytes
-    assignment_serial: int  # serial number of the last assignment applied
+    last_assignment_serial: int  # serial number of the last assignment applied
     max_calls: int  # the gateway's total call limit, as the node knows it
-    demand: ChannelDemand
-    orphaned_calls: int  # calls still active that were routed by nodes that are gone
+    channel_demand: ChannelDemand
+    calls_of_departed_nodes: int  # calls still active that were routed by nodes that are gone
 
 
 class QuotaReportMessage(NamedTuple):
-    """Cluster message (PLACES) in which a node reports its gateway channel quotas and usage.
+    """Cluster message (QUOTA_REPORT) in which a node reports its gateway channel quotas and usage.
 
     It also names the leader, the node from which the sender accepts quota assignments.
     """
 
-    leader: int  # 0 if none
-    leader_epoch: int
+    leader_node_id: int  # 0 if none
+    leader_start_epoch: int
     quota_session_id: int  # incremented each time the sender chooses a leader
     gateway_count: int  # number of gateways for which the sender has a quota
-    gateways: tuple[GatewayQuotaReport, ...]
+    gateway_reports: tuple[GatewayQuotaReport, ...]
 
     def encode(self) -> bytes:
         """Serialize the message to a frame body."""
-        pieces = [_QUOTA_REPORT_HEADER.pack(*self[:4], len(self.gateways))]
-        for name, serial, limit, channel_demand, left in self.gateways:
+        pieces = [_QUOTA_REPORT_HEADER.pack(*self[:4], len(self.gateway_reports))]
+        for name, serial, limit, channel_demand, left in self.gateway_reports:
             pieces += [
                 _QUOTA_REPORT_ENTRY.pack(serial, limit, *channel_demand, left, len(name)),
                 name,
@@ -71,10 +71,10 @@ class QuotaReportMessage(NamedTuple):
 
     @classmethod
     def decode(cls, body: bytes) -> QuotaReportMessage:
-        """Parse the body of a gateway quota report (a PLACES frame)."""
+        """Parse the body of a gateway quota report (a QUOTA_REPORT frame)."""
         leader, leader_epoch, session, total, number = unpack(_QUOTA_REPORT_HEADER, body, 0)
         if number > bounds.MAX_SHARED_COUNTS_PER_FRAME:
-            raise BadFrame(f"a quota frame for {number} gateways")
+            raise BadClusterFrame(f"a quota frame for {number} gateways")
         offset = _QUOTA_REPORT_HEADER.size
         found = []
         for _ in range(number):
@@ -98,12 +98,13 @@ class QuotaAssignment(NamedTuple):
     """
 
     gateway_name: bytes
-    serial: int
+    serial_number: int
     quota: int
 
 
 class QuotaAssignmentMessage(NamedTuple):
-    """Cluster message (ALLOT) in which the leader node assigns gateway channel quotas to a peer.
+    """Cluster message (QUOTA_ASSIGNMENT) in which the leader node assigns gateway channel quotas to
+    a peer.
 
     The assignments are valid only for the peer's current session, which began when it chose this
     leader.
@@ -121,10 +122,10 @@ class QuotaAssignmentMessage(NamedTuple):
 
     @classmethod
     def decode(cls, body: bytes) -> QuotaAssignmentMessage:
-        """Parse the body of a gateway quota assignment (an ALLOT frame)."""
+        """Parse the body of a gateway quota assignment (an QUOTA_ASSIGNMENT frame)."""
         session, number = unpack(_QUOTA_ASSIGNMENT_HEADER, body, 0)
         if number > bounds.MAX_SHARED_COUNTS_PER_FRAME:
-            raise BadFrame(f"a frame of {number} quota assignments")
+            raise BadClusterFrame(f"a frame of {number} quota assignments")
         offset = _QUOTA_ASSIGNMENT_HEADER.size
         found = []
         for _ in range(number):

@@ -11,7 +11,8 @@ report their usage and demand, and change their quotas only when the leader assi
   each half considers the other dead and reclaims its channels, except those of calls known to be
   active.
 - **A node starts with only the channels of its active calls.** It gets more once all peers have
-  responded or `ClusterTimers.failure_timeout_ms` has passed. An even quota is reserved for a node
+  responded or `ClusterTimers.peer_failure_timeout_ms` has passed. An even quota is reserved for a
+  node
   that was never seen,
   until its lease expires.
 
@@ -33,7 +34,7 @@ from proxy.cluster.messages import FrameKind
 from proxy.cluster.quota_leader import (
     NO_LEADER,
     GatewayUsage,
-    LocalQuota,
+    LocalGatewayQuota,
     PeerQuotaState,
     PeersByReachability,
     QuotaAllocator,
@@ -43,8 +44,8 @@ from proxy.cluster.settings import ClusterProtocolSettings
 from proxy.limits import bounds
 
 # up to this many gateways, poll faster: a call may be waiting for a channel
-FAST_POLL_MAX_GATEWAYS = 100
-FAST_POLL_INTERVAL_MS = 50
+MAX_GATEWAYS_FOR_FAST_POLLING = 100
+FAST_USAGE_POLL_INTERVAL_MS = 50
 
 
 class ChannelCounters(Protocol):
@@ -74,23 +75,23 @@ class QuotaCoordinator:
         self,
         settings: ClusterProtocolSettings,
         outbox: ClusterOutbox,
-        links: dict[int, PeerLink],
+        link_by_peer: dict[int, PeerLink],
         channel_counters: ChannelCounters | None,
     ) -> None:
         self.settings = settings
         self.outbox = outbox
-        self.links = links
+        self.link_by_peer = link_by_peer
         self.channel_counters = channel_counters
-        self.leader = NO_LEADER
-        self.local_quotas: dict[bytes, LocalQuota] = {}
+        self.leader_node_id = NO_LEADER
+        self.local_quotas: dict[bytes, LocalGatewayQuota] = {}
         self.next_tick_at = -1
-        self.allocator = QuotaAllocator(settings.node, outbox, links)
-        self._peer_states = self.allocator.peer_states
-        self._leader_epoch = 0  # the leader's epoch
+        self.allocator = QuotaAllocator(settings.node, outbox, link_by_peer)
+        self._quota_state_by_peer = self.allocator.quota_state_by_peer
+        self._leader_start_epoch = 0  # the leader's epoch
         self._quota_session_id = 0
         self._started_at = -1
         self._next_full_report_at = -1  # when the next full report is due
-        self._last_reachable_by_peer: dict[int, int] = {}  # when each peer was last reachable
+        self._last_reachable_at_by_peer: dict[int, int] = {}  # when each peer was last reachable
         self._stopped_peers: set[int] = set()  # peers that announced that they accept no more calls
 
     def tick(self, now: int) -> None:
@@ -100,42 +101,46 @@ class QuotaCoordinator:
         leader, it also assigns the quotas.
         """
         self.next_tick_at = now + (
-            FAST_POLL_INTERVAL_MS
-            if len(self.local_quotas) <= FAST_POLL_MAX_GATEWAYS
-            else self.settings.timers.counts_interval_ms
+            FAST_USAGE_POLL_INTERVAL_MS
+            if len(self.local_quotas) <= MAX_GATEWAYS_FOR_FAST_POLLING
+            else self.settings.timers.counts_report_interval_ms
         )
         if self.channel_counters is None:
             return
         if self._started_at < 0:
             self._started_at = now
-        self._last_reachable_by_peer.update(
-            (peer, now) for peer, link in self.links.items() if link.next_hop
+        self._last_reachable_at_by_peer.update(
+            (peer, now) for peer, link in self.link_by_peer.items() if link.next_hop_node_id
         )
         self._elect_leader(now)
-        if not self._poll_usage(self.channel_counters, now):
+        if not self._poll_gateway_usage(self.channel_counters, now):
             return
         is_full_report = now >= self._next_full_report_at
         if is_full_report:
-            self._next_full_report_at = now + self.settings.timers.quota_refresh_ms
-        if self.leader == self.settings.node:
+            self._next_full_report_at = now + self.settings.timers.quota_report_interval_ms
+        if self.leader_node_id == self.settings.node:
             self._assign_quotas(
                 {
                     *self.local_quotas,
-                    *(name for p in self._peer_states.values() for name in p.reports),
+                    *(
+                        name
+                        for p in self._quota_state_by_peer.values()
+                        for name in p.report_by_gateway
+                    ),
                 },
                 now,
             )
             if is_full_report:
                 self.allocator.resend_unconfirmed_quotas()
-        self._send_reports(is_full_report)
+        self._send_usage_reports(is_full_report)
 
-    def _poll_usage(self, counters: ChannelCounters, now: int) -> bool:
+    def _poll_gateway_usage(self, counters: ChannelCounters, now: int) -> bool:
         """Read how many channels of each gateway this node uses; return False if not known yet."""
-        known = {*self._last_reachable_by_peer, *self.links}
+        known = {*self._last_reachable_at_by_peer, *self.link_by_peer}
         gone = (
             peer
             for peer in known
-            if peer not in self.links or self._can_reclaim_peer_quota(peer, now)
+            if peer not in self.link_by_peer or self._can_reclaim_peer_quota(peer, now)
         )
         usage_by_gateway = counters.gateway_usage(frozenset(gone))
         if usage_by_gateway is None:
@@ -143,71 +148,91 @@ class QuotaCoordinator:
         for name, usage in usage_by_gateway.items():
             local_quota = self.local_quotas.get(name)
             if local_quota is None:
-                self.local_quotas[name] = local_quota = LocalQuota(usage)
+                self.local_quotas[name] = local_quota = LocalGatewayQuota(usage)
                 self._apply_quota(name, local_quota, 0)
-            elif local_quota.usage != usage:
-                local_quota.usage = usage
-                local_quota.needs_report = True
+            elif local_quota.gateway_usage != usage:
+                local_quota.gateway_usage = usage
+                local_quota.needs_report_to_leader = True
         return True
 
-    def _apply_quota(self, gateway_name: bytes, local_quota: LocalQuota, quota: int) -> None:
+    def _apply_quota(self, gateway_name: bytes, local_quota: LocalGatewayQuota, quota: int) -> None:
         """Set this node's share of one gateway's concurrent call limit."""
         assert self.channel_counters is not None
         local_quota.quota = quota
-        local_quota.usage = local_quota.usage._replace(
+        local_quota.gateway_usage = local_quota.gateway_usage._replace(
             active_calls=self.channel_counters.set_quota(gateway_name, quota), rejected_calls=0
         )
-        local_quota.needs_report = True
+        local_quota.needs_report_to_leader = True
 
     # -- leader election ---------------------------------------------------------------------------
 
     def _elect_leader(self, now: int) -> None:
         me = self.settings.node
         reachable = {
-            peer: link for peer, link in self.links.items() if peer not in self._stopped_peers
+            peer: link
+            for peer, link in self.link_by_peer.items()
+            if peer not in self._stopped_peers
         }
-        near = [peer for peer, link in reachable.items() if link.next_hop and link.supports_quotas]
-        leaders = [p for p in near if p in self._peer_states and self._peer_states[p].leader == p]
+        near = [
+            peer
+            for peer, link in reachable.items()
+            if link.next_hop_node_id and link.supports_gateway_quotas
+        ]
+        leaders = [
+            p
+            for p in near
+            if p in self._quota_state_by_peer and self._quota_state_by_peer[p].leader_node_id == p
+        ]
         leading = min(leaders, default=NO_LEADER)
-        if self.leader not in (NO_LEADER, me) and self._has_lost_leader(now):
-            self.leader = NO_LEADER
-        if leading and (self.leader == NO_LEADER or leading < self.leader == me):
+        if self.leader_node_id not in (NO_LEADER, me) and self._has_lost_leader(now):
+            self.leader_node_id = NO_LEADER
+        if leading and (self.leader_node_id == NO_LEADER or leading < self.leader_node_id == me):
             self._set_leader(leading)
         elif (
-            self.leader == NO_LEADER
+            self.leader_node_id == NO_LEADER
             and me < min(near, default=me + 1)
-            and self._is_discovery_done(now)
+            and self._is_peer_discovery_done(now)
         ):
             self._set_leader(me)
 
     def _has_lost_leader(self, now: int) -> bool:
-        link = self.links.get(self.leader)
-        if link is None or self._can_reclaim_peer_quota(self.leader, now):
+        link = self.link_by_peer.get(self.leader_node_id)
+        if link is None or self._can_reclaim_peer_quota(self.leader_node_id, now):
             return True
         # the leader has restarted and lost our state
-        if link.receiver.peer_epoch != self._leader_epoch:
+        if link.receiver.peer_start_epoch != self._leader_start_epoch:
             return True
         # None if it was disabled and enabled again
-        leader_state = self._peer_states.get(self.leader)
-        return link.next_hop > 0 and leader_state is not None and leader_state.leader != self.leader
+        leader_state = self._quota_state_by_peer.get(self.leader_node_id)
+        return (
+            link.next_hop_node_id > 0
+            and leader_state is not None
+            and leader_state.leader_node_id != self.leader_node_id
+        )
 
-    def _is_discovery_done(self, now: int) -> bool:
+    def _is_peer_discovery_done(self, now: int) -> bool:
         """Return True if this node has waited long enough at startup to know which peers exist.
 
         That is the case once every peer has sent its HELLO frame or the failure timeout has passed.
         """
-        links = self.links.values()
-        is_complete = all(link.next_hop and link.supports_quotas is not None for link in links)
-        return is_complete or now - self._started_at >= self.settings.timers.failure_timeout_ms
+        links = self.link_by_peer.values()
+        is_complete = all(
+            link.next_hop_node_id and link.supports_gateway_quotas is not None for link in links
+        )
+        return is_complete or now - self._started_at >= self.settings.timers.peer_failure_timeout_ms
 
     def _set_leader(self, leader: int) -> None:
         is_me = leader == self.settings.node
-        self.leader = leader
-        self._leader_epoch = self.outbox.epoch if is_me else self.links[leader].receiver.peer_epoch
+        self.leader_node_id = leader
+        self._leader_start_epoch = (
+            self.outbox.node_start_epoch
+            if is_me
+            else self.link_by_peer[leader].receiver.peer_start_epoch
+        )
         self._quota_session_id += 1
         self._next_full_report_at = -1
         for local_quota in self.local_quotas.values():
-            local_quota.assignment_serial = 0
+            local_quota.last_assignment_serial = 0
         self.outbox.log_event("gateway quota leader changed", f"node {leader} assigns the quotas")
 
     def _can_reclaim_peer_quota(self, peer: int, now: int) -> bool:
@@ -218,9 +243,10 @@ class QuotaCoordinator:
         """
         if peer in self._stopped_peers:
             return True
-        unreachable_ms = now - self._last_reachable_by_peer.get(peer, self._started_at)
+        unreachable_ms = now - self._last_reachable_at_by_peer.get(peer, self._started_at)
         return (
-            not self.links[peer].next_hop and unreachable_ms >= self.settings.timers.quota_lease_ms
+            not self.link_by_peer[peer].next_hop_node_id
+            and unreachable_ms >= self.settings.timers.quota_lease_ms
         )
 
     def _assign_quotas(self, gateway_names: Iterable[bytes], now: int) -> None:
@@ -228,15 +254,19 @@ class QuotaCoordinator:
         any node's current quota is unknown.
         """
         peer_groups = PeersByReachability([], [], [])
-        for number, link in self.links.items():
-            peer = self._peer_states.get(number)
-            if link.supports_quotas is False or self._can_reclaim_peer_quota(number, now):
+        for number, link in self.link_by_peer.items():
+            peer = self._quota_state_by_peer.get(number)
+            if link.supports_gateway_quotas is False or self._can_reclaim_peer_quota(number, now):
                 continue
-            if peer is not None and peer.follows_leader(self.leader, self._leader_epoch):
+            if peer is not None and peer.follows_leader(
+                self.leader_node_id, self._leader_start_epoch
+            ):
                 (
-                    peer_groups.reachable_peers if link.next_hop else peer_groups.unreachable_peers
+                    peer_groups.reachable_peers
+                    if link.next_hop_node_id
+                    else peer_groups.unreachable_peers
                 ).append(number)
-            elif link.next_hop or number in self._last_reachable_by_peer:
+            elif link.next_hop_node_id or number in self._last_reachable_at_by_peer:
                 return
             else:
                 peer_groups.never_seen_peers.append(number)
@@ -246,7 +276,7 @@ class QuotaCoordinator:
 
     # -- frames ------------------------------------------------------------------------------------
 
-    def _send_reports(self, is_full_report: bool) -> None:
+    def _send_usage_reports(self, is_full_report: bool) -> None:
         """Report changes in this node's gateway channel usage to the leader, which assigns quotas.
 
         If `is_full_report` is True, report unchanged gateways too, and tell all other peers which
@@ -255,60 +285,70 @@ class QuotaCoordinator:
         gateway_names = [
             name
             for name, local_quota in self.local_quotas.items()
-            if local_quota.needs_report or is_full_report
+            if local_quota.needs_report_to_leader or is_full_report
         ]
-        for peer, link in self.links.items():
-            if peer == self.leader and (gateway_names or is_full_report):
+        for peer, link in self.link_by_peer.items():
+            if peer == self.leader_node_id and (gateway_names or is_full_report):
                 for start in range(
                     0, max(1, len(gateway_names)), bounds.MAX_SHARED_COUNTS_PER_FRAME
                 ):
-                    self._send_report(
+                    self._send_usage_report(
                         link, gateway_names[start : start + bounds.MAX_SHARED_COUNTS_PER_FRAME]
                     )
             elif is_full_report:
-                self._send_report(link, [])
+                self._send_usage_report(link, [])
         for name in gateway_names:
-            self.local_quotas[name].needs_report = False
+            self.local_quotas[name].needs_report_to_leader = False
 
-    def _send_report(self, link: PeerLink, gateway_names: list[bytes]) -> None:
+    def _send_usage_report(self, link: PeerLink, gateway_names: list[bytes]) -> None:
         entries = tuple(self.local_quotas[name].to_report(name) for name in gateway_names)
-        total = len(self.local_quotas) if link.peer == self.leader else 0
+        total = len(self.local_quotas) if link.peer_node_id == self.leader_node_id else 0
         message = QuotaReportMessage(
-            self.leader, self._leader_epoch, self._quota_session_id, total, entries
+            self.leader_node_id, self._leader_start_epoch, self._quota_session_id, total, entries
         )
-        self.outbox.send_frame(link, FrameKind.PLACES, 0, message.encode())
+        self.outbox.send_frame(link, FrameKind.QUOTA_REPORT, 0, message.encode())
 
     def on_quota_report(self, link: PeerLink, frame: Frame, now: int, wall: int) -> None:
-        """Store a peer's report of its gateway channel quotas and usage (a PLACES frame).
+        """Store a peer's report of its gateway channel quotas and usage (a QUOTA_REPORT frame).
 
         If this node is the leader, it then recomputes the quotas of the reported gateways.
         """
         message = QuotaReportMessage.decode(frame.body)
-        known = self._peer_states.get(link.peer)
+        known = self._quota_state_by_peer.get(link.peer_node_id)
         if known is not None and message.quota_session_id < known.quota_session_id:
             return
         if known is None or message.quota_session_id > known.quota_session_id:
-            known = self._peer_states[link.peer] = PeerQuotaState(message.quota_session_id)
+            known = self._quota_state_by_peer[link.peer_node_id] = PeerQuotaState(
+                message.quota_session_id
+            )
         known.on_report(message)
-        if self.leader == message.leader == self.settings.node:
-            self._assign_quotas([gateway.gateway_name for gateway in message.gateways], now)
+        if self.leader_node_id == message.leader_node_id == self.settings.node:
+            self._assign_quotas([gateway.gateway_name for gateway in message.gateway_reports], now)
 
     def on_quota_assignment(self, link: PeerLink, frame: Frame, now: int, wall: int) -> None:
-        """Apply the gateway channel quotas that the leader node has assigned (an ALLOT frame)."""
+        """Apply the gateway channel quotas that the leader node has assigned (an QUOTA_ASSIGNMENT
+        frame).
+        """
         message = QuotaAssignmentMessage.decode(frame.body)
-        is_leader = (link.peer, frame.epoch) == (self.leader, self._leader_epoch)
+        is_leader = (link.peer_node_id, frame.sender_start_epoch) == (
+            self.leader_node_id,
+            self._leader_start_epoch,
+        )
         if not is_leader or message.quota_session_id != self._quota_session_id:
             return
         for assignment in message.assignments:
             local_quota = self.local_quotas.get(assignment.gateway_name)
-            if local_quota is not None and assignment.serial > local_quota.assignment_serial:
-                local_quota.assignment_serial = assignment.serial
+            if (
+                local_quota is not None
+                and assignment.serial_number > local_quota.last_assignment_serial
+            ):
+                local_quota.last_assignment_serial = assignment.serial_number
                 self._apply_quota(assignment.gateway_name, local_quota, assignment.quota)
-        self._send_reports(False)
+        self._send_usage_reports(False)
 
     def on_peer_restart(self, peer: int) -> None:
         """Discard the gateway call quotas and usage recorded for a peer that has restarted."""
-        self._peer_states.pop(peer, None)
+        self._quota_state_by_peer.pop(peer, None)
         self._stopped_peers.discard(peer)
 
     def on_peer_stopped(self, peer: int) -> None:

@@ -6,7 +6,8 @@ from proxy.cluster.frames cimport encode_records
 from proxy.versions.hlc cimport HybridClock
 from proxy.cluster.change_encoder cimport ChangeEncoder
 
-cdef Py_ssize_t CHANGE_BATCH_SIZE, SCAN_BATCH_SIZE, MAX_BATCH_RECORDS, MAX_BATCH_BYTES
+cdef Py_ssize_t MAX_CHANGES_PER_READ, RECORDS_PER_CHECKSUM_SCAN, MAX_REPLICATION_BATCH_RECORDS
+cdef Py_ssize_t MAX_BATCH_BYTES
 cdef Py_ssize_t FULL_RECORD_NEEDED
 
 
@@ -14,30 +15,32 @@ cdef Py_ssize_t FULL_RECORD_NEEDED
 cdef class Replication:
     cdef readonly object settings, store, outbox, membership, backlog
     cdef readonly HybridClock version_clock
-    cdef readonly dict links
-    cdef readonly AntiEntropyDigests digests
-    cdef readonly ChangeEncoder encoder
+    cdef readonly dict link_by_peer
+    cdef readonly AntiEntropyDigests record_checksums
+    cdef readonly ChangeEncoder change_encoder
     cdef readonly set disabled_tables, unsupported_tables
-    cdef readonly long long scan_cursor, replicated_until_ms
-    cdef readonly bint are_digests_current
-    cdef public bint is_low_on_space, supports_quotas
-    cdef object _backlog_timestamps
-    cdef dict _batch_cache
-    cdef long long _hello_count
+    cdef readonly long long checksum_scan_cursor, fully_replicated_until_ms
+    cdef readonly bint are_checksums_current
+    cdef public bint is_low_on_table_space, supports_gateway_quotas
+    cdef object _backlog_position_times
+    cdef dict _encoded_batch_cache
+    cdef long long _last_hello_id
 
     @cython.locals(has_more=bint)
     cpdef bint process_local_changes(self, long long now, long long wall) except *
     @cython.locals(telling=ChangeEncoder, taken=Py_ssize_t)
     cdef bint _read_changes(self, long long now) except *
-    cdef tuple _get_batch(self, long long start_position, bint allow_deltas)
+    cdef tuple _get_change_batch(self, long long start_position, bint allow_deltas)
     @cython.locals(limit="long long", records=dict, full_records=list, entry=tuple, size=Py_ssize_t,
                    end_position="long long", key=bytes, body=bytes, data=bytes, table=int)
-    cdef tuple _build_full_batch(self, long long start_position, bint stop_at_encoded_batches)
+    cdef tuple _build_full_record_batch(
+        self, long long start_position, bint stop_at_encoded_batches
+    )
     @cython.locals(forms=dict, key=bytes, body=bytes, table=int, form=RecordCodec)
     cpdef validate_records(self, list records)
     @cython.locals(forms=dict, form=RecordCodec, newest="unsigned long long", table=int, key=bytes,
                    body=bytes, stored=bytes, outcome=Py_ssize_t, applied_count=Py_ssize_t)
     cpdef Py_ssize_t apply_records(self, object link, list records, long long wall) except -2
-    cdef object _update_digests_after_merge(
+    cdef object _update_checksums_after_merge(
         self, RecordCodec codec, int table, bytes key, bytes old, bytes new
     )

@@ -14,11 +14,11 @@ from proxy.cluster.backlog import BacklogEntry, ReplicationBacklog
 from proxy.cluster.change_encoder import ChangeEncoder, EncodedChangeBatch
 from proxy.cluster.cluster_outbox import ClusterOutbox
 from proxy.cluster.digests import AntiEntropyDigests
-from proxy.cluster.frames import Frame, Record, decode_records, encode_records
-from proxy.cluster.link import REJECT_LOG_INTERVAL_MS, LinkEvent, LinkState, PeerLink
+from proxy.cluster.frames import Frame, ReplicatedRecord, decode_records, encode_records
+from proxy.cluster.link import REJECTED_PEER_LOG_INTERVAL_MS, LinkEvent, LinkState, PeerLink
 from proxy.cluster.membership import Membership
 from proxy.cluster.messages import (
-    DATA_HEADER_STRUCT,
+    CHANGE_BATCH_HEADER_STRUCT,
     FrameKind,
     Hello,
     ReplicationAck,
@@ -26,19 +26,19 @@ from proxy.cluster.messages import (
     unpack,
 )
 from proxy.cluster.settings import ClusterProtocolSettings
-from proxy.cluster.store import CHANGES_LOST, ExpiryCutoffs, ReplicatedTables
-from proxy.errors import BadFrame, DeltaBaseMissing, LockTimeout, TableFull
+from proxy.cluster.store import RESULT_CHANGES_LOST, ExpiryCutoffs, ReplicatedTables
+from proxy.errors import BadClusterFrame, LockTimeout, ReplicationDeltaBaseMissing, TableFull
 from proxy.limits import bounds
 from proxy.versions.hlc import HybridClock
 from proxy.versions.record_codec import RecordCodec
 
-CHANGE_BATCH_SIZE = 4_096
-SCAN_BATCH_SIZE = 1_024
+MAX_CHANGES_PER_READ = 4_096
+RECORDS_PER_CHECKSUM_SCAN = 1_024
 MAX_BACKLOG_TIMESTAMPS = 4_096
 # result of `Replication.apply_records` for a delta record whose static part is missing
 FULL_RECORD_NEEDED = -1
 # Cython compiles these to C constants.
-MAX_BATCH_RECORDS = bounds.MAX_BATCH_RECORDS
+MAX_REPLICATION_BATCH_RECORDS = bounds.MAX_REPLICATION_BATCH_RECORDS
 MAX_BATCH_BYTES = bounds.MAX_REPLICATION_BATCH_BYTES
 
 
@@ -56,65 +56,73 @@ class Replication:
         version_clock: HybridClock,
         outbox: ClusterOutbox,
         membership: Membership,
-        links: dict[int, PeerLink],
+        link_by_peer: dict[int, PeerLink],
     ) -> None:
         self.settings = settings
         self.store = store
         self.version_clock = version_clock
         self.outbox = outbox
         self.membership = membership
-        self.links = links
-        self.digests = AntiEntropyDigests()
+        self.link_by_peer = link_by_peer
+        self.record_checksums = AntiEntropyDigests()
         self.backlog = ReplicationBacklog(settings.backlog_capacity)
         self.disabled_tables: set[int] = set()  # tables disabled by an operator
         # optional tables that a reachable node does not support
         self.unsupported_tables: set[int] = set()
         # if True, tombstones are dropped as soon as every node has them
-        self.is_low_on_space = False
-        self.scan_cursor = 0  # next scan cursor, or -1 when the scan is complete
-        self.are_digests_current = False  # True if the digests include every local change
-        self.replicated_until_ms = 0
+        self.is_low_on_table_space = False
+        self.checksum_scan_cursor = 0  # next scan cursor, or -1 when the scan is complete
+        self.are_checksums_current = False  # True if the digests include every local change
+        self.fully_replicated_until_ms = 0
         # (backlog position, wall clock time)
-        self._backlog_timestamps: deque[tuple[int, int]] = deque(maxlen=MAX_BACKLOG_TIMESTAMPS)
-        self.encoder = ChangeEncoder(self.digests, store.codecs, self.disabled_tables)
-        self._batch_cache: dict[tuple[int, bool], EncodedChangeBatch] = {}
-        self.supports_quotas = False  # takes part in gateway channel quotas
-        self._hello_count = 0
+        self._backlog_position_times: deque[tuple[int, int]] = deque(maxlen=MAX_BACKLOG_TIMESTAMPS)
+        self.change_encoder = ChangeEncoder(
+            self.record_checksums, store.codecs, self.disabled_tables
+        )
+        self._encoded_batch_cache: dict[tuple[int, bool], EncodedChangeBatch] = {}
+        self.supports_gateway_quotas = False  # takes part in gateway channel quotas
+        self._last_hello_id = 0
 
     # -- local changes -----------------------------------------------------------------------------
 
     @property
-    def are_digests_complete(self) -> bool:
+    def is_checksum_scan_complete(self) -> bool:
         """True once all local records are included in the checksums that nodes compare."""
-        return self.scan_cursor < 0
+        return self.checksum_scan_cursor < 0
 
     def process_local_changes(self, now: int, wall: int) -> bool:
         """Send recent changes of the local tables to the peers.
 
         Return True if work remains and this method should be called again without waiting.
         """
-        if self.scan_cursor >= 0:
-            self._scan_records_into_digests()
-        self._batch_cache.clear()
+        if self.checksum_scan_cursor >= 0:
+            self._scan_records_into_checksums()
+        self._encoded_batch_cache.clear()
         has_more = self._read_changes(now)
-        self.are_digests_current = not has_more and self.are_digests_complete
-        self._update_replicated_until(wall)
-        for link in self.links.values():
-            has_more |= self._send_batches(link, now)
-        return has_more or self.scan_cursor >= 0
+        self.are_checksums_current = not has_more and self.is_checksum_scan_complete
+        self._update_fully_replicated_time(wall)
+        for link in self.link_by_peer.values():
+            has_more |= self._send_change_batches(link, now)
+        return has_more or self.checksum_scan_cursor >= 0
 
-    def _scan_records_into_digests(self) -> None:
+    def _scan_records_into_checksums(self) -> None:
         """Add the next batch of local records to the checksums that nodes compare with each other.
 
         A full scan is needed at startup and after local changes were missed.
         """
-        records, cursor = self.store.scan_records(self.scan_cursor, SCAN_BATCH_SIZE)
-        self.digests.update_records(self.store.codecs, records)
-        self.scan_cursor = cursor if cursor else -1
+        records, cursor = self.store.scan_records(
+            self.checksum_scan_cursor, RECORDS_PER_CHECKSUM_SCAN
+        )
+        self.record_checksums.update_records(self.store.codecs, records)
+        self.checksum_scan_cursor = cursor if cursor else -1
 
     def negotiate_optional_tables(self, now: int) -> None:
         """Stop replicating the tables that a reachable peer's software version does not support."""
-        known = [link.optional_tables for link in self.links.values() if link.next_hop]
+        known = [
+            link.supported_optional_tables
+            for link in self.link_by_peer.values()
+            if link.next_hop_node_id
+        ]
         hidden = {
             table
             for table in self.settings.optional_tables
@@ -124,53 +132,53 @@ class Replication:
             return
         self.unsupported_tables = hidden
         self.store.exclude_tables(hidden)
-        self._restart_digest_scan()
+        self._restart_checksum_scan()
         self.schedule_resync(now)
 
     def schedule_resync(self, now: int) -> None:
         """Schedule an immediate data comparison with every peer, to fetch missing records."""
-        for link in self.links.values():
+        for link in self.link_by_peer.values():
             link.receiver.handle_event(LinkEvent.CHANGES_MISSED)
-            link.receiver.resync_at = now
+            link.receiver.next_resync_at = now
 
-    def _restart_digest_scan(self) -> None:
-        self.digests.clear()
-        self.scan_cursor = 0
+    def _restart_checksum_scan(self) -> None:
+        self.record_checksums.clear()
+        self.checksum_scan_cursor = 0
         self.backlog.mark_changes_lost()
 
     def _read_changes(self, now: int) -> bool:
-        telling = self.encoder
-        telling.begin_iteration(self.backlog.head_position)
-        taken = self.store.read_changes(CHANGE_BATCH_SIZE, now, telling)
-        if taken == CHANGES_LOST:
+        telling = self.change_encoder
+        telling.begin_collecting_changes(self.backlog.next_change_position)
+        taken = self.store.read_changes(MAX_CHANGES_PER_READ, now, telling)
+        if taken == RESULT_CHANGES_LOST:
             self.outbox.log_event(
                 "changes lost", "the change ring was overrun: comparing everything"
             )
             self.outbox.counters["overruns"] += 1
-            self._restart_digest_scan()
-            telling.begin_iteration(self.backlog.head_position)
+            self._restart_checksum_scan()
+            telling.begin_collecting_changes(self.backlog.next_change_position)
             return True
         if telling.change_count:
-            self.backlog.extend(telling.finish_iteration(), telling.change_count)
-        return taken >= CHANGE_BATCH_SIZE
+            self.backlog.extend(telling.finish_collecting_changes(), telling.change_count)
+        return taken >= MAX_CHANGES_PER_READ
 
-    def _send_batches(self, link: PeerLink, now: int) -> bool:
+    def _send_change_batches(self, link: PeerLink, now: int) -> bool:
         """Send pending record changes to a peer, up to its limit of unacknowledged frames. Return
         True if more can be sent at once.
         """
         sending = link.sender
-        if sending.check_retransmit_timeout(now) and link.next_hop:
-            sending.rewind_for_retransmit(sending.acked_position, now)
+        if sending.check_retransmit_timeout(now) and link.next_hop_node_id:
+            sending.rewind_for_retransmit(sending.acked_backlog_position, now)
             self.outbox.counters["resends"] += 1
         frames = 0
-        while link.next_hop and sending.may_send(self.backlog.head_position):
-            if sending.sent_position < self.backlog.oldest_position:
+        while link.next_hop_node_id and sending.may_send(self.backlog.next_change_position):
+            if sending.sent_backlog_position < self.backlog.oldest_change_position:
                 self._skip_to_newest_change(link, now)
                 return True
             if frames == 8:
                 return True  # yield to the bus and the other peers
-            upto, body, body_sum, _, _ = self._get_batch(
-                sending.sent_position, sending.is_peer_synced
+            upto, body, body_sum, _, _ = self._get_change_batch(
+                sending.sent_backlog_position, sending.is_peer_synced
             )
             self.outbox.send_frame(link, FrameKind.DATA, upto, body, body_sum)
             sending.on_frame_sent(upto, now)
@@ -179,8 +187,11 @@ class Replication:
 
     def has_sendable_changes(self) -> bool:
         """Return True if any peer has unsent changes and room in its send window."""
-        head = self.backlog.head_position
-        return any(link.next_hop and link.sender.may_send(head) for link in self.links.values())
+        head = self.backlog.next_change_position
+        return any(
+            link.next_hop_node_id and link.sender.may_send(head)
+            for link in self.link_by_peer.values()
+        )
 
     def _skip_to_newest_change(self, link: PeerLink, now: int) -> None:
         """Make replication to a peer continue from this node's newest record change, skipping the
@@ -189,30 +200,34 @@ class Replication:
         The peer is told the new position with an unsolicited WELCOME frame. If it was behind, it
         must fetch the skipped changes with a snapshot.
         """
-        link.sender.start_sending(self.backlog.head_position, now)
+        link.sender.start_sending(self.backlog.next_change_position, now)
         self.outbox.send_frame(
-            link, FrameKind.WELCOME, 0, Welcome(0, self.backlog.head_position, False).encode()
+            link,
+            FrameKind.WELCOME,
+            0,
+            Welcome(0, self.backlog.next_change_position, False).encode(),
         )
         self.outbox.counters["skips"] += 1
 
-    def _get_batch(self, start_position: int, allow_deltas: bool) -> EncodedChangeBatch:
-        """Return a batch of the local changes that follow the backlog position `start_position`.
+    def _get_change_batch(self, start_position: int, allow_deltas: bool) -> EncodedChangeBatch:
+        """Return a batch of the local changes that follow the backlog position
+        `first_backlog_position`.
 
         If `allow_deltas` is True, the batch may hold only the changed part of a record. That is
         allowed for a first transmission to a synced peer; a retransmission always uses full
         records.
         """
-        batch = self._batch_cache.get((start_position, allow_deltas))
+        batch = self._encoded_batch_cache.get((start_position, allow_deltas))
         if batch is None:
-            batch = self.encoder.batches.get(start_position) if allow_deltas else None
+            batch = self.change_encoder.batches.get(start_position) if allow_deltas else None
             if batch is None:
-                batch = self._build_full_batch(start_position, allow_deltas)
-            self._batch_cache[start_position, allow_deltas] = batch
+                batch = self._build_full_record_batch(start_position, allow_deltas)
+            self._encoded_batch_cache[start_position, allow_deltas] = batch
             self.outbox.counters["records"] += batch[3]
             self.outbox.counters["briefs"] += batch[4]
         return batch
 
-    def _build_full_batch(
+    def _build_full_record_batch(
         self, start_position: int, stop_at_encoded_batches: bool
     ) -> EncodedChangeBatch:
         """Build a batch for replication from the backlog, with each changed record in full rather
@@ -220,10 +235,10 @@ class Replication:
 
         A record that changed several times appears once, in its current state.
         """
-        limit = MAX_BATCH_RECORDS
-        if stop_at_encoded_batches and start_position < self.encoder.start_position:
+        limit = MAX_REPLICATION_BATCH_RECORDS
+        if stop_at_encoded_batches and start_position < self.change_encoder.first_backlog_position:
             limit = min(
-                limit, self.encoder.start_position - start_position
+                limit, self.change_encoder.first_backlog_position - start_position
             )  # this iteration's batches start there
         records: dict[BacklogEntry, bytes] = {}
         end_position = start_position
@@ -242,28 +257,30 @@ class Replication:
                 if size >= MAX_BATCH_BYTES:
                     break
         full_records = [(table, key, body) for (table, key), body in records.items()]
-        data = encode_records(DATA_HEADER_STRUCT.pack(start_position), full_records)
+        data = encode_records(CHANGE_BATCH_HEADER_STRUCT.pack(start_position), full_records)
         return end_position, data, crc32(data), len(full_records), 0
 
-    def _update_replicated_until(self, wall: int) -> None:
+    def _update_fully_replicated_time(self, wall: int) -> None:
         """Update the wall-clock time up to which all local changes have reached every peer."""
         # ACKs do not cover the changes of a disabled table
-        if not self.are_digests_current or self.disabled_tables:
+        if not self.are_checksums_current or self.disabled_tables:
             return
-        head = self.backlog.head_position
-        if not self._backlog_timestamps or self._backlog_timestamps[-1][0] < head:
-            self._backlog_timestamps.append((head, wall))
-        links = self.links.values()
-        if not all(link.sender.is_started and link.sender.is_peer_synced for link in links):
+        head = self.backlog.next_change_position
+        if not self._backlog_position_times or self._backlog_position_times[-1][0] < head:
+            self._backlog_position_times.append((head, wall))
+        links = self.link_by_peer.values()
+        if not all(link.sender.is_sending_changes and link.sender.is_peer_synced for link in links):
             return
-        least = min((link.sender.acked_position for link in links), default=head)
+        least = min((link.sender.acked_backlog_position for link in links), default=head)
         if least >= head:
-            self.replicated_until_ms = max(self.replicated_until_ms, wall)
+            self.fully_replicated_until_ms = max(self.fully_replicated_until_ms, wall)
             return
-        while len(self._backlog_timestamps) > 1 and self._backlog_timestamps[1][0] <= least:
-            self._backlog_timestamps.popleft()
-        if self._backlog_timestamps[0][0] <= least:
-            self.replicated_until_ms = max(self.replicated_until_ms, self._backlog_timestamps[0][1])
+        while len(self._backlog_position_times) > 1 and self._backlog_position_times[1][0] <= least:
+            self._backlog_position_times.popleft()
+        if self._backlog_position_times[0][0] <= least:
+            self.fully_replicated_until_ms = max(
+                self.fully_replicated_until_ms, self._backlog_position_times[0][1]
+            )
 
     # -- handshake ---------------------------------------------------------------------------------
 
@@ -274,24 +291,24 @@ class Replication:
             return
         # otherwise keep the ID, because the response may be in flight
         if not receiver.hello_retry_at:
-            self._hello_count += 1
-            receiver.hello_id = self._hello_count
-        link.unanswered_requests += 1
+            self._last_hello_id += 1
+            receiver.last_hello_id = self._last_hello_id
+        link.unanswered_request_count += 1
         receiver.hello_retry_at = now + self.settings.timers.hello_retry_ms
-        epoch = receiver.peer_epoch if receiver.can_resume else 0
+        epoch = receiver.peer_start_epoch if receiver.can_resume_replication else 0
         tables, mark = tuple(sorted(self.settings.tables)), self.settings.secret_fingerprint
-        where = (receiver.hello_id, epoch, receiver.position, wall)
+        where = (receiver.last_hello_id, epoch, receiver.applied_change_position, wall)
         optional_tables = self.settings.optional_tables
         hello = Hello(
             *where,
             tables,
             mark,
-            supports_quotas=self.supports_quotas,
+            supports_gateway_quotas=self.supports_gateway_quotas,
             optional_tables=optional_tables,
         )
         self.outbox.send_frame(link, FrameKind.HELLO, 0, hello.encode())
 
-    def repeat_welcome(self, link: PeerLink, now: int) -> None:
+    def resend_welcome_frame(self, link: PeerLink, now: int) -> None:
         """Periodically resend the WELCOME frame, which tells a peer from which backlog position
         this node sends its record changes, until the peer acknowledges it.
 
@@ -300,11 +317,14 @@ class Replication:
         else would reveal that the WELCOME or its ACK was lost.
         """
         sending = link.sender
-        if sending.is_started and (
-            sending.is_peer_synced or sending.acked_position < self.backlog.head_position
+        if sending.is_sending_changes and (
+            sending.is_peer_synced
+            or sending.acked_backlog_position < self.backlog.next_change_position
         ):
             return
-        since = sending.last_progress_at if sending.is_started else link.hello_wait_started_at
+        since = (
+            sending.last_progress_at if sending.is_sending_changes else link.hello_wait_started_at
+        )
         if now - since >= 2 * self.settings.timers.hello_retry_ms:
             link.hello_wait_started_at = now
             self._skip_to_newest_change(link, now)
@@ -318,22 +338,24 @@ class Replication:
         """
         hello = Hello.decode(frame.body)
         link.hello_wait_started_at = now
-        link.supports_opensips_dids, link.supports_quotas = (
-            hello.supports_opensips_dids,
-            hello.supports_quotas,
+        link.supports_opensips_dialog_ids, link.supports_gateway_quotas = (
+            hello.supports_opensips_dialog_ids,
+            hello.supports_gateway_quotas,
         )
-        link.optional_tables = hello.optional_tables
+        link.supported_optional_tables = hello.optional_tables
         self.negotiate_optional_tables(now)
-        link.stall_reason = self._incompatibility_reason(hello)
-        if link.stall_reason:
+        link.replication_stall_reason = self._incompatibility_reason(hello)
+        if link.replication_stall_reason:
             self._reject_hello(link, now)
             return
         backlog = self.backlog
         resumed = (
-            hello.epoch == self.outbox.epoch
-            and backlog.oldest_position <= hello.stream_position <= backlog.head_position
+            hello.recipient_start_epoch == self.outbox.node_start_epoch
+            and backlog.oldest_change_position
+            <= hello.received_change_position
+            <= backlog.next_change_position
         )
-        start = hello.stream_position if resumed else backlog.head_position
+        start = hello.received_change_position if resumed else backlog.next_change_position
         link.sender.start_sending(start, now)
         welcome = Welcome(hello.hello_id, start, resumed)
         self.outbox.send_frame(link, FrameKind.WELCOME, 0, welcome.encode())
@@ -345,9 +367,9 @@ class Replication:
         tables = tuple(sorted(self.settings.tables))
         if hello.replicated_tables != tables:
             return f"it keeps the tables {hello.replicated_tables} and we {tables}"
-        if hello.secret_fingerprint and self.settings.secret_fingerprint not in (
+        if hello.node_secret_fingerprint and self.settings.secret_fingerprint not in (
             b"",
-            hello.secret_fingerprint,
+            hello.node_secret_fingerprint,
         ):
             return "its [node] secret differs from ours"
         return ""
@@ -360,9 +382,11 @@ class Replication:
         """
         self.outbox.counters["hellos_refused"] += 1
         link.sender.stop_sending()
-        if now - link.reject_logged_at >= REJECT_LOG_INTERVAL_MS:
-            link.reject_logged_at = now
-            self.outbox.log_event("node rejected", f"node {link.peer}: {link.stall_reason}")
+        if now - link.hello_rejection_logged_at >= REJECTED_PEER_LOG_INTERVAL_MS:
+            link.hello_rejection_logged_at = now
+            self.outbox.log_event(
+                "node rejected", f"node {link.peer_node_id}: {link.replication_stall_reason}"
+            )
 
     def on_welcome(self, link: PeerLink, frame: Frame, now: int, wall: int) -> None:
         """Handle a peer's WELCOME frame, which says from which position it will send its changes.
@@ -372,63 +396,69 @@ class Replication:
         welcome = Welcome.decode(frame.body)
         receiver = link.receiver
         if welcome.hello_id == 0:
-            if receiver.accepts_changes and welcome.stream_position > receiver.position:
-                receiver.position = welcome.stream_position
-                receiver.resync_at = now
+            if (
+                receiver.accepts_changes
+                and welcome.first_change_position > receiver.applied_change_position
+            ):
+                receiver.applied_change_position = welcome.first_change_position
+                receiver.next_resync_at = now
                 receiver.handle_event(LinkEvent.CHANGES_MISSED)
                 self.outbox.counters["skipped"] += 1
-            elif receiver.accepts_changes and welcome.stream_position == receiver.position:
+            elif (
+                receiver.accepts_changes
+                and welcome.first_change_position == receiver.applied_change_position
+            ):
                 link.is_ack_pending = True  # nothing is missing
             return
-        if receiver.state != LinkState.GREETING or welcome.hello_id != receiver.hello_id:
+        if receiver.state != LinkState.GREETING or welcome.hello_id != receiver.last_hello_id:
             return
-        if welcome.is_stream_resumed and receiver.can_resume:
-            receiver.resync_at = now + self.settings.timers.first_resync_ms
-            receiver.handle_event(LinkEvent.RESUMED)
+        if welcome.is_replication_resumed and receiver.can_resume_replication:
+            receiver.next_resync_at = now + self.settings.timers.first_resync_delay_ms
+            receiver.handle_event(LinkEvent.REPLICATION_RESUMED)
         else:
-            receiver.position = welcome.stream_position
-            receiver.resync_at = now
-            receiver.handle_event(LinkEvent.RESUME_FAILED)
+            receiver.applied_change_position = welcome.first_change_position
+            receiver.next_resync_at = now
+            receiver.handle_event(LinkEvent.REPLICATION_NOT_RESUMED)
         link.is_ack_pending = True
 
     # -- changes from peers ------------------------------------------------------------------------
 
-    def on_data(self, link: PeerLink, frame: Frame, now: int, wall: int) -> None:
+    def on_change_batch(self, link: PeerLink, frame: Frame, now: int, wall: int) -> None:
         """Apply a batch of record changes from a peer (a DATA frame) if it is the next in order.
 
         The batch is acknowledged only after its records have been stored.
         """
-        (after,) = unpack(DATA_HEADER_STRUCT, frame.body, 0)
-        records = decode_records(frame.body, DATA_HEADER_STRUCT.size)
+        (after,) = unpack(CHANGE_BATCH_HEADER_STRUCT, frame.body, 0)
+        records = decode_records(frame.body, CHANGE_BATCH_HEADER_STRUCT.size)
         self.validate_records(records)
         receiver = link.receiver
         if not receiver.accepts_changes:
             return
-        verdict = receiver.classify_batch(after, frame.sequence)
+        verdict = receiver.check_batch_order(after, frame.sequence)
         done = self.apply_records(link, records, wall) if verdict > 0 else 0
         if verdict < 0 or done == FULL_RECORD_NEEDED:
-            link.has_missing_changes = True
+            link.needs_retransmission = True
             self.outbox.counters["gaps" if verdict < 0 else "incomplete"] += 1
         elif verdict > 0:
             if not done:
-                if receiver.rejected_future_version:
+                if receiver.rejected_future_record_version:
                     return  # no ACK, so the peer retransmits it
                 receiver.handle_event(LinkEvent.CHANGES_MISSED)
-                receiver.resync_at = now + self.settings.timers.first_resync_ms
-            receiver.position = frame.sequence
+                receiver.next_resync_at = now + self.settings.timers.first_resync_delay_ms
+            receiver.applied_change_position = frame.sequence
         link.is_ack_pending = True
 
-    def validate_records(self, records: list[Record]) -> None:
-        """Validate the records received from a peer before any is stored; raise `BadFrame` if one
-        is malformed.
+    def validate_records(self, records: list[ReplicatedRecord]) -> None:
+        """Validate the records received from a peer before any is stored; raise `BadClusterFrame`
+        if one is malformed.
         """
         forms = self.store.codecs
         for table, key, body in records:
             form = forms.get(table)
             if form is None or not form.is_valid_key(key) or not form.is_valid_body(body):
-                raise BadFrame(f"a corrupt record of table {table}")
+                raise BadClusterFrame(f"a corrupt record of table {table}")
 
-    def apply_records(self, link: PeerLink, records: list[Record], wall: int) -> int:
+    def apply_records(self, link: PeerLink, records: list[ReplicatedRecord], wall: int) -> int:
         """Merge the records received from a peer into the local tables.
 
         On success, return 1 plus the number of records that changed local data. Return 0 if a
@@ -442,16 +472,16 @@ class Replication:
             if not self.version_clock.observe_peer_version(
                 newest, wall
             ) and not self._is_clock_lead_allowed(link, newest, wall):
-                self._reject_future_version(link, newest, wall)
+                self._reject_future_record_version(link, newest, wall)
                 return 0
-        if link.receiver.rejected_future_version:
-            link.receiver.rejected_future_version = 0
-            link.stall_reason = ""
+        if link.receiver.rejected_future_record_version:
+            link.receiver.rejected_future_record_version = 0
+            link.replication_stall_reason = ""
         if self.unsupported_tables:
             records = [record for record in records if record[0] not in self.unsupported_tables]
         cutoffs = self.compute_expiry_cutoffs(wall)
         self.store.prefetch(records)
-        self.digests.prefetch_records(records)
+        self.record_checksums.prefetch_records(records)
         outcome = 1
         applied_count = 0
         for table, key, body in records:
@@ -461,15 +491,15 @@ class Replication:
                 stored = self.store.merge_peer_record(table, key, body, cutoffs)
             except (TableFull, LockTimeout) as reason:
                 self.outbox.counters["refused"] += 1
-                link.stall_reason = str(reason)
+                link.replication_stall_reason = str(reason)
                 outcome = 0
                 break
-            except DeltaBaseMissing:
+            except ReplicationDeltaBaseMissing:
                 outcome = FULL_RECORD_NEEDED
                 break
             if stored is not None:
                 applied_count += 1
-                self._update_digests_after_merge(
+                self._update_checksums_after_merge(
                     forms[table], table, key, self.store.body_before_merge, stored
                 )
         if outcome != 1:
@@ -477,7 +507,7 @@ class Replication:
         self.outbox.counters["applied"] += len(records)
         return 1 + applied_count
 
-    def _update_digests_after_merge(
+    def _update_checksums_after_merge(
         self, codec: RecordCodec, table: int, key: bytes, old: bytes | None, new: bytes
     ) -> None:
         """Update the record checksums after a peer's record was merged into the local one.
@@ -485,14 +515,16 @@ class Replication:
         If the local record had a change that was not yet sent to the peers, queue it now. The
         normal change detection would skip it later, because the checksums then already include it.
         """
-        if codec.last_merge_combined_both and old is not None:
+        if codec.last_merge_used_both_records and old is not None:
             codec.compute_fingerprints(old)
-            if not self.digests.is_record_unchanged(
-                table, key, codec.live_fingerprint, codec.tombstone_fingerprint
+            if not self.record_checksums.is_record_unchanged(
+                table, key, codec.live_data_fingerprint, codec.tombstone_fingerprint
             ):
                 self.backlog.add(table, key)
         codec.compute_fingerprints(new)
-        self.digests.update_record(table, key, codec.live_fingerprint, codec.tombstone_fingerprint)
+        self.record_checksums.update_record(
+            table, key, codec.live_data_fingerprint, codec.tombstone_fingerprint
+        )
 
     def _is_clock_lead_allowed(self, link: PeerLink, version: int, wall: int) -> bool:
         """Return True if a peer's record is acceptable although its timestamp is in the future.
@@ -501,17 +533,18 @@ class Replication:
         written before the clock was corrected.
         """
         max_lead_ms = self.settings.max_clock_lead_ms
-        if link.next_hop == link.peer:  # otherwise its heartbeats do not reach this node
-            max_lead_ms = self.membership.allowed_clock_lead_ms(link.peer, max_lead_ms)
+        # otherwise its heartbeats do not reach this node
+        if link.next_hop_node_id == link.peer_node_id:
+            max_lead_ms = self.membership.allowed_clock_lead_ms(link.peer_node_id, max_lead_ms)
         return (version >> 16) <= wall + max_lead_ms
 
-    def _reject_future_version(self, link: PeerLink, version: int, wall: int) -> None:
+    def _reject_future_record_version(self, link: PeerLink, version: int, wall: int) -> None:
         lead = (version >> 16) - wall
-        if not link.receiver.rejected_future_version:
-            text = f"node {link.peer} sends versions {lead} ms ahead of our clock"
+        if not link.receiver.rejected_future_record_version:
+            text = f"node {link.peer_node_id} sends versions {lead} ms ahead of our clock"
             self.outbox.log_event("clock leads", text)
-        link.receiver.rejected_future_version = version
-        link.stall_reason = f"its versions lead our clock by {lead} ms"
+        link.receiver.rejected_future_record_version = version
+        link.replication_stall_reason = f"its versions lead our clock by {lead} ms"
         self.outbox.counters["clock_leads"] += 1
 
     def on_ack(self, link: PeerLink, frame: Frame, now: int, wall: int) -> None:
@@ -524,15 +557,15 @@ class Replication:
         sending = link.sender
         position = frame.sequence
         if (
-            ack.epoch != self.outbox.epoch
-            or not sending.is_started
-            or position > self.backlog.head_position
+            ack.recipient_start_epoch != self.outbox.node_start_epoch
+            or not sending.is_sending_changes
+            or position > self.backlog.next_change_position
         ):
             return
         credit = min(ack.max_frames_in_flight, self.settings.send_window_frames)
         if not ack.has_missing_changes:
-            sending.on_ack(position, credit, ack.is_synced, now)
-        elif position >= self.backlog.oldest_position:
+            sending.on_ack(position, credit, ack.has_all_older_changes, now)
+        elif position >= self.backlog.oldest_change_position:
             sending.is_peer_synced = False  # send no delta records until it is synced again
             sending.rewind_for_retransmit(position, now)
         else:
@@ -548,14 +581,17 @@ class Replication:
         receiver = link.receiver
         whole = (
             receiver.state == LinkState.FOLLOWING
-            and not link.has_missing_changes
+            and not link.needs_retransmission
             and not self.disabled_tables
         )
         ack = ReplicationAck(
-            receiver.peer_epoch, self.settings.send_window_frames, link.has_missing_changes, whole
+            receiver.peer_start_epoch,
+            self.settings.send_window_frames,
+            link.needs_retransmission,
+            whole,
         )
-        self.outbox.send_frame(link, FrameKind.ACK, receiver.position, ack.encode())
-        link.is_ack_pending = link.has_missing_changes = False
+        self.outbox.send_frame(link, FrameKind.ACK, receiver.applied_change_position, ack.encode())
+        link.is_ack_pending = link.needs_retransmission = False
 
     # -- expiry of records and tombstones ----------------------------------------------------------
 
@@ -563,7 +599,7 @@ class Replication:
         """Return the current time and version limits below which replicated records and tombstones
         (deletion markers) count as expired.
         """
-        grace = max((self.replica_expiry_grace_s(peer) for peer in self.links), default=0)
+        grace = max((self.replica_expiry_grace_s(peer) for peer in self.link_by_peer), default=0)
         return ExpiryCutoffs(
             self.settings.node, wall // 1000, grace, self.tombstone_cutoff_version(wall)
         )
@@ -593,7 +629,7 @@ class Replication:
                 - 2 * lead
             )
         settled = self.fully_replicated_version() >> 16
-        least_s = 0 if self.is_low_on_space else timers.min_tombstone_age_s
+        least_s = 0 if self.is_low_on_table_space else timers.min_tombstone_age_s
         moments.append(min(settled, wall - 1000 * least_s))
         return max(moments) << 16
 
@@ -604,10 +640,12 @@ class Replication:
         The value includes a margin for clock skew. Ended dialogs with a lower version can be
         dropped, because no node can still send an older state.
         """
-        stable = self.replicated_until_ms
+        stable = self.fully_replicated_until_ms
         for peer in self.membership.peers.values():
             stable = min(
                 stable,
-                peer.last_heartbeat.replicated_until_ms if peer.last_heartbeat is not None else 0,
+                peer.last_heartbeat.fully_replicated_until_ms
+                if peer.last_heartbeat is not None
+                else 0,
             )
         return max(stable - self.settings.max_clock_lead_ms, 0) << 16

@@ -8,28 +8,29 @@ from dataclasses import dataclass, field
 from proxy.limits import bounds
 
 SECRET_FINGERPRINT_BYTES = 16
-_FINGERPRINT_LABEL = b"sipherd: which secret a node has"
+_SECRET_FINGERPRINT_HMAC_LABEL = b"sipherd: which secret a node has"
 
 
 @dataclass(frozen=True, slots=True)
 class ClusterTimers:
     """Cluster protocol timers, in milliseconds unless the name ends in `_s`."""
 
-    heartbeat_ms: int = 250  # heartbeat interval
-    failure_timeout_ms: int = 1_500  # a node is down after this time without a heartbeat
+    heartbeat_interval_ms: int = 250  # heartbeat interval
+    peer_failure_timeout_ms: int = 1_500  # a node is down after this time without a heartbeat
     hello_retry_ms: int = 500  # retry interval for requests
-    retransmit_ms: int = 400  # initial retransmission timeout
-    max_retransmit_ms: int = 2_000  # maximum retransmission timeout; it doubles each time
+    retransmit_timeout_ms: int = 400  # initial retransmission timeout
+    max_retransmit_timeout_ms: int = 2_000  # maximum retransmission timeout; it doubles each time
     snapshot_timeout_ms: int = 5_000  # a snapshot is aborted after this time without progress
     # interval between comparisons with a peer whose digests differ
     resync_interval_ms: int = 30_000
-    first_resync_ms: int = 5_000  # delay of the first comparison after a link recovers
-    seed_wait_ms: int = 5_000  # how long a seed waits for a donor (seed_fallback_interval)
-    counts_interval_ms: int = 200  # interval for sending changed counts (repl_prof_update)
-    counts_refresh_ms: int = 5_000  # interval for sending all counts
+    first_resync_delay_ms: int = 5_000  # delay of the first comparison after a link recovers
+    # how long a seed waits for a donor (seed_fallback_interval)
+    seed_fallback_delay_ms: int = 5_000
+    counts_report_interval_ms: int = 200  # interval for sending changed counts (repl_prof_update)
+    full_counts_report_interval_ms: int = 5_000  # interval for sending all counts
     # lifetime of a peer's count without a refresh (repl_prof_timeout)
-    counts_expiry_ms: int = 10_000
-    quota_refresh_ms: int = 1_000  # interval between full gateway quota reports
+    peer_count_ttl_ms: int = 10_000
+    quota_report_interval_ms: int = 1_000  # interval between full gateway quota reports
     # How long an unreachable node keeps its quotas. Exceeds the lifetime of a call whose 200 gets
     # no ACK.
     quota_lease_ms: int = 40_000
@@ -53,12 +54,12 @@ class ClusterProtocolSettings:
     tags: tuple[str, ...] = ()
     timers: ClusterTimers = field(default_factory=ClusterTimers)
     # relay through a third node if the direct link is down (enable_rerouting)
-    rerouting: bool = True
+    allows_relay_via_peers: bool = True
     max_clock_lead_ms: int = 60_000  # how far a peer's clock may be ahead
     send_window_frames: int = 32  # maximum DATA frames in flight per peer
     # maximum snapshot frames in flight; live changes have priority
     snapshot_window_frames: int = 16
-    backlog_capacity: int = bounds.MAX_BACKLOG_CHANGES
+    backlog_capacity: int = bounds.MAX_REPLICATION_BACKLOG
     # result of `make_secret_fingerprint`; if empty, the peers' secrets are not checked
     secret_fingerprint: bytes = b""
     # table names shown by clusterer_list_cap
@@ -91,5 +92,5 @@ class ClusterProtocolSettings:
 
 def make_secret_fingerprint(secret: bytes, cluster: int) -> bytes:
     """Return a fingerprint that lets nodes compare their secrets without revealing them."""
-    label = _FINGERPRINT_LABEL + cluster.to_bytes(2, "little")
+    label = _SECRET_FINGERPRINT_HMAC_LABEL + cluster.to_bytes(2, "little")
     return hmac.digest(secret, label, "sha256")[:SECRET_FINGERPRINT_BYTES]

@@ -11,9 +11,9 @@ StatusDict = dict[str, object]
 
 def link_state(cluster: Cluster, link: PeerLink, now: int) -> str:
     """Return OpenSIPS' name for the state of a link: Up, Probe or Down."""
-    if link.next_hop:
+    if link.next_hop_node_id:
         return "Up"
-    return "Probe" if cluster.membership.is_peer_alive(link.peer, now) else "Down"
+    return "Probe" if cluster.membership.is_peer_alive(link.peer_node_id, now) else "Down"
 
 
 def clusterer_list(cluster: Cluster, now: int) -> StatusDict:
@@ -28,9 +28,9 @@ def clusterer_list(cluster: Cluster, now: int) -> StatusDict:
                 "node_id": peer,
                 "link_state": link_state(cluster, link, now),
                 "state": "enabled" if cluster.membership.is_peer_enabled(peer) else "disabled",
-                "next_hop": str(link.next_hop) if link.next_hop else "none",
+                "next_hop": str(link.next_hop_node_id) if link.next_hop_node_id else "none",
             }
-            for peer, link in cluster.links.items()
+            for peer, link in cluster.link_by_peer.items()
         ],
     }
 
@@ -79,8 +79,12 @@ def clusterer_list_cap(cluster: Cluster) -> StatusDict:
 def clusterer_list_shtags(cluster: Cluster) -> list[StatusDict]:
     """Return the sharing tags and their states for clusterer_list_shtags."""
     return [
-        {"Tag": name, "Cluster": cluster.settings.cluster, "State": cluster.tags.state(name)}
-        for name in cluster.tags.names
+        {
+            "Tag": name,
+            "Cluster": cluster.settings.cluster,
+            "State": cluster.sharing_tags.state(name),
+        }
+        for name in cluster.sharing_tags.names
     ]
 
 
@@ -90,7 +94,7 @@ def cluster_status(cluster: Cluster, now: int) -> StatusDict:
     It says whether the node is synced and why, how far each peer lags, and when the last snapshot
     was received.
     """
-    replication, links = cluster.replication, cluster.links
+    replication, links = cluster.replication, cluster.link_by_peer
     last = dict(cluster.anti_entropy.last_snapshot_summary)
     if last:
         last["seconds_ago"] = (now - last.pop("at")) // 1000
@@ -103,9 +107,9 @@ def cluster_status(cluster: Cluster, now: int) -> StatusDict:
         "nodes": {
             f"node {peer}": describe_peer_status(cluster, link, now) for peer, link in links.items()
         },
-        "records": replication.digests.live_record_count,
-        "tombstones": replication.digests.tombstone_record_count,
-        "digest": f"{replication.digests.root_digest:016x}",
+        "records": replication.record_checksums.live_record_count,
+        "tombstones": replication.record_checksums.tombstone_record_count,
+        "digest": f"{replication.record_checksums.root_digest:016x}",
         "last_repair": last,
         "frames": dict(sorted(cluster.outbox.counters.items())),
         "peers": [_peer_status(cluster, link, now) for link in links.values()],
@@ -113,24 +117,25 @@ def cluster_status(cluster: Cluster, now: int) -> StatusDict:
 
 
 def _peer_status(cluster: Cluster, link: PeerLink, now: int) -> StatusDict:
-    known = cluster.membership.peers[link.peer]
+    known = cluster.membership.peers[link.peer_node_id]
     receiver = link.receiver
     sending = link.sender
-    peer_position = known.last_heartbeat.stream_position if known.last_heartbeat else 0
+    peer_position = known.last_heartbeat.latest_change_position if known.last_heartbeat else 0
     return {
-        "node_id": link.peer,
+        "node_id": link.peer_node_id,
         "state": receiver.state.name.lower(),
-        "next_hop": link.next_hop,
+        "next_hop": link.next_hop_node_id,
         "heard_ms_ago": now - known.last_seen_at if known.last_heartbeat else None,
         "clock_offset_ms": known.clock_offset_ms,
         # The peer's changes not yet applied here, and local changes that it has not acknowledged.
-        "behind": max(0, peer_position - receiver.position)
+        "behind": max(0, peer_position - receiver.applied_change_position)
         if receiver.state > LinkState.DOWN
         else None,
-        "it_is_behind": cluster.replication.backlog.head_position - sending.acked_position
-        if sending.is_started
+        "it_is_behind": cluster.replication.backlog.next_change_position
+        - sending.acked_backlog_position
+        if sending.is_sending_changes
         else None,
         "lag_ms": sending.ack_wait_ms(now),
-        "equal_ms_ago": now - link.digests_matched_at if link.digests_matched_at >= 0 else None,
-        "trouble": link.stall_reason,
+        "equal_ms_ago": now - link.checksums_matched_at if link.checksums_matched_at >= 0 else None,
+        "trouble": link.replication_stall_reason,
     }

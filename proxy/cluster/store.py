@@ -5,10 +5,10 @@ from __future__ import annotations
 from typing import NamedTuple, Protocol
 
 from proxy.cluster.change_encoder import ChangeEncoder
-from proxy.cluster.frames import Record
+from proxy.cluster.frames import ReplicatedRecord
 from proxy.versions.record_codec import RecordCodec
 
-CHANGES_LOST = -1  # result of `ReplicatedTables.read_changes` when a full rescan is needed
+RESULT_CHANGES_LOST = -1  # result of `ReplicatedTables.read_changes` when a full rescan is needed
 
 
 class ExpiryCutoffs(NamedTuple):
@@ -17,7 +17,7 @@ class ExpiryCutoffs(NamedTuple):
     local_node_id: int  # this node's ID
     now_s: int
     replica_expiry_grace_s: int  # records from other nodes expire this much later
-    tombstone_cutoff: int  # tombstones with lower versions can be dropped
+    tombstone_cutoff_version: int  # tombstones with lower versions can be dropped
 
 
 class ReplicatedTables(Protocol):
@@ -37,15 +37,15 @@ class ReplicatedTables(Protocol):
         """Pass the current state of up to `limit` locally changed records to `encoder`.
 
         The changes come from the change ring, the shared log of table writes. Return the number of
-        log entries read; if it equals `limit`, there may be more. Return `CHANGES_LOST` if entries
-        were lost and the tables must be rescanned. Changes made by `merge_peer_record` may be
-        omitted, because the calling code already knows them.
+        log entries read; if it equals `limit`, there may be more. Return `RESULT_CHANGES_LOST` if
+        entries were lost and the tables must be rescanned. Changes made by `merge_peer_record` may
+        be omitted, because the calling code already knows them.
         """
 
     def read_record(self, table: int, key: bytes) -> bytes | None:
         """Return a record's current body, or None if it does not exist."""
 
-    def prefetch(self, records: list[Record]) -> int:
+    def prefetch(self, records: list[ReplicatedRecord]) -> int:
         """Load the memory of these records into the CPU cache before they are merged, for speed."""
 
     def merge_peer_record(
@@ -54,10 +54,11 @@ class ReplicatedTables(Protocol):
         """Merge a peer's copy of a record (`body`) into the local one and return the stored result.
 
         Return None if nothing changed. `cutoffs` holds the cutoffs for expired records and
-        tombstones. `TableFull`, `LockTimeout` and `DeltaBaseMissing` leave the record unchanged.
+        tombstones. `TableFull`, `LockTimeout` and `ReplicationDeltaBaseMissing` leave the record
+        unchanged.
         """
 
-    def scan_records(self, cursor: int, limit: int) -> tuple[list[Record], int]:
+    def scan_records(self, cursor: int, limit: int) -> tuple[list[ReplicatedRecord], int]:
         """Return the next batch of about `limit` records in a scan of all replicated tables, and
         the cursor at which to continue.
 

@@ -1,7 +1,7 @@
 cimport cython
 
 from proxy.cluster.digests cimport digest_bucket_index, hash_bytes
-from proxy.shm.hash_functions cimport hash_words, mix64
+from proxy.shm.hash_functions cimport hash_64bit_words, mix64
 
 cdef unsigned long long _U64_MASK
 cdef Py_ssize_t _MAX_BATCH_RECORDS, _MAX_SNAPSHOT_FRAME_BYTES

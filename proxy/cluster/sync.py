@@ -4,14 +4,15 @@ differ.
 An empty node differs in every bucket and gets everything; a node that missed a few changes gets a
 few buckets. This is the only catch-up and repair mechanism.
 
-- SYNC_ASK (5): `u64` request ID, increasing · `u16` 4096 · `u64` the requester's checksum of each
+- SNAPSHOT_REQUEST (5): `u64` request ID, increasing · `u16` 4096 · `u64` the requester's checksum
+  of each
   bucket.
-- SYNC_LATER (6): `u64` request ID. The donor is busy or is still scanning its tables.
+- SNAPSHOT_DEFERRED (6): `u64` request ID. The donor is busy or is still scanning its tables.
 - SNAPSHOT (7): the sequence is the frame number, from 0 · `u64` request ID · records of the
   differing buckets, including tombstones.
 - SNAPSHOT_END (8): the sequence is the number of frames · `u64` request ID · `u64` number of
   records · `u64` digest, the sum of `mix64(key hash ^ body hash)` over the records sent.
-- SYNC_ACK (9): the sequence is the next expected frame · `u64` request ID · `u8` gap.
+- SNAPSHOT_ACK (9): the sequence is the next expected frame · `u64` request ID · `u8` gap.
 
 Rules:
 
@@ -19,7 +20,8 @@ Rules:
   At most 16 snapshot frames of about 16 KiB are in flight.
 - The donor compares the buckets once its digests include all its changes so far. Later changes
   arrive as DATA.
-- One SYNC_ACK may cover several frames. Out-of-order frames are dropped and unacknowledged frames
+- One SNAPSHOT_ACK may cover several frames. Out-of-order frames are dropped and unacknowledged
+  frames
   are retransmitted. Five seconds without progress abort the snapshot, so a donor that has scanned
   for one second sends a frame even if it is empty.
 - The snapshot is complete only if the frame count, record count and digest match what arrived. The
@@ -36,38 +38,40 @@ from collections import deque
 from dataclasses import dataclass, field
 
 from proxy.cluster.digests import digest_bucket_index, hash_bytes
-from proxy.cluster.frames import Record, encode_records
+from proxy.cluster.frames import ReplicatedRecord, encode_records
 from proxy.cluster.messages import SNAPSHOT_HEADER_STRUCT, SnapshotEnd
 from proxy.cluster.store import ReplicatedTables
 from proxy.limits import bounds
-from proxy.shm.hash_functions import hash_words, mix64
+from proxy.shm.hash_functions import hash_64bit_words, mix64
 
 # Kept small because this work delays other processes that wait for the CPU.
-SCAN_BATCH_SIZE = 64
-SCANS_PER_ITERATION = 8
-FRAMES_PER_ITERATION = 1
-_MAX_BATCH_RECORDS = bounds.MAX_BATCH_RECORDS
+RECORDS_PER_SNAPSHOT_SCAN = 64
+MAX_SCANS_PER_LOOP_PASS = 8
+MAX_FRAMES_PER_LOOP_PASS = 1
+_MAX_BATCH_RECORDS = bounds.MAX_REPLICATION_BATCH_RECORDS
 _MAX_SNAPSHOT_FRAME_BYTES = bounds.MAX_SNAPSHOT_FRAME_BYTES
 _U64_MASK = 0xFFFF_FFFF_FFFF_FFFF  # a literal this large would be compiled to a Python int
 
 
-def snapshot_checksum(records: list[Record]) -> int:
+def snapshot_checksum(records: list[ReplicatedRecord]) -> int:
     """Return a checksum over the replicated records of a snapshot that does not depend on their
     order.
     """
     total = 0
     for table, key, body in records:
-        total = (total + mix64(hash_bytes(key, table) ^ hash_words(body, 0))) & _U64_MASK
+        total = (total + mix64(hash_bytes(key, table) ^ hash_64bit_words(body, 0))) & _U64_MASK
     return total
 
 
-def _filter_by_bucket(records: list[Record], bucket_mask: bytes) -> list[Record]:
+def _filter_by_bucket(
+    records: list[ReplicatedRecord], bucket_mask: bytes
+) -> list[ReplicatedRecord]:
     """Return the records that belong in a snapshot because their checksum bucket differs.
 
     `bucket_mask` has one byte per bucket, which is 1 if the peer's checksum differs from the local
     one.
     """
-    found: list[Record] = []
+    found: list[ReplicatedRecord] = []
     p = bucket_mask
     for record in records:
         table, key, _ = record
@@ -76,7 +80,7 @@ def _filter_by_bucket(records: list[Record], bucket_mask: bytes) -> list[Record]
     return found
 
 
-def count_records_fitting_frame(records: list[Record]) -> int:
+def count_records_fitting_frame(records: list[ReplicatedRecord]) -> int:
     """Return how many records from the start of `records` fit into one snapshot frame."""
     size = 0
     taken = 0
@@ -94,18 +98,18 @@ class IncomingSnapshot:
 
     source_node: int
     request_id: int
-    is_source_synced: bool
+    is_source_node_synced: bool
     requested_at: int
     last_progress_at: int
     next_frame_number: int = 0  # the number of the next frame
     record_count: int = 0
-    digest: int = 0
+    records_checksum: int = 0
     changed_record_count: int = 0  # number of records that changed local data
-    has_response: bool = False
+    has_source_responded: bool = False
     is_ack_pending: bool = False
-    has_missing_frames: bool = False  # the pending SYNC_ACK requests a retransmission
+    has_missing_frames: bool = False  # the pending SNAPSHOT_ACK requests a retransmission
 
-    def accept_frame(self, frame_number: int, records: list[Record], now: int) -> bool:
+    def accept_frame(self, frame_number: int, records: list[ReplicatedRecord], now: int) -> bool:
         """Add a received snapshot frame to the running record count and checksum.
 
         Return False if the frame is out of order and must be ignored.
@@ -114,9 +118,9 @@ class IncomingSnapshot:
             return False
         self.next_frame_number += 1
         self.record_count += len(records)
-        self.digest = (self.digest + snapshot_checksum(records)) & _U64_MASK
+        self.records_checksum = (self.records_checksum + snapshot_checksum(records)) & _U64_MASK
         self.last_progress_at = now
-        self.has_response = True
+        self.has_source_responded = True
         return True
 
     def is_complete(self, frame_count: int, end_message: SnapshotEnd) -> bool:
@@ -125,10 +129,10 @@ class IncomingSnapshot:
         The frame count, record count and checksum must all match those in the peer's SNAPSHOT_END
         message.
         """
-        return (frame_count, end_message.record_count, end_message.digest) == (
+        return (frame_count, end_message.record_count, end_message.records_checksum) == (
             self.next_frame_number,
             self.record_count,
-            self.digest,
+            self.records_checksum,
         )
 
 
@@ -138,15 +142,15 @@ class OutgoingSnapshot:
 
     peer: int
     request_id: int
-    bucket_mask: bytes  # one byte per bucket
+    requested_bucket_mask: bytes  # one byte per bucket
     excluded_tables: set[int]  # tables that are not replicated
     last_progress_at: int
     scan_cursor: int = 0
     is_scan_finished: bool = False
     next_frame_number: int = 0
     record_count: int = 0
-    digest: int = 0
-    unsent_records: list[Record] = field(default_factory=list)
+    records_checksum: int = 0
+    unsent_records: list[ReplicatedRecord] = field(default_factory=list)
     frames_in_flight: deque[tuple[int, bytes]] = field(default_factory=deque)
     end_message: SnapshotEnd | None = None
     is_end_message_sent: bool = False
@@ -163,8 +167,8 @@ class OutgoingSnapshot:
         while (
             self.end_message is None
             and len(self.frames_in_flight) < window
-            and len(fresh) < FRAMES_PER_ITERATION
-            and scans < SCANS_PER_ITERATION
+            and len(fresh) < MAX_FRAMES_PER_LOOP_PASS
+            and scans < MAX_SCANS_PER_LOOP_PASS
         ):
             if not self.is_scan_finished and count_records_fitting_frame(
                 self.unsent_records
@@ -174,15 +178,17 @@ class OutgoingSnapshot:
             elif self.unsent_records:
                 fresh.append(self.build_frame())
             else:
-                self.end_message = SnapshotEnd(self.request_id, self.record_count, self.digest)
+                self.end_message = SnapshotEnd(
+                    self.request_id, self.record_count, self.records_checksum
+                )
         return fresh
 
     def _scan_next_records(self, store: ReplicatedTables) -> None:
-        records, self.scan_cursor = store.scan_records(self.scan_cursor, SCAN_BATCH_SIZE)
+        records, self.scan_cursor = store.scan_records(self.scan_cursor, RECORDS_PER_SNAPSHOT_SCAN)
         self.is_scan_finished = self.scan_cursor == 0
         if self.excluded_tables:
             records = [record for record in records if record[0] not in self.excluded_tables]
-        self.unsent_records += _filter_by_bucket(records, self.bucket_mask)
+        self.unsent_records += _filter_by_bucket(records, self.requested_bucket_mask)
 
     def build_frame(self) -> tuple[int, bytes]:
         """Build the next snapshot frame from the records scanned so far."""
@@ -195,7 +201,7 @@ class OutgoingSnapshot:
         )
         self.next_frame_number += 1
         self.record_count += taken
-        self.digest = (self.digest + snapshot_checksum(records)) & _U64_MASK
+        self.records_checksum = (self.records_checksum + snapshot_checksum(records)) & _U64_MASK
         self.frames_in_flight.append(frame)
         return frame
 

@@ -16,10 +16,10 @@ from __future__ import annotations
 
 from dataclasses import dataclass
 
-NODE_ID_BITS = 16
-NODE_ID_MASK = 0xFFFF
-ACTIVE = "active"
-BACKUP = "backup"
+EPOCH_NODE_ID_BITS = 16
+EPOCH_NODE_ID_MASK = 0xFFFF
+SHARING_TAG_ACTIVE = "active"
+SHARING_TAG_BACKUP = "backup"
 
 
 @dataclass(frozen=True, slots=True)
@@ -29,15 +29,15 @@ class SharingTagState:
     The epoch is a number that increases with every change of state, so the higher epoch wins.
     """
 
-    epoch: int = 0
+    activation_epoch: int = 0
     active_node: int = 0
 
 
 class SharingTags:
     """This node's view of the sharing tags of one cluster."""
 
-    def __init__(self, node: int, names: tuple[str, ...], max_clock_lead_ms: int) -> None:
-        self.node = node
+    def __init__(self, local_node_id: int, names: tuple[str, ...], max_clock_lead_ms: int) -> None:
+        self.local_node_id = local_node_id
         self.max_clock_lead_ms = max_clock_lead_ms
         self._tags = {name: SharingTagState() for name in names}
 
@@ -53,11 +53,11 @@ class SharingTags:
     def is_active(self, name: str) -> bool:
         """Return True if this node is active for a sharing tag; False for an unknown tag."""
         tag = self._tags.get(name)
-        return tag is not None and tag.active_node == self.node
+        return tag is not None and tag.active_node == self.local_node_id
 
     def state(self, name: str) -> str:
         """Return this node's state for a sharing tag as in OpenSIPS: "active" or "backup"."""
-        return ACTIVE if self.is_active(name) else BACKUP
+        return SHARING_TAG_ACTIVE if self.is_active(name) else SHARING_TAG_BACKUP
 
     def activate(self, name: str, wall: int) -> int:
         """Make this node active for a sharing tag.
@@ -65,7 +65,7 @@ class SharingTags:
         Return the tag's new epoch, a number that increases with every change so that the latest
         activation wins on all nodes.
         """
-        return self._set_active_node(name, wall, self.node)
+        return self._set_active_node(name, wall, self.local_node_id)
 
     def restore_saved_state(self, name: str, epoch: int, active_node: int) -> None:
         """Restore a sharing tag's saved state after the clusterer process restarts.
@@ -73,24 +73,28 @@ class SharingTags:
         The restored state does not count as a new activation, so a peer that was activated in the
         meantime keeps the tag.
         """
-        if name in self._tags and self.is_newer_epoch(epoch, self._tags[name].epoch):
+        if name in self._tags and self.is_newer_epoch(epoch, self._tags[name].activation_epoch):
             self._tags[name] = SharingTagState(epoch, active_node)
 
-    def step_down(self, name: str, wall: int) -> int:
+    def deactivate(self, name: str, wall: int) -> int:
         """Release a sharing tag after losing the virtual IP, and return the tag's epoch.
 
         No node is active until one is activated. Nothing changes if this node was not active.
         """
         return (
-            self._set_active_node(name, wall, 0) if self.is_active(name) else self._tags[name].epoch
+            self._set_active_node(name, wall, 0)
+            if self.is_active(name)
+            else self._tags[name].activation_epoch
         )
 
     def _set_active_node(self, name: str, wall: int, active_node: int) -> int:
-        commit_stamp = max(wall, (self._tags[name].epoch >> NODE_ID_BITS) + 1)
-        self._tags[name] = SharingTagState(commit_stamp << NODE_ID_BITS | self.node, active_node)
-        return self._tags[name].epoch
+        commit_stamp = max(wall, (self._tags[name].activation_epoch >> EPOCH_NODE_ID_BITS) + 1)
+        self._tags[name] = SharingTagState(
+            commit_stamp << EPOCH_NODE_ID_BITS | self.local_node_id, active_node
+        )
+        return self._tags[name].activation_epoch
 
-    def on_peer_tag(
+    def on_peer_tag_state(
         self, name: str, epoch: int, active_node: int, wall: int, lead_ms: int = 0
     ) -> bool:
         """Adopt a sharing tag's state from a peer's heartbeat if it is newer than ours.
@@ -99,13 +103,16 @@ class SharingTags:
         ignored; `lead_ms` can raise that limit.
         """
         tag = self._tags.get(name)
-        if tag is None or not self.is_newer_epoch(epoch, tag.epoch):
+        if tag is None or not self.is_newer_epoch(epoch, tag.activation_epoch):
             return False
         latest = wall + max(self.max_clock_lead_ms, lead_ms)
-        if epoch >> NODE_ID_BITS > latest or active_node not in (0, epoch & NODE_ID_MASK):
+        if epoch >> EPOCH_NODE_ID_BITS > latest or active_node not in (
+            0,
+            epoch & EPOCH_NODE_ID_MASK,
+        ):
             return False
         self._tags[name] = SharingTagState(epoch, active_node)
-        if active_node == self.node:
+        if active_node == self.local_node_id:
             # This node held the tag before it restarted and has not been activated since.
             self._set_active_node(name, wall, 0)
         return True
@@ -121,4 +128,8 @@ class SharingTags:
 
         Each entry is (name, epoch, active node). Tags that were never activated are omitted.
         """
-        return [(name, tag.epoch, tag.active_node) for name, tag in self._tags.items() if tag.epoch]
+        return [
+            (name, tag.activation_epoch, tag.active_node)
+            for name, tag in self._tags.items()
+            if tag.activation_epoch
+        ]

@@ -11,8 +11,9 @@ from proxy.sip.message cimport Message
 from proxy.sip.uri cimport uri_has_host, parse_uri
 from proxy.transaction.layer cimport Transaction, TransactionLayer, TransactionUser
 
-cdef int MAX_BRANCHES, CALLING, CANCEL_TIMEOUT, CONTACT, FINAL, RESOLVING_DNS, PROXY_AUTHENTICATE
-cdef int RESPONSE_TIMEOUT, SIP_PORT, TIMER_C, TIMER_C_FIRED, TM_TIMEOUT_FINALRESPONSE_INV
+cdef int MAX_BRANCHES, CALLING, CANCEL_TIMEOUT_TIMER_ID, CONTACT, FINAL_RESPONSE_RECEIVED
+cdef int RESOLVING_DNS, PROXY_AUTHENTICATE
+cdef int RESPONSE_TIMEOUT_TIMER_ID, SIP_PORT, TIMER_C, TIMER_C_FIRED, TM_TIMEOUT_FINALRESPONSE_INV
 cdef int WWW_AUTHENTICATE
 
 cdef class BranchOwner:
@@ -22,14 +23,14 @@ cdef class BranchOwner:
     cdef public int non_ringing_18x_status
     cdef public bint cancelled
     cdef public unsigned int original_cseq
-    cdef public int relay_call_number
-    cdef public long long deadline_ms
+    cdef public int relay_invocation_number
+    cdef public long long relay_deadline_ms
     cdef bytes dialog_key, dialog_id
     cdef public ReplyRewriter response_rewriter
     cpdef on_branch_response(self, Branch branch, Message message, double now)
     cpdef on_unusable_response(self, Branch branch, Message message, object error, double now)
     cpdef on_branch_resolved(self, Branch branch, object dns_result)
-    cpdef on_slow_response(self, double now)
+    cpdef on_response_overdue(self, double now)
     cpdef on_branch_failed(self, Branch branch, int status, double now)
     cpdef on_response_timeout(self, Branch branch, double now)
     cpdef abandon_branch(self, Branch branch, double now)
@@ -44,25 +45,25 @@ cdef class Branch(TransactionUser):
     cdef public bytes forwarded_response
     cdef public bytes responder_address
     cdef public tuple response_header_edits
-    cdef public bint has_provisional
+    cdef public bint has_provisional_response
     cdef public double ringing_since
     cdef public BranchOwner fork
     cdef readonly int max_breadth
     cdef public int state
     cdef public Transaction client_transaction
-    cdef public bint cancel_pending
+    cdef public bint is_cancel_pending
     cdef public bint is_failover_stopped
     cdef public bint is_timed_out
     cdef public double timer_c_deadline
     cdef public double response_deadline
     cdef public Address address
     cdef public tuple resolved_addresses
-    cdef public int address_index
-    cdef public int relay_call_number, listener, failure_status
-    cdef public long long deadline_ms, sent_ms
+    cdef public int resolved_address_index
+    cdef public int relay_invocation_number, listener, failure_status
+    cdef public long long relay_deadline_ms, sent_at_ms
     cdef public bytes via_branch, failure_response
     cdef public Address destination
-    cdef public object resume_callback
+    cdef public object resume_after_takeover
     cdef init_branch(self, BranchOwner fork, Target target, int max_breadth)
     @cython.locals(context=BranchOwner)
     cdef int record_provisional(self, int status, double now) except -1

@@ -10,10 +10,10 @@ from collections.abc import Callable, Sequence
 from proxy.constants import SIP_PORT
 from proxy.core.branch_states import (
     CALLING,
-    CANCEL_TIMEOUT,
-    FINAL,
+    CANCEL_TIMEOUT_TIMER_ID,
+    FINAL_RESPONSE_RECEIVED,
     RESOLVING_DNS,
-    RESPONSE_TIMEOUT,
+    RESPONSE_TIMEOUT_TIMER_ID,
     TIMER_C,
 )
 from proxy.core.context import WorkerContext
@@ -36,8 +36,8 @@ from proxy.transaction.layer import Transaction, TransactionUser
 # Preferred 4xx responses: they tell the caller how to resubmit (§16.7 step 6).
 PREFERRED_4XX_STATUSES = (401, 407, 415, 420, 484)
 CHALLENGE_STATUSES = (401, 407)
-FLOW_FAILED = 430  # RFC 5626 §11.6
-UNREACHABLE_STATUSES = (408, FLOW_FAILED)
+STATUS_FLOW_FAILED = 430  # RFC 5626 §11.6
+UNREACHABLE_STATUSES = (408, STATUS_FLOW_FAILED)
 
 
 class BranchOwner:
@@ -55,8 +55,8 @@ class BranchOwner:
     dialog_key: bytes  # key of the tracked dialog, set after the first 2xx
     dialog_id: bytes
     response_rewriter: ReplyRewriter | None  # optional rewriter for forwarded responses
-    relay_call_number: int  # counts the `relay()` calls that have used this fork
-    deadline_ms: int  # wall-clock time at which the latest `relay()` times out; 0 for never
+    relay_invocation_number: int  # counts the `relay()` calls that have used this fork
+    relay_deadline_ms: int  # wall-clock time at which the latest `relay()` times out; 0 for never
 
     def on_branch_response(self, branch: Branch, message: Message, now: float) -> None:
         """Handle a response received on a branch.
@@ -75,7 +75,7 @@ class BranchOwner:
     def on_branch_resolved(self, branch: Branch, dns_result: NextHopResult) -> None:
         """Handle the result of a branch's DNS lookup."""
 
-    def on_slow_response(self, now: float) -> None:
+    def on_response_overdue(self, now: float) -> None:
         """Handle a branch whose request has had no response for some time. This is not a timeout:
         the branch keeps waiting.
         """
@@ -108,38 +108,38 @@ class Branch(TransactionUser):
         self.responder_address = b""  # the responder's real address if its Contact is not reachable
         # header edits that pass it on
         self.response_header_edits: tuple[tuple[int, bytes | None], ...] = ()
-        self.has_provisional = False  # a provisional response was received
+        self.has_provisional_response = False  # a provisional response was received
         self.ringing_since = 0.0  # time of the first 18x that counts as ringing
         self.fork: BranchOwner | None = fork
         self.max_breadth = max_breadth
         self.state = RESOLVING_DNS
         self.client_transaction: Transaction | None = None
-        self.cancel_pending = False
+        self.is_cancel_pending = False
         self.is_failover_stopped = False  # no further address or flow is tried
         self.is_timed_out = False  # timed out: no longer counted as open
         self.timer_c_deadline = 0.0
         self.response_deadline = 0.0  # deadline for the first response
         self.address: Address | None = None  # the destination if no DNS lookup was needed
         self.resolved_addresses: tuple[Address, ...] = ()
-        self.address_index = 0
+        self.resolved_address_index = 0
         # What another worker needs to continue the branch after a takeover:
-        self.relay_call_number = fork.relay_call_number
-        self.deadline_ms = fork.deadline_ms
+        self.relay_invocation_number = fork.relay_invocation_number
+        self.relay_deadline_ms = fork.relay_deadline_ms
         self.via_branch = b""  # set once the request is sent, like the next three
         self.destination: Address | None = None
         self.listener = 0
-        self.sent_ms = 0
+        self.sent_at_ms = 0
         self.failure_status = 0  # as received, whereas `status` and `response` may be replaced
         self.failure_response = b""
         # for a branch that another worker has sent: called instead of sending a new request
-        self.resume_callback: Callable[[Branch, float], None] | None = None
+        self.resume_after_takeover: Callable[[Branch, float], None] | None = None
 
     def record_provisional(self, status: int, now: float) -> int:
         """Note that the branch has received a provisional response, and when it began to ring.
 
         Return `status` unchanged.
         """
-        self.has_provisional = True
+        self.has_provisional_response = True
         context = self.fork
         if self.ringing_since == 0 and 180 <= status < 190 and context is not None:
             self.ringing_since = 0.0 if status == context.non_ringing_18x_status else now
@@ -165,7 +165,7 @@ class Branch(TransactionUser):
         """Notify the fork that the client transaction still has no response."""
         context = self.fork
         if client is self.client_transaction and context is not None:
-            context.on_slow_response(now)
+            context.on_response_overdue(now)
 
     def on_transaction_released(self, transaction: Transaction) -> None:
         """Drop the reference to the fork when the client transaction ends."""
@@ -185,17 +185,19 @@ class Branch(TransactionUser):
         """Treat a transport error as 503 (§16.9), or as 430 for a closed flow (RFC 5626 §5.3)."""
         context = self.fork
         if transaction is self.client_transaction and context is not None:
-            context.on_branch_failed(self, FLOW_FAILED if transaction.address.flow else 503, now)
+            context.on_branch_failed(
+                self, STATUS_FLOW_FAILED if transaction.address.flow else 503, now
+            )
 
     def on_timer(self, timer: int, now: float) -> None:
         """Handle the response timeout, the CANCEL timeout or timer C."""
         context = self.fork
-        if self.state == FINAL or context is None:
+        if self.state == FINAL_RESPONSE_RECEIVED or context is None:
             return
-        if timer == RESPONSE_TIMEOUT:
+        if timer == RESPONSE_TIMEOUT_TIMER_ID:
             if self.state <= CALLING and not self.is_timed_out and now >= self.response_deadline:
                 context.on_response_timeout(self, now)
-        elif timer == CANCEL_TIMEOUT:
+        elif timer == CANCEL_TIMEOUT_TIMER_ID:
             context.abandon_branch(self, now)
         # a shorter rest would restart a 0 s timer repeatedly
         elif now + 0.002 < self.timer_c_deadline:

@@ -10,7 +10,7 @@ from collections.abc import Callable
 
 from proxy.core.context import WorkerContext
 from proxy.core.next_hop.locate import NextHopResult, next_hop, with_default_transport
-from proxy.errors import BadMessage, LocateError
+from proxy.errors import BadMessage, NextHopUnreachable
 from proxy.limits.counters import TM_UAC_TRANSACTIONS, TRANSACTIONS_REFUSED
 from proxy.sip.address import Address, address_from_uri_target
 from proxy.sip.message import Message, parse
@@ -23,10 +23,10 @@ STATUS_TIMEOUT = 408
 STATUS_UNREACHABLE = 503
 STATUS_FORBIDDEN = 403
 NULL_TRANSACTION_USER = TransactionUser()
-CANCEL_TIMER_ID = 1  # timer ID
+SEND_CANCEL_TIMER_ID = 1  # timer ID
 
 # Builds a request from (method, Via line, our Contact URI without `sip:`).
-BuildRequest = Callable[[str, bytes, bytes], bytes]
+RequestBuilder = Callable[[str, bytes, bytes], bytes]
 
 
 def ignore_status(status: int) -> None:
@@ -37,7 +37,7 @@ class ClientRequest(TransactionUser):
     """A request that this server originates as a UAC, with its client transaction.
 
     The callback `on_final_status` is called once with the final status code, or with 0 if that is
-    unknown. `branch_seed` identifies the request and determines its Via branch. The callback
+    unknown. `via_branch_seed` identifies the request and determines its Via branch. The callback
     `build_request` builds the request and its ACK.
     """
 
@@ -45,13 +45,13 @@ class ClientRequest(TransactionUser):
         self,
         worker: WorkerContext,
         method: str,
-        branch_seed: bytes,
-        build_request: BuildRequest,
+        via_branch_seed: bytes,
+        build_request: RequestBuilder,
         on_final_status: Callable[[int], None],
     ) -> None:
         self.worker = worker
         self.method = method
-        self.branch_seed = branch_seed
+        self.via_branch_seed = via_branch_seed
         self.build_request = build_request
         self.on_final_status = on_final_status
         self.preferred_listener = -1
@@ -63,12 +63,12 @@ class ClientRequest(TransactionUser):
         self.ack_datagram = b""
         self.is_finished = False
         # asked before it is sent
-        self.is_destination_allowed: Callable[[Address], bool] | None = None
+        self.destination_check: Callable[[Address], bool] | None = None
 
     @property
     def branch(self) -> bytes:
-        """The request's Via branch, derived from `branch_seed`."""
-        return self.worker.signer.via_branch_for_own_request(self.branch_seed)
+        """The request's Via branch, derived from `via_branch_seed`."""
+        return self.worker.signer.via_branch_for_own_request(self.via_branch_seed)
 
     @property
     def is_in_flight(self) -> bool:
@@ -88,7 +88,7 @@ class ClientRequest(TransactionUser):
         self.advertised_name = advertised_name
         self.preferred_listener = identity.listener_by_socket.get(socket, -1)
         if self.addresses:
-            self._on_resolved(NextHopResult(self.addresses))
+            self._on_dns_resolved(NextHopResult(self.addresses))
             return
         address = address_from_uri_target(uri.removeprefix(b"sip:"))
         if address is not None and address.flow:
@@ -99,12 +99,12 @@ class ClientRequest(TransactionUser):
                 parse_uri(uri), identity.outbound_transport(self.preferred_listener)
             )
             hop = next_hop(next_hop_uri, identity.transports)
-        except (BadMessage, LocateError):
+        except (BadMessage, NextHopUnreachable):
             self.report_final_status(STATUS_UNREACHABLE)
             return
-        self.worker.resolve(hop.host, hop.port, hop.transport, self._on_resolved)
+        self.worker.resolve(hop.host, hop.port, hop.transport, self._on_dns_resolved)
 
-    def _on_resolved(self, dns_result: NextHopResult) -> None:
+    def _on_dns_resolved(self, dns_result: NextHopResult) -> None:
         self.addresses = dns_result.targets
         if self.addresses:
             self._send(self.addresses[self.address_index % len(self.addresses)])
@@ -114,7 +114,7 @@ class ClientRequest(TransactionUser):
     def _send(self, address: Address) -> None:
         worker = self.worker
         layer = worker.transaction_layer
-        if self.is_destination_allowed is not None and not self.is_destination_allowed(address):
+        if self.destination_check is not None and not self.destination_check(address):
             self.report_final_status(STATUS_FORBIDDEN)
             return
         listener = worker.identity.select_listener(address, self.preferred_listener, 0)
@@ -173,7 +173,7 @@ class ClientRequest(TransactionUser):
         client, layer = self.client_transaction, self.worker.transaction_layer
         if (
             client is not None
-            and timer == CANCEL_TIMER_ID
+            and timer == SEND_CANCEL_TIMER_ID
             and client.state == TransactionState.PROCEEDING
         ):
             layer.abandon_transaction(client)  # no transaction timer would ever end it (§9.1)
@@ -191,7 +191,7 @@ class ClientRequest(TransactionUser):
             now,
             client.call_id_hash,
         )
-        layer.timers.start(now, layer.transaction_timeout, self, CANCEL_TIMER_ID)
+        layer.timers.start(now, layer.transaction_timeout, self, SEND_CANCEL_TIMER_ID)
 
     def report_final_status(self, status: int) -> None:
         """Call `on_final_status` with the final status, at most once."""

@@ -23,22 +23,22 @@ cdef class WorkerContext:
     cdef public object resolve
     cdef readonly type request_class
     cdef readonly Features features
-    cdef public double timer_c
+    cdef public double timer_c_s
     cdef public double dns_failover_timeout_s
     cdef public double trying_delay_s
     cdef public double invite_timeout_s
-    cdef public EmergencyMatcher emergency
+    cdef public EmergencyMatcher emergency_matcher
     cdef readonly PendingOperations pending_operations
     cdef readonly object policy_errors
     cdef readonly LoadShedder load_shedder
     cdef public object on_reply
-    cdef readonly dict internal_messages
-    cdef public object hand_over_to_owner, send_to_anycast_peers
-    cdef public object nat_pings
-    cdef public DialogTracker dialogs
-    cdef public FlowTables flows
-    cdef public object large_request_selector
-    cdef readonly HybridClock clock
+    cdef readonly dict internal_message_handlers
+    cdef public object hand_over_to_call_id_owner, send_to_anycast_peers
+    cdef public object nat_ping_scheduler
+    cdef public DialogTracker dialog_tracker
+    cdef public FlowTables flow_tables
+    cdef public object large_request_tcp_selector
+    cdef readonly HybridClock version_clock
     cdef readonly dict address_cache
     cdef readonly double now
     cdef readonly long long wall

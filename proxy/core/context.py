@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING, Any, Protocol
 from proxy.core.emergency import DEFAULT_EMERGENCY_NAMES, EmergencyMatcher
 from proxy.core.local_names import ServerIdentity
 from proxy.core.pending import PendingOperations
-from proxy.core.policy_errors import PolicyErrors
+from proxy.core.policy_errors import PolicyErrorCounter
 from proxy.core.registry import Features
 from proxy.core.signing.signer import Signer
 from proxy.dialog.tracker import DialogTracker
@@ -58,7 +58,7 @@ class EventLog(Protocol):
 
 ReplyHandler = Callable[[Any, Any], None]  # (request, reply)
 # resolve(host, port, transport, callback): callback gets one `NextHopResult`, possibly at once
-ResolveNextHop = Callable[[bytes, int, bytes, Callable[[Any], None]], None]
+NextHopResolver = Callable[[bytes, int, bytes, Callable[[Any], None]], None]
 
 
 class WorkerContext:
@@ -77,8 +77,8 @@ class WorkerContext:
         rules: RegistrarRules,
         counters: Counters,
         log: EventLog,
-        resolve: ResolveNextHop,
-        timer_c: float,
+        resolve: NextHopResolver,
+        timer_c_s: float,
         request_class: Any,
     ) -> None:
         # needed by all requests
@@ -92,42 +92,42 @@ class WorkerContext:
         self.features = Features()
         self.address_cache: dict[bytes, Address] = {}  # cache of IP literal targets
         # handlers for messages from this node's other processes, by first byte
-        self.internal_messages: dict[int, Callable[[bytes], None]] = {}
+        self.internal_message_handlers: dict[int, Callable[[bytes], None]] = {}
         # called with (listener, sockaddr, data): True if it was passed to its owning worker
-        self.hand_over_to_owner: Callable[[int, bytes, bytes], bool] | None = None
+        self.hand_over_to_call_id_owner: Callable[[int, bytes, bytes], bool] | None = None
         # sends a message to anycast peers
         self.send_to_anycast_peers: Callable[[bytes], None] | None = None
         # the time of this loop iteration, and timeouts
-        self.now, self.wall, self.wall_ms, self.timer_c = 0.0, 0, 0, timer_c
+        self.now, self.wall, self.wall_ms, self.timer_c_s = 0.0, 0, 0, timer_c_s
         self.invite_timeout_s = 0.0  # default INVITE timeout in seconds; 0: none
         self.trying_delay_s = 0.2  # seconds until 100 Trying (§17.2.1)
         self.dns_failover_timeout_s = 4.0  # seconds without a response until DNS failover
         # admission control
-        self.emergency = EmergencyMatcher(DEFAULT_EMERGENCY_NAMES)
+        self.emergency_matcher = EmergencyMatcher(DEFAULT_EMERGENCY_NAMES)
         self.load_shedder = LoadShedder(OverloadRules())
         # the policy, and what it waits for
         self.on_reply: ReplyHandler | None = None  # the policy's function, if defined
-        self.policy_errors = PolicyErrors()
+        self.policy_errors = PolicyErrorCounter()
         self.pending_operations = PendingOperations(transaction_layer.timers, counters)
         # registrar and reachability of phones
-        self.clock = HybridClock()
+        self.version_clock = HybridClock()
         self.registrar = Registrar(
             location,
             rules,
-            self.clock,
+            self.version_clock,
             LocationErrorCounts(),
             RegistrationEventLogger(log).log_change,
         )
-        self.nat_pings: NatPingScheduler | None = None  # set if NAT keepalives are sent
-        self.flows: FlowTables | None = None  # open connections; None: UDP only
+        self.nat_ping_scheduler: NatPingScheduler | None = None  # set if NAT keepalives are sent
+        self.flow_tables: FlowTables | None = None  # open connections; None: UDP only
         # switches large requests to TCP
-        self.large_request_selector: LargeRequestTcpSelector | None = None
-        self.dialogs: DialogTracker | None = None  # None: dialog tracking is off
+        self.large_request_tcp_selector: LargeRequestTcpSelector | None = None
+        self.dialog_tracker: DialogTracker | None = None  # None: dialog tracking is off
 
     def set_time(self, monotonic: float, wall_ms: int) -> None:
         """Set the time of this loop iteration: monotonic seconds and wall-clock milliseconds."""
         self.now = monotonic
         self.wall_ms = wall_ms
         self.wall = wall_ms // 1000
-        if self.dialogs is not None:
-            self.dialogs.store.set_time(wall_ms, monotonic)
+        if self.dialog_tracker is not None:
+            self.dialog_tracker.store.set_time(wall_ms, monotonic)

@@ -9,8 +9,8 @@ from proxy.sip.message import Message, parse
 
 # A Record-Route parameter; route.py collects those that start with "calle". It needs no signature,
 # because it lets a caller do no more than choose its own CSeq.
-CSEQ_SHIFT_PARAM = b";callee-cseq="
-MAX_CSEQ_SHIFT = MAX_CHALLENGES  # each challenge of a gateway adds 1
+CSEQ_OFFSET_ROUTE_PARAM = b";callee-cseq="
+MAX_CSEQ_OFFSET = MAX_CHALLENGES  # each challenge of a gateway adds 1
 
 
 def increase_cseq(relay: Relay, increment: int) -> None:
@@ -24,16 +24,18 @@ def increase_cseq(relay: Relay, increment: int) -> None:
     value = b"%d %b" % (message.cseq + increment, message.method.encode())
     relay.header_changes().set_line_value(message.first_header_index(CSEQ), value)
     if relay.is_invite and relay.dialog is not None and not message.to_tag:
-        relay.extra_route_params = b"%b%d" % (CSEQ_SHIFT_PARAM, increment) if increment > 0 else b""
+        relay.extra_route_params = (
+            b"%b%d" % (CSEQ_OFFSET_ROUTE_PARAM, increment) if increment > 0 else b""
+        )
 
 
-def read_cseq_shift(route: bytes) -> int:
+def read_cseq_offset(route: bytes) -> int:
     """Return the amount by which this server has increased the caller's CSeq, as recorded in its
     Route entry; 0 if there is no valid value.
     """
-    digits = route.partition(CSEQ_SHIFT_PARAM)[2].partition(b";")[0]
+    digits = route.partition(CSEQ_OFFSET_ROUTE_PARAM)[2].partition(b";")[0]
     shift = int(digits) if len(digits) == 1 and digits.isdigit() else 0
-    return shift if shift <= MAX_CSEQ_SHIFT else 0
+    return shift if shift <= MAX_CSEQ_OFFSET else 0
 
 
 def outgoing_cseq(relay: Relay) -> int:

@@ -3,10 +3,15 @@
 from __future__ import annotations
 
 from proxy.core.next_hop.locate import hop_address_if_ip_literal, next_hop
-from proxy.core.privacy import IDENTITY_HEADERS, has_privacy_header, is_trusted, withholds_identity
+from proxy.core.privacy import (
+    IDENTITY_HEADERS,
+    has_privacy_header,
+    is_trusted,
+    requests_identity_privacy,
+)
 from proxy.core.relay import Relay
 from proxy.core.targets import target_for_request_uri
-from proxy.errors import BadMessage, LocateError
+from proxy.errors import BadMessage, NextHopUnreachable
 from proxy.registrar.lookup import Target
 
 
@@ -17,8 +22,8 @@ def default_target(relay: Relay, has_own_route: bool) -> Target:
     request if the next hop is untrusted.
     """
     target = target_for_request_uri(relay)
-    for feature in relay.worker.features.on_default_target:
-        feature.on_default_target(relay, target, has_own_route)
+    for feature in relay.worker.features.on_relay_without_targets_hooks:
+        feature.on_relay_without_targets(relay, target, has_own_route)
     if has_privacy_header(relay.message) and len(relay.message.to_tag) > 0:
         _strip_identity_if_untrusted(relay, target)
     return target
@@ -28,14 +33,14 @@ def _strip_identity_if_untrusted(relay: Relay, target: Target) -> None:
     """Remove P-Asserted-Identity and similar headers from an in-dialog request that asks for
     privacy, unless its next hop is trusted (RFC 3325).
     """
-    if not withholds_identity(relay.message, relay.pending_header_changes):
+    if not requests_identity_privacy(relay.message, relay.pending_header_changes):
         return
     worker = relay.worker
     try:
         address = hop_address_if_ip_literal(
             next_hop(relay.next_hop(target), worker.identity.transports)
         )
-    except (BadMessage, LocateError):
+    except (BadMessage, NextHopUnreachable):
         return
     if address is None or not is_trusted(worker, address):
         for name in IDENTITY_HEADERS:

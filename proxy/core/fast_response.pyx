@@ -18,9 +18,9 @@ from proxy.core.fork cimport Fork
 from proxy.shm.process_table cimport Counters
 from proxy.sip.address cimport Address
 from proxy.sip.grammar cimport (
-    PARAM,
-    PRINTABLE,
-    TOKEN,
+    PARAM_CHARS,
+    PRINTABLE_CHARS,
+    TOKEN_CHARS,
     Bytes,
     slice_bytes,
     find_byte,
@@ -47,13 +47,13 @@ from proxy.limits import bounds, counters
 from proxy.sip import header_ids
 from proxy.transaction import states
 
-cdef int BRANCH_BYTES = constants.BRANCH_BYTES
-cdef int COOKIE_BYTES = len(constants.BRANCH_COOKIE)
-cdef int DATAGRAM_BYTES = bounds.DATAGRAM_BYTES
+cdef int BRANCH_BYTES = constants.OWN_VIA_BRANCH_BYTES
+cdef int COOKIE_BYTES = len(constants.VIA_BRANCH_MAGIC_COOKIE)
+cdef int DATAGRAM_BYTES = bounds.MAX_DATAGRAM_BYTES
 cdef int MAX_HEADER_LINES = bounds.MAX_HEADER_LINES
-cdef int HEADER_LINE_BYTES = bounds.HEADER_LINE_BYTES
-cdef int HEADER_NAME_BYTES = bounds.HEADER_NAME_BYTES
-cdef int TAG_BYTES = bounds.TAG_BYTES
+cdef int HEADER_LINE_BYTES = bounds.MAX_HEADER_LINE_BYTES
+cdef int HEADER_NAME_BYTES = bounds.MAX_HEADER_NAME_BYTES
+cdef int TAG_BYTES = bounds.MAX_FROM_TO_TAG_BYTES
 cdef int CALL_ID = header_ids.CALL_ID
 cdef int CONTACT = header_ids.CONTACT
 cdef int CONTENT_LENGTH = header_ids.CONTENT_LENGTH
@@ -68,8 +68,8 @@ cdef unsigned long long SINGLETON_BITS = header_ids.SINGLE_VALUE_HEADER_BITS
 cdef unsigned long long REQUIRED_BITS = header_ids.REQUIRED_HEADER_BITS
 cdef int RCV_REPLIES = counters.RCV_REPLIES
 cdef int TM_RECEIVED_REPLIES = counters.TM_RECEIVED_REPLIES
-cdef int PROVISIONAL = states.Stimulus.PROVISIONAL
-cdef int SUCCESS = states.Stimulus.SUCCESS
+cdef int PROVISIONAL = states.Stimulus.RECEIVED_1XX
+cdef int SUCCESS = states.Stimulus.RECEIVED_2XX
 cdef unsigned long long VERSION = int.from_bytes(b"SIP/2.0 ", "little")
 cdef unsigned long long TAG_IS = int.from_bytes(b";tag=", "little")
 cdef unsigned long long VIA_IS = int.from_bytes(b"Via: ", "little")
@@ -128,11 +128,11 @@ cdef inline int via_end_after_flow(Bytes p, int i, int end, Address source) noex
     cdef int size
     if source.flow == 0:
         return i if ends_line(p, i) else 0
-    size = <int>PyBytes_GET_SIZE(source.via_flow_text)
+    size = <int>PyBytes_GET_SIZE(source.via_flow_param)
     if i + size + 6 > end or p[i] != c";" or p[i + 1] != c"i" or p[i + 2] != c"=":
         return 0
     i += 3
-    if size == 0 or memcmp(p + i, PyBytes_AS_STRING(source.via_flow_text), size) != 0:
+    if size == 0 or memcmp(p + i, PyBytes_AS_STRING(source.via_flow_param), size) != 0:
         return 0
     return i + size if ends_line(p, i + size) else 0
 
@@ -194,7 +194,7 @@ cpdef bint forward_response_fast(WorkerContext worker, bytes data, int listener)
     context = <Fork>branch.fork
     if context.relay is None or context.original_cseq or context.response_rewriter is not None:
         return False
-    line = span_printable(p, 11, end, PRINTABLE)
+    line = span_printable(p, 11, end, PRINTABLE_CHARS)
     after = via_end_after_flow(p, at + BRANCH_BYTES, end, context.relay.source) + 2
     if after == 2:
         return False
@@ -230,7 +230,7 @@ cpdef bint forward_response_fast(WorkerContext worker, bytes data, int listener)
         elif found.contact:
             context.record_callee_address(message, branch, client)
         if status < 200:
-            context.on_provisional(branch, status, message, worker.now)
+            context.on_provisional_response(branch, status, message, worker.now)
         else:
             context.on_2xx(branch, status, message, worker.now)
     return True
@@ -245,11 +245,11 @@ cdef inline void record_header_line(
     made.value_start[index] = value
     made.value_end[index] = end
     if number:
-        if made._first_line_by_id[number]:
-            made._next_line_by_line[made._last_line_by_id[number] - 1] = index + 1
+        if made._first_line_by_header_id[number]:
+            made._next_line_of_same_header[made._last_line_by_header_id[number] - 1] = index + 1
         else:
-            made._first_line_by_id[number] = index + 1
-        made._last_line_by_id[number] = index + 1
+            made._first_line_by_header_id[number] = index + 1
+        made._last_line_by_header_id[number] = index + 1
 
 
 cdef inline void copy_shifted_offsets(int *to, int *at, int by) noexcept:
@@ -266,8 +266,8 @@ cdef int complete_message(Message made, int status, Message sent, bytes branch) 
     They are copied from the request `sent`, whose headers the response repeats.
     """
     cdef Bytes p = made.data
-    cdef int at = made._first_line_by_id[FROM] - 1
-    cdef int to = made._first_line_by_id[TO] - 1
+    cdef int at = made._first_line_by_header_id[FROM] - 1
+    cdef int to = made._first_line_by_header_id[TO] - 1
     made.status = status
     made.method = made.cseq_method = sent.cseq_method
     made.cseq = sent.cseq
@@ -278,10 +278,10 @@ cdef int complete_message(Message made, int status, Message sent, bytes branch) 
     copy_shifted_offsets(
         made.from_offsets,
         sent.from_offsets,
-        made.value_start[at] - sent.value_start[sent._first_line_by_id[FROM] - 1],
+        made.value_start[at] - sent.value_start[sent._first_line_by_header_id[FROM] - 1],
     )
     copy_shifted_offsets(made.to_offsets, sent.to_offsets,
-        made.value_start[to] - sent.value_start[sent._first_line_by_id[TO] - 1])
+        made.value_start[to] - sent.value_start[sent._first_line_by_header_id[TO] - 1])
     made.from_tag = sent.from_tag
     made.to_tag = sent.to_tag
     if sent.to_offsets[6] < 0 and made.value_end[to] > made.to_offsets[5]:
@@ -337,7 +337,7 @@ cdef bint headers_match_request(
     cdef unsigned long long seen = 0
     cdef unsigned long long one = 1
     cdef int count = 1
-    cdef int via = sent._first_line_by_id[VIA] - 1  # the next expected Via
+    cdef int via = sent._first_line_by_header_id[VIA] - 1  # the next expected Via
     cdef int start, value, number, index, size, length_at, length_end
     cdef long long length
     if sent.via_offsets[13] != sent.value_end[via]:
@@ -353,7 +353,7 @@ cdef bint headers_match_request(
             i += size
             if number == 0:
                 i = start
-                while TOKEN[p[i]]:
+                while TOKEN_CHARS[p[i]]:
                     i += 1
                 if p[i] != c":" or i == start or i - start > HEADER_NAME_BYTES:
                     return False
@@ -365,15 +365,15 @@ cdef bint headers_match_request(
         if number == VIA:
             if via < 0:
                 return False
-            if via == sent._first_line_by_id[VIA] - 1:
+            if via == sent._first_line_by_header_id[VIA] - 1:
                 i = skip_if_equal(p, i, end, relay.top_via, 0, <int>PyBytes_GET_SIZE(relay.top_via))
             else:
                 i = skip_if_equal(p, i, end, q, sent.value_start[via], sent.value_end[via])
             if i < 0:
                 return False
-            via = sent._next_line_by_line[via] - 1
+            via = sent._next_line_of_same_header[via] - 1
         elif number and number <= CSEQ:  # From, To, Call-ID, CSeq
-            index = sent._first_line_by_id[number] - 1
+            index = sent._first_line_by_header_id[number] - 1
             i = skip_if_equal(p, i, end, q, sent.value_start[index], sent.value_end[index])
             if i < 0:
                 return False
@@ -382,12 +382,12 @@ cdef bint headers_match_request(
                 and i + 8 <= end and word_at(p, i) & FIVE == TAG_IS
             ):
                 size = i + 5
-                i = span_param(p, size, end, PARAM)
+                i = span_param(p, size, end, PARAM_CHARS)
                 if i == size or i - size > TAG_BYTES:
                     return False
         else:
             size = i
-            i = span_printable(p, i, end, PRINTABLE)
+            i = span_printable(p, i, end, PRINTABLE_CHARS)
             if p[i - 1] == c" ":
                 return False  # needs trimming
             if number == CONTACT:
@@ -423,7 +423,7 @@ cdef bint headers_match_request(
         return False
     found.body_end = found.body_start + <int>length
     if made is not None:
-        made._header_bits = seen
+        made._present_headers_mask = seen
         made.header_count = count
         made.name_start[count] = made.headers_end = i
         made.first_line_end = made.name_start[0]

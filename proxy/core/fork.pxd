@@ -16,11 +16,12 @@ from proxy.sip.message cimport Message, parse
 from proxy.sip.patching cimport build_cancel, build_forwarded_response, build_response
 from proxy.transaction.layer cimport Transaction, TransactionLayer, TransactionUser
 
-cdef Relay NO_RELAY_STATE
-cdef bytes REASON_COMPLETED_ELSEWHERE, REASON_REJECTED
-cdef int MAX_BRANCHES, CALLING, CANCEL_TIMEOUT, CONTACT, DROP_REPLIES, FINAL, FLOW_FAILED
-cdef int FWD_REQUESTS, MAX_RESOLVED_TARGETS, RESOLVING_DNS, MAX_FORWARDS, PROCEEDING
-cdef int RESPONSE_TIMEOUT
+cdef Relay FREED_RELAY_PLACEHOLDER
+cdef bytes COMPLETED_ELSEWHERE_REASON_HEADER, REJECTED_REASON_HEADER_FORMAT
+cdef int MAX_BRANCHES, CALLING, CANCEL_TIMEOUT_TIMER_ID, CONTACT, DROP_REPLIES
+cdef int FINAL_RESPONSE_RECEIVED, STATUS_FLOW_FAILED
+cdef int FWD_REQUESTS, MAX_RESOLVED_TARGETS, RESOLVING_DNS, LOCAL_REQUEST_MAX_FORWARDS, PROCEEDING
+cdef int RESPONSE_TIMEOUT_TIMER_ID
 cdef int TM_UAC_TRANSACTIONS, TRANSACTIONS_REFUSED
 cdef bytes EMPTY_BYTES
 
@@ -30,10 +31,10 @@ cdef class ForkOwner(TransactionUser):
     cpdef on_peer_takeover(self)
 
 cdef class Fork(ResponseContext):
-    cdef public bytes cancel_reason
+    cdef public bytes cancel_reason_headers
     cdef public ForkOwner owner
-    cdef public list untried_q_groups
-    cdef public int max_breadth_divisor
+    cdef public list untried_q_value_groups
+    cdef public int serial_fork_group_count
     cdef public int open_branch_count
     cdef public double response_timeout
     cdef public bint continues_after_6xx
@@ -45,9 +46,9 @@ cdef class Fork(ResponseContext):
     @cython.locals(breadth=int)
     cpdef start_single_target(self, Target target, double now)
     @cython.locals(breadth=int, group=list)
-    cpdef _start_next_q_group(self, double now)
+    cpdef _start_next_q_value_group(self, double now)
     @cython.locals(branch=Branch)
-    cpdef _fail_max_breadth(self, Target target, double now)
+    cpdef _fail_max_breadth_exceeded(self, Target target, double now)
     @cython.locals(branch=Branch)
     cpdef Branch add_branch(self, Target target, int max_breadth)
     @cython.locals(branch=Branch, address=Address, feature=Feature)
@@ -60,13 +61,13 @@ cdef class Fork(ResponseContext):
     @cython.locals(status=int, client=Transaction, calls=DialogObserver)
     cpdef on_branch_response(self, Branch branch, Message message, double now)
     cpdef on_unusable_response(self, Branch branch, Message message, object error, double now)
-    cpdef on_provisional(self, Branch branch, int status, Message message, double now)
+    cpdef on_provisional_response(self, Branch branch, int status, Message message, double now)
     @cython.locals(first=bint)
     cpdef on_2xx(self, Branch branch, int status, Message message, double now)
     cpdef on_branch_failed(self, Branch branch, int status, double now)
     cpdef bint _try_next_address(self, Branch branch, double now) except *
     @cython.locals(other=Target)
-    cpdef _try_other_flow(self, Branch branch, double now)
+    cpdef _try_next_outbound_flow(self, Branch branch, double now)
     @cython.locals(feature=Feature)
     cpdef close_branch(self, Branch branch, int status, Message message, double now)
     cdef _report_branch_ended(self, Branch branch, Message message)
@@ -75,9 +76,9 @@ cdef class Fork(ResponseContext):
     cpdef cancel(self, bytes reason, double now)
     cpdef end_with_status(self, int status, double now)
     @cython.locals(calls=DialogObserver, responding=list, branch=Branch)
-    cdef bint _end_if_handled_elsewhere(self, double now) except *
+    cdef bint _end_if_other_worker_has_call(self, double now) except *
     @cython.locals(branch=Branch)
-    cdef list _unresponsive_branches(self)
+    cdef list _branches_without_response(self)
     @cython.locals(branch=Branch, user=ForkOwner)
     cpdef end_without_response(self, int status, double now)
     cpdef time_out_open_branches(self, double now)
@@ -101,9 +102,9 @@ cdef class Fork(ResponseContext):
     @cython.locals(client=Transaction, invite=Message, address=Address)
     cpdef _cancel_branch(self, Branch branch, double now)
     @cython.locals(times=int, target=Target, earlier=Target, other=Branch)
-    cpdef int count_earlier_attempts(self, Branch branch) except -1
+    cpdef int count_earlier_target_attempts(self, Branch branch) except -1
     @cython.locals(relay=Relay)
-    cpdef on_slow_response(self, double now)
+    cpdef on_response_overdue(self, double now)
     @cython.locals(layer=TransactionLayer, datagram=bytes, key=bytes, listener=int)
     cpdef _send_cancel(
         self, Transaction invite_transaction, Message request, Address address, object timer_owner,

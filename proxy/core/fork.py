@@ -11,17 +11,17 @@ from typing import cast
 
 from proxy.constants import reason_phrase
 from proxy.core.branch import (
-    FLOW_FAILED,
+    STATUS_FLOW_FAILED,
     Branch,
     group_by_q,
 )
 from proxy.core.branch_states import (
     CALLING,
-    CANCEL_TIMEOUT,
-    FINAL,
+    CANCEL_TIMEOUT_TIMER_ID,
+    FINAL_RESPONSE_RECEIVED,
     PROCEEDING,
     RESOLVING_DNS,
-    RESPONSE_TIMEOUT,
+    RESPONSE_TIMEOUT_TIMER_ID,
 )
 from proxy.core.context import WorkerContext
 from proxy.core.cseq import outgoing_cseq, response_with_cseq
@@ -34,7 +34,7 @@ from proxy.core.privacy import has_privacy_header, identity_removal_edits
 from proxy.core.relay import Relay
 from proxy.core.response_context import ResponseContext
 from proxy.core.targets import check_destination_allowed
-from proxy.errors import BadMessage, LocateError
+from proxy.errors import BadMessage, NextHopUnreachable
 from proxy.limits.bounds import MAX_BRANCHES, MAX_RESOLVED_TARGETS
 from proxy.limits.counters import (
     DROP_REPLIES,
@@ -52,15 +52,15 @@ from proxy.transaction.timers import TimerOwner
 
 NULL_TRANSACTION_USER = TransactionUser()
 EMPTY_BYTES = b""
-TAKEN_OVER_STATUS = 500  # the final status of a dropped fork, which is never sent
-MAX_FORWARDS = 70  # for locally generated requests
+TAKEN_OVER_FORK_STATUS = 500  # the final status of a dropped fork, which is never sent
+LOCAL_REQUEST_MAX_FORWARDS = 70  # for locally generated requests
 
 # Reason headers for CANCEL; without them a phone lists a missed call (RFC 3326 §3.1).
-REASON_COMPLETED_ELSEWHERE = b'Reason: SIP;cause=200;text="Call completed elsewhere"\r\n'
-REASON_REJECTED = b'Reason: SIP;cause=%d;text="%b"\r\n'
+COMPLETED_ELSEWHERE_REASON_HEADER = b'Reason: SIP;cause=200;text="Call completed elsewhere"\r\n'
+REJECTED_REASON_HEADER_FORMAT = b'Reason: SIP;cause=%d;text="%b"\r\n'
 
 # Replaces the request after its 2xx: kept for 64*T1, it would be most of a call's memory.
-NO_RELAY_STATE = cast("Relay", None)
+FREED_RELAY_PLACEHOLDER = cast("Relay", None)
 
 
 class ForkOwner(TransactionUser):
@@ -91,7 +91,7 @@ class Fork(ResponseContext):
         self.branches = []
         self.final_status = 0
         self.cancelled = False
-        self.cancel_reason = b""  # Reason header lines for our CANCELs (RFC 3326)
+        self.cancel_reason_headers = b""  # Reason header lines for our CANCELs (RFC 3326)
         self.original_cseq = relay.original_cseq
         self.is_invite = relay.is_invite
         self.is_in_dialog = len(relay.message.to_tag) > 0  # True for an in-dialog request
@@ -100,16 +100,16 @@ class Fork(ResponseContext):
         self.response_rewriter = None
         self.owner: ForkOwner | None = owner
         # untried groups of equal q, the best last
-        self.untried_q_groups: list[list[Target]] | None = None
-        self.max_breadth_divisor = 1  # number of serial groups that share Max-Breadth
+        self.untried_q_value_groups: list[list[Target]] | None = None
+        self.serial_fork_group_count = 1  # number of serial groups that share Max-Breadth
         self.open_branch_count = 0
         self.non_ringing_18x_status = 0
-        self.discarded_branch_count = 0  # the failures of this many first branches do not count
+        self.ignored_failure_count = 0  # the failures of this many first branches do not count
         self.continues_after_6xx = False  # if True, a 6xx does not cancel the other branches
         self.hides_topology = relay.topology_hiding is not None  # topology hiding is on
         self.response_timeout = 0.0  # per-address response timeout in seconds, set by the policy
-        self.relay_call_number = 0
-        self.deadline_ms = 0
+        self.relay_invocation_number = 0
+        self.relay_deadline_ms = 0
 
     # -- starting ---------------------------------------------------------------------------
 
@@ -126,41 +126,43 @@ class Fork(ResponseContext):
             self.worker.log.warning(
                 "too many targets", to=self.relay.request_uri, tried=MAX_BRANCHES, left_out=left_out
             )
-        self.untried_q_groups = self.untried_q_groups + groups if self.untried_q_groups else groups
+        self.untried_q_value_groups = (
+            self.untried_q_value_groups + groups if self.untried_q_value_groups else groups
+        )
         if len(groups) > 1 and spiral_count(self.relay):
-            self.max_breadth_divisor = len(groups)
-        self._start_next_q_group(now)
+            self.serial_fork_group_count = len(groups)
+        self._start_next_q_value_group(now)
 
     def start_single_target(self, target: Target, now: float) -> None:
         """Forward the request to a single target; a fast path for `start`."""
         breadth = self.relay.max_breadth()
         self.open_branch_count += 1
         if breadth < self.open_branch_count:
-            self._fail_max_breadth(target, now)
+            self._fail_max_breadth_exceeded(target, now)
         else:
             self.start_branch(target, breadth, now)
 
-    def _start_next_q_group(self, now: float) -> None:
+    def _start_next_q_value_group(self, now: float) -> None:
         """Start a branch to each of the untried targets with the highest q value, and divide the
         request's Max-Breadth (RFC 5393) equally among them.
 
         If the request has spiralled, the serial groups share the breadth too, because bindings that
         point at each other multiply requests in serial forking just as in parallel forking.
         """
-        breadth = self.relay.max_breadth() // self.max_breadth_divisor
-        if not self.untried_q_groups:
+        breadth = self.relay.max_breadth() // self.serial_fork_group_count
+        if not self.untried_q_value_groups:
             return
-        group = self.untried_q_groups.pop()
+        group = self.untried_q_value_groups.pop()
         if breadth < self.open_branch_count + len(group):
-            self.untried_q_groups = None
+            self.untried_q_value_groups = None
             self.open_branch_count += 1
-            self._fail_max_breadth(group[0], now)
+            self._fail_max_breadth_exceeded(group[0], now)
             return
         self.open_branch_count += len(group)
         for target in group:
             self.start_branch(target, breadth // len(group), now)
 
-    def _fail_max_breadth(self, target: Target, now: float) -> None:
+    def _fail_max_breadth_exceeded(self, target: Target, now: float) -> None:
         """Fail a target with 440 because Max-Breadth allows no further branch (RFC 5393
         §5.3.3.3).
         """
@@ -174,7 +176,7 @@ class Fork(ResponseContext):
         self.branches.append(branch)
         return branch
 
-    def count_earlier_attempts(self, branch: Branch) -> int:
+    def count_earlier_target_attempts(self, branch: Branch) -> int:
         """Return how many earlier branches of this fork went to the same target as `branch`.
 
         The count is used to give each attempt its own Via branch parameter.
@@ -197,12 +199,12 @@ class Fork(ResponseContext):
         """Add a branch and resolve its target; send at once if no DNS lookup is needed."""
         branch = self.add_branch(target, max_breadth)
         if target.push_client is not None:
-            for feature in self.worker.features.delay_branch:
+            for feature in self.worker.features.delay_branch_hooks:
                 if feature.delay_branch(branch, now):
                     return
         try:
             address = self.relay.resolve_target(target, branch)
-        except (BadMessage, LocateError) as error:
+        except (BadMessage, NextHopUnreachable) as error:
             self.worker.log.debug("target unusable", target=target.uri, error=str(error))
             known = self.relay.request_uri[:4].lower() == b"sip:"
             self.close_branch(branch, 503 if known else 416, None, now)  # §16.3 step 2
@@ -218,7 +220,9 @@ class Fork(ResponseContext):
         if seconds > 0:
             seconds = round_timeout(seconds)
             branch.response_deadline = now + seconds
-            self.worker.transaction_layer.timers.start(now, seconds, branch, RESPONSE_TIMEOUT)
+            self.worker.transaction_layer.timers.start(
+                now, seconds, branch, RESPONSE_TIMEOUT_TIMER_ID
+            )
 
     def on_branch_resolved(self, branch: Branch, dns_result: NextHopResult) -> None:
         """Send a branch once its DNS lookup completes, or fail it with 503."""
@@ -237,12 +241,12 @@ class Fork(ResponseContext):
         """Send a branch's request to its current address."""
         worker = self.worker
         relay = self.relay
-        if branch.resume_callback is not None:
-            branch.resume_callback(branch, now)
+        if branch.resume_after_takeover is not None:
+            branch.resume_after_takeover(branch, now)
             return
         address = branch.address
         if address is None:
-            address = branch.resolved_addresses[branch.address_index]
+            address = branch.resolved_addresses[branch.resolved_address_index]
         denied = check_destination_allowed(relay, branch.target, address, branch.address is None)
         if denied:
             self.close_branch(branch, denied, None, now)
@@ -258,20 +262,20 @@ class Fork(ResponseContext):
         self.original_cseq = relay.original_cseq
         if self.original_cseq:
             branch.outgoing_cseq = outgoing_cseq(relay)
-        attempt = branch.address_index
+        attempt = branch.resolved_address_index
         if len(self.branches) > 1:
-            attempt += MAX_RESOLVED_TARGETS * self.count_earlier_attempts(branch)
+            attempt += MAX_RESOLVED_TARGETS * self.count_earlier_target_attempts(branch)
         name = relay.make_via_branch(branch.target, attempt)
         worker.transaction_layer.client_transactions.prefetch(name)
         datagram = relay.build_branch_request(branch.target, name, listener, branch.max_breadth)
-        large = worker.large_request_selector
+        large = worker.large_request_tcp_selector
         if large is not None and len(datagram) > large.max_udp_bytes:
             if (
-                branch.address_index == 1
+                branch.resolved_address_index == 1
                 and branch.resolved_addresses[0].transport != address.transport
             ):
                 large.mark_tcp_unavailable(address, now)
-            elif branch.address_index == 0 and self._try_tcp_first(branch, address, now):
+            elif branch.resolved_address_index == 0 and self._try_tcp_first(branch, address, now):
                 return
         branch.state = CALLING
         method = relay.message.method
@@ -281,7 +285,7 @@ class Fork(ResponseContext):
             name, method, datagram, address, listener, branch, now, call
         )
         branch.via_branch, branch.destination = name, address
-        branch.listener, branch.sent_ms = listener, worker.wall_ms
+        branch.listener, branch.sent_at_ms = listener, worker.wall_ms
         if self.dialog_observer is not None:  # the request is only queued so far
             self.dialog_observer.on_branches_changed(self)
         worker.counters.add(FWD_REQUESTS, 1)
@@ -292,14 +296,14 @@ class Fork(ResponseContext):
         """Start timer C and the response timeout of a branch that has been sent."""
         worker = self.worker
         if self.is_invite:
-            branch.timer_c_deadline = now + worker.timer_c
+            branch.timer_c_deadline = now + worker.timer_c_s
             branch.schedule_timer_c(worker, now)
         if self.response_timeout > 0:
             self.start_response_timer(branch, self.response_timeout, now)
         elif self.is_invite and branch.target.response_timeout > 0:
             self.start_response_timer(branch, branch.target.response_timeout, now)
         elif (
-            branch.address_index + 1 < len(branch.resolved_addresses)
+            branch.resolved_address_index + 1 < len(branch.resolved_addresses)
             or branch.target.other_flow is not None
         ):
             self.start_response_timer(branch, worker.dns_failover_timeout_s, now)
@@ -309,9 +313,11 @@ class Fork(ResponseContext):
 
         Return False, without sending anything, if TCP is not to be tried for this destination.
         """
-        large_requests = self.worker.large_request_selector
+        large_requests = self.worker.large_request_tcp_selector
         assert large_requests is not None
-        tcp_address = large_requests.tcp_address(self.relay.message, branch.target, address, now)
+        tcp_address = large_requests.tcp_address_if_large(
+            self.relay.message, branch.target, address, now
+        )
         if tcp_address is None:
             return False
         branch.resolved_addresses = (tcp_address, *(branch.resolved_addresses or (address,)))
@@ -347,10 +353,10 @@ class Fork(ResponseContext):
                 message, branch.response_header_edits
             )
         if status < 200:
-            self.on_provisional(branch, status, message, now)
+            self.on_provisional_response(branch, status, message, now)
         elif status < 300:
             self.on_2xx(branch, status, message, now)
-        elif branch.state != FINAL:
+        elif branch.state != FINAL_RESPONSE_RECEIVED:
             if status == 503 and self._try_next_address(branch, now):
                 return
             calls = self.dialog_observer
@@ -366,25 +372,25 @@ class Fork(ResponseContext):
         """Drop a response that has no Via but ours; a final one fails its branch with 502."""
         self.worker.counters.add(DROP_REPLIES, 1)
         self.worker.log.debug("response unusable", target=branch.target.uri, error=error.reason)
-        if message.status >= 200 and branch.state != FINAL:
+        if message.status >= 200 and branch.state != FINAL_RESPONSE_RECEIVED:
             self.close_branch(branch, 502, None, now)
 
-    def on_provisional(
+    def on_provisional_response(
         self, branch: Branch, status: int, message: Message | None, now: float
     ) -> None:
         """Handle a provisional response: forward it, reset timer C, send any pending CANCEL."""
-        if branch.state == FINAL:
+        if branch.state == FINAL_RESPONSE_RECEIVED:
             return
         branch.state = PROCEEDING
         branch.record_provisional(status, now)
         if status > 100:
-            branch.timer_c_deadline = now + self.worker.timer_c
+            branch.timer_c_deadline = now + self.worker.timer_c_s
             # RFC 4320 §4.1
             if self.is_invite and not self.final_status and not branch.is_timed_out:
                 self._forward_response(status, message, branch, now)
                 if self.dialog_observer is not None:
                     self.dialog_observer.on_response(self, status, message, branch)
-        if branch.cancel_pending:
+        if branch.is_cancel_pending:
             self._cancel_branch(branch, now)
 
     def on_2xx(self, branch: Branch, status: int, message: Message | None, now: float) -> None:
@@ -394,15 +400,15 @@ class Fork(ResponseContext):
             self._forward_response(status, message, branch, now)
         if self.dialog_observer is not None:
             self.dialog_observer.on_response(self, status, message, branch)
-        if branch.state != FINAL:
-            branch.state = FINAL
+        if branch.state != FINAL_RESPONSE_RECEIVED:
+            branch.state = FINAL_RESPONSE_RECEIVED
             branch.status = status
             if not branch.is_timed_out:
                 self.open_branch_count -= 1
         if first:
-            self.untried_q_groups = None
+            self.untried_q_value_groups = None
             if self.open_branch_count:
-                self.cancel_reason = REASON_COMPLETED_ELSEWHERE
+                self.cancel_reason_headers = COMPLETED_ELSEWHERE_REASON_HEADER
                 self._cancel_open_branches(now)
             user = self.owner
             self.owner = None
@@ -410,12 +416,12 @@ class Fork(ResponseContext):
                 user.on_fork_succeeded(self, now)
             if self.dialog_observer is not None:
                 self.dialog_observer.on_fork_succeeded(self)
-            self.relay = NO_RELAY_STATE
+            self.relay = FREED_RELAY_PLACEHOLDER
 
     def on_branch_failed(self, branch: Branch, status: int, now: float) -> None:
         """Handle a timeout or transport error: try the next address, or close the branch."""
-        if branch.state == FINAL or (
-            branch.client_transaction is not None and self._end_if_handled_elsewhere(now)
+        if branch.state == FINAL_RESPONSE_RECEIVED or (
+            branch.client_transaction is not None and self._end_if_other_worker_has_call(now)
         ):
             return
         if not self._try_next_address(branch, now):
@@ -426,17 +432,17 @@ class Fork(ResponseContext):
         none.
         """
         if (
-            branch.address_index + 1 >= len(branch.resolved_addresses)
+            branch.resolved_address_index + 1 >= len(branch.resolved_addresses)
             or branch.is_failover_stopped
             or self.final_status
         ):
             return False
-        branch.address_index += 1
+        branch.resolved_address_index += 1
         branch.response_deadline = float("inf")  # the previous address's timeout no longer applies
         self.send_branch(branch, now)
         return True
 
-    def _try_other_flow(self, branch: Branch, now: float) -> None:
+    def _try_next_outbound_flow(self, branch: Branch, now: float) -> None:
         """Start a branch over the phone's next outbound flow, if it has one (RFC 5626 §7)."""
         other = branch.target.other_flow
         if other is not None and not self.final_status:
@@ -451,9 +457,9 @@ class Fork(ResponseContext):
         """Record that a branch has ended with the failure `status`; `message` is the response, or
         None if none was received.
         """
-        branch.state = FINAL
+        branch.state = FINAL_RESPONSE_RECEIVED
         if branch.client_transaction is None:
-            branch.fork = branch.resume_callback = None
+            branch.fork = branch.resume_after_takeover = None
         if branch.is_timed_out:
             self._report_branch_ended(branch, message)
             return
@@ -461,28 +467,31 @@ class Fork(ResponseContext):
         if not self.final_status:
             branch.response = message
             branch.failure_response = EMPTY_BYTES if message is None else message.data
-        if (message is None or status == FLOW_FAILED) and not branch.is_failover_stopped:
+        if (message is None or status == STATUS_FLOW_FAILED) and not branch.is_failover_stopped:
             if branch.target.other_flow is not None:
-                self._try_other_flow(branch, now)
+                self._try_next_outbound_flow(branch, now)
             elif branch.target.push_client is not None:
-                for feature in self.worker.features.on_branch_unreachable:
+                for feature in self.worker.features.on_branch_unreachable_hooks:
                     feature.on_branch_unreachable(branch, status, now)
         self.open_branch_count -= 1
         if status >= 600 and not self.continues_after_6xx and not self.final_status:
-            self.untried_q_groups = None
+            self.untried_q_value_groups = None
             if self.open_branch_count > 0:
-                self.cancel_reason = REASON_REJECTED % (status, reason_phrase(status))
+                self.cancel_reason_headers = REJECTED_REASON_HEADER_FORMAT % (
+                    status,
+                    reason_phrase(status),
+                )
                 self._cancel_open_branches(now)
         if self.open_branch_count == 0 and not self.final_status:
-            if self.dialog_observer is not None and self.dialog_observer.is_finished_elsewhere(
+            if self.dialog_observer is not None and self.dialog_observer.is_finished_by_peer_node(
                 self
             ):
                 self.drop_silently()
                 return
-            if self._unresponsive_branches():
-                # before `_end_if_handled_elsewhere`, which stops dialog updates
+            if self._branches_without_response():
+                # before `_end_if_other_worker_has_call`, which stops dialog updates
                 self._report_branch_ended(branch, message)
-                if self._end_if_handled_elsewhere(now):
+                if self._end_if_other_worker_has_call(now):
                     return
             self.on_no_open_branches(now)
         self._report_branch_ended(branch, message)
@@ -498,8 +507,8 @@ class Fork(ResponseContext):
         The targets with the next lower q value are tried. If there are none, the fork's owner is
         notified that all branches have failed.
         """
-        if self.untried_q_groups and not self.cancelled:
-            self._start_next_q_group(now)
+        if self.untried_q_value_groups and not self.cancelled:
+            self._start_next_q_value_group(now)
             return
         user = self.owner
         if user is not None:
@@ -507,7 +516,7 @@ class Fork(ResponseContext):
 
     # -- upstream ---------------------------------------------------------------------------
 
-    def on_slow_response(self, now: float) -> None:
+    def on_response_overdue(self, now: float) -> None:
         """Handle a branch that has had no response for some time.
 
         For a non-INVITE request, send one 100 Trying upstream (RFC 4320 §4.1). An INVITE has
@@ -515,7 +524,7 @@ class Fork(ResponseContext):
         the responses.
         """
         if self.is_invite:
-            self._end_if_handled_elsewhere(now)
+            self._end_if_other_worker_has_call(now)
         elif not self.final_status and not self.server_transaction.datagram:
             relay = self.relay
             trying = build_response(
@@ -530,7 +539,7 @@ class Fork(ResponseContext):
         self.owner = None
         if not self.final_status:
             chosen = self.best_failed_branch()
-            self._send_failure(chosen, now)
+            self._send_best_failure_response(chosen, now)
             if self.dialog_observer is not None:
                 self.dialog_observer.on_fork_failed(self, chosen)
             self.free_failure_responses()
@@ -546,8 +555,8 @@ class Fork(ResponseContext):
         if self.final_status or self.cancelled:
             return
         self.cancelled = True
-        self.cancel_reason = reason
-        self.untried_q_groups = None
+        self.cancel_reason_headers = reason
+        self.untried_q_value_groups = None
         if self.dialog_observer is not None:
             self.dialog_observer.on_branches_changed(self)
         self._cancel_open_branches(now)
@@ -562,13 +571,13 @@ class Fork(ResponseContext):
         if not self.final_status:
             self.final_status = status
             if status < 300:
-                self.cancel_reason = REASON_COMPLETED_ELSEWHERE
+                self.cancel_reason_headers = COMPLETED_ELSEWHERE_REASON_HEADER
             if self.dialog_observer is not None:
                 self.dialog_observer.on_fork_failed(
                     self, self.best_failed_branch() if self.branches else None
                 )
             self.free_failure_responses()
-            self.untried_q_groups = None
+            self.untried_q_value_groups = None
             self._cancel_open_branches(now)
 
     def drop_if_taken_over(self) -> bool:
@@ -576,7 +585,7 @@ class Fork(ResponseContext):
         if (
             self.dialog_observer is None
             or self.final_status
-            or not self.dialog_observer.is_taken_over(self)
+            or not self.dialog_observer.is_call_taken_over(self)
         ):
             return False
         self.drop_silently()
@@ -590,12 +599,14 @@ class Fork(ResponseContext):
         if self.final_status:
             return
         user, layer = self.owner, self.worker.transaction_layer
-        self.owner = self.dialog_observer = self.response_rewriter = self.untried_q_groups = None
-        self.final_status = TAKEN_OVER_STATUS
+        self.owner = self.dialog_observer = self.response_rewriter = self.untried_q_value_groups = (
+            None
+        )
+        self.final_status = TAKEN_OVER_FORK_STATUS
         self.free_failure_responses()
         for branch in self.branches:
-            branch.state = FINAL
-            branch.fork = branch.resume_callback = None
+            branch.state = FINAL_RESPONSE_RECEIVED
+            branch.fork = branch.resume_after_takeover = None
             for method in ("INVITE", "CANCEL") if branch.via_branch else ():
                 client = layer.find_client_transaction(branch.via_branch, method)
                 if client is not None:
@@ -604,7 +615,7 @@ class Fork(ResponseContext):
         if user is not None:
             user.on_peer_takeover()
 
-    def _end_if_handled_elsewhere(self, now: float) -> bool:
+    def _end_if_other_worker_has_call(self, now: float) -> bool:
         """End this node's fork and return True if another worker or node handles the call.
 
         That is the case after a takeover, or if another anycast node receives the responses. Two
@@ -621,30 +632,30 @@ class Fork(ResponseContext):
         responding = [
             branch
             for branch in self.branches
-            if (branch.has_provisional and branch.state != FINAL)
+            if (branch.has_provisional_response and branch.state != FINAL_RESPONSE_RECEIVED)
             or (branch.status >= 600 and not self.continues_after_6xx)
         ]
-        if not calls.is_handled_elsewhere(
-            self.relay, len(responding) > 0, self._unresponsive_branches()
+        if not calls.is_handled_by_peer_node(
+            self.relay, len(responding) > 0, self._branches_without_response()
         ):
             return False
         self.end_without_response(200, now)
         return True
 
-    def _unresponsive_branches(self) -> list[Branch]:
+    def _branches_without_response(self) -> list[Branch]:
         """Return the branches that were sent but have had no response on this node.
 
         With anycast, their responses may have reached another node. Without anycast the list is
         empty.
         """
-        tracker = self.worker.dialogs
+        tracker = self.worker.dialog_tracker
         if self.dialog_observer is None or tracker is None or not tracker.store.rules.anycast:
             return []
         return [
             branch
             for branch in self.branches
             if branch.client_transaction is not None
-            and not branch.has_provisional
+            and not branch.has_provisional_response
             and branch.response is None
         ]
 
@@ -658,7 +669,7 @@ class Fork(ResponseContext):
         self.dialog_observer = None
         for branch in self.branches:
             if branch.state == CALLING and branch.client_transaction is not None:
-                branch.state = FINAL
+                branch.state = FINAL_RESPONSE_RECEIVED
                 self.worker.transaction_layer.abandon_transaction(branch.client_transaction)
         self.end_with_status(status, now)
         self.worker.transaction_layer.abandon_transaction(self.server_transaction)
@@ -673,7 +684,7 @@ class Fork(ResponseContext):
             self.dialog_observer is not None and self.dialog_observer.delay_ring_timeout(self)
         ):
             return
-        if not self._end_if_handled_elsewhere(now):
+        if not self._end_if_other_worker_has_call(now):
             self.expire_open_branches(now, False)
 
     def expire_open_branches(self, now: float, awaits_487: bool) -> None:
@@ -682,11 +693,11 @@ class Fork(ResponseContext):
         With `awaits_487`, a branch that has had a provisional response is only cancelled. It stays
         open until its final response.
         """
-        self.untried_q_groups = None
+        self.untried_q_value_groups = None
         for branch in list(self.branches):
             if awaits_487 and branch.state == PROCEEDING:
                 self._cancel_branch(branch, now)
-            elif branch.state != FINAL and not branch.is_timed_out:
+            elif branch.state != FINAL_RESPONSE_RECEIVED and not branch.is_timed_out:
                 self._expire_branch(branch, now)
         if self.open_branch_count == 0:
             self.on_no_open_branches(now)
@@ -696,26 +707,26 @@ class Fork(ResponseContext):
 
         A late 2xx from the earlier address is still accepted.
         """
-        if self.final_status or self._end_if_handled_elsewhere(now):
+        if self.final_status or self._end_if_other_worker_has_call(now):
             return
         is_wanted = not branch.is_failover_stopped  # no CANCEL or 6xx has arrived meanwhile
-        has_next_address = branch.state == CALLING and branch.address_index + 1 < len(
+        has_next_address = branch.state == CALLING and branch.resolved_address_index + 1 < len(
             branch.resolved_addresses
         )
         self._expire_branch(branch, now)
         if is_wanted and has_next_address:
             client = branch.client_transaction
             if client is not None and not self.is_invite:
-                branch.state = FINAL
+                branch.state = FINAL_RESPONSE_RECEIVED
                 # otherwise both addresses would get the request once this one is up again
                 self.worker.transaction_layer.abandon_transaction(client)
             self.open_branch_count += 1
             successor = self.add_branch(branch.target, branch.max_breadth)
             successor.resolved_addresses = branch.resolved_addresses
-            successor.address_index = branch.address_index + 1
+            successor.resolved_address_index = branch.resolved_address_index + 1
             self.send_branch(successor, now)
         elif is_wanted:
-            self._try_other_flow(branch, now)
+            self._try_next_outbound_flow(branch, now)
         if self.open_branch_count == 0:
             self.on_no_open_branches(now)
 
@@ -749,12 +760,14 @@ class Fork(ResponseContext):
         if self.is_invite:
             is_any_pending = False
             for branch in list(self.branches):
-                if branch.state != FINAL:
+                if branch.state != FINAL_RESPONSE_RECEIVED:
                     self._cancel_branch(branch, now)
-                    is_any_pending = is_any_pending or branch.cancel_pending
+                    is_any_pending = is_any_pending or branch.is_cancel_pending
             # another node may have received the 1xx
             if is_any_pending and self.worker.send_to_anycast_peers is not None:
-                cancel = build_cancel(self.relay.message, MAX_FORWARDS, self.cancel_reason)
+                cancel = build_cancel(
+                    self.relay.message, LOCAL_REQUEST_MAX_FORWARDS, self.cancel_reason_headers
+                )
                 self.worker.send_to_anycast_peers(cancel)
         else:
             for branch in self.branches:
@@ -762,7 +775,7 @@ class Fork(ResponseContext):
 
     def on_timer_c(self, branch: Branch, now: float) -> None:
         """Handle timer C (§16.8): cancel a ringing branch, or fail it with 408."""
-        if self._end_if_handled_elsewhere(now):
+        if self._end_if_other_worker_has_call(now):
             return
         if branch.state == PROCEEDING:
             self._cancel_branch(branch, now)
@@ -775,7 +788,7 @@ class Fork(ResponseContext):
         if branch.state == RESOLVING_DNS:
             self.close_branch(branch, 487, None, now)
             return
-        branch.cancel_pending = branch.state == CALLING
+        branch.is_cancel_pending = branch.state == CALLING
         client = branch.client_transaction
         if client is None or (branch.state != PROCEEDING and not client.address.flow):
             return
@@ -804,7 +817,7 @@ class Fork(ResponseContext):
         layer = self.worker.transaction_layer
         key = invite_transaction.key
         if layer.find_client_transaction(key, "CANCEL") is None:
-            datagram = build_cancel(request, MAX_FORWARDS, self.cancel_reason)
+            datagram = build_cancel(request, LOCAL_REQUEST_MAX_FORWARDS, self.cancel_reason_headers)
             listener = self.worker.identity.find_compatible_listener(
                 address, invite_transaction.listener
             )
@@ -818,4 +831,4 @@ class Fork(ResponseContext):
                 now,
                 invite_transaction.call_id_hash,
             )
-            layer.timers.start(now, layer.transaction_timeout, timer_owner, CANCEL_TIMEOUT)
+            layer.timers.start(now, layer.transaction_timeout, timer_owner, CANCEL_TIMEOUT_TIMER_ID)

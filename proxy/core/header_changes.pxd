@@ -1,19 +1,20 @@
 cimport cython
 from proxy.core.local_names cimport ServerIdentity
-from proxy.sip.grammar cimport TOKEN, Bytes, equals_ignore_case, find_byte, header_id_at
+from proxy.sip.grammar cimport TOKEN_CHARS, Bytes, equals_ignore_case, find_byte, header_id_at
 from proxy.sip.headers cimport contact_uri
 from proxy.sip.message cimport Message
 from proxy.sip.uri cimport parse_uri
 
 cdef frozenset PROTECTED_HEADERS
 cdef int CONTACT
-cdef Py_ssize_t ADDED_HEADERS_BYTES, DIALOG_CONTACT_BYTES, MAX_ADDED_HEADERS, MAX_HEADER_NAME_BYTES
+cdef Py_ssize_t MAX_ADDED_HEADERS_BYTES, MAX_DIALOG_CONTACT_BYTES, MAX_ADDED_HEADERS
+cdef Py_ssize_t MAX_HEADER_NAME_BYTES
 
 @cython.final
 cdef class HeaderChanges:
     cdef readonly Message message
-    cdef readonly list lines
-    cdef readonly tuple edits
+    cdef readonly list lines_to_insert
+    cdef readonly tuple line_edits
     cpdef bytes added_lines(self)
     @cython.locals(line=bytes, other=bytes, size=Py_ssize_t)
     cpdef add(self, bytes name, bytes value)
@@ -33,7 +34,7 @@ cdef class HeaderChanges:
     cpdef bytes changed_value(self, int header)
 
 @cython.locals(value=bytes, uri=bytes, ours=bint)
-cpdef bytes contact_set_by_policy(HeaderChanges changes, ServerIdentity identity)
+cpdef bytes find_policy_contact_uri(HeaderChanges changes, ServerIdentity identity)
 cpdef object header_name_key(bytes name)
 cdef int _header_id_of_name(bytes name) except -1
 cdef int _header_id_of_line(bytes line) except -1

@@ -12,10 +12,10 @@ import cython
 from proxy.core.local_names import ServerIdentity
 from proxy.errors import BadMessage
 from proxy.limits.bounds import (
-    ADDED_HEADERS_BYTES,
-    DATAGRAM_BYTES,
-    DIALOG_CONTACT_BYTES,
     MAX_ADDED_HEADERS,
+    MAX_ADDED_HEADERS_BYTES,
+    MAX_DATAGRAM_BYTES,
+    MAX_DIALOG_CONTACT_BYTES,
 )
 from proxy.sip.body import with_body
 from proxy.sip.header_ids import (
@@ -37,7 +37,7 @@ from proxy.sip.message import Message
 from proxy.sip.uri import parse_uri
 
 if not cython.compiled:
-    from proxy.sip.grammar import TOKEN, equals_ignore_case, find_byte, header_id_at
+    from proxy.sip.grammar import TOKEN_CHARS, equals_ignore_case, find_byte, header_id_at
 
 PROTECTED_HEADERS = frozenset(
     {
@@ -59,17 +59,17 @@ MAX_HEADER_NAME_BYTES = 128
 class HeaderChanges:
     """Pending header changes for one message: lines to insert and edits of existing lines.
 
-    `edits` holds (header index, new value) pairs; a value of None removes the line.
+    `line_edits` holds (header index, new value) pairs; a value of None removes the line.
     """
 
     def __init__(self, message: Message) -> None:
         self.message = message
-        self.lines: list[bytes] = []
-        self.edits: tuple[tuple[int, bytes | None], ...] = ()
+        self.lines_to_insert: list[bytes] = []
+        self.line_edits: tuple[tuple[int, bytes | None], ...] = ()
 
     def added_lines(self) -> bytes:
         """Return the added header lines as one byte string."""
-        return b"".join(self.lines)
+        return b"".join(self.lines_to_insert)
 
     def add(self, name: bytes, value: bytes) -> None:
         """Add a header line above the existing lines of that header."""
@@ -77,25 +77,27 @@ class HeaderChanges:
         validate_header_value(value)
         line = b"".join((name, b": ", value, b"\r\n"))
         size = len(line)
-        for other in self.lines:
+        for other in self.lines_to_insert:
             size += len(other)
-        if len(self.lines) >= MAX_ADDED_HEADERS or size > ADDED_HEADERS_BYTES:
+        if len(self.lines_to_insert) >= MAX_ADDED_HEADERS or size > MAX_ADDED_HEADERS_BYTES:
             raise ValueError(
-                f"at most {MAX_ADDED_HEADERS} header lines and {ADDED_HEADERS_BYTES} bytes "
+                f"at most {MAX_ADDED_HEADERS} header lines and {MAX_ADDED_HEADERS_BYTES} bytes "
                 "may be added"
             )
-        self.lines.append(line)
+        self.lines_to_insert.append(line)
 
     def remove(self, name: bytes) -> int:
         """Remove all lines of a header, including added ones; return how many were removed."""
         _validate_header_name(name)
         removed = 0
-        if self.lines:
-            remaining = [line for line in self.lines if not _line_has_header_name(line, name)]
-            removed = len(self.lines) - len(remaining)
-            self.lines = remaining
+        if self.lines_to_insert:
+            remaining = [
+                line for line in self.lines_to_insert if not _line_has_header_name(line, name)
+            ]
+            removed = len(self.lines_to_insert) - len(remaining)
+            self.lines_to_insert = remaining
         for index in self.message.header_indexes_by_name(name):
-            if (index, None) not in self.edits:
+            if (index, None) not in self.line_edits:
                 self.set_line_value(index, None)
                 removed += 1
         return removed
@@ -112,18 +114,18 @@ class HeaderChanges:
 
     def set_line_value(self, index: int, value: bytes | None) -> None:
         """Set a new value for the header line at `index`; None removes the line."""
-        if not self.edits:
-            self.edits = ((index, value),)
+        if not self.line_edits:
+            self.line_edits = ((index, value),)
             return
-        others = [edit for edit in self.edits if edit[0] != index]
+        others = [edit for edit in self.line_edits if edit[0] != index]
         others.append((index, value))
-        self.edits = tuple(others)
+        self.line_edits = tuple(others)
 
     def copy_without(self, names: tuple[bytes, ...]) -> HeaderChanges:
         """Return a copy of these changes that also removes the headers in `names`."""
         header_changes = HeaderChanges(self.message)
-        header_changes.lines = list(self.lines)
-        header_changes.edits = self.edits
+        header_changes.lines_to_insert = list(self.lines_to_insert)
+        header_changes.line_edits = self.line_edits
         for name in names:
             header_changes.remove(name)
         return header_changes
@@ -132,17 +134,17 @@ class HeaderChanges:
         """Return the values of a header's lines after all changes are applied."""
         found = []
         for index in self.message.header_indexes_by_name(name):
-            value = dict(self.edits).get(index, self.message.value(index))
+            value = dict(self.line_edits).get(index, self.message.value(index))
             if value is not None:
                 found.append(value)
-        for line in self.lines:
+        for line in self.lines_to_insert:
             if _line_has_header_name(line, name):
                 found.append(line.partition(b":")[2].strip())
         return found
 
     def has_added_header(self, header: int) -> bool:
         """Return True if the changes add a line of the header with the ID `header`."""
-        for line in self.lines:  # noqa: SIM110 - no closures in cpdef
+        for line in self.lines_to_insert:  # noqa: SIM110 - no closures in cpdef
             if _header_id_of_line(line) == header:
                 return True
         return False
@@ -150,10 +152,10 @@ class HeaderChanges:
     def changed_value(self, header: int) -> bytes:
         """Return the new value of a header's first line, or empty bytes if it is unchanged."""
         first = self.message.first_header_index(header)
-        for index, value in self.edits:
+        for index, value in self.line_edits:
             if index == first and value is not None:
                 return value
-        for line in self.lines:
+        for line in self.lines_to_insert:
             if _header_id_of_line(line) == header:
                 return line.partition(b":")[2].strip()
         return b""
@@ -173,15 +175,15 @@ def change_body(
     kind = content_type or (message.value(index) if index >= 0 else b"")
     if body and not kind:
         raise ValueError("content_type is required when adding a body to a message that has none")
-    if len(message.data) - len(message.body) + len(body) > DATAGRAM_BYTES:
-        raise ValueError(f"a message must not exceed {DATAGRAM_BYTES} bytes")
+    if len(message.data) - len(message.body) + len(body) > MAX_DATAGRAM_BYTES:
+        raise ValueError(f"a message must not exceed {MAX_DATAGRAM_BYTES} bytes")
     changes.remove(b"Content-Type")
     if body and index >= 0:
         changes.set_line_value(index, kind)
     return with_body(message, body, content_type if body else b"")
 
 
-def contact_set_by_policy(changes: HeaderChanges | None, identity: ServerIdentity) -> bytes:
+def find_policy_contact_uri(changes: HeaderChanges | None, identity: ServerIdentity) -> bytes:
     """Return the URI that the policy put into Contact, or empty bytes if there is none.
 
     A URI that points to this server is ignored too, because only the policy can route it.
@@ -191,7 +193,7 @@ def contact_set_by_policy(changes: HeaderChanges | None, identity: ServerIdentit
         return b""
     uri = contact_uri(value)
     try:
-        ours = len(uri) > DIALOG_CONTACT_BYTES or identity.is_ours(parse_uri(uri))
+        ours = len(uri) > MAX_DIALOG_CONTACT_BYTES or identity.is_ours(parse_uri(uri))
     except BadMessage:
         return b""
     return b"" if ours else uri
@@ -227,7 +229,7 @@ def _validate_header_name(name: bytes) -> None:
     """
     p = name
     end = 0
-    while end < len(name) and TOKEN[p[end]]:
+    while end < len(name) and TOKEN_CHARS[p[end]]:
         end += 1
     if not 0 < end <= MAX_HEADER_NAME_BYTES or end < len(name):
         raise ValueError(f"{name!r} is not a valid header name")

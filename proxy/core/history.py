@@ -28,7 +28,7 @@ def add_rejection_event(request: ServerRequest, cdr_fields: CdrFields, status: i
     message = request.message
     is_call = request.method == "INVITE"
     account, party_uri = (
-        request.relay_state.account,
+        request.relay_state.authenticated_caller,
         message.from_uri if is_call else message.to_uri,
     )
     is_hidden = is_call and account and is_anonymous_uri(parse_uri(party_uri))

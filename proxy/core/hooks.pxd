@@ -8,50 +8,54 @@ from proxy.sip.address cimport Address
 from proxy.sip.message cimport Message
 
 cdef class Feature:
-    cpdef on_foreign_route(self, object request)
+    cpdef on_unsigned_route(self, object request)
     cpdef object on_in_dialog_request(self, Relay relay, object policy)
     cpdef object on_request(self, object request, object policy)
     cpdef bint save_registration(self, object request) except -1
     cpdef bint delay_register_response(self, object request, object result) except -1
     cpdef bint serves_realm(self, bytes realm) except -1
-    cpdef bint is_challenge_response(
+    cpdef bint responds_to_recent_challenge(
         self, Message request, Address source, long long now_ms) except -1
-    cpdef bint is_trusted(self, Address address) except -1
-    cpdef bytes local_name_for(self, Address source, bytes socket)
+    cpdef bint is_in_trust_domain(self, Address address) except -1
+    cpdef bytes local_host_name_for_peer(self, Address source, bytes socket)
     cpdef list select_contacts(self, object request, bytes called_uri, list contacts)
     cpdef bint triggers_push(self, str method) except -1
-    cpdef Target find_target(self, Relay relay)
-    cpdef on_default_target(self, Relay relay, Target target, bint has_own_route)
+    cpdef Target target_from_route_token(self, Relay relay)
+    cpdef on_relay_without_targets(self, Relay relay, Target target, bint has_own_route)
     cpdef int check_destination(
         self, Relay relay, Target target, Address address, bint is_from_dns) except -1
     cpdef before_relay(self, object request, list targets)
     cpdef object create_fork(self, Relay relay)
-    cpdef bytes on_long_wait(self, Relay relay, long long deadline)
-    cpdef on_wait_ended(self, bytes key)
+    cpdef bytes on_invite_still_ringing(self, Relay relay, long long deadline)
+    cpdef on_ringing_ended(self, bytes key)
     cpdef bint on_fork_failed(self, object request, object fork, double now) except -1
     cpdef on_fork_succeeded(self, Relay relay)
     cpdef bint delay_branch(self, Branch branch, double now) except -1
     cpdef on_branch_unreachable(self, Branch branch, int status, double now)
-    cpdef bint delay_stateless(self, Message message, object resume, Address receiver) except -1
+    cpdef bint delay_stateless_forwarding(
+        self, Message message, object resume, Address receiver
+    ) except -1
 
 cdef class DialogObserver:
     cpdef Dialog find_dialog(self, Relay relay)
     cdef int before_forward(self, Relay relay) except -1
-    cdef on_rejected(self, Relay relay, int status)
+    cdef on_invite_rejected(self, Relay relay, int status)
     cdef on_initial_invite(self, object request)
     cdef on_branches_changed(self, BranchOwner fork)
-    cdef bint is_taken_over(self, BranchOwner fork) except -1
-    cdef bint resume_call(self, Message message, bytes data, Address source, int listener) except -1
+    cdef bint is_call_taken_over(self, BranchOwner fork) except -1
+    cdef bint take_over_call_in_setup(
+        self, Message message, bytes data, Address source, int listener
+    ) except -1
     cdef on_response(self, BranchOwner fork, int status, Message message, Branch branch)
     cdef on_branch_ended(self, BranchOwner fork, Branch branch, Message message)
     cdef on_fork_succeeded(self, BranchOwner fork)
     cdef on_fork_failed(self, BranchOwner fork, Branch best_branch)
-    cdef bint is_handled_elsewhere(
+    cdef bint is_handled_by_peer_node(
         self, Relay relay, bint has_response, list unresponsive_branches
     ) except *
     cdef bint before_stateless_request(self, Relay relay) except -1
     cpdef on_ack_sent(self, Relay relay)
-    cdef Message restore_response(self, Message response)
+    cdef Message undo_changes_in_response(self, Message response)
     cpdef on_stateless_response(self, Message response, Address source, int listener)
     cdef bint on_unmatched_response(self, Message response) except -1
 
@@ -60,7 +64,7 @@ cdef class TopologyFilter:
     cpdef Message restore_response(self, Message response)
     cpdef bytes restore_replaces(self, bytes value)
     cpdef object hiding_state_of_invite(self, Message request)
-    cpdef bytes build_request(
+    cpdef bytes build_hidden_branch_request(
         self, Relay relay, Target target, bytes branch, int listener, int breadth)
     cpdef bytes rewrite_response(self, Message response, bytes datagram, Dialog dialog)
     cpdef bytes rewrite_local_response(self, Relay relay, bytes datagram)

@@ -31,8 +31,8 @@ PolicyHandler = Callable[[Any], Coroutine[Any, Any, None]]
 class StoredInviteReplay(Protocol):
     """The stored branches of a ringing INVITE, for resuming it after a worker crash or failover.
 
-    The policy runs again for the INVITE (R22). While `request.replay` is set, its operations
-    restore the stored branches instead of sending new requests.
+    The policy runs again for the INVITE (R22). While `request.stored_invite_replay` is set, its
+    operations restore the stored branches instead of sending new requests.
     """
 
     def peek_next_stored_branch(self) -> Any:
@@ -40,12 +40,12 @@ class StoredInviteReplay(Protocol):
         next `relay()` call will restore.
         """
 
-    def restore_next_relay_call(self, targets: list[Target] | None) -> None:
+    def restore_next_relay_branches(self, targets: list[Target] | None) -> None:
         """Restore the branches that the policy's next `relay()` call had created before a crash or
         failover, without sending their requests again.
         """
 
-    def continue_without_policy(self) -> None:
+    def restore_remaining_branches(self) -> None:
         """Restore all remaining saved branches of an INVITE that was taken over after a crash or
         failover, without consulting the policy.
 
@@ -53,7 +53,7 @@ class StoredInviteReplay(Protocol):
         failover.
         """
 
-    def cancel_after_restore(self, reason: bytes) -> None:
+    def defer_cancel_until_restored(self, reason: bytes) -> None:
         """Remember a CANCEL for an INVITE that is being taken over after a crash or failover, and
         apply it once its branches are restored.
         """
@@ -72,11 +72,11 @@ class Feature:
         """
         for name in HOOK_NAMES:
             if getattr(type(self), name) is not getattr(Feature, name):
-                setattr(features, name, (*getattr(features, name), self))
+                setattr(features, f"{name}_hooks", (*getattr(features, f"{name}_hooks"), self))
 
     # -- a request is received --------------------------------------------------------------------
 
-    def on_foreign_route(self, request: Any) -> None:
+    def on_unsigned_route(self, request: Any) -> None:
         """Handle a request that has a Route header, but no entry that this server has signed for
         the request's dialog.
         """
@@ -120,17 +120,17 @@ class Feature:
         """
         return False
 
-    def is_challenge_response(self, request: Message, source: Address, now_ms: int) -> bool:
+    def responds_to_recent_challenge(self, request: Message, source: Address, now_ms: int) -> bool:
         """Return True if a REGISTER carries credentials for a recent digest challenge. Such a
         request has priority under overload.
         """
         return False
 
-    def is_trusted(self, address: Address) -> bool:
+    def is_in_trust_domain(self, address: Address) -> bool:
         """Return True if an address is in the trust domain of RFC 3325."""
         return False
 
-    def local_name_for(self, source: Address, socket: bytes) -> bytes:
+    def local_host_name_for_peer(self, source: Address, socket: bytes) -> bytes:
         """Return the host name by which a peer knows this server; empty if it has none."""
         return b""
 
@@ -153,7 +153,7 @@ class Feature:
         """
         return False
 
-    def find_target(self, relay: Relay) -> Target | None:
+    def target_from_route_token(self, relay: Relay) -> Target | None:
         """Return the destination that this feature has encoded in a token in this server's Route
         entry, such as a phone's flow.
 
@@ -161,7 +161,7 @@ class Feature:
         """
         return None
 
-    def on_default_target(self, relay: Relay, target: Target, has_own_route: bool) -> None:
+    def on_relay_without_targets(self, relay: Relay, target: Target, has_own_route: bool) -> None:
         """Inspect or adjust the target when the policy calls `relay()` without targets.
 
         Such a request is forwarded along its own Route header or to its Request-URI.
@@ -185,21 +185,21 @@ class Feature:
         """Return an instance of a `Fork` subclass for this request; None for the plain class."""
         return None
 
-    def on_long_wait(self, relay: Relay, deadline: int) -> bytes:
+    def on_invite_still_ringing(self, relay: Relay, deadline: int) -> bytes:
         """Handle an INVITE that is still ringing one second after it was forwarded, and will time
         out at `deadline`.
 
         A feature can use it to store the request for crash recovery. To be notified when the
-        ringing is over, return a key; `on_wait_ended` is then called with that key. Otherwise
+        ringing is over, return a key; `on_ringing_ended` is then called with that key. Otherwise
         return empty bytes.
         """
         return b""
 
-    def on_wait_ended(self, key: bytes) -> None:
+    def on_ringing_ended(self, key: bytes) -> None:
         """Handle the end of ringing for an INVITE that was earlier reported to this feature as
         still ringing.
 
-        `key` is the value that `on_long_wait` returned for that INVITE.
+        `key` is the value that `on_invite_still_ringing` returned for that INVITE.
         """
 
     def on_fork_failed(self, request: Any, fork: Any, now: float) -> bool:
@@ -225,7 +225,7 @@ class Feature:
 
     # -- a message is forwarded without a transaction ---------------------------------------------
 
-    def delay_stateless(
+    def delay_stateless_forwarding(
         self, message: Message, resume: Callable[[Message], None], receiver: Address | None
     ) -> bool:
         """Return True to postpone the stateless forwarding of an ACK or response, for example until
@@ -241,7 +241,7 @@ class DialogObserver:
 
     def attach_hooks(self, features: Features) -> None:
         """Install this object as the worker's only dialog observer."""
-        features.dialogs = self
+        features.dialog_observer = self
 
     def find_dialog(self, relay: Relay) -> Dialog | None:
         """Return the dialog that a request belongs to or creates; None if none is tracked."""
@@ -253,14 +253,14 @@ class DialogObserver:
         """
         return 0
 
-    def on_rejected(self, relay: Relay, status: int) -> None:
+    def on_invite_rejected(self, relay: Relay, status: int) -> None:
         """Handle a request that was rejected or dropped before any branch was sent."""
 
     def on_initial_invite(self, request: Any) -> None:
         """Handle an initial INVITE before the policy runs.
 
         If another worker or node had already started the call, the observer may set
-        `request.replay` to resume it.
+        `request.stored_invite_replay` to resume it.
         """
 
     def on_branches_changed(self, fork: BranchOwner) -> None:
@@ -269,11 +269,11 @@ class DialogObserver:
         This is called before the new INVITE or the CANCEL is sent.
         """
 
-    def is_taken_over(self, fork: BranchOwner) -> bool:
+    def is_call_taken_over(self, fork: BranchOwner) -> bool:
         """Return True if another worker or node now handles the call of an unfinished fork."""
         return False
 
-    def is_finished_elsewhere(self, fork: Any) -> bool:
+    def is_finished_by_peer_node(self, fork: Any) -> bool:
         """Return True if another cluster node has already forwarded the final response of a fork's
         call.
         """
@@ -298,13 +298,15 @@ class DialogObserver:
         """
         return []
 
-    def may_lack_peer_calls(self) -> bool:
+    def may_have_unreplicated_calls(self) -> bool:
         """Return True while another cluster node may have calls that this node does not know
         yet.
         """
         return False
 
-    def resume_call(self, message: Message, data: bytes, source: Address, listener: int) -> bool:
+    def take_over_call_in_setup(
+        self, message: Message, data: bytes, source: Address, listener: int
+    ) -> bool:
         """Take over a call in setup from a failed worker or node, if `message` belongs to one.
 
         `message` is a response or CANCEL that matches no local transaction, and `data` is its
@@ -331,7 +333,7 @@ class DialogObserver:
         failure.
         """
 
-    def is_handled_elsewhere(
+    def is_handled_by_peer_node(
         self, relay: Relay, has_response: bool, unresponsive_branches: list[Branch]
     ) -> bool:
         """Return True if another anycast node receives the responses to this INVITE."""
@@ -346,7 +348,7 @@ class DialogObserver:
     def on_ack_sent(self, relay: Relay) -> None:
         """Handle an ACK that was forwarded."""
 
-    def restore_response(self, response: Message) -> Message:
+    def undo_changes_in_response(self, response: Message) -> Message:
         """Return a response in which the CSeq and dialog identifiers are changed back to the values
         that the request's sender used.
 
@@ -374,7 +376,7 @@ class TopologyFilter:
 
     def attach_hooks(self, features: Features) -> None:
         """Install this object as the worker's only topology hiding filter."""
-        features.topology = self
+        features.topology_filter = self
 
     def restore_request(
         self, request: Message
@@ -401,7 +403,7 @@ class TopologyFilter:
         """
         return None
 
-    def build_request(
+    def build_hidden_branch_request(
         self, relay: Relay, target: Target, branch: bytes, listener: int, breadth: int
     ) -> bytes:
         """Build the request for one branch as `Relay.build_branch_request` does, with the topology
@@ -432,5 +434,5 @@ _NULL_TOPOLOGY_FILTER = TopologyFilter()
 
 def get_topology_filter(worker: WorkerContext) -> TopologyFilter:
     """Return the worker's topology hiding filter, or a no-op filter if none is installed."""
-    installed = worker.features.topology
+    installed = worker.features.topology_filter
     return _NULL_TOPOLOGY_FILTER if installed is None else installed

@@ -3,7 +3,7 @@ from proxy.registrar.domains cimport Domains
 from proxy.sip.address cimport Address
 from proxy.sip.uri cimport Uri, parse_uri
 
-cdef int URI_CACHE_SIZE, MAX_CACHED_URI_BYTES, SIP_PORT, FIRST_STREAM_LISTENER, UDP
+cdef int URI_CACHE_SIZE, MAX_CACHED_URI_BYTES, SIP_PORT, FIRST_STREAM_LISTENER_ID, UDP
 
 @cython.final
 cdef class ServerIdentity:
@@ -14,7 +14,7 @@ cdef class ServerIdentity:
     cdef readonly set local_host_ports
     cdef readonly dict listener_by_endpoint
     cdef readonly set listening_ports
-    cdef readonly dict advertised_names
+    cdef readonly dict advertised_name_by_hostport
     cdef readonly bytes default_host
     cdef readonly dict listener_by_socket
     cdef readonly tuple via_prefixes
@@ -22,7 +22,7 @@ cdef class ServerIdentity:
     cdef readonly tuple stream_listeners
     cdef readonly tuple transports
     cdef dict _uri_cache
-    cdef frozenset _uri_cache_domains
+    cdef frozenset _domains_when_uris_cached
     cdef readonly int ipv4_listener
     cdef readonly int ipv6_listener
     cpdef bint is_listening_address(self, bytes host, int port) except *
@@ -31,7 +31,7 @@ cdef class ServerIdentity:
     cpdef Uri get_cached_local_uri(self, bytes text)
     cpdef cache_local_uri(self, Uri uri)
     cpdef bint is_local_user_uri(self, Uri uri) except *
-    cpdef int listener_of_route(self, Uri uri, int fallback_listener) except -2
+    cpdef int listener_for_route_uri(self, Uri uri, int fallback_listener) except -2
     cpdef add_host_names(self, names)
     cdef _add_host_name(self, bytes name, Uri uri)
     @cython.locals(address=Address)
@@ -46,6 +46,6 @@ cdef class ServerIdentity:
         self, Address address, int preferred_listener, int inbound_listener
     ) except -2
     @cython.locals(found=int, able=int, number=int, listener_address=Address, listener=Address)
-    cpdef int find_listener_with_route(self, Address address, int preferred_listener) except -2
+    cpdef int find_listener_with_ip_route(self, Address address, int preferred_listener) except -2
     @cython.locals(listener=Address, other=Address, index=int)
     cpdef int find_compatible_listener(self, Address address, int preferred_listener) except -2

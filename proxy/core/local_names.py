@@ -4,7 +4,13 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Sequence
 
-from proxy.constants import FIRST_STREAM_LISTENER, SIP_PORT, TRANSPORT_NAMES, TRANSPORT_SPECS, UDP
+from proxy.constants import (
+    FIRST_STREAM_LISTENER_ID,
+    SIP_PORT,
+    TRANSPORT_NAMES,
+    TRANSPORT_SPECS,
+    UDP,
+)
 from proxy.registrar.domains import Domains
 from proxy.sip.address import Address
 from proxy.sip.uri import Uri, parse_uri
@@ -17,12 +23,12 @@ class ServerIdentity:
     """The server's listening addresses and served domains.
 
     `listeners` are the UDP addresses in index order; `stream_listeners`, those of other transports,
-    have the indexes from FIRST_STREAM_LISTENER on. `domains` are in lower case. `advertised` has
+    have the indexes from FIRST_STREAM_LISTENER_ID on. `domains` are in lower case. `advertised` has
     the public addresses of all listeners if they differ, and `local_host_ports` the machine's own
     names. `get_routable_listener_mask(address)` returns a bitmask of the listeners that have a
-    route to an address, or 0 if unknown. `advertised_names` maps host and port to the names by
-    which gateways know this server. `node` is the node ID if other nodes share the addresses
-    (anycast).
+    route to an address, or 0 if unknown. `advertised_name_by_hostport` maps host and port to the
+    names by which gateways know this server. `node` is the node ID if other nodes share the
+    addresses (anycast).
     """
 
     def __init__(
@@ -40,12 +46,12 @@ class ServerIdentity:
         shown = shown[: len(listeners)]
         known = [
             *enumerate(shown),
-            *enumerate(shown_streams, FIRST_STREAM_LISTENER),
+            *enumerate(shown_streams, FIRST_STREAM_LISTENER_ID),
             *enumerate(listeners),
-            *enumerate(stream_listeners, FIRST_STREAM_LISTENER),
+            *enumerate(stream_listeners, FIRST_STREAM_LISTENER_ID),
         ]
         if stream_listeners:
-            fill = FIRST_STREAM_LISTENER - len(listeners)
+            fill = FIRST_STREAM_LISTENER_ID - len(listeners)
             listeners = [*listeners, *listeners[:1] * fill, *stream_listeners]
             shown = [*shown, *shown[:1] * fill, *shown_streams]
         self.listeners = tuple(listeners)
@@ -60,7 +66,7 @@ class ServerIdentity:
             (address.host, address.port, TRANSPORT_NAMES[address.transport]): i
             for i, address in known
         }
-        self.advertised_names: dict[tuple[bytes, int], bytes] = {}
+        self.advertised_name_by_hostport: dict[tuple[bytes, int], bytes] = {}
         self.listening_ports = {address.port for _, address in known}
         self.listener_by_socket = {address.uri_target: i for i, address in known}
         self.via_prefixes = tuple(
@@ -76,7 +82,7 @@ class ServerIdentity:
             b"<sip:" + address.uri_target + b";lr" for address in shown
         )
         self._uri_cache: dict[bytes, Uri] = {}
-        self._uri_cache_domains = self.domains.served
+        self._domains_when_uris_cached = self.domains.served
         self.transports = (
             TRANSPORT_NAMES[UDP],
             *{TRANSPORT_NAMES[address.transport] for address in stream_listeners},
@@ -93,7 +99,7 @@ class ServerIdentity:
         """
         for name in names:
             self._add_host_name(name, parse_uri(b"sip:" + name))
-        self.domains.add_hosts([host for host, _ in self.advertised_names])
+        self.domains.add_hosts([host for host, _ in self.advertised_name_by_hostport])
 
     def _add_host_name(self, name: bytes, uri: Uri) -> None:
         """Register a host name of this server, so that Route entries with it count as local.
@@ -101,12 +107,14 @@ class ServerIdentity:
         This applies to every transport. For UDP the name is tied to no listener; the network route
         to the destination selects one.
         """
-        self.advertised_names[uri.host, uri.port] = name
+        self.advertised_name_by_hostport[uri.host, uri.port] = name
         self.listening_ports.add(uri.port)
         endpoint = (uri.host, uri.port or SIP_PORT)
         self.local_host_ports.add(endpoint)
         self.listener_by_endpoint[(*endpoint, TRANSPORT_NAMES[UDP])] = -1
-        for index, address in reversed([*enumerate(self.stream_listeners, FIRST_STREAM_LISTENER)]):
+        for index, address in reversed(
+            [*enumerate(self.stream_listeners, FIRST_STREAM_LISTENER_ID)]
+        ):
             self.listener_by_endpoint[(*endpoint, TRANSPORT_NAMES[address.transport])] = index
 
     def is_listening_address(self, host: bytes, port: int) -> bool:
@@ -126,8 +134,8 @@ class ServerIdentity:
 
     def get_cached_local_uri(self, text: bytes) -> Uri | None:
         """Return a cached local URI, or None; the cache is cleared when the domains change."""
-        if self.domains.served is not self._uri_cache_domains:
-            self._uri_cache_domains = self.domains.served
+        if self.domains.served is not self._domains_when_uris_cached:
+            self._domains_when_uris_cached = self.domains.served
             self._uri_cache.clear()
         return self._uri_cache.get(text)
 
@@ -142,7 +150,7 @@ class ServerIdentity:
         """Return True if a URI has a local domain or address, and so names a local user."""
         return self.domains.is_local_host(uri.host) or self.is_ours(uri)
 
-    def listener_of_route(self, uri: Uri, fallback_listener: int) -> int:
+    def listener_for_route_uri(self, uri: Uri, fallback_listener: int) -> int:
         """Return the index of the listener named by one of this server's Route entries.
 
         If the URI names no listener, return the fallback index `fallback_listener`.
@@ -180,7 +188,7 @@ class ServerIdentity:
         transports.
         """
         via: bytes = self.via_prefixes[listener]
-        if not advertised_name or listener < FIRST_STREAM_LISTENER:
+        if not advertised_name or listener < FIRST_STREAM_LISTENER_ID:
             return via
         return via[: via.rindex(b" ") + 1] + advertised_name + b";branch="
 
@@ -190,7 +198,7 @@ class ServerIdentity:
 
         WebSocket clients can be reached only over their own connections.
         """
-        if listener < FIRST_STREAM_LISTENER:
+        if listener < FIRST_STREAM_LISTENER_ID:
             return b""
         address: Address = self.listeners[listener]
         return (
@@ -210,9 +218,9 @@ class ServerIdentity:
         """
         if preferred_listener >= 0:
             return self.find_compatible_listener(address, preferred_listener)
-        return self.find_listener_with_route(address, inbound_listener)
+        return self.find_listener_with_ip_route(address, inbound_listener)
 
-    def find_listener_with_route(self, address: Address, preferred_listener: int) -> int:
+    def find_listener_with_ip_route(self, address: Address, preferred_listener: int) -> int:
         """Return the index of a listener with an IP route to `address`, or -1 if none fits. The
         listener `preferred_listener` is used if possible.
         """
@@ -243,7 +251,7 @@ class ServerIdentity:
             return preferred_listener
         if address.transport == UDP:
             return self.ipv6_listener if address.is_v6 else self.ipv4_listener
-        for index, other in enumerate(self.stream_listeners, FIRST_STREAM_LISTENER):
+        for index, other in enumerate(self.stream_listeners, FIRST_STREAM_LISTENER_ID):
             if other.is_v6 == address.is_v6 and other.transport == address.transport:
                 return index
         return -1

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from proxy.constants import BRANCH_BYTES
+from proxy.constants import OWN_VIA_BRANCH_BYTES
 from proxy.core.next_hop.flows import response_destination
 from proxy.core.relay import Relay
 from proxy.core.signing.signer import hex_digits
@@ -32,7 +32,7 @@ def has_looped(relay: Relay, source: Address) -> bool:
         if loop in values[index]:
             via = parse_via(values[index])
             ours = relay.worker.identity.is_listening_address(via.host, via.port)
-            if ours and via.branch[23:31] == loop and len(via.branch) == BRANCH_BYTES:
+            if ours and via.branch[23:31] == loop and len(via.branch) == OWN_VIA_BRANCH_BYTES:
                 below = parse_via(values[index + 1])
                 if _is_same_sender(below, message.via, source):
                     return True

@@ -4,8 +4,8 @@ from proxy.core.pending cimport Pending, round_timeout
 from proxy.sip.message cimport Message
 from proxy.transaction.timers cimport Timers
 
-cdef int RELAY_TIMEOUT_TIMER, RECOVERY_STORE_TIMER
-cdef double RECOVERY_STORE_DELAY_S
+cdef int RELAY_TIMEOUT_TIMER_ID, STORE_RINGING_INVITE_TIMER_ID
+cdef double STORE_RINGING_INVITE_DELAY_S
 
 @cython.final
 cdef class Outcome(Pending):
@@ -13,7 +13,7 @@ cdef class Outcome(Pending):
     cdef public Message response
     cdef public Fork fork
     cdef public double timeout
-    cdef public bytes recovery_key
+    cdef public bytes stored_invite_key
     cdef init_outcome(self)
     @cython.locals(fork=Fork)
     cpdef end(self, int status)

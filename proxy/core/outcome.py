@@ -8,9 +8,9 @@ from proxy.core.fork import Fork
 from proxy.core.pending import Pending, round_timeout
 from proxy.sip.message import Message
 
-RELAY_TIMEOUT_TIMER = 0  # timer IDs of an `Outcome`
-RECOVERY_STORE_TIMER = 1
-RECOVERY_STORE_DELAY_S = 1.0  # seconds; calls answered sooner are never stored
+RELAY_TIMEOUT_TIMER_ID = 0  # timer IDs of an `Outcome`
+STORE_RINGING_INVITE_TIMER_ID = 1
+STORE_RINGING_INVITE_DELAY_S = 1.0  # seconds; calls answered sooner are never stored
 
 
 class Outcome(Pending):
@@ -32,7 +32,7 @@ class Outcome(Pending):
         self.response: Message | None = None
         self.fork: Fork | None = None  # set if the relay has a timeout
         self.timeout = 0.0
-        self.recovery_key = b""  # key of the stored request, for recovery by another worker
+        self.stored_invite_key = b""  # key of the stored request, for recovery by another worker
 
     def outcome(self) -> Outcome:
         """Return this object, which is the value of `await request.relay()`."""
@@ -44,9 +44,9 @@ class Outcome(Pending):
         If the request was stored for recovery after a worker crash, the stored copy is removed.
         """
         fork = self.fork
-        if self.recovery_key and fork is not None:
-            for feature in fork.worker.features.on_wait_ended:
-                feature.on_wait_ended(self.recovery_key)
+        if self.stored_invite_key and fork is not None:
+            for feature in fork.worker.features.on_ringing_ended_hooks:
+                feature.on_ringing_ended(self.stored_invite_key)
         self.status = status
         self.fork = None
         self.finish(None)
@@ -59,11 +59,11 @@ class Outcome(Pending):
         """
         self.fork = fork
         self.timeout = round_timeout(timeout)
-        fork.deadline_ms = fork.worker.wall_ms + cython.cast(cython.int, self.timeout * 1_000)
+        fork.relay_deadline_ms = fork.worker.wall_ms + cython.cast(cython.int, self.timeout * 1_000)
         timers = fork.worker.transaction_layer.timers
-        timers.start(now, self.timeout, self, RELAY_TIMEOUT_TIMER)
+        timers.start(now, self.timeout, self, RELAY_TIMEOUT_TIMER_ID)
         if fork.is_invite and not fork.is_in_dialog:
-            timers.start(now, RECOVERY_STORE_DELAY_S, self, RECOVERY_STORE_TIMER)
+            timers.start(now, STORE_RINGING_INVITE_DELAY_S, self, STORE_RINGING_INVITE_TIMER_ID)
 
     def on_timer(self, timer: int, now: float) -> None:
         """Handle the expiry of the timeout of a `relay()` call, or of the timer for storing a
@@ -73,18 +73,20 @@ class Outcome(Pending):
         long enough to be stored for crash recovery.
         """
         fork = self.fork
-        if fork is not None and timer == RECOVERY_STORE_TIMER:
-            self._store_for_recovery(fork)
+        if fork is not None and timer == STORE_RINGING_INVITE_TIMER_ID:
+            self._store_invite_for_recovery(fork)
         elif fork is not None:
             fork.time_out_open_branches(now)
 
-    def _store_for_recovery(self, fork: Fork) -> None:
+    def _store_invite_for_recovery(self, fork: Fork) -> None:
         """Offer a ringing INVITE to the features that store it for crash recovery (R20).
 
         Another worker can then run the policy for it again if this worker crashes.
         """
         worker, relay = fork.worker, fork.relay
         if self.waiter is not None:
-            until = (fork.deadline_ms + 999) // 1_000
-            for feature in worker.features.on_long_wait:
-                self.recovery_key = feature.on_long_wait(relay, until) or self.recovery_key
+            until = (fork.relay_deadline_ms + 999) // 1_000
+            for feature in worker.features.on_invite_still_ringing_hooks:
+                self.stored_invite_key = (
+                    feature.on_invite_still_ringing(relay, until) or self.stored_invite_key
+                )

@@ -8,7 +8,8 @@ from proxy.core.proxy_request cimport make_request
 from proxy.sip.message cimport Message
 from proxy.sip.uri cimport parse_uri
 
-cdef int ADMIT, REJECT, ESTABLISHED, REGISTER, REFRESH, OTHER, RETRY_AFTER_JITTER_MASK
+cdef int VERDICT_ADMIT, VERDICT_REJECT, KIND_ESTABLISHED_CALL, KIND_NEW_REGISTER
+cdef int KIND_REGISTER_REFRESH, KIND_OTHER_REQUEST, RETRY_AFTER_JITTER_MASK
 cdef int SHED_ANSWERED, SHED_LATE
 cdef dict SHEDDING_CLASS_BY_METHOD, SHED_COUNTER_BY_CLASS
 

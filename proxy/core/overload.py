@@ -24,31 +24,31 @@ from proxy.sip.address import Address
 from proxy.sip.message import Message
 from proxy.sip.uri import parse_uri
 
-ADMIT = overload.ADMIT
-REJECT = overload.REJECT
-ESTABLISHED = overload.ESTABLISHED
-REGISTER = overload.REGISTER
-REFRESH = overload.REFRESH
-OTHER = overload.OTHER
+VERDICT_ADMIT = overload.VERDICT_ADMIT
+VERDICT_REJECT = overload.VERDICT_REJECT
+KIND_ESTABLISHED_CALL = overload.KIND_ESTABLISHED_CALL
+KIND_NEW_REGISTER = overload.KIND_NEW_REGISTER
+KIND_REGISTER_REFRESH = overload.KIND_REGISTER_REFRESH
+KIND_OTHER_REQUEST = overload.KIND_OTHER_REQUEST
 RETRY_AFTER_JITTER_MASK = 0xFFFF  # low half of the hash; the high half decided on admission
 
 # BYE and similar methods without a To tag are not new work: the policy rejects them.
 SHEDDING_CLASS_BY_METHOD = {
-    "ACK": overload.ESTABLISHED,
-    "BYE": overload.ESTABLISHED,
-    "CANCEL": overload.ESTABLISHED,
-    "INVITE": overload.INVITE,
-    "OPTIONS": overload.OPTIONS,
-    "PRACK": overload.ESTABLISHED,
-    "REGISTER": overload.REGISTER,
-    "UPDATE": overload.ESTABLISHED,
+    "ACK": overload.KIND_ESTABLISHED_CALL,
+    "BYE": overload.KIND_ESTABLISHED_CALL,
+    "CANCEL": overload.KIND_ESTABLISHED_CALL,
+    "INVITE": overload.KIND_NEW_INVITE,
+    "OPTIONS": overload.KIND_OPTIONS,
+    "PRACK": overload.KIND_ESTABLISHED_CALL,
+    "REGISTER": overload.KIND_NEW_REGISTER,
+    "UPDATE": overload.KIND_ESTABLISHED_CALL,
 }
 SHED_COUNTER_BY_CLASS = {
-    overload.INVITE: SHED_INVITES,
-    overload.OPTIONS: SHED_OPTIONS,
-    overload.OTHER: SHED_OTHERS,
-    overload.REFRESH: SHED_REFRESHES,
-    overload.REGISTER: SHED_REGISTERS,
+    overload.KIND_NEW_INVITE: SHED_INVITES,
+    overload.KIND_OPTIONS: SHED_OPTIONS,
+    overload.KIND_OTHER_REQUEST: SHED_OTHERS,
+    overload.KIND_REGISTER_REFRESH: SHED_REFRESHES,
+    overload.KIND_NEW_REGISTER: SHED_REGISTERS,
 }
 
 
@@ -63,12 +63,12 @@ def reject_if_overloaded(
     kind = classify_for_load_shedding(worker, message, source)
     drawn = shedding_hash(message.data, shedder.hash_salt)
     verdict = shedder.decide_admission(kind, drawn)
-    if verdict == ADMIT or worker.emergency.matches_request(message):
+    if verdict == VERDICT_ADMIT or worker.emergency_matcher.matches_request(message):
         return False
     worker.counters.add(
         SHED_LATE if shedder.is_too_old_to_reject else SHED_COUNTER_BY_CLASS[kind], 1
     )
-    if verdict == REJECT:
+    if verdict == VERDICT_REJECT:
         worker.counters.add(SHED_ANSWERED, 1)
         make_request(worker, message, source, listener).reject(
             503, retry_after_header(shedder, drawn)
@@ -94,10 +94,14 @@ def classify_for_load_shedding(worker: WorkerContext, message: Message, source: 
     The class follows from the method and the To tag. For a REGISTER, the location table is
     consulted to tell a refresh from a new registration.
     """
-    kind: int = SHEDDING_CLASS_BY_METHOD.get(message.method, OTHER)
-    if kind == REGISTER:
-        return REFRESH if _is_known_registrant(worker, message, source) else REGISTER
-    return ESTABLISHED if message.to_tag else kind
+    kind: int = SHEDDING_CLASS_BY_METHOD.get(message.method, KIND_OTHER_REQUEST)
+    if kind == KIND_NEW_REGISTER:
+        return (
+            KIND_REGISTER_REFRESH
+            if _is_known_registrant(worker, message, source)
+            else KIND_NEW_REGISTER
+        )
+    return KIND_ESTABLISHED_CALL if message.to_tag else kind
 
 
 def _is_known_registrant(worker: WorkerContext, message: Message, source: Address) -> bool:
@@ -106,8 +110,8 @@ def _is_known_registrant(worker: WorkerContext, message: Message, source: Addres
         aor = worker.registrar.rules.domains.aor_key_for_uri(parse_uri(message.to_addr.uri))
         if worker.registrar.table.expires_at(aor):
             return True
-        for feature in worker.features.is_challenge_response:
-            if feature.is_challenge_response(message, source, worker.wall_ms):
+        for feature in worker.features.responds_to_recent_challenge_hooks:
+            if feature.responds_to_recent_challenge(message, source, worker.wall_ms):
                 return True
         return False
     except BadMessage:

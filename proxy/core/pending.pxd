@@ -7,7 +7,7 @@ cdef class Pending(TimerOwner):
     cdef public bint is_done
     cdef public object result
     cdef public object waiter
-    cdef public PendingOperations owner_operations
+    cdef public PendingOperations operation_tracker
     cdef init_state(self)
     cpdef object outcome(self)
     @cython.locals(queue=PendingOperations)
@@ -20,9 +20,9 @@ cdef class PendingOperations:
     cdef readonly object counters
     cdef readonly int count
     cpdef bint start_operation(self, Pending pending, double timeout_s, double now) except *
-    cpdef on_finished(self)
-    cpdef on_timed_out(self)
+    cpdef on_operation_finished(self)
+    cpdef on_operation_timed_out(self)
 
-cdef double FINE_ROUNDING_LIMIT_S, MAX_LOOKUP_SECONDS
+cdef double SUBSECOND_ROUNDING_THRESHOLD_S, MAX_LOOKUP_SECONDS
 
 cpdef double round_timeout(double seconds) except? -1

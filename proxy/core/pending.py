@@ -11,7 +11,7 @@ from typing import Any, Protocol
 
 import cython
 
-from proxy.limits.bounds import MAX_LOOKUP_SECONDS, MAX_PENDING_LOOKUPS
+from proxy.limits.bounds import MAX_LOOKUP_SECONDS, MAX_PENDING_POLICY_LOOKUPS
 from proxy.limits.counters import PENDINGS_LATE, PENDINGS_REFUSED
 from proxy.shm.process_table import Counters
 from proxy.transaction.timers import TimerOwner, Timers
@@ -27,7 +27,7 @@ class TimedOut:
 
 
 TIMED_OUT = TimedOut()
-FINE_ROUNDING_LIMIT_S = 10.0  # shorter deadlines are rounded to tenths of a second
+SUBSECOND_ROUNDING_THRESHOLD_S = 10.0  # shorter deadlines are rounded to tenths of a second
 
 
 class PendingResultWaiter(Protocol):
@@ -54,7 +54,7 @@ class Pending(TimerOwner):
         self.is_done = False
         self.result: Any = None
         self.waiter: PendingResultWaiter | None = None
-        self.owner_operations: PendingOperations | None = None
+        self.operation_tracker: PendingOperations | None = None
 
     def __await__(self) -> Generator[Pending, None, Any]:
         if not self.is_done:
@@ -74,10 +74,10 @@ class Pending(TimerOwner):
         self.is_done = True
         self.in_progress = False
         self.result = result
-        queue = self.owner_operations
-        self.owner_operations = None
+        queue = self.operation_tracker
+        self.operation_tracker = None
         if queue is not None:
-            queue.on_finished()
+            queue.on_operation_finished()
         waiter = self.waiter
         self.waiter = None
         if waiter is not None:
@@ -86,9 +86,9 @@ class Pending(TimerOwner):
     def on_timer(self, timer: int, now: float) -> None:
         """Complete the operation with the result `TIMED_OUT`, because its deadline has passed."""
         if not self.is_done:
-            queue = self.owner_operations
+            queue = self.operation_tracker
             if queue is not None:
-                queue.on_timed_out()
+                queue.on_operation_timed_out()
             self.finish(TIMED_OUT)
 
 
@@ -111,21 +111,21 @@ class PendingOperations:
         return False. The timeout is rounded, because the timers keep one queue per distinct
         duration.
         """
-        if self.count >= MAX_PENDING_LOOKUPS:
+        if self.count >= MAX_PENDING_POLICY_LOOKUPS:
             self.counters.add(PENDINGS_REFUSED, 1)
             pending.finish(TIMED_OUT)
             return False
         self.count += 1
         pending.in_progress = True
-        pending.owner_operations = self
+        pending.operation_tracker = self
         self.timers.start(now, round_timeout(timeout_s), pending, 0)
         return True
 
-    def on_finished(self) -> None:
+    def on_operation_finished(self) -> None:
         """Decrease the number of pending asynchronous operations, because one has finished."""
         self.count -= 1
 
-    def on_timed_out(self) -> None:
+    def on_operation_timed_out(self) -> None:
         """Increase the metric of asynchronous operations, such as lookups, that have timed out."""
         self.counters.add(PENDINGS_LATE, 1)
 
@@ -136,6 +136,6 @@ def round_timeout(seconds: float) -> float:
         return float(MAX_LOOKUP_SECONDS)
     if seconds >= 1 and seconds == cython.cast(cython.int, seconds):  # `round` is slow
         return float(seconds)
-    if seconds < FINE_ROUNDING_LIMIT_S:
+    if seconds < SUBSECOND_ROUNDING_THRESHOLD_S:
         return max(1, round(seconds * 10)) / 10
     return float(round(seconds))

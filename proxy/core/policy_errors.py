@@ -6,14 +6,14 @@ import sys
 from traceback import clear_frames, format_tb
 from types import FrameType, TracebackType
 
-from proxy.limits.bounds import MAX_POLICY_ERROR_KINDS
+from proxy.limits.bounds import MAX_DISTINCT_POLICY_ERRORS
 
 POLICY_MODULE_NAME = "sipherd_routing"  # the `__name__` of a loaded policy
 ERROR_SIGNATURE_FRAMES = 8  # innermost frames that identify an error
 MAX_TRACEBACK_CHARACTERS = 2_500
 
 
-class PolicyErrors:
+class PolicyErrorCounter:
     """A counter of the exceptions that the policy has raised in this worker, by type and origin."""
 
     def __init__(self) -> None:
@@ -28,7 +28,7 @@ class PolicyErrors:
         key = _error_signature(error)
         if (
             key not in self.count_by_signature
-            and len(self.count_by_signature) >= MAX_POLICY_ERROR_KINDS
+            and len(self.count_by_signature) >= MAX_DISTINCT_POLICY_ERRORS
         ):
             key = ()
         times = self.count_by_signature[key] = self.count_by_signature.get(key, 0) + 1
@@ -73,7 +73,7 @@ def _is_policy_frame(frame: FrameType) -> bool:
     return "/site-packages/" not in file and "/dist-packages/" not in file
 
 
-def should_log_occurrence(occurrence: int) -> bool:
+def should_log_nth_error(occurrence: int) -> bool:
     """Return True if an error that has now occurred `occurrence` times should be logged: the 1st,
     10th, 100th time and so on.
     """

@@ -2,6 +2,6 @@ cimport cython
 from proxy.sip.grammar cimport as_bytes
 
 @cython.final
-cdef class CheckedAwaitable:
+cdef class MustAwaitWrapper:
     cdef object _awaitable, _caller_code, _method_name
     cdef bint _is_awaited

@@ -23,15 +23,15 @@ from proxy.sip.grammar import as_bytes
 if TYPE_CHECKING:
     from proxy.core.pending import Pending
 
-MAX_UNAWAITED_CALLS: Final = 16
-UNAWAITED_CALLS: Final[list[str]] = []  # discarded by the currently running policy
+MAX_RECORDED_MISSING_AWAITS: Final = 16
+UNAWAITED_API_CALL_NAMES: Final[list[str]] = []  # discarded by the currently running policy
 
 
 class MissingAwaitError(RuntimeError):
     """Raised when a policy continues without awaiting a result that it requested."""
 
 
-class CheckedAwaitable:
+class MustAwaitWrapper:
     """Wrapper for an awaitable of the policy API that reports if it is never awaited."""
 
     __slots__ = ("_awaitable", "_caller_code", "_is_awaited", "_method_name")
@@ -65,12 +65,15 @@ class CheckedAwaitable:
             return
         if isinstance(self._awaitable, Coroutine):
             self._awaitable.close()
-        if not _awaits_variable(self._caller_code) and len(UNAWAITED_CALLS) < MAX_UNAWAITED_CALLS:
-            UNAWAITED_CALLS.append(self._method_name)
+        if (
+            not _code_awaits_a_variable(self._caller_code)
+            and len(UNAWAITED_API_CALL_NAMES) < MAX_RECORDED_MISSING_AWAITS
+        ):
+            UNAWAITED_API_CALL_NAMES.append(self._method_name)
 
 
 @lru_cache(256)
-def _awaits_variable(code: CodeType) -> bool:
+def _code_awaits_a_variable(code: CodeType) -> bool:
     """Return True if a function's code contains `await variable`, as opposed to `await call()`.
 
     A function that stores an awaitable in a variable may legitimately skip the `await` on some
@@ -84,8 +87,8 @@ def _awaits_variable(code: CodeType) -> bool:
 
 def _record_unawaited_coroutine(coroutine: Coroutine[Any, Any, Any]) -> None:
     """Record a coroutine that Python reports as never awaited."""
-    if len(UNAWAITED_CALLS) < MAX_UNAWAITED_CALLS:
-        UNAWAITED_CALLS.append(getattr(coroutine, "__qualname__", "a coroutine"))
+    if len(UNAWAITED_API_CALL_NAMES) < MAX_RECORDED_MISSING_AWAITS:
+        UNAWAITED_API_CALL_NAMES.append(getattr(coroutine, "__qualname__", "a coroutine"))
 
 
 # Python's own warning would appear only once, unseen, and would not fail the request.
@@ -110,8 +113,8 @@ def target_for(
     """Create a forwarding target from a URI, without a location lookup; arguments may be str or
     bytes.
     """
-    return _target_for(as_bytes(uri), as_bytes(next_hop), as_bytes(socket))
+    return _make_target_from_bytes(as_bytes(uri), as_bytes(next_hop), as_bytes(socket))
 
 
-_target_for = lookup.target_for
+_make_target_from_bytes = lookup.target_for
 lookup.target_for = target_for  # for policy scripts, loaded later; compiled code calls the original

@@ -44,7 +44,7 @@ def has_privacy_header(message: Message) -> bool:
     return message.has(PRIVACY) or message.has(REMOTE_PARTY_ID)
 
 
-def withholds_identity(message: Message, changes: HeaderChanges | None) -> bool:
+def requests_identity_privacy(message: Message, changes: HeaderChanges | None) -> bool:
     """Return True if a message, with `changes` applied, asks for identity privacy."""
     is_added = changes is not None and (
         changes.has_added_header(PRIVACY) or changes.has_added_header(REMOTE_PARTY_ID)
@@ -101,7 +101,9 @@ def credentials_realm(message: Message) -> bytes:
 
 def is_trusted(worker: WorkerContext, address: Address) -> bool:
     """Return True if an address is a gateway or in the `address` table (the trust domain)."""
-    return any(feature.is_trusted(address) for feature in worker.features.is_trusted)
+    return any(
+        feature.is_in_trust_domain(address) for feature in worker.features.is_in_trust_domain_hooks
+    )
 
 
 def identity_removal_edits(
@@ -112,7 +114,7 @@ def identity_removal_edits(
     They remove P-Asserted-Identity and similar headers. There are none if the response does not ask
     for privacy or the caller is trusted.
     """
-    if not withholds_identity(response, None) or is_trusted(worker, caller):
+    if not requests_identity_privacy(response, None) or is_trusted(worker, caller):
         return ()
     return tuple(
         (index, None)

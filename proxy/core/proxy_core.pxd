@@ -17,21 +17,22 @@ from proxy.sip.patching cimport reason_header_lines
 from proxy.sip.scanner cimport classify_datagram
 from proxy.transaction.layer cimport Transaction, TransactionLayer
 
-cdef object UNPARSED_RESPONSE
-cdef int ABSORBED, BAD_MSG_HDR, BAD_URIS_RCVD, DROPPED_MALFORMED, DROP_REQUESTS, ERR_REPLIES
-cdef int ERR_REQUESTS, INTERNAL_ERRORS, INTERNAL_LISTENER, INTERNAL_MESSAGES, KEEPALIVES
-cdef int DATAGRAM_KIND_SIP, DATAGRAM_KIND_STUN, NEW_REQUEST, RCV_REPLIES, RCV_REQUESTS
+cdef object UNPARSED_RESPONSE_PLACEHOLDER
+cdef int MATCH_ABSORBED_BY_TRANSACTION, BAD_MSG_HDR, BAD_URIS_RCVD, DROPPED_MALFORMED, DROP_REQUESTS
+cdef int ERR_REPLIES
+cdef int ERR_REQUESTS, INTERNAL_ERRORS, INTERNAL_MESSAGE_LISTENER_ID, INTERNAL_MESSAGES, KEEPALIVES
+cdef int DATAGRAM_KIND_SIP, DATAGRAM_KIND_STUN, MATCH_NEW_REQUEST, RCV_REPLIES, RCV_REQUESTS
 cdef int RETRANSMISSIONS_ABSORBED
-cdef int SL_CLASS_REPLIES, SL_SENT_ERR_REPLIES, SL_SENT_REPLIES, RESPONSE_AFTER_FINAL
-cdef int PARSE_GROUP_SIZE
-cdef int STRAY_ACK
-cdef int STRAY_RESPONSE, STUN, TM_RECEIVED_REPLIES
+cdef int SL_CLASS_REPLIES, SL_SENT_ERR_REPLIES, SL_SENT_REPLIES, MATCH_RESPONSE_AFTER_FINAL
+cdef int MESSAGES_PER_PARSE_BATCH
+cdef int MATCH_STRAY_ACK
+cdef int MATCH_STRAY_RESPONSE, STUN, TM_RECEIVED_REPLIES
 
 @cython.final
 cdef class ProxyCore:
     cdef readonly WorkerContext worker
     cdef public object policy
-    cdef public bint rewrites_caller
+    cdef public bint policy_rewrites_caller_id
     @cython.locals(listener=int, data=bytes, start=Py_ssize_t, part=list, found=list,
                    index=Py_ssize_t, response_mask="unsigned int", message=Message,
                    layer=TransactionLayer)
@@ -43,7 +44,7 @@ cdef class ProxyCore:
     cpdef _dispatch_internal_message(self, bytes data)
     cpdef receive(self, bytes data, Address source, int listener)
     @cython.locals(message=Message)
-    cdef _dispatch_parsed(self, object parsed, bytes data, Address source, int listener)
+    cdef _dispatch_parsed_message(self, object parsed, bytes data, Address source, int listener)
     cdef _handle_non_sip(self, object parsed, bytes data, Address source, int listener)
     cpdef log_internal_error(self, object error, bytes message=*)
     cpdef _reject_malformed(self, bytes data, object error, Address source, int listener)

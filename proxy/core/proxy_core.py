@@ -10,7 +10,7 @@ from traceback import format_tb
 
 import cython
 
-from proxy.constants import INTERNAL_LISTENER
+from proxy.constants import INTERNAL_MESSAGE_LISTENER_ID
 from proxy.core.context import WorkerContext
 from proxy.core.hooks import PolicyHandler, get_topology_filter
 from proxy.core.overload import reject_if_overloaded
@@ -61,17 +61,18 @@ if not cython.compiled:
         return False
 
 
-ABSORBED = int(MatchResult.ABSORBED)
-NEW_REQUEST = int(MatchResult.NEW_REQUEST)
-RESPONSE_AFTER_FINAL = int(MatchResult.RESPONSE_AFTER_FINAL)
-STRAY_ACK = int(MatchResult.STRAY_ACK)
-STRAY_RESPONSE = int(MatchResult.STRAY_RESPONSE)
-DATAGRAM_KIND_SIP = scanner.SIP
-DATAGRAM_KIND_STUN = scanner.STUN
+MATCH_ABSORBED_BY_TRANSACTION = int(MatchResult.ABSORBED_BY_TRANSACTION)
+MATCH_NEW_REQUEST = int(MatchResult.NEW_REQUEST)
+MATCH_RESPONSE_AFTER_FINAL = int(MatchResult.RESPONSE_AFTER_FINAL)
+MATCH_STRAY_ACK = int(MatchResult.STRAY_ACK)
+MATCH_STRAY_RESPONSE = int(MatchResult.STRAY_RESPONSE)
+DATAGRAM_KIND_SIP = scanner.DATAGRAM_KIND_SIP
+DATAGRAM_KIND_STUN = scanner.DATAGRAM_KIND_STUN
 MAX_TRACEBACK_CHARACTERS = 2_500
 # placeholder for a response that the fast path may forward without parsing
-UNPARSED_RESPONSE = object()
-PARSE_GROUP_SIZE = 32  # messages parsed together before any is handled (see ARCHITECTURE.md)
+UNPARSED_RESPONSE_PLACEHOLDER = object()
+# messages parsed together before any is handled (see ARCHITECTURE.md)
+MESSAGES_PER_PARSE_BATCH = 32
 
 
 class ProxyCore:
@@ -84,7 +85,8 @@ class ProxyCore:
     def __init__(self, worker: WorkerContext, policy: PolicyHandler) -> None:
         self.worker = worker
         self.policy = policy
-        self.rewrites_caller = False  # whether the policy ever rewrites the caller's identity
+        # whether the policy ever rewrites the caller's identity
+        self.policy_rewrites_caller_id = False
 
     def receive_batch(self, batch: list[tuple[int, bytes, int, bytes]]) -> None:
         """Process a batch of (listener, sockaddr, receive time in ns, data) datagrams.
@@ -96,9 +98,9 @@ class ProxyCore:
         layer = self.worker.transaction_layer
         start = 0
         while start < len(batch):
-            part = batch[start : start + PARSE_GROUP_SIZE]
+            part = batch[start : start + MESSAGES_PER_PARSE_BATCH]
             found = [
-                UNPARSED_RESPONSE
+                UNPARSED_RESPONSE_PLACEHOLDER
                 if may_use_response_fast_path(self.worker, data, listener)
                 else _parse_datagram(listener, data)
                 for listener, _, _, data in part
@@ -106,7 +108,7 @@ class ProxyCore:
             response_mask = 0  # bitmask of the datagrams that are responses
             for index in range(len(found)):
                 parsed = found[index]
-                if parsed is UNPARSED_RESPONSE:
+                if parsed is UNPARSED_RESPONSE_PLACEHOLDER:
                     response_mask |= 1 << index
                 elif isinstance(parsed, Message):
                     message = parsed
@@ -116,7 +118,7 @@ class ProxyCore:
             if response_mask:
                 self._handle_selected_datagrams(part, found, response_mask)
             self._handle_selected_datagrams(part, found, ~response_mask)
-            start += PARSE_GROUP_SIZE
+            start += MESSAGES_PER_PARSE_BATCH
 
     def _handle_selected_datagrams(
         self,
@@ -133,7 +135,7 @@ class ProxyCore:
             if not selection_mask >> index & 1:
                 continue
             listener, sockaddr, received_ns, data = datagrams[index]
-            if shedder.serve_cutoff_ns:
+            if shedder.oldest_arrival_to_serve_ns:
                 shedder.classify_message_age(received_ns)
             self._handle_datagram(parsed[index], data, sockaddr, listener)
 
@@ -143,12 +145,14 @@ class ProxyCore:
         An exception is caught and logged, so that it affects only this datagram.
         """
         try:
-            if listener == INTERNAL_LISTENER:
+            if listener == INTERNAL_MESSAGE_LISTENER_ID:
                 self._dispatch_internal_message(data)
-            elif parsed is UNPARSED_RESPONSE:
+            elif parsed is UNPARSED_RESPONSE_PLACEHOLDER:
                 self.receive(data, address_from_sockaddr(sockaddr), listener)
             else:
-                self._dispatch_parsed(parsed, data, address_from_sockaddr(sockaddr), listener)
+                self._dispatch_parsed_message(
+                    parsed, data, address_from_sockaddr(sockaddr), listener
+                )
         except Exception as error:  # noqa: BLE001 - a datagram must not cost a worker its calls
             self._on_internal_error(error, data, sockaddr, listener)
 
@@ -157,7 +161,7 @@ class ProxyCore:
     ) -> None:
         """Log an exception raised while handling a datagram, and reply 500 statelessly."""
         self.log_internal_error(error, data[:80].partition(b"\r\n")[0])
-        if listener != INTERNAL_LISTENER:
+        if listener != INTERNAL_MESSAGE_LISTENER_ID:
             bad_message = BadMessage("Internal Error", 500)
             self._reply_stateless(data, bad_message, address_from_sockaddr(sockaddr), listener)
 
@@ -170,16 +174,18 @@ class ProxyCore:
     def _dispatch_internal_message(self, data: bytes) -> None:
         """Dispatch a message from another process of this node to its handler."""
         self.worker.counters.add(INTERNAL_MESSAGES, 1)
-        handler = self.worker.internal_messages.get(data[0]) if data else None
+        handler = self.worker.internal_message_handlers.get(data[0]) if data else None
         if handler is not None:
             handler(data[1:])
 
     def receive(self, data: bytes, source: Address, listener: int) -> None:
         """Handle one datagram from the network, trying the response fast path first."""
         if not forward_response_fast(self.worker, data, listener):
-            self._dispatch_parsed(_parse_datagram(listener, data), data, source, listener)
+            self._dispatch_parsed_message(_parse_datagram(listener, data), data, source, listener)
 
-    def _dispatch_parsed(self, parsed: object, data: bytes, source: Address, listener: int) -> None:
+    def _dispatch_parsed_message(
+        self, parsed: object, data: bytes, source: Address, listener: int
+    ) -> None:
         """Dispatch a result of `_parse_datagram` as a request, a response or a non-SIP datagram."""
         try:
             if not isinstance(parsed, Message):
@@ -248,17 +254,17 @@ class ProxyCore:
         worker = self.worker
         worker.counters.add(RCV_REQUESTS, 1)
         found = worker.transaction_layer.match_received_message(message, worker.now)
-        if found == ABSORBED:
+        if found == MATCH_ABSORBED_BY_TRANSACTION:
             if message.method != "ACK":  # the ACK for a non-2xx is not a retransmission
                 worker.counters.add(RETRANSMISSIONS_ABSORBED, 1)
-        elif found == STRAY_ACK:
+        elif found == MATCH_STRAY_ACK:
             if not forward_ack_fast(worker, message, source, listener):
                 handle_unmatched_ack(
-                    make_request(worker, message, source, listener), self.rewrites_caller
+                    make_request(worker, message, source, listener), self.policy_rewrites_caller_id
                 )
         elif message.data[message.start] == ord("C") and message.method == "CANCEL":
             self._receive_cancel(make_request(worker, message, source, listener))
-        elif found == NEW_REQUEST and not (
+        elif found == MATCH_NEW_REQUEST and not (
             worker.load_shedder.is_shedding
             and reject_if_overloaded(worker, message, source, listener)
         ):
@@ -269,11 +275,11 @@ class ProxyCore:
         worker = self.worker
         worker.counters.add(RCV_REPLIES, 1)
         found = worker.transaction_layer.match_received_message(message, worker.now)
-        if found == STRAY_RESPONSE:
+        if found == MATCH_STRAY_RESPONSE:
             handle_unmatched_response(worker, message, source, listener)
             return
         worker.counters.add(TM_RECEIVED_REPLIES, 1)
-        if found == RESPONSE_AFTER_FINAL and worker.send_to_anycast_peers is not None:
+        if found == MATCH_RESPONSE_AFTER_FINAL and worker.send_to_anycast_peers is not None:
             worker.send_to_anycast_peers(message.data)
 
     def _receive_cancel(self, request: ProxyRequest) -> None:
@@ -281,7 +287,7 @@ class ProxyCore:
         worker = self.worker
         server = worker.transaction_layer.find_cancelled_invite(request.message)
         if server is None:
-            if not forward_stateless_request(request, self.rewrites_caller):
+            if not forward_stateless_request(request, self.policy_rewrites_caller_id):
                 request.reply(481)
             return
         invite = server.transaction_user
@@ -321,7 +327,7 @@ def _cancel_matches_invite(cancel: Message, invite: Message) -> bool:
 
 def _parse_datagram(listener: int, data: bytes) -> object:
     """Parse a datagram. Return the message, the parse exception, or None if it is not SIP."""
-    if listener == INTERNAL_LISTENER or classify_datagram(data) != DATAGRAM_KIND_SIP:
+    if listener == INTERNAL_MESSAGE_LISTENER_ID or classify_datagram(data) != DATAGRAM_KIND_SIP:
         return None
     try:
         return parse(data)

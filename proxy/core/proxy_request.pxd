@@ -16,8 +16,8 @@ from proxy.sip.grammar cimport as_bytes, as_text, contains_text, slice_bytes
 from proxy.sip.message cimport Message
 from proxy.sip.uri cimport Uri, parse_uri
 
-cdef list UNAWAITED_CALLS
-cdef bytes NO_PHONE
+cdef list UNAWAITED_API_CALL_NAMES
+cdef bytes REJECTED_NO_REGISTERED_PHONE
 
 cdef class ProxyRequest(ServerRequest):
     @cython.locals(worker=WorkerContext, called=Uri)

@@ -8,14 +8,14 @@ from proxy.constants import reason_phrase
 from proxy.core.context import WorkerContext
 from proxy.core.header_changes import HeaderChanges
 from proxy.core.outcome import Outcome
-from proxy.core.policy_usage import UNAWAITED_CALLS
+from proxy.core.policy_usage import UNAWAITED_API_CALL_NAMES
 from proxy.core.privacy import claimed_caller_uri, credentials_realm, is_anonymous_uri, is_trusted
 from proxy.core.request import ServerRequest
-from proxy.core.runner import Text
+from proxy.core.runner import StrOrBytes
 from proxy.core.targets import reachable_targets
 from proxy.core.user import User
 from proxy.dialog.dialog import Dialog
-from proxy.dialog.rejection_sources import NO_PHONE
+from proxy.dialog.rejection_sources import REJECTED_NO_REGISTERED_PHONE
 from proxy.registrar.lookup import Target
 from proxy.sip.address import Address
 from proxy.sip.grammar import as_bytes, as_text
@@ -76,7 +76,7 @@ class ProxyRequest(ServerRequest):
 
     def _is_emergency(self) -> bool:
         """Return `is_emergency`; faster in compiled code than the property."""
-        emergency, message = self.worker.emergency, self.message
+        emergency, message = self.worker.emergency_matcher, self.message
         if not emergency.matches_request(message):
             return False
         if self.in_dialog or emergency.has_emergency_request_uri(message):
@@ -104,7 +104,7 @@ class ProxyRequest(ServerRequest):
         realm = credentials_realm(self.message)
         if not realm:
             return False
-        for feature in self.worker.features.serves_realm:
+        for feature in self.worker.features.serves_realm_hooks:
             if feature.serves_realm(realm):
                 return True
         return identity.serves_domain(realm)
@@ -150,9 +150,9 @@ class ProxyRequest(ServerRequest):
     @property
     def came_by_our_route(self) -> bool:
         """True if the request has the Route entry that this server signed for its dialog."""
-        return self.own_route
+        return self.has_own_route
 
-    def lookup(self, uri: Text | None = None) -> list[Target]:
+    def lookup(self, uri: StrOrBytes | None = None) -> list[Target]:
         """Return the registered contacts of the Request-URI, or of `uri`, ordered by q.
 
         Only reachable contacts that support this method are returned. An emergency call without
@@ -163,10 +163,12 @@ class ProxyRequest(ServerRequest):
         called = self._parsed_uri() if uri is None else parse_uri(uri)
         found = worker.registrar.lookup_targets(called, self.method, worker.wall)
         if not found and uri is None and self.is_emergency:
-            for number in worker.emergency.emergency_number_uris(worker.identity.default_host):
+            for number in worker.emergency_matcher.emergency_number_uris(
+                worker.identity.default_host
+            ):
                 found += self.lookup(number)
         if not found:
-            self.rejected_by = NO_PHONE
+            self.rejected_by = REJECTED_NO_REGISTERED_PHONE
         return reachable_targets(worker, self, uri or self.relay_state.request_uri, found)
 
     @property
@@ -176,14 +178,14 @@ class ProxyRequest(ServerRequest):
 
     def _dialog(self) -> Dialog | None:
         """Return the request's dialog; faster in compiled code than the `dialog` property."""
-        calls = self.worker.features.dialogs
+        calls = self.worker.features.dialog_observer
         return None if calls is None else calls.find_dialog(self.relay_state)
 
     def record_route(self) -> None:
         """Add Record-Route, so that in-dialog requests pass this server (§16.6 step 4)."""
         self.relay_state.record_route = True
 
-    def add_header(self, name: Text, value: Text, target: Target | None = None) -> None:
+    def add_header(self, name: StrOrBytes, value: StrOrBytes, target: Target | None = None) -> None:
         """Add a header line to the forwarded request, or only to the branch for `target`."""
         if target is None:
             self.relay_state.header_changes().add(as_bytes(name), as_bytes(value))
@@ -192,7 +194,13 @@ class ProxyRequest(ServerRequest):
         lines.add(as_bytes(name), as_bytes(value))
         target.headers += lines.added_lines()
 
-    def reply(self, status: int, reason: Text = "", headers: Text = b"", body: Text = b"") -> None:
+    def reply(
+        self,
+        status: int,
+        reason: StrOrBytes = "",
+        headers: StrOrBytes = b"",
+        body: StrOrBytes = b"",
+    ) -> None:
         """Send a response to the request; `headers` are complete lines, including CRLF."""
         if not 100 <= status <= 699:
             raise ValueError(f"status must be 100 to 699, not {status}")
@@ -205,11 +213,11 @@ class ProxyRequest(ServerRequest):
         if headers and (not headers.endswith(b"\r\n") or b"\0" in headers):
             raise ValueError("headers must be complete lines, each ending in CRLF")
         phrase = reason.encode() if reason else reason_phrase(status)
-        if status >= 200 and (self.auth_unawaited or UNAWAITED_CALLS):
+        if status >= 200 and (self.has_unawaited_authorize or UNAWAITED_API_CALL_NAMES):
             raise self.missing_await_error()
-        forwarded = self.forwarded_by is not None and self.visited_aors is not None
+        forwarded = self.forwarded_by is not None and self.redirect_visited_aors is not None
         if status >= 300 and forwarded:  # a redirect's failure is not sent to the caller
-            self.fallback_status = status
+            self.fallback_response_status = status
             return
         self.send_response(
             status, phrase, headers, body if isinstance(body, bytes) else as_bytes(body)
@@ -235,7 +243,7 @@ class ProxyRequest(ServerRequest):
         With `ring_on`, a 6xx does not cancel the other branches. If an earlier relay is still
         running, the targets are added to it.
         """
-        if self.auth_unawaited or UNAWAITED_CALLS:
+        if self.has_unawaited_authorize or UNAWAITED_API_CALL_NAMES:
             raise self.missing_await_error()
         if targets is not None:
             _check_targets(self.worker, targets)
@@ -265,7 +273,7 @@ def is_same_tenant(worker: WorkerContext, user: Uri, tenant_domain: bytes) -> bo
     """
     domains = worker.registrar.rules.domains
     own = domains.local_domain_for_host(user.host)
-    is_one = own is not None and (not domains.has_separate_users or own == tenant_domain)
+    is_one = own is not None and (not domains.has_per_domain_users or own == tenant_domain)
     return is_one and worker.identity.is_local_user_uri(user)
 
 
@@ -282,7 +290,7 @@ def make_request(
     return proxy_request
 
 
-def make_billed_request(
+def make_request_billed_to_user(
     worker: WorkerContext, invite: Message, source: Address, listener: int, user: User | None
 ) -> ProxyRequest:
     """Create the request object for an INVITE that this server generates on behalf of `user`. The

@@ -7,61 +7,62 @@ from typing import TYPE_CHECKING, Any, TypeVar
 if TYPE_CHECKING:
     from proxy.core.hooks import DialogObserver, Feature, TopologyFilter
 
-T = TypeVar("T")
+FeatureT = TypeVar("FeatureT")
 
 
 class Features:
     """The optional features that are installed in a worker, and the hooks that they subscribe to.
-    Each attribute that is named after a hook lists the features that implement it.
+
+    Each attribute `NAME_hooks` lists the features that implement the hook `NAME`.
 
     The core reads only the hook attributes. The policy API and other features look a feature up
     by its class each time they need it, because a reload replaces some of them.
     """
 
-    dialogs: DialogObserver | None
-    topology: TopologyFilter | None
-    on_foreign_route: tuple[Feature, ...]
-    on_in_dialog_request: tuple[Feature, ...]
-    on_request: tuple[Feature, ...]
-    save_registration: tuple[Feature, ...]
-    delay_register_response: tuple[Feature, ...]
-    serves_realm: tuple[Feature, ...]
-    is_challenge_response: tuple[Feature, ...]
-    is_trusted: tuple[Feature, ...]
-    local_name_for: tuple[Feature, ...]
-    select_contacts: tuple[Feature, ...]
-    triggers_push: tuple[Feature, ...]
-    find_target: tuple[Feature, ...]
-    on_default_target: tuple[Feature, ...]
-    check_destination: tuple[Feature, ...]
-    before_relay: tuple[Feature, ...]
-    create_fork: tuple[Feature, ...]
-    on_long_wait: tuple[Feature, ...]
-    on_wait_ended: tuple[Feature, ...]
-    on_fork_failed: tuple[Feature, ...]
-    on_fork_succeeded: tuple[Feature, ...]
-    delay_branch: tuple[Feature, ...]
-    on_branch_unreachable: tuple[Feature, ...]
-    delay_stateless: tuple[Feature, ...]
+    dialog_observer: DialogObserver | None
+    topology_filter: TopologyFilter | None
+    on_unsigned_route_hooks: tuple[Feature, ...]
+    on_in_dialog_request_hooks: tuple[Feature, ...]
+    on_request_hooks: tuple[Feature, ...]
+    save_registration_hooks: tuple[Feature, ...]
+    delay_register_response_hooks: tuple[Feature, ...]
+    serves_realm_hooks: tuple[Feature, ...]
+    responds_to_recent_challenge_hooks: tuple[Feature, ...]
+    is_in_trust_domain_hooks: tuple[Feature, ...]
+    local_host_name_for_peer_hooks: tuple[Feature, ...]
+    select_contacts_hooks: tuple[Feature, ...]
+    triggers_push_hooks: tuple[Feature, ...]
+    target_from_route_token_hooks: tuple[Feature, ...]
+    on_relay_without_targets_hooks: tuple[Feature, ...]
+    check_destination_hooks: tuple[Feature, ...]
+    before_relay_hooks: tuple[Feature, ...]
+    create_fork_hooks: tuple[Feature, ...]
+    on_invite_still_ringing_hooks: tuple[Feature, ...]
+    on_ringing_ended_hooks: tuple[Feature, ...]
+    on_fork_failed_hooks: tuple[Feature, ...]
+    on_fork_succeeded_hooks: tuple[Feature, ...]
+    delay_branch_hooks: tuple[Feature, ...]
+    on_branch_unreachable_hooks: tuple[Feature, ...]
+    delay_stateless_forwarding_hooks: tuple[Feature, ...]
 
     def __init__(self) -> None:
         self._feature_by_class: dict[Any, Any] = {}
         self._rebuild_hook_lists()
 
-    def get(self, feature_class: type[T]) -> T | None:
+    def get(self, feature_class: type[FeatureT]) -> FeatureT | None:
         """Return the installed feature of a class; None if the feature is off."""
-        found: T | None = self._feature_by_class.get(feature_class)
+        found: FeatureT | None = self._feature_by_class.get(feature_class)
         return found
 
     def __contains__(self, kind: type) -> bool:
         return kind in self._feature_by_class
 
-    def __getitem__(self, feature_class: type[T]) -> T:
+    def __getitem__(self, feature_class: type[FeatureT]) -> FeatureT:
         """Return the installed feature of a class; raise KeyError if the feature is off."""
-        found: T = self._feature_by_class[feature_class]
+        found: FeatureT = self._feature_by_class[feature_class]
         return found
 
-    def __setitem__(self, feature_class: type[T], feature: T | None) -> None:
+    def __setitem__(self, feature_class: type[FeatureT], feature: FeatureT | None) -> None:
         """Install or replace the feature of a class; None turns it off."""
         if feature is None:
             self._feature_by_class.pop(feature_class, None)
@@ -70,36 +71,36 @@ class Features:
         self._rebuild_hook_lists()
 
     def _rebuild_hook_lists(self) -> None:
-        self.dialogs = self.topology = None
+        self.dialog_observer = self.topology_filter = None
         for name in HOOK_NAMES:
-            setattr(self, name, ())
+            setattr(self, f"{name}_hooks", ())
         for feature in self._feature_by_class.values():
             if hasattr(feature, "attach_hooks"):
                 feature.attach_hooks(self)
 
 
 HOOK_NAMES = (
-    "on_foreign_route",
+    "on_unsigned_route",
     "on_in_dialog_request",
     "on_request",
     "save_registration",
     "delay_register_response",
     "serves_realm",
-    "is_challenge_response",
-    "is_trusted",
-    "local_name_for",
+    "responds_to_recent_challenge",
+    "is_in_trust_domain",
+    "local_host_name_for_peer",
     "select_contacts",
     "triggers_push",
-    "find_target",
-    "on_default_target",
+    "target_from_route_token",
+    "on_relay_without_targets",
     "check_destination",
     "before_relay",
     "create_fork",
-    "on_long_wait",
-    "on_wait_ended",
+    "on_invite_still_ringing",
+    "on_ringing_ended",
     "on_fork_failed",
     "on_fork_succeeded",
     "delay_branch",
     "on_branch_unreachable",
-    "delay_stateless",
+    "delay_stateless_forwarding",
 )

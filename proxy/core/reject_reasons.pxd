@@ -5,7 +5,7 @@ from proxy.registrar.lookup cimport Target
 from proxy.sip.message cimport Message
 from proxy.sip.uri cimport parse_uri
 
-cdef int PROVENANCE_DENIED, REASON, WARNING
+cdef int URI_DENIED_AS_TOLL_FRAUD, REASON, WARNING
 
 @cython.locals(fields=dict)
 cpdef dict record_rejection(Relay relay, Branch branch, bytes rejected_by, int status, bytes phrase)
@@ -14,7 +14,7 @@ cpdef bint is_ordinary_challenge(Relay relay, Branch branch) except -1
 @cython.locals(response=Message)
 cdef bytes _failure_details(Branch branch)
 @cython.locals(target=Target)
-cdef bytes _failure_source(Relay relay, Branch branch)
+cdef bytes _rejected_by_cdr_value(Relay relay, Branch branch)
 @cython.locals(fields=dict, names=list, number=bytes)
-cpdef dict route_cdr_fields(Relay relay, Target target)
+cpdef dict gateway_cdr_fields(Relay relay, Target target)
 cdef bytes _truncate_cdr_field(bytes text)

@@ -10,25 +10,25 @@ from proxy.core.branch import Branch
 from proxy.core.relay import Relay
 from proxy.dialog.ended_call import FAILURE_DETAILS_FIELD
 from proxy.dialog.rejection_sources import (
-    FORBIDDEN_TARGET,
-    GATEWAY,
-    MEDIA,
-    NO_ANSWER,
-    NO_PHONE,
-    PHONE,
-    POLICY,
+    REJECTED_BY_GATEWAY,
+    REJECTED_BY_PHONE,
+    REJECTED_BY_POLICY,
+    REJECTED_BY_REMOTE_SERVER,
+    REJECTED_FORBIDDEN_TARGET,
+    REJECTED_MEDIA_RELAY_FAILURE,
+    REJECTED_NO_ANSWER,
+    REJECTED_NO_REGISTERED_PHONE,
     REJECTION_SOURCES,
-    SERVER,
 )
 from proxy.errors import BadMessage
 from proxy.limits.counters import COLUMN_BY_NAME
-from proxy.registrar.layout import PROVENANCE_DENIED
+from proxy.registrar.layout import URI_DENIED_AS_TOLL_FRAUD
 from proxy.registrar.lookup import Target
 from proxy.sip.header_ids import REASON, WARNING
 from proxy.sip.uri import parse_uri
 
 # only these statuses are attributed to an empty lookup
-NO_CONTACT_STATUSES = frozenset({404, 410, 480, 604})
+UNREGISTERED_USER_STATUSES = frozenset({404, 410, 480, 604})
 CHALLENGE_STATUSES = frozenset({401, 407})
 MAX_CDR_FIELD_BYTES = 200  # maximum bytes kept of values from the network
 REJECTION_COUNTERS = {
@@ -47,11 +47,13 @@ def record_rejection(
     `rejected_by` names the check that denied the call, if one did. `branch` is the branch that was
     tried, if any.
     """
-    if rejected_by == NO_PHONE and status not in NO_CONTACT_STATUSES:
-        rejected_by = POLICY
-    fields = {} if branch is None else route_cdr_fields(relay, branch.target)
+    if rejected_by == REJECTED_NO_REGISTERED_PHONE and status not in UNREGISTERED_USER_STATUSES:
+        rejected_by = REJECTED_BY_POLICY
+    fields = {} if branch is None else gateway_cdr_fields(relay, branch.target)
     if not rejected_by:
-        rejected_by = POLICY if branch is None else _failure_source(relay, branch)
+        rejected_by = (
+            REJECTED_BY_POLICY if branch is None else _rejected_by_cdr_value(relay, branch)
+        )
     kind = rejected_by if rejected_by in REJECTION_COUNTERS else rejected_by.partition(b" ")[0]
     relay.worker.counters.add(REJECTION_COUNTERS[kind])
     if branch is not None and branch.status == status and (details := _failure_details(branch)):
@@ -67,8 +69,10 @@ def record_branch_failure(relay: Relay, branch: Branch) -> CdrFields:
     """Count a branch failure that is forwarded upstream, and return its CDR fields."""
     phrase = b"" if branch.response is None else branch.response.reason
     if is_ordinary_challenge(relay, branch):  # no rejection, so it has no source and is not counted
-        return {**route_cdr_fields(relay, branch.target), b"phrase": _truncate_cdr_field(phrase)}
-    return record_rejection(relay, branch, _failure_source(relay, branch), branch.status, phrase)
+        return {**gateway_cdr_fields(relay, branch.target), b"phrase": _truncate_cdr_field(phrase)}
+    return record_rejection(
+        relay, branch, _rejected_by_cdr_value(relay, branch), branch.status, phrase
+    )
 
 
 def is_ordinary_challenge(relay: Relay, branch: Branch) -> bool:
@@ -80,7 +84,7 @@ def is_ordinary_challenge(relay: Relay, branch: Branch) -> bool:
     trunk that lacks its `username`.
     """
     is_challenge = branch.status in CHALLENGE_STATUSES and branch.response is not None
-    return is_challenge and not relay.account and not branch.target.methods
+    return is_challenge and not relay.authenticated_caller and not branch.target.methods
 
 
 def _failure_details(branch: Branch) -> bytes:
@@ -96,20 +100,26 @@ def _failure_details(branch: Branch) -> bytes:
     return _truncate_cdr_field(b", ".join(lines))
 
 
-def _failure_source(relay: Relay, branch: Branch) -> bytes:
+def _rejected_by_cdr_value(relay: Relay, branch: Branch) -> bytes:
     """Return the CDR's `refused_by` value for a failed branch, such as "phone" or "no answer"."""
     target, client = branch.target, branch.client_transaction
-    if target.provenance & PROVENANCE_DENIED:
-        return FORBIDDEN_TARGET
+    if target.provenance & URI_DENIED_AS_TOLL_FRAUD:
+        return REJECTED_FORBIDDEN_TARGET
     if branch.response is None or client is None:
-        return NO_ANSWER if relay.is_media_available or branch.status != 503 else MEDIA
+        return (
+            REJECTED_NO_ANSWER
+            if relay.is_media_relay_available or branch.status != 503
+            else REJECTED_MEDIA_RELAY_FAILURE
+        )
     for other, name in relay.gateways_tried or ():
         if other is target:
-            return GATEWAY + name
-    return PHONE if target.methods else SERVER + client.address.hostport
+            return REJECTED_BY_GATEWAY + name
+    return (
+        REJECTED_BY_PHONE if target.methods else REJECTED_BY_REMOTE_SERVER + client.address.hostport
+    )
 
 
-def route_cdr_fields(relay: Relay, target: Target) -> CdrFields:
+def gateway_cdr_fields(relay: Relay, target: Target) -> CdrFields:
     """Return the CDR fields that describe how a call was routed.
 
     They list the gateways that were tried, ending with that of `target`, and give the number that

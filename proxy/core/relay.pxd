@@ -12,7 +12,7 @@ from proxy.core.next_hop.locate cimport (
     next_hop,
     with_default_transport,
 )
-from proxy.core.privacy cimport withholds_identity
+from proxy.core.privacy cimport requests_identity_privacy
 from proxy.core.local_names cimport ServerIdentity
 from proxy.core.context cimport WorkerContext
 from proxy.sip.address cimport Address, address_from_uri_target
@@ -26,16 +26,17 @@ from proxy.sip.fast_request cimport fast_forwarded_request
 
 cdef int DEFAULT_MAX_FORWARDS
 cdef int DEFAULT_MAX_BREADTH
-cdef Py_ssize_t MAX_CACHED_TEXT_BYTES
+cdef Py_ssize_t MAX_ADDRESS_CACHE_KEY_BYTES
 cdef int ADDRESS_CACHE_SIZE
-cdef int FIRST_STREAM_LISTENER
+cdef int FIRST_STREAM_LISTENER_ID
 cdef bytes DEFAULT_MAX_BREADTH_LINE
 cdef dict NO_ORIGINAL_HEADERS
 cdef list NO_ROUTES
 cdef BytesBuilder _request_buffer
 cdef int CONTACT, FROM, MAX_BREADTH, ROUTE, TO
 cdef tuple IDENTITY_HEADERS, TARGET_REFRESH_METHODS
-cdef bytes CALLEE_PARAM, CALLER_PARAM, CALLER_CONTACT_PARAM, FROM_TO_PARAM
+cdef bytes CALLEE_FLOW_TOKEN_PARAM, CALLER_FLOW_TOKEN_PARAM, CALLER_CONTACT_TOKEN_PARAM
+cdef bytes FROM_TO_TOKEN_PARAM
 
 @cython.final
 cdef class Relay:
@@ -45,13 +46,13 @@ cdef class Relay:
     cdef readonly bint is_invite
     cdef public bytes request_uri
     cdef public bytes top_via
-    cdef public bytes source_identity
+    cdef public bytes source_host_and_connection
     cdef readonly Address source
     cdef public int own_route_count
-    cdef public bint drop_last_route
+    cdef public bint drops_last_route_value
     cdef public bint record_route
     cdef public HeaderChanges pending_header_changes
-    cdef readonly dict original_headers
+    cdef readonly dict headers_before_rewrite
     cdef public int outgoing_listener
     cdef public long long loop_hash
     cdef public list remaining_routes
@@ -60,11 +61,11 @@ cdef class Relay:
     cdef public unsigned int original_cseq
     cdef public bytes flow_tokens
     cdef public bint from_caller
-    cdef bytes caller_route_params
+    cdef bytes cached_caller_route_params
     cdef public list gateways_tried
-    cdef public bint is_media_available
-    cdef public bytes account
-    cdef public bytes extra_route_params, referred_uri
+    cdef public bint is_media_relay_available
+    cdef public bytes authenticated_caller
+    cdef public bytes extra_route_params, redirect_or_refer_uri
     cdef public bytes path_flow_tokens
     cdef public bint strips_path_from_response
     cdef public object topology_hiding
@@ -75,7 +76,7 @@ cdef class Relay:
     cpdef rewrite_dialog_header(self, int header, bytes value)
     cpdef set_request_uri(self, bytes uri)
     cdef consume_single_own_route(self, bytes did, bytes flow_tokens)
-    cpdef bytes other_party_address(self, bytes contact)
+    cpdef bytes recipient_nat_address(self, bytes contact)
     @cython.locals(message=Message, index=int, reach=bytes, contact=bytes)
     cpdef fix_contact_after_nat_change(self)
     @cython.locals(values=list)
@@ -113,7 +114,7 @@ cdef class Relay:
     cdef add_path(self, BytesBuilder header_buffer, int listener, Target target)
     cdef _add_record_routes(self, BytesBuilder header_buffer, int listener, Target target)
     @cython.locals(uri=Uri, name=bytes)
-    cdef bytes _local_name_for_sender(self)
+    cdef bytes _local_host_name_for_sender(self)
     @cython.locals(message=Message)
     cdef bint _must_replace_contact(self, Target target) except -1
     @cython.locals(uri=Uri)
@@ -121,8 +122,8 @@ cdef class Relay:
     @cython.locals(signer=Signer, call_id=bytes, reach=bytes, contact=bytes, tokens=bytes)
     cdef bytes _build_route_params(self, Target target)
     @cython.locals(message=Message, names=list)
-    cpdef translate_from_to(self)
-    cdef _add_own_route(
+    cpdef rewrite_in_dialog_from_to(self)
+    cdef _add_record_route_entry(
         self, BytesBuilder header_buffer, bytes route_prefix, bytes r2_param, bytes tokens,
         bytes cookie,
     )

@@ -6,22 +6,22 @@ from typing import Any
 
 import cython
 
-from proxy.constants import FIRST_STREAM_LISTENER
+from proxy.constants import FIRST_STREAM_LISTENER_ID
 from proxy.core.context import WorkerContext
 from proxy.core.header_changes import HeaderChanges
 from proxy.core.next_hop.flows import format_connection_id
 from proxy.core.next_hop.locate import hop_address_if_ip_literal, next_hop, with_default_transport
-from proxy.core.privacy import IDENTITY_HEADERS, strip_identity_headers, withholds_identity
+from proxy.core.privacy import IDENTITY_HEADERS, requests_identity_privacy, strip_identity_headers
 from proxy.core.signing.flow_token import (
-    CALLEE_PARAM,
-    CALLER_PARAM,
+    CALLEE_FLOW_TOKEN_PARAM,
+    CALLER_FLOW_TOKEN_PARAM,
     contact_with_address,
     flow_token,
     flow_token_address,
 )
 from proxy.core.signing.name_token import (
-    CALLER_CONTACT_PARAM,
-    FROM_TO_PARAM,
+    CALLER_CONTACT_TOKEN_PARAM,
+    FROM_TO_TOKEN_PARAM,
     contact_with_host,
     decode_from_to_token,
     encode_from_to_token,
@@ -47,7 +47,7 @@ if not cython.compiled:
 DEFAULT_MAX_FORWARDS = 70
 ADDRESS_CACHE_SIZE = 65_536
 DEFAULT_MAX_BREADTH = bounds.MAX_BREADTH
-MAX_CACHED_TEXT_BYTES = bounds.MAX_CACHED_TEXT_BYTES
+MAX_ADDRESS_CACHE_KEY_BYTES = bounds.MAX_CACHED_TEXT_BYTES
 NO_ORIGINAL_HEADERS: dict[int, bytes] = {}
 NO_ROUTES: list[bytes] = []
 ANONYMOUS_FROM = b'"Anonymous" <sip:anonymous@anonymous.invalid>'  # RFC 3323 §4.1.1.3
@@ -63,9 +63,9 @@ class Relay:
     """The data that all branches of one forwarded request share and are built from.
 
     The first `own_route_count` Route values are this server's and are removed. With
-    `drop_last_route` so is the last one, where a strict router put the Request-URI.
-    `pending_header_changes` has the policy's header changes, and `original_headers` the received
-    values of a rewritten From or To.
+    `drops_last_route_value` so is the last one, where a strict router put the Request-URI.
+    `pending_header_changes` has the policy's header changes, and `headers_before_rewrite` the
+    received values of a rewritten From or To.
     """
 
     def init_relay(
@@ -81,12 +81,13 @@ class Relay:
         self.is_invite = message.data[message.start] == ord("I") and message.method == "INVITE"
         self.request_uri = message.request_uri
         self.top_via = b""
-        self.source_identity = b""  # source host and connection, set when the first branch is built
+        # source host and connection, set when the first branch is built
+        self.source_host_and_connection = b""
         self.own_route_count = 0
-        self.drop_last_route = False
+        self.drops_last_route_value = False
         self.record_route = False
         self.pending_header_changes: HeaderChanges | None = None
-        self.original_headers: dict[int, bytes] = NO_ORIGINAL_HEADERS
+        self.headers_before_rewrite: dict[int, bytes] = NO_ORIGINAL_HEADERS
         self.outgoing_listener = -1  # the outgoing listener, if the Route names one (RFC 5658)
         self.loop_hash = -1
         self.remaining_routes: list[bytes] | None = None
@@ -95,14 +96,14 @@ class Relay:
         self.original_cseq = 0  # the received CSeq if it is forwarded with another, else 0
         self.flow_tokens = b""  # flow tokens from our Route, with both parties' real addresses
         self.from_caller = True  # whether the caller sent the request
-        self.caller_route_params: bytes | None = None
+        self.cached_caller_route_params: bytes | None = None
         # gateway targets tried, with their names
         self.gateways_tried: list[tuple[Target, bytes]] | None = None
-        self.is_media_available = True  # False if no media relay accepted the call
-        self.account = b""  # the authenticated caller as user@domain
+        self.is_media_relay_available = True  # False if no media relay accepted the call
+        self.authenticated_caller = b""  # the authenticated caller as user@domain
         # for the Record-Route of the next branch (toll_fraud/guard.py)
         self.extra_route_params = b""
-        self.referred_uri = b""  # the 3xx Contact or Refer-To that the policy is routing
+        self.redirect_or_refer_uri = b""  # the 3xx Contact or Refer-To that the policy is routing
         self.path_flow_tokens = b""  # flow tokens for a Path header to another registrar
         self.strips_path_from_response = False  # remove Path from the response
         self.topology_hiding: TopologyHidingState | None = None  # topology hiding state
@@ -124,10 +125,10 @@ class Relay:
     def rewrite_dialog_header(self, header: int, value: bytes) -> None:
         """Rewrite From, To or Call-ID; `ReplyRewriter` restores the original in responses."""
         index = self.message.first_header_index(header)
-        if not self.original_headers:
-            self.original_headers = {}
-        self.original_headers[header] = self.message.value(index)
-        self.caller_route_params = None  # the token includes From and To
+        if not self.headers_before_rewrite:
+            self.headers_before_rewrite = {}
+        self.headers_before_rewrite[header] = self.message.value(index)
+        self.cached_caller_route_params = None  # the token includes From and To
         self.header_changes().set_line_value(index, value)
 
     def set_request_uri(self, uri: bytes) -> None:
@@ -146,13 +147,13 @@ class Relay:
         self.did = did
         self.flow_tokens = flow_tokens
 
-    def other_party_address(self, contact: bytes) -> bytes:
+    def recipient_nat_address(self, contact: bytes) -> bytes:
         """Return the real (NAT) address of the party to which an in-dialog request is going.
 
         It is taken from the flow token in this server's Route entry. The result is empty if there
         is none.
         """
-        side = CALLEE_PARAM if self.from_caller else CALLER_PARAM
+        side = CALLEE_FLOW_TOKEN_PARAM if self.from_caller else CALLER_FLOW_TOKEN_PARAM
         return flow_token_address(
             self.worker.signer, self.flow_tokens, side, self.message.call_id, contact
         )
@@ -172,7 +173,7 @@ class Relay:
         ):
             return
         contact = contact_uri(message.value(index))
-        side = CALLER_PARAM if self.from_caller else CALLEE_PARAM
+        side = CALLER_FLOW_TOKEN_PARAM if self.from_caller else CALLEE_FLOW_TOKEN_PARAM
         if (
             flow_token_address(self.worker.signer, self.flow_tokens, side, message.call_id, contact)
             != reach
@@ -185,7 +186,7 @@ class Relay:
             self.remaining_routes = NO_ROUTES
             if self.message.has(ROUTE):
                 values = self.message.values(ROUTE)
-                if self.drop_last_route:
+                if self.drops_last_route_value:
                     values.pop()
                 self.remaining_routes = values[self.own_route_count :]
         return self.remaining_routes
@@ -249,7 +250,7 @@ class Relay:
         if (
             not target.path
             and not self.get_remaining_routes()
-            and len(text) <= MAX_CACHED_TEXT_BYTES
+            and len(text) <= MAX_ADDRESS_CACHE_KEY_BYTES
         ):
             if len(self.worker.address_cache) >= ADDRESS_CACHE_SIZE:
                 self.worker.address_cache.clear()
@@ -263,12 +264,12 @@ class Relay:
         user part stays in the key, so that each such URI is validated by the parser.
         """
         key = target.uri
-        if len(key) <= MAX_CACHED_TEXT_BYTES and key.startswith(b"sip:"):
+        if len(key) <= MAX_ADDRESS_CACHE_KEY_BYTES and key.startswith(b"sip:"):
             for offset in range(len(b"sip:"), len(key)):
                 if not ord("0") <= key[offset] <= ord("9") and key[offset] != ord("+"):
                     key = b"sip:" + key[offset:] if key[offset] == ord("@") else key
                     break
-        if self.outgoing_listener < FIRST_STREAM_LISTENER:
+        if self.outgoing_listener < FIRST_STREAM_LISTENER_ID:
             return key
         return b"%d %b" % (self.outgoing_listener, key)
 
@@ -312,13 +313,13 @@ class Relay:
         transaction.
         """
         signer, source = self.worker.signer, self.source
-        if not self.source_identity:
-            self.source_identity = (
+        if not self.source_host_and_connection:
+            self.source_host_and_connection = (
                 source.host + format_connection_id(source) if source.flow else source.host
             )
         target_hash = signer.target_hash(target.uri, target.received, target.path, attempt)
         return signer.make_via_branch(
-            self.message, self.source_identity, self.get_loop_hash(), target_hash
+            self.message, self.source_host_and_connection, self.get_loop_hash(), target_hash
         )
 
     def build_branch_request(
@@ -326,12 +327,12 @@ class Relay:
     ) -> bytes:
         """Build the request for `target` and `listener`; `max_breadth` 0 omits Max-Breadth."""
         if self.topology_hiding is not None:
-            topology = self.worker.features.topology
+            topology = self.worker.features.topology_filter
             assert topology is not None
-            return topology.build_request(self, target, branch, listener, max_breadth)
+            return topology.build_hidden_branch_request(self, target, branch, listener, max_breadth)
         message, identity = self.message, self.worker.identity
         changes, own_lines = self.pending_header_changes, target.headers
-        if target.methods and withholds_identity(message, changes):  # phones are not trusted
+        if target.methods and requests_identity_privacy(message, changes):  # phones are not trusted
             changes = self.header_changes().copy_without(IDENTITY_HEADERS)
             own_lines = strip_identity_headers(own_lines)
         if target.removed_headers is not None:
@@ -348,13 +349,13 @@ class Relay:
         if self.path_flow_tokens:
             self.add_path(insert, listener, target)
         request_uri, drop = target.uri, self.own_route_count
-        edits: tuple[tuple[int, bytes | None], ...] = () if changes is None else changes.edits
+        edits: tuple[tuple[int, bytes | None], ...] = () if changes is None else changes.line_edits
         if target.path:
             insert.add(b"Route: " + target.path + b"\r\n")
-        elif len(self.get_remaining_routes()) > 0 or self.drop_last_route:
+        elif len(self.get_remaining_routes()) > 0 or self.drops_last_route_value:
             routes = self.get_remaining_routes()
             strict = len(routes) > 0 and not _is_loose_route(routes[0])
-            if strict or self.drop_last_route:
+            if strict or self.drops_last_route_value:
                 request_uri = _add_route_header(insert, routes, request_uri, strict)
                 drop = len(message.values(ROUTE))
         if max_breadth and (
@@ -416,15 +417,15 @@ class Relay:
         tokens = self._build_route_params(target)
         header_buffer.add(b"Record-Route: ")
         identity = self.worker.identity
-        called = self._local_name_for_sender() if identity.advertised_names else b""
+        called = self._local_host_name_for_sender() if identity.advertised_name_by_hostport else b""
         route = identity.record_route_prefix(listener, target.our_name)
         if listener != self.listener or target.our_name != called:
-            self._add_own_route(header_buffer, route, b";r2=on", tokens, cookie)
+            self._add_record_route_entry(header_buffer, route, b";r2=on", tokens, cookie)
             header_buffer.add(b", ")
             route = identity.record_route_prefix(self.listener, called)
-            self._add_own_route(header_buffer, route, b";r2=on", b"", cookie)
+            self._add_record_route_entry(header_buffer, route, b";r2=on", b"", cookie)
         else:
-            self._add_own_route(header_buffer, route, b"", tokens, cookie)
+            self._add_record_route_entry(header_buffer, route, b"", tokens, cookie)
         header_buffer.add(b"\r\n")
 
     def add_path(self, header_buffer: BytesBuilder, listener: int, target: Target) -> None:
@@ -439,16 +440,18 @@ class Relay:
             header_buffer.add(b">, " + self.worker.identity.record_route_prefixes[self.listener])
         header_buffer.add(b">\r\n")
 
-    def _local_name_for_sender(self) -> bytes:
+    def _local_host_name_for_sender(self) -> bytes:
         """Return the host name by which the sending gateway knows this server, or empty bytes."""
         worker = self.worker
         uri = parse_uri(self.message.request_uri)
         name: bytes = (
-            worker.identity.advertised_names.get((uri.host, uri.port), b"") if uri.port else b""
+            worker.identity.advertised_name_by_hostport.get((uri.host, uri.port), b"")
+            if uri.port
+            else b""
         )
         listener: Address = worker.identity.listeners[self.listener]
-        for feature in worker.features.local_name_for:
-            name = name or feature.local_name_for(self.source, listener.hostport)
+        for feature in worker.features.local_host_name_for_peer_hooks:
+            name = name or feature.local_host_name_for_peer(self.source, listener.hostport)
         return name
 
     def _must_replace_contact(self, target: Target) -> bool:
@@ -468,7 +471,7 @@ class Relay:
         if not message.to_tag:
             return self.record_route
         known = decode_from_to_token(
-            self.worker.signer, message.call_id, self.flow_tokens, CALLER_CONTACT_PARAM
+            self.worker.signer, message.call_id, self.flow_tokens, CALLER_CONTACT_TOKEN_PARAM
         )
         return self.from_caller and known == [contact_uri(contact)]
 
@@ -478,10 +481,10 @@ class Relay:
         This is needed if the callee was given a Contact with this server's host name instead.
         """
         uri = parse_uri(self.request_uri)
-        if (uri.host, uri.port) in self.worker.identity.advertised_names:
+        if (uri.host, uri.port) in self.worker.identity.advertised_name_by_hostport:
             signer, call_id = self.worker.signer, self.message.call_id
             for contact in decode_from_to_token(
-                signer, call_id, self.flow_tokens, CALLER_CONTACT_PARAM
+                signer, call_id, self.flow_tokens, CALLER_CONTACT_TOKEN_PARAM
             ):
                 self.request_uri = contact
 
@@ -493,45 +496,49 @@ class Relay:
         """
         signer = self.worker.signer
         call_id = self.message.call_id
-        if self.caller_route_params is None:
-            self.caller_route_params = b""
-            if self.original_headers:
-                self.caller_route_params = encode_from_to_token(
-                    signer, call_id, self._old_and_new_from_to()
+        if self.cached_caller_route_params is None:
+            self.cached_caller_route_params = b""
+            if self.headers_before_rewrite:
+                self.cached_caller_route_params = encode_from_to_token(
+                    signer, call_id, self._original_and_new_from_to()
                 )
             reach = caller_real_address(self.message, self.source)
             if reach:
                 contact = contact_uri(self.message.header(CONTACT) or b"")
-                self.caller_route_params += flow_token(
-                    signer, CALLER_PARAM, call_id, contact, reach
+                self.cached_caller_route_params += flow_token(
+                    signer, CALLER_FLOW_TOKEN_PARAM, call_id, contact, reach
                 )
-        tokens = self.caller_route_params
+        tokens = self.cached_caller_route_params
         if self.extra_route_params:
             tokens += self.extra_route_params
         if target.received and not target.path:
-            tokens += flow_token(signer, CALLEE_PARAM, call_id, target.uri, target.received)
+            tokens += flow_token(
+                signer, CALLEE_FLOW_TOKEN_PARAM, call_id, target.uri, target.received
+            )
         if target.our_name and self._must_replace_contact(target):
             contact = contact_uri(self.message.header(CONTACT) or b"")
-            tokens += encode_from_to_token(signer, call_id, [contact], CALLER_CONTACT_PARAM)
+            tokens += encode_from_to_token(signer, call_id, [contact], CALLER_CONTACT_TOKEN_PARAM)
         return tokens
 
-    def _old_and_new_from_to(self) -> list[bytes]:
+    def _original_and_new_from_to(self) -> list[bytes]:
         """Return the From and To values before and after the policy changed them, as [old From, new
         From, old To, new To]. A header that was not changed has two empty values.
         """
         found = [b"", b"", b"", b""]
         for offset, header in ((0, FROM), (2, TO)):
-            if header in self.original_headers and self.pending_header_changes is not None:
-                found[offset] = b"<" + parse_name_addr(self.original_headers[header]).uri + b">"
+            if header in self.headers_before_rewrite and self.pending_header_changes is not None:
+                found[offset] = (
+                    b"<" + parse_name_addr(self.headers_before_rewrite[header]).uri + b">"
+                )
                 name_addr = parse_name_addr(self.pending_header_changes.changed_value(header))
                 found[offset + 1] = name_addr.raw[
                     : len(name_addr.raw) - len(name_addr.params) - bool(name_addr.params)
                 ]
         return found
 
-    def translate_from_to(self) -> None:
+    def rewrite_in_dialog_from_to(self) -> None:
         """Rewrite an in-dialog request's From and To to the values that its receiver knows."""
-        if not contains_text(self.flow_tokens, FROM_TO_PARAM):
+        if not contains_text(self.flow_tokens, FROM_TO_TOKEN_PARAM):
             return
         message = self.message
         names = decode_from_to_token(self.worker.signer, message.call_id, self.flow_tokens)
@@ -553,7 +560,7 @@ class Relay:
         params = self.message.from_addr.params
         self.rewrite_dialog_header(FROM, ANONYMOUS_FROM + (b";" + params if params else b""))
 
-    def _add_own_route(
+    def _add_record_route_entry(
         self,
         header_buffer: BytesBuilder,
         route_prefix: bytes,

@@ -1,6 +1,6 @@
 cimport cython
 from proxy.registrar.lookup cimport Target
-from proxy.core.header_changes cimport HeaderChanges, contact_set_by_policy
+from proxy.core.header_changes cimport HeaderChanges, find_policy_contact_uri
 from proxy.core.local_names cimport ServerIdentity
 from proxy.core.relay cimport Relay
 from proxy.sip.message cimport Message
@@ -23,12 +23,12 @@ cdef class Reply:
 @cython.final
 cdef class ReplyRewriter:
     cdef readonly Relay relay
-    cdef readonly ServerIdentity identity
+    cdef readonly ServerIdentity server_identity
     cdef readonly object on_reply
-    cdef readonly bytes contact_set_by_policy
+    cdef readonly bytes find_policy_contact_uri
     @cython.locals(reply=Reply, changes=HeaderChanges)
     cpdef bytes rewrite_response(
         self, Message message, Target target, bytes added_lines, tuple edits
     )
     @cython.locals(message=Message, originals=dict, to=bytes)
-    cpdef _restore_headers(self, Reply reply)
+    cpdef _undo_request_header_changes(self, Reply reply)

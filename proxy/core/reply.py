@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from collections.abc import Callable
 
-from proxy.core.header_changes import HeaderChanges, change_body, contact_set_by_policy
+from proxy.core.header_changes import HeaderChanges, change_body, find_policy_contact_uri
 from proxy.core.local_names import ServerIdentity
 from proxy.core.relay import Relay
 from proxy.registrar.lookup import Target
@@ -80,10 +80,10 @@ class ReplyRewriter:
     """Passes each response to the policy's `on_reply` and restores From and To."""
 
     def __init__(
-        self, relay: Relay, identity: ServerIdentity, on_reply: OnReplyHook | None
+        self, relay: Relay, server_identity: ServerIdentity, on_reply: OnReplyHook | None
     ) -> None:
         self.relay = relay
-        self.identity = identity
+        self.server_identity = server_identity
         self.on_reply = on_reply
         self.contact_set_by_policy = b""  # the Contact that the policy set in the last response
 
@@ -99,20 +99,20 @@ class ReplyRewriter:
         `edits` are applied too, unless the policy changed the same header.
         """
         reply = Reply(message, target)
-        reply.changes.edits = edits
+        reply.changes.line_edits = edits
         if self.on_reply is not None and not self.on_reply(reply):
             reply = Reply(message, target)
-            reply.changes.edits = edits
+            reply.changes.line_edits = edits
         changes = reply.changes
-        self.contact_set_by_policy = contact_set_by_policy(changes, self.identity)
+        self.contact_set_by_policy = find_policy_contact_uri(changes, self.server_identity)
         if reply.dropped:
             return b""
-        self._restore_headers(reply)
+        self._undo_request_header_changes(reply)
         return build_forwarded_response(
-            reply.outgoing_message, changes.edits, changes.added_lines() + added_lines
+            reply.outgoing_message, changes.line_edits, changes.added_lines() + added_lines
         )
 
-    def _restore_headers(self, reply: Reply) -> None:
+    def _undo_request_header_changes(self, reply: Reply) -> None:
         """Undo in a response the changes that this server made to the request's headers.
 
         The sender gets back its original From, To (with the responder's tag) and Call-ID. Path is
@@ -121,7 +121,7 @@ class ReplyRewriter:
         message = reply.message
         if self.relay.strips_path_from_response:
             reply.changes.remove(b"Path")
-        originals = self.relay.original_headers
+        originals = self.relay.headers_before_rewrite
         if CALL_ID in originals:  # a bridged call
             reply.changes.set_line_value(message.first_header_index(CALL_ID), originals[CALL_ID])
         if FROM in originals:

@@ -24,8 +24,9 @@ from proxy.transaction.layer cimport Transaction, TransactionLayer
 cdef int MAX_100_TRYING_DEFERRALS
 cdef int LOOPS_DETECTED, PROXY_REQUIRE, REPLACES, MAX_RELAYED_HEADER_LINES, ROUTE, SIP_PORT
 cdef int SL_1XX_REPLIES, SL_SENT_REPLIES, TM_UAS_TRANSACTIONS, TOO_MANY_HOPS
-cdef int TRANSACTIONS_REFUSED, TRYING_TIMER
-cdef bytes CAPABILITY_HEADERS, INTERNAL_ERROR, EMPTY_BYTES, OVERLOAD, REQUEST
+cdef int TRANSACTIONS_REFUSED, SEND_100_TRYING_TIMER_ID
+cdef bytes CAPABILITY_HEADERS, REJECTED_INTERNAL_ERROR, EMPTY_BYTES, REJECTED_BY_OVERLOAD_CONTROL
+cdef bytes REJECTED_BAD_REQUEST
 
 @cython.locals(feature=Feature, fork=Fork)
 cdef Fork _new_fork(Relay relay)
@@ -42,18 +43,18 @@ cdef class ServerRequest(PolicyRunner):
     cdef public Fork fork
     cdef public int final_status
     cdef public bint dropped
-    cdef readonly bint is_handed_over
+    cdef readonly bint is_handed_to_other_worker
     cdef public bint cancelled
     cdef public bint is_response_deferred
-    cdef public bint own_route, is_from_peer_node, is_resumed
-    cdef public object replay
+    cdef public bint has_own_route, is_from_peer_node, is_resumed_after_takeover
+    cdef public object stored_invite_replay
     cdef readonly object last_hop, in_dialog  # objects, for slots.pyx
     cdef public Outcome outcome
-    cdef public int earlier_branch_count
-    cdef public int fallback_status
+    cdef public int branch_count_before_last_relay
+    cdef public int fallback_response_status
     cdef public bytes rejected_by
     cdef public object forwarded_by
-    cdef public list visited_aors
+    cdef public list redirect_visited_aors
     cdef Uri _uri
     cdef dict _policy_values
     cdef object _parsed_sdp
@@ -70,9 +71,9 @@ cdef class ServerRequest(PolicyRunner):
     @cython.locals(worker=WorkerContext, relay=Relay, calls=DialogObserver, fork=Fork)
     cpdef bint create_fork(self) except *
     @cython.locals(port=int)
-    cpdef bint _hand_over_to_owner(self) except *
+    cpdef bint _hand_over_to_call_id_owner(self) except *
     @cython.locals(fork=Fork, branch=Branch)
-    cdef bint _is_unrecoverable(self) except *
+    cdef bint _would_be_lost_on_crash(self) except *
     cpdef Address reply_address(self)
     @cython.locals(worker=WorkerContext, tag=bytes, via=bytes, source=Address, datagram=bytes)
     cpdef send_response(self, int status, bytes reason, bytes headers, bytes body)
@@ -81,7 +82,7 @@ cdef class ServerRequest(PolicyRunner):
     cpdef reject(self, int status, bytes headers=*)
     cdef _reject_no_capacity(self, int status)
     @cython.locals(status=int)
-    cdef bint _is_admitted_by_tracking(self, DialogObserver dialog_observer) except *
+    cdef bint _passes_dialog_tracking_check(self, DialogObserver dialog_observer) except *
     @cython.locals(fork=Fork, dialog=Dialog)
     cpdef cancel(self, bytes reason, double now)
     @cython.locals(message=Message, feature=Feature, calls=DialogObserver)
@@ -98,7 +99,7 @@ cdef class ServerRequest(PolicyRunner):
         self, list targets, object timeout, object response_timeout, bint continue_on_6xx=*
     )
     @cython.locals(outcome=Outcome)
-    cpdef Outcome start_outcome(self)
+    cpdef Outcome ensure_relay_outcome(self)
     @cython.locals(fork=Fork, relay=Relay, calls=DialogObserver, branch=Branch)
     cdef bint _reuse_fork(self) except *
     @cython.locals(worker=WorkerContext, relay=Relay)

@@ -18,7 +18,7 @@ from proxy.core.default_target import default_target
 from proxy.core.fork import Fork
 from proxy.core.hooks import DialogObserver, StoredInviteReplay, get_topology_filter
 from proxy.core.loop_detection import has_looped
-from proxy.core.next_hop.route_names import resolve_routes_then_run
+from proxy.core.next_hop.route_names import resolve_routes_then_run_policy
 from proxy.core.outcome import Outcome
 from proxy.core.pending import Pending
 from proxy.core.reject_reasons import record_rejection
@@ -26,7 +26,11 @@ from proxy.core.relay import Relay
 from proxy.core.reply import Reply, ReplyRewriter
 from proxy.core.route import is_topology_hiding_contact, remove_own_routes
 from proxy.core.runner import PolicyRunner
-from proxy.dialog.rejection_sources import INTERNAL_ERROR, OVERLOAD, REQUEST
+from proxy.dialog.rejection_sources import (
+    REJECTED_BAD_REQUEST,
+    REJECTED_BY_OVERLOAD_CONTROL,
+    REJECTED_INTERNAL_ERROR,
+)
 from proxy.errors import BadMessage, BadUri, PolicyAborted, RequestRejected
 from proxy.limits import bounds
 from proxy.limits import counters as ids
@@ -54,7 +58,7 @@ if TYPE_CHECKING:
 # a peer's ring timeout may fire early, by rounding and clock skew
 RING_TIMEOUT_TOLERANCE_MS = 1_000
 EMPTY_BYTES = b""
-TRYING_TIMER = 0
+SEND_100_TRYING_TIMER_ID = 0
 # postponements of 100 Trying: after three seconds peers may consider us down
 MAX_100_TRYING_DEFERRALS = 15
 # leaves room for lines that the core and the policy add
@@ -63,7 +67,7 @@ MAX_RELAYED_HEADER_LINES = bounds.MAX_HEADER_LINES - 16
 
 def _new_fork(relay: Relay) -> Fork:
     """Create the fork for a request; a feature may substitute its own subclass."""
-    for feature in relay.worker.features.create_fork:
+    for feature in relay.worker.features.create_fork_hooks:
         fork: Fork | None = feature.create_fork(relay)
         if fork is not None:
             return fork
@@ -99,24 +103,27 @@ class ServerRequest(PolicyRunner):
         self.fork: Fork | None = None
         self.final_status = 0  # the final status sent upstream, 0 if none yet
         self.dropped = False
-        self.is_handed_over = False  # handed over to another worker or node
+        self.is_handed_to_other_worker = False  # handed over to another worker or node
         self.cancelled = False
         # the response is sent after a database write, without the policy
         self.is_response_deferred = False
-        self.own_route = False
+        self.has_own_route = False
         self.is_from_peer_node = False  # another node of the cluster has already run the policy
-        self.is_resumed = False  # accepted earlier by a worker or node that has since lost it
+        # accepted earlier by a worker or node that has since lost it
+        self.is_resumed_after_takeover = False
         # set while the policy repeats that earlier run
-        self.replay: StoredInviteReplay | None = None
+        self.stored_invite_replay: StoredInviteReplay | None = None
         # read by nearly every policy; slots.pyx makes these fast
         self.last_hop = message.max_forwards == 0
         self.in_dialog = len(message.to_tag) > 0
         self.outcome: Outcome | None = None
-        self.earlier_branch_count = 0  # number of branches before the latest `relay()`
-        self.fallback_status = 0  # status to send if the policy does nothing else, e.g. no gateway
+        self.branch_count_before_last_relay = 0  # number of branches before the latest `relay()`
+        # status to send if the policy does nothing else, e.g. no gateway
+        self.fallback_response_status = 0
         self.rejected_by = EMPTY_BYTES  # the last check that denied the request, for the CDR
         self.forwarded_by: User | None = None  # the user who redirected or transferred the call
-        self.visited_aors: list[bytes] | None = None  # AoRs already tried while following redirects
+        # AoRs already tried while following redirects
+        self.redirect_visited_aors: list[bytes] | None = None
         # created on first use
         self._uri: Uri | None = None
         self._policy_values: dict[Any, Any] | None = None
@@ -129,7 +136,7 @@ class ServerRequest(PolicyRunner):
         self.policy = policy
         message = self.message
         if self.relay_state.is_invite and not self.in_dialog:
-            calls = self.worker.features.dialogs
+            calls = self.worker.features.dialog_observer
             if calls is not None:
                 calls.on_initial_invite(self)
         if (
@@ -140,11 +147,11 @@ class ServerRequest(PolicyRunner):
         ):
             self.preprocess_route()
             if self.in_dialog:
-                for feature in self.worker.features.on_in_dialog_request:
+                for feature in self.worker.features.on_in_dialog_request_hooks:
                     policy = feature.on_in_dialog_request(self.relay_state, policy)
-            if not self.own_route and len(self.relay_state.get_remaining_routes()) > 0:
-                policy = partial(resolve_routes_then_run, policy)
-        for feature in self.worker.features.on_request:
+            if not self.has_own_route and len(self.relay_state.get_remaining_routes()) > 0:
+                policy = partial(resolve_routes_then_run_policy, policy)
+        for feature in self.worker.features.on_request_hooks:
             handler = feature.on_request(self, policy)
             if handler is None:
                 return
@@ -182,16 +189,22 @@ class ServerRequest(PolicyRunner):
 
     def _reply_with_error(self, status: int, reason: str, headers: bytes = b"") -> None:
         """Send an error response because the policy has failed, and cancel any open branches."""
-        if self.replay is not None:
-            self.replay.continue_without_policy()
+        if self.stored_invite_replay is not None:
+            self.stored_invite_replay.restore_remaining_branches()
             return
-        self.rejected_by = INTERNAL_ERROR if not reason else OVERLOAD if status == 503 else REQUEST
+        self.rejected_by = (
+            REJECTED_INTERNAL_ERROR
+            if not reason
+            else REJECTED_BY_OVERLOAD_CONTROL
+            if status == 503
+            else REJECTED_BAD_REQUEST
+        )
         self.send_response(status, reason.encode() or reason_phrase(status), headers, b"")
-        calls = self.worker.features.dialogs
+        calls = self.worker.features.dialog_observer
         if self.fork is not None:
             self._end_fork(self.fork, status)
         elif calls is not None:
-            calls.on_rejected(self.relay_state, status)
+            calls.on_invite_rejected(self.relay_state, status)
 
     def on_policy_error(self, error: BaseException) -> None:
         """Log an exception in the policy and reply 500."""
@@ -205,7 +218,7 @@ class ServerRequest(PolicyRunner):
         passed this point.
         """
         pending = PolicyRunner.pause(self, seconds)
-        if self.replay is not None:
+        if self.stored_invite_replay is not None:
             pending.finish(None)
         return pending
 
@@ -228,18 +241,18 @@ class ServerRequest(PolicyRunner):
     def preprocess_route(self) -> None:
         """Remove our own Route entries (§16.4) and undo topology hiding."""
         relay = self.relay_state
-        self.own_route = remove_own_routes(relay)
-        if not self.own_route and self.undo_topology_hiding():
-            self.own_route = remove_own_routes(relay)
-        if self.own_route:
+        self.has_own_route = remove_own_routes(relay)
+        if not self.has_own_route and self.undo_topology_hiding():
+            self.has_own_route = remove_own_routes(relay)
+        if self.has_own_route:
             if relay.flow_tokens:
-                relay.translate_from_to()
+                relay.rewrite_in_dialog_from_to()
             # This NOTIFY may create the subscription's dialog (RFC 6665 §4.3).
             if self.method == "NOTIFY" and not relay.did:
                 relay.record_route = True
         else:
-            for feature in self.worker.features.on_foreign_route:
-                feature.on_foreign_route(self)
+            for feature in self.worker.features.on_unsigned_route_hooks:
+                feature.on_unsigned_route(self)
 
     def undo_topology_hiding(self) -> bool:
         """Undo topology hiding in a request that is addressed to a Contact masked by this server.
@@ -254,7 +267,7 @@ class ServerRequest(PolicyRunner):
         # A transfer's INVITE already has its Via and dialog record.
         previous_state = (
             relay.top_via,
-            relay.source_identity,
+            relay.source_host_and_connection,
             relay.record_route,
             relay.did,
             relay.dialog,
@@ -262,9 +275,13 @@ class ServerRequest(PolicyRunner):
         if hidden is None:
             hidden = relay.topology_hiding
         relay.init_relay(self.worker, self.message, self.source, self.listener)
-        relay.top_via, relay.source_identity, relay.record_route, relay.did, relay.dialog = (
-            previous_state
-        )
+        (
+            relay.top_via,
+            relay.source_host_and_connection,
+            relay.record_route,
+            relay.did,
+            relay.dialog,
+        ) = previous_state
         relay.topology_hiding = hidden
         return True
 
@@ -279,7 +296,7 @@ class ServerRequest(PolicyRunner):
         rejected with an error response.
         """
         message = self.message
-        self.rejected_by = REQUEST
+        self.rejected_by = REJECTED_BAD_REQUEST
         if message.max_forwards == 0:
             self.reject(483)
         elif has_looped(self.relay_state, self.source):
@@ -303,7 +320,7 @@ class ServerRequest(PolicyRunner):
         """
         if self.server_transaction is not None:
             return True
-        if is_stateless_request(self.message.data) and self._hand_over_to_owner():
+        if is_stateless_request(self.message.data) and self._hand_over_to_call_id_owner():
             return False
         worker = self.worker
         layer = worker.transaction_layer
@@ -319,22 +336,24 @@ class ServerRequest(PolicyRunner):
         if self.relay_state.is_invite:
             if worker.trying_delay_s > 0:
                 self.server_transaction.start_user_timer(
-                    worker.now, worker.trying_delay_s, TRYING_TIMER
+                    worker.now, worker.trying_delay_s, SEND_100_TRYING_TIMER_ID
                 )
             else:
                 self.send_response(100, b"Trying", b"", b"")
         return True
 
-    def _hand_over_to_owner(self) -> bool:
+    def _hand_over_to_call_id_owner(self) -> bool:
         """Pass the request to the worker process that is responsible for its Call-ID. Return False
         if that is this worker.
         """
-        hand_over = self.worker.hand_over_to_owner
+        hand_over = self.worker.hand_over_to_call_id_owner
         if hand_over is None:
             return False
-        self.is_handed_over = hand_over(self.listener, self.source.sockaddr, self.message.data)
-        self.dropped = self.is_handed_over
-        return self.is_handed_over
+        self.is_handed_to_other_worker = hand_over(
+            self.listener, self.source.sockaddr, self.message.data
+        )
+        self.dropped = self.is_handed_to_other_worker
+        return self.is_handed_to_other_worker
 
     # -- forwarding -----------------------------------------------------------------------------
 
@@ -350,10 +369,10 @@ class ServerRequest(PolicyRunner):
         With `continue_on_6xx`, a 6xx does not cancel the other branches.
         """
         self.count_policy_operation()
-        outcome = self.start_outcome()
+        outcome = self.ensure_relay_outcome()
         if self.cancelled:
             self.reject(487)
-        for feature in self.worker.features.before_relay:
+        for feature in self.worker.features.before_relay_hooks:
             feature.before_relay(self, targets)
         if (
             self.final_status
@@ -361,7 +380,7 @@ class ServerRequest(PolicyRunner):
             or not self._passes_forwarding_checks()
             or not self.ensure_transaction()
         ):
-            if self.is_handed_over:
+            if self.is_handed_to_other_worker:
                 raise PolicyAborted
             outcome.end(self.final_status or 500)
             return outcome
@@ -374,17 +393,17 @@ class ServerRequest(PolicyRunner):
             fork.response_rewriter = self._reply_rewriter()
         fork.response_timeout = 0.0 if response_timeout is None else response_timeout
         fork.continues_after_6xx = continue_on_6xx
-        if self.replay is not None:
-            self.replay.restore_next_relay_call(targets)
+        if self.stored_invite_replay is not None:
+            self.stored_invite_replay.restore_next_relay_branches(targets)
             return outcome
-        fork.relay_call_number += 1
-        fork.deadline_ms = 0
+        fork.relay_invocation_number += 1
+        fork.relay_deadline_ms = 0
         if timeout is None and self.worker.invite_timeout_s > 0 and self.relay_state.is_invite:
             timeout = self.worker.invite_timeout_s
         if timeout is not None:
             outcome.set_timeout(fork, timeout, now)
         if targets is None:
-            fork.start_single_target(default_target(self.relay_state, self.own_route), now)
+            fork.start_single_target(default_target(self.relay_state, self.has_own_route), now)
         elif len(targets) == 1:
             fork.start_single_target(targets[0], now)
         elif targets:
@@ -394,7 +413,7 @@ class ServerRequest(PolicyRunner):
             outcome.end(480)
         return outcome
 
-    def start_outcome(self) -> Outcome:
+    def ensure_relay_outcome(self) -> Outcome:
         """Return the awaitable result of the `relay()` call in progress, or create a new one if no
         call is in progress.
         """
@@ -407,14 +426,14 @@ class ServerRequest(PolicyRunner):
     def create_fork(self) -> bool:
         """Create the request's `Fork`; return False if dialog tracking rejects the request."""
         worker, relay = self.worker, self.relay_state
-        calls = worker.features.dialogs
+        calls = worker.features.dialog_observer
         if (
             calls is not None
             and not self.is_from_peer_node
-            and not self._is_admitted_by_tracking(calls)
+            and not self._passes_dialog_tracking_check(calls)
         ):
             return False
-        if self.own_route and relay.dialog is None:
+        if self.has_own_route and relay.dialog is None:
             relay.fix_contact_after_nat_change()
         assert self.server_transaction is not None
         fork = self.fork = _new_fork(relay)
@@ -431,23 +450,23 @@ class ServerRequest(PolicyRunner):
         The policy's new changes are applied to the dialog, and earlier 3xx responses are no longer
         forwarded.
         """
-        fork, relay, calls = self.fork, self.relay_state, self.worker.features.dialogs
+        fork, relay, calls = self.fork, self.relay_state, self.worker.features.dialog_observer
         assert fork is not None
         if not fork.open_branch_count:  # otherwise this relay joins the running one
-            self.earlier_branch_count = len(fork.branches)
-            fork.cancel_reason = b""  # the Reason for cancelling the earlier branches
+            self.branch_count_before_last_relay = len(fork.branches)
+            fork.cancel_reason_headers = b""  # the Reason for cancelling the earlier branches
             for branch in fork.branches:
                 if 300 <= branch.status < 400:
                     suppress_challenge(branch)
         if calls is None or not relay.is_invite or self.is_from_peer_node or self.in_dialog:
             return True
-        if not self._is_admitted_by_tracking(calls):
+        if not self._passes_dialog_tracking_check(calls):
             return False
         if relay.dialog is not None:
             fork.dialog_observer = calls
         return True
 
-    def _is_admitted_by_tracking(self, dialog_observer: DialogObserver) -> bool:
+    def _passes_dialog_tracking_check(self, dialog_observer: DialogObserver) -> bool:
         """Ask dialog tracking whether the request may be forwarded.
 
         If not, send the error response and return False.
@@ -461,7 +480,7 @@ class ServerRequest(PolicyRunner):
         """Return the rewriter for this request's responses, or None if none is needed."""
         worker, relay = self.worker, self.relay_state
         if worker.on_reply is None:
-            changes = relay.original_headers or relay.strips_path_from_response
+            changes = relay.headers_before_rewrite or relay.strips_path_from_response
             return ReplyRewriter(relay, worker.identity, None) if changes else None
         return ReplyRewriter(relay, worker.identity, self._call_on_reply)
 
@@ -481,8 +500,8 @@ class ServerRequest(PolicyRunner):
 
     def cancel(self, reason: bytes, now: float) -> None:
         """Handle a CANCEL for this INVITE (§9.2, §16.10); `reason` has Reason lines to pass on."""
-        if self.replay is not None:
-            self.replay.cancel_after_restore(reason)
+        if self.stored_invite_replay is not None:
+            self.stored_invite_replay.defer_cancel_until_restored(reason)
             return
         self.cancelled = True
         dialog = self.relay_state.dialog
@@ -499,21 +518,21 @@ class ServerRequest(PolicyRunner):
 
     def on_policy_returned(self) -> None:
         """Make sure that the request gets a final response after the policy has returned."""
-        if self.replay is not None:
-            self.replay.continue_without_policy()
+        if self.stored_invite_replay is not None:
+            self.stored_invite_replay.restore_remaining_branches()
         fork = self.fork
         self.outcome = None
         if fork is None:
             if self.dropped and self.server_transaction is not None:
                 self.worker.transaction_layer.abandon_transaction(self.server_transaction)
-            elif self.fallback_status and not self.final_status and not self.dropped:
-                self._reject_no_capacity(self.fallback_status)
+            elif self.fallback_response_status and not self.final_status and not self.dropped:
+                self._reject_no_capacity(self.fallback_response_status)
             elif not self.final_status and not self.dropped and not self.is_response_deferred:
                 self.worker.log.warning("policy gave no answer", method=self.method)
                 self.reject(500)
-            calls = self.worker.features.dialogs
+            calls = self.worker.features.dialog_observer
             if calls is not None:
-                calls.on_rejected(self.relay_state, self.final_status)
+                calls.on_invite_rejected(self.relay_state, self.final_status)
         elif self.final_status:
             self._end_fork(fork, self.final_status)
         elif self.dropped:
@@ -527,7 +546,7 @@ class ServerRequest(PolicyRunner):
         """Cancel the fork's branches because the request was replied to locally or dropped."""
         if self.relay_state.dialog is not None and not self.in_dialog:
             # the dialog may have been created after the fork
-            fork.dialog_observer = self.worker.features.dialogs
+            fork.dialog_observer = self.worker.features.dialog_observer
         fork.end_with_status(status, self.worker.now)
 
     def on_handed_to_other_worker(self) -> None:
@@ -538,17 +557,17 @@ class ServerRequest(PolicyRunner):
 
     def on_all_branches_failed(self, fork: Fork, now: float) -> None:
         """Resume the policy after all branches have failed, or else forward the best failure."""
-        if self.is_resumed and _was_cancelled_elsewhere(fork):
+        if self.is_resumed_after_takeover and _was_cancelled_via_other_node(fork):
             self.cancelled = fork.cancelled = True
             if self.relay_state.dialog is not None:
                 self.relay_state.dialog.cancelled = True
-        for feature in self.worker.features.on_fork_failed:
+        for feature in self.worker.features.on_fork_failed_hooks:
             if feature.on_fork_failed(self, fork, now):
                 return
         outcome = self.outcome
-        waited_for = outcome is not None and self.awaited is outcome
+        waited_for = outcome is not None and self.awaited_operation is outcome
         if outcome is not None:
-            tried = self.earlier_branch_count
+            tried = self.branch_count_before_last_relay
             outcome.response = fork.best_failed_branch(tried).response if fork.branches else None
             outcome.end(fork.best_failure_status(tried) if fork.branches else 500)
         if not waited_for and self.coroutine is None:
@@ -560,7 +579,7 @@ class ServerRequest(PolicyRunner):
             history.add_failed_call_event(self)
         elif not self.in_dialog:
             # the dialog may have been created after the fork
-            fork.dialog_observer = self.worker.features.dialogs
+            fork.dialog_observer = self.worker.features.dialog_observer
         fork.forward_best_response(self.worker.now)
 
     def on_fork_succeeded(self, fork: Fork, now: float) -> None:
@@ -574,7 +593,7 @@ class ServerRequest(PolicyRunner):
         ):
             # A dialog created while the call was ringing would never see the call end.
             self.relay_state.dialog.on_failure(self.final_status)
-        for feature in self.worker.features.on_fork_succeeded:
+        for feature in self.worker.features.on_fork_succeeded_hooks:
             feature.on_fork_succeeded(self.relay_state)
         outcome = self.outcome
         if outcome is not None:
@@ -584,8 +603,8 @@ class ServerRequest(PolicyRunner):
         """Stop running the policy for this request, because another node has taken over the
         call.
         """
-        self.dropped = self.is_handed_over = True
-        self.coroutine = self.awaited = self.fork = self.replay = None
+        self.dropped = self.is_handed_to_other_worker = True
+        self.coroutine = self.awaited_operation = self.fork = self.stored_invite_replay = None
         outcome = self.outcome
         if outcome is not None:
             outcome.fork = outcome.waiter = None
@@ -602,15 +621,15 @@ class ServerRequest(PolicyRunner):
         server = self.server_transaction
         if server is None or server.datagram or self.final_status or self.dropped:
             return
-        if timer < MAX_100_TRYING_DEFERRALS and self._is_unrecoverable():
+        if timer < MAX_100_TRYING_DEFERRALS and self._would_be_lost_on_crash():
             worker = self.worker
-            if timer == TRYING_TIMER and worker.send_to_anycast_peers is not None:
+            if timer == SEND_100_TRYING_TIMER_ID and worker.send_to_anycast_peers is not None:
                 worker.send_to_anycast_peers(self.message.data)
             server.start_user_timer(now, worker.trying_delay_s, timer + 1)
         else:
             self.send_response(100, b"Trying", b"", b"")
 
-    def _is_unrecoverable(self) -> bool:
+    def _would_be_lost_on_crash(self) -> bool:
         """Return True if the request would be lost if this worker crashed now.
 
         That is so until a branch has been sent or the request has been stored for recovery.
@@ -640,9 +659,10 @@ class ServerRequest(PolicyRunner):
         """Send a response to the request; a second final response is ignored."""
         if self.final_status or self.dropped:
             return
-        if self.replay is not None:  # the caller has had this response, or must not get it
+        # the caller has had this response, or must not get it
+        if self.stored_invite_replay is not None:
             if status >= 200:
-                self.replay.continue_without_policy()
+                self.stored_invite_replay.restore_remaining_branches()
             return
         worker = self.worker
         if status == 200 and self.method == "OPTIONS":
@@ -683,13 +703,13 @@ class ServerRequest(PolicyRunner):
         branch = (
             None
             if fork is None or not fork.branches
-            else fork.best_failed_branch(self.earlier_branch_count)
+            else fork.best_failed_branch(self.branch_count_before_last_relay)
         )
         cdr_fields = record_rejection(self.relay_state, branch, self.rejected_by, status, reason)
         if dialog is None:
             history.add_rejection_event(self, cdr_fields, status)
         else:
-            dialog.pending_extensions = cdr_fields
+            dialog.staged_extension_fields = cdr_fields
 
     def _log_forbidden(self, reason: bytes) -> None:
         """Log a warning for a request that was rejected with 403."""
@@ -707,11 +727,11 @@ class ServerRequest(PolicyRunner):
 
     def _reject_no_capacity(self, status: int) -> None:
         """Reject the request for lack of capacity; a 503 gets Retry-After."""
-        self.rejected_by = self.rejected_by or OVERLOAD
+        self.rejected_by = self.rejected_by or REJECTED_BY_OVERLOAD_CONTROL
         self.reject(status, b"Retry-After: 5\r\n" if status == 503 else b"")
 
 
-def _was_cancelled_elsewhere(fork: Fork) -> bool:
+def _was_cancelled_via_other_node(fork: Fork) -> bool:
     """Return True if another cluster node has forwarded the caller's CANCEL for an INVITE that this
     worker took over after a crash or failover.
 
@@ -721,7 +741,7 @@ def _was_cancelled_elsewhere(fork: Fork) -> bool:
         branch.status == 487
         and branch.client_transaction is not None
         and not branch.is_failover_stopped
-        and not 0 < branch.deadline_ms <= fork.worker.wall_ms + RING_TIMEOUT_TOLERANCE_MS
+        and not 0 < branch.relay_deadline_ms <= fork.worker.wall_ms + RING_TIMEOUT_TOLERANCE_MS
         for branch in fork.branches
     )
 

@@ -11,11 +11,11 @@ from proxy.sip.message cimport Message
 from proxy.sip.patching cimport build_forwarded_response, build_response
 from proxy.transaction.layer cimport Transaction
 
-cdef int CONTACT, FLOW_FAILED, FWD_REPLIES, TM_LOCAL_REPLIES, TM_RELAYED_REPLIES
+cdef int CONTACT, STATUS_FLOW_FAILED, FWD_REPLIES, TM_LOCAL_REPLIES, TM_RELAYED_REPLIES
 cdef bytes EMPTY_BYTES
 
 cdef class ResponseContext(BranchOwner):
-    cdef public int discarded_branch_count
+    cdef public int ignored_failure_count
     cdef readonly Transaction server_transaction
     cdef public list branches
     cdef readonly bint is_invite
@@ -29,7 +29,7 @@ cdef class ResponseContext(BranchOwner):
     @cython.locals(datagram=bytes, sent=bint)
     cpdef _forward_response(self, int status, Message message, Branch branch, double now)
     @cython.locals(message=Message, datagram=bytes)
-    cpdef _send_failure(self, Branch best_branch, double now)
+    cpdef _send_best_failure_response(self, Branch best_branch, double now)
     @cython.locals(branch=Branch)
     cpdef free_failure_responses(self)
     @cython.locals(branches=list, branch=Branch)
@@ -38,4 +38,4 @@ cdef class ResponseContext(BranchOwner):
     cpdef int best_failure_status(self, int first_index=*) except -1
     cpdef int _upstream_status_for_failure(self, int status) except -1
     @cython.locals(relay=Relay)
-    cpdef _send_local_failure(self, int status, double now)
+    cpdef _send_generated_failure(self, int status, double now)

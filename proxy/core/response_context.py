@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from proxy.constants import reason_phrase
 from proxy.core.branch import (
-    FLOW_FAILED,
+    STATUS_FLOW_FAILED,
     Branch,
     BranchOwner,
     address_after_nat_rebinding,
@@ -41,7 +41,7 @@ class ResponseContext(BranchOwner):
     is_in_dialog: bool
     dialog_observer: DialogObserver | None
     hides_topology: bool
-    discarded_branch_count: int
+    ignored_failure_count: int
 
     def record_callee_address(
         self, message: Message, branch: Branch, client_transaction: Transaction
@@ -96,7 +96,7 @@ class ResponseContext(BranchOwner):
         self.worker.counters.add(FWD_REPLIES, 1)
         self.worker.counters.add(TM_RELAYED_REPLIES, 1)
 
-    def _send_failure(self, best_branch: Branch, now: float) -> None:
+    def _send_best_failure_response(self, best_branch: Branch, now: float) -> None:
         """Forward the failure response of `best_branch` to the caller (§16.7 steps 6 to 9).
 
         A response is generated locally instead if the branch has none, or has one that must not be
@@ -109,9 +109,9 @@ class ResponseContext(BranchOwner):
             or (message.status == 408 and not self.is_invite)
         ):
             # a downstream 503 must not be forwarded (§16.7 step 6)
-            self._send_local_failure(self._upstream_status_for_failure(best_branch.status), now)
+            self._send_generated_failure(self._upstream_status_for_failure(best_branch.status), now)
             return
-        counted = self.branches[self.discarded_branch_count :]
+        counted = self.branches[self.ignored_failure_count :]
         others = [one.response for one in counted if one.response is not None]
         challenges = merge_challenge_headers(message, others) if len(others) > 1 else b""
         if not challenges:
@@ -146,7 +146,7 @@ class ResponseContext(BranchOwner):
         If the policy has called `relay()` again, `first_index` is the index of the first branch of
         that attempt. Earlier branches are considered only if the attempt has none.
         """
-        first_index = max(first_index, self.discarded_branch_count)
+        first_index = max(first_index, self.ignored_failure_count)
         branches = (
             self.branches[first_index:] if 0 < first_index < len(self.branches) else self.branches
         )
@@ -174,11 +174,11 @@ class ResponseContext(BranchOwner):
         """
         if self.cancelled:
             return 487
-        if status == FLOW_FAILED:  # a registrar that routes via our Path must get the 430
-            return FLOW_FAILED if b";phone=" in self.relay.flow_tokens else 480
+        if status == STATUS_FLOW_FAILED:  # a registrar that routes via our Path must get the 430
+            return STATUS_FLOW_FAILED if b";phone=" in self.relay.flow_tokens else 480
         return 500 if status == 503 else status
 
-    def _send_local_failure(self, status: int, now: float) -> None:
+    def _send_generated_failure(self, status: int, now: float) -> None:
         """Send a locally generated failure response upstream."""
         self.final_status = status
         if status == 408 and not self.is_invite:

@@ -8,7 +8,7 @@ from proxy.sip.message cimport Message
 from proxy.sip.uri cimport Uri
 
 cdef int ROUTE_COOKIE_BYTES, ROUTE, SIP_PORT
-cdef bytes CALLER_CONTACT_PARAM
+cdef bytes CALLER_CONTACT_TOKEN_PARAM
 
 @cython.locals(routes=list, identity=ServerIdentity, request_uri=Uri, uri=Uri, route=NameAddr,
                cookie_seen=bint)
@@ -16,7 +16,7 @@ cpdef bint remove_own_routes(Relay relay) except *
 @cython.locals(message=Message, index=int, data=bytes, route=bytes, start=Py_ssize_t,
                own_end=Py_ssize_t, end=Py_ssize_t, offset=Py_ssize_t, did=bytes,
                did_end=Py_ssize_t, tokens=bytes)
-cdef bint consume_route_fast(Relay relay) except -1
+cdef bint try_remove_own_route_fast(Relay relay) except -1
 @cython.locals(p=Bytes, end=Py_ssize_t)
 cpdef bint is_topology_hiding_contact(bytes uri) except *
 cdef bint _is_own_record_route(ServerIdentity identity, Uri uri) except *

@@ -8,7 +8,7 @@ import cython
 
 from proxy.core.local_names import ServerIdentity
 from proxy.core.relay import Relay
-from proxy.core.signing.name_token import CALLER_CONTACT_PARAM
+from proxy.core.signing.name_token import CALLER_CONTACT_TOKEN_PARAM
 from proxy.sip.header_ids import ROUTE
 from proxy.sip.headers import NameAddr, parse_routes
 from proxy.sip.uri import Uri, parse_uri
@@ -26,7 +26,7 @@ def remove_own_routes(relay: Relay) -> bool:
     belongs to a dialog routed through this server, by its signed cookie or by matching a tracked
     dialog.
     """
-    if consume_route_fast(relay):
+    if try_remove_own_route_fast(relay):
         return True
     cookie_seen = False
     did: bytes | None = None
@@ -37,7 +37,7 @@ def remove_own_routes(relay: Relay) -> bool:
         # a strict router put our Record-Route into the Request-URI and the target last
         cookie_seen = _has_valid_route_cookie(relay, request_uri)
         relay.request_uri = routes.pop().uri
-        relay.drop_last_route = True
+        relay.drops_last_route_value = True
     for route in routes[relay.own_route_count :]:
         uri = parse_uri(route.uri)
         if uri.user or not identity.is_ours(uri):
@@ -48,7 +48,7 @@ def remove_own_routes(relay: Relay) -> bool:
             did = did or uri.param(b"did")
         if cookie_seen:
             # the second of our two Record-Routes names the outgoing listener (RFC 5658)
-            relay.outgoing_listener = identity.listener_of_route(uri, relay.listener)
+            relay.outgoing_listener = identity.listener_for_route_uri(uri, relay.listener)
         if (
             contains_text(uri.params, b"calle")
             or contains_text(uri.params, b"names=")
@@ -57,13 +57,13 @@ def remove_own_routes(relay: Relay) -> bool:
             relay.flow_tokens += b";" + uri.params
         # the second of two Path entries names the phone's listener
         if contains_text(relay.flow_tokens, b";phone="):
-            relay.outgoing_listener = identity.listener_of_route(uri, relay.listener)
-    if cookie_seen and contains_text(relay.flow_tokens, CALLER_CONTACT_PARAM):
+            relay.outgoing_listener = identity.listener_for_route_uri(uri, relay.listener)
+    if cookie_seen and contains_text(relay.flow_tokens, CALLER_CONTACT_TOKEN_PARAM):
         relay.restore_caller_contact()
     return cookie_seen or (relay.own_route_count > 0 and _matches_tracked_dialog(relay, did or b""))
 
 
-def consume_route_fast(relay: Relay) -> bool:
+def try_remove_own_route_fast(relay: Relay) -> bool:
     """Remove this server's Route entry without parsing it (fast path); return True on success.
 
     This works only if the request has a single Route value, exactly as this server wrote it for the
@@ -134,11 +134,11 @@ def _matches_tracked_dialog(relay: Relay, did: bytes) -> bool:
     the Call-ID, both tags and the dialog ID proves membership; a dialog from OpenSIPS may have no
     ID.
     """
-    tracker = relay.worker.dialogs
+    tracker = relay.worker.dialog_tracker
     if tracker is None:
         return False
     dialog = tracker.match_dialog(relay.message, did)
-    if dialog is None or (not did and dialog.record().epoch):
+    if dialog is None or (not did and dialog.record().dialog_id_epoch):
         return False
     relay.did = dialog.did
     relay.from_caller = dialog.from_caller

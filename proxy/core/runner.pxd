@@ -18,20 +18,20 @@ cdef inline object _advance(object coroutine, object ended):
     Py_XDECREF(given)
     return result
 
-cdef int POLICY_ERRORS, MAX_POLICY_OPERATIONS
+cdef int POLICY_ERRORS, MAX_POLICY_OPERATIONS_PER_REQUEST
 
 @cython.final
 cdef class Sleep(Pending):
     pass
 
-cdef Pending POLICY_FINISHED
+cdef Pending POLICY_FINISHED_SENTINEL
 
 cdef class PolicyRunner(ForkOwner):
     cdef readonly WorkerContext worker
     cdef public object coroutine
-    cdef public Pending awaited
+    cdef public Pending awaited_operation
     cdef public int operation_count
-    cdef bint auth_unawaited
+    cdef bint has_unawaited_authorize
     cdef init_runner(self, WorkerContext worker)
     cpdef bytes policy_invocation_id(self)
     cpdef ensure_worker_owns_request(self)

@@ -14,13 +14,13 @@ import cython
 from proxy.core.context import WorkerContext
 from proxy.core.fork import ForkOwner
 from proxy.core.pending import Pending
-from proxy.core.policy_errors import policy_error_location, should_log_occurrence
-from proxy.core.policy_usage import UNAWAITED_CALLS, MissingAwaitError
+from proxy.core.policy_errors import policy_error_location, should_log_nth_error
+from proxy.core.policy_usage import UNAWAITED_API_CALL_NAMES, MissingAwaitError
 from proxy.errors import BadMessage, PolicyAborted, RequestRejected
-from proxy.limits.bounds import MAX_POLICY_OPERATIONS
+from proxy.limits.bounds import MAX_POLICY_OPERATIONS_PER_REQUEST
 from proxy.limits.counters import POLICY_ERRORS
 
-Text = str | bytes  # policies may pass names and values as either
+StrOrBytes = str | bytes  # policies may pass names and values as either
 
 if not cython.compiled:
 
@@ -40,7 +40,8 @@ class Sleep(Pending):
         self.finish(None)
 
 
-POLICY_FINISHED = Pending()  # returned instead of an awaitable when the policy has finished
+# returned instead of an awaitable when the policy has finished
+POLICY_FINISHED_SENTINEL = Pending()
 
 
 class PolicyRunner(ForkOwner):
@@ -55,9 +56,9 @@ class PolicyRunner(ForkOwner):
         """
         self.worker = worker
         self.coroutine: Coroutine[Pending, None, None] | None = None
-        self.awaited: Pending | None = None
+        self.awaited_operation: Pending | None = None
         self.operation_count = 0
-        self.auth_unawaited = False  # authorize() was called, and not awaited yet
+        self.has_unawaited_authorize = False  # authorize() was called, and not awaited yet
 
     def policy_invocation_id(self) -> bytes:
         """Return a unique ID for this invocation of the policy function.
@@ -65,7 +66,7 @@ class PolicyRunner(ForkOwner):
         Requests that the policy originates derive their own identifiers from it.
         """
         worker = self.worker
-        version = worker.clock.next_version(worker.wall_ms)
+        version = worker.version_clock.next_version(worker.wall_ms)
         return b"%d %d %d" % (worker.registrar.rules.node, worker.counters.offset, version)
 
     def ensure_worker_owns_request(self) -> None:
@@ -87,10 +88,10 @@ class PolicyRunner(ForkOwner):
         """Continue running the policy coroutine, and report an error if it has called an
         asynchronous API method without `await`.
         """
-        if UNAWAITED_CALLS:  # left over from another run
-            UNAWAITED_CALLS.clear()
+        if UNAWAITED_API_CALL_NAMES:  # left over from another run
+            UNAWAITED_API_CALL_NAMES.clear()
         self._advance_policy()
-        if UNAWAITED_CALLS or (self.auth_unawaited and self.coroutine is None):
+        if UNAWAITED_API_CALL_NAMES or (self.has_unawaited_authorize and self.coroutine is None):
             self.coroutine = None
             self.on_policy_error(self.missing_await_error())
 
@@ -100,7 +101,7 @@ class PolicyRunner(ForkOwner):
         if coroutine is None:
             return
         try:
-            awaited = _advance(coroutine, POLICY_FINISHED)
+            awaited = _advance(coroutine, POLICY_FINISHED_SENTINEL)
         except BadMessage as error:
             self.coroutine = None
             self.on_bad_message(error)
@@ -111,7 +112,7 @@ class PolicyRunner(ForkOwner):
             self.coroutine = None
             self.on_policy_error(error)
         else:
-            if awaited is POLICY_FINISHED:
+            if awaited is POLICY_FINISHED_SENTINEL:
                 self.coroutine = None
                 self.on_policy_returned()
             elif not isinstance(awaited, Pending) or not self.is_valid_await_target(awaited):
@@ -120,7 +121,7 @@ class PolicyRunner(ForkOwner):
                     TypeError("the policy awaited an object that sipherd cannot complete")
                 )
             elif self.prepare_to_suspend():
-                self.awaited = awaited
+                self.awaited_operation = awaited
                 awaited.waiter = self
             else:
                 self.coroutine = None
@@ -138,8 +139,8 @@ class PolicyRunner(ForkOwner):
 
     def resume(self, pending: Pending) -> None:
         """Resume the policy coroutine if it is waiting for the completed operation `pending`."""
-        if pending is self.awaited:
-            self.awaited = None
+        if pending is self.awaited_operation:
+            self.awaited_operation = None
             self.resume_policy()
 
     def count_policy_operation(self) -> None:
@@ -148,9 +149,10 @@ class PolicyRunner(ForkOwner):
         Raise RuntimeError if one policy invocation exceeds the limit on such operations.
         """
         self.operation_count += 1
-        if self.operation_count > MAX_POLICY_OPERATIONS:
+        if self.operation_count > MAX_POLICY_OPERATIONS_PER_REQUEST:
             raise RuntimeError(
-                f"the policy reached the limit of {MAX_POLICY_OPERATIONS} relays, lookups and waits"
+                f"the policy reached the limit of {MAX_POLICY_OPERATIONS_PER_REQUEST} "
+                "relays, lookups and waits"
             )
 
     def pause(self, seconds: float) -> Pending:
@@ -180,14 +182,14 @@ class PolicyRunner(ForkOwner):
     def on_policy_error(self, error: BaseException) -> None:
         """Log an exception that the policy raised, and reset the check for a missing `await`."""
         self.log_policy_error(error)
-        self.auth_unawaited = False
-        UNAWAITED_CALLS.clear()
+        self.has_unawaited_authorize = False
+        UNAWAITED_API_CALL_NAMES.clear()
 
     def missing_await_error(self) -> MissingAwaitError:
         """Return a `MissingAwaitError` that names the API calls which the policy has not
         awaited.
         """
-        names = ["authorize"] if self.auth_unawaited else UNAWAITED_CALLS
+        names = ["authorize"] if self.has_unawaited_authorize else UNAWAITED_API_CALL_NAMES
         return MissingAwaitError("missing await for " + ", ".join([f"{name}()" for name in names]))
 
     def log_policy_error(self, error: BaseException) -> None:
@@ -195,7 +197,7 @@ class PolicyRunner(ForkOwner):
         worker = self.worker
         worker.counters.add(POLICY_ERRORS, 1)
         times, trace = worker.policy_errors.record_error(error)
-        if should_log_occurrence(times):
+        if should_log_nth_error(times):
             worker.log.error(
                 "policy failed",
                 at=policy_error_location(error),

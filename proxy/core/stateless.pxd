@@ -7,7 +7,7 @@ from proxy.registrar.lookup cimport Target, target_for
 from proxy.core.targets cimport target_for_request_uri
 from proxy.core.signing.flow_token cimport contact_with_address, callee_token_edits
 from proxy.core.relay cimport Relay
-from proxy.core.route cimport consume_route_fast
+from proxy.core.route cimport try_remove_own_route_fast
 from proxy.core.targets cimport check_destination_allowed
 from proxy.core.context cimport WorkerContext
 from proxy.sip.address cimport Address
@@ -30,11 +30,11 @@ cpdef _forward_stateless_response(WorkerContext worker, Address address, int out
 @cython.locals(calls=DialogObserver)
 cpdef _forward_ack(ProxyRequest request, bint rewrites_caller)
 @cython.locals(status=int)
-cdef bint _is_forwardable_status(Message response) except *
+cdef bint _has_forwardable_status(Message response) except *
 @cython.locals(upstream=Message)
-cdef bint _is_abandoned_branch(WorkerContext worker, Message response) except *
+cdef bint _is_from_abandoned_branch(WorkerContext worker, Message response) except *
 @cython.locals(contact=bytes, reached=bytes, route=bytes)
-cdef tuple _responder_nat_edits(
+cdef tuple _callee_nat_header_edits(
     WorkerContext worker, Message response, Address source, int listener
 )
 @cython.locals(relay=Relay, calls=DialogObserver, target=Target, address=Address, out_listener=int,

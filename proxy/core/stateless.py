@@ -14,7 +14,7 @@ import cython
 
 from proxy.constants import LOCAL_TO_TAG_BYTES
 from proxy.core.context import WorkerContext
-from proxy.core.cseq import MAX_CSEQ_SHIFT, increase_cseq, response_with_cseq
+from proxy.core.cseq import MAX_CSEQ_OFFSET, increase_cseq, response_with_cseq
 from proxy.core.hooks import DialogObserver, get_topology_filter
 from proxy.core.next_hop.flows import filter_reachable_targets, response_destination
 from proxy.core.next_hop.locate import NextHopResult
@@ -30,7 +30,7 @@ from proxy.core.signing.flow_token import (
 from proxy.core.targets import check_destination_allowed, reachable_targets, target_for_request_uri
 from proxy.dialog.nat import real_address_for_contact
 from proxy.dialog.route_set import remote_target
-from proxy.errors import LocateError
+from proxy.errors import NextHopUnreachable
 from proxy.limits.bounds import MAX_RESOLVED_TARGETS
 from proxy.limits.counters import (
     DROP_REPLIES,
@@ -50,7 +50,7 @@ from proxy.sip.patching import build_forwarded_response
 from proxy.sip.uri import parse_uri
 
 if not cython.compiled:
-    from proxy.core.route import consume_route_fast
+    from proxy.core.route import try_remove_own_route_fast
 
 
 def _is_delayed_by_feature(
@@ -64,8 +64,8 @@ def _is_delayed_by_feature(
 
     The feature then calls `resume` with the message when it is ready.
     """
-    hooks = worker.features.delay_stateless
-    return any(feature.delay_stateless(message, resume, receiver) for feature in hooks)
+    hooks = worker.features.delay_stateless_forwarding_hooks
+    return any(feature.delay_stateless_forwarding(message, resume, receiver) for feature in hooks)
 
 
 # -- responses ------------------------------------------------------------------------------------
@@ -75,8 +75,8 @@ def handle_unmatched_response(
     worker: WorkerContext, message: Message, source: Address, listener: int
 ) -> None:
     """Forward a response without a transaction (§16.7) if its Via branch is ours (R4)."""
-    calls, received = worker.features.dialogs, message.data
-    pings = worker.nat_pings if message.via_count == 1 else None
+    calls, received = worker.features.dialog_observer, message.data
+    pings = worker.nat_ping_scheduler if message.via_count == 1 else None
     if pings is not None and pings.on_response(message.branch, worker.wall_ms):
         return
     is_hidden = message.via_count == 1
@@ -86,24 +86,28 @@ def handle_unmatched_response(
     top = message.via
     if (
         len(vias) > 1
-        and _is_forwardable_status(message)
+        and _has_forwardable_status(message)
         and worker.identity.is_listening_address(top.host, top.port)
     ):
         below = parse_via(vias[1])
         address, origin = response_destination(top, below)
         if calls is not None:
-            message = calls.restore_response(message)
+            message = calls.undo_changes_in_response(message)
             # With topology hiding, the ACK for a 2xx could not be routed without the record.
             is_usable = message.cseq_method == "INVITE" and (message.status >= 300 or not is_hidden)
-            if (is_usable or message.cseq_method == "CANCEL") and calls.may_lack_peer_calls():
-                message = _restore_signed_cseq(worker, message, below.branch, origin)
+            if (
+                is_usable or message.cseq_method == "CANCEL"
+            ) and calls.may_have_unreplicated_calls():
+                message = _restore_cseq_from_via_branch(worker, message, below.branch, origin)
         if address is not None and worker.signer.verify_via_branch(
             message.branch, below.branch, origin, message
         ):
-            if calls is not None and calls.resume_call(message, received, source, listener):
+            if calls is not None and calls.take_over_call_in_setup(
+                message, received, source, listener
+            ):
                 return
-            out_listener = worker.identity.find_listener_with_route(address, listener)
-            if out_listener >= 0 and not _is_abandoned_branch(worker, message):
+            out_listener = worker.identity.find_listener_with_ip_route(address, listener)
+            if out_listener >= 0 and not _is_from_abandoned_branch(worker, message):
                 resume = partial(
                     _forward_stateless_response, worker, address, out_listener, source, listener
                 )
@@ -115,7 +119,7 @@ def handle_unmatched_response(
     worker.counters.add(DROP_REPLIES, 1)
 
 
-def _restore_signed_cseq(
+def _restore_cseq_from_via_branch(
     worker: WorkerContext, response: Message, next_branch: bytes, origin: bytes
 ) -> Message:
     """Return a response with the caller's original CSeq, after a node that is now unreachable
@@ -124,7 +128,7 @@ def _restore_signed_cseq(
 
     The signature covers the caller's CSeq, so only the right number verifies.
     """
-    for shift in range(min(MAX_CSEQ_SHIFT, response.cseq) + 1):
+    for shift in range(min(MAX_CSEQ_OFFSET, response.cseq) + 1):
         restored = response_with_cseq(response, response.cseq - shift) if shift else response
         if worker.signer.verify_via_branch(response.branch, next_branch, origin, restored):
             return restored
@@ -140,17 +144,17 @@ def _forward_stateless_response(
     message: Message,
 ) -> None:
     """Update the dialog and send a verified response upstream statelessly."""
-    calls = worker.features.dialogs
+    calls = worker.features.dialog_observer
     if calls is not None:
         calls.on_stateless_response(message, source, listener)
         get_topology_filter(worker).on_stateless_response(message)
         if (
             200 <= message.status < 300
-            and calls.may_lack_peer_calls()
+            and calls.may_have_unreplicated_calls()
             and is_trusted(worker, source)
         ):
             message = _with_callee_contact_token(worker, message, source, listener)
-    edits = _responder_nat_edits(worker, message, source, listener) + identity_removal_edits(
+    edits = _callee_nat_header_edits(worker, message, source, listener) + identity_removal_edits(
         worker, message, address
     )
     datagram = build_forwarded_response(message, edits, b"")
@@ -181,13 +185,13 @@ def _with_callee_contact_token(
     )
 
 
-def _is_forwardable_status(response: Message) -> bool:
+def _has_forwardable_status(response: Message) -> bool:
     """Return False for a 408 or a 101 to 199 response to a non-INVITE request (RFC 4320 §4)."""
     status = response.status
     return response.cseq_method == "INVITE" or status == 100 or (status >= 200 and status != 408)
 
 
-def _is_abandoned_branch(worker: WorkerContext, response: Message) -> bool:
+def _is_from_abandoned_branch(worker: WorkerContext, response: Message) -> bool:
     """Return True for a late failure response on a branch that this worker stopped waiting for.
 
     The request's server transaction still exists in that case, and takes its final response from
@@ -201,7 +205,7 @@ def _is_abandoned_branch(worker: WorkerContext, response: Message) -> bool:
     )
 
 
-def _responder_nat_edits(
+def _callee_nat_header_edits(
     worker: WorkerContext, response: Message, source: Address, listener: int
 ) -> tuple[tuple[int, bytes | None], ...]:
     """Return the header edits that tell the caller the real address of a callee behind NAT."""
@@ -212,7 +216,7 @@ def _responder_nat_edits(
     if not reached or not contact:
         return ()
     if not response.has(RECORD_ROUTE):  # in-dialog: the route set still has the old address
-        if worker.features.dialogs is not None:
+        if worker.features.dialog_observer is not None:
             return ()
         return ((response.first_header_index(CONTACT), contact_with_address(contact, reached)),)
     route = worker.identity.record_route_prefixes[listener]
@@ -231,7 +235,7 @@ def forward_ack_fast(worker: WorkerContext, ack: Message, source: Address, liste
     """
     if ack.via_count > 1 or ack.max_forwards == 0 or ack.has(MAX_BREADTH):
         return False
-    if ack.body_end > ack.body_start and worker.features.delay_stateless:
+    if ack.body_end > ack.body_start and worker.features.delay_stateless_forwarding_hooks:
         return False
     # may be for a locally generated response
     if not ack.to_tag or len(ack.to_tag) == LOCAL_TO_TAG_BYTES:
@@ -245,11 +249,11 @@ def forward_ack_fast(worker: WorkerContext, ack: Message, source: Address, liste
     relay = Relay.__new__(Relay)
     relay.init_relay(worker, ack, source, listener)
     relay.topology_hiding = hidden
-    if not consume_route_fast(relay):
+    if not try_remove_own_route_fast(relay):
         return False
     if relay.flow_tokens:
-        relay.translate_from_to()
-    calls = worker.features.dialogs
+        relay.rewrite_in_dialog_from_to()
+    calls = worker.features.dialog_observer
     if calls is not None and not calls.before_stateless_request(relay):
         return True
     target = target_for_request_uri(relay)
@@ -299,7 +303,7 @@ def _forward_rewritten_ack(request: ProxyRequest, rewrites_caller: bool, ack: Me
 
 def _forward_ack(request: ProxyRequest, rewrites_caller: bool) -> None:
     """Forward an ACK statelessly and record it in its dialog."""
-    calls = request.worker.features.dialogs
+    calls = request.worker.features.dialog_observer
     if forward_stateless_request(request, rewrites_caller) and calls is not None:
         calls.on_ack_sent(request.relay_state)
 
@@ -308,18 +312,20 @@ def forward_stateless_request(request: ProxyRequest, rewrites_caller: bool) -> b
     """Forward an ACK or CANCEL without a transaction. Return False if it matches no known call and
     is not forwarded.
     """
-    calls = request.worker.features.dialogs
+    calls = request.worker.features.dialog_observer
     if (
         calls is not None
         and request.method == "CANCEL"
-        and calls.resume_call(request.message, request.datagram, request.source, request.listener)
+        and calls.take_over_call_in_setup(
+            request.message, request.datagram, request.source, request.listener
+        )
     ):
         return True
     if request.message.has(ROUTE) or request.in_dialog:
         request.preprocess_route()
-        if not request.own_route and len(request.relay_state.get_remaining_routes()) > 0:
+        if not request.has_own_route and len(request.relay_state.get_remaining_routes()) > 0:
             pop_cached_local_routes(request)
-    if not request.own_route:
+    if not request.has_own_route:
         request.relay_state.topology_hiding = get_topology_filter(
             request.worker
         ).hiding_state_of_invite(request.message)
@@ -330,7 +336,8 @@ def forward_stateless_request(request: ProxyRequest, rewrites_caller: bool) -> b
     ):
         return False
     targets = _stateless_targets(request)
-    if rewrites_caller and not request.own_route:  # the From that the callee saw is no longer known
+    # the From that the callee saw is no longer known
+    if rewrites_caller and not request.has_own_route:
         request.relay_state.anonymize_from()
     # RFC 5393 §5.3: bindings that point at each other must not multiply an ACK
     breadth = request.relay_state.max_breadth() // len(targets) if targets else 0
@@ -340,13 +347,13 @@ def forward_stateless_request(request: ProxyRequest, rewrites_caller: bool) -> b
             _send_to_target(request, target, breadth, 0)
     else:
         request.worker.counters.add(DROP_REQUESTS, 1)
-    if request.method != "CANCEL" or calls is None or not calls.may_lack_peer_calls():
+    if request.method != "CANCEL" or calls is None or not calls.may_have_unreplicated_calls():
         return is_forwarded
-    _cancel_guessed_branches(request, calls)
+    _send_cancel_to_likely_targets(request, calls)
     return True  # without a 481, the caller retransmits until the call's record may be here
 
 
-def _cancel_guessed_branches(cancel: ProxyRequest, dialog_observer: DialogObserver) -> None:
+def _send_cancel_to_likely_targets(cancel: ProxyRequest, dialog_observer: DialogObserver) -> None:
     """Send a CANCEL to each target to which an unreachable node may have forwarded its INVITE.
 
     This is done only for a CANCEL from a registered phone or a trusted host.
@@ -364,7 +371,7 @@ def _stateless_targets(request: ProxyRequest) -> list[Target]:
     They are those that the INVITE would get. The request may follow its dialog's Route, go to local
     bindings, or leave the domain if a registered phone sent it.
     """
-    if request.own_route:
+    if request.has_own_route:
         return [target_for_request_uri(request.relay_state)]
     if request.has_route:
         return []
@@ -399,7 +406,7 @@ def _send_to_target(
         address = request.relay_state.resolve_target(
             target, PendingStatelessSend(request, target, max_breadth, challenge_count)
         )
-    except LocateError:
+    except NextHopUnreachable:
         request.worker.counters.add(DROP_REQUESTS, 1)
         return
     if address is not None:
@@ -436,12 +443,12 @@ class PendingStatelessSend:
     """An ACK or CANCEL that is waiting for the DNS lookup of its target."""
 
     def __init__(
-        self, request: ProxyRequest, target: Target, max_breadth: int, challenge_count: int
+        self, request: ProxyRequest, target: Target, max_breadth: int, digest_challenge_count: int
     ) -> None:
         self.request = request
         self.target = target
         self.max_breadth = max_breadth
-        self.challenge_count = challenge_count
+        self.digest_challenge_count = digest_challenge_count
 
     def on_resolved(self, dns_result: NextHopResult) -> None:
         """Send the request to the first resolved address, if any."""
@@ -451,5 +458,5 @@ class PendingStatelessSend:
                 self.target,
                 dns_result.targets[0],
                 self.max_breadth,
-                self.challenge_count,
+                self.digest_challenge_count,
             )

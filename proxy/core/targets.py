@@ -13,7 +13,7 @@ from proxy.constants import SIP_PORT
 from proxy.core.context import WorkerContext
 from proxy.core.hooks import get_topology_filter
 from proxy.core.next_hop.flows import (
-    current_received_address,
+    current_party_address,
     filter_reachable_targets,
     is_reachable,
     switch_to_current_flow,
@@ -31,7 +31,7 @@ from proxy.dialog.layout import (
 from proxy.dialog.nat import is_private_address
 from proxy.dialog.record import dialog_key, find_leg_offset, read_dialog_string, read_leg_string
 from proxy.dialog.validation import is_same_user_and_host, recipient_contact
-from proxy.registrar.layout import PROVENANCE_IN_DIALOG
+from proxy.registrar.layout import URI_FROM_SIGNED_ROUTE
 from proxy.registrar.lookup import Target, has_tls_transport, is_sips, lookup, target_for
 from proxy.registrar.methods import ALL_METHODS
 from proxy.sip.address import Address
@@ -51,16 +51,16 @@ def target_for_request_uri(relay: Relay) -> Target:
     """
     if not relay.message.to_tag:
         if relay.flow_tokens:
-            for feature in relay.worker.features.find_target:
-                found = feature.find_target(relay)
+            for feature in relay.worker.features.target_from_route_token_hooks:
+                found = feature.target_from_route_token(relay)
                 if found is not None:
                     return found
         if not relay.get_remaining_routes():
             return _out_of_dialog_target(relay.worker, relay.message, relay.request_uri)
     target = target_for(relay.request_uri)
     if relay.message.to_tag:
-        target.provenance = PROVENANCE_IN_DIALOG
-    if relay.worker.identity.advertised_names and relay.message.to_tag:
+        target.provenance = URI_FROM_SIGNED_ROUTE
+    if relay.worker.identity.advertised_name_by_hostport and relay.message.to_tag:
         target.our_name = _local_name_from_route(relay)
     if relay.get_remaining_routes():
         return target
@@ -77,7 +77,7 @@ def target_for_request_uri(relay: Relay) -> Target:
         else:
             target.received = read_dialog_string(dialog.encoded_record, CALLER_REAL_ADDRESS_INDEX)
     if not target.received and relay.flow_tokens:
-        target.received = relay.other_party_address(target.uri)
+        target.received = relay.recipient_nat_address(target.uri)
     retarget_if_flow_closed(relay, target)
     return target
 
@@ -108,7 +108,7 @@ def _local_name_from_route(relay: Relay) -> bytes:
     """
     routes = relay.message.values(ROUTE)[: relay.own_route_count]
     uri = parse_uri(parse_name_addr(routes[-1]).uri) if routes else None
-    names: dict[tuple[bytes, int], bytes] = relay.worker.identity.advertised_names
+    names: dict[tuple[bytes, int], bytes] = relay.worker.identity.advertised_name_by_hostport
     return b"" if uri is None else names.get((uri.host, uri.port), b"")
 
 
@@ -150,7 +150,7 @@ def _target_from_replaces(
     The phone's real address is taken from the tracked dialog that Replaces names. The result is
     None if no such dialog has that Contact.
     """
-    tracker = worker.dialogs
+    tracker = worker.dialog_tracker
     if tracker is None:
         return None
     call_id, own, other = split_replaces_value(
@@ -176,7 +176,7 @@ def _target_from_replaces(
         if is_same_user_and_host(contact, request_uri):
             target = target_for(request_uri)
             target.methods = ALL_METHODS  # it is a phone
-            target.received = current_received_address(worker, aor, contact, reached)
+            target.received = current_party_address(worker, aor, contact, reached)
             return target
     return None
 
@@ -191,9 +191,9 @@ def reachable_targets(
     """
     if is_sips(called_uri):
         phones = [phone for phone in phones if is_secure_target(phone)]
-    for feature in worker.features.select_contacts:
+    for feature in worker.features.select_contacts_hooks:
         phones = feature.select_contacts(request, called_uri, phones)
-    for feature in worker.features.triggers_push:
+    for feature in worker.features.triggers_push_hooks:
         if feature.triggers_push(request.method):
             return [
                 target for target in phones if target.push_client or is_reachable(worker, target)
@@ -210,7 +210,7 @@ def check_destination_allowed(
     relay: Relay, target: Target, address: Address, is_from_dns: bool
 ) -> int:
     """Return 0 if all features allow a request to go to an address, else a failure status."""
-    for feature in relay.worker.features.check_destination:
+    for feature in relay.worker.features.check_destination_hooks:
         status = feature.check_destination(relay, target, address, is_from_dns)
         if status:
             return status

@@ -14,28 +14,26 @@ from typing import Any, ClassVar, Final, NamedTuple, Self
 
 from proxy.dialog.decoded import DialogRecord, Leg
 from proxy.dialog.fields import read_extension
-from proxy.dialog.layout import FLAGS_OFFSET, HAS_BRIDGE_STATE
+from proxy.dialog.layout import FLAG_HAS_BRIDGE_STATE, FLAGS_OFFSET
 from proxy.dialog.states import DialogState
 from proxy.shm.little_endian import get_u32
 from proxy.shm.named_values import decode_pairs, encode_pairs
 
-CALLER: Final = b"caller"
-CALLEE: Final = b"callee"
 
-
-class CallEnd(NamedTuple):
+class CallEndpoint(NamedTuple):
     """A reference to one party's end of a call: the caller's or the callee's.
 
-    `key` and `did` identify the dialog record, and `tag` is the To tag of the callee leg.
+    `dialog_key` and `dialog_id` identify the dialog record, and `callee_tag` is the To tag of the
+    callee leg.
     """
 
-    key: bytes
-    did: bytes
-    tag: bytes
+    dialog_key: bytes
+    dialog_id: bytes
+    callee_tag: bytes
     is_caller: bool
 
     @property
-    def other_party_end(self) -> CallEnd:
+    def other_party_endpoint(self) -> CallEndpoint:
         """The same reference for the other party of the call: the callee instead of the caller, or
         the reverse.
         """
@@ -50,7 +48,7 @@ class StoredFields:
 
     # Field name -> name in the stored record, where they differ. Stored names never change,
     # because other versions read them during an upgrade and in a cluster.
-    STORED_NAMES: ClassVar[dict[str, str]] = {}
+    STORED_NAME_BY_FIELD: ClassVar[dict[str, str]] = {}
 
     def encode(self) -> bytes:
         """Serialize the fields as name/value pairs, omitting empty ones."""
@@ -59,13 +57,13 @@ class StoredFields:
             value = getattr(self, field.name)
             text = value if isinstance(value, bytes) else b"%d" % value
             if value:
-                found.append((self.STORED_NAMES.get(field.name, field.name).encode(), text))
+                found.append((self.STORED_NAME_BY_FIELD.get(field.name, field.name).encode(), text))
         return encode_pairs(found)
 
     @classmethod
     def decode(cls, data: bytes) -> Self:
         """Parse serialized name/value pairs, ignoring fields added by later versions."""
-        known = {cls.STORED_NAMES.get(item.name, item.name): item for item in fields(cls)}
+        known = {cls.STORED_NAME_BY_FIELD.get(item.name, item.name): item for item in fields(cls)}
         found: dict[str, Any] = {}
         for key, value in decode_pairs(data):
             if field := known.get(key.decode("ascii", "replace")):
@@ -82,34 +80,37 @@ class Bridge(StoredFields):
     """
 
     callee_tag: bytes = b""  # callee tag of the dialog with the vacant end
-    is_caller_vacant: int = 0  # 1 if the caller's end is the vacant one
-    partner_key: bytes = b""  # key of the bridged call; empty if there is none yet
-    partner_did: bytes = b""
-    partner_tag: bytes = b""
-    partner_is_caller: int = 0
-    partner_unique_did: bytes = b""  # `DialogRecord.unique_did` of the bridged call
-    transfer_call_key: bytes = b""  # key of the call whose transfer involves this call
+    has_caller_left: int = 0  # 1 if the caller's end is the vacant one
+    bridged_dialog_key: bytes = b""  # key of the bridged call; empty if there is none yet
+    bridged_dialog_id: bytes = b""
+    bridged_callee_tag: bytes = b""
+    has_bridged_caller_left: int = 0
+    bridged_unique_dialog_id: bytes = b""  # `DialogRecord.unique_dialog_id` of the bridged call
+    transfer_dialog_key: bytes = b""  # key of the call whose transfer involves this call
 
-    STORED_NAMES: ClassVar[dict[str, str]] = {
+    STORED_NAME_BY_FIELD: ClassVar[dict[str, str]] = {
         "callee_tag": "tag",
-        "is_caller_vacant": "is_caller",
-        "partner_key": "key",
-        "partner_did": "did",
-        "partner_tag": "other_tag",
-        "partner_is_caller": "other_is_caller",
-        "partner_unique_did": "call",
-        "transfer_call_key": "asked_in",
+        "has_caller_left": "is_caller",
+        "bridged_dialog_key": "key",
+        "bridged_dialog_id": "did",
+        "bridged_callee_tag": "other_tag",
+        "has_bridged_caller_left": "other_is_caller",
+        "bridged_unique_dialog_id": "call",
+        "transfer_dialog_key": "asked_in",
     }
 
     @property
-    def partner(self) -> CallEnd | None:
+    def bridged_endpoint(self) -> CallEndpoint | None:
         """A reference to the other call that is bridged to this one, and to the party that has left
         it; None if there is no such call.
         """
-        if not self.partner_key:
+        if not self.bridged_dialog_key:
             return None
-        return CallEnd(
-            self.partner_key, self.partner_did, self.partner_tag, bool(self.partner_is_caller)
+        return CallEndpoint(
+            self.bridged_dialog_key,
+            self.bridged_dialog_id,
+            self.bridged_callee_tag,
+            bool(self.has_bridged_caller_left),
         )
 
 
@@ -118,21 +119,21 @@ class TransferState(StoredFields):
     """The state of a call transfer in progress, stored with the call in which it was requested."""
 
     step: bytes = b""
-    refer: bytes = b""  # the REFER as received, or a synthetic one for a control command
-    source: bytes = b""  # source of the REFER, as a sockaddr
-    listener: int = 0
+    refer_request: bytes = b""  # the REFER as received, or a synthetic one for a control command
+    refer_source: bytes = b""  # source of the REFER, as a sockaddr
+    refer_listener_id: int = 0
     refer_cseq: int = 0  # CSeq of the REFER
     callee_tag: bytes = b""  # callee tag of the REFER's dialog
     transferor_is_caller: int = 0  # 1 if the caller sent the REFER
     billed_user: bytes = b""  # the billed user: name, realm and domain, separated by zero bytes
     cancel_on_hangup: int = 0  # cancel the new call if the transferor hangs up
-    transferor_left: int = 0  # the transferor has hung up
-    bye_pending: int = 0  # the call is ending, but the BYE has no response yet
+    has_transferor_left: int = 0  # the transferor has hung up
+    is_bye_pending: int = 0  # the call is ending, but the BYE has no response yet
     suppress_notify: int = 0  # send no NOTIFY (RFC 4488)
     final_notify_only: int = 0  # send only the final NOTIFY
-    release_transferor: int = 0  # send BYE to the transferor at once
+    sends_bye_to_transferor: int = 0  # send BYE to the transferor at once
     failure_reason: bytes = b""  # why the transfer failed
-    notified_status: bytes = b""  # status code and reason phrase in the last NOTIFY
+    last_notify_status: bytes = b""  # status code and reason phrase in the last NOTIFY
     notify_cseq: int = 0  # CSeq of that NOTIFY
     sdp_offered_to_target: bytes = b""  # the transferee's SDP as offered to the transfer target
     # the transferee's changed SDP, sent to the target in a re-INVITE
@@ -140,19 +141,19 @@ class TransferState(StoredFields):
     target_reinvite_cseq: int = 0  # CSeq of that re-INVITE
     needs_transferee_offer: int = 0  # ask the transferee for an SDP offer
     target: bytes = b""  # the transfer target
-    replaces: bytes = b""  # the target's dialog to replace (Replaces)
+    replaces_header: bytes = b""  # the target's dialog to replace (Replaces)
     target_call_key: bytes = b""  # key of the call to the target
-    target_call_tag: bytes = b""  # callee tag in the call to the target
+    target_call_callee_tag: bytes = b""  # callee tag in the call to the target
     is_attended: int = 0  # attended transfer: the call to the target already existed
     target_is_caller: int = 0  # the transferor was the callee of that call
     target_sdp: bytes = b""  # the target's SDP offer or answer
     target_ack_cseq: int = 0  # CSeq of the ACK to the target
     transferee_reinvite_cseq: int = 0  # CSeq of the re-INVITE to the transferee
     transferee_sdp: bytes = b""  # the transferee's SDP answer, which is the body of the ACK
-    attempts: int = 0  # number of times started without an external REFER
-    command: bytes = b""  # the control command that requested the transfer, if no party did
+    local_start_count: int = 0  # number of times started without an external REFER
+    control_command: bytes = b""  # the control command that requested the transfer, if no party did
     # the follow-up transfer, when connecting two parties that are in no call
-    next_transfer: bytes = b""
+    follow_up_transfer: bytes = b""
     interim_answer_sdp: bytes = b""  # interim SDP answer sent to the transferee in an ACK
     interim_ack_cseq: int = 0  # CSeq of that ACK; 0 while the transferee's offer is unanswered
     moh_uri: bytes = b""  # URI of the music on hold source for the transferee
@@ -160,68 +161,79 @@ class TransferState(StoredFields):
     moh_reinvite_cseq: int = 0  # CSeq of the re-INVITE that connected the transferee to the music
     # CSeq of the re-INVITE to the transferor who gets the transferee back
     transferor_reinvite_cseq: int = 0
-    return_reinvite_cseq: int = 0  # CSeq of the re-INVITE that returns the transferee
+    transferee_return_reinvite_cseq: int = 0  # CSeq of the re-INVITE that returns the transferee
     # CSeq of the re-INVITE that puts the transferor on hold meanwhile
     transferor_hold_cseq: int = 0
     moh_offer_sdp: bytes = b""  # the SDP offer that connected the transferee to the music
     session_refresh_cseq: int = 0  # CSeq of a re-INVITE that refreshes the transferee's session
-    connected_line: bytes = b""  # header line that names the transferee to a consulted target
+    # header line that names the transferee to a consulted target
+    connected_identity_header: bytes = b""
     # the consulted target is sent `transferee_updated_sdp` instead of being asked for an offer
-    target_needs_offer: int = 0
+    sends_offer_to_target: int = 0
     accepted_target_sdp: bytes = b""  # the target's SDP that the transferee has already answered
-    renegotiations: int = 0  # times that a party has changed its SDP during this transfer
+    sdp_renegotiation_count: int = 0  # times that a party has changed its SDP during this transfer
     # CSeq of the re-INVITE with an offer to a transferor who rejected one without
     transferor_offer_cseq: int = 0
 
-    STORED_NAMES: ClassVar[dict[str, str]] = {
+    STORED_NAME_BY_FIELD: ClassVar[dict[str, str]] = {
+        "refer_request": "refer",
+        "refer_source": "source",
+        "refer_listener_id": "listener",
         "refer_cseq": "number",
         "callee_tag": "tag",
         "transferor_is_caller": "is_caller",
         "billed_user": "user",
         "cancel_on_hangup": "cancels",
-        "transferor_left": "left",
-        "bye_pending": "hung_up",
+        "has_transferor_left": "left",
+        "is_bye_pending": "hung_up",
         "suppress_notify": "silent",
         "final_notify_only": "brief",
-        "release_transferor": "dismisses",
+        "sends_bye_to_transferor": "dismisses",
         "failure_reason": "outcome",
-        "notified_status": "told",
+        "last_notify_status": "told",
         "notify_cseq": "told_as",
         "sdp_offered_to_target": "offered",
         "transferee_updated_sdp": "said",
         "target_reinvite_cseq": "agreed_as",
         "needs_transferee_offer": "asks",
+        "replaces_header": "replaces",
         "target_call_key": "new",
-        "target_call_tag": "callee",
+        "target_call_callee_tag": "callee",
         "is_attended": "is_known",
         "target_is_caller": "open_callee",
         "target_sdp": "offer",
         "target_ack_cseq": "acked_as",
         "transferee_reinvite_cseq": "moved_as",
         "transferee_sdp": "answer",
-        "attempts": "tries",
-        "next_transfer": "then",
+        "local_start_count": "tries",
+        "control_command": "command",
+        "follow_up_transfer": "then",
         "interim_answer_sdp": "held",
         "interim_ack_cseq": "held_as",
         "moh_uri": "music",
         "moh_call_key": "waits",
         "moh_reinvite_cseq": "brought_as",
         "transferor_reinvite_cseq": "asked_as",
-        "return_reinvite_cseq": "returned_as",
+        "transferee_return_reinvite_cseq": "returned_as",
         "transferor_hold_cseq": "held_off_as",
         "moh_offer_sdp": "brought",
         "session_refresh_cseq": "renewed_as",
+        "connected_identity_header": "connected_line",
+        "sends_offer_to_target": "target_needs_offer",
+        "sdp_renegotiation_count": "renegotiations",
     }
 
     @property
-    def target_end(self) -> CallEnd:
+    def target_endpoint(self) -> CallEndpoint:
         """A reference to the transfer target's end of the call that was placed to that target."""
-        return CallEnd(self.target_call_key, b"", self.target_call_tag, bool(self.target_is_caller))
+        return CallEndpoint(
+            self.target_call_key, b"", self.target_call_callee_tag, bool(self.target_is_caller)
+        )
 
     @property
     def has_both_parties(self) -> bool:
         """True if neither the transferor nor the transferee has hung up."""
-        return not self.transferor_left and not self.bye_pending
+        return not self.has_transferor_left and not self.is_bye_pending
 
     def is_caller_replaced(self, consultation_call_key: bytes) -> bool:
         """Return True if this attended transfer has completed and has replaced the caller in the
@@ -231,16 +243,16 @@ class TransferState(StoredFields):
         replaced caller only has to leave that call.
         """
         return (
-            self.step == STEP_BRIDGED
+            self.step == STEP_CALLS_BRIDGED
             and self.target_call_key == consultation_call_key
             and bool(self.transferor_is_caller)
         )
 
-    def transferor_end(self, dialog_key: bytes) -> CallEnd:
+    def transferor_endpoint(self, dialog_key: bytes) -> CallEndpoint:
         """Return a reference to the transferor's end of the call `dialog_key`, in which it sent the
         REFER.
         """
-        return CallEnd(dialog_key, b"", self.callee_tag, bool(self.transferor_is_caller))
+        return CallEndpoint(dialog_key, b"", self.callee_tag, bool(self.transferor_is_caller))
 
 
 @dataclass(slots=True)
@@ -251,7 +263,7 @@ class ParkingState(StoredFields):
     The callee of such a call is this server itself or a music on hold source.
     """
 
-    local_tag: bytes = b""  # our To tag; empty if another UA is the callee
+    local_to_tag: bytes = b""  # our To tag; empty if another UA is the callee
     slot: bytes = b""  # the parking slot, as user@domain
     recall_after_s: int = 0  # time until each recall
     expires_at: int = 0
@@ -259,10 +271,11 @@ class ParkingState(StoredFields):
     retrieved_call_key: bytes = b""  # key of the parked call that this caller retrieves
     offer_sdp: bytes = b""  # the caller's SDP offer, if it has already been sent an answer
     answer_sdp: bytes = b""  # the SDP answer sent to the caller
-    connected_line: bytes = b""  # header line that names the parked party to the retrieving one
+    # header line that names the parked party to the retrieving one
+    connected_identity_header: bytes = b""
 
-    STORED_NAMES: ClassVar[dict[str, str]] = {
-        "local_tag": "tag",
+    STORED_NAME_BY_FIELD: ClassVar[dict[str, str]] = {
+        "local_to_tag": "tag",
         "slot": "place",
         "recall_after_s": "seconds",
         "expires_at": "until",
@@ -270,27 +283,29 @@ class ParkingState(StoredFields):
         "retrieved_call_key": "wanted",
         "offer_sdp": "offer",
         "answer_sdp": "told",
+        "connected_identity_header": "connected_line",
     }
 
 
-# Transfer steps, in order. `STEP_OFFERING` is the step of the call whose party is asked for an
-# offer.
-STEP_OFFERING: Final = b"offering"
-STEP_STARTING: Final = b"starting"  # the transferee has yet to be called
+# Transfer steps, in order. `STEP_REQUESTING_SDP_OFFER` is the step of the call whose party is asked
+# for an offer.
+STEP_REQUESTING_SDP_OFFER: Final = b"offering"
+STEP_TRANSFEREE_NOT_YET_CALLED: Final = b"starting"  # the transferee has yet to be called
 STEP_CALLING_TARGET: Final = b"calling"
-STEP_AWAITING_OFFER: Final = b"asking"  # waiting for the offer of an already consulted target
-STEP_MOVING_TRANSFEREE: Final = b"moving"
-STEP_UPDATING_TARGET: Final = b"agreeing"  # the target is sent the transferee's changed SDP
-STEP_BRIDGING: Final = b"joining"  # both have accepted; the records are being updated
-STEP_BRIDGED: Final = b"joined"
-STEP_FAILED: Final = b"failed"
+# waiting for the offer of an already consulted target
+STEP_AWAITING_TARGET_OFFER: Final = b"asking"
+STEP_REINVITING_TRANSFEREE: Final = b"moving"
+STEP_REINVITING_TARGET: Final = b"agreeing"  # the target is sent the transferee's changed SDP
+STEP_BRIDGING_CALLS: Final = b"joining"  # both have accepted; the records are being updated
+STEP_CALLS_BRIDGED: Final = b"joined"
+STEP_TRANSFER_FAILED: Final = b"failed"
 
 
 def has_bridge_state(payload: bytes) -> bool:
     """Return True if an encoded dialog record has state for a bridged, transferred or parked
     call.
     """
-    return get_u32(payload, FLAGS_OFFSET) & HAS_BRIDGE_STATE != 0
+    return get_u32(payload, FLAGS_OFFSET) & FLAG_HAS_BRIDGE_STATE != 0
 
 
 def read_extension_field(payload: bytes, name: bytes) -> bytes:
@@ -320,7 +335,7 @@ def is_leg_answered_by_server(record: DialogRecord, leg: Leg) -> bool:
     """Return True if this server itself answered the callee leg, as it does for a parked call."""
     return (
         bool(record.parking_state)
-        and ParkingState.decode(record.parking_state).local_tag == leg.tag
+        and ParkingState.decode(record.parking_state).local_to_tag == leg.tag
     )
 
 
@@ -329,9 +344,7 @@ def is_departed_party_caller(record: DialogRecord) -> bool | None:
 
     The result is True for the caller, False for the callee, and None if both are still present.
     """
-    return (
-        bool(Bridge.decode(record.bridge_state).is_caller_vacant) if record.bridge_state else None
-    )
+    return bool(Bridge.decode(record.bridge_state).has_caller_left) if record.bridge_state else None
 
 
 def is_party_present(record: DialogRecord, to_caller: bool) -> bool:
@@ -349,42 +362,42 @@ def store_transfer_state(record: DialogRecord, transfer: TransferState | None) -
 
 def record_party_left(
     record: DialogRecord,
-    departed_end: CallEnd,
-    partner: CallEnd | None = None,
+    departed_end: CallEndpoint,
+    partner: CallEndpoint | None = None,
     partner_unique_did: bytes = b"",
     transfer_call_key: bytes = b"",
 ) -> None:
     """Record that one party has left a call, and optionally bridge the call to another.
 
     `departed_end` is the departed party's end of the call. `partner`, if given, is the end of the
-    other call whose party has left too. `partner_unique_did` is the CDR ID of that call, or of the
-    call that was bridged last.
+    other call whose party has left too. `bridged_unique_dialog_id` is the CDR ID of that call, or
+    of the call that was bridged last.
     """
     bridge = Bridge(
-        departed_end.tag,
+        departed_end.callee_tag,
         int(departed_end.is_caller),
-        partner_unique_did=partner_unique_did,
-        transfer_call_key=transfer_call_key,
+        bridged_unique_dialog_id=partner_unique_did,
+        transfer_dialog_key=transfer_call_key,
     )
     if partner is not None:
-        bridge.partner_key, bridge.partner_did, bridge.partner_tag = (
-            partner.key,
-            partner.did,
-            partner.tag,
+        bridge.bridged_dialog_key, bridge.bridged_dialog_id, bridge.bridged_callee_tag = (
+            partner.dialog_key,
+            partner.dialog_id,
+            partner.callee_tag,
         )
-        bridge.partner_is_caller = int(partner.is_caller)
+        bridge.has_bridged_caller_left = int(partner.is_caller)
     record.bridge_state = bridge.encode()
     update_bridge_flag(record)
 
 
 def update_bridge_flag(record: DialogRecord) -> None:
-    """Update the record's `HAS_BRIDGE_STATE` flag after a change.
+    """Update the record's `FLAG_HAS_BRIDGE_STATE` flag after a change.
 
     The flag is set if the record has bridge, transfer or parking state, and cleared otherwise.
     """
-    record.flags &= ~HAS_BRIDGE_STATE
+    record.flags &= ~FLAG_HAS_BRIDGE_STATE
     if record.bridge_state or record.transfer_state or record.parking_state:
-        record.flags |= HAS_BRIDGE_STATE
+        record.flags |= FLAG_HAS_BRIDGE_STATE
 
 
 def confirm_leg(leg: Leg, record: DialogRecord) -> None:
@@ -420,9 +433,9 @@ def last_received_cseq(leg: Leg, from_caller: bool) -> int:
 
 def last_sent_cseq(leg: Leg, to_caller: bool) -> int:
     """Return the highest CSeq sent to one party, whether forwarded or locally generated."""
-    last, generated, since = leg.caller_cseq, leg.generated_cseq, leg.offset_base_cseq
+    last, generated, since = leg.caller_cseq, leg.generated_cseq, leg.cseq_shift_base
     if to_caller:
-        last, generated, since = leg.cseq, leg.caller_generated_cseq, leg.caller_offset_base_cseq
+        last, generated, since = leg.cseq, leg.caller_generated_cseq, leg.caller_cseq_shift_base
     return generated + max(last - since, 0) if generated else last
 
 
@@ -436,8 +449,8 @@ def rebase_cseq(leg: Leg, to_caller: bool, last_sent_cseq: int, peer_cseq: int) 
     """
     last_sent_cseq = max(last_sent_cseq, peer_cseq)
     if to_caller:
-        leg.cseq = leg.caller_offset_base_cseq = peer_cseq
-        leg.caller_generated_cseq, leg.caller_previous_cseq_offset = last_sent_cseq, 0
+        leg.cseq = leg.caller_cseq_shift_base = peer_cseq
+        leg.caller_generated_cseq, leg.caller_previous_cseq_shift = last_sent_cseq, 0
     else:
-        leg.caller_cseq = leg.offset_base_cseq = peer_cseq
-        leg.generated_cseq, leg.previous_cseq_offset = last_sent_cseq, 0
+        leg.caller_cseq = leg.cseq_shift_base = peer_cseq
+        leg.generated_cseq, leg.previous_cseq_shift = last_sent_cseq, 0

@@ -11,13 +11,13 @@ from proxy.dialog.tracker import DialogTracker
 def bridged_dialog(tracker: DialogTracker, dialog: Dialog) -> Dialog | None:
     """Return the dialog that `dialog` is bridged to, or None if there is none."""
     bridge = read_bridge(dialog.encoded_record)
-    end = None if bridge is None else bridge.partner
+    end = None if bridge is None else bridge.bridged_endpoint
     if end is None:
         return None
-    found = tracker.get_dialog(end.key)
-    if found is None or found.did != end.did:
+    found = tracker.get_dialog(end.dialog_key)
+    if found is None or found.did != end.dialog_id:
         return None
-    leg = find_leg_offset(found.encoded_record, end.tag)
+    leg = find_leg_offset(found.encoded_record, end.callee_tag)
     if leg < 0:
         return None
     found.callee_leg_offset, found.from_caller = leg, end.is_caller

@@ -8,18 +8,21 @@ from proxy.shm.packed cimport get_u16, get_u32, get_u64
 from proxy.sip.bytes_builder cimport BytesBuilder
 from proxy.sip.grammar cimport find_byte
 
-cdef int ANSWERED_MS_OFFSET, CREATED_MS_OFFSET, DID_OFFSET, END_CODE_OFFSET, END_REASON_OFFSET
-cdef int ENDED_MS_OFFSET, EPOCH_OFFSET, FLAGS_OFFSET
-cdef int LEG_COUNT_OFFSET, NODE_OFFSET, FROM_URI_INDEX, HEADER_BYTES, PROFILES_INDEX
+cdef int ANSWERED_MS_OFFSET, CREATED_MS_OFFSET, DIALOG_ID_OFFSET, END_STATUS_CODE_OFFSET
+cdef int END_REASON_OFFSET
+cdef int ENDED_MS_OFFSET, DIALOG_ID_EPOCH_OFFSET, FLAGS_OFFSET
+cdef int LEG_COUNT_OFFSET, DIALOG_ID_NODE_OFFSET, FROM_URI_INDEX, RECORD_HEADER_BYTES
+cdef int PROFILES_INDEX
 cdef int SOURCE_ADDRESS_INDEX, TO_URI_INDEX, VARIABLES_INDEX
-cdef int LEG_ANSWERED_MS_OFFSET, LEG_BYTES, LEG_DESTINATION_INDEX, LEG_ENDED_MS_OFFSET
+cdef int LEG_ANSWERED_MS_OFFSET, LEG_HEADER_BYTES, LEG_DESTINATION_INDEX, LEG_ENDED_MS_OFFSET
 cdef int LEG_TAG_INDEX
 cdef int OPENING_BRACKET, COLON, SEMICOLON
-cdef unsigned int ANSWER_INFERRED, END_INFERRED, END_REASON_FAILED, STATUS_OK
-cdef bytes ANSWER_CLOCK_STEP_FIELD, END_CLOCK_STEP_FIELD, START_CLOCK_STEP_FIELD, HEX_DIGITS
+cdef unsigned int FLAG_ANSWER_INFERRED, FLAG_END_INFERRED, END_REASON_FAILED, STATUS_OK
+cdef bytes CLOCK_STEP_AT_ANSWER_FIELD, CLOCK_STEP_AT_END_FIELD, CLOCK_STEP_AT_START_FIELD
+cdef bytes HEX_DIGITS
 cdef bytes EMPTY_BYTES
 cdef bytes IS_PLAIN_JSON_BYTE
-cdef tuple ENDING_PARTY_BY_REASON_ID, ENCODED_END_REASON_TEXTS, REMOTE_SOURCES
+cdef tuple ENDING_PARTY_BY_REASON_ID, END_REASON_TEXTS_AS_BYTES, REMOTE_REJECTION_SOURCES
 cdef BytesBuilder _cdr_buffer
 
 @cython.locals(line=BytesBuilder, leg=Py_ssize_t)
@@ -42,7 +45,7 @@ cdef int _add_profiles_and_variables(bytes payload, tuple variables) except -1
 @cython.locals(p="const unsigned char *", line=BytesBuilder, statistics=bytes, attest=bytes,
                verstat=bytes, flags="unsigned int")
 cdef int _add_optional_fields(bytes payload, Py_ssize_t leg_offset) except -1
-cdef bytes _media_field(bytes statistics)
+cdef bytes _media_stats_field(bytes statistics)
 @cython.locals(p="const unsigned char *", line=BytesBuilder, has_forks=bint, leg=Py_ssize_t)
 cdef int _add_other_answered_legs(bytes payload, Py_ssize_t main_leg_offset) except -1
 @cython.locals(p="const unsigned char *", found=Py_ssize_t, last=Py_ssize_t, leg=Py_ssize_t,

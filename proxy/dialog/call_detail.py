@@ -13,40 +13,40 @@ import orjson
 from proxy.dialog.bridge import Bridge
 from proxy.dialog.cdr_fields import CallDetailRecord
 from proxy.dialog.clock_steps import (
-    ANSWER_CLOCK_STEP_FIELD,
-    END_CLOCK_STEP_FIELD,
-    START_CLOCK_STEP_FIELD,
+    CLOCK_STEP_AT_ANSWER_FIELD,
+    CLOCK_STEP_AT_END_FIELD,
+    CLOCK_STEP_AT_START_FIELD,
 )
 from proxy.dialog.decoded import DialogRecord, encode
 from proxy.dialog.ended_call import read_caller_account, read_time_without_clock_step
 from proxy.dialog.fields import read_extension
 from proxy.dialog.layout import (
-    ANSWER_INFERRED,
     ANSWERED_MS_OFFSET,
     CREATED_MS_OFFSET,
-    DID_OFFSET,
-    END_CODE_OFFSET,
-    END_INFERRED,
+    DIALOG_ID_EPOCH_OFFSET,
+    DIALOG_ID_NODE_OFFSET,
+    DIALOG_ID_OFFSET,
     END_REASON_OFFSET,
+    END_STATUS_CODE_OFFSET,
     ENDED_MS_OFFSET,
-    EPOCH_OFFSET,
+    FLAG_ANSWER_INFERRED,
+    FLAG_END_INFERRED,
     FLAGS_OFFSET,
     FROM_URI_INDEX,
-    HEADER_BYTES,
     LEG_ANSWERED_MS_OFFSET,
-    LEG_BYTES,
     LEG_COUNT_OFFSET,
     LEG_DESTINATION_INDEX,
     LEG_ENDED_MS_OFFSET,
+    LEG_HEADER_BYTES,
     LEG_TAG_INDEX,
-    NODE_OFFSET,
     PROFILES_INDEX,
+    RECORD_HEADER_BYTES,
     SOURCE_ADDRESS_INDEX,
     TO_URI_INDEX,
     VARIABLES_INDEX,
 )
 from proxy.dialog.record import read_dialog_string, read_leg_string
-from proxy.dialog.rejection_sources import REMOTE_SOURCES
+from proxy.dialog.rejection_sources import REMOTE_REJECTION_SOURCES
 from proxy.dialog.states import END_REASON_TEXTS, EndReason
 from proxy.shm.named_values import decode_pairs, find_pair_value
 from proxy.sip.bytes_builder import BytesBuilder
@@ -61,7 +61,7 @@ ENDING_PARTY_BY_REASON = {
     EndReason.CANCELLED: b"caller",
     EndReason.FAILED: b"callee",
 }
-ENCODED_END_REASON_TEXTS = tuple(END_REASON_TEXTS[reason].encode() for reason in EndReason)
+END_REASON_TEXTS_AS_BYTES = tuple(END_REASON_TEXTS[reason].encode() for reason in EndReason)
 ENDING_PARTY_BY_REASON_ID = tuple(
     ENDING_PARTY_BY_REASON.get(reason, b"proxy") for reason in EndReason
 )
@@ -101,13 +101,13 @@ def _add_party_fields(key: bytes, payload: bytes, leg_offset: int) -> int:
     """Append the CDR fields that identify the call, its caller and callee, and the billed user."""
     p, k, line = payload, key, _cdr_buffer
     line.add(b'{"did":"')
-    _add_hex_number(get_u16(p, NODE_OFFSET))
+    _add_hex_number(get_u16(p, DIALOG_ID_NODE_OFFSET))
     line.add(b".")
-    _add_hex_number(get_u32(p, EPOCH_OFFSET))
+    _add_hex_number(get_u32(p, DIALOG_ID_EPOCH_OFFSET))
     line.add(b".")
-    _add_hex_number(get_u64(p, DID_OFFSET))
+    _add_hex_number(get_u64(p, DIALOG_ID_OFFSET))
     line.add(b'","node":')
-    line.add_number(get_u16(p, NODE_OFFSET))
+    line.add_number(get_u16(p, DIALOG_ID_NODE_OFFSET))
     tag_at = find_byte(k, 0, len(key), 0) + 1
     tag_end = find_byte(k, tag_at, len(key), 0)
     _add_json_string(b',"call_id":', k[: tag_at - 1] if tag_at else key)
@@ -131,7 +131,7 @@ def _add_party_fields(key: bytes, payload: bytes, leg_offset: int) -> int:
     _add_json_string(b',"transferred_by":', read_extension(payload, b"transferred_by"))
     _add_json_string(b',"billed_to":', forwarder or account or _host_of_address(source))
     _add_json_string(
-        b',"joined":', Bridge.decode(bridge).partner_unique_did if bridge else EMPTY_BYTES
+        b',"joined":', Bridge.decode(bridge).bridged_unique_dialog_id if bridge else EMPTY_BYTES
     )
     _add_json_string(b',"source":', source)
     destination = (
@@ -152,11 +152,11 @@ def _add_time_fields(payload: bytes) -> int:
     _add_time_or_null(b',"answer":', answered)
     _add_seconds(b',"end":', get_u64(p, ENDED_MS_OFFSET))
     start, end = (
-        read_time_without_clock_step(payload, CREATED_MS_OFFSET, START_CLOCK_STEP_FIELD),
-        read_time_without_clock_step(payload, ENDED_MS_OFFSET, END_CLOCK_STEP_FIELD),
+        read_time_without_clock_step(payload, CREATED_MS_OFFSET, CLOCK_STEP_AT_START_FIELD),
+        read_time_without_clock_step(payload, ENDED_MS_OFFSET, CLOCK_STEP_AT_END_FIELD),
     )
     answer = (
-        read_time_without_clock_step(payload, ANSWERED_MS_OFFSET, ANSWER_CLOCK_STEP_FIELD)
+        read_time_without_clock_step(payload, ANSWERED_MS_OFFSET, CLOCK_STEP_AT_ANSWER_FIELD)
         if answered
         else end
     )
@@ -172,11 +172,11 @@ def _add_outcome_fields(payload: bytes) -> int:
     is_local = (
         reason == END_REASON_FAILED
         and len(rejected_by) > 0
-        and not rejected_by.startswith(REMOTE_SOURCES)
+        and not rejected_by.startswith(REMOTE_REJECTION_SOURCES)
     )
     _cdr_buffer.add(b',"code":')
-    _cdr_buffer.add_number(STATUS_OK if is_answered else get_u16(p, END_CODE_OFFSET))
-    _add_json_string(b',"reason":', ENCODED_END_REASON_TEXTS[reason])
+    _cdr_buffer.add_number(STATUS_OK if is_answered else get_u16(p, END_STATUS_CODE_OFFSET))
+    _add_json_string(b',"reason":', END_REASON_TEXTS_AS_BYTES[reason])
     _add_json_string(b',"hung_up":', b"proxy" if is_local else ENDING_PARTY_BY_REASON_ID[reason])
     _add_json_string(b',"refused_by":', EMPTY_BYTES if is_answered else rejected_by)
     _add_json_string(
@@ -215,7 +215,7 @@ def _add_optional_fields(payload: bytes, leg_offset: int) -> int:
     p, line = payload, _cdr_buffer
     statistics = read_extension(payload, b"heard")
     if statistics:
-        line.add(_media_field(statistics))
+        line.add(_media_stats_field(statistics))
     _add_other_answered_legs(payload, leg_offset)
     attest, verstat = read_extension(payload, b"attest"), read_extension(payload, b"verstat")
     if attest or verstat:
@@ -223,16 +223,18 @@ def _add_optional_fields(payload: bytes, leg_offset: int) -> int:
         _add_json_string(b',"origid":', read_extension(payload, b"origid"))
         _add_json_string(b',"verstat":', verstat)
     flags = get_u32(p, FLAGS_OFFSET)
-    if flags & ANSWER_INFERRED:
+    if flags & FLAG_ANSWER_INFERRED:
         line.add(
-            b',"inferred":["answer","end"]' if flags & END_INFERRED else b',"inferred":["answer"]'
+            b',"inferred":["answer","end"]'
+            if flags & FLAG_END_INFERRED
+            else b',"inferred":["answer"]'
         )
-    elif flags & END_INFERRED:
+    elif flags & FLAG_END_INFERRED:
         line.add(b',"inferred":["end"]')
     return 0
 
 
-def _media_field(statistics: bytes) -> bytes:
+def _media_stats_field(statistics: bytes) -> bytes:
     """Return the CDR's `media` field with the media statistics.
 
     The result is empty if another node has sent invalid JSON for them.
@@ -250,8 +252,8 @@ def _add_other_answered_legs(payload: bytes, main_leg_offset: int) -> int:
     """
     p, line = payload, _cdr_buffer
     has_forks = False
-    leg = HEADER_BYTES
-    while leg < HEADER_BYTES + p[LEG_COUNT_OFFSET] * LEG_BYTES:
+    leg = RECORD_HEADER_BYTES
+    while leg < RECORD_HEADER_BYTES + p[LEG_COUNT_OFFSET] * LEG_HEADER_BYTES:
         if leg != main_leg_offset and get_u64(p, leg + LEG_ANSWERED_MS_OFFSET):
             line.add(b"," if has_forks else b',"forks":[')
             has_forks = True
@@ -262,7 +264,7 @@ def _add_other_answered_legs(payload: bytes, main_leg_offset: int) -> int:
             _add_seconds(b',"answer":', get_u64(p, leg + LEG_ANSWERED_MS_OFFSET))
             _add_time_or_null(b',"end":', get_u64(p, leg + LEG_ENDED_MS_OFFSET))
             line.add(b"}")
-        leg += LEG_BYTES
+        leg += LEG_HEADER_BYTES
     return line.add(b"]") if has_forks else 0
 
 
@@ -272,13 +274,13 @@ def _find_answering_leg_offset(payload: bytes) -> int:
     """
     p = payload
     found = last = 0
-    leg = HEADER_BYTES
-    while leg < HEADER_BYTES + p[LEG_COUNT_OFFSET] * LEG_BYTES:
+    leg = RECORD_HEADER_BYTES
+    while leg < RECORD_HEADER_BYTES + p[LEG_COUNT_OFFSET] * LEG_HEADER_BYTES:
         answered = get_u64(p, leg + LEG_ANSWERED_MS_OFFSET)
         if answered and (not found or answered < get_u64(p, found + LEG_ANSWERED_MS_OFFSET)):
             found = leg
         last = leg
-        leg += LEG_BYTES
+        leg += LEG_HEADER_BYTES
     return found or last
 
 
@@ -300,7 +302,7 @@ def _add_json_string(prefix: bytes, text: bytes) -> int:
     line.add(prefix)
     for index in range(len(text)):
         if not plain[p[index]]:
-            return line.add(orjson.dumps(decode_for_json(text)))
+            return line.add(orjson.dumps(decode_utf8_for_json(text)))
     line.add(b'"')
     line.add(text)
     return line.add(b'"')
@@ -339,6 +341,6 @@ def ms_to_seconds(milliseconds: int) -> float:
     return milliseconds / 1000
 
 
-def decode_for_json(text: bytes) -> str:
+def decode_utf8_for_json(text: bytes) -> str:
     """Decode bytes from a SIP message for JSON output, escaping invalid UTF-8."""
     return text.decode("utf-8", "backslashreplace")

@@ -18,13 +18,13 @@ from proxy.shm import layout
 from proxy.shm.dialog_table import DialogTable
 
 # extension fields
-START_CLOCK_STEP_FIELD: Final = b"start_step"
-ANSWER_CLOCK_STEP_FIELD: Final = b"answer_step"
-END_CLOCK_STEP_FIELD: Final = b"end_step"
+CLOCK_STEP_AT_START_FIELD: Final = b"start_step"
+CLOCK_STEP_AT_ANSWER_FIELD: Final = b"answer_step"
+CLOCK_STEP_AT_END_FIELD: Final = b"end_step"
 
 # Header words of the dialog table: the base, or 0 if it is not set; the last clock step.
-STEADY_CLOCK_BASE_OFFSET: Final = layout.CUSTOM_HEADER_OFFSET + 128
-_LAST_CLOCK_STEP_OFFSET: Final = layout.CUSTOM_HEADER_OFFSET + 136
+STEADY_CLOCK_BASE_OFFSET: Final = layout.KIND_SPECIFIC_HEADER_OFFSET + 128
+_LAST_CLOCK_STEP_OFFSET: Final = layout.KIND_SPECIFIC_HEADER_OFFSET + 136
 MIN_CLOCK_STEP_MS: Final = 100  # a smaller difference may come from reading the clocks one by one
 _U64_MODULUS: Final = 1 << 64
 
@@ -57,7 +57,7 @@ class SteadyClock:
         self._header_memory = table.arena
 
     @property
-    def base_ms(self) -> int:
+    def offset_from_monotonic_ms(self) -> int:
         """The offset in ms of this call duration clock from the monotonic clock; 0 before
         `start`.
         """

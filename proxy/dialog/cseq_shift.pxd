@@ -2,10 +2,11 @@ cimport cython
 
 from proxy.shm.packed cimport get_u32
 
-cdef int LEG_PREV_CSEQ_SHIFT, LEG_CALLER_PREV_CSEQ_SHIFT, LEG_CALLER_GENERATED_CSEQ
-cdef int LEG_CALLER_CSEQ_SHIFT_BASE
-cdef int LEG_GENERATED_CSEQ
-cdef int LEG_CSEQ_SHIFT_BASE
+cdef int LEG_PREV_CSEQ_SHIFT_OFFSET, LEG_CALLER_PREV_CSEQ_SHIFT_OFFSET
+cdef int LEG_CALLER_GENERATED_CSEQ_OFFSET
+cdef int LEG_CALLER_CSEQ_SHIFT_BASE_OFFSET
+cdef int LEG_GENERATED_CSEQ_OFFSET
+cdef int LEG_CSEQ_SHIFT_BASE_OFFSET
 
 @cython.locals(generated="unsigned int", since="unsigned int")
 cpdef unsigned int forwarded_cseq(

@@ -5,8 +5,8 @@ from that party are therefore forwarded with a higher CSeq, and their responses 
 back. Three values per direction define the shift:
 
 - `Leg.generated_cseq`: the CSeq of the last locally generated request.
-- `Leg.offset_base_cseq`: the party's last CSeq at that time.
-- `Leg.previous_cseq_offset`: the shift for CSeqs up to that one, whose ACK may still arrive.
+- `Leg.cseq_shift_base`: the party's last CSeq at that time.
+- `Leg.previous_cseq_shift`: the shift for CSeqs up to that one, whose ACK may still arrive.
 
 Every worker thus shifts a request, and its retransmissions, by the same amount.
 """
@@ -17,12 +17,12 @@ import cython
 
 from proxy.dialog.decoded import Leg
 from proxy.dialog.layout import (
-    LEG_CALLER_CSEQ_SHIFT_BASE,
-    LEG_CALLER_GENERATED_CSEQ,
-    LEG_CALLER_PREV_CSEQ_SHIFT,
-    LEG_CSEQ_SHIFT_BASE,
-    LEG_GENERATED_CSEQ,
-    LEG_PREV_CSEQ_SHIFT,
+    LEG_CALLER_CSEQ_SHIFT_BASE_OFFSET,
+    LEG_CALLER_GENERATED_CSEQ_OFFSET,
+    LEG_CALLER_PREV_CSEQ_SHIFT_OFFSET,
+    LEG_CSEQ_SHIFT_BASE_OFFSET,
+    LEG_GENERATED_CSEQ_OFFSET,
+    LEG_PREV_CSEQ_SHIFT_OFFSET,
 )
 from proxy.limits.bounds import MAX_CSEQ
 
@@ -35,34 +35,44 @@ def forwarded_cseq(payload: bytes, leg_offset: int, to_caller: bool, received_cs
     `received_cseq`.
     """
     generated = get_u32(
-        payload, leg_offset + (LEG_CALLER_GENERATED_CSEQ if to_caller else LEG_GENERATED_CSEQ)
+        payload,
+        leg_offset + (LEG_CALLER_GENERATED_CSEQ_OFFSET if to_caller else LEG_GENERATED_CSEQ_OFFSET),
     )
     if generated == 0:
         return received_cseq
     since = get_u32(
-        payload, leg_offset + (LEG_CALLER_CSEQ_SHIFT_BASE if to_caller else LEG_CSEQ_SHIFT_BASE)
+        payload,
+        leg_offset
+        + (LEG_CALLER_CSEQ_SHIFT_BASE_OFFSET if to_caller else LEG_CSEQ_SHIFT_BASE_OFFSET),
     )
     if received_cseq > since:
         return received_cseq + generated - since
     return received_cseq + get_u32(
-        payload, leg_offset + (LEG_CALLER_PREV_CSEQ_SHIFT if to_caller else LEG_PREV_CSEQ_SHIFT)
+        payload,
+        leg_offset
+        + (LEG_CALLER_PREV_CSEQ_SHIFT_OFFSET if to_caller else LEG_PREV_CSEQ_SHIFT_OFFSET),
     )
 
 
 def original_cseq(payload: bytes, leg_offset: int, to_caller: bool, sent_cseq: int) -> int:
     """Return the original CSeq of a request that was forwarded with CSeq `sent_cseq`."""
     generated = get_u32(
-        payload, leg_offset + (LEG_CALLER_GENERATED_CSEQ if to_caller else LEG_GENERATED_CSEQ)
+        payload,
+        leg_offset + (LEG_CALLER_GENERATED_CSEQ_OFFSET if to_caller else LEG_GENERATED_CSEQ_OFFSET),
     )
     if generated == 0:
         return sent_cseq
     if sent_cseq > generated:
         since = get_u32(
-            payload, leg_offset + (LEG_CALLER_CSEQ_SHIFT_BASE if to_caller else LEG_CSEQ_SHIFT_BASE)
+            payload,
+            leg_offset
+            + (LEG_CALLER_CSEQ_SHIFT_BASE_OFFSET if to_caller else LEG_CSEQ_SHIFT_BASE_OFFSET),
         )
         return sent_cseq - generated + since
     return sent_cseq - get_u32(
-        payload, leg_offset + (LEG_CALLER_PREV_CSEQ_SHIFT if to_caller else LEG_PREV_CSEQ_SHIFT)
+        payload,
+        leg_offset
+        + (LEG_CALLER_PREV_CSEQ_SHIFT_OFFSET if to_caller else LEG_PREV_CSEQ_SHIFT_OFFSET),
     )
 
 
@@ -78,26 +88,26 @@ def allocate_cseq(leg: Leg, to_caller: bool, resent_cseq: int = 0) -> int:
         taken = _next_cseq_shift_state(
             last,
             leg.caller_generated_cseq,
-            leg.caller_offset_base_cseq,
-            leg.caller_previous_cseq_offset,
+            leg.caller_cseq_shift_base,
+            leg.caller_previous_cseq_shift,
         )
     else:
         taken = _next_cseq_shift_state(
             max(leg.caller_cseq, resent_cseq),
             leg.generated_cseq,
-            leg.offset_base_cseq,
-            leg.previous_cseq_offset,
+            leg.cseq_shift_base,
+            leg.previous_cseq_shift,
         )
     if taken[0] > MAX_CSEQ:
         return 0
     if resent_cseq:
         taken = (*taken[:2], taken[0] - resent_cseq)
     if to_caller:
-        leg.caller_generated_cseq, leg.caller_offset_base_cseq, leg.caller_previous_cseq_offset = (
+        leg.caller_generated_cseq, leg.caller_cseq_shift_base, leg.caller_previous_cseq_shift = (
             taken
         )
     else:
-        leg.generated_cseq, leg.offset_base_cseq, leg.previous_cseq_offset = taken
+        leg.generated_cseq, leg.cseq_shift_base, leg.previous_cseq_shift = taken
     return taken[0]
 
 

@@ -15,27 +15,28 @@ from proxy.dialog.decoded import DialogRecord
 from proxy.dialog.session_timers import active_session_timers
 from proxy.dialog.states import DialogState, EndReason
 
-BYE_TIMEOUT_S = 40  # how long an ended dialog waits for BYE responses: a little over 64*T1
+BYE_RESPONSE_TIMEOUT_S = 40  # how long an ended dialog waits for BYE responses: a little over 64*T1
 BYE_RECHECK_INTERVAL_S = 3  # interval for checking that our BYEs are still in progress
 MEDIA_RELEASE_TIMEOUT_S = 300  # how long an ended dialog waits for an unresponsive media relay
-BRIDGE_NOTIFY_TIMEOUT_S = 5  # how long an ended dialog waits for its bridged call to be notified
+BRIDGED_CALL_HANGUP_WAIT_S = 5  # how long an ended dialog waits for its bridged call to be notified
 ACK_TIMEOUT_S = 60  # an answered call without an ACK is ended after this time, as in Kamailio
 TRANSFER_RECHECK_INTERVAL_S = 2  # interval for checking that a transfer is still in progress
 # delay before another node with the same anycast address handles a call
 ANYCAST_TAKEOVER_DELAY_S = 10
-ABANDONED_DIALOG_S = 600  # a dialog overdue for this long is assumed to be abandoned by its node
-OPTIONS_PING_FLAGS = at.PING_CALLER | at.PING_CALLEE
-REINVITE_PING_FLAGS = at.REINVITE_PING_CALLER | at.REINVITE_PING_CALLEE
+# a dialog overdue for this long is assumed to be abandoned by its node
+DIALOG_ABANDONED_AFTER_S = 600
+OPTIONS_PING_FLAGS = at.FLAG_OPTIONS_PING_CALLER | at.FLAG_OPTIONS_PING_CALLEE
+REINVITE_PING_FLAGS = at.FLAG_REINVITE_PING_CALLER | at.FLAG_REINVITE_PING_CALLEE
 # these flags may require us to send a re-INVITE
-NEEDS_SDP_FLAGS = REINVITE_PING_FLAGS | at.HAS_SESSION_TIMER
+FLAGS_NEEDING_STORED_SDP = REINVITE_PING_FLAGS | at.FLAG_HAS_SESSION_TIMER
 # Flags that require a check of the dialog before its lifetime expires.
-EARLY_TIMER_FLAGS = (
+FLAGS_NEEDING_CHECK_BEFORE_EXPIRY = (
     OPTIONS_PING_FLAGS
     | REINVITE_PING_FLAGS
-    | at.END_ON_CANCEL_RACE
-    | at.END_REQUESTED
-    | at.HAS_BRIDGE_STATE
-    | at.HAS_SESSION_TIMER
+    | at.FLAG_END_ON_CANCEL_RACE
+    | at.FLAG_END_REQUESTED
+    | at.FLAG_HAS_BRIDGE_STATE
+    | at.FLAG_HAS_SESSION_TIMER
 )
 
 
@@ -50,18 +51,18 @@ class DialogTimerSettings:
 
 
 @dataclass(frozen=True, slots=True)
-class DialogPing:
+class DialogKeepalivePing:
     """An in-dialog request that checks whether one party still has the dialog."""
 
     to_caller: bool
     method: str
 
 
-def reason_to_end_now(record: DialogRecord, now: int, intervals: DialogTimerSettings) -> EndReason:
+def due_end_reason(record: DialogRecord, now: int, intervals: DialogTimerSettings) -> EndReason:
     """Return the reason for which a call must be ended now, or `EndReason.NONE` if it may go on."""
     if record.state == DialogState.DELETED:
         return EndReason.NONE
-    if record.flags & at.END_REQUESTED:
+    if record.flags & at.FLAG_END_REQUESTED:
         return EndReason(record.end_reason)
     if record.state not in (DialogState.CONFIRMED_NA, DialogState.CONFIRMED):
         return EndReason.NONE
@@ -84,7 +85,9 @@ def reason_to_end_now(record: DialogRecord, now: int, intervals: DialogTimerSett
 
 def _has_cancel_race(record: DialogRecord) -> bool:
     """Return True if a CANCEL and a 2xx crossed and the policy wants such calls ended."""
-    return bool(record.flags & at.CANCEL_RACE) and bool(record.flags & at.END_ON_CANCEL_RACE)
+    return bool(record.flags & at.FLAG_CANCEL_CROSSED_2XX) and bool(
+        record.flags & at.FLAG_END_ON_CANCEL_RACE
+    )
 
 
 def _ack_deadline(record: DialogRecord) -> int:
@@ -113,7 +116,9 @@ def confirm_without_ack(record: DialogRecord) -> None:
             leg.state = DialogState.CONFIRMED
 
 
-def pings_due(record: DialogRecord, now: int, intervals: DialogTimerSettings) -> list[DialogPing]:
+def pings_due(
+    record: DialogRecord, now: int, intervals: DialogTimerSettings
+) -> list[DialogKeepalivePing]:
     """Return the keepalive requests that must now be sent to the parties of a confirmed call.
 
     Each party gets at most one: a re-INVITE or a session refresh takes the place of an OPTIONS
@@ -128,17 +133,17 @@ def pings_due(record: DialogRecord, now: int, intervals: DialogTimerSettings) ->
         if timer.refresh_method and timer.deadline <= now
     }
     for bit, to_caller, method, interval in (
-        (at.PING_CALLER, True, "OPTIONS", intervals.options_ping_interval_s),
-        (at.PING_CALLEE, False, "OPTIONS", intervals.options_ping_interval_s),
-        (at.REINVITE_PING_CALLER, True, "INVITE", intervals.reinvite_ping_interval_s),
-        (at.REINVITE_PING_CALLEE, False, "INVITE", intervals.reinvite_ping_interval_s),
+        (at.FLAG_OPTIONS_PING_CALLER, True, "OPTIONS", intervals.options_ping_interval_s),
+        (at.FLAG_OPTIONS_PING_CALLEE, False, "OPTIONS", intervals.options_ping_interval_s),
+        (at.FLAG_REINVITE_PING_CALLER, True, "INVITE", intervals.reinvite_ping_interval_s),
+        (at.FLAG_REINVITE_PING_CALLEE, False, "INVITE", intervals.reinvite_ping_interval_s),
     ):
         rounds = (now - answered) // interval
         is_turn = rounds > 0 and answered + rounds * interval >= record.next_check_at
         is_wanted = method == "INVITE" or to_caller not in found
         if record.flags & bit and is_turn and is_wanted and is_party_present(record, to_caller):
             found[to_caller] = method
-    return [DialogPing(to_caller, method) for to_caller, method in found.items()]
+    return [DialogKeepalivePing(to_caller, method) for to_caller, method in found.items()]
 
 
 def is_parked_call_check_due(record: DialogRecord, now: int) -> bool:
@@ -160,7 +165,7 @@ def _parking_deadline(record: DialogRecord) -> int:
 
 def is_parked_call_unacked(record: DialogRecord, parked: ParkingState) -> bool:
     """Return True if a parked caller has not yet acknowledged this server's 2xx."""
-    is_new = record.state == DialogState.CONFIRMED_NA and parked.local_tag != b""
+    is_new = record.state == DialogState.CONFIRMED_NA and parked.local_to_tag != b""
     return is_new and is_party_present(record, True)
 
 
@@ -173,7 +178,7 @@ def next_check_time(record: DialogRecord, now: int, intervals: DialogTimerSettin
         if record.flags & at.CLEANUP_PENDING_FLAGS:
             return now + BYE_RECHECK_INTERVAL_S
         return record.ended_ms // 1000 + intervals.delete_delay
-    if record.flags & at.END_REQUESTED:
+    if record.flags & at.FLAG_END_REQUESTED:
         return now
     moments = [record.timeout_at] if record.timeout_at else []
     if record.transfer_state:

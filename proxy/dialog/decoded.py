@@ -59,24 +59,24 @@ class Leg:
     socket: bytes = _string_field(at.LEG_SOCKET_INDEX)  # our listening socket facing this party
     state: int = _int_field(at.LEG_STATE_OFFSET, 1, DialogState.UNCONFIRMED)
     flags: int = _int_field(at.LEG_FLAGS_OFFSET, 1)
-    cseq: int = _int_field(at.LEG_CSEQ_OFFSET, 4)  # last CSeq that this party sent, or 0
+    cseq: int = _int_field(at.LEG_CALLEE_CSEQ_OFFSET, 4)  # last CSeq that this party sent, or 0
     # last CSeq that the caller sent to this callee
     caller_cseq: int = _int_field(at.LEG_CALLER_CSEQ_OFFSET, 4)
     # CSeq of our last own request to this callee
-    generated_cseq: int = _int_field(at.LEG_GENERATED_CSEQ, 4)
+    generated_cseq: int = _int_field(at.LEG_GENERATED_CSEQ_OFFSET, 4)
     # CSeq of our last own request to the caller on this callee's behalf
-    caller_generated_cseq: int = _int_field(at.LEG_CALLER_GENERATED_CSEQ, 4)
+    caller_generated_cseq: int = _int_field(at.LEG_CALLER_GENERATED_CSEQ_OFFSET, 4)
     answered_at_ms: int = _int_field(at.LEG_ANSWERED_MS_OFFSET, 8)
     ended_at_ms: int = _int_field(at.LEG_ENDED_MS_OFFSET, 8)
     end_reason: int = _int_field(at.LEG_END_REASON_OFFSET, 2, EndReason.NONE)
-    end_code: int = _int_field(at.LEG_END_CODE_OFFSET, 2)
+    end_code: int = _int_field(at.LEG_END_STATUS_CODE_OFFSET, 2)
     # value of `caller_cseq` when `generated_cseq` was assigned
-    offset_base_cseq: int = _int_field(at.LEG_CSEQ_SHIFT_BASE, 4)
-    # offset added to the caller's CSeqs up to `offset_base_cseq`
-    previous_cseq_offset: int = _int_field(at.LEG_PREV_CSEQ_SHIFT, 4)
+    cseq_shift_base: int = _int_field(at.LEG_CSEQ_SHIFT_BASE_OFFSET, 4)
+    # offset added to the caller's CSeqs up to `cseq_shift_base`
+    previous_cseq_shift: int = _int_field(at.LEG_PREV_CSEQ_SHIFT_OFFSET, 4)
     # value of `cseq` when `caller_generated_cseq` was assigned
-    caller_offset_base_cseq: int = _int_field(at.LEG_CALLER_CSEQ_SHIFT_BASE, 4)
-    caller_previous_cseq_offset: int = _int_field(at.LEG_CALLER_PREV_CSEQ_SHIFT, 4)
+    caller_cseq_shift_base: int = _int_field(at.LEG_CALLER_CSEQ_SHIFT_BASE_OFFSET, 4)
+    caller_previous_cseq_shift: int = _int_field(at.LEG_CALLER_PREV_CSEQ_SHIFT_OFFSET, 4)
     # the address to which the INVITE was sent
     destination: bytes = _string_field(at.LEG_DESTINATION_INDEX)
     # its real address, if it differs from its Contact (NAT)
@@ -96,32 +96,32 @@ class DialogRecord:
     """Decoded state of all dialogs created by one INVITE, with one leg per forked callee."""
 
     key: bytes
-    node: int = _int_field(at.NODE_OFFSET, 2)
-    epoch: int = _int_field(at.EPOCH_OFFSET, 4)
-    dialog_id_number: int = _int_field(at.DID_OFFSET, 8)
+    node: int = _int_field(at.DIALOG_ID_NODE_OFFSET, 2)
+    dialog_id_epoch: int = _int_field(at.DIALOG_ID_EPOCH_OFFSET, 4)
+    dialog_id_number: int = _int_field(at.DIALOG_ID_OFFSET, 8)
     state: int = _int_field(at.STATE_OFFSET, 1, DialogState.UNCONFIRMED)
     version: int = _int_field(at.VERSION_OFFSET, 8)
     owner_node: int = _int_field(at.OWNER_NODE_OFFSET, 2)
     created_ms: int = _int_field(at.CREATED_MS_OFFSET, 8)
     answered_ms: int = _int_field(at.ANSWERED_MS_OFFSET, 8)
     ended_ms: int = _int_field(at.ENDED_MS_OFFSET, 8)
-    timeout_at: int = _int_field(at.TIMEOUT_OFFSET, 4)
+    timeout_at: int = _int_field(at.TIMEOUT_AT_OFFSET, 4)
     lifetime_s: int = _int_field(at.LIFETIME_OFFSET, 4)
-    next_check_at: int = _int_field(at.NEXT_CHECK_OFFSET, 4)
+    next_check_at: int = _int_field(at.NEXT_CHECK_TIME_OFFSET, 4)
     flags: int = _int_field(at.FLAGS_OFFSET, 4)
     user_flags: int = _int_field(at.USER_FLAGS_OFFSET, 4)
     # hash of the INVITE's Via branch
-    invite_branch_hash: int = _int_field(at.BRANCH_HASH_OFFSET, 4)
+    invite_branch_hash: int = _int_field(at.INVITE_BRANCH_HASH_OFFSET, 4)
     invite_cseq: int = _int_field(at.INVITE_CSEQ_OFFSET, 4)
     end_reason: int = _int_field(at.END_REASON_OFFSET, 2, EndReason.NONE)
-    end_code: int = _int_field(at.END_CODE_OFFSET, 2)
+    end_code: int = _int_field(at.END_STATUS_CODE_OFFSET, 2)
     from_uri: bytes = _string_field(at.FROM_URI_INDEX)
     to_uri: bytes = _string_field(at.TO_URI_INDEX)
     sharing_tag: bytes = _string_field(at.SHARING_TAG_INDEX)
     source: bytes = _string_field(at.SOURCE_ADDRESS_INDEX)  # source address of the INVITE
     # From and To URIs as forwarded, if they were rewritten
-    mangled_from_uri: bytes = _string_field(at.REWRITTEN_FROM_INDEX)
-    mangled_to_uri: bytes = _string_field(at.REWRITTEN_TO_INDEX)
+    mangled_from_uri: bytes = _string_field(at.REWRITTEN_FROM_URI_INDEX)
+    mangled_to_uri: bytes = _string_field(at.REWRITTEN_TO_URI_INDEX)
     # media relay state of the call (proxy/features/media)
     media_relay_state: bytes = extension_field(b"media")
     # JSON: RTP statistics per party, set when the call has ended
@@ -130,7 +130,7 @@ class DialogRecord:
     profiles: NameValuePairs = field(default_factory=list)
     gateways_tried: bytes = extension_field(b"gateways")  # names of the gateways that were tried
     # the number as sent, unless the callee is a registered phone
-    sent_number: bytes = extension_field(b"number")
+    outgoing_called_number: bytes = extension_field(b"number")
     # the source of the rejection (proxy/core/reject_reasons.py)
     rejected_by: bytes = extension_field(b"refuser")
     rejection_phrase: bytes = extension_field(b"phrase")  # reason phrase of the rejection
@@ -157,7 +157,7 @@ class DialogRecord:
     origid: bytes = extension_field(b"origid")  # STIR/SHAKEN origination identifier
     verstat: bytes = extension_field(b"verstat")  # result of the STIR/SHAKEN verification
     # identity and privacy headers of each party (dialog_tracking/identity.py)
-    identity: bytes = extension_field(b"identity")
+    identity_headers: bytes = extension_field(b"identity")
     # the SDP origin last sent to each party (b2bua/sdp_origin.py)
     sdp_origins: bytes = extension_field(b"origins")
     caller: Leg = field(default_factory=Leg)
@@ -173,12 +173,12 @@ class DialogRecord:
     @property
     def did(self) -> str:
         """The dialog ID that is carried in Record-Route."""
-        return _format_did(self.node, self.epoch, self.dialog_id_number)
+        return _format_did(self.node, self.dialog_id_epoch, self.dialog_id_number)
 
     @property
-    def unique_did(self) -> str:
+    def unique_dialog_id(self) -> str:
         """A dialog ID that is never reused; an ID in OpenSIPS' format can recur after years."""
-        return f"{self.node:x}.{self.epoch:x}.{self.dialog_id_number:x}"
+        return f"{self.node:x}.{self.dialog_id_epoch:x}.{self.dialog_id_number:x}"
 
     @property
     def db_id(self) -> int:
@@ -188,8 +188,8 @@ class DialogRecord:
         an index beyond its table, so a dialog ID from sipherd 0.1.0 is mapped using the default
         table size.
         """
-        if self.dialog_id_number & at.OPENSIPS_DID_BIT:
-            return self.dialog_id_number ^ at.OPENSIPS_DID_BIT
+        if self.dialog_id_number & at.OPENSIPS_DIALOG_ID_BIT:
+            return self.dialog_id_number ^ at.OPENSIPS_DIALOG_ID_BIT
         low = blake2b(self.did.encode(), digest_size=4).digest()
         return (opensips_hash(self.call_id) & 0xFFF) << 32 | int.from_bytes(low, "big") >> 1
 
@@ -205,9 +205,9 @@ class DialogRecord:
 
 def _format_did(node: int, epoch: int, counter: int) -> str:
     """Format a dialog ID as text, as `format_dialog_id` does for an encoded record."""
-    if not counter & at.OPENSIPS_DID_BIT:
+    if not counter & at.OPENSIPS_DIALOG_ID_BIT:
         return f"{node:x}.{epoch:x}.{counter:x}"
-    theirs = counter ^ at.OPENSIPS_DID_BIT
+    theirs = counter ^ at.OPENSIPS_DIALOG_ID_BIT
     return f"{theirs >> 32:x}"[::-1] + "." + f"{theirs & 0xFFFF_FFFF:x}"[::-1]
 
 
@@ -267,8 +267,8 @@ class RecordLayout:
         return strings
 
 
-DIALOG_LAYOUT: Final = RecordLayout(DialogRecord, at.STRING_COUNT)
-LEG_LAYOUT: Final = RecordLayout(Leg, at.LEG_STRING_COUNT)
+DIALOG_LAYOUT: Final = RecordLayout(DialogRecord, at.STRING_FIELD_COUNT)
+LEG_LAYOUT: Final = RecordLayout(Leg, at.LEG_STRING_FIELD_COUNT)
 CALLER_STRING_INDEXES: Final = {  # the caller's strings are stored among those of the dialog
     "contact": at.CALLER_CONTACT_INDEX,
     "route_set": at.CALLER_ROUTES_INDEX,
@@ -292,7 +292,7 @@ def decode(key: bytes, payload: bytes) -> DialogRecord:
         profiles=decode_pairs(read_dialog_string(p, at.PROFILES_INDEX)),
         caller=caller,
         callees=[
-            _decode_leg(p, at.HEADER_BYTES + index * at.LEG_BYTES)
+            _decode_leg(p, at.RECORD_HEADER_BYTES + index * at.LEG_HEADER_BYTES)
             for index in range(p[at.LEG_COUNT_OFFSET])
         ],
         **DIALOG_LAYOUT.decode_fields(p, lambda index: read_dialog_string(p, index)),
@@ -302,7 +302,7 @@ def decode(key: bytes, payload: bytes) -> DialogRecord:
 def _decode_leg(record: bytes, leg_offset: int) -> Leg:
     return Leg(
         **LEG_LAYOUT.decode_fields(
-            record[leg_offset : leg_offset + at.LEG_BYTES],
+            record[leg_offset : leg_offset + at.LEG_HEADER_BYTES],
             lambda index: read_leg_string(record, leg_offset, index),
         )
     )
@@ -312,7 +312,7 @@ def encode(record: DialogRecord) -> bytes:
     """Serialize a dialog record to its stored binary form."""
     if len(record.callees) > 0xFF or len(record.profiles) > 0xFF:
         raise CorruptRecord("a dialog has more than 255 legs or profiles")
-    head = bytearray(at.HEADER_BYTES)
+    head = bytearray(at.RECORD_HEADER_BYTES)
     strings = DIALOG_LAYOUT.encode_fields(head, record)
     for name, index in CALLER_STRING_INDEXES.items():
         strings[index] = getattr(record.caller, name)
@@ -324,7 +324,7 @@ def encode(record: DialogRecord) -> bytes:
     _write_string_lengths(head, at.STRING_LENGTHS_OFFSET, strings)
     legs = []
     for callee in record.callees:
-        leg = bytearray(at.LEG_BYTES)
+        leg = bytearray(at.LEG_HEADER_BYTES)
         put_u32(leg, at.LEG_STRINGS_OFFSET, sum(map(len, strings)))
         texts = LEG_LAYOUT.encode_fields(leg, callee)
         _write_string_lengths(leg, at.LEG_STRING_LENGTHS_OFFSET, texts)
@@ -333,7 +333,7 @@ def encode(record: DialogRecord) -> bytes:
     put_u32(
         head,
         at.RECORD_LENGTH_OFFSET,
-        at.HEADER_BYTES + at.LEG_BYTES * len(legs) + sum(map(len, strings)),
+        at.RECORD_HEADER_BYTES + at.LEG_HEADER_BYTES * len(legs) + sum(map(len, strings)),
     )
     return b"".join([head, *legs, *strings])
 

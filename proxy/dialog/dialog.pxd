@@ -14,20 +14,22 @@ from proxy.dialog.transitions cimport (
     is_setup_timeout_recently_reset, copy_with_remote_target,
 )
 from proxy.dialog.store cimport DialogStore, dialog_record_version
-from proxy.shm.packed cimport frozen_copy, mutable_copy, get_u32, get_u64, put_u16, put_u32
+from proxy.shm.packed cimport immutable_copy, mutable_copy, get_u32, get_u64, put_u16, put_u32
 from proxy.sip.message cimport Message
 from proxy.shm.named_values cimport encode_pairs, decode_pairs, find_pair_value
 
 cdef bytes TRANSITION_TABLE
-cdef int EVENT_COUNT, EARLY, DELETED, ACK, BYE, FAILURE, TIMEOUT, END_REASON_FAILED
+cdef int DIALOG_EVENT_COUNT, STATE_EARLY, STATE_DELETED, EVENT_ACK, EVENT_BYE, EVENT_INVITE_FAILED
+cdef int EVENT_LIFETIME_EXPIRED, END_REASON_FAILED
 cdef int END_REASON_CANCELLED
 cdef int MAX_COMMIT_ATTEMPTS
-cdef int NEXT_CHECK_OFFSET, END_CODE_OFFSET, FLAGS_OFFSET, PROFILE_COUNT_OFFSET, STATE_OFFSET
-cdef int LEG_ANSWERED_MS_OFFSET, LEG_CALLER_CSEQ_OFFSET, LEG_CSEQ_OFFSET, LEG_STATE_OFFSET
+cdef int NEXT_CHECK_TIME_OFFSET, END_STATUS_CODE_OFFSET, FLAGS_OFFSET, PROFILE_COUNT_OFFSET
+cdef int STATE_OFFSET
+cdef int LEG_ANSWERED_MS_OFFSET, LEG_CALLER_CSEQ_OFFSET, LEG_CALLEE_CSEQ_OFFSET, LEG_STATE_OFFSET
 cdef int LEG_TAG_INDEX, PROFILES_INDEX, VARIABLES_INDEX
 cdef bytes EMPTY_BYTES
-cdef unsigned long long _UNREPLICATED_STAMP, WRITE_FAILED_STAMP
-cdef int MAX_DIALOG_PROFILES, MAX_VARIABLES_BYTES
+cdef unsigned long long _UNREPLICATED_COMMIT_STAMP, WRITE_FAILED_COMMIT_STAMP
+cdef int MAX_PROFILES_PER_DIALOG, MAX_VARIABLES_BYTES
 cdef int EXPIRED_DIALOGS, FAILED_DIALOGS, PROFILE_REFUSALS, PROFILES_FULL
 
 
@@ -38,15 +40,15 @@ cdef class Dialog:
     cdef public unsigned long long commit_stamp
     cdef public Py_ssize_t callee_leg_offset
     cdef public bint from_caller, cancelled, commit_failed
-    cdef public unsigned long long request_received_ms
-    cdef public dict pending_extensions
+    cdef public unsigned long long bye_received_ms
+    cdef public dict staged_extension_fields
 
     cpdef bytes extension(self, bytes name)
     cpdef bytes variable(self, bytes name)
     cpdef list profiles(self)
     @cython.locals(payload=bytes, draft=bytearray, _=int)
     cpdef set_extension(self, bytes name, bytes value)
-    cpdef stage_extension(self, bytes name, bytes value)
+    cpdef stage_extension_field(self, bytes name, bytes value)
     @cython.locals(store=DialogStore, key=bytes, payload=bytes, is_full=bint, is_final=bint,
                    is_member=bint, _=int)
     cpdef bint join_profile(self, bytes name, bytes value, unsigned int limit) except -1

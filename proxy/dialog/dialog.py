@@ -13,8 +13,8 @@ from functools import partial
 import cython
 
 from proxy.dialog.clock_steps import (
-    ANSWER_CLOCK_STEP_FIELD,
-    END_CLOCK_STEP_FIELD,
+    CLOCK_STEP_AT_ANSWER_FIELD,
+    CLOCK_STEP_AT_END_FIELD,
     encode_clock_step,
 )
 from proxy.dialog.decoded import DialogRecord, decode, encode
@@ -29,22 +29,22 @@ from proxy.dialog.fields import (
 from proxy.dialog.layout import (
     ANSWERED_MS_OFFSET,
     CREATED_MS_OFFSET,
-    END_CODE_OFFSET,
-    END_INFERENCE_FLAGS,
-    END_INFERRED,
+    END_STATUS_CODE_OFFSET,
     ENDED_MS_OFFSET,
+    FLAG_END_INFERRED,
     FLAGS_OFFSET,
     LEG_ANSWERED_MS_OFFSET,
+    LEG_CALLEE_CSEQ_OFFSET,
     LEG_CALLER_CSEQ_OFFSET,
-    LEG_CSEQ_OFFSET,
     LEG_STATE_OFFSET,
     LEG_TAG_INDEX,
-    NEXT_CHECK_OFFSET,
+    NEXT_CHECK_TIME_OFFSET,
     PROFILE_COUNT_OFFSET,
     PROFILES_INDEX,
     STATE_OFFSET,
+    UNCONFIRMED_END_FLAGS,
     VARIABLES_INDEX,
-    WRITE_FAILED_STAMP,
+    WRITE_FAILED_COMMIT_STAMP,
 )
 from proxy.dialog.record import (
     copy_with_dialog_string,
@@ -54,10 +54,10 @@ from proxy.dialog.record import (
     read_dialog_string,
     read_leg_string,
 )
-from proxy.dialog.rejection_sources import REMOTE_SOURCES
+from proxy.dialog.rejection_sources import REMOTE_REJECTION_SOURCES
 from proxy.dialog.replica import is_dialog_tombstone
 from proxy.dialog.states import (
-    EVENT_COUNT,
+    DIALOG_EVENT_COUNT,
     DialogEvent,
     DialogState,
     EndReason,
@@ -79,9 +79,9 @@ from proxy.dialog.transitions import (
 )
 from proxy.errors import ShmError, TableFull
 from proxy.limits.bounds import (
-    DIALOG_VARIABLES_BYTES,
-    DIALOG_VARS_ENCODED_BYTES,
-    MAX_DIALOG_PROFILES,
+    MAX_DIALOG_VARIABLES_BYTES,
+    MAX_DIALOG_VARS_ENCODED_BYTES,
+    MAX_PROFILES_PER_DIALOG,
 )
 from proxy.limits.counters import (
     EXPIRED_DIALOGS,
@@ -90,33 +90,33 @@ from proxy.limits.counters import (
     PROFILES_FULL,
 )
 from proxy.shm.named_values import decode_pairs, encode_pairs, find_pair_value
-from proxy.shm.shared_cluster_state import PEERS_UNREACHABLE_ISOLATED
+from proxy.shm.shared_cluster_state import PEERS_UNREACHABLE_AND_NO_SIP_TRAFFIC
 from proxy.sip.message import Message
 
 if not cython.compiled:
     from proxy.shm.little_endian import (
-        frozen_copy,
         get_u32,
         get_u64,
+        immutable_copy,
         mutable_copy,
         put_u16,
         put_u32,
     )
 
 TRANSITION_TABLE = flatten_transitions()
-EARLY = int(DialogState.EARLY)
-DELETED = int(DialogState.DELETED)
-ACK = int(DialogEvent.ACK)
-BYE = int(DialogEvent.BYE)
-FAILURE = int(DialogEvent.FAILURE)
-TIMEOUT = int(DialogEvent.TIMEOUT)
+STATE_EARLY = int(DialogState.EARLY)
+STATE_DELETED = int(DialogState.DELETED)
+EVENT_ACK = int(DialogEvent.ACK)
+EVENT_BYE = int(DialogEvent.BYE)
+EVENT_INVITE_FAILED = int(DialogEvent.INVITE_FAILED)
+EVENT_LIFETIME_EXPIRED = int(DialogEvent.LIFETIME_EXPIRED)
 END_REASON_FAILED = int(EndReason.FAILED)
 END_REASON_CANCELLED = int(EndReason.CANCELLED)
 EMPTY_BYTES = b""
 MAX_COMMIT_ATTEMPTS = 8  # maximum consecutive commits lost to other processes
 # special commit stamp: the record has not yet been replicated from another node
 UNREPLICATED_COMMIT_STAMP = 0xFFFFFFFFFFFFFFFF
-_UNREPLICATED_STAMP = UNREPLICATED_COMMIT_STAMP  # C constant for compiled code
+_UNREPLICATED_COMMIT_STAMP = UNREPLICATED_COMMIT_STAMP  # C constant for compiled code
 TIMEOUT_END_REASONS = frozenset(
     {
         EndReason.LIFETIME_TIMEOUT,
@@ -125,7 +125,8 @@ TIMEOUT_END_REASONS = frozenset(
         EndReason.SETUP_TIMEOUT,
     }
 )
-MIN_RESPONSE_WAIT_MS = 1_000  # a call that this server rejects sooner has not waited for a response
+# a call that this server rejects sooner has not waited for a response
+IMMEDIATE_REJECTION_WINDOW_MS = 1_000
 
 
 @cython.freelist(64)
@@ -145,9 +146,10 @@ class Dialog:
     callee_leg_offset: int  # offset of the callee leg's header in the record, or -1 if unknown
     from_caller: bool
     cancelled: bool  # a CANCEL was received for the INVITE
-    request_received_ms: int  # when the BYE being handled arrived; 0 if this node has not seen it
+    bye_received_ms: int  # when the BYE being handled arrived; 0 if this node has not seen it
     commit_failed: bool  # the last change could not be committed
-    pending_extensions: dict[bytes, bytes] | None  # extension fields to write with the next commit
+    # extension fields to write with the next commit
+    staged_extension_fields: dict[bytes, bytes] | None
 
     # -- queries ------------------------------------------------------------------------------
 
@@ -162,7 +164,7 @@ class Dialog:
     @property
     def is_live(self) -> bool:
         """True if the dialog has not ended."""
-        return self.state != DELETED
+        return self.state != STATE_DELETED
 
     @property
     def call_id(self) -> bytes:
@@ -224,7 +226,7 @@ class Dialog:
         """Record a 2xx to the INVITE that is forwarded upstream."""
         callee = CalleeResponse(response, socket, destination, contact, real_address, flags)
         for _ in range(MAX_COMMIT_ATTEMPTS):
-            revived = self.encoded_record[STATE_OFFSET] == DELETED
+            revived = self.encoded_record[STATE_OFFSET] == STATE_DELETED
             draft = record_after_2xx(
                 self.encoded_record, self.store, self.did, callee, self.cancelled
             )
@@ -234,7 +236,7 @@ class Dialog:
                 if self.commit_failed:
                     answer = (response, socket, destination, contact, real_address, flags)
                     self.store.queue_retry(partial(self.on_answer, *answer))
-                elif self.encoded_record[STATE_OFFSET] == DELETED:
+                elif self.encoded_record[STATE_OFFSET] == STATE_DELETED:
                     self._leave_all_profiles()
                 elif revived:
                     self._rejoin_profiles()
@@ -253,10 +255,10 @@ class Dialog:
             payload = self.encoded_record
             has_missed_2xx = to_success and not get_u64(payload, leg + LEG_ANSWERED_MS_OFFSET)
             if has_missed_2xx and self._may_have_missed_2xx():
-                self.store.on_unmatched_ack_or_bye(self, ACK, 0, 0)
+                self.store.on_unmatched_ack_or_bye(self, EVENT_ACK, 0, 0)
                 self._reload()
                 return
-            if has_missed_2xx and payload[leg + LEG_STATE_OFFSET] == EARLY:
+            if has_missed_2xx and payload[leg + LEG_STATE_OFFSET] == STATE_EARLY:
                 payload = copy_with_implied_answer(
                     payload, self.store, leg, self.store.wall_ms, False
                 )
@@ -264,7 +266,7 @@ class Dialog:
             if draft is None:
                 return
             if self._commit(draft):
-                if self.encoded_record[STATE_OFFSET] == DELETED:
+                if self.encoded_record[STATE_OFFSET] == STATE_DELETED:
                     self._leave_all_profiles()
                 if self.commit_failed:
                     self.store.queue_retry(partial(self.on_ack, to_success))
@@ -277,10 +279,10 @@ class Dialog:
         """
         for _ in range(MAX_COMMIT_ATTEMPTS):
             if self._may_have_missed_2xx() and is_bye_successful(status):
-                ended = bool(self.store.on_unmatched_ack_or_bye(self, BYE, cseq, status))
+                ended = bool(self.store.on_unmatched_ack_or_bye(self, EVENT_BYE, cseq, status))
                 self._reload()
                 return ended
-            was_live = self.encoded_record[STATE_OFFSET] != DELETED
+            was_live = self.encoded_record[STATE_OFFSET] != STATE_DELETED
             draft = record_after_bye_response(
                 self.encoded_record,
                 self.store,
@@ -288,7 +290,7 @@ class Dialog:
                 self.from_caller,
                 cseq,
                 status,
-                self.request_received_ms or self.store.wall_ms,
+                self.bye_received_ms or self.store.wall_ms,
                 self.cancelled,
             )
             if draft is None:
@@ -296,7 +298,7 @@ class Dialog:
             if self._commit(draft):
                 if self.commit_failed:
                     self.store.queue_retry(partial(self.on_bye_response, cseq, status))
-                ended = was_live and self.encoded_record[STATE_OFFSET] == DELETED
+                ended = was_live and self.encoded_record[STATE_OFFSET] == STATE_DELETED
                 if ended:
                     self._leave_all_profiles()
                 return ended
@@ -308,7 +310,7 @@ class Dialog:
             leg = self.callee_leg_offset
             if leg < 0:
                 return
-            offset = leg + (LEG_CALLER_CSEQ_OFFSET if self.from_caller else LEG_CSEQ_OFFSET)
+            offset = leg + (LEG_CALLER_CSEQ_OFFSET if self.from_caller else LEG_CALLEE_CSEQ_OFFSET)
             if request.cseq <= get_u32(self.encoded_record, offset):
                 return
             draft = mutable_copy(self.encoded_record)
@@ -350,7 +352,7 @@ class Dialog:
         ended.
         """
         reason = END_REASON_CANCELLED if self.cancelled else END_REASON_FAILED
-        return self.end(FAILURE, reason, status)
+        return self.end(EVENT_INVITE_FAILED, reason, status)
 
     def extend_setup_deadline(self) -> None:
         """Give an unanswered INVITE more time before its dialog counts as abandoned.
@@ -360,12 +362,14 @@ class Dialog:
         """
         for _ in range(MAX_COMMIT_ATTEMPTS):
             p = self.encoded_record
-            if p[STATE_OFFSET] > EARLY or is_setup_timeout_recently_reset(
+            if p[STATE_OFFSET] > STATE_EARLY or is_setup_timeout_recently_reset(
                 self.encoded_record, self.store
             ):
                 return
             draft = mutable_copy(self.encoded_record)
-            put_u32(draft, NEXT_CHECK_OFFSET, self.store.wall + self.store.rules.setup_timeout_s)
+            put_u32(
+                draft, NEXT_CHECK_TIME_OFFSET, self.store.wall + self.store.rules.setup_timeout_s
+            )
             if self._commit(draft):
                 return
 
@@ -380,18 +384,18 @@ class Dialog:
         for _ in range(MAX_COMMIT_ATTEMPTS):
             p = self.encoded_record
             state = p[STATE_OFFSET]
-            if TRANSITION_TABLE[state * EVENT_COUNT + event] != DELETED:
+            if TRANSITION_TABLE[state * DIALOG_EVENT_COUNT + event] != STATE_DELETED:
                 return False
             draft = mutable_copy(self.encoded_record)
             if code:
-                put_u16(draft, END_CODE_OFFSET, code)
+                put_u16(draft, END_STATUS_CODE_OFFSET, code)
             inferred = self._inferred_end_flags(reason) if self.store.rules.replicated else 0
             put_u32(draft, FLAGS_OFFSET, get_u32(p, FLAGS_OFFSET) | flags | inferred)
             mark_dialog_ended(draft, self.store, reason, self.store.wall_ms, self.cancelled)
             if self._commit(draft):
                 if self.commit_failed:
                     self.store.queue_retry(partial(self.end, event, reason, code, flags))
-                if self.encoded_record[STATE_OFFSET] != DELETED:
+                if self.encoded_record[STATE_OFFSET] != STATE_DELETED:
                     return False
                 self._count_ended_dialog(event, state)
                 self._leave_all_profiles()
@@ -418,8 +422,10 @@ class Dialog:
         and returns the new values by name.
         """
         for _ in range(MAX_COMMIT_ATTEMPTS):
-            self.pending_extensions = fields(self.encoded_record) or None
-            if self.pending_extensions is None or self._commit(mutable_copy(self.encoded_record)):
+            self.staged_extension_fields = fields(self.encoded_record) or None
+            if self.staged_extension_fields is None or self._commit(
+                mutable_copy(self.encoded_record)
+            ):
                 return
 
     def set_extension(self, name: bytes, value: bytes) -> None:
@@ -430,15 +436,15 @@ class Dialog:
             if draft is None or self._commit(draft):
                 return
 
-    def stage_extension(self, name: bytes, value: bytes) -> None:
+    def stage_extension_field(self, name: bytes, value: bytes) -> None:
         """Queue the optional named field `name`, to be stored with the next change of the dialog
         record.
         """
-        if self.pending_extensions is None:
-            self.pending_extensions = {}
-        self.pending_extensions[name] = value
+        if self.staged_extension_fields is None:
+            self.staged_extension_fields = {}
+        self.staged_extension_fields[name] = value
 
-    def edit_encoded(self, edit: Callable[[bytes], bytes | bytearray | None]) -> bool:
+    def edit_encoded_record(self, edit: Callable[[bytes], bytes | bytearray | None]) -> bool:
         """Change the record without decoding it: `edit` gets its bytes and returns the new ones.
 
         `edit` is called again if another process has committed first. If it returns None or its
@@ -448,11 +454,11 @@ class Dialog:
             edited = edit(self.encoded_record)
             if edited is None or edited is self.encoded_record:
                 return False
-            was_live = self.encoded_record[STATE_OFFSET] != DELETED
+            was_live = self.encoded_record[STATE_OFFSET] != STATE_DELETED
             if self._commit(bytearray(edited)):
-                if was_live and self.encoded_record[STATE_OFFSET] == DELETED:
+                if was_live and self.encoded_record[STATE_OFFSET] == STATE_DELETED:
                     self._leave_all_profiles()
-                elif not was_live and self.encoded_record[STATE_OFFSET] != DELETED:
+                elif not was_live and self.encoded_record[STATE_OFFSET] != STATE_DELETED:
                     self._rejoin_profiles()
                 return True
         return False
@@ -474,7 +480,7 @@ class Dialog:
             ):
                 return False
             blob = encode_pairs(list(variables.items()))
-            if len(blob) > DIALOG_VARS_ENCODED_BYTES:
+            if len(blob) > MAX_DIALOG_VARS_ENCODED_BYTES:
                 return False
             if self._commit(
                 bytearray(copy_with_dialog_string(self.encoded_record, VARIABLES_INDEX, blob))
@@ -492,14 +498,14 @@ class Dialog:
         key = store.profiles.make_table_key(name, value)
         if has_profile(self.encoded_record, name, value):
             return True
-        is_full = self.encoded_record[PROFILE_COUNT_OFFSET] >= MAX_DIALOG_PROFILES
+        is_full = self.encoded_record[PROFILE_COUNT_OFFSET] >= MAX_PROFILES_PER_DIALOG
         if is_full or not self._add_profile_member(key, limit):
             return False
         for _ in range(MAX_COMMIT_ATTEMPTS):
             payload = self.encoded_record
             if (
-                payload[STATE_OFFSET] == DELETED
-                or payload[PROFILE_COUNT_OFFSET] >= MAX_DIALOG_PROFILES
+                payload[STATE_OFFSET] == STATE_DELETED
+                or payload[PROFILE_COUNT_OFFSET] >= MAX_PROFILES_PER_DIALOG
             ):
                 break
             is_final = self._commit(mutable_copy_with_profile(payload, name, value))
@@ -539,29 +545,29 @@ class Dialog:
         """
         store = self.store
         self.commit_failed = False
-        if self.commit_stamp == _UNREPLICATED_STAMP:
+        if self.commit_stamp == _UNREPLICATED_COMMIT_STAMP:
             return True
-        if self.encoded_record[STATE_OFFSET] == DELETED and is_dialog_tombstone(
+        if self.encoded_record[STATE_OFFSET] == STATE_DELETED and is_dialog_tombstone(
             self.encoded_record
         ):
             return True  # peers reject a tombstone with any field
-        if self.pending_extensions is not None:
-            for name, value in self.pending_extensions.items():
+        if self.staged_extension_fields is not None:
+            for name, value in self.staged_extension_fields.items():
                 changed = mutable_copy_with_extension(draft, len(draft), name, value)  # type: ignore[arg-type]
                 draft = draft if changed is None else changed
         if store.clock_step_ms():
             draft = self._with_clock_step(draft)
         payload = store.with_new_version(draft, dialog_record_version(self.encoded_record))
         commit_stamp = store.commit_record(self.key, self.commit_stamp, payload)
-        if commit_stamp > WRITE_FAILED_STAMP:
+        if commit_stamp > WRITE_FAILED_COMMIT_STAMP:
             if (
-                store.on_state_change is not None
+                store.on_dialog_state_change is not None
                 and payload[STATE_OFFSET] != self.encoded_record[STATE_OFFSET]
             ):
-                store.on_state_change(self.key, self.encoded_record[STATE_OFFSET], payload)
+                store.on_dialog_state_change(self.key, self.encoded_record[STATE_OFFSET], payload)
             self.encoded_record = payload
             self.commit_stamp = commit_stamp
-            self.pending_extensions = None
+            self.staged_extension_fields = None
             return True
         if commit_stamp:
             self.commit_failed = True
@@ -591,7 +597,7 @@ class Dialog:
         leg = self.callee_leg_offset
         if leg < 0 or get_u64(self.encoded_record, leg + LEG_ANSWERED_MS_OFFSET):
             return False
-        return self.store.rules.replicated or self.commit_stamp == _UNREPLICATED_STAMP
+        return self.store.rules.replicated or self.commit_stamp == _UNREPLICATED_COMMIT_STAMP
 
     def _inferred_end_flags(self, reason: int) -> int:
         """Return the dialog record flags which say that a call was ended by a timeout, not by a
@@ -601,16 +607,20 @@ class Dialog:
         failure response.
         """
         if reason == END_REASON_FAILED:
-            source = (self.pending_extensions or {}).get(b"refuser", EMPTY_BYTES)
+            source = (self.staged_extension_fields or {}).get(b"refuser", EMPTY_BYTES)
             rang_ms = self.store.wall_ms - get_u64(self.encoded_record, CREATED_MS_OFFSET)
-            if not source or source.startswith(REMOTE_SOURCES) or rang_ms < MIN_RESPONSE_WAIT_MS:
+            if (
+                not source
+                or source.startswith(REMOTE_REJECTION_SOURCES)
+                or rang_ms < IMMEDIATE_REJECTION_WINDOW_MS
+            ):
                 return 0
         elif reason not in TIMEOUT_END_REASONS:
             return 0
         return (
-            END_INFERENCE_FLAGS
-            if self.store.peer_state() == PEERS_UNREACHABLE_ISOLATED
-            else END_INFERRED
+            UNCONFIRMED_END_FLAGS
+            if self.store.peer_replication_state() == PEERS_UNREACHABLE_AND_NO_SIP_TRAFFIC
+            else FLAG_END_INFERRED
         )
 
     def _with_clock_step(self, draft: bytearray) -> bytearray:
@@ -624,8 +634,10 @@ class Dialog:
         for offset in (ANSWERED_MS_OFFSET, ENDED_MS_OFFSET):
             if get_u64(draft, offset) != get_u64(before, offset):
                 payload, name = (
-                    frozen_copy(draft),
-                    END_CLOCK_STEP_FIELD if offset == ENDED_MS_OFFSET else ANSWER_CLOCK_STEP_FIELD,
+                    immutable_copy(draft),
+                    CLOCK_STEP_AT_END_FIELD
+                    if offset == ENDED_MS_OFFSET
+                    else CLOCK_STEP_AT_ANSWER_FIELD,
                 )
                 if read_extension(payload, name) == read_extension(before, name):
                     step = encode_clock_step(self.store.clock_step_ms())
@@ -633,9 +645,9 @@ class Dialog:
         return draft
 
     def _count_ended_dialog(self, event: int, state: int) -> None:
-        if event == TIMEOUT:
+        if event == EVENT_LIFETIME_EXPIRED:
             self.store.counters.add(EXPIRED_DIALOGS, 1)
-        elif state <= EARLY:
+        elif state <= STATE_EARLY:
             self.store.counters.add(FAILED_DIALOGS, 1)
 
     def _add_profile_member(self, key: bytes, limit: int) -> bool:
@@ -685,10 +697,10 @@ def make_dialog(store: DialogStore, key: bytes, payload: bytes, commit_stamp: in
     dialog.callee_leg_offset = -1
     dialog.from_caller = True
     dialog.cancelled = False
-    dialog.request_received_ms = 0
+    dialog.bye_received_ms = 0
     dialog.commit_failed = False
-    dialog.pending_extensions = None
+    dialog.staged_extension_fields = None
     return dialog
 
 
-MAX_VARIABLES_BYTES = DIALOG_VARIABLES_BYTES
+MAX_VARIABLES_BYTES = MAX_DIALOG_VARIABLES_BYTES

@@ -5,19 +5,19 @@ from __future__ import annotations
 import cython
 
 from proxy.dialog.clock_steps import (
-    ANSWER_CLOCK_STEP_FIELD,
-    END_CLOCK_STEP_FIELD,
+    CLOCK_STEP_AT_ANSWER_FIELD,
+    CLOCK_STEP_AT_END_FIELD,
     decode_clock_step,
 )
 from proxy.dialog.decoded import DialogRecord, encode
 from proxy.dialog.fields import read_extension
 from proxy.dialog.layout import (
-    ANONYMOUS_FROM,
     ANSWERED_MS_OFFSET,
-    AUTHENTICATED_FROM,
     CREATED_MS_OFFSET,
-    END_CODE_OFFSET,
+    END_STATUS_CODE_OFFSET,
     ENDED_MS_OFFSET,
+    FLAG_CALLER_ANONYMOUS,
+    FLAG_CALLER_AUTHENTICATED,
     FLAGS_OFFSET,
     FROM_URI_INDEX,
     SOURCE_ADDRESS_INDEX,
@@ -49,7 +49,7 @@ def encode_call_event(key: bytes, payload: bytes, node: int) -> bytes:
     p, k = payload, key
     is_answered, is_anonymous = (
         get_u64(p, ANSWERED_MS_OFFSET) > 0,
-        get_u32(p, FLAGS_OFFSET) & ANONYMOUS_FROM,
+        get_u32(p, FLAGS_OFFSET) & FLAG_CALLER_ANONYMOUS,
     )
     account = read_extension(payload, b"account")
     texts = (
@@ -66,10 +66,10 @@ def encode_call_event(key: bytes, payload: bytes, node: int) -> bytes:
         EMPTY_BYTES if is_answered else read_extension(payload, FAILURE_DETAILS_FIELD),
     )
     talk_ms = read_time_without_clock_step(
-        payload, ENDED_MS_OFFSET, END_CLOCK_STEP_FIELD
-    ) - read_time_without_clock_step(payload, ANSWERED_MS_OFFSET, ANSWER_CLOCK_STEP_FIELD)
+        payload, ENDED_MS_OFFSET, CLOCK_STEP_AT_END_FIELD
+    ) - read_time_without_clock_step(payload, ANSWERED_MS_OFFSET, CLOCK_STEP_AT_ANSWER_FIELD)
     duration_ms = talk_ms if is_answered and talk_ms > 0 else 0
-    code = STATUS_OK if is_answered else get_u16(p, END_CODE_OFFSET)
+    code = STATUS_OK if is_answered else get_u16(p, END_STATUS_CODE_OFFSET)
     return encode_event(
         CALL_EVENT_KIND, get_u64(p, CREATED_MS_OFFSET), texts, code, duration_ms, 1, 0, node
     )
@@ -95,14 +95,14 @@ def read_time_without_clock_step(payload: bytes, offset: int, clock_step_field: 
 def read_caller_account(payload: bytes) -> bytes:
     """Return the caller's user@domain as verified by `authorize()`, or empty bytes."""
     account = read_extension(payload, b"account")
-    if account or not get_u32(payload, FLAGS_OFFSET) & AUTHENTICATED_FROM:
+    if account or not get_u32(payload, FLAGS_OFFSET) & FLAG_CALLER_AUTHENTICATED:
         return account
     return user_at_host(read_dialog_string(payload, FROM_URI_INDEX))
 
 
 def caller_account(record: DialogRecord) -> bytes:
     """Return the caller's authenticated user@domain from a decoded record, or empty bytes."""
-    if record.caller_account or not record.flags & AUTHENTICATED_FROM:
+    if record.caller_account or not record.flags & FLAG_CALLER_AUTHENTICATED:
         return record.caller_account
     return user_at_host(record.from_uri)
 

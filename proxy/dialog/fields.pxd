@@ -1,13 +1,13 @@
 cimport cython
 
-from proxy.shm.packed cimport frozen_copy, get_u16, get_u32, put_u16, put_u32, zeroed_buffer
+from proxy.shm.packed cimport immutable_copy, get_u16, get_u32, put_u16, put_u32, zeroed_buffer
 from proxy.sip.bytes_builder cimport put_bytes
 from proxy.sip.grammar cimport slice_equals
 
-cdef int LEG_COUNT_OFFSET, RECORD_LENGTH_OFFSET, STRING_LENGTHS_OFFSET, EXTENSIONS_INDEX
-cdef int HEADER_BYTES, LEG_STRINGS_OFFSET, LEG_BYTES
+cdef int LEG_COUNT_OFFSET, RECORD_LENGTH_OFFSET, STRING_LENGTHS_OFFSET, EXTENSION_FIELDS_INDEX
+cdef int RECORD_HEADER_BYTES, LEG_STRINGS_OFFSET, LEG_HEADER_BYTES
 cdef int PROFILE_COUNT_OFFSET, PROFILES_INDEX
-cdef Py_ssize_t PAIR_LENGTH_BYTES, MAX_PAIR_NAME_BYTES, MAX_PAIR_LIST_BYTES
+cdef Py_ssize_t NAME_VALUE_HEADER_BYTES, MAX_FIELD_NAME_BYTES, MAX_NAME_VALUE_LIST_BYTES
 cdef bytes EMPTY_BYTES
 
 @cython.locals(p="const unsigned char *", start=Py_ssize_t, end=Py_ssize_t, offset=Py_ssize_t)
@@ -28,7 +28,7 @@ cpdef bytearray mutable_copy_with_profile(bytes payload, bytes name, bytes value
 cpdef list list_profile_keys(bytes payload)
 @cython.locals(q="unsigned char *", draft=bytearray, new_end=Py_ssize_t, growth=Py_ssize_t,
                length=Py_ssize_t, leg=Py_ssize_t)
-cdef bytearray _splice_pair(
+cdef bytearray _splice_name_value_pair(
     const unsigned char *record, Py_ssize_t size, int string_index, Py_ssize_t offset,
     Py_ssize_t old_end,
     bytes name, bytes value
@@ -36,11 +36,13 @@ cdef bytearray _splice_pair(
 @cython.locals(start=Py_ssize_t, before=int)
 cdef Py_ssize_t dialog_string_offset(const unsigned char *record, int string_index) noexcept
 @cython.locals(following=Py_ssize_t)
-cdef Py_ssize_t find_pair(
+cdef Py_ssize_t find_name_value_pair(
     const unsigned char *record, Py_ssize_t offset, Py_ssize_t end, bytes name
 ) except -1
 @cython.locals(value_at=Py_ssize_t, following=Py_ssize_t)
-cdef Py_ssize_t _pair_end(const unsigned char *record, Py_ssize_t offset, Py_ssize_t end) except -1
+cdef Py_ssize_t _name_value_pair_end(
+    const unsigned char *record, Py_ssize_t offset, Py_ssize_t end
+) except -1
 @cython.locals(end=Py_ssize_t)
 cdef Py_ssize_t _extension_list_end(
     const unsigned char *record, Py_ssize_t size, Py_ssize_t start

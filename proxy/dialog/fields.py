@@ -10,13 +10,13 @@ from __future__ import annotations
 import cython
 
 from proxy.dialog.layout import (
-    EXTENSIONS_INDEX,
-    HEADER_BYTES,
-    LEG_BYTES,
+    EXTENSION_FIELDS_INDEX,
     LEG_COUNT_OFFSET,
+    LEG_HEADER_BYTES,
     LEG_STRINGS_OFFSET,
     PROFILE_COUNT_OFFSET,
     PROFILES_INDEX,
+    RECORD_HEADER_BYTES,
     RECORD_LENGTH_OFFSET,
     STRING_LENGTHS_OFFSET,
 )
@@ -24,9 +24,9 @@ from proxy.errors import CorruptRecord
 
 if not cython.compiled:
     from proxy.shm.little_endian import (
-        frozen_copy,
         get_u16,
         get_u32,
+        immutable_copy,
         put_u16,
         put_u32,
         zeroed_buffer,
@@ -35,20 +35,20 @@ if not cython.compiled:
     from proxy.sip.grammar import slice_equals
 
 EMPTY_BYTES = b""
-PAIR_LENGTH_BYTES = 3  # the lengths of the name and of the value
-MAX_PAIR_NAME_BYTES = 0xFF
-MAX_PAIR_LIST_BYTES = 0xFFFF
+NAME_VALUE_HEADER_BYTES = 3  # the lengths of the name and of the value
+MAX_FIELD_NAME_BYTES = 0xFF
+MAX_NAME_VALUE_LIST_BYTES = 0xFFFF
 
 
 def read_extension(payload: bytes, name: bytes) -> bytes:
     """Return the optional named field `name` of an encoded dialog record, or empty bytes."""
     p = payload
-    start = dialog_string_offset(p, EXTENSIONS_INDEX)
+    start = dialog_string_offset(p, EXTENSION_FIELDS_INDEX)
     end = _extension_list_end(p, len(payload), start)
-    offset = find_pair(p, start, end, name)
+    offset = find_name_value_pair(p, start, end, name)
     if offset == end:
         return EMPTY_BYTES
-    offset += p[offset] + PAIR_LENGTH_BYTES
+    offset += p[offset] + NAME_VALUE_HEADER_BYTES
     return p[offset : offset + get_u16(p, offset - 2)]
 
 
@@ -58,7 +58,7 @@ def copy_with_extension(payload: bytes, name: bytes, value: bytes) -> bytes:
     Return `payload` itself if the field already has this value.
     """
     draft = mutable_copy_with_extension(payload, len(payload), name, value)
-    return payload if draft is None else frozen_copy(draft)
+    return payload if draft is None else immutable_copy(draft)
 
 
 def mutable_copy_with_extension(
@@ -69,15 +69,15 @@ def mutable_copy_with_extension(
     `record` may also be a bytearray. An empty value removes the field. Return None if the field
     already has this value.
     """
-    start = dialog_string_offset(record, EXTENSIONS_INDEX)
+    start = dialog_string_offset(record, EXTENSION_FIELDS_INDEX)
     end = _extension_list_end(record, size, start)
-    offset = find_pair(record, start, end, name)
-    old_end = offset if offset == end else _pair_end(record, offset, end)
-    old_value_at = offset if offset == end else offset + record[offset] + PAIR_LENGTH_BYTES
+    offset = find_name_value_pair(record, start, end, name)
+    old_end = offset if offset == end else _name_value_pair_end(record, offset, end)
+    old_value_at = offset if offset == end else offset + record[offset] + NAME_VALUE_HEADER_BYTES
     if slice_equals(record, old_value_at, old_end, value):
         return None
-    return _splice_pair(
-        record, size, EXTENSIONS_INDEX, offset, old_end, name, value if value else None
+    return _splice_name_value_pair(
+        record, size, EXTENSION_FIELDS_INDEX, offset, old_end, name, value if value else None
     )
 
 
@@ -86,19 +86,19 @@ def has_profile(payload: bytes, name: bytes, value: bytes) -> bool:
     p = payload
     offset = dialog_string_offset(p, PROFILES_INDEX)
     end = offset + get_u16(p, STRING_LENGTHS_OFFSET + 2 * PROFILES_INDEX)
-    offset = find_pair(p, offset, end, name)
+    offset = find_name_value_pair(p, offset, end, name)
     while offset < end:
-        following = _pair_end(p, offset, end)
-        if slice_equals(p, offset + p[offset] + PAIR_LENGTH_BYTES, following, value):
+        following = _name_value_pair_end(p, offset, end)
+        if slice_equals(p, offset + p[offset] + NAME_VALUE_HEADER_BYTES, following, value):
             return True
-        offset = find_pair(p, following, end, name)
+        offset = find_name_value_pair(p, following, end, name)
     return False
 
 
 def mutable_copy_with_profile(payload: bytes, name: bytes, value: bytes) -> bytearray:
     """Return a mutable copy of a record with one more dialog profile."""
     end = dialog_string_offset(payload, PROFILES_INDEX + 1)
-    draft = _splice_pair(payload, len(payload), PROFILES_INDEX, end, end, name, value)
+    draft = _splice_name_value_pair(payload, len(payload), PROFILES_INDEX, end, end, name, value)
     draft[PROFILE_COUNT_OFFSET] += 1
     return draft
 
@@ -112,17 +112,17 @@ def list_profile_keys(payload: bytes) -> list[bytes]:
     end = offset + get_u16(p, STRING_LENGTHS_OFFSET + 2 * PROFILES_INDEX)
     keys = []
     while offset < end:
-        following = _pair_end(p, offset, end)
-        value_at = offset + p[offset] + PAIR_LENGTH_BYTES
+        following = _name_value_pair_end(p, offset, end)
+        value_at = offset + p[offset] + NAME_VALUE_HEADER_BYTES
         key = zeroed_buffer(p[offset] + 1 + following - value_at)
         put_bytes(key, 0, payload, offset + 1, p[offset])
         put_bytes(key, p[offset] + 1, payload, value_at, following - value_at)
-        keys.append(frozen_copy(key))
+        keys.append(immutable_copy(key))
         offset = following
     return keys
 
 
-def _splice_pair(
+def _splice_name_value_pair(
     record: bytes,
     size: int,
     string_index: int,
@@ -136,10 +136,14 @@ def _splice_pair(
     The record `record` has `size` bytes. `record[offset:old_end]`, within the list `string_index`,
     is replaced by `name` and `value`, or removed if `value` is None.
     """
-    new_end = offset if value is None else offset + PAIR_LENGTH_BYTES + len(name) + len(value)
+    new_end = offset if value is None else offset + NAME_VALUE_HEADER_BYTES + len(name) + len(value)
     growth = new_end - old_end
-    length = get_u16(record, STRING_LENGTHS_OFFSET + 2 * string_index) if size > HEADER_BYTES else 0
-    if len(name) > MAX_PAIR_NAME_BYTES or length + growth > MAX_PAIR_LIST_BYTES:
+    length = (
+        get_u16(record, STRING_LENGTHS_OFFSET + 2 * string_index)
+        if size > RECORD_HEADER_BYTES
+        else 0
+    )
+    if len(name) > MAX_FIELD_NAME_BYTES or length + growth > MAX_NAME_VALUE_LIST_BYTES:
         raise CorruptRecord("a list in a dialog record is longer than 65535 bytes")
     draft = zeroed_buffer(size + growth)
     q = draft
@@ -152,38 +156,38 @@ def _splice_pair(
     put_bytes(q, new_end, record, old_end, size - old_end)
     put_u16(q, STRING_LENGTHS_OFFSET + 2 * string_index, length + growth)
     put_u32(q, RECORD_LENGTH_OFFSET, size + growth)
-    leg = HEADER_BYTES
-    while leg < HEADER_BYTES + record[LEG_COUNT_OFFSET] * LEG_BYTES:
+    leg = RECORD_HEADER_BYTES
+    while leg < RECORD_HEADER_BYTES + record[LEG_COUNT_OFFSET] * LEG_HEADER_BYTES:
         put_u32(q, leg + LEG_STRINGS_OFFSET, get_u32(record, leg + LEG_STRINGS_OFFSET) + growth)
-        leg += LEG_BYTES
+        leg += LEG_HEADER_BYTES
     return draft
 
 
 def dialog_string_offset(record: bytes, string_index: int) -> int:
     """Return the offset of the dialog-level string with index `string_index`."""
-    start = HEADER_BYTES + record[LEG_COUNT_OFFSET] * LEG_BYTES
+    start = RECORD_HEADER_BYTES + record[LEG_COUNT_OFFSET] * LEG_HEADER_BYTES
     for before in range(string_index):
         start += get_u16(record, STRING_LENGTHS_OFFSET + 2 * before)
     return start
 
 
-def find_pair(record: bytes, offset: int, end: int, name: bytes) -> int:
+def find_name_value_pair(record: bytes, offset: int, end: int, name: bytes) -> int:
     """Return the offset of the pair `name` in the name-value list `record[offset:end]`, or else
     `end`.
     """
     while offset < end:
-        following = _pair_end(record, offset, end)
+        following = _name_value_pair_end(record, offset, end)
         if slice_equals(record, offset + 1, offset + 1 + record[offset], name):
             return offset
         offset = following
     return end
 
 
-def _pair_end(record: bytes, offset: int, end: int) -> int:
+def _name_value_pair_end(record: bytes, offset: int, end: int) -> int:
     """Return the offset just after the name-value pair at `offset` in a dialog record. Raise
     `CorruptRecord` if the pair extends beyond `end`.
     """
-    value_at = offset + record[offset] + PAIR_LENGTH_BYTES
+    value_at = offset + record[offset] + NAME_VALUE_HEADER_BYTES
     following = value_at + get_u16(record, value_at - 2) if value_at <= end else value_at
     if following > end:
         raise CorruptRecord("a list in a record is cut off")
@@ -194,5 +198,5 @@ def _extension_list_end(record: bytes, size: int, start: int) -> int:
     """Return the offset at which a dialog record's list of extension fields ends. The list begins
     at `start`, and the record has `size` bytes.
     """
-    end = start + get_u16(record, STRING_LENGTHS_OFFSET + 2 * EXTENSIONS_INDEX)
+    end = start + get_u16(record, STRING_LENGTHS_OFFSET + 2 * EXTENSION_FIELDS_INDEX)
     return end if end <= size else start  # a tombstone of 0.1.0 has the length but no data

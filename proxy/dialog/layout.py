@@ -45,33 +45,33 @@ tombstone.
 from typing import Final
 
 FORMAT_VERSION: Final = 2
-HEADER_BYTES: Final = 120
-LEG_BYTES: Final = 80
+RECORD_HEADER_BYTES: Final = 120
+LEG_HEADER_BYTES: Final = 80
 
 LEG_COUNT_OFFSET: Final = 1
 STATE_OFFSET: Final = 2
 PROFILE_COUNT_OFFSET: Final = 3
 RECORD_LENGTH_OFFSET: Final = 4
 VERSION_OFFSET: Final = 8
-DID_OFFSET: Final = 16
-EPOCH_OFFSET: Final = 24
-NODE_OFFSET: Final = 28
-DID_END_OFFSET: Final = 32
-OPENSIPS_DID_BIT: Final = 1 << 63  # bit in a dialog ID's number that marks OpenSIPS' format
+DIALOG_ID_OFFSET: Final = 16
+DIALOG_ID_EPOCH_OFFSET: Final = 24
+DIALOG_ID_NODE_OFFSET: Final = 28
+DIALOG_ID_END_OFFSET: Final = 32
+OPENSIPS_DIALOG_ID_BIT: Final = 1 << 63  # bit in a dialog ID's number that marks OpenSIPS' format
 CREATED_MS_OFFSET: Final = 32
 ANSWERED_MS_OFFSET: Final = 40
 ENDED_MS_OFFSET: Final = 48
-TIMEOUT_OFFSET: Final = 56
+TIMEOUT_AT_OFFSET: Final = 56
 LIFETIME_OFFSET: Final = 60
-NEXT_CHECK_OFFSET: Final = 64
+NEXT_CHECK_TIME_OFFSET: Final = 64
 FLAGS_OFFSET: Final = 68
 USER_FLAGS_OFFSET: Final = 72
 INVITE_CSEQ_OFFSET: Final = 76
 END_REASON_OFFSET: Final = 80
-END_CODE_OFFSET: Final = 82
+END_STATUS_CODE_OFFSET: Final = 82
 OWNER_NODE_OFFSET: Final = 84
 STRING_LENGTHS_OFFSET: Final = 88
-BRANCH_HASH_OFFSET: Final = 116
+INVITE_BRANCH_HASH_OFFSET: Final = 116
 
 FROM_URI_INDEX: Final = 0
 TO_URI_INDEX: Final = 1
@@ -84,27 +84,27 @@ PROFILES_INDEX: Final = 7
 SOURCE_ADDRESS_INDEX: Final = 8
 CALLER_SDP_INDEX: Final = 9
 CALLER_REAL_ADDRESS_INDEX: Final = 10
-REWRITTEN_FROM_INDEX: Final = 11
-REWRITTEN_TO_INDEX: Final = 12
-EXTENSIONS_INDEX: Final = 13
-STRING_COUNT: Final = 14
+REWRITTEN_FROM_URI_INDEX: Final = 11
+REWRITTEN_TO_URI_INDEX: Final = 12
+EXTENSION_FIELDS_INDEX: Final = 13
+STRING_FIELD_COUNT: Final = 14
 
 LEG_STATE_OFFSET: Final = 0
 LEG_FLAGS_OFFSET: Final = 1
-LEG_END_CODE_OFFSET: Final = 2
+LEG_END_STATUS_CODE_OFFSET: Final = 2
 LEG_END_REASON_OFFSET: Final = 4
-LEG_CSEQ_OFFSET: Final = 8
+LEG_CALLEE_CSEQ_OFFSET: Final = 8
 LEG_CALLER_CSEQ_OFFSET: Final = 12
-LEG_GENERATED_CSEQ: Final = 16
-LEG_CALLER_GENERATED_CSEQ: Final = 20
+LEG_GENERATED_CSEQ_OFFSET: Final = 16
+LEG_CALLER_GENERATED_CSEQ_OFFSET: Final = 20
 LEG_ANSWERED_MS_OFFSET: Final = 24
 LEG_ENDED_MS_OFFSET: Final = 32
 LEG_STRINGS_OFFSET: Final = 40
 LEG_STRING_LENGTHS_OFFSET: Final = 44
-LEG_CSEQ_SHIFT_BASE: Final = 60
-LEG_PREV_CSEQ_SHIFT: Final = 64
-LEG_CALLER_CSEQ_SHIFT_BASE: Final = 68
-LEG_CALLER_PREV_CSEQ_SHIFT: Final = 72
+LEG_CSEQ_SHIFT_BASE_OFFSET: Final = 60
+LEG_PREV_CSEQ_SHIFT_OFFSET: Final = 64
+LEG_CALLER_CSEQ_SHIFT_BASE_OFFSET: Final = 68
+LEG_CALLER_PREV_CSEQ_SHIFT_OFFSET: Final = 72
 
 LEG_TAG_INDEX: Final = 0
 LEG_CONTACT_INDEX: Final = 1
@@ -113,61 +113,65 @@ LEG_SOCKET_INDEX: Final = 3
 LEG_DESTINATION_INDEX: Final = 4
 LEG_SDP_INDEX: Final = 5
 LEG_REAL_ADDRESS_INDEX: Final = 6
-LEG_EXTENSIONS_INDEX: Final = 7
-LEG_STRING_COUNT: Final = 8
+LEG_EXTENSION_FIELDS_INDEX: Final = 7
+LEG_STRING_FIELD_COUNT: Final = 8
 
 # Dialog flags. The first six are OpenSIPS' create_dialog flags B, P, p, R, r and E.
-BYE_ON_TIMEOUT: Final = 1
-PING_CALLER: Final = 2
-PING_CALLEE: Final = 4
-REINVITE_PING_CALLER: Final = 8
-REINVITE_PING_CALLEE: Final = 16
-END_ON_CANCEL_RACE: Final = 32
-FLAGS_BY_LETTER: Final = {
-    "B": BYE_ON_TIMEOUT,
-    "P": PING_CALLER,
-    "p": PING_CALLEE,
-    "R": REINVITE_PING_CALLER,
-    "r": REINVITE_PING_CALLEE,
-    "E": END_ON_CANCEL_RACE,
+FLAG_BYE_ON_TIMEOUT: Final = 1
+FLAG_OPTIONS_PING_CALLER: Final = 2
+FLAG_OPTIONS_PING_CALLEE: Final = 4
+FLAG_REINVITE_PING_CALLER: Final = 8
+FLAG_REINVITE_PING_CALLEE: Final = 16
+FLAG_END_ON_CANCEL_RACE: Final = 32
+FLAGS_BY_OPENSIPS_LETTER: Final = {
+    "B": FLAG_BYE_ON_TIMEOUT,
+    "P": FLAG_OPTIONS_PING_CALLER,
+    "p": FLAG_OPTIONS_PING_CALLEE,
+    "R": FLAG_REINVITE_PING_CALLER,
+    "r": FLAG_REINVITE_PING_CALLEE,
+    "E": FLAG_END_ON_CANCEL_RACE,
 }
-CANCEL_RACE: Final = 512  # a CANCEL and a 2xx crossed
-CANCELLED: Final = 1024
-END_REQUESTED: Final = 2048  # termination was requested, with the stored end reason
-BYES_PENDING: Final = 4096  # this server ended the call, and one of its BYEs may still be pending
-CDR_STARTED: Final = 8192  # the CDR is being written, so the dialog cannot be revived
-CDR_WRITTEN: Final = 32768  # the CDR has been written; the record is only a tombstone for peers
-USES_MEDIA_RELAY: Final = 65536  # a media relay has streams for the call
-AUTHENTICATED_FROM: Final = 1 << 17  # the user in From has passed digest authentication
-ANONYMOUS_FROM: Final = 1 << 18  # From is anonymous
-HAS_BRIDGE_STATE: Final = 1 << 19  # the record has bridge, transfer or parking state
-HAS_SESSION_TIMER: Final = 1 << 20  # a leg has a session timer with this server
-STORE_CALLER_SDP: Final = 1 << 21  # the caller's SDP is stored, starting with the INVITE
-CALLER_TLS_VERIFIED: Final = 1 << 22  # the caller is a gateway, known by its TLS certificate
-ANSWER_INFERRED: Final = 1 << 23  # no 2xx or ACK was seen; the answer has the time of the BYE
-END_INFERRED: Final = 1 << 24  # a timeout ended the call, and no party has confirmed that
-ENDED_WHILE_ISOLATED: Final = 1 << 25  # that node received nothing from peers or user agents then
+FLAG_CANCEL_CROSSED_2XX: Final = 512  # a CANCEL and a 2xx crossed
+FLAG_CANCELLED: Final = 1024
+FLAG_END_REQUESTED: Final = 2048  # termination was requested, with the stored end reason
+# this server ended the call, and one of its BYEs may still be pending
+BYE_PENDING_FLAGS: Final = 4096
+FLAG_CDR_WRITE_STARTED: Final = 8192  # the CDR is being written, so the dialog cannot be revived
+# the CDR has been written; the record is only a tombstone for peers
+FLAG_CDR_WRITTEN: Final = 32768
+FLAG_USES_MEDIA_RELAY: Final = 65536  # a media relay has streams for the call
+FLAG_CALLER_AUTHENTICATED: Final = 1 << 17  # the user in From has passed digest authentication
+FLAG_CALLER_ANONYMOUS: Final = 1 << 18  # From is anonymous
+FLAG_HAS_BRIDGE_STATE: Final = 1 << 19  # the record has bridge, transfer or parking state
+FLAG_HAS_SESSION_TIMER: Final = 1 << 20  # a leg has a session timer with this server
+FLAG_STORE_CALLER_SDP: Final = 1 << 21  # the caller's SDP is stored, starting with the INVITE
+FLAG_CALLER_TLS_VERIFIED: Final = 1 << 22  # the caller is a gateway, known by its TLS certificate
+FLAG_ANSWER_INFERRED: Final = 1 << 23  # no 2xx or ACK was seen; the answer has the time of the BYE
+FLAG_END_INFERRED: Final = 1 << 24  # a timeout ended the call, and no party has confirmed that
+# that node received nothing from peers or user agents then
+FLAG_ENDED_DURING_OUTAGE: Final = 1 << 25
 # the INVITE had failed, and its retransmission was routed again
-INVITE_ROUTED_AGAIN: Final = 1 << 26
-IS_OBSERVATION_RECORD: Final = 1 << 27  # not a call, but a message of one (observations.py)
-END_INFERENCE_FLAGS: Final = END_INFERRED | ENDED_WHILE_ISOLATED
+FLAG_INVITE_REROUTED: Final = 1 << 26
+FLAG_UNMATCHED_MESSAGE_RECORD: Final = 1 << 27  # not a call, but a message of one (observations.py)
+UNCONFIRMED_END_FLAGS: Final = FLAG_END_INFERRED | FLAG_ENDED_DURING_OUTAGE
 # cleanup that an ended call must wait for
-CLEANUP_PENDING_FLAGS: Final = BYES_PENDING | USES_MEDIA_RELAY
+CLEANUP_PENDING_FLAGS: Final = BYE_PENDING_FLAGS | FLAG_USES_MEDIA_RELAY
 
 # Leg flags.
-LEG_HAS_BYE: Final = 1  # a BYE was seen, possibly before the answer
-BYE_TO_CALLEE_PENDING: Final = 2  # our own BYE has no final response yet
-BYE_TO_CALLER_PENDING: Final = 4
-LEG_NOT_REGISTERED: Final = 8  # the callee is not a registered phone (voicemail, gateway)
-LEG_STORE_SDP: Final = 16  # the callee's SDP is stored, starting with its answer
-LEG_LOST_IN_CRASH: Final = 32  # the leg was ringing when its worker or node died
-LEG_WITHOUT_2XX: Final = 128  # an ACK or BYE has shown the answer, but no 2xx is recorded
+LEG_FLAG_BYE_SEEN: Final = 1  # a BYE was seen, possibly before the answer
+FLAG_BYE_TO_CALLEE_PENDING: Final = 2  # our own BYE has no final response yet
+FLAG_BYE_TO_CALLER_PENDING: Final = 4
+# the callee is not a registered phone (voicemail, gateway)
+LEG_FLAG_NOT_REGISTERED_PHONE: Final = 8
+LEG_FLAG_STORE_SDP: Final = 16  # the callee's SDP is stored, starting with its answer
+LEG_FLAG_LOST_IN_CRASH: Final = 32  # the leg was ringing when its worker or node died
+LEG_FLAG_2XX_MISSED: Final = 128  # an ACK or BYE has shown the answer, but no 2xx is recorded
 
 # A record's weight in the table's gauge: early dialogs in the low half, active ones in the high
 # half.
-GAUGE_WEIGHT_EARLY: Final = 1
-GAUGE_WEIGHT_ACTIVE: Final = 1 << 16
+EARLY_DIALOG_GAUGE_INCREMENT: Final = 1
+ACTIVE_DIALOG_GAUGE_INCREMENT: Final = 1 << 16
 
 NO_DEADLINE: Final = 0xFFFF_FFFF  # as a deadline: no check is needed
 
-WRITE_FAILED_STAMP: Final = 1  # special commit stamp: the write to the table failed
+WRITE_FAILED_COMMIT_STAMP: Final = 1  # special commit stamp: the write to the table failed

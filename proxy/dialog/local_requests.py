@@ -40,7 +40,7 @@ class RequestContent:
     content_type: bytes = b"application/sdp"
 
 
-NO_CONTENT = RequestContent()
+EMPTY_REQUEST_CONTENT = RequestContent()
 
 
 def routing_to_party(party: Leg) -> DialogRouting:
@@ -70,7 +70,7 @@ def build_in_dialog_request(
     cseq: int,
     routing: DialogRouting,
     via: bytes,
-    content: RequestContent = NO_CONTENT,
+    content: RequestContent = EMPTY_REQUEST_CONTENT,
 ) -> bytes:
     """Build an in-dialog request to the caller or `callee`; `via` is our complete Via line.
 

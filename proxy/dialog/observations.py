@@ -8,11 +8,11 @@ observation in the dialog table. From there it is replicated, and every node tha
 record applies it, however late that is.
 
 A stored observation has the form of a tombstone, so all other code and earlier versions ignore it.
-Its flags include `IS_OBSERVATION_RECORD`, and its key is
+Its flags include `FLAG_UNMATCHED_MESSAGE_RECORD`, and its key is
 
     Call-ID, 0, caller's tag, 0, "!<event> <1 if sent by the caller> <dialog ID> <callee's tag>"
 
-For a 2xx, the fields of `CalleeAddress` follow, each after a space; if that makes the key too long,
+For a 2xx, the fields of `CalleeRouting` follow, each after a space; if that makes the key too long,
 the observation is not stored.
 
 The header holds its time as the creation time, its CSeq, its status as the end code, the INVITE's
@@ -27,8 +27,8 @@ from typing import Final, NamedTuple
 
 from proxy.dialog import layout as at
 from proxy.dialog.clock_steps import (
-    ANSWER_CLOCK_STEP_FIELD,
-    END_CLOCK_STEP_FIELD,
+    CLOCK_STEP_AT_ANSWER_FIELD,
+    CLOCK_STEP_AT_END_FIELD,
     decode_clock_step,
     encode_clock_step,
     read_clock_step,
@@ -60,13 +60,13 @@ from proxy.limits.bounds import MAX_DIALOG_LEGS
 from proxy.shm.little_endian import get_u32, get_u64, put_u16, put_u32, put_u64
 from proxy.shm.shared_cluster_state import PEERS_IN_SYNC
 
-OBSERVATION_RETRY_MS: Final = 30_000
+UNMATCHED_MESSAGE_RETRY_MS: Final = 30_000
 MAX_TABLE_FILL_FRACTION: Final = 0.9  # of the dialog table; the rest is left for calls
 REQUEST_TERMINATED: Final = 487
-_OBSERVATION_KEY_SEPARATOR: Final = b"\0!"
+_MESSAGE_KEY_SEPARATOR: Final = b"\0!"
 
 
-class CalleeAddress(NamedTuple):
+class CalleeRouting(NamedTuple):
     """A callee's address, Contact and route set, taken from its 2xx response."""
 
     destination: bytes
@@ -75,7 +75,7 @@ class CalleeAddress(NamedTuple):
     route_set: bytes  # last, because it may contain spaces
 
 
-class Observation(NamedTuple):
+class UnmatchedMessage(NamedTuple):
     """An ACK, BYE or final response that this node could not yet apply to its call's dialog record.
     It proves that the call was answered or has ended.
 
@@ -83,7 +83,7 @@ class Observation(NamedTuple):
     can be applied to the call's record, which may be on another node.
     """
 
-    event: int  # `DialogEvent.ACK`, `BYE`, `SUCCESS` or `FAILURE`
+    dialog_event: int  # `DialogEvent.ACK`, `BYE`, `SUCCESS` or `FAILURE`
     call_id: bytes
     caller_tag: bytes  # without a `did`, the two tags of a BYE may be in either order
     callee_tag: bytes
@@ -94,38 +94,39 @@ class Observation(NamedTuple):
     cseq: int = 0
     status: int = 0
     branch_hash: int = 0
-    callee: CalleeAddress | None = None  # only for a 2xx, whose `cseq` is the one the callee saw
+    # only for a 2xx, whose `cseq` is the one the callee saw
+    callee_routing: CalleeRouting | None = None
 
     @property
     def key(self) -> bytes:
         """The key under which this ACK, BYE or response is kept in the dialog table until it can be
         applied.
         """
-        name = b"%d %d %b %b" % (self.event, self.from_caller, self.did, self.callee_tag)
-        name = b" ".join((name, *(self.callee or ())))
-        return dialog_key(self.call_id, self.caller_tag) + _OBSERVATION_KEY_SEPARATOR + name
+        name = b"%d %d %b %b" % (self.dialog_event, self.from_caller, self.did, self.callee_tag)
+        name = b" ".join((name, *(self.callee_routing or ())))
+        return dialog_key(self.call_id, self.caller_tag) + _MESSAGE_KEY_SEPARATOR + name
 
 
-def is_observation(payload: bytes) -> bool:
+def is_unmatched_message_record(payload: bytes) -> bool:
     """Return True if a dialog table entry is not a call, but an ACK, BYE or response that waits to
     be applied to one.
     """
-    return get_u32(payload, at.FLAGS_OFFSET) & at.IS_OBSERVATION_RECORD != 0
+    return get_u32(payload, at.FLAGS_OFFSET) & at.FLAG_UNMATCHED_MESSAGE_RECORD != 0
 
 
-def read_observation(key: bytes, payload: bytes) -> Observation | None:
+def read_unmatched_message(key: bytes, payload: bytes) -> UnmatchedMessage | None:
     """Decode an ACK, BYE or response that is stored in the dialog table for a later merge. Return
     None if its format is unknown to this version.
     """
-    record, (call, _, name) = decode(key, payload), key.partition(_OBSERVATION_KEY_SEPARATOR)
+    record, (call, _, name) = decode(key, payload), key.partition(_MESSAGE_KEY_SEPARATOR)
     try:
         call_id, caller_tag = call.split(b"\0")
         event, from_caller, did, callee_tag, *address = name.split(b" ", 7)
         parties = call_id, caller_tag, callee_tag, from_caller == b"1", did
-        time = record.created_ms, decode_clock_step(payload[at.TIMEOUT_OFFSET :])
+        time = record.created_ms, decode_clock_step(payload[at.TIMEOUT_AT_OFFSET :])
         details = record.invite_cseq, record.end_code, record.invite_branch_hash
-        callee = CalleeAddress(*address) if address else None
-        return Observation(DialogEvent(int(event)), *parties, *time, *details, callee)
+        callee = CalleeRouting(*address) if address else None
+        return UnmatchedMessage(DialogEvent(int(event)), *parties, *time, *details, callee)
     except (ValueError, TypeError):
         return None
 
@@ -136,99 +137,108 @@ def on_unmatched_ack_or_bye(dialog: Dialog, event: int, cseq: int, status: int) 
     call_id, caller_tag = dialog.key.split(b"\0")[:2]
     callee_tag = read_leg_string(dialog.encoded_record, dialog.callee_leg_offset, at.LEG_TAG_INDEX)
     parties = call_id, caller_tag, callee_tag, dialog.from_caller, dialog.did
-    time = dialog.request_received_ms or store.wall_ms, store.clock_step_ms()
-    if event == DialogEvent.ACK and store.peer_state() != PEERS_IN_SYNC:
+    time = dialog.bye_received_ms or store.wall_ms, store.clock_step_ms()
+    if event == DialogEvent.ACK and store.peer_replication_state() != PEERS_IN_SYNC:
         # the 2xx has passed the peer
-        PeerSyncTimes(store.table).on_unreachable_peer_call(store.wall_ms)
-    ended = apply_or_defer_observation(store, Observation(event, *parties, *time, cseq, status))
+        PeerSyncTimes(store.table).record_split_brain_evidence(store.wall_ms)
+    ended = apply_or_defer_unmatched_message(
+        store, UnmatchedMessage(event, *parties, *time, cseq, status)
+    )
     return ended is not None
 
 
-def apply_or_defer_observation(store: DialogStore, observation: Observation) -> Dialog | None:
+def apply_or_defer_unmatched_message(
+    store: DialogStore, unmatched: UnmatchedMessage
+) -> Dialog | None:
     """Update a call's dialog record from an ACK, BYE or response, or keep the message until the
     record has been replicated to this node.
 
     Return the call's dialog if this has ended the call.
     """
-    is_settled, ended = apply_observation(store, observation)
+    is_settled, ended = apply_unmatched_message(store, unmatched)
     if is_settled or (
-        store.peer_state() != PEERS_IN_SYNC and _store_observation(store, observation)
+        store.peer_replication_state() != PEERS_IN_SYNC
+        and _store_unmatched_message(store, unmatched)
     ):
         return ended
-    if 0 <= store.wall_ms - observation.time_ms < OBSERVATION_RETRY_MS:
-        store.retry_until_replicated(partial(apply_or_defer_observation, store, observation))
+    if 0 <= store.wall_ms - unmatched.time_ms < UNMATCHED_MESSAGE_RETRY_MS:
+        store.retry_until_replicated(partial(apply_or_defer_unmatched_message, store, unmatched))
     return ended
 
 
-def apply_observation(store: DialogStore, observation: Observation) -> tuple[bool, Dialog | None]:
+def apply_unmatched_message(
+    store: DialogStore, unmatched: UnmatchedMessage
+) -> tuple[bool, Dialog | None]:
     """Update a call's dialog record from an ACK, BYE or response that could not be applied on
     arrival, if this node has the record now.
 
     Return a pair: whether the observation can be discarded, and the call's dialog if this has ended
     the call.
     """
-    found = _find_observed_call(store, observation)
+    found = _find_call_of_message(store, unmatched)
     if found is None:
         return False, None
-    dialog, observation = found
+    dialog, unmatched = found
     was_live = dialog.is_live
-    dialog.edit_encoded(partial(_record_after_observation, store, observation))
-    is_settled = not dialog.commit_failed and _is_finally_applied(
-        dialog.encoded_record, observation
+    dialog.edit_encoded_record(partial(_record_after_message, store, unmatched))
+    is_settled = not dialog.commit_failed and _record_reflects_message(
+        dialog.encoded_record, unmatched
     )
     return is_settled, dialog if was_live and not dialog.is_live else None
 
 
-def _store_observation(store: DialogStore, observation: Observation) -> bool:
+def _store_unmatched_message(store: DialogStore, unmatched: UnmatchedMessage) -> bool:
     """Store an ACK, BYE or response in the dialog table, so that the node with the call applies it.
     Return False if it cannot be stored now.
     """
     table = store.table
     if (
-        not is_valid_dialog_key(observation.key)
+        not is_valid_dialog_key(unmatched.key)
         or table.count >= MAX_TABLE_FILL_FRACTION * table.capacity
     ):
         return False
     record = DialogRecord(
-        observation.key,
+        unmatched.key,
         node=store.rules.node,
         state=DialogState.DELETED,
-        created_ms=observation.time_ms,
+        created_ms=unmatched.time_ms,
         next_check_at=at.NO_DEADLINE,
-        flags=at.CDR_STARTED | at.CDR_WRITTEN | at.IS_OBSERVATION_RECORD,
-        invite_cseq=observation.cseq,
-        invite_branch_hash=observation.branch_hash,
-        end_code=observation.status,
+        flags=at.FLAG_CDR_WRITE_STARTED | at.FLAG_CDR_WRITTEN | at.FLAG_UNMATCHED_MESSAGE_RECORD,
+        invite_cseq=unmatched.cseq,
+        invite_branch_hash=unmatched.branch_hash,
+        end_code=unmatched.status,
     )
     draft = bytearray(encode(record))
-    draft[at.TIMEOUT_OFFSET : at.NEXT_CHECK_OFFSET] = encode_clock_step(observation.clock_step_ms)
+    draft[at.TIMEOUT_AT_OFFSET : at.NEXT_CHECK_TIME_OFFSET] = encode_clock_step(
+        unmatched.clock_step_ms
+    )
     with suppress(ShmError):
         # It is due at once. If the key exists, the first of several retransmissions is kept.
-        table.commit(observation.key, 0, store.with_new_version(draft, 0), 0, 0)
-        if observation.event != DialogEvent.BYE:
-            PeerSyncTimes(table).on_unreachable_peer_call(store.wall_ms)
+        table.commit(unmatched.key, 0, store.with_new_version(draft, 0), 0, 0)
+        if unmatched.dialog_event != DialogEvent.BYE:
+            PeerSyncTimes(table).record_split_brain_evidence(store.wall_ms)
         return True
     return False
 
 
-def _find_observed_call(
-    store: DialogStore, observation: Observation
-) -> tuple[Dialog, Observation] | None:
+def _find_call_of_message(
+    store: DialogStore, unmatched: UnmatchedMessage
+) -> tuple[Dialog, UnmatchedMessage] | None:
     """Find the dialog of an ACK, BYE or response that matched no dialog record when it arrived.
 
     Return the call and the observation, whose caller and callee tags are swapped if necessary to
     match the call.
     """
-    key = dialog_key(observation.call_id, observation.caller_tag)
-    candidates = [(key + b"\0" + observation.did, observation)] if observation.did else []
-    candidates.append((key, observation))
-    if observation.event == DialogEvent.BYE and not observation.did:
-        swapped = observation._replace(
-            caller_tag=observation.callee_tag,
-            callee_tag=observation.caller_tag,
-            from_caller=not observation.from_caller,
+    key = dialog_key(unmatched.call_id, unmatched.caller_tag)
+    candidates = [(key + b"\0" + unmatched.did, unmatched)] if unmatched.did else []
+    candidates.append((key, unmatched))
+    if unmatched.dialog_event == DialogEvent.BYE and not unmatched.did:
+        swapped = unmatched._replace(
+            caller_tag=unmatched.callee_tag,
+            callee_tag=unmatched.caller_tag,
+            from_caller=not unmatched.from_caller,
         )
-        candidates.append((dialog_key(observation.call_id, observation.callee_tag), swapped))
+        candidates.append((dialog_key(unmatched.call_id, unmatched.callee_tag), swapped))
     for key, item in candidates:
         payload, commit_stamp = store.read_record(key)
         if payload is not None and _belongs_to_call(item, payload):
@@ -236,69 +246,70 @@ def _find_observed_call(
     return None
 
 
-def _belongs_to_call(observation: Observation, payload: bytes) -> bool:
+def _belongs_to_call(unmatched: UnmatchedMessage, payload: bytes) -> bool:
     """Return True if an ACK, BYE or response belongs to the call in the dialog record `payload`.
 
     The Call-ID and tag are already known to match.
     """
-    if observation.event == DialogEvent.FAILURE:
-        invite = get_u32(payload, at.INVITE_CSEQ_OFFSET), get_u32(payload, at.BRANCH_HASH_OFFSET)
-        return invite == (observation.cseq, observation.branch_hash)
-    if not observation.did or observation.did == format_dialog_id(payload):
+    if unmatched.dialog_event == DialogEvent.INVITE_FAILED:
+        invite = (
+            get_u32(payload, at.INVITE_CSEQ_OFFSET),
+            get_u32(payload, at.INVITE_BRANCH_HASH_OFFSET),
+        )
+        return invite == (unmatched.cseq, unmatched.branch_hash)
+    if not unmatched.did or unmatched.did == format_dialog_id(payload):
         return True
     # If two nodes have forwarded the INVITE, the parties may use the ID of the other record.
-    leg = find_leg_offset(payload, observation.callee_tag)
+    leg = find_leg_offset(payload, unmatched.callee_tag)
     return leg >= 0 and get_u64(payload, leg + at.LEG_ANSWERED_MS_OFFSET) > 0
 
 
-def _is_finally_applied(payload: bytes, observation: Observation) -> bool:
+def _record_reflects_message(payload: bytes, unmatched: UnmatchedMessage) -> bool:
     """Return True if the dialog record `payload` already contains the effect of an ACK, BYE or
     response, so that the message need not be kept.
 
     That requires that no peer's copy of the record can still replace it.
     """
-    if observation.event == DialogEvent.FAILURE:
+    if unmatched.dialog_event == DialogEvent.INVITE_FAILED:
         return payload[at.STATE_OFFSET] > DialogState.EARLY
-    flags, leg = get_u32(payload, at.FLAGS_OFFSET), find_leg_offset(payload, observation.callee_tag)
-    if flags & at.CDR_STARTED:
+    flags, leg = get_u32(payload, at.FLAGS_OFFSET), find_leg_offset(payload, unmatched.callee_tag)
+    if flags & at.FLAG_CDR_WRITE_STARTED:
         return get_u64(payload, at.ANSWERED_MS_OFFSET) > 0 and not is_outcome_inferred(payload)
     is_answered = leg >= 0 and get_u64(payload, leg + at.LEG_ANSWERED_MS_OFFSET) > 0
-    return is_answered and not flags & at.ANSWER_INFERRED
+    return is_answered and not flags & at.FLAG_ANSWER_INFERRED
 
 
-def _record_after_observation(
-    store: DialogStore, observation: Observation, payload: bytes
+def _record_after_message(
+    store: DialogStore, unmatched: UnmatchedMessage, payload: bytes
 ) -> bytes | None:
     """Return the dialog record `payload` updated for an ACK, BYE or response that is applied late;
     None if nothing changes.
     """
-    if get_u32(payload, at.FLAGS_OFFSET) & at.CDR_STARTED:
+    if get_u32(payload, at.FLAGS_OFFSET) & at.FLAG_CDR_WRITE_STARTED:
         return None
-    if observation.callee is not None:
-        draft = _record_after_answer(observation, observation.callee, payload)
-    elif observation.event == DialogEvent.FAILURE:
-        draft = _record_after_failure(store, observation, payload)
+    if unmatched.callee_routing is not None:
+        draft = _record_after_peer_2xx(unmatched, unmatched.callee_routing, payload)
+    elif unmatched.dialog_event == DialogEvent.INVITE_FAILED:
+        draft = _record_after_failure(store, unmatched, payload)
     else:
-        draft = _record_after_ack_or_bye(store, observation, payload)
+        draft = _record_after_ack_or_bye(store, unmatched, payload)
     if draft is None:
         return None
     changed = bytes(draft)
     for name, where in (
-        (ANSWER_CLOCK_STEP_FIELD, at.ANSWERED_MS_OFFSET),
-        (END_CLOCK_STEP_FIELD, at.ENDED_MS_OFFSET),
+        (CLOCK_STEP_AT_ANSWER_FIELD, at.ANSWERED_MS_OFFSET),
+        (CLOCK_STEP_AT_END_FIELD, at.ENDED_MS_OFFSET),
     ):
         is_stepped = (
-            observation.clock_step_ms or store.clock_step_ms() or read_clock_step(payload, name)
+            unmatched.clock_step_ms or store.clock_step_ms() or read_clock_step(payload, name)
         )
-        if is_stepped and get_u64(changed, where) == observation.time_ms != get_u64(payload, where):
-            changed = copy_with_extension(
-                changed, name, encode_clock_step(observation.clock_step_ms)
-            )
+        if is_stepped and get_u64(changed, where) == unmatched.time_ms != get_u64(payload, where):
+            changed = copy_with_extension(changed, name, encode_clock_step(unmatched.clock_step_ms))
     return changed
 
 
-def _record_after_answer(
-    answer: Observation, address: CalleeAddress, payload: bytes
+def _record_after_peer_2xx(
+    answer: UnmatchedMessage, address: CalleeRouting, payload: bytes
 ) -> bytearray | None:
     """Return a dialog record updated for a 2xx that another node has seen; None if unchanged. The
     record gets the callee's address, and the time of the 2xx if that is earlier.
@@ -306,15 +317,15 @@ def _record_after_answer(
     changed = _with_callee_address(payload, answer, address) or payload
     leg = find_leg_offset(changed, answer.callee_tag)
     is_answered = leg >= 0 and get_u64(changed, leg + at.LEG_ANSWERED_MS_OFFSET) > 0
-    if is_answered and _is_observed_before(
-        answer, changed, leg + at.LEG_ANSWERED_MS_OFFSET, ANSWER_CLOCK_STEP_FIELD
+    if is_answered and _is_message_older_than(
+        answer, changed, leg + at.LEG_ANSWERED_MS_OFFSET, CLOCK_STEP_AT_ANSWER_FIELD
     ):
         changed = _with_answer_time(changed, leg, answer.time_ms)
     return None if changed is payload else bytearray(changed)
 
 
 def _with_callee_address(
-    payload: bytes, answer: Observation, address: CalleeAddress
+    payload: bytes, answer: UnmatchedMessage, address: CalleeRouting
 ) -> bytes | None:
     """Return a dialog record with the callee's address from a 2xx added. The result is None if the
     call has ended or the record already has that address.
@@ -331,96 +342,96 @@ def _with_callee_address(
     leg.destination, leg.real_address, leg.contact, leg.route_set = address
     leg.socket = leg.socket or record.caller.socket
     if answer.cseq > record.invite_cseq and not leg.generated_cseq:  # after trunk authentication
-        leg.generated_cseq, leg.offset_base_cseq = answer.cseq, record.invite_cseq
-        leg.previous_cseq_offset = answer.cseq - record.invite_cseq
+        leg.generated_cseq, leg.cseq_shift_base = answer.cseq, record.invite_cseq
+        leg.previous_cseq_shift = answer.cseq - record.invite_cseq
     return encode(record)
 
 
 def _record_after_failure(
-    store: DialogStore, observation: Observation, payload: bytes
+    store: DialogStore, unmatched: UnmatchedMessage, payload: bytes
 ) -> bytearray | None:
     """Return a dialog record that is ended by a failure response which another node forwarded. The
     result is None if the call was answered or is already known to have ended.
     """
     flags = get_u32(payload, at.FLAGS_OFFSET)
-    is_open = payload[at.STATE_OFFSET] != DialogState.DELETED or flags & at.END_INFERRED
+    is_open = payload[at.STATE_OFFSET] != DialogState.DELETED or flags & at.FLAG_END_INFERRED
     if get_u64(payload, at.ANSWERED_MS_OFFSET) or not is_open:
         return None
     for name in (b"refuser", b"phrase"):
         payload = copy_with_extension(payload, name, b"")
     draft = bytearray(payload)
-    cancelled = observation.status == REQUEST_TERMINATED
-    put_u16(draft, at.END_CODE_OFFSET, observation.status)
-    put_u32(draft, at.FLAGS_OFFSET, flags & ~at.END_INFERENCE_FLAGS)
+    cancelled = unmatched.status == REQUEST_TERMINATED
+    put_u16(draft, at.END_STATUS_CODE_OFFSET, unmatched.status)
+    put_u32(draft, at.FLAGS_OFFSET, flags & ~at.UNCONFIRMED_END_FLAGS)
     reason = EndReason.CANCELLED if cancelled else EndReason.FAILED
-    mark_dialog_ended(draft, store, reason, observation.time_ms, cancelled)
+    mark_dialog_ended(draft, store, reason, unmatched.time_ms, cancelled)
     return draft
 
 
 def _record_after_ack_or_bye(
-    store: DialogStore, observation: Observation, payload: bytes
+    store: DialogStore, unmatched: UnmatchedMessage, payload: bytes
 ) -> bytearray | None:
     """Return the dialog record `payload` updated for an ACK or BYE that is applied late; None if
     nothing changes.
     """
     is_ack, is_over = (
-        observation.event == DialogEvent.ACK,
+        unmatched.dialog_event == DialogEvent.ACK,
         payload[at.STATE_OFFSET] == DialogState.DELETED,
     )
-    leg = find_leg_offset(payload, observation.callee_tag)
+    leg = find_leg_offset(payload, unmatched.callee_tag)
     is_answered = leg >= 0 and get_u64(payload, leg + at.LEG_ANSWERED_MS_OFFSET) > 0
     if (
         is_answered
         and is_ack
-        and _is_observed_before(
-            observation, payload, leg + at.LEG_ANSWERED_MS_OFFSET, ANSWER_CLOCK_STEP_FIELD
+        and _is_message_older_than(
+            unmatched, payload, leg + at.LEG_ANSWERED_MS_OFFSET, CLOCK_STEP_AT_ANSWER_FIELD
         )
     ):
-        payload = _with_answer_time(payload, leg, observation.time_ms)
+        payload = _with_answer_time(payload, leg, unmatched.time_ms)
         return record_after_ack(payload, store, leg, False, False) or bytearray(payload)
     if is_answered and is_over:
-        return _with_observed_end(payload, leg, observation)
-    if is_over and not _proves_missed_answer(payload, observation):
+        return _with_end_from_message(payload, leg, unmatched)
+    if is_over and not _proves_missed_answer(payload, unmatched):
         return None
     if leg < 0:
         if payload[at.LEG_COUNT_OFFSET] >= MAX_DIALOG_LEGS:
             return None
-        leg = at.HEADER_BYTES + payload[at.LEG_COUNT_OFFSET] * at.LEG_BYTES
+        leg = at.RECORD_HEADER_BYTES + payload[at.LEG_COUNT_OFFSET] * at.LEG_HEADER_BYTES
         cseq, strings = get_u32(payload, at.INVITE_CSEQ_OFFSET), (b"",) * 5
         payload = copy_with_added_leg(
-            payload, DialogState.EARLY, cseq, 0, observation.callee_tag, *strings
+            payload, DialogState.EARLY, cseq, 0, unmatched.callee_tag, *strings
         )
-    if not is_answered and (is_ack or not observation.from_caller):
-        payload = _with_missed_answer(store, observation, payload, leg)
+    if not is_answered and (is_ack or not unmatched.from_caller):
+        payload = _with_missed_answer(store, unmatched, payload, leg)
     if is_ack:
         return record_after_ack(payload, store, leg, not is_answered, False)
     return record_after_bye_response(
         payload,
         store,
         leg,
-        observation.from_caller,
-        observation.cseq,
-        observation.status,
-        observation.time_ms,
+        unmatched.from_caller,
+        unmatched.cseq,
+        unmatched.status,
+        unmatched.time_ms,
         False,
     )
 
 
-def _proves_missed_answer(payload: bytes, observation: Observation) -> bool:
+def _proves_missed_answer(payload: bytes, unmatched: UnmatchedMessage) -> bool:
     """Return True if an ACK or BYE shows that a call was answered although its ended dialog record
     lacks that 2xx.
     """
-    if observation.event == DialogEvent.BYE and observation.from_caller:
+    if unmatched.dialog_event == DialogEvent.BYE and unmatched.from_caller:
         return False  # it may have ended an early dialog
     if get_u64(payload, at.ANSWERED_MS_OFFSET):  # by voicemail, for example
-        return observation.event == DialogEvent.ACK and _is_observed_before(
-            observation, payload, at.ANSWERED_MS_OFFSET, ANSWER_CLOCK_STEP_FIELD
+        return unmatched.dialog_event == DialogEvent.ACK and _is_message_older_than(
+            unmatched, payload, at.ANSWERED_MS_OFFSET, CLOCK_STEP_AT_ANSWER_FIELD
         )
     return is_outcome_inferred(payload)
 
 
 def _with_missed_answer(
-    store: DialogStore, observation: Observation, payload: bytes, leg_offset: int
+    store: DialogStore, unmatched: UnmatchedMessage, payload: bytes, leg_offset: int
 ) -> bytes:
     """Return a dialog record with a callee leg marked as answered, although its 2xx was not seen.
 
@@ -428,22 +439,20 @@ def _with_missed_answer(
     """
     draft, answered_ms = bytearray(payload), get_u64(payload, at.ANSWERED_MS_OFFSET)
     if payload[leg_offset + at.LEG_STATE_OFFSET] == DialogState.DELETED:  # its BYE is applied again
-        draft[leg_offset + at.LEG_FLAGS_OFFSET] &= ~at.LEG_HAS_BYE
-    is_ack = observation.event == DialogEvent.ACK
-    if is_ack and observation.time_ms < answered_ms:
-        put_u64(draft, at.ANSWERED_MS_OFFSET, observation.time_ms)
-    return copy_with_implied_answer(
-        bytes(draft), store, leg_offset, observation.time_ms, not is_ack
-    )
+        draft[leg_offset + at.LEG_FLAGS_OFFSET] &= ~at.LEG_FLAG_BYE_SEEN
+    is_ack = unmatched.dialog_event == DialogEvent.ACK
+    if is_ack and unmatched.time_ms < answered_ms:
+        put_u64(draft, at.ANSWERED_MS_OFFSET, unmatched.time_ms)
+    return copy_with_implied_answer(bytes(draft), store, leg_offset, unmatched.time_ms, not is_ack)
 
 
-def _is_observed_before(
-    observation: Observation, payload: bytes, time_offset: int, clock_step_field: bytes
+def _is_message_older_than(
+    unmatched: UnmatchedMessage, payload: bytes, time_offset: int, clock_step_field: bytes
 ) -> bool:
     """Return True if an ACK, BYE or response arrived before the timestamp at `time_offset` in the
     dialog record `payload`.
     """
-    return observation.time_ms - observation.clock_step_ms < read_time_without_clock_step(
+    return unmatched.time_ms - unmatched.clock_step_ms < read_time_without_clock_step(
         payload, time_offset, clock_step_field
     )
 
@@ -459,12 +468,12 @@ def _with_answer_time(payload: bytes, leg_offset: int, time_ms: int) -> bytes:
     ):
         put_u64(draft, at.ANSWERED_MS_OFFSET, time_ms)
     put_u64(draft, leg_offset + at.LEG_ANSWERED_MS_OFFSET, time_ms)
-    put_u32(draft, at.FLAGS_OFFSET, get_u32(payload, at.FLAGS_OFFSET) & ~at.ANSWER_INFERRED)
+    put_u32(draft, at.FLAGS_OFFSET, get_u32(payload, at.FLAGS_OFFSET) & ~at.FLAG_ANSWER_INFERRED)
     return bytes(draft)
 
 
-def _with_observed_end(
-    payload: bytes, leg_offset: int, observation: Observation
+def _with_end_from_message(
+    payload: bytes, leg_offset: int, unmatched: UnmatchedMessage
 ) -> bytearray | None:
     """Return a copy of a dialog record with its end time moved back to that of a BYE which is
     applied late.
@@ -475,16 +484,16 @@ def _with_observed_end(
     is_last = get_u64(payload, leg_offset + at.LEG_ENDED_MS_OFFSET) == get_u64(
         payload, at.ENDED_MS_OFFSET
     )
-    if observation.event != DialogEvent.BYE or not (
+    if unmatched.dialog_event != DialogEvent.BYE or not (
         is_last
-        and _is_observed_before(observation, payload, at.ENDED_MS_OFFSET, END_CLOCK_STEP_FIELD)
+        and _is_message_older_than(unmatched, payload, at.ENDED_MS_OFFSET, CLOCK_STEP_AT_END_FIELD)
     ):
         return None
-    reason = EndReason.DOWNSTREAM_BYE if observation.from_caller else EndReason.UPSTREAM_BYE
+    reason = EndReason.DOWNSTREAM_BYE if unmatched.from_caller else EndReason.UPSTREAM_BYE
     draft = bytearray(payload)
-    put_u64(draft, at.ENDED_MS_OFFSET, observation.time_ms)
+    put_u64(draft, at.ENDED_MS_OFFSET, unmatched.time_ms)
     put_u16(draft, at.END_REASON_OFFSET, reason)
-    put_u64(draft, leg_offset + at.LEG_ENDED_MS_OFFSET, observation.time_ms)
+    put_u64(draft, leg_offset + at.LEG_ENDED_MS_OFFSET, unmatched.time_ms)
     put_u16(draft, leg_offset + at.LEG_END_REASON_OFFSET, reason)
-    put_u32(draft, at.FLAGS_OFFSET, flags & ~at.END_INFERENCE_FLAGS)
+    put_u32(draft, at.FLAGS_OFFSET, flags & ~at.UNCONFIRMED_END_FLAGS)
     return draft

@@ -14,9 +14,11 @@ from typing import Any, Final
 OPENSIPS_DATA_VARIABLE: Final = b"_opensips"
 SDP_VARIABLES: Final = (b"uCSDP", b"ucSDP")  # variables with the caller's and the callee's SDP
 # Contacts advertised by OpenSIPS' topology hiding; must be present
-CONTACT_VARIABLES: Final = (b"Cct", b"cct")
+HIDING_CONTACT_VARIABLES: Final = (b"Cct", b"cct")
 # OpenSIPS' internal variables
-OPENSIPS_VARIABLES: Final = frozenset((*SDP_VARIABLES, b"aCSDP", b"acSDP", *CONTACT_VARIABLES))
+OPENSIPS_INTERNAL_VARIABLES: Final = frozenset(
+    (*SDP_VARIABLES, b"aCSDP", b"acSDP", *HIDING_CONTACT_VARIABLES)
+)
 OPENSIPS_ONLY_COLUMNS: Final = (
     "script_flags",
     "module_flags",
@@ -25,16 +27,16 @@ OPENSIPS_ONLY_COLUMNS: Final = (
     "rt_on_hangup",
 )
 INTEGER_VARIABLES_KEY: Final = b"numbers"
-PROFILES_KEY: Final = b"profiles"
-FLAGS_KEY: Final = b"flags"
+PRESERVED_PROFILES_KEY: Final = b"profiles"
+PRESERVED_FLAGS_KEY: Final = b"flags"
 # transient flags, meaningless in a row
 TRANSIENT_FLAGS: Final = 1 << 0 | 1 << 1 | 1 << 7 | 1 << 8 | 1 << 9
 
 TypedVariable = tuple[bytes, bytes, bytes]  # name, type, value
 
 
-TYPE_STRING: Final = b"1"
-TYPE_INTEGER: Final = b"2"
+VARIABLE_TYPE_STRING: Final = b"1"
+VARIABLE_TYPE_INTEGER: Final = b"2"
 _LIST_FIELD_PATTERN: Final = re.compile(rb"([^\\#|]*+(?:\\.[^\\#|]*+)*+)([#|])", re.DOTALL)
 _ESCAPE_PATTERN: Final = re.compile(rb"\\(.)", re.DOTALL)
 _SEPARATOR_PATTERN: Final = re.compile(rb"[\\#|]")
@@ -53,9 +55,9 @@ def encode_opensips_list(
     pieces = []
     for name, value in pairs:
         kind = (
-            TYPE_INTEGER
+            VARIABLE_TYPE_INTEGER
             if name in integer_names and _INTEGER_PATTERN.fullmatch(value)
-            else TYPE_STRING
+            else VARIABLE_TYPE_STRING
         )
         pieces.append(b"%b#%b#%b|" % (_escape_separators(name), kind, _escape_separators(value)))
     return b"".join(pieces)
@@ -76,8 +78,12 @@ def parse_opensips_typed_list(blob: bytes) -> Iterator[tuple[bytes, bytes, bytes
         if match[2] == b"|":
             name, value = _unescape(fields[0]), _unescape(fields[-1])
             if name and len(fields) == 2:
-                yield name, TYPE_STRING, value
-            elif name and len(fields) == 3 and fields[1] in (TYPE_STRING, TYPE_INTEGER):
+                yield name, VARIABLE_TYPE_STRING, value
+            elif (
+                name
+                and len(fields) == 3
+                and fields[1] in (VARIABLE_TYPE_STRING, VARIABLE_TYPE_INTEGER)
+            ):
                 yield name, fields[1], value
             fields.clear()
 
@@ -101,14 +107,16 @@ def extract_opensips_data(
     found = [(name, value) for name, value in found if value not in (b"", b"0")]
     flags = _to_u32(row["flags"]) & ~(handled_flags | TRANSIENT_FLAGS)
     if flags:
-        found.append((FLAGS_KEY, b"%d" % flags))
-    numbers = sorted(name for name, kind, _ in variables if kind == TYPE_INTEGER)
+        found.append((PRESERVED_FLAGS_KEY, b"%d" % flags))
+    numbers = sorted(name for name, kind, _ in variables if kind == VARIABLE_TYPE_INTEGER)
     if numbers:
         found.append((INTEGER_VARIABLES_KEY, encode_opensips_list((name, b"") for name in numbers)))
     shared = dict(name.split(b"/", 1) for name, _ in parse_opensips_list(profiles) if b"/" in name)
     if shared:
-        found.append((PROFILES_KEY, encode_opensips_list(sorted(shared.items()))))
-    found += [(name, value) for name, _, value in variables if name in CONTACT_VARIABLES and value]
+        found.append((PRESERVED_PROFILES_KEY, encode_opensips_list(sorted(shared.items()))))
+    found += [
+        (name, value) for name, _, value in variables if name in HIDING_CONTACT_VARIABLES and value
+    ]
     return encode_opensips_list(found)
 
 
@@ -127,7 +135,7 @@ def contact_variables(opensips_data: bytes) -> list[tuple[bytes, bytes]]:
     row.
     """
     found = dict(parse_opensips_list(opensips_data)) if opensips_data else {}
-    return [(name, found.get(name, b"")) for name in CONTACT_VARIABLES]
+    return [(name, found.get(name, b"")) for name in HIDING_CONTACT_VARIABLES]
 
 
 def restore_opensips_data(
@@ -139,8 +147,8 @@ def restore_opensips_data(
         value = found.get(name.encode())
         if value is not None:
             row[name] = _to_u32(value) if name == "module_flags" else value.decode(errors="replace")
-    row["flags"] |= _to_u32(found.get(FLAGS_KEY))
-    shared = dict(parse_opensips_list(found.get(PROFILES_KEY, b"")))
+    row["flags"] |= _to_u32(found.get(PRESERVED_FLAGS_KEY))
+    shared = dict(parse_opensips_list(found.get(PRESERVED_PROFILES_KEY, b"")))
     if shared and profiles:
         pairs = [
             (b"%b/%b" % (name, shared[name]) if name in shared else name, value)

@@ -11,14 +11,14 @@ from __future__ import annotations
 import cython
 
 from proxy.dialog.layout import (
-    ANSWER_INFERRED,
     ANSWERED_MS_OFFSET,
-    END_CODE_OFFSET,
-    END_INFERRED,
     END_REASON_OFFSET,
-    ENDED_WHILE_ISOLATED,
+    END_STATUS_CODE_OFFSET,
+    FLAG_ANSWER_INFERRED,
+    FLAG_END_INFERRED,
+    FLAG_ENDED_DURING_OUTAGE,
+    FLAG_INVITE_REROUTED,
     FLAGS_OFFSET,
-    INVITE_ROUTED_AGAIN,
     STATE_OFFSET,
 )
 from proxy.dialog.states import DialogState, EndReason
@@ -26,44 +26,48 @@ from proxy.dialog.states import DialogState, EndReason
 if not cython.compiled:
     from proxy.shm.little_endian import get_u16, get_u32, get_u64
 
-DELETED = int(DialogState.DELETED)
-REQUEST_TIMEOUT = 408
+STATE_DELETED = int(DialogState.DELETED)
+STATUS_REQUEST_TIMEOUT = 408
 BYE_END_REASONS = (EndReason.UPSTREAM_BYE, EndReason.DOWNSTREAM_BYE)
 # ranks of an answer or an end
-RANK_UNKNOWN = 0  # no answer; an end that a node concluded while it received nothing at all
-RANK_INFERRED = 1  # also the rank of a call that has not ended
-RANK_OBSERVED = 2
+CERTAINTY_NONE = 0  # no answer; an end that a node concluded while it received nothing at all
+CERTAINTY_INFERRED = 1  # also the rank of a call that has not ended
+CERTAINTY_OBSERVED = 2
 
 
 def answer_certainty_rank(payload: bytes) -> int:
     """Return how certain it is that a call was answered.
 
-    The result is `RANK_OBSERVED` if a node saw the 2xx or ACK, `RANK_INFERRED` if the answer was
-    only deduced from a BYE, and `RANK_UNKNOWN` if no answer is recorded.
+    The result is `CERTAINTY_OBSERVED` if a node saw the 2xx or ACK, `CERTAINTY_INFERRED` if the
+    answer was only deduced from a BYE, and `CERTAINTY_NONE` if no answer is recorded.
     """
     p = payload
     if not get_u64(p, ANSWERED_MS_OFFSET):
-        return RANK_UNKNOWN
-    return RANK_INFERRED if get_u32(p, FLAGS_OFFSET) & ANSWER_INFERRED else RANK_OBSERVED
+        return CERTAINTY_NONE
+    return (
+        CERTAINTY_INFERRED
+        if get_u32(p, FLAGS_OFFSET) & FLAG_ANSWER_INFERRED
+        else CERTAINTY_OBSERVED
+    )
 
 
 def end_certainty_rank(payload: bytes) -> int:
     """Return how certain a call's recorded end is, for choosing between two nodes' records.
 
     An end that a SIP message proves ranks above one inferred from a timeout. A call that has not
-    ended ranks as `RANK_INFERRED`.
+    ended ranks as `CERTAINTY_INFERRED`.
     """
     p = payload
-    if p[STATE_OFFSET] != DELETED:
-        return RANK_INFERRED
+    if p[STATE_OFFSET] != STATE_DELETED:
+        return CERTAINTY_INFERRED
     flags = get_u32(p, FLAGS_OFFSET)
-    if flags & END_INFERRED:
-        return RANK_UNKNOWN if flags & ENDED_WHILE_ISOLATED else RANK_INFERRED
+    if flags & FLAG_END_INFERRED:
+        return CERTAINTY_NONE if flags & FLAG_ENDED_DURING_OUTAGE else CERTAINTY_INFERRED
     # Earlier versions set no flag for their timeouts.
-    is_timeout = get_u16(p, END_CODE_OFFSET) == REQUEST_TIMEOUT and not get_u64(
+    is_timeout = get_u16(p, END_STATUS_CODE_OFFSET) == STATUS_REQUEST_TIMEOUT and not get_u64(
         p, ANSWERED_MS_OFFSET
     )
-    return RANK_INFERRED if is_timeout else RANK_OBSERVED
+    return CERTAINTY_INFERRED if is_timeout else CERTAINTY_OBSERVED
 
 
 def is_outcome_inferred(payload: bytes) -> bool:
@@ -72,12 +76,12 @@ def is_outcome_inferred(payload: bytes) -> bool:
     A peer node may then have more accurate data.
     """
     return (
-        answer_certainty_rank(payload) == RANK_INFERRED
-        or end_certainty_rank(payload) != RANK_OBSERVED
+        answer_certainty_rank(payload) == CERTAINTY_INFERRED
+        or end_certainty_rank(payload) != CERTAINTY_OBSERVED
     )
 
 
-def compare_outcomes(first: bytes, second: bytes) -> int:
+def compare_outcome_certainty(first: bytes, second: bytes) -> int:
     """Compare two nodes' records of one call by how certain their answer and end are.
 
     The result is positive if `first` is more certain, negative if `second` is, and otherwise 0. The
@@ -88,17 +92,17 @@ def compare_outcomes(first: bytes, second: bytes) -> int:
     if answer != answer_certainty_rank(second):
         return answer - answer_certainty_rank(second)
     ours, theirs = end_certainty_rank(first), end_certainty_rank(second)
-    if answer == RANK_UNKNOWN:
-        restarted = get_u32(first, FLAGS_OFFSET) & INVITE_ROUTED_AGAIN
-        if restarted != get_u32(second, FLAGS_OFFSET) & INVITE_ROUTED_AGAIN:
+    if answer == CERTAINTY_NONE:
+        restarted = get_u32(first, FLAGS_OFFSET) & FLAG_INVITE_REROUTED
+        if restarted != get_u32(second, FLAGS_OFFSET) & FLAG_INVITE_REROUTED:
             return 1 if restarted else -1
     elif (
         first[STATE_OFFSET] != second[STATE_OFFSET]
-        and ours != RANK_UNKNOWN
-        and theirs != RANK_UNKNOWN
+        and ours != CERTAINTY_NONE
+        and theirs != CERTAINTY_NONE
     ):
         return 0
-    elif ours == theirs and first[STATE_OFFSET] == DELETED:
+    elif ours == theirs and first[STATE_OFFSET] == STATE_DELETED:
         return _is_ended_by_party(first) - _is_ended_by_party(second)
     return ours - theirs
 

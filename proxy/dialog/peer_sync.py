@@ -15,17 +15,18 @@ from proxy.dialog.replica import is_dialog_tombstone, make_dialog_tombstone
 from proxy.dialog.rules import DialogTrackingSettings
 from proxy.dialog.states import DialogState
 from proxy.shm import layout
-from proxy.shm.continuity import complete_since_ms
+from proxy.shm.continuity import no_records_lost_since_ms
 from proxy.shm.dialog_table import DialogTable
 from proxy.shm.little_endian import get_u16, get_u32, get_u64, put_u32
 
 # Header words of the dialog table.
-_SYNCED_AT_OFFSET: Final = layout.CUSTOM_HEADER_OFFSET + 144
-_REPLICATED_UNTIL_OFFSET: Final = layout.CUSTOM_HEADER_OFFSET + 152
-_PEER_SET_HASH_OFFSET: Final = layout.CUSTOM_HEADER_OFFSET + 160
-_PEER_CALL_SEEN_AT_OFFSET: Final = layout.CUSTOM_HEADER_OFFSET + 168
+_LAST_SYNC_TIME_OFFSET: Final = layout.KIND_SPECIFIC_HEADER_OFFSET + 144
+_REPLICATED_UNTIL_MS_OFFSET: Final = layout.KIND_SPECIFIC_HEADER_OFFSET + 152
+_PEER_SET_HASH_OFFSET: Final = layout.KIND_SPECIFIC_HEADER_OFFSET + 160
+_SPLIT_BRAIN_SEEN_AT_OFFSET: Final = layout.KIND_SPECIFIC_HEADER_OFFSET + 168
 SPLIT_BRAIN_WINDOW_MS: Final = 30_000  # a dead peer leaves a few such calls, but no new ones
-OUTAGE_DETECTION_MS: Final = 5_000  # replication may have gone on this long after the last check
+# replication may have gone on this long after the last check
+OUTAGE_DETECTION_DELAY_MS: Final = 5_000
 
 
 class PeerSyncTimes:
@@ -35,7 +36,7 @@ class PeerSyncTimes:
 
     def __init__(self, table: DialogTable) -> None:
         self._table = table
-        self._header_memory = table.arena
+        self._table_arena = table.arena
 
     def on_synced(self, wall_ms: int, replicated_until_ms: int, peer_set_hash: int) -> None:
         """Record that this node has received all calls that its peers created before
@@ -43,29 +44,29 @@ class PeerSyncTimes:
 
         `peer_set_hash` is a hash of the set of peers for which that is true.
         """
-        self._header_memory.put_u64(_REPLICATED_UNTIL_OFFSET, replicated_until_ms)
-        self._header_memory.put_u64(_PEER_SET_HASH_OFFSET, peer_set_hash)
-        self._header_memory.put_u64(_SYNCED_AT_OFFSET, wall_ms)
+        self._table_arena.put_u64(_REPLICATED_UNTIL_MS_OFFSET, replicated_until_ms)
+        self._table_arena.put_u64(_PEER_SET_HASH_OFFSET, peer_set_hash)
+        self._table_arena.put_u64(_LAST_SYNC_TIME_OFFSET, wall_ms)
 
     def replicated_until_ms(self, peer_set_hash: int) -> int:
         """Return the time in ms up to which this node has received all calls of its peers, or 0.
 
         A call that was created earlier and has no record here is known to have ended.
         """
-        has_lost_records = self._header_memory.u64(_SYNCED_AT_OFFSET) <= complete_since_ms(
-            self._table
-        )
-        if has_lost_records or peer_set_hash != self._header_memory.u64(_PEER_SET_HASH_OFFSET):
+        has_lost_records = self._table_arena.u64(
+            _LAST_SYNC_TIME_OFFSET
+        ) <= no_records_lost_since_ms(self._table)
+        if has_lost_records or peer_set_hash != self._table_arena.u64(_PEER_SET_HASH_OFFSET):
             return 0
-        before: int = self._header_memory.u64(_REPLICATED_UNTIL_OFFSET)
+        before: int = self._table_arena.u64(_REPLICATED_UNTIL_MS_OFFSET)
         return before
 
-    def is_known_to_peers(self, payload: bytes) -> bool:
+    def is_call_known_to_peers(self, payload: bytes) -> bool:
         """Return True if a call began before the nodes lost contact, so that peers have a copy."""
-        synced_at: int = self._header_memory.u64(_SYNCED_AT_OFFSET)
-        return get_u64(payload, at.CREATED_MS_OFFSET) < synced_at + OUTAGE_DETECTION_MS
+        synced_at: int = self._table_arena.u64(_LAST_SYNC_TIME_OFFSET)
+        return get_u64(payload, at.CREATED_MS_OFFSET) < synced_at + OUTAGE_DETECTION_DELAY_MS
 
-    def may_fail_again_on_peer(self, payload: bytes, rules: DialogTrackingSettings) -> bool:
+    def may_be_ringing_on_peer(self, payload: bytes, rules: DialogTrackingSettings) -> bool:
         """Return True if a call has failed on `node`, but the failure may not have been replicated,
         so that another node still has the call as ringing.
 
@@ -73,31 +74,35 @@ class PeerSyncTimes:
         later end. That CDR is not delayed, because it is the only one if this node has died. An
         anycast node takes over no ringing call.
         """
-        is_ours = get_u16(payload, at.NODE_OFFSET) == rules.node
+        is_ours = get_u16(payload, at.DIALOG_ID_NODE_OFFSET) == rules.node
         if rules.anycast or not is_ours or get_u64(payload, at.ANSWERED_MS_OFFSET):
             return False
-        synced_at: int = self._header_memory.u64(_SYNCED_AT_OFFSET)
+        synced_at: int = self._table_arena.u64(_LAST_SYNC_TIME_OFFSET)
         ended_at = get_u64(payload, at.ENDED_MS_OFFSET)
-        return get_u64(payload, at.CREATED_MS_OFFSET) < synced_at < ended_at + OUTAGE_DETECTION_MS
+        return (
+            get_u64(payload, at.CREATED_MS_OFFSET)
+            < synced_at
+            < ended_at + OUTAGE_DETECTION_DELAY_MS
+        )
 
     def is_long_outage(self, wall_ms: int) -> bool:
         """Return True if this node has been out of sync with its peers for longer than a failover
         takes.
         """
-        synced_at: int = self._header_memory.u64(_SYNCED_AT_OFFSET)
-        return synced_at + OUTAGE_DETECTION_MS < wall_ms
+        synced_at: int = self._table_arena.u64(_LAST_SYNC_TIME_OFFSET)
+        return synced_at + OUTAGE_DETECTION_DELAY_MS < wall_ms
 
-    def on_unreachable_peer_call(self, wall_ms: int) -> None:
+    def record_split_brain_evidence(self, wall_ms: int) -> None:
         """Record evidence that an unreachable node is still setting up calls, to detect split
         brain.
         """
-        self._header_memory.put_u64(_PEER_CALL_SEEN_AT_OFFSET, wall_ms)
+        self._table_arena.put_u64(_SPLIT_BRAIN_SEEN_AT_OFFSET, wall_ms)
 
     def is_split_brain(self, wall_ms: int) -> bool:
         """Return True if an unreachable peer seems to be setting up calls too (split brain)."""
-        at_ms: int = self._header_memory.u64(_PEER_CALL_SEEN_AT_OFFSET)
+        at_ms: int = self._table_arena.u64(_SPLIT_BRAIN_SEEN_AT_OFFSET)
         return at_ms > max(
-            self._header_memory.u64(_SYNCED_AT_OFFSET), wall_ms - SPLIT_BRAIN_WINDOW_MS
+            self._table_arena.u64(_LAST_SYNC_TIME_OFFSET), wall_ms - SPLIT_BRAIN_WINDOW_MS
         )
 
 
@@ -117,5 +122,5 @@ def make_stale_call_tombstone(payload: bytes) -> bytearray:
     """
     draft = make_dialog_tombstone(payload)
     draft[at.STATE_OFFSET] = DialogState.DELETED
-    put_u32(draft, at.FLAGS_OFFSET, get_u32(draft, at.FLAGS_OFFSET) & ~at.END_INFERENCE_FLAGS)
+    put_u32(draft, at.FLAGS_OFFSET, get_u32(draft, at.FLAGS_OFFSET) & ~at.UNCONFIRMED_END_FLAGS)
     return draft

@@ -3,17 +3,17 @@ from libc.stdint cimport uint32_t, uint64_t
 
 from proxy.shm.profile_table cimport ProfileTable
 
-cdef Py_ssize_t PROFILE_VALUE_BYTES
-cdef bytes _GATEWAY_KEY_PREFIX, _QUOTA_KEY_PREFIX
-cdef uint32_t _QUOTA_BASE
+cdef Py_ssize_t MAX_PROFILE_VALUE_BYTES
+cdef bytes _GATEWAY_KEY_PREFIX, _GATEWAY_QUOTA_KEY_PREFIX
+cdef uint32_t _QUOTA_ENCODING_BASE
 
 
 @cython.final
 cdef class DialogProfiles:
     cdef readonly ProfileTable table
     cdef readonly tuple names_with_value
-    cdef readonly dict takes_value_by_name
-    cdef readonly bint uses_quotas
+    cdef readonly dict has_value_by_profile
+    cdef readonly bint uses_gateway_quotas
 
     cpdef bytes make_table_key(self, bytes name, bytes value)
     @cython.locals(table=ProfileTable, profile_key=bytes, entered=bint)

@@ -6,22 +6,22 @@ dialogs in it. A peer's members are a reported count that expires unless it is r
 
 from __future__ import annotations
 
-from proxy.errors import ProfileUnknown
-from proxy.limits.bounds import PROFILE_VALUE_BYTES
+from proxy.errors import UnknownDialogProfile
+from proxy.limits.bounds import MAX_PROFILE_VALUE_BYTES
 from proxy.shm.profile_table import ProfileTable
 
-GATEWAY_PROFILE = b"gateway"  # built-in profile of the calls on each gateway
-PARKED_PROFILE = b"parked"  # built-in profile of the calls in each parking slot
-BUILTIN_PROFILES = (GATEWAY_PROFILE, PARKED_PROFILE)
+GATEWAY_CALLS_PROFILE = b"gateway"  # built-in profile of the calls on each gateway
+PARKED_CALLS_PROFILE = b"parked"  # built-in profile of the calls in each parking slot
+BUILTIN_PROFILES = (GATEWAY_CALLS_PROFILE, PARKED_CALLS_PROFILE)
 # Key prefix for the group of calls that this node has routed to a gateway. With cluster quotas, the
-# group is limited to this node's quota, which is stored as `QUOTA_BASE` minus the channels
+# group is limited to this node's quota, which is stored as `QUOTA_ENCODING_BASE` minus the channels
 # attributed to other nodes.
-QUOTA_KEY_PREFIX = b"@"
-QUOTA_BASE = 1 << 30
+GATEWAY_QUOTA_KEY_PREFIX = b"@"
+QUOTA_ENCODING_BASE = 1 << 30
 
-_GATEWAY_KEY_PREFIX = GATEWAY_PROFILE + b"\0"
-_QUOTA_KEY_PREFIX = QUOTA_KEY_PREFIX  # C constant for compiled code
-_QUOTA_BASE = QUOTA_BASE
+_GATEWAY_KEY_PREFIX = GATEWAY_CALLS_PROFILE + b"\0"
+_GATEWAY_QUOTA_KEY_PREFIX = GATEWAY_QUOTA_KEY_PREFIX  # C constant for compiled code
+_QUOTA_ENCODING_BASE = QUOTA_ENCODING_BASE
 
 
 class DialogProfiles:
@@ -35,26 +35,31 @@ class DialogProfiles:
         table: ProfileTable,
         names_with_value: tuple[str, ...],
         no_value: tuple[str, ...],
-        uses_quotas: bool = False,
+        uses_gateway_quotas: bool = False,
     ) -> None:
         self.table = table
-        self.uses_quotas = uses_quotas  # gateway channels are divided among the nodes
+        # gateway channels are divided among the nodes
+        self.uses_gateway_quotas = uses_gateway_quotas
         self.names_with_value = tuple(name.encode() for name in names_with_value)
-        self.takes_value_by_name = {name.encode(): True for name in names_with_value}
-        self.takes_value_by_name.update({name.encode(): False for name in no_value})
+        self.has_value_by_profile = {name.encode(): True for name in names_with_value}
+        self.has_value_by_profile.update({name.encode(): False for name in no_value})
         for name in BUILTIN_PROFILES:
-            self.takes_value_by_name.setdefault(name, True)
+            self.has_value_by_profile.setdefault(name, True)
 
     def make_table_key(self, name: bytes, value: bytes) -> bytes:
-        """Return the table key for a profile and value; raise `ProfileUnknown` if invalid."""
-        takes_value = self.takes_value_by_name.get(name)
+        """Return the table key for a profile and value; raise `UnknownDialogProfile` if invalid."""
+        takes_value = self.has_value_by_profile.get(name)
         if takes_value is None:
-            raise ProfileUnknown(f"[dialog] declares no profile {name.decode('ascii', 'replace')}")
+            raise UnknownDialogProfile(
+                f"[dialog] declares no profile {name.decode('ascii', 'replace')}"
+            )
         if takes_value != (len(value) > 0):
             problem = "needs a value" if takes_value else "takes no value"
-            raise ProfileUnknown(f"the profile {name.decode('ascii', 'replace')} {problem}")
-        if len(value) > PROFILE_VALUE_BYTES:
-            raise ProfileUnknown(f"a profile value must not exceed {PROFILE_VALUE_BYTES} bytes")
+            raise UnknownDialogProfile(f"the profile {name.decode('ascii', 'replace')} {problem}")
+        if len(value) > MAX_PROFILE_VALUE_BYTES:
+            raise UnknownDialogProfile(
+                f"a profile value must not exceed {MAX_PROFILE_VALUE_BYTES} bytes"
+            )
         return name + b"\0" + value
 
     def add_member(self, key: bytes, did: bytes, dialog_hash: int, limit: int, now: int) -> bool:
@@ -63,14 +68,14 @@ class DialogProfiles:
         A `limit` of 0 means unlimited.
         """
         table = self.table
-        if not self.uses_quotas or not key.startswith(_GATEWAY_KEY_PREFIX):
+        if not self.uses_gateway_quotas or not key.startswith(_GATEWAY_KEY_PREFIX):
             return table.join(key, did, dialog_hash, limit, now)
-        profile_key = _QUOTA_KEY_PREFIX + key
-        if not table.has_group(
+        profile_key = _GATEWAY_QUOTA_KEY_PREFIX + key
+        if not table.has_profile_entry(
             profile_key
         ):  # the gateway has no limit, or this node has no quota yet
             return limit == 0 and table.join(key, did, dialog_hash, 0, now)
-        if not table.join(profile_key, did, dialog_hash, _QUOTA_BASE if limit else 0, now):
+        if not table.join(profile_key, did, dialog_hash, _QUOTA_ENCODING_BASE if limit else 0, now):
             return False
         entered = False
         try:
@@ -84,25 +89,27 @@ class DialogProfiles:
         """Remove a dialog from the profile and value given by `key`; return False if it was not in
         it.
         """
-        if self.uses_quotas and key.startswith(_GATEWAY_KEY_PREFIX):
-            self.table.remove_member(_QUOTA_KEY_PREFIX + key, did, now)
+        if self.uses_gateway_quotas and key.startswith(_GATEWAY_KEY_PREFIX):
+            self.table.remove_member(_GATEWAY_QUOTA_KEY_PREFIX + key, did, now)
         return self.table.remove_member(key, did, now)
 
     def count_dialogs(self, name: bytes, value: bytes | None, now: int) -> int:
         """Return the number of dialogs in a profile; without `value`, the total of all values."""
-        if not value and self.takes_value_by_name.get(name):
+        if not value and self.has_value_by_profile.get(name):
             return sum(
                 own + others for _, own, others in self.table.counts_by_prefix(name + b"\0", now)
             )
         return self.table.member_count(self.make_table_key(name, value or b""), now)
 
-    def sizes_by_value(self, name: bytes, now: int) -> list[tuple[bytes, int]]:
+    def dialog_counts_by_value(self, name: bytes, now: int) -> list[tuple[bytes, int]]:
         """Return a (value, number of dialogs) pair for each value of a dialog profile.
 
         A profile that is declared without values gives one pair, whose value is empty.
         """
-        if name not in self.takes_value_by_name:
-            raise ProfileUnknown(f"[dialog] declares no profile {name.decode('ascii', 'replace')}")
+        if name not in self.has_value_by_profile:
+            raise UnknownDialogProfile(
+                f"[dialog] declares no profile {name.decode('ascii', 'replace')}"
+            )
         return [
             (key[len(name) + 1 :], own + others)
             for key, own, others in self.table.counts_by_prefix(name + b"\0", now)
@@ -118,12 +125,16 @@ def gateway_quota_key(gateway: bytes) -> bytes:
 
     That count is checked against the node's quota, its share of the gateway's call limit.
     """
-    return QUOTA_KEY_PREFIX + _GATEWAY_KEY_PREFIX + gateway
+    return GATEWAY_QUOTA_KEY_PREFIX + _GATEWAY_KEY_PREFIX + gateway
 
 
 def gateway_quota(table: ProfileTable, gateway: bytes, now: int) -> int | None:
     """Return this node's share of a gateway's call limit, or None if the limit is not divided."""
     profile_key = gateway_quota_key(gateway)
-    if not table.has_group(profile_key):
+    if not table.has_profile_entry(profile_key):
         return None
-    return QUOTA_BASE - table.member_count(profile_key, now) + len(table.list_members(profile_key))
+    return (
+        QUOTA_ENCODING_BASE
+        - table.member_count(profile_key, now)
+        + len(table.list_members(profile_key))
+    )

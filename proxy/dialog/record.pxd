@@ -1,7 +1,7 @@
 cimport cython
 
 from proxy.shm.packed cimport (
-    zeroed_buffer, frozen_copy, get_u16, get_u32, get_u64, put_u16, put_u32, put_u64,
+    zeroed_buffer, immutable_copy, get_u16, get_u32, get_u64, put_u16, put_u32, put_u64,
 )
 from proxy.sip.bytes_builder cimport put_bytes
 
@@ -18,24 +18,27 @@ cdef inline bytes _join_with_nul(bytes one, bytes other):
     memcpy(p + size + 1, PyBytes_AS_STRING(other), len(other))
     return made
 
-cdef int BRANCH_HASH_OFFSET
-cdef int CREATED_MS_OFFSET, DID_OFFSET, NEXT_CHECK_OFFSET, EPOCH_OFFSET, FLAGS_OFFSET
+cdef int INVITE_BRANCH_HASH_OFFSET
+cdef int CREATED_MS_OFFSET, DIALOG_ID_OFFSET, NEXT_CHECK_TIME_OFFSET, DIALOG_ID_EPOCH_OFFSET
+cdef int FLAGS_OFFSET
 cdef int INVITE_CSEQ_OFFSET, LEG_COUNT_OFFSET, RECORD_LENGTH_OFFSET
-cdef int STRING_LENGTHS_OFFSET, LIFETIME_OFFSET, NODE_OFFSET, OWNER_NODE_OFFSET, STATE_OFFSET
-cdef int VERSION_OFFSET, DID_END_OFFSET, FORMAT_VERSION
-cdef int HEADER_BYTES, LEG_BYTES, LEG_ANSWERED_MS_OFFSET, LEG_STRINGS_OFFSET, LEG_CALLER_CSEQ_OFFSET
+cdef int STRING_LENGTHS_OFFSET, LIFETIME_OFFSET, DIALOG_ID_NODE_OFFSET, OWNER_NODE_OFFSET
+cdef int STATE_OFFSET
+cdef int VERSION_OFFSET, DIALOG_ID_END_OFFSET, FORMAT_VERSION
+cdef int RECORD_HEADER_BYTES, LEG_HEADER_BYTES, LEG_ANSWERED_MS_OFFSET, LEG_STRINGS_OFFSET
+cdef int LEG_CALLER_CSEQ_OFFSET
 cdef int LEG_STRING_LENGTHS_OFFSET
-cdef int LEG_STATE_OFFSET, LEG_STRING_COUNT, LEG_TAG_INDEX, EXTENSIONS_INDEX
-cdef int GAUGE_WEIGHT_ACTIVE, GAUGE_WEIGHT_EARLY
+cdef int LEG_STATE_OFFSET, LEG_STRING_FIELD_COUNT, LEG_TAG_INDEX, EXTENSION_FIELDS_INDEX
+cdef int ACTIVE_DIALOG_GAUGE_INCREMENT, EARLY_DIALOG_GAUGE_INCREMENT
 cdef int END_REASON_OFFSET, ENDED_MS_OFFSET, LEG_END_REASON_OFFSET, LEG_ENDED_MS_OFFSET
-cdef int LEG_FLAGS_OFFSET, LEG_HAS_BYE
-cdef int EARLY, CONFIRMED_NA, CONFIRMED, DELETED, MAX_DIALOG_STATE
+cdef int LEG_FLAGS_OFFSET, LEG_FLAG_BYE_SEEN
+cdef int STATE_EARLY, STATE_AWAITING_ACK, STATE_CONFIRMED, STATE_DELETED, MAX_DIALOG_STATE
 cdef Py_ssize_t MAX_STRING_BYTES
 cdef bytes HEX_DIGITS, NO_SDP
-cdef Py_ssize_t MAX_DID_TEXT_BYTES
+cdef Py_ssize_t MAX_DIALOG_ID_TEXT_BYTES
 
 cpdef bytes dialog_key(bytes call_id, bytes caller_tag)
-cpdef unsigned int dialog_gauge_weight(int state) noexcept
+cpdef unsigned int dialog_gauge_increment(int state) noexcept
 @cython.locals(p="const unsigned char *", size=Py_ssize_t, strings=Py_ssize_t, end=Py_ssize_t,
                offset=Py_ssize_t, field=int)
 cpdef bint is_record_well_formed(bytes payload) except -1
@@ -83,6 +86,6 @@ cpdef bytes copy_with_leg_string(
 cdef bytes _replace_string(bytes payload, Py_ssize_t length_offset, Py_ssize_t start, bytes value)
 @cython.locals(size=Py_ssize_t, text=bytes)
 cdef Py_ssize_t _checked_total_length(tuple strings) except -1
-cdef Py_ssize_t _checked_length(bytes text) except -1
+cdef Py_ssize_t _checked_string_length(bytes text) except -1
 @cython.locals(p="unsigned char *", offset=Py_ssize_t)
 cpdef end_all_legs(bytearray draft, int reason, unsigned long long ended_ms)

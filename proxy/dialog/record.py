@@ -8,37 +8,37 @@ from __future__ import annotations
 import cython
 
 from proxy.dialog.layout import (
-    BRANCH_HASH_OFFSET,
+    ACTIVE_DIALOG_GAUGE_INCREMENT,
     CREATED_MS_OFFSET,
-    DID_END_OFFSET,
-    DID_OFFSET,
+    DIALOG_ID_END_OFFSET,
+    DIALOG_ID_EPOCH_OFFSET,
+    DIALOG_ID_NODE_OFFSET,
+    DIALOG_ID_OFFSET,
+    EARLY_DIALOG_GAUGE_INCREMENT,
     END_REASON_OFFSET,
     ENDED_MS_OFFSET,
-    EPOCH_OFFSET,
-    EXTENSIONS_INDEX,
+    EXTENSION_FIELDS_INDEX,
     FLAGS_OFFSET,
     FORMAT_VERSION,
-    GAUGE_WEIGHT_ACTIVE,
-    GAUGE_WEIGHT_EARLY,
-    HEADER_BYTES,
+    INVITE_BRANCH_HASH_OFFSET,
     INVITE_CSEQ_OFFSET,
     LEG_ANSWERED_MS_OFFSET,
-    LEG_BYTES,
     LEG_CALLER_CSEQ_OFFSET,
     LEG_COUNT_OFFSET,
     LEG_END_REASON_OFFSET,
     LEG_ENDED_MS_OFFSET,
+    LEG_FLAG_BYE_SEEN,
     LEG_FLAGS_OFFSET,
-    LEG_HAS_BYE,
+    LEG_HEADER_BYTES,
     LEG_STATE_OFFSET,
-    LEG_STRING_COUNT,
+    LEG_STRING_FIELD_COUNT,
     LEG_STRING_LENGTHS_OFFSET,
     LEG_STRINGS_OFFSET,
     LEG_TAG_INDEX,
     LIFETIME_OFFSET,
-    NEXT_CHECK_OFFSET,
-    NODE_OFFSET,
+    NEXT_CHECK_TIME_OFFSET,
     OWNER_NODE_OFFSET,
+    RECORD_HEADER_BYTES,
     RECORD_LENGTH_OFFSET,
     STATE_OFFSET,
     STRING_LENGTHS_OFFSET,
@@ -49,10 +49,10 @@ from proxy.errors import CorruptRecord
 
 if not cython.compiled:
     from proxy.shm.little_endian import (
-        frozen_copy,
         get_u16,
         get_u32,
         get_u64,
+        immutable_copy,
         put_u16,
         put_u32,
         put_u64,
@@ -65,15 +65,15 @@ if not cython.compiled:
         return one + b"\0" + other
 
 
-EARLY = int(DialogState.EARLY)
-CONFIRMED_NA = int(DialogState.CONFIRMED_NA)
-CONFIRMED = int(DialogState.CONFIRMED)
-DELETED = int(DialogState.DELETED)
+STATE_EARLY = int(DialogState.EARLY)
+STATE_AWAITING_ACK = int(DialogState.CONFIRMED_NA)
+STATE_CONFIRMED = int(DialogState.CONFIRMED)
+STATE_DELETED = int(DialogState.DELETED)
 MAX_DIALOG_STATE = int(max(DialogState))
 MAX_STRING_BYTES = 0xFFFF
 HEX_DIGITS = b"0123456789abcdef"
 NO_SDP = b""
-MAX_DID_TEXT_BYTES = 32  # maximum length of a dialog ID as text
+MAX_DIALOG_ID_TEXT_BYTES = 32  # maximum length of a dialog ID as text
 
 
 def dialog_key(call_id: bytes, caller_tag: bytes) -> bytes:
@@ -81,50 +81,56 @@ def dialog_key(call_id: bytes, caller_tag: bytes) -> bytes:
     return _join_with_nul(call_id, caller_tag)
 
 
-def dialog_gauge_weight(state: int) -> int:
+def dialog_gauge_increment(state: int) -> int:
     """Return the value that a dialog in `state` adds to the dialog table's combined counter of
     early and active dialogs.
 
     Both counts share one integer: early dialogs in the low half, and active ones in the high half.
     """
-    if state in (CONFIRMED, CONFIRMED_NA):
-        return GAUGE_WEIGHT_ACTIVE
-    return GAUGE_WEIGHT_EARLY if state == EARLY else 0
+    if state in (STATE_CONFIRMED, STATE_AWAITING_ACK):
+        return ACTIVE_DIALOG_GAUGE_INCREMENT
+    return EARLY_DIALOG_GAUGE_INCREMENT if state == STATE_EARLY else 0
 
 
 def is_record_well_formed(payload: bytes) -> bool:
     """Return True if all lengths and offsets in an encoded dialog record are within it."""
     p = payload
     size = len(payload)
-    if size < HEADER_BYTES or p[0] != FORMAT_VERSION or get_u32(p, RECORD_LENGTH_OFFSET) != size:
+    if (
+        size < RECORD_HEADER_BYTES
+        or p[0] != FORMAT_VERSION
+        or get_u32(p, RECORD_LENGTH_OFFSET) != size
+    ):
         return False
-    strings = HEADER_BYTES + p[LEG_COUNT_OFFSET] * LEG_BYTES
+    strings = RECORD_HEADER_BYTES + p[LEG_COUNT_OFFSET] * LEG_HEADER_BYTES
     if strings > size or not 0 < p[STATE_OFFSET] <= MAX_DIALOG_STATE:
         return False
     end = strings
-    for field in range(EXTENSIONS_INDEX):
+    for field in range(EXTENSION_FIELDS_INDEX):
         end += get_u16(p, STRING_LENGTHS_OFFSET + 2 * field)
     # a tombstone from 0.1.0 keeps this length without the data
     if (
         end > size
-        or end + get_u16(p, STRING_LENGTHS_OFFSET + 2 * EXTENSIONS_INDEX) > size > HEADER_BYTES
+        or end + get_u16(p, STRING_LENGTHS_OFFSET + 2 * EXTENSION_FIELDS_INDEX)
+        > size
+        > RECORD_HEADER_BYTES
     ):
         return False
-    offset = HEADER_BYTES
+    offset = RECORD_HEADER_BYTES
     while offset < strings:
         end = strings + get_u32(p, offset + LEG_STRINGS_OFFSET)
-        for field in range(LEG_STRING_COUNT):
+        for field in range(LEG_STRING_FIELD_COUNT):
             end += get_u16(p, offset + LEG_STRING_LENGTHS_OFFSET + 2 * field)
         if end > size or not 0 < p[offset + LEG_STATE_OFFSET] <= MAX_DIALOG_STATE:
             return False
-        offset += LEG_BYTES
+        offset += LEG_HEADER_BYTES
     return True
 
 
 def read_dialog_id(payload: bytes) -> bytes:
     """Return the 16-byte, globally unique dialog ID of an encoded record."""
     p = payload
-    return p[DID_OFFSET:DID_END_OFFSET]
+    return p[DIALOG_ID_OFFSET:DIALOG_ID_END_OFFSET]
 
 
 def format_dialog_id(payload: bytes) -> bytes:
@@ -136,9 +142,9 @@ def format_dialog_id(payload: bytes) -> bytes:
     half = cython.declare(cython.uint, 0)
     p = payload
     if not cython.compiled:
-        out = bytearray(MAX_DID_TEXT_BYTES)
-    if p[DID_OFFSET + 7] & 0x80:
-        half = get_u32(p, DID_OFFSET + 4) & 0x7FFFFFFF
+        out = bytearray(MAX_DIALOG_ID_TEXT_BYTES)
+    if p[DIALOG_ID_OFFSET + 7] & 0x80:
+        half = get_u32(p, DIALOG_ID_OFFSET + 4) & 0x7FFFFFFF
         offset = 0
         while half > 15:
             out[offset] = HEX_DIGITS[half & 15]
@@ -147,7 +153,7 @@ def format_dialog_id(payload: bytes) -> bytes:
         out[offset] = HEX_DIGITS[half]
         out[offset + 1] = ord(".")
         offset += 2
-        half = get_u32(p, DID_OFFSET)
+        half = get_u32(p, DIALOG_ID_OFFSET)
         while half > 15:
             out[offset] = HEX_DIGITS[half & 15]
             half >>= 4
@@ -155,12 +161,12 @@ def format_dialog_id(payload: bytes) -> bytes:
         out[offset] = HEX_DIGITS[half]
         text = out[: offset + 1]
         return text if cython.compiled else bytes(text)  # type: ignore[return-value]
-    offset = _put_hex(out, MAX_DID_TEXT_BYTES, get_u64(p, DID_OFFSET)) - 1
+    offset = _put_hex(out, MAX_DIALOG_ID_TEXT_BYTES, get_u64(p, DIALOG_ID_OFFSET)) - 1
     out[offset] = ord(".")
-    offset = _put_hex(out, offset, get_u32(p, EPOCH_OFFSET)) - 1
+    offset = _put_hex(out, offset, get_u32(p, DIALOG_ID_EPOCH_OFFSET)) - 1
     out[offset] = ord(".")
-    offset = _put_hex(out, offset, get_u16(p, NODE_OFFSET))
-    text = out[offset:MAX_DID_TEXT_BYTES]
+    offset = _put_hex(out, offset, get_u16(p, DIALOG_ID_NODE_OFFSET))
+    text = out[offset:MAX_DIALOG_ID_TEXT_BYTES]
     return text if cython.compiled else bytes(text)  # type: ignore[return-value]
 
 
@@ -180,7 +186,7 @@ def read_dialog_string(payload: bytes, string_index: int) -> bytes:
     layout.py.
     """
     p = payload
-    start = HEADER_BYTES + p[LEG_COUNT_OFFSET] * LEG_BYTES
+    start = RECORD_HEADER_BYTES + p[LEG_COUNT_OFFSET] * LEG_HEADER_BYTES
     for before in range(string_index):
         start += get_u16(p, STRING_LENGTHS_OFFSET + 2 * before)
     end = start + get_u16(p, STRING_LENGTHS_OFFSET + 2 * string_index)
@@ -194,7 +200,9 @@ def read_leg_string(payload: bytes, leg_offset: int, string_index: int) -> bytes
     """
     p = payload
     start = (
-        HEADER_BYTES + p[LEG_COUNT_OFFSET] * LEG_BYTES + get_u32(p, leg_offset + LEG_STRINGS_OFFSET)
+        RECORD_HEADER_BYTES
+        + p[LEG_COUNT_OFFSET] * LEG_HEADER_BYTES
+        + get_u32(p, leg_offset + LEG_STRINGS_OFFSET)
     )
     for before in range(string_index):
         start += get_u16(p, leg_offset + LEG_STRING_LENGTHS_OFFSET + 2 * before)
@@ -206,8 +214,8 @@ def find_leg_offset(payload: bytes, tag: bytes) -> int:
     p = payload
     t = tag
     length = len(tag)
-    strings = HEADER_BYTES + p[LEG_COUNT_OFFSET] * LEG_BYTES
-    offset = HEADER_BYTES
+    strings = RECORD_HEADER_BYTES + p[LEG_COUNT_OFFSET] * LEG_HEADER_BYTES
+    offset = RECORD_HEADER_BYTES
     while offset < strings:
         if get_u16(p, offset + LEG_STRING_LENGTHS_OFFSET + 2 * LEG_TAG_INDEX) == length:
             start = strings + get_u32(p, offset + LEG_STRINGS_OFFSET)
@@ -216,7 +224,7 @@ def find_leg_offset(payload: bytes, tag: bytes) -> int:
                 index += 1
             if index == length:
                 return offset
-        offset += LEG_BYTES
+        offset += LEG_HEADER_BYTES
     return -1
 
 
@@ -235,30 +243,30 @@ def new_dialog_record(
     """Build the encoded dialog record for a new INVITE. `strings` are its string fields, in the
     order of layout.py.
     """
-    size = HEADER_BYTES + _checked_total_length(strings)
+    size = RECORD_HEADER_BYTES + _checked_total_length(strings)
     record = zeroed_buffer(size)
     p = record
     p[0] = FORMAT_VERSION
     p[STATE_OFFSET] = 1
-    put_bytes(p, DID_OFFSET, did, 0, DID_END_OFFSET - DID_OFFSET)
+    put_bytes(p, DIALOG_ID_OFFSET, did, 0, DIALOG_ID_END_OFFSET - DIALOG_ID_OFFSET)
     put_u64(p, VERSION_OFFSET, version)
     put_u64(p, CREATED_MS_OFFSET, now_ms)
     put_u32(p, LIFETIME_OFFSET, lifetime_s)
-    put_u32(p, NEXT_CHECK_OFFSET, next_check_at)
+    put_u32(p, NEXT_CHECK_TIME_OFFSET, next_check_at)
     put_u32(p, FLAGS_OFFSET, flags)
     put_u32(p, INVITE_CSEQ_OFFSET, cseq)
-    put_u32(p, BRANCH_HASH_OFFSET, branch_hash)
+    put_u32(p, INVITE_BRANCH_HASH_OFFSET, branch_hash)
     put_u16(p, OWNER_NODE_OFFSET, owner_node)
     put_u32(p, RECORD_LENGTH_OFFSET, size)
     offset = STRING_LENGTHS_OFFSET
-    end = HEADER_BYTES
+    end = RECORD_HEADER_BYTES
     for text in strings:
         length = len(text)
         put_u16(p, offset, length)
         put_bytes(p, end, text, 0, length)
         offset += 2
         end += length
-    return frozen_copy(record)
+    return immutable_copy(record)
 
 
 def copy_with_added_leg(
@@ -277,7 +285,7 @@ def copy_with_added_leg(
     grown = mutable_copy_with_added_leg(
         payload, state, cseq, answered_ms, tag, contact, routes, socket, destination, real_address
     )
-    return frozen_copy(grown)
+    return immutable_copy(grown)
 
 
 def mutable_copy_with_added_leg(
@@ -295,14 +303,14 @@ def mutable_copy_with_added_leg(
     """Return a mutable copy of an encoded record with one more callee leg."""
     p = payload
     legs = p[LEG_COUNT_OFFSET]
-    leg = HEADER_BYTES + legs * LEG_BYTES
+    leg = RECORD_HEADER_BYTES + legs * LEG_HEADER_BYTES
     size = len(payload)
     strings = (tag, contact, routes, socket, destination, NO_SDP, real_address)
-    end = size + LEG_BYTES + _checked_total_length(strings)
+    end = size + LEG_HEADER_BYTES + _checked_total_length(strings)
     grown = zeroed_buffer(end)
     q = grown
     put_bytes(q, 0, payload, 0, leg)
-    put_bytes(q, leg + LEG_BYTES, payload, leg, size - leg)
+    put_bytes(q, leg + LEG_HEADER_BYTES, payload, leg, size - leg)
     q[LEG_COUNT_OFFSET] = legs + 1
     put_u32(q, RECORD_LENGTH_OFFSET, end)
     q[leg + LEG_STATE_OFFSET] = state
@@ -310,7 +318,7 @@ def mutable_copy_with_added_leg(
     put_u64(q, leg + LEG_ANSWERED_MS_OFFSET, answered_ms)
     put_u32(q, leg + LEG_STRINGS_OFFSET, size - leg)
     offset = leg + LEG_STRING_LENGTHS_OFFSET
-    end = size + LEG_BYTES
+    end = size + LEG_HEADER_BYTES
     for text in strings:
         length = len(text)
         put_u16(q, offset, length)
@@ -323,7 +331,7 @@ def mutable_copy_with_added_leg(
 def copy_with_dialog_string(payload: bytes, string_index: int, value: bytes) -> bytes:
     """Return a copy of an encoded record with one dialog-level string replaced."""
     p = payload
-    start = HEADER_BYTES + p[LEG_COUNT_OFFSET] * LEG_BYTES
+    start = RECORD_HEADER_BYTES + p[LEG_COUNT_OFFSET] * LEG_HEADER_BYTES
     for before in range(string_index):
         start += get_u16(p, STRING_LENGTHS_OFFSET + 2 * before)
     return _replace_string(payload, STRING_LENGTHS_OFFSET + 2 * string_index, start, value)
@@ -333,7 +341,9 @@ def copy_with_leg_string(payload: bytes, leg_offset: int, string_index: int, val
     """Return a copy of an encoded record with one string of a leg replaced."""
     p = payload
     start = (
-        HEADER_BYTES + p[LEG_COUNT_OFFSET] * LEG_BYTES + get_u32(p, leg_offset + LEG_STRINGS_OFFSET)
+        RECORD_HEADER_BYTES
+        + p[LEG_COUNT_OFFSET] * LEG_HEADER_BYTES
+        + get_u32(p, leg_offset + LEG_STRINGS_OFFSET)
     )
     for before in range(string_index):
         start += get_u16(p, leg_offset + LEG_STRING_LENGTHS_OFFSET + 2 * before)
@@ -347,7 +357,7 @@ def _replace_string(payload: bytes, length_offset: int, start: int, value: bytes
     p = payload
     old = get_u16(p, length_offset)
     size = len(payload)
-    length = _checked_length(value)
+    length = _checked_string_length(value)
     grown = zeroed_buffer(size + length - old)
     q = grown
     put_bytes(q, 0, payload, 0, start)
@@ -355,14 +365,14 @@ def _replace_string(payload: bytes, length_offset: int, start: int, value: bytes
     put_bytes(q, start + length, payload, start + old, size - start - old)
     put_u16(q, length_offset, length)
     put_u32(q, RECORD_LENGTH_OFFSET, size + length - old)
-    strings = HEADER_BYTES + p[LEG_COUNT_OFFSET] * LEG_BYTES
-    position = HEADER_BYTES
+    strings = RECORD_HEADER_BYTES + p[LEG_COUNT_OFFSET] * LEG_HEADER_BYTES
+    position = RECORD_HEADER_BYTES
     while position < strings:
         if length_offset < position:  # strings are stored in the same order as their length fields
             offset = get_u32(p, position + LEG_STRINGS_OFFSET)
             put_u32(q, position + LEG_STRINGS_OFFSET, offset + length - old)
-        position += LEG_BYTES
-    return frozen_copy(grown)
+        position += LEG_HEADER_BYTES
+    return immutable_copy(grown)
 
 
 def _checked_total_length(strings: tuple[bytes, ...]) -> int:
@@ -372,11 +382,11 @@ def _checked_total_length(strings: tuple[bytes, ...]) -> int:
         size += len(text)
     if size > MAX_STRING_BYTES:
         for text in strings:
-            _checked_length(text)
+            _checked_string_length(text)
     return size
 
 
-def _checked_length(text: bytes) -> int:
+def _checked_string_length(text: bytes) -> int:
     """Return the length of `text`; raise `CorruptRecord` if it exceeds 65535 bytes."""
     length = len(text)
     if length > MAX_STRING_BYTES:
@@ -387,15 +397,15 @@ def _checked_length(text: bytes) -> int:
 def end_all_legs(draft: bytearray, reason: int, ended_ms: int) -> None:
     """Mark a call as ended, together with all its remaining legs, including ringing ones."""
     p = draft
-    offset = HEADER_BYTES
-    while offset < HEADER_BYTES + p[LEG_COUNT_OFFSET] * LEG_BYTES:
-        if p[offset + LEG_STATE_OFFSET] != DELETED:
-            draft[offset + LEG_STATE_OFFSET] = DELETED
+    offset = RECORD_HEADER_BYTES
+    while offset < RECORD_HEADER_BYTES + p[LEG_COUNT_OFFSET] * LEG_HEADER_BYTES:
+        if p[offset + LEG_STATE_OFFSET] != STATE_DELETED:
+            draft[offset + LEG_STATE_OFFSET] = STATE_DELETED
             # a peer with the 2xx needs the BYE's time
-            if not p[offset + LEG_FLAGS_OFFSET] & LEG_HAS_BYE:
+            if not p[offset + LEG_FLAGS_OFFSET] & LEG_FLAG_BYE_SEEN:
                 put_u64(p, offset + LEG_ENDED_MS_OFFSET, ended_ms)
                 put_u16(p, offset + LEG_END_REASON_OFFSET, reason)
-        offset += LEG_BYTES
-    draft[STATE_OFFSET] = DELETED
+        offset += LEG_HEADER_BYTES
+    draft[STATE_OFFSET] = STATE_DELETED
     put_u64(p, ENDED_MS_OFFSET, ended_ms)
     put_u16(p, END_REASON_OFFSET, reason)

@@ -13,44 +13,44 @@ from proxy.dialog.layout import (
     CALLER_SDP_INDEX,
     CREATED_MS_OFFSET,
     END_REASON_OFFSET,
-    EXTENSIONS_INDEX,
-    HEADER_BYTES,
+    EXTENSION_FIELDS_INDEX,
     INVITE_CSEQ_OFFSET,
     LEG_ANSWERED_MS_OFFSET,
-    LEG_BYTES,
+    LEG_CALLEE_CSEQ_OFFSET,
     LEG_CALLER_CSEQ_OFFSET,
-    LEG_CALLER_CSEQ_SHIFT_BASE,
-    LEG_CALLER_GENERATED_CSEQ,
+    LEG_CALLER_CSEQ_SHIFT_BASE_OFFSET,
+    LEG_CALLER_GENERATED_CSEQ_OFFSET,
     LEG_COUNT_OFFSET,
-    LEG_CSEQ_OFFSET,
-    LEG_CSEQ_SHIFT_BASE,
+    LEG_CSEQ_SHIFT_BASE_OFFSET,
     LEG_END_REASON_OFFSET,
-    LEG_EXTENSIONS_INDEX,
-    LEG_GENERATED_CSEQ,
+    LEG_EXTENSION_FIELDS_INDEX,
+    LEG_GENERATED_CSEQ_OFFSET,
+    LEG_HEADER_BYTES,
     LEG_SDP_INDEX,
     LEG_STRING_LENGTHS_OFFSET,
     LEG_STRINGS_OFFSET,
     PROFILE_COUNT_OFFSET,
     PROFILES_INDEX,
+    RECORD_HEADER_BYTES,
     STRING_LENGTHS_OFFSET,
     VARIABLES_INDEX,
 )
 from proxy.dialog.record import is_record_well_formed
 from proxy.dialog.states import EndReason
 from proxy.limits.bounds import (
-    CALL_ID_BYTES,
-    DIALOG_CONTACT_BYTES,
-    DIALOG_ROUTES_BYTES,
-    DIALOG_SDP_BYTES,
-    DIALOG_URI_BYTES,
-    DIALOG_VARS_ENCODED_BYTES,
+    MAX_CALL_ID_BYTES,
     MAX_CSEQ,
+    MAX_DIALOG_CONTACT_BYTES,
     MAX_DIALOG_LEGS,
-    MAX_DIALOG_PROFILES,
+    MAX_DIALOG_ROUTES_BYTES,
+    MAX_DIALOG_SDP_BYTES,
+    MAX_DIALOG_URI_BYTES,
+    MAX_DIALOG_VARS_ENCODED_BYTES,
+    MAX_FROM_TO_TAG_BYTES,
+    MAX_PROFILE_NAME_BYTES,
+    MAX_PROFILE_VALUE_BYTES,
+    MAX_PROFILES_PER_DIALOG,
     MAX_SHARING_TAG_BYTES,
-    PROFILE_NAME_BYTES,
-    PROFILE_VALUE_BYTES,
-    TAG_BYTES,
 )
 
 if not cython.compiled:
@@ -58,50 +58,50 @@ if not cython.compiled:
     from proxy.shm.named_values import count_valid_pairs
     from proxy.sip.grammar import find_byte
 
-MAX_END_REASON = int(max(EndReason))
+MAX_END_REASON_ID = int(max(EndReason))
 MAX_TIMESTAMP_MS = 0xFFFFFFFF * 1000  # the latest time whose seconds fit into 32 bits
 MAX_HOST_PORT_BYTES = 64
 PAIR_LENGTH_BYTES = 3  # bytes per list entry in addition to the name and value
-MAX_VARIABLES_BYTES = DIALOG_VARS_ENCODED_BYTES
-MAX_PROFILES_BYTES = MAX_DIALOG_PROFILES * (
-    PAIR_LENGTH_BYTES + PROFILE_NAME_BYTES + PROFILE_VALUE_BYTES
+MAX_VARIABLES_BYTES = MAX_DIALOG_VARS_ENCODED_BYTES
+MAX_PROFILES_BYTES = MAX_PROFILES_PER_DIALOG * (
+    PAIR_LENGTH_BYTES + MAX_PROFILE_NAME_BYTES + MAX_PROFILE_VALUE_BYTES
 )
 # Maximum length of each string, in layout order.
 MAX_STRING_LENGTHS = (
-    DIALOG_URI_BYTES,
-    DIALOG_URI_BYTES,
-    DIALOG_CONTACT_BYTES,
-    DIALOG_ROUTES_BYTES,
+    MAX_DIALOG_URI_BYTES,
+    MAX_DIALOG_URI_BYTES,
+    MAX_DIALOG_CONTACT_BYTES,
+    MAX_DIALOG_ROUTES_BYTES,
     MAX_HOST_PORT_BYTES,
     MAX_SHARING_TAG_BYTES,
     MAX_VARIABLES_BYTES,
     MAX_PROFILES_BYTES,
     MAX_HOST_PORT_BYTES,
-    DIALOG_SDP_BYTES,
+    MAX_DIALOG_SDP_BYTES,
     MAX_HOST_PORT_BYTES,
-    DIALOG_URI_BYTES,
-    DIALOG_URI_BYTES,
+    MAX_DIALOG_URI_BYTES,
+    MAX_DIALOG_URI_BYTES,
 )
 MAX_LEG_STRING_LENGTHS = (
-    TAG_BYTES,
-    DIALOG_CONTACT_BYTES,
-    DIALOG_ROUTES_BYTES,
+    MAX_FROM_TO_TAG_BYTES,
+    MAX_DIALOG_CONTACT_BYTES,
+    MAX_DIALOG_ROUTES_BYTES,
     MAX_HOST_PORT_BYTES,
     MAX_HOST_PORT_BYTES,
-    DIALOG_SDP_BYTES,
+    MAX_DIALOG_SDP_BYTES,
     MAX_HOST_PORT_BYTES,
 )
 
 HIGHEST_CSEQ = MAX_CSEQ
 MAX_PAIR_NAME_BYTES = 0xFF
-MAX_EXTENSION_BYTES = 0xFFFF  # the content of extension fields is not validated
+MAX_EXTENSION_FIELDS_BYTES = 0xFFFF  # the content of extension fields is not validated
 LEG_CSEQ_OFFSETS = (
-    LEG_CSEQ_OFFSET,
+    LEG_CALLEE_CSEQ_OFFSET,
     LEG_CALLER_CSEQ_OFFSET,
-    LEG_GENERATED_CSEQ,
-    LEG_CALLER_GENERATED_CSEQ,
-    LEG_CSEQ_SHIFT_BASE,
-    LEG_CALLER_CSEQ_SHIFT_BASE,
+    LEG_GENERATED_CSEQ_OFFSET,
+    LEG_CALLER_GENERATED_CSEQ_OFFSET,
+    LEG_CSEQ_SHIFT_BASE_OFFSET,
+    LEG_CALLER_CSEQ_SHIFT_BASE_OFFSET,
 )
 TAB = 0x09
 SPACE = 0x20
@@ -120,7 +120,7 @@ def is_valid_dialog_key(key: bytes) -> bool:
     while start <= len(key):
         end = find_byte(p, start, len(key), 0)
         end = len(key) if end < 0 else end
-        max_bytes = TAG_BYTES if part == 1 else CALL_ID_BYTES
+        max_bytes = MAX_FROM_TO_TAG_BYTES if part == 1 else MAX_CALL_ID_BYTES
         if not 0 < end - start <= max_bytes or not _is_header_safe(key, start, end):
             return False
         start, part = end + 1, part + 1
@@ -137,15 +137,15 @@ def is_valid_dialog_record(payload: bytes) -> bool:
         return False
     p = payload
     legs = p[LEG_COUNT_OFFSET]
-    if legs > MAX_DIALOG_LEGS or get_u16(p, END_REASON_OFFSET) > MAX_END_REASON:
+    if legs > MAX_DIALOG_LEGS or get_u16(p, END_REASON_OFFSET) > MAX_END_REASON_ID:
         return False
     if (
         not _are_valid_timestamps(payload, CREATED_MS_OFFSET, 3)
         or get_u32(p, INVITE_CSEQ_OFFSET) > HIGHEST_CSEQ
     ):
         return False
-    start = HEADER_BYTES + legs * LEG_BYTES
-    for field in range(EXTENSIONS_INDEX):
+    start = RECORD_HEADER_BYTES + legs * LEG_HEADER_BYTES
+    for field in range(EXTENSION_FIELDS_INDEX):
         end = start + get_u16(p, STRING_LENGTHS_OFFSET + 2 * field)
         if end - start > MAX_STRING_LENGTHS[field]:
             return False
@@ -153,34 +153,39 @@ def is_valid_dialog_record(payload: bytes) -> bool:
             if count_valid_pairs(payload, start, end, MAX_PAIR_NAME_BYTES, MAX_VARIABLES_BYTES) < 0:
                 return False
         elif field == PROFILES_INDEX:
-            if p[PROFILE_COUNT_OFFSET] > MAX_DIALOG_PROFILES or p[
+            if p[PROFILE_COUNT_OFFSET] > MAX_PROFILES_PER_DIALOG or p[
                 PROFILE_COUNT_OFFSET
-            ] != count_valid_pairs(payload, start, end, PROFILE_NAME_BYTES, PROFILE_VALUE_BYTES):
+            ] != count_valid_pairs(
+                payload, start, end, MAX_PROFILE_NAME_BYTES, MAX_PROFILE_VALUE_BYTES
+            ):
                 return False
         elif field != CALLER_SDP_INDEX and not _is_header_safe(payload, start, end):
             return False
         start = end
-    end = start + get_u16(p, STRING_LENGTHS_OFFSET + 2 * EXTENSIONS_INDEX)
+    end = start + get_u16(p, STRING_LENGTHS_OFFSET + 2 * EXTENSION_FIELDS_INDEX)
     if (
         end <= len(payload)
-        and count_valid_pairs(payload, start, end, MAX_PAIR_NAME_BYTES, MAX_EXTENSION_BYTES) < 0
+        and count_valid_pairs(payload, start, end, MAX_PAIR_NAME_BYTES, MAX_EXTENSION_FIELDS_BYTES)
+        < 0
     ):
         return False
-    leg = HEADER_BYTES
-    while leg < HEADER_BYTES + legs * LEG_BYTES and _is_plausible_leg(payload, leg):
-        start = HEADER_BYTES + legs * LEG_BYTES + get_u32(p, leg + LEG_STRINGS_OFFSET)
+    leg = RECORD_HEADER_BYTES
+    while leg < RECORD_HEADER_BYTES + legs * LEG_HEADER_BYTES and _is_plausible_leg(payload, leg):
+        start = RECORD_HEADER_BYTES + legs * LEG_HEADER_BYTES + get_u32(p, leg + LEG_STRINGS_OFFSET)
         if start < end:  # overlapping strings would be corrupted by a later change
             return False
         end = start
-        for field in range(LEG_EXTENSIONS_INDEX + 1):
+        for field in range(LEG_EXTENSION_FIELDS_INDEX + 1):
             end += get_u16(p, leg + LEG_STRING_LENGTHS_OFFSET + 2 * field)
-        leg += LEG_BYTES
-    return leg == HEADER_BYTES + legs * LEG_BYTES
+        leg += LEG_HEADER_BYTES
+    return leg == RECORD_HEADER_BYTES + legs * LEG_HEADER_BYTES
 
 
 def _is_plausible_leg(payload: bytes, leg_offset: int) -> bool:
     p = payload
-    if get_u16(p, leg_offset + LEG_END_REASON_OFFSET) > MAX_END_REASON or not _are_valid_timestamps(
+    if get_u16(
+        p, leg_offset + LEG_END_REASON_OFFSET
+    ) > MAX_END_REASON_ID or not _are_valid_timestamps(
         payload, leg_offset + LEG_ANSWERED_MS_OFFSET, 2
     ):
         return False
@@ -188,17 +193,23 @@ def _is_plausible_leg(payload: bytes, leg_offset: int) -> bool:
         if get_u32(p, leg_offset + offset) > HIGHEST_CSEQ:
             return False
     start = (
-        HEADER_BYTES + p[LEG_COUNT_OFFSET] * LEG_BYTES + get_u32(p, leg_offset + LEG_STRINGS_OFFSET)
+        RECORD_HEADER_BYTES
+        + p[LEG_COUNT_OFFSET] * LEG_HEADER_BYTES
+        + get_u32(p, leg_offset + LEG_STRINGS_OFFSET)
     )
-    for field in range(LEG_EXTENSIONS_INDEX):
+    for field in range(LEG_EXTENSION_FIELDS_INDEX):
         end = start + get_u16(p, leg_offset + LEG_STRING_LENGTHS_OFFSET + 2 * field)
         if end - start > MAX_LEG_STRING_LENGTHS[field]:
             return False
         if field != LEG_SDP_INDEX and not _is_header_safe(payload, start, end):
             return False
         start = end
-    end = start + get_u16(p, leg_offset + LEG_STRING_LENGTHS_OFFSET + 2 * LEG_EXTENSIONS_INDEX)
-    return count_valid_pairs(payload, start, end, MAX_PAIR_NAME_BYTES, MAX_EXTENSION_BYTES) >= 0
+    end = start + get_u16(
+        p, leg_offset + LEG_STRING_LENGTHS_OFFSET + 2 * LEG_EXTENSION_FIELDS_INDEX
+    )
+    return (
+        count_valid_pairs(payload, start, end, MAX_PAIR_NAME_BYTES, MAX_EXTENSION_FIELDS_BYTES) >= 0
+    )
 
 
 def _are_valid_timestamps(payload: bytes, offset: int, count: int) -> bool:

@@ -11,7 +11,7 @@ from typing import Final
 from proxy.sip.message import Message
 
 # UDP retransmissions arrive after 0.5, 1.5, 3.5 and 7.5 seconds (RFC 3261 §17.1.1.2, §17.2.1).
-MAX_WAIT_S: Final = 7.0
+MAX_REPLICATION_WAIT_S: Final = 7.0
 MAX_WAITING_MESSAGES: Final = 1_000  # further messages are not noted, and do not wait
 TRANSACTION_TIMEOUT_S: Final = 32.0
 
@@ -22,31 +22,35 @@ class RecentMessages:
     """
 
     def __init__(self) -> None:
-        self._first_seen: dict[int, float] = {}  # by the hash of a message's key, oldest first
+        # by the hash of a message's key, oldest first
+        self._first_seen_at_by_key_hash: dict[int, float] = {}
 
     def add(self, key: tuple[bytes, bytes], now: float) -> float | None:
         """Remember a message, and return the time at which it was first seen; None if the map is
         full.
         """
-        if not self.contains(key, now) and len(self._first_seen) >= MAX_WAITING_MESSAGES:
+        if (
+            not self.contains(key, now)
+            and len(self._first_seen_at_by_key_hash) >= MAX_WAITING_MESSAGES
+        ):
             return None
-        return self._first_seen.setdefault(hash(key), now)
+        return self._first_seen_at_by_key_hash.setdefault(hash(key), now)
 
     def contains(self, key: tuple[bytes, bytes], now: float) -> bool:
         """Return True if a message was added within the last 32 seconds."""
-        seen = self._first_seen
+        seen = self._first_seen_at_by_key_hash
         while seen and now - seen[oldest := next(iter(seen))] > TRANSACTION_TIMEOUT_S:
             del seen[oldest]
         return hash(key) in seen
 
 
-class RecordWait:
+class DialogReplicationWait:
     """The messages that one worker delays until their dialog record has been replicated."""
 
     def __init__(self) -> None:
         self._waiting_messages = RecentMessages()
 
-    def must_wait(self, message: Message, now: float) -> bool:
+    def must_wait_for_record(self, message: Message, now: float) -> bool:
         """Return True if a message must still wait for its dialog record to be replicated here."""
         first_seen = self._waiting_messages.add((message.call_id, message.branch), now)
-        return first_seen is not None and now - first_seen < MAX_WAIT_S
+        return first_seen is not None and now - first_seen < MAX_REPLICATION_WAIT_S

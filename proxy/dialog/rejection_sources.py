@@ -5,38 +5,51 @@ docs/billing.md explains each value.
 
 from typing import Final
 
-PHONE: Final = b"phone"
-GATEWAY: Final = b"gateway "
-SERVER: Final = b"server "
-NO_ANSWER: Final = b"no answer"
-NO_PHONE: Final = b"no phone"
-NO_GATEWAY: Final = b"no gateway"
-LIMIT: Final = b"limit "
-RATE_LIMIT: Final = b"pipe "
-PASSWORD: Final = b"password"
-OTHER_USER: Final = b"other user"
-DATABASE: Final = b"database"
-OVERLOAD: Final = b"overload"
-MEDIA: Final = b"media"
-REQUEST: Final = b"request"
-INTERNAL_ERROR: Final = b"fault"
-POLICY: Final = b"policy"
-FORBIDDEN_TARGET: Final = b"forbidden target"
-FORBIDDEN_REFER: Final = b"forbidden REFER"  # only in the history: it ends no call
+REJECTED_BY_PHONE: Final = b"phone"
+REJECTED_BY_GATEWAY: Final = b"gateway "
+REJECTED_BY_REMOTE_SERVER: Final = b"server "
+REJECTED_NO_ANSWER: Final = b"no answer"
+REJECTED_NO_REGISTERED_PHONE: Final = b"no phone"
+REJECTED_NO_GATEWAY: Final = b"no gateway"
+REJECTED_BY_CALL_LIMIT: Final = b"limit "
+REJECTED_BY_RATE_LIMIT: Final = b"pipe "
+REJECTED_BY_AUTHENTICATION: Final = b"password"
+REJECTED_AS_WRONG_USER: Final = b"other user"
+REJECTED_DATABASE_FAILURE: Final = b"database"
+REJECTED_BY_OVERLOAD_CONTROL: Final = b"overload"
+REJECTED_MEDIA_RELAY_FAILURE: Final = b"media"
+REJECTED_BAD_REQUEST: Final = b"request"
+REJECTED_INTERNAL_ERROR: Final = b"fault"
+REJECTED_BY_POLICY: Final = b"policy"
+REJECTED_FORBIDDEN_TARGET: Final = b"forbidden target"
+REJECTED_FORBIDDEN_REFER: Final = b"forbidden REFER"  # only in the history: it ends no call
 
 REJECTION_SOURCES: Final = (
     *(
-        PHONE,
-        GATEWAY,
-        SERVER,
-        NO_ANSWER,
-        NO_PHONE,
-        NO_GATEWAY,
-        LIMIT,
-        RATE_LIMIT,
-        PASSWORD,
-        OTHER_USER,
+        REJECTED_BY_PHONE,
+        REJECTED_BY_GATEWAY,
+        REJECTED_BY_REMOTE_SERVER,
+        REJECTED_NO_ANSWER,
+        REJECTED_NO_REGISTERED_PHONE,
+        REJECTED_NO_GATEWAY,
+        REJECTED_BY_CALL_LIMIT,
+        REJECTED_BY_RATE_LIMIT,
+        REJECTED_BY_AUTHENTICATION,
+        REJECTED_AS_WRONG_USER,
     ),
-    *(DATABASE, OVERLOAD, MEDIA, REQUEST, INTERNAL_ERROR, POLICY, FORBIDDEN_TARGET),
+    *(
+        REJECTED_DATABASE_FAILURE,
+        REJECTED_BY_OVERLOAD_CONTROL,
+        REJECTED_MEDIA_RELAY_FAILURE,
+        REJECTED_BAD_REQUEST,
+        REJECTED_INTERNAL_ERROR,
+        REJECTED_BY_POLICY,
+        REJECTED_FORBIDDEN_TARGET,
+    ),
 )
-REMOTE_SOURCES: Final = (PHONE, GATEWAY, SERVER)  # all other rejections come from this server
+# all other rejections come from this server
+REMOTE_REJECTION_SOURCES: Final = (
+    REJECTED_BY_PHONE,
+    REJECTED_BY_GATEWAY,
+    REJECTED_BY_REMOTE_SERVER,
+)

@@ -4,10 +4,11 @@ from proxy.dialog.dialog cimport Dialog
 from proxy.dialog.store cimport dialog_record_version
 from proxy.shm.packed cimport get_u32, get_u64, mutable_copy, put_u32
 
-cdef int ENDED_MS_OFFSET, FLAGS_OFFSET, STATE_OFFSET, DELETED
-cdef unsigned int BYES_PENDING, CDR_STARTED, HAS_BRIDGE_STATE, USES_MEDIA_RELAY
-cdef long long BRIDGE_NOTIFY_TIMEOUT_S, BYE_TIMEOUT_S, MEDIA_RELEASE_TIMEOUT_S
-cdef unsigned long long WRITE_FAILED_STAMP
+cdef int ENDED_MS_OFFSET, FLAGS_OFFSET, STATE_OFFSET, STATE_DELETED
+cdef unsigned int BYE_PENDING_FLAGS, FLAG_CDR_WRITE_STARTED, FLAG_HAS_BRIDGE_STATE
+cdef unsigned int FLAG_USES_MEDIA_RELAY
+cdef long long BRIDGED_CALL_HANGUP_WAIT_S, BYE_RESPONSE_TIMEOUT_S, MEDIA_RELEASE_TIMEOUT_S
+cdef unsigned long long WRITE_FAILED_COMMIT_STAMP
 
 @cython.locals(p="const unsigned char *", ended="long long", flags="unsigned int")
 cpdef bint is_dialog_removable(bytes payload, long long now, long long delete_delay_s) except -1

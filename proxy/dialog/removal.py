@@ -4,17 +4,21 @@ from __future__ import annotations
 
 import cython
 
-from proxy.dialog.deadlines import BRIDGE_NOTIFY_TIMEOUT_S, BYE_TIMEOUT_S, MEDIA_RELEASE_TIMEOUT_S
+from proxy.dialog.deadlines import (
+    BRIDGED_CALL_HANGUP_WAIT_S,
+    BYE_RESPONSE_TIMEOUT_S,
+    MEDIA_RELEASE_TIMEOUT_S,
+)
 from proxy.dialog.dialog import Dialog
 from proxy.dialog.layout import (
-    BYES_PENDING,
-    CDR_STARTED,
+    BYE_PENDING_FLAGS,
     ENDED_MS_OFFSET,
+    FLAG_CDR_WRITE_STARTED,
+    FLAG_HAS_BRIDGE_STATE,
+    FLAG_USES_MEDIA_RELAY,
     FLAGS_OFFSET,
-    HAS_BRIDGE_STATE,
     STATE_OFFSET,
-    USES_MEDIA_RELAY,
-    WRITE_FAILED_STAMP,
+    WRITE_FAILED_COMMIT_STAMP,
 )
 from proxy.dialog.states import DialogState
 from proxy.dialog.store import dialog_record_version
@@ -22,20 +26,20 @@ from proxy.dialog.store import dialog_record_version
 if not cython.compiled:
     from proxy.shm.little_endian import get_u32, get_u64, mutable_copy, put_u32
 
-DELETED = int(DialogState.DELETED)
+STATE_DELETED = int(DialogState.DELETED)
 
 
 def is_dialog_removable(payload: bytes, now: int, delete_delay_s: int) -> bool:
     """Return True if an ended dialog has been kept long enough to be deleted."""
     p = payload
-    if p[STATE_OFFSET] != DELETED:
+    if p[STATE_OFFSET] != STATE_DELETED:
         return False
     ended, flags = get_u64(p, ENDED_MS_OFFSET) // 1000, get_u32(p, FLAGS_OFFSET)
-    if flags & BYES_PENDING and now < ended + BYE_TIMEOUT_S:
+    if flags & BYE_PENDING_FLAGS and now < ended + BYE_RESPONSE_TIMEOUT_S:
         return False
-    if flags & USES_MEDIA_RELAY and now < ended + MEDIA_RELEASE_TIMEOUT_S:
+    if flags & FLAG_USES_MEDIA_RELAY and now < ended + MEDIA_RELEASE_TIMEOUT_S:
         return False
-    if flags & HAS_BRIDGE_STATE and now < ended + BRIDGE_NOTIFY_TIMEOUT_S:
+    if flags & FLAG_HAS_BRIDGE_STATE and now < ended + BRIDGED_CALL_HANGUP_WAIT_S:
         return False
     return now >= ended + delete_delay_s
 
@@ -54,13 +58,13 @@ def finalize_ended_dialogs(dialogs: list[Dialog]) -> list[Dialog]:
 
 def _finalize_dialog(dialog: Dialog) -> bool:
     flags = get_u32(dialog.encoded_record, FLAGS_OFFSET)
-    if flags & CDR_STARTED:
+    if flags & FLAG_CDR_WRITE_STARTED:
         return True
     draft = mutable_copy(dialog.encoded_record)
-    put_u32(draft, FLAGS_OFFSET, flags | CDR_STARTED)
+    put_u32(draft, FLAGS_OFFSET, flags | FLAG_CDR_WRITE_STARTED)
     payload = dialog.store.with_new_version(draft, dialog_record_version(dialog.encoded_record))
     commit_stamp = dialog.store.commit_record(dialog.key, dialog.commit_stamp, payload)
-    if commit_stamp <= WRITE_FAILED_STAMP:
+    if commit_stamp <= WRITE_FAILED_COMMIT_STAMP:
         return False
     dialog.encoded_record, dialog.commit_stamp = payload, commit_stamp
     return True

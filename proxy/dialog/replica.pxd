@@ -1,7 +1,7 @@
 cimport cython
 
 from proxy.versions.record_codec cimport RecordCodec
-from proxy.dialog.outcome cimport compare_outcomes
+from proxy.dialog.outcome cimport compare_outcome_certainty
 from proxy.dialog.record cimport (
     read_dialog_id,
     end_all_legs,
@@ -13,23 +13,27 @@ from proxy.dialog.record cimport (
 from proxy.dialog.record_checks cimport is_valid_dialog_key, is_valid_dialog_record
 from proxy.shm.hash_functions cimport mix64
 from proxy.shm.packed cimport (
-    mutable_copy, frozen_copy, get_u16, get_u32, get_u64, put_u16, put_u32, put_u64,
+    mutable_copy, immutable_copy, get_u16, get_u32, get_u64, put_u16, put_u32, put_u64,
 )
 
-cdef int ANSWERED_MS_OFFSET, CREATED_MS_OFFSET, DID_OFFSET, NEXT_CHECK_OFFSET, FLAGS_OFFSET
+cdef int ANSWERED_MS_OFFSET, CREATED_MS_OFFSET, DIALOG_ID_OFFSET, NEXT_CHECK_TIME_OFFSET
+cdef int FLAGS_OFFSET
 cdef int LEG_COUNT_OFFSET, RECORD_LENGTH_OFFSET, STRING_LENGTHS_OFFSET
-cdef int NODE_OFFSET, OWNER_NODE_OFFSET, PROFILE_COUNT_OFFSET, STATE_OFFSET, VERSION_OFFSET
-cdef int HEADER_BYTES, STRING_COUNT
-cdef int MAX_DIALOG_LEGS, LEG_BYTES, LEG_ANSWERED_MS_OFFSET, LEG_CALLER_CSEQ_OFFSET
+cdef int DIALOG_ID_NODE_OFFSET, OWNER_NODE_OFFSET, PROFILE_COUNT_OFFSET, STATE_OFFSET
+cdef int VERSION_OFFSET
+cdef int RECORD_HEADER_BYTES, STRING_FIELD_COUNT
+cdef int MAX_DIALOG_LEGS, LEG_HEADER_BYTES, LEG_ANSWERED_MS_OFFSET, LEG_CALLER_CSEQ_OFFSET
 cdef int LEG_CONTACT_INDEX, LEG_DESTINATION_INDEX
-cdef int LEG_END_REASON_OFFSET, LEG_ENDED_MS_OFFSET, LEG_FLAGS_OFFSET, LEG_HAS_BYE
+cdef int LEG_END_REASON_OFFSET, LEG_ENDED_MS_OFFSET, LEG_FLAGS_OFFSET, LEG_FLAG_BYE_SEEN
 cdef int LEG_REAL_ADDRESS_INDEX, LEG_ROUTES_INDEX, LEG_SOCKET_INDEX
-cdef int LEG_STATE_OFFSET, LEG_TAG_INDEX, UNCONFIRMED, EARLY, CONFIRMED_NA, CONFIRMED, DELETED
-cdef int BRANCH_HASH_OFFSET, INVITE_CSEQ_OFFSET, LEG_CSEQ_OFFSET, LEG_CALLER_GENERATED_CSEQ
-cdef int KEEP_AFTER_MERGED_END_S
-cdef int LEG_WITHOUT_2XX
-cdef unsigned int END_INFERRED, ENDED_WHILE_ISOLATED
-cdef unsigned int CDR_STARTED, CDR_WRITTEN, TOMBSTONE_FLAGS, NO_NEXT_CHECK
+cdef int LEG_STATE_OFFSET, LEG_TAG_INDEX, STATE_UNCONFIRMED, STATE_EARLY, STATE_AWAITING_ACK
+cdef int STATE_CONFIRMED, STATE_DELETED
+cdef int INVITE_BRANCH_HASH_OFFSET, INVITE_CSEQ_OFFSET, LEG_CALLEE_CSEQ_OFFSET
+cdef int LEG_CALLER_GENERATED_CSEQ_OFFSET
+cdef int DELETE_DELAY_AFTER_MERGE_S
+cdef int LEG_FLAG_2XX_MISSED
+cdef unsigned int FLAG_END_INFERRED, FLAG_ENDED_DURING_OUTAGE
+cdef unsigned int FLAG_CDR_WRITE_STARTED, FLAG_CDR_WRITTEN, TOMBSTONE_FLAGS, NO_CHECK_DEADLINE
 
 @cython.locals(draft=bytearray, p="unsigned char *", field=int)
 cpdef bytearray make_dialog_tombstone(bytes payload)
@@ -43,7 +47,7 @@ cpdef bint _is_same_call(bytes remote, bytes local) except -1
 @cython.locals(p="const unsigned char *", q="const unsigned char *")
 cdef bint _is_answer_of_same_invite(bytes answered, bytes other) except -1
 @cython.locals(flags="unsigned int")
-cpdef int cdr_progress_rank(bytes payload) except -1
+cpdef int cdr_write_progress(bytes payload) except -1
 @cython.locals(
     w="const unsigned char *", p="const unsigned char *", offset=Py_ssize_t, leg=Py_ssize_t
 )

@@ -6,9 +6,9 @@ It counts as one part. Its version and its owner, the node that changed it last,
 and origin.
 
 A dialog that has finally ended becomes a tombstone: a 120-byte header in state 5 with the flags
-`CDR_STARTED` and `CDR_WRITTEN`, no legs and empty strings. It stays until every node has it, so
-that no node treats the call as live or writes its CDR again. A record in state 5 without
-`CDR_WRITTEN` also counts as dead in the digests, but is not pruned.
+`FLAG_CDR_WRITE_STARTED` and `FLAG_CDR_WRITTEN`, no legs and empty strings. It stays until every
+node has it, so that no node treats the call as live or writes its CDR again. A record in state 5
+without `FLAG_CDR_WRITTEN` also counts as dead in the digests, but is not pruned.
 
 Of two records with the same key, the later INVITE wins: the higher creation time, then the higher
 dialog ID as bytes. A new INVITE that replaces an old record is given a higher creation time; for
@@ -33,59 +33,59 @@ from zlib import crc32
 
 import cython
 
-from proxy.dialog.clock_steps import ANSWER_CLOCK_STEP_FIELD, END_CLOCK_STEP_FIELD
+from proxy.dialog.clock_steps import CLOCK_STEP_AT_ANSWER_FIELD, CLOCK_STEP_AT_END_FIELD
 from proxy.dialog.ended_call import read_time_without_clock_step
 from proxy.dialog.fields import copy_with_extension, read_extension
 from proxy.dialog.layout import (
     ANSWERED_MS_OFFSET,
-    BRANCH_HASH_OFFSET,
-    CDR_STARTED,
-    CDR_WRITTEN,
     CREATED_MS_OFFSET,
-    DID_OFFSET,
-    END_INFERRED,
-    ENDED_WHILE_ISOLATED,
+    DIALOG_ID_NODE_OFFSET,
+    DIALOG_ID_OFFSET,
+    FLAG_CDR_WRITE_STARTED,
+    FLAG_CDR_WRITTEN,
+    FLAG_END_INFERRED,
+    FLAG_ENDED_DURING_OUTAGE,
     FLAGS_OFFSET,
-    HEADER_BYTES,
+    INVITE_BRANCH_HASH_OFFSET,
     INVITE_CSEQ_OFFSET,
     LEG_ANSWERED_MS_OFFSET,
-    LEG_BYTES,
+    LEG_CALLEE_CSEQ_OFFSET,
     LEG_CALLER_CSEQ_OFFSET,
-    LEG_CALLER_CSEQ_SHIFT_BASE,
-    LEG_CALLER_GENERATED_CSEQ,
-    LEG_CALLER_PREV_CSEQ_SHIFT,
+    LEG_CALLER_CSEQ_SHIFT_BASE_OFFSET,
+    LEG_CALLER_GENERATED_CSEQ_OFFSET,
+    LEG_CALLER_PREV_CSEQ_SHIFT_OFFSET,
     LEG_CONTACT_INDEX,
     LEG_COUNT_OFFSET,
-    LEG_CSEQ_OFFSET,
-    LEG_CSEQ_SHIFT_BASE,
+    LEG_CSEQ_SHIFT_BASE_OFFSET,
     LEG_DESTINATION_INDEX,
     LEG_END_REASON_OFFSET,
     LEG_ENDED_MS_OFFSET,
+    LEG_FLAG_2XX_MISSED,
+    LEG_FLAG_BYE_SEEN,
+    LEG_FLAG_NOT_REGISTERED_PHONE,
+    LEG_FLAG_STORE_SDP,
     LEG_FLAGS_OFFSET,
-    LEG_GENERATED_CSEQ,
-    LEG_HAS_BYE,
-    LEG_NOT_REGISTERED,
-    LEG_PREV_CSEQ_SHIFT,
+    LEG_GENERATED_CSEQ_OFFSET,
+    LEG_HEADER_BYTES,
+    LEG_PREV_CSEQ_SHIFT_OFFSET,
     LEG_REAL_ADDRESS_INDEX,
     LEG_ROUTES_INDEX,
     LEG_SDP_INDEX,
     LEG_SOCKET_INDEX,
     LEG_STATE_OFFSET,
-    LEG_STORE_SDP,
     LEG_TAG_INDEX,
-    LEG_WITHOUT_2XX,
-    NEXT_CHECK_OFFSET,
+    NEXT_CHECK_TIME_OFFSET,
     NO_DEADLINE,
-    NODE_OFFSET,
     OWNER_NODE_OFFSET,
     PROFILE_COUNT_OFFSET,
+    RECORD_HEADER_BYTES,
     RECORD_LENGTH_OFFSET,
     STATE_OFFSET,
-    STRING_COUNT,
+    STRING_FIELD_COUNT,
     STRING_LENGTHS_OFFSET,
     VERSION_OFFSET,
 )
-from proxy.dialog.outcome import compare_outcomes
+from proxy.dialog.outcome import compare_outcome_certainty
 from proxy.dialog.record import (
     copy_with_added_leg,
     copy_with_leg_string,
@@ -102,51 +102,57 @@ from proxy.versions.record_codec import RecordCodec
 
 if not cython.compiled:
     from proxy.shm.little_endian import (
-        frozen_copy,
         get_u16,
         get_u32,
         get_u64,
+        immutable_copy,
         mutable_copy,
         put_u16,
         put_u32,
         put_u64,
     )
 
-UNCONFIRMED = int(DialogState.UNCONFIRMED)
-EARLY = int(DialogState.EARLY)
-CONFIRMED_NA = int(DialogState.CONFIRMED_NA)
-CONFIRMED = int(DialogState.CONFIRMED)
-DELETED = int(DialogState.DELETED)
-KEEP_AFTER_MERGED_END_S = 5  # how long a call that ends through a merge is kept, for late messages
-NO_NEXT_CHECK = NO_DEADLINE
+STATE_UNCONFIRMED = int(DialogState.UNCONFIRMED)
+STATE_EARLY = int(DialogState.EARLY)
+STATE_AWAITING_ACK = int(DialogState.CONFIRMED_NA)
+STATE_CONFIRMED = int(DialogState.CONFIRMED)
+STATE_DELETED = int(DialogState.DELETED)
+# how long a call that ends through a merge is kept, for late messages
+DELETE_DELAY_AFTER_MERGE_S = 5
+NO_CHECK_DEADLINE = NO_DEADLINE
 RETRANSMISSION_WINDOW_MS = 32_000  # 64*T1
 # for each direction: the party's last CSeq, and the three fields of the shift (cseq_shift.py)
-CSEQ_OFFSETS_BY_DIRECTION = (
-    (LEG_CALLER_CSEQ_OFFSET, LEG_GENERATED_CSEQ, LEG_CSEQ_SHIFT_BASE, LEG_PREV_CSEQ_SHIFT),
+CSEQ_FIELD_OFFSETS_BY_DIRECTION = (
     (
-        LEG_CSEQ_OFFSET,
-        LEG_CALLER_GENERATED_CSEQ,
-        LEG_CALLER_CSEQ_SHIFT_BASE,
-        LEG_CALLER_PREV_CSEQ_SHIFT,
+        LEG_CALLER_CSEQ_OFFSET,
+        LEG_GENERATED_CSEQ_OFFSET,
+        LEG_CSEQ_SHIFT_BASE_OFFSET,
+        LEG_PREV_CSEQ_SHIFT_OFFSET,
+    ),
+    (
+        LEG_CALLEE_CSEQ_OFFSET,
+        LEG_CALLER_GENERATED_CSEQ_OFFSET,
+        LEG_CALLER_CSEQ_SHIFT_BASE_OFFSET,
+        LEG_CALLER_PREV_CSEQ_SHIFT_OFFSET,
     ),
 )
 # written with the 2xx
-ANSWER_EXTENSION_FIELDS = (b"gateways", b"number", b"answered_by", b"branches")
-TOMBSTONE_FLAGS = CDR_STARTED | CDR_WRITTEN
+FIELDS_WRITTEN_WITH_2XX = (b"gateways", b"number", b"answered_by", b"branches")
+TOMBSTONE_FLAGS = FLAG_CDR_WRITE_STARTED | FLAG_CDR_WRITTEN
 
 
 def make_dialog_tombstone(payload: bytes) -> bytearray:
     """Return the deletion marker (tombstone) for an ended dialog, as a mutable copy of its record's
     header.
     """
-    draft = bytearray(payload[:HEADER_BYTES])
+    draft = bytearray(payload[:RECORD_HEADER_BYTES])
     p = draft
     p[LEG_COUNT_OFFSET] = 0
     p[PROFILE_COUNT_OFFSET] = 0
-    put_u32(p, RECORD_LENGTH_OFFSET, HEADER_BYTES)
-    put_u32(p, NEXT_CHECK_OFFSET, NO_NEXT_CHECK)
+    put_u32(p, RECORD_LENGTH_OFFSET, RECORD_HEADER_BYTES)
+    put_u32(p, NEXT_CHECK_TIME_OFFSET, NO_CHECK_DEADLINE)
     put_u32(p, FLAGS_OFFSET, get_u32(p, FLAGS_OFFSET) | TOMBSTONE_FLAGS)
-    for field in range(STRING_COUNT):
+    for field in range(STRING_FIELD_COUNT):
         put_u16(p, STRING_LENGTHS_OFFSET + 2 * field, 0)
     return draft
 
@@ -154,7 +160,7 @@ def make_dialog_tombstone(payload: bytes) -> bytearray:
 def is_dialog_tombstone(payload: bytes) -> bool:
     """Return True if a dialog record only marks a deleted call, whose CDR has been written."""
     p = payload
-    return p[STATE_OFFSET] == DELETED and get_u32(p, FLAGS_OFFSET) & CDR_WRITTEN != 0
+    return p[STATE_OFFSET] == STATE_DELETED and get_u32(p, FLAGS_OFFSET) & FLAG_CDR_WRITTEN != 0
 
 
 def is_peer_record_newer(remote: bytes, local: bytes) -> bool:
@@ -170,13 +176,13 @@ def is_peer_record_newer(remote: bytes, local: bytes) -> bool:
             return left > right
         if did != our_did:
             return did > our_did
-    elif remote[STATE_OFFSET] + local[STATE_OFFSET] == UNCONFIRMED + EARLY:
-        return remote[STATE_OFFSET] == EARLY
-    outcome_order = compare_outcomes(remote, local)
+    elif remote[STATE_OFFSET] + local[STATE_OFFSET] == STATE_UNCONFIRMED + STATE_EARLY:
+        return remote[STATE_OFFSET] == STATE_EARLY
+    outcome_order = compare_outcome_certainty(remote, local)
     if outcome_order:
         return outcome_order > 0
-    left = cdr_progress_rank(remote)
-    right = cdr_progress_rank(local)
+    left = cdr_write_progress(remote)
+    right = cdr_write_progress(local)
     if left != right:
         return left > right
     is_other_owner = get_u16(remote, OWNER_NODE_OFFSET) != get_u16(local, OWNER_NODE_OFFSET)
@@ -200,10 +206,12 @@ def _is_bridged(payload: bytes) -> bool:
 
 def _is_same_call(remote: bytes, local: bytes) -> bool:
     """Return True if two records belong to the same INVITE, even if two nodes handled it."""
-    number = get_u64(remote, DID_OFFSET)
-    if number != get_u64(local, DID_OFFSET):
+    number = get_u64(remote, DIALOG_ID_OFFSET)
+    if number != get_u64(local, DIALOG_ID_OFFSET):
         return False
-    return remote[DID_OFFSET + 7] & 0x80 != 0 or read_dialog_id(remote) == read_dialog_id(local)
+    return remote[DIALOG_ID_OFFSET + 7] & 0x80 != 0 or read_dialog_id(remote) == read_dialog_id(
+        local
+    )
 
 
 def _is_answer_of_same_invite(answered: bytes, other: bytes) -> bool:
@@ -212,21 +220,21 @@ def _is_answer_of_same_invite(answered: bytes, other: bytes) -> bool:
     if (
         not get_u64(p, ANSWERED_MS_OFFSET)
         or get_u64(q, ANSWERED_MS_OFFSET)
-        or not get_u32(p, BRANCH_HASH_OFFSET)
+        or not get_u32(p, INVITE_BRANCH_HASH_OFFSET)
     ):
         return False
     return (
-        get_u16(p, NODE_OFFSET) != get_u16(q, NODE_OFFSET)
-        and get_u32(p, BRANCH_HASH_OFFSET) == get_u32(q, BRANCH_HASH_OFFSET)
+        get_u16(p, DIALOG_ID_NODE_OFFSET) != get_u16(q, DIALOG_ID_NODE_OFFSET)
+        and get_u32(p, INVITE_BRANCH_HASH_OFFSET) == get_u32(q, INVITE_BRANCH_HASH_OFFSET)
         and get_u32(p, INVITE_CSEQ_OFFSET) == get_u32(q, INVITE_CSEQ_OFFSET)
         and get_u64(q, CREATED_MS_OFFSET) < get_u64(p, CREATED_MS_OFFSET) + RETRANSMISSION_WINDOW_MS
     )
 
 
-def cdr_progress_rank(payload: bytes) -> int:
+def cdr_write_progress(payload: bytes) -> int:
     """Return 2 if a call's CDR is written, 1 if it is being written, and otherwise 0."""
     flags = get_u32(payload, FLAGS_OFFSET)
-    return 2 if flags & CDR_WRITTEN else 1 if flags & CDR_STARTED else 0
+    return 2 if flags & FLAG_CDR_WRITTEN else 1 if flags & FLAG_CDR_WRITE_STARTED else 0
 
 
 def _add_answer_details(winner: bytes, loser: bytes) -> bytes:
@@ -243,15 +251,17 @@ def _add_answer_details(winner: bytes, loser: bytes) -> bytes:
         and p[LEG_COUNT_OFFSET]
     ):
         return winner
-    if get_u32(w, FLAGS_OFFSET) & CDR_STARTED or not _is_same_call(winner, loser):
+    if get_u32(w, FLAGS_OFFSET) & FLAG_CDR_WRITE_STARTED or not _is_same_call(winner, loser):
         return winner
-    offset = HEADER_BYTES
-    while offset < HEADER_BYTES + p[LEG_COUNT_OFFSET] * LEG_BYTES:
+    offset = RECORD_HEADER_BYTES
+    while offset < RECORD_HEADER_BYTES + p[LEG_COUNT_OFFSET] * LEG_HEADER_BYTES:
         if get_u64(p, offset + LEG_ANSWERED_MS_OFFSET):
             leg = find_leg_offset(winner, read_leg_string(loser, offset, LEG_TAG_INDEX))
             if (
                 leg >= 0
-                and winner[leg + LEG_FLAGS_OFFSET] & ~p[offset + LEG_FLAGS_OFFSET] & LEG_WITHOUT_2XX
+                and winner[leg + LEG_FLAGS_OFFSET]
+                & ~p[offset + LEG_FLAGS_OFFSET]
+                & LEG_FLAG_2XX_MISSED
             ):
                 winner = _copy_answer_details(winner, leg, loser, offset)
             if leg >= 0 and get_u64(winner, leg + LEG_ANSWERED_MS_OFFSET) not in (
@@ -259,7 +269,7 @@ def _add_answer_details(winner: bytes, loser: bytes) -> bytes:
                 get_u64(p, offset + LEG_ANSWERED_MS_OFFSET),
             ):
                 winner = _with_earlier_answer(winner, leg, loser, offset)
-        offset += LEG_BYTES
+        offset += LEG_HEADER_BYTES
     return winner
 
 
@@ -272,15 +282,15 @@ def _with_earlier_answer(
     replica `loser`.
     """
     remote = read_time_without_clock_step(
-        loser, loser_leg_offset + LEG_ANSWERED_MS_OFFSET, ANSWER_CLOCK_STEP_FIELD
+        loser, loser_leg_offset + LEG_ANSWERED_MS_OFFSET, CLOCK_STEP_AT_ANSWER_FIELD
     )
     if remote >= read_time_without_clock_step(
-        winner, leg_offset + LEG_ANSWERED_MS_OFFSET, ANSWER_CLOCK_STEP_FIELD
+        winner, leg_offset + LEG_ANSWERED_MS_OFFSET, CLOCK_STEP_AT_ANSWER_FIELD
     ):
         return winner
     is_given_up = (
-        loser[loser_leg_offset + LEG_STATE_OFFSET] == DELETED
-        and not loser[loser_leg_offset + LEG_FLAGS_OFFSET] & LEG_HAS_BYE
+        loser[loser_leg_offset + LEG_STATE_OFFSET] == STATE_DELETED
+        and not loser[loser_leg_offset + LEG_FLAGS_OFFSET] & LEG_FLAG_BYE_SEEN
     )
     if is_given_up and get_u64(loser, loser_leg_offset + LEG_ENDED_MS_OFFSET) < get_u64(
         winner, leg_offset + LEG_ANSWERED_MS_OFFSET
@@ -293,10 +303,12 @@ def _with_earlier_answer(
         get_u64(loser, loser_leg_offset + LEG_ANSWERED_MS_OFFSET),
     )
     if get_u64(winner, ANSWERED_MS_OFFSET) != get_u64(winner, leg_offset + LEG_ANSWERED_MS_OFFSET):
-        return frozen_copy(draft)
+        return immutable_copy(draft)
     put_u64(draft, ANSWERED_MS_OFFSET, get_u64(loser, loser_leg_offset + LEG_ANSWERED_MS_OFFSET))
     return copy_with_extension(
-        frozen_copy(draft), ANSWER_CLOCK_STEP_FIELD, read_extension(loser, ANSWER_CLOCK_STEP_FIELD)
+        immutable_copy(draft),
+        CLOCK_STEP_AT_ANSWER_FIELD,
+        read_extension(loser, CLOCK_STEP_AT_ANSWER_FIELD),
     )
 
 
@@ -321,14 +333,14 @@ def _copy_answer_details(
             winner = copy_with_leg_string(
                 winner, leg_offset, field, read_leg_string(loser, loser_leg_offset, field)
             )
-    for name in ANSWER_EXTENSION_FIELDS:
+    for name in FIELDS_WRITTEN_WITH_2XX:
         winner = copy_with_extension(winner, name, read_extension(loser, name))
     draft = mutable_copy(winner)
-    draft[leg_offset + LEG_FLAGS_OFFSET] &= ~LEG_WITHOUT_2XX
+    draft[leg_offset + LEG_FLAGS_OFFSET] &= ~LEG_FLAG_2XX_MISSED
     draft[leg_offset + LEG_FLAGS_OFFSET] |= loser[loser_leg_offset + LEG_FLAGS_OFFSET] & (
-        LEG_NOT_REGISTERED | LEG_STORE_SDP
+        LEG_FLAG_NOT_REGISTERED_PHONE | LEG_FLAG_STORE_SDP
     )
-    return frozen_copy(draft)
+    return immutable_copy(draft)
 
 
 def _merge_leg_progress(winner: bytes, loser: bytes) -> bytes:
@@ -340,23 +352,23 @@ def _merge_leg_progress(winner: bytes, loser: bytes) -> bytes:
     """
     p = loser
     if (
-        winner[STATE_OFFSET] == DELETED
+        winner[STATE_OFFSET] == STATE_DELETED
         or p[LEG_COUNT_OFFSET] == 0
         or not _is_same_call(winner, loser)
     ):
         return winner
-    if get_u32(p, FLAGS_OFFSET) & ENDED_WHILE_ISOLATED:
+    if get_u32(p, FLAGS_OFFSET) & FLAG_ENDED_DURING_OUTAGE:
         return winner
     winner = _add_legs_with_bye(winner, loser)
     w = winner
     draft = None
-    offset = HEADER_BYTES
-    while offset < HEADER_BYTES + p[LEG_COUNT_OFFSET] * LEG_BYTES:
+    offset = RECORD_HEADER_BYTES
+    while offset < RECORD_HEADER_BYTES + p[LEG_COUNT_OFFSET] * LEG_HEADER_BYTES:
         leg = find_leg_offset(winner, read_leg_string(loser, offset, LEG_TAG_INDEX))
         if leg >= 0:
             is_further = (
-                p[offset + LEG_STATE_OFFSET] >= CONFIRMED
-                or p[offset + LEG_FLAGS_OFFSET] & LEG_HAS_BYE != 0
+                p[offset + LEG_STATE_OFFSET] >= STATE_CONFIRMED
+                or p[offset + LEG_FLAGS_OFFSET] & LEG_FLAG_BYE_SEEN != 0
             ) and _has_later_leg_state(w, leg, p, offset)
             if is_further or _has_higher_cseq(w, leg, p, offset):
                 if draft is None:
@@ -364,18 +376,22 @@ def _merge_leg_progress(winner: bytes, loser: bytes) -> bytes:
                 _copy_higher_cseqs(draft, leg, p, offset)
                 if is_further:
                     _copy_leg_progress(draft, leg, p, offset)
-        offset += LEG_BYTES
-    if draft is None or frozen_copy(draft) == winner:
+        offset += LEG_HEADER_BYTES
+    if draft is None or immutable_copy(draft) == winner:
         return winner
     _derive_state_from_legs(draft)
-    if draft[STATE_OFFSET] != DELETED:
-        return frozen_copy(draft)
+    if draft[STATE_OFFSET] != STATE_DELETED:
+        return immutable_copy(draft)
     if get_u64(p, ANSWERED_MS_OFFSET):
         put_u32(
-            draft, FLAGS_OFFSET, get_u32(w, FLAGS_OFFSET) | get_u32(p, FLAGS_OFFSET) & END_INFERRED
+            draft,
+            FLAGS_OFFSET,
+            get_u32(w, FLAGS_OFFSET) | get_u32(p, FLAGS_OFFSET) & FLAG_END_INFERRED,
         )
     return copy_with_extension(
-        frozen_copy(draft), END_CLOCK_STEP_FIELD, read_extension(loser, END_CLOCK_STEP_FIELD)
+        immutable_copy(draft),
+        CLOCK_STEP_AT_END_FIELD,
+        read_extension(loser, CLOCK_STEP_AT_END_FIELD),
     )
 
 
@@ -385,8 +401,8 @@ def _has_higher_cseq(winner: bytes, leg_offset: int, loser: bytes, loser_leg_off
     `leg_offset` is the leg's offset in the kept record `winner`, and `loser_leg_offset` its offset
     in `loser`.
     """
-    field = LEG_CSEQ_OFFSET
-    while field <= LEG_CALLER_GENERATED_CSEQ:
+    field = LEG_CALLEE_CSEQ_OFFSET
+    while field <= LEG_CALLER_GENERATED_CSEQ_OFFSET:
         if get_u32(loser, loser_leg_offset + field) > get_u32(winner, leg_offset + field):
             return True
         field += 4
@@ -401,7 +417,7 @@ def _copy_higher_cseqs(
     During a network partition both nodes send pings, and each request from a party reaches only one
     node.
     """
-    for last, generated, base, previous in CSEQ_OFFSETS_BY_DIRECTION:
+    for last, generated, base, previous in CSEQ_FIELD_OFFSETS_BY_DIRECTION:
         put_u32(
             draft,
             leg_offset + last,
@@ -428,17 +444,17 @@ def _add_legs_with_bye(winner: bytes, loser: bytes) -> bytes:
     such a leg may still be on its way to the winner's node.
     """
     p = loser
-    offset = HEADER_BYTES
-    while offset < HEADER_BYTES + p[LEG_COUNT_OFFSET] * LEG_BYTES:
+    offset = RECORD_HEADER_BYTES
+    while offset < RECORD_HEADER_BYTES + p[LEG_COUNT_OFFSET] * LEG_HEADER_BYTES:
         tag = read_leg_string(loser, offset, LEG_TAG_INDEX)
         if (
-            p[offset + LEG_FLAGS_OFFSET] & LEG_HAS_BYE
+            p[offset + LEG_FLAGS_OFFSET] & LEG_FLAG_BYE_SEEN
             and winner[LEG_COUNT_OFFSET] < MAX_DIALOG_LEGS
             and find_leg_offset(winner, tag) < 0
         ):
             winner = copy_with_added_leg(
                 winner,
-                EARLY,
+                STATE_EARLY,
                 get_u32(p, offset + LEG_CALLER_CSEQ_OFFSET),
                 0,
                 tag,
@@ -448,7 +464,7 @@ def _add_legs_with_bye(winner: bytes, loser: bytes) -> bytes:
                 read_leg_string(loser, offset, LEG_DESTINATION_INDEX),
                 read_leg_string(loser, offset, LEG_REAL_ADDRESS_INDEX),
             )
-        offset += LEG_BYTES
+        offset += LEG_HEADER_BYTES
     return winner
 
 
@@ -462,19 +478,19 @@ def _has_later_leg_state(
     Otherwise the state after the later answer wins.
     """
     state = winner[leg_offset + LEG_STATE_OFFSET]
-    if state == EARLY:
+    if state == STATE_EARLY:
         return (
             loser[loser_leg_offset + LEG_FLAGS_OFFSET]
             & ~winner[leg_offset + LEG_FLAGS_OFFSET]
-            & LEG_HAS_BYE
+            & LEG_FLAG_BYE_SEEN
         ) != 0
-    if state not in (CONFIRMED_NA, CONFIRMED):
+    if state not in (STATE_AWAITING_ACK, STATE_CONFIRMED):
         return False
-    if loser[loser_leg_offset + LEG_FLAGS_OFFSET] & LEG_HAS_BYE and loser[
+    if loser[loser_leg_offset + LEG_FLAGS_OFFSET] & LEG_FLAG_BYE_SEEN and loser[
         loser_leg_offset + LEG_STATE_OFFSET
     ] in (
-        EARLY,
-        DELETED,
+        STATE_EARLY,
+        STATE_DELETED,
     ):
         return True  # if the leg is early, that node saw the BYE but not the 2xx
     answered = get_u64(loser, loser_leg_offset + LEG_ANSWERED_MS_OFFSET)
@@ -491,9 +507,11 @@ def _copy_leg_progress(
     from `loser`, the replica that the merge discards.
     """
     state = loser[loser_leg_offset + LEG_STATE_OFFSET]
-    if draft[leg_offset + LEG_STATE_OFFSET] != EARLY:  # an early leg still waits for its 2xx
-        draft[leg_offset + LEG_STATE_OFFSET] = DELETED if state == EARLY else state
-    draft[leg_offset + LEG_FLAGS_OFFSET] |= loser[loser_leg_offset + LEG_FLAGS_OFFSET] & LEG_HAS_BYE
+    if draft[leg_offset + LEG_STATE_OFFSET] != STATE_EARLY:  # an early leg still waits for its 2xx
+        draft[leg_offset + LEG_STATE_OFFSET] = STATE_DELETED if state == STATE_EARLY else state
+    draft[leg_offset + LEG_FLAGS_OFFSET] |= (
+        loser[loser_leg_offset + LEG_FLAGS_OFFSET] & LEG_FLAG_BYE_SEEN
+    )
     put_u64(
         draft,
         leg_offset + LEG_ENDED_MS_OFFSET,
@@ -515,18 +533,18 @@ def _derive_state_from_legs(draft: bytearray) -> int:
     p = draft
     if not get_u64(p, ANSWERED_MS_OFFSET):
         return 0
-    most, last = 0, HEADER_BYTES
-    offset = HEADER_BYTES
-    while offset < HEADER_BYTES + p[LEG_COUNT_OFFSET] * LEG_BYTES:
+    most, last = 0, RECORD_HEADER_BYTES
+    offset = RECORD_HEADER_BYTES
+    while offset < RECORD_HEADER_BYTES + p[LEG_COUNT_OFFSET] * LEG_HEADER_BYTES:
         state = p[offset + LEG_STATE_OFFSET]
-        if state in (CONFIRMED_NA, CONFIRMED):
+        if state in (STATE_AWAITING_ACK, STATE_CONFIRMED):
             most = max(most, state)
         is_later = get_u64(p, offset + LEG_ENDED_MS_OFFSET) > get_u64(p, last + LEG_ENDED_MS_OFFSET)
         if get_u64(p, offset + LEG_ANSWERED_MS_OFFSET) and (
             is_later or not get_u64(p, last + LEG_ANSWERED_MS_OFFSET)
         ):
             last = offset
-        offset += LEG_BYTES
+        offset += LEG_HEADER_BYTES
     if most:
         draft[STATE_OFFSET] = most
         return 0
@@ -535,7 +553,7 @@ def _derive_state_from_legs(draft: bytearray) -> int:
         get_u16(p, last + LEG_END_REASON_OFFSET),
     )
     end_all_legs(draft, reason, ended_ms)
-    put_u32(draft, NEXT_CHECK_OFFSET, ended_ms // 1000 + KEEP_AFTER_MERGED_END_S)
+    put_u32(draft, NEXT_CHECK_TIME_OFFSET, ended_ms // 1000 + DELETE_DELAY_AFTER_MERGE_S)
     return 0
 
 
@@ -550,14 +568,16 @@ class DialogCodec(RecordCodec):
         """Return True if `body` is a valid dialog record or a header-only tombstone."""
         if not is_valid_dialog_record(body) or get_u64(body, VERSION_OFFSET) == 0:
             return False
-        if get_u16(body, OWNER_NODE_OFFSET) == 0 or get_u16(body, NODE_OFFSET) == 0:
+        if get_u16(body, OWNER_NODE_OFFSET) == 0 or get_u16(body, DIALOG_ID_NODE_OFFSET) == 0:
             return False
         flags = get_u32(body, FLAGS_OFFSET)
-        if flags & CDR_WRITTEN:
+        if flags & FLAG_CDR_WRITTEN:
             return (
-                flags & CDR_STARTED != 0 and is_dialog_tombstone(body) and len(body) == HEADER_BYTES
+                flags & FLAG_CDR_WRITE_STARTED != 0
+                and is_dialog_tombstone(body)
+                and len(body) == RECORD_HEADER_BYTES
             )
-        return flags & CDR_STARTED == 0 or body[STATE_OFFSET] == DELETED
+        return flags & FLAG_CDR_WRITE_STARTED == 0 or body[STATE_OFFSET] == STATE_DELETED
 
     def highest_version(self, body: bytes) -> int:
         """Return the replication version of the encoded dialog record `body`."""
@@ -566,14 +586,14 @@ class DialogCodec(RecordCodec):
     def compute_fingerprints(self, body: bytes) -> int:
         """Compute the fingerprint of a dialog record, which nodes use to compare their data.
 
-        The result is stored in `RecordCodec.live_fingerprint`, or in
+        The result is stored in `RecordCodec.live_data_fingerprint`, or in
         `RecordCodec.tombstone_fingerprint` if the dialog has ended.
         """
         checksum = crc32(body)
         version = get_u64(body, VERSION_OFFSET)
         fingerprint = mix64(mix64(version ^ checksum) ^ get_u16(body, OWNER_NODE_OFFSET) ^ checksum)
-        ended = body[STATE_OFFSET] == DELETED
-        self.live_fingerprint = 0 if ended else fingerprint
+        ended = body[STATE_OFFSET] == STATE_DELETED
+        self.live_data_fingerprint = 0 if ended else fingerprint
         self.tombstone_fingerprint = fingerprint if ended else 0
         return 0
 

@@ -1,12 +1,12 @@
 cimport cython
 
-from proxy.sip.grammar cimport URI, Bytes, slice_bytes, find_byte, slice_equals, span_uri
+from proxy.sip.grammar cimport URI_CHARS, Bytes, slice_bytes, find_byte, slice_equals, span_uri
 from proxy.sip.headers cimport contact_uri
 from proxy.sip.message cimport Message
 
 cdef int CONTACT, RECORD_ROUTE
-cdef Py_ssize_t COOKIE_PARAM_BYTES, DIALOG_CONTACT_BYTES, DIALOG_ROUTES_BYTES
-cdef bytes DID_PARAMETER
+cdef Py_ssize_t ROUTE_SIGNATURE_PARAM_BYTES, MAX_DIALOG_CONTACT_BYTES, MAX_DIALOG_ROUTES_BYTES
+cdef bytes DIALOG_ID_PARAMETER
 
 @cython.locals(index=int, data=bytes, start=int, end=int, uri=bytes)
 cpdef bytes remote_target(Message message)

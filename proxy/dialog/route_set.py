@@ -4,17 +4,17 @@ from __future__ import annotations
 
 import cython
 
-from proxy.limits.bounds import DIALOG_CONTACT_BYTES, DIALOG_ROUTES_BYTES
+from proxy.limits.bounds import MAX_DIALOG_CONTACT_BYTES, MAX_DIALOG_ROUTES_BYTES
 from proxy.sip.header_ids import CONTACT, RECORD_ROUTE
 from proxy.sip.headers import contact_uri
 from proxy.sip.message import Message
 
 if not cython.compiled:
-    from proxy.sip.grammar import URI, find_byte, slice_bytes, slice_equals, span_uri
+    from proxy.sip.grammar import URI_CHARS, find_byte, slice_bytes, slice_equals, span_uri
 
 # length of the last parameter of our Record-Route URI
-COOKIE_PARAM_BYTES = len(";k=0123456789abcdef")
-DID_PARAMETER = b";did="
+ROUTE_SIGNATURE_PARAM_BYTES = len(";k=0123456789abcdef")
+DIALOG_ID_PARAMETER = b";did="
 
 
 def remote_target(message: Message) -> bytes:
@@ -28,12 +28,12 @@ def remote_target(message: Message) -> bytes:
         slice_equals(data, start - 1, start + 4, b"<sip:")
         and end > start + 4
         and data[end] == ord(">")
-        and span_uri(data, start, end, URI) == end
+        and span_uri(data, start, end, URI_CHARS) == end
     ):
         uri = slice_bytes(data, start, end)  # the common case: a bare <sip:...>
     else:
         uri = contact_uri(message.value(index))
-    return uri if len(uri) <= DIALOG_CONTACT_BYTES else b""
+    return uri if len(uri) <= MAX_DIALOG_CONTACT_BYTES else b""
 
 
 def has_contact_uri(message: Message, uri: bytes) -> bool:
@@ -86,13 +86,15 @@ def _is_own_record_route(response: Message, first_header_index: int, did: bytes)
     start = response.value_start[first_header_index]
     end = (
         find_byte(data, start, response.value_end[first_header_index], ord(">"))
-        - COOKIE_PARAM_BYTES
+        - ROUTE_SIGNATURE_PARAM_BYTES
     )
     offset = start + 1  # flow tokens may stand between the dialog ID and the cookie
-    return offset < end and data[start] == ord("<") and DID_PARAMETER + did in data[offset:end]
+    return (
+        offset < end and data[start] == ord("<") and DIALOG_ID_PARAMETER + did in data[offset:end]
+    )
 
 
 def _join_route_values(values: list[bytes]) -> bytes:
     """Join Route values with commas; return empty bytes if the result is too long to store."""
     line = b", ".join(values)
-    return line if len(line) <= DIALOG_ROUTES_BYTES else b""
+    return line if len(line) <= MAX_DIALOG_ROUTES_BYTES else b""

@@ -18,7 +18,7 @@ from proxy.dialog.decoded import DialogRecord, Leg, decode, encode
 from proxy.dialog.fields import copy_with_extension
 from proxy.dialog.opensips_fields import (
     OPENSIPS_DATA_VARIABLE,
-    OPENSIPS_VARIABLES,
+    OPENSIPS_INTERNAL_VARIABLES,
     SDP_VARIABLES,
     contact_variables,
     encode_opensips_list,
@@ -34,41 +34,41 @@ from proxy.errors import CorruptRecord
 from proxy.limits import bounds
 from proxy.sip.socket_names import from_opensips_socket, to_opensips_socket
 
-Row = dict[str, Any]
+DialogRow = dict[str, Any]
 
-VARS_PREFIX: Final = b"_v#1#"  # prefix of `vars` in a row written by sipherd
-LEGACY_VARS_PREFIX: Final = b"_v#"  # the prefix used by version 0.1.0
-VERSION_VARIABLE: Final = b"_v"
+VARS_COLUMN_PREFIX: Final = b"_v#1#"  # prefix of `vars` in a row written by sipherd
+LEGACY_VARS_COLUMN_PREFIX: Final = b"_v#"  # the prefix used by version 0.1.0
+RECORD_VERSION_VARIABLE: Final = b"_v"
 HEX_DIGITS: Final = b"0123456789abcdefABCDEF"
-RECORD_VARIABLE: Final = b"_sipherd"
+EMBEDDED_RECORD_VARIABLE: Final = b"_sipherd"
 # extra headers for a BYE; not accepted from the database, which others can write
 BYE_HEADERS_VARIABLE: Final = b"end_headers"
-RESERVED_VARIABLES: Final = OPENSIPS_VARIABLES | {
-    VERSION_VARIABLE,
-    RECORD_VARIABLE,
+RESERVED_VARIABLES: Final = OPENSIPS_INTERNAL_VARIABLES | {
+    RECORD_VERSION_VARIABLE,
+    EMBEDDED_RECORD_VARIABLE,
     OPENSIPS_DATA_VARIABLE,
 }
-NOT_IMPORTED_VARIABLES: Final = RESERVED_VARIABLES | {BYE_HEADERS_VARIABLE}
+VARIABLES_IGNORED_ON_LOAD: Final = RESERVED_VARIABLES | {BYE_HEADERS_VARIABLE}
 MAX_VARS_COLUMN_BYTES: Final = 65_535  # capacity of a BLOB column
 U32_MAX: Final = 0xFFFF_FFFF
-STORED_STATES: Final = (DialogState.CONFIRMED_NA, DialogState.CONFIRMED)
+STATES_STORED_IN_DATABASE: Final = (DialogState.CONFIRMED_NA, DialogState.CONFIRMED)
 FLAG_BY_OPENSIPS_BIT: Final = {  # OpenSIPS' bit in the `flags` column -> our flag
-    1 << 3: at.BYE_ON_TIMEOUT,
-    1 << 5: at.PING_CALLER,
-    1 << 6: at.PING_CALLEE,
-    1 << 11: at.REINVITE_PING_CALLER,
-    1 << 12: at.REINVITE_PING_CALLEE,
-    1 << 15: at.END_ON_CANCEL_RACE,
-    1 << 16: at.CANCELLED,
-    1 << 17: at.CANCEL_RACE,
+    1 << 3: at.FLAG_BYE_ON_TIMEOUT,
+    1 << 5: at.FLAG_OPTIONS_PING_CALLER,
+    1 << 6: at.FLAG_OPTIONS_PING_CALLEE,
+    1 << 11: at.FLAG_REINVITE_PING_CALLER,
+    1 << 12: at.FLAG_REINVITE_PING_CALLEE,
+    1 << 15: at.FLAG_END_ON_CANCEL_RACE,
+    1 << 16: at.FLAG_CANCELLED,
+    1 << 17: at.FLAG_CANCEL_CROSSED_2XX,
 }
-FLAGS_STORED_IN_COLUMN: Final = sum(FLAG_BY_OPENSIPS_BIT.values())
+FLAGS_SHARED_WITH_OPENSIPS: Final = sum(FLAG_BY_OPENSIPS_BIT.values())
 # OpenSIPS' flags for "started" and "SDP seen". Without them it looks for SDP in the response to a
 # BYE, for a call that it has just deleted.
 OPENSIPS_REQUIRED_FLAGS: Final = 1 << 4 | 1 << 13 | 1 << 14
 KNOWN_OPENSIPS_FLAGS: Final = sum(FLAG_BY_OPENSIPS_BIT) | OPENSIPS_REQUIRED_FLAGS
 OPENSIPS_REINVITE_PING: Final = 1 << 11 | 1 << 12
-REINVITE_PING_FLAGS: Final = at.REINVITE_PING_CALLER | at.REINVITE_PING_CALLEE
+REINVITE_PING_FLAGS: Final = at.FLAG_REINVITE_PING_CALLER | at.FLAG_REINVITE_PING_CALLEE
 COLUMN_WIDTHS: Final = {
     "callid": 255,
     "from_uri": 255,
@@ -93,7 +93,7 @@ def _main_callee_leg(record: DialogRecord) -> Leg:
     return next(up, record.callees[0] if record.callees else Leg())
 
 
-def dialog_row(record: DialogRecord) -> Row:
+def dialog_row(record: DialogRecord) -> DialogRow:
     """Return the database row for an answered dialog; raise `CorruptRecord` if too large."""
     leg = _main_callee_leg(record)
     row = {
@@ -135,7 +135,7 @@ def dialog_row(record: DialogRecord) -> Row:
     return row
 
 
-def ascii_only_row(row: Row) -> Row:
+def ascii_only_row(row: DialogRow) -> DialogRow:
     """Return an ASCII-only copy of a row, for databases that reject other characters.
 
     The original text is preserved in `vars`.
@@ -151,21 +151,23 @@ def read_row_version(row: Mapping[str, Any]) -> int:
 
     The result is 0 if the column does not start with one, because another program wrote the row.
     """
-    blob = _column_bytes(row["vars"])
-    for mark in (VARS_PREFIX, LEGACY_VARS_PREFIX):
+    blob = _bytes_from_column(row["vars"])
+    for mark in (VARS_COLUMN_PREFIX, LEGACY_VARS_COLUMN_PREFIX):
         digits = blob[len(mark) : len(mark) + 16]
         if blob.startswith(mark) and len(digits) == 16 and not digits.strip(HEX_DIGITS):
             return int(digits, 16)
     return 0
 
 
-def read_row_base_version(row: Mapping[str, Any]) -> int:
+def read_version_before_foreign_edit(row: Mapping[str, Any]) -> int:
     """Return the record version that a row had before another program, such as OpenSIPS, changed
     it.
 
     The version is searched anywhere in the `vars` column. The result is 0 if it was removed.
     """
-    digits = dict(parse_opensips_list(_column_bytes(row["vars"]))).get(VERSION_VARIABLE, b"")
+    digits = dict(parse_opensips_list(_bytes_from_column(row["vars"]))).get(
+        RECORD_VERSION_VARIABLE, b""
+    )
     return 0 if len(digits) != 16 or digits.strip(HEX_DIGITS) else int(digits, 16)
 
 
@@ -179,9 +181,9 @@ def dialog_record_from_row(
     `CorruptRecord` if the row is not a valid dialog or contains text that is unsafe in a SIP
     message.
     """
-    listed = list(parse_opensips_typed_list(_column_bytes(row["vars"])))
+    listed = list(parse_opensips_typed_list(_bytes_from_column(row["vars"])))
     texts = {name: value for name, _, value in listed}
-    record = _decode_embedded_record(texts.get(RECORD_VARIABLE, b""))
+    record = _decode_embedded_record(texts.get(EMBEDDED_RECORD_VARIABLE, b""))
     wrote = record is not None
     if record is None:
         record = _record_from_opensips_row(row, texts) if local_record is None else local_record
@@ -193,17 +195,20 @@ def dialog_record_from_row(
         value, expected = row[column], expected_row.get(column, "\0")
         if is_emptied and column == "profiles":
             continue
-        if _comparable_text(value) not in (_comparable_text(expected), _to_ascii(expected)):
+        if _normalize_column_text(value) not in (
+            _normalize_column_text(expected),
+            _to_ascii(expected),
+        ):
             take(record, leg, value)
     if not is_emptied:
         variables = {
-            name: value for name, value in texts.items() if name not in NOT_IMPORTED_VARIABLES
+            name: value for name, value in texts.items() if name not in VARIABLES_IGNORED_ON_LOAD
         }
         if opensips_data := extract_opensips_data(
-            row, KNOWN_OPENSIPS_FLAGS, listed, _column_bytes(row["profiles"])
+            row, KNOWN_OPENSIPS_FLAGS, listed, _bytes_from_column(row["profiles"])
         ):
             variables[OPENSIPS_DATA_VARIABLE] = opensips_data
-        variables = _limit_variables(variables.items())
+        variables = _variables_within_limits(variables.items())
         if variables != record.variables:
             record.variables = variables
     if _encode_validated(record) != before:
@@ -224,31 +229,34 @@ def _decode_embedded_record(text: bytes) -> DialogRecord | None:
 def _record_from_opensips_row(
     row: Mapping[str, Any], variables: Mapping[bytes, bytes]
 ) -> DialogRecord:
-    call_id, tag, to_tag = (_column_bytes(row[name]) for name in ("callid", "from_tag", "to_tag"))
+    call_id, tag, to_tag = (
+        _bytes_from_column(row[name]) for name in ("callid", "from_tag", "to_tag")
+    )
     if not call_id or not tag or not to_tag:
         raise CorruptRecord("a row of dialog has no Call-ID or tag")
-    started = _column_int(row["start_time"]) * 1_000
+    started = _int_from_column(row["start_time"]) * 1_000
     record = DialogRecord(
         key=call_id + b"\0" + tag,
-        dialog_id_number=at.OPENSIPS_DID_BIT | _column_int(row["dlg_id"], at.OPENSIPS_DID_BIT - 1),
+        dialog_id_number=at.OPENSIPS_DIALOG_ID_BIT
+        | _int_from_column(row["dlg_id"], at.OPENSIPS_DIALOG_ID_BIT - 1),
         created_ms=started,
         answered_ms=started,
-        from_uri=_column_bytes(row["from_uri"])[: bounds.DIALOG_URI_BYTES],
-        to_uri=_column_bytes(row["to_uri"])[: bounds.DIALOG_URI_BYTES],
-        mangled_from_uri=_column_bytes(row["mangled_from_uri"])[: bounds.DIALOG_URI_BYTES],
-        mangled_to_uri=_column_bytes(row["mangled_to_uri"])[: bounds.DIALOG_URI_BYTES],
-        caller=Leg(tag=tag, socket=from_opensips_socket(_column_bytes(row["caller_sock"]))),
+        from_uri=_bytes_from_column(row["from_uri"])[: bounds.MAX_DIALOG_URI_BYTES],
+        to_uri=_bytes_from_column(row["to_uri"])[: bounds.MAX_DIALOG_URI_BYTES],
+        mangled_from_uri=_bytes_from_column(row["mangled_from_uri"])[: bounds.MAX_DIALOG_URI_BYTES],
+        mangled_to_uri=_bytes_from_column(row["mangled_to_uri"])[: bounds.MAX_DIALOG_URI_BYTES],
+        caller=Leg(tag=tag, socket=from_opensips_socket(_bytes_from_column(row["caller_sock"]))),
     )
     leg = Leg(
         tag=to_tag,
-        socket=from_opensips_socket(_column_bytes(row["callee_sock"])),
+        socket=from_opensips_socket(_bytes_from_column(row["callee_sock"])),
         answered_at_ms=started,
     )
-    if _column_int(row["flags"]) & OPENSIPS_REINVITE_PING:
+    if _int_from_column(row["flags"]) & OPENSIPS_REINVITE_PING:
         for side, name in zip((record.caller, leg), SDP_VARIABLES, strict=True):
             side.sdp = (
                 variables.get(name, b"")
-                if len(variables.get(name, b"")) <= bounds.DIALOG_SDP_BYTES
+                if len(variables.get(name, b"")) <= bounds.MAX_DIALOG_SDP_BYTES
                 else b""
             )
     record.callees.append(leg)
@@ -256,61 +264,63 @@ def _record_from_opensips_row(
 
 
 def _read_state(record: DialogRecord, leg: Leg, value: Any) -> None:
-    record.state = leg.state = _column_int(value)
+    record.state = leg.state = _int_from_column(value)
 
 
 def _read_timeout(record: DialogRecord, _leg: Leg, value: Any) -> None:
-    record.timeout_at = _column_int(value) or 1  # 0 would mean no timeout
+    record.timeout_at = _int_from_column(value) or 1  # 0 would mean no timeout
     record.lifetime_s = max(record.timeout_at - record.answered_ms // 1_000, 1)
 
 
 def _read_caller_cseq(_record: DialogRecord, leg: Leg, value: Any) -> None:
-    leg.cseq = _column_int(value, bounds.MAX_CSEQ)
+    leg.cseq = _int_from_column(value, bounds.MAX_CSEQ)
 
 
 def _read_callee_cseq(record: DialogRecord, leg: Leg, value: Any) -> None:
-    leg.caller_cseq = _column_int(value, bounds.MAX_CSEQ)
+    leg.caller_cseq = _int_from_column(value, bounds.MAX_CSEQ)
     record.invite_cseq = record.invite_cseq or leg.caller_cseq
 
 
 def _read_caller_ping_cseq(_record: DialogRecord, leg: Leg, value: Any) -> None:
-    leg.caller_generated_cseq = _column_int(value, bounds.MAX_CSEQ)
+    leg.caller_generated_cseq = _int_from_column(value, bounds.MAX_CSEQ)
 
 
 def _read_callee_ping_cseq(_record: DialogRecord, leg: Leg, value: Any) -> None:
-    leg.generated_cseq = _column_int(value, bounds.MAX_CSEQ)
+    leg.generated_cseq = _int_from_column(value, bounds.MAX_CSEQ)
 
 
 def _read_caller_routes(record: DialogRecord, _leg: Leg, value: Any) -> None:
-    record.caller.route_set = _column_bytes(value)
+    record.caller.route_set = _bytes_from_column(value)
 
 
 def _read_callee_routes(_record: DialogRecord, leg: Leg, value: Any) -> None:
-    leg.route_set = _column_bytes(value)
+    leg.route_set = _bytes_from_column(value)
 
 
 def _read_caller_contact(record: DialogRecord, _leg: Leg, value: Any) -> None:
-    record.caller.contact = _column_uri(value)
+    record.caller.contact = _uri_from_column(value)
 
 
 def _read_callee_contact(_record: DialogRecord, leg: Leg, value: Any) -> None:
-    leg.contact = _column_uri(value)
+    leg.contact = _uri_from_column(value)
 
 
 def _read_profiles(record: DialogRecord, _leg: Leg, value: Any) -> None:
     pairs = [
-        (name.partition(b"/")[0], item) for name, item in parse_opensips_list(_column_bytes(value))
+        (name.partition(b"/")[0], item)
+        for name, item in parse_opensips_list(_bytes_from_column(value))
     ]
     record.profiles = [
         (name, item)
         for name, item in dict.fromkeys(pairs)
-        if len(name) <= bounds.PROFILE_NAME_BYTES and len(item) <= bounds.PROFILE_VALUE_BYTES
-    ][: bounds.MAX_DIALOG_PROFILES]
+        if len(name) <= bounds.MAX_PROFILE_NAME_BYTES
+        and len(item) <= bounds.MAX_PROFILE_VALUE_BYTES
+    ][: bounds.MAX_PROFILES_PER_DIALOG]
 
 
 def _read_flags(record: DialogRecord, _leg: Leg, value: Any) -> None:
-    theirs = _column_int(value)
-    record.flags &= ~FLAGS_STORED_IN_COLUMN
+    theirs = _int_from_column(value)
+    record.flags &= ~FLAGS_SHARED_WITH_OPENSIPS
     record.flags |= sum(ours for bit, ours in FLAG_BY_OPENSIPS_BIT.items() if theirs & bit)
 
 
@@ -337,7 +347,7 @@ def _encode_vars_column(record: DialogRecord) -> bytes:
     """Build the `vars` column of a `dialog` table row from the record's version, the encoded record
     and the dialog variables, omitting what does not fit.
     """
-    mark = b"%b%016x|" % (VARS_PREFIX, record.version)
+    mark = b"%b%016x|" % (VARS_COLUMN_PREFIX, record.version)
     opensips_data = record.variables.get(OPENSIPS_DATA_VARIABLE, b"")
     pairs = [
         (name, value) for name, value in record.variables.items() if name not in RESERVED_VARIABLES
@@ -352,14 +362,14 @@ def _encode_vars_column(record: DialogRecord) -> bytes:
     # Only a peer can continue a call in setup, and its branch state holds the whole INVITE.
     payload = copy_with_extension(encode(record), b"branches", b"")
     room = (
-        MAX_VARS_COLUMN_BYTES - len(mark) - len(variables) - len(RECORD_VARIABLE) - 16
+        MAX_VARS_COLUMN_BYTES - len(mark) - len(variables) - len(EMBEDDED_RECORD_VARIABLE) - 16
     ) // 4 * 3 - len(record.key)
     if len(payload) > room:
         payload = encode(_copy_without_sdp_and_early_legs(record, payload))
     if len(payload) > room:
         raise CorruptRecord(f"a dialog of {len(payload)} bytes is too large for a row")
     blob = len(record.key).to_bytes(2, "big") + record.key + payload
-    return b"%b%b#1#%b|%b" % (mark, RECORD_VARIABLE, b64encode(blob), variables)
+    return b"%b%b#1#%b|%b" % (mark, EMBEDDED_RECORD_VARIABLE, b64encode(blob), variables)
 
 
 def _copy_without_sdp_and_early_legs(record: DialogRecord, payload: bytes) -> DialogRecord:
@@ -388,7 +398,7 @@ def _encode_validated(record: DialogRecord) -> bytes:
     return payload
 
 
-def _limit_variables(pairs: Iterable[tuple[bytes, bytes]]) -> dict[bytes, bytes]:
+def _variables_within_limits(pairs: Iterable[tuple[bytes, bytes]]) -> dict[bytes, bytes]:
     """Return the dialog variables in `pairs` as a dict, without those that would exceed a dialog
     record's size limit.
     """
@@ -396,8 +406,10 @@ def _limit_variables(pairs: Iterable[tuple[bytes, bytes]]) -> dict[bytes, bytes]
     size = 0
     for name, value in pairs:
         grown = size + len(name) + len(value)
-        fits = grown + PAIR_LENGTH_BYTES * (len(limited) + 1) <= bounds.DIALOG_VARS_ENCODED_BYTES
-        if fits and grown <= bounds.DIALOG_VARIABLES_BYTES and len(name) <= 0xFF:
+        fits = (
+            grown + PAIR_LENGTH_BYTES * (len(limited) + 1) <= bounds.MAX_DIALOG_VARS_ENCODED_BYTES
+        )
+        if fits and grown <= bounds.MAX_DIALOG_VARIABLES_BYTES and len(name) <= 0xFF:
             limited[name], size = value, grown
     return limited
 
@@ -406,7 +418,7 @@ def _truncate_to_column(column: str, value: bytes) -> str:
     return value.decode("utf-8", "replace").replace("\0", "\ufffd")[: COLUMN_WIDTHS[column]]
 
 
-def _comparable_text(value: Any) -> str:
+def _normalize_column_text(value: Any) -> str:
     """Normalize a column value for comparison: strip CHAR padding and treat NULL as empty."""
     if isinstance(value, bytes):
         value = value.decode("utf-8", "replace")
@@ -414,22 +426,22 @@ def _comparable_text(value: Any) -> str:
 
 
 def _to_ascii(value: Any) -> str:
-    return _comparable_text(value).encode("ascii", "replace").decode()
+    return _normalize_column_text(value).encode("ascii", "replace").decode()
 
 
-def _column_bytes(value: Any) -> bytes:
+def _bytes_from_column(value: Any) -> bytes:
     if value is None:
         return b""
     return bytes(value) if isinstance(value, bytes) else str(value).encode("utf-8", "replace")
 
 
-def _column_int(value: Any, maximum: int = U32_MAX) -> int:
+def _int_from_column(value: Any, maximum: int = U32_MAX) -> int:
     try:
         return min(max(int(value or 0), 0), maximum)
     except (ValueError, OverflowError, TypeError):
         return 0
 
 
-def _column_uri(value: Any) -> bytes:
-    uri = _column_bytes(value)
+def _uri_from_column(value: Any) -> bytes:
+    uri = _bytes_from_column(value)
     return uri[1:].partition(b">")[0] if uri.startswith(b"<") else uri

@@ -1,6 +1,6 @@
 cimport cython
 
-cdef dict FLAGS_BY_LETTER
+cdef dict FLAGS_BY_OPENSIPS_LETTER
 
 @cython.final
 cdef class DialogTrackingSettings:

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from proxy.dialog.deadlines import DialogTimerSettings
-from proxy.dialog.layout import FLAGS_BY_LETTER
+from proxy.dialog.layout import FLAGS_BY_OPENSIPS_LETTER
 
 
 class DialogTrackingSettings:
@@ -45,9 +45,11 @@ def parse_dialog_flag_letters(letters: str) -> int:
     """Convert OpenSIPS' create_dialog flag letters to the stored flag bits."""
     bits = 0
     for letter in letters:
-        bit = FLAGS_BY_LETTER.get(letter, 0)
+        bit = FLAGS_BY_OPENSIPS_LETTER.get(letter, 0)
         if not bit:
-            unknown = "".join(set(letters) - set(FLAGS_BY_LETTER))
-            raise ValueError(f"valid dialog flags are {''.join(FLAGS_BY_LETTER)}, not {unknown}")
+            unknown = "".join(set(letters) - set(FLAGS_BY_OPENSIPS_LETTER))
+            raise ValueError(
+                f"valid dialog flags are {''.join(FLAGS_BY_OPENSIPS_LETTER)}, not {unknown}"
+            )
         bits |= bit
     return bits

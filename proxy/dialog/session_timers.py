@@ -14,7 +14,7 @@ from proxy.dialog.decoded import DialogRecord
 from proxy.shm.named_values import decode_pairs, encode_pairs
 
 IS_CALLER_BY_PARTY_NAME: Final = {b"caller": True, b"callee": False}
-EXPIRY_MARGIN_S: Final = 32  # an unrefreshed session is ended this long before it expires (§10)
+BYE_BEFORE_EXPIRY_S: Final = 32  # an unrefreshed session is ended this long before it expires (§10)
 
 
 class SessionTimer(NamedTuple):
@@ -31,7 +31,7 @@ class SessionTimer(NamedTuple):
         """The time at which this server must refresh the session or end the call."""
         if self.refresh_method:
             return self.refreshed_at + self.interval_s // 2
-        return self.refreshed_at + self.interval_s - min(EXPIRY_MARGIN_S, self.interval_s // 3)
+        return self.refreshed_at + self.interval_s - min(BYE_BEFORE_EXPIRY_S, self.interval_s // 3)
 
     def session_expires_line(self, our_role: bytes, remote_role: bytes) -> bytes:
         """Return the Session-Expires header line.

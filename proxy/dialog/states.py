@@ -27,17 +27,17 @@ class DialogState(IntEnum):
 class DialogEvent(IntEnum):
     """Events that drive the dialog state machine."""
 
-    PROVISIONAL = 0  # a response from 101 to 199 was forwarded upstream
-    SUCCESS = 1  # a 2xx was forwarded upstream
-    SUCCESS_AFTER_BYE = 2  # a 2xx was forwarded after a BYE
+    INVITE_1XX = 0  # a response from 101 to 199 was forwarded upstream
+    INVITE_2XX = 1  # a 2xx was forwarded upstream
+    INVITE_2XX_AFTER_BYE = 2  # a 2xx was forwarded after a BYE
     ACK = 3
     BYE = 4  # from either party, with a response that ends the call (RFC 3261 §15)
-    REQUEST = 5  # any other in-dialog request
+    OTHER_IN_DIALOG_REQUEST = 5  # any other in-dialog request
     CANCEL = 6
-    FAILURE = 7  # a final response of 300 or more was forwarded upstream
-    GONE = 8  # the INVITE ended without a response, or its worker died
-    TIMEOUT = 9  # the dialog's lifetime has expired
-    TERMINATE = 10  # ended by this server: operator command or failed ping
+    INVITE_FAILED = 7  # a final response of 300 or more was forwarded upstream
+    INVITE_ABANDONED = 8  # the INVITE ended without a response, or its worker died
+    LIFETIME_EXPIRED = 9  # the dialog's lifetime has expired
+    ENDED_BY_SERVER = 10  # ended by this server: operator command or failed ping
 
 
 class EndReason(IntEnum):
@@ -70,78 +70,78 @@ END_REASON_TEXTS: dict[EndReason, str] = {
     EndReason.SETUP_TIMEOUT: "Setup Timeout",
 }
 
-IGNORE = None
+NO_TRANSITION = None
 _State, _Event = DialogState, DialogEvent
 
 DIALOG_TRANSITIONS: dict[DialogState, dict[DialogEvent, DialogState | None]] = {
     _State.UNCONFIRMED: {
-        _Event.PROVISIONAL: _State.EARLY,
-        _Event.SUCCESS: _State.CONFIRMED_NA,
-        _Event.SUCCESS_AFTER_BYE: _State.CONFIRMED_NA,  # the callee answered despite the BYE
-        _Event.ACK: IGNORE,
-        _Event.BYE: IGNORE,  # recorded as a leg flag
-        _Event.REQUEST: IGNORE,
-        _Event.CANCEL: IGNORE,  # the 487 ends the dialog, not the CANCEL
-        _Event.FAILURE: _State.DELETED,
-        _Event.GONE: _State.DELETED,
-        _Event.TIMEOUT: IGNORE,  # the lifetime starts with the answer
-        _Event.TERMINATE: _State.DELETED,
+        _Event.INVITE_1XX: _State.EARLY,
+        _Event.INVITE_2XX: _State.CONFIRMED_NA,
+        _Event.INVITE_2XX_AFTER_BYE: _State.CONFIRMED_NA,  # the callee answered despite the BYE
+        _Event.ACK: NO_TRANSITION,
+        _Event.BYE: NO_TRANSITION,  # recorded as a leg flag
+        _Event.OTHER_IN_DIALOG_REQUEST: NO_TRANSITION,
+        _Event.CANCEL: NO_TRANSITION,  # the 487 ends the dialog, not the CANCEL
+        _Event.INVITE_FAILED: _State.DELETED,
+        _Event.INVITE_ABANDONED: _State.DELETED,
+        _Event.LIFETIME_EXPIRED: NO_TRANSITION,  # the lifetime starts with the answer
+        _Event.ENDED_BY_SERVER: _State.DELETED,
     },
     _State.EARLY: {
-        _Event.PROVISIONAL: _State.EARLY,
-        _Event.SUCCESS: _State.CONFIRMED_NA,
-        _Event.SUCCESS_AFTER_BYE: _State.CONFIRMED_NA,
-        _Event.ACK: IGNORE,
-        _Event.BYE: IGNORE,  # allowed by RFC 3261 §15; recorded as a leg flag
-        _Event.REQUEST: IGNORE,
-        _Event.CANCEL: IGNORE,
-        _Event.FAILURE: _State.DELETED,
-        _Event.GONE: _State.DELETED,
-        _Event.TIMEOUT: IGNORE,
-        _Event.TERMINATE: _State.DELETED,
+        _Event.INVITE_1XX: _State.EARLY,
+        _Event.INVITE_2XX: _State.CONFIRMED_NA,
+        _Event.INVITE_2XX_AFTER_BYE: _State.CONFIRMED_NA,
+        _Event.ACK: NO_TRANSITION,
+        _Event.BYE: NO_TRANSITION,  # allowed by RFC 3261 §15; recorded as a leg flag
+        _Event.OTHER_IN_DIALOG_REQUEST: NO_TRANSITION,
+        _Event.CANCEL: NO_TRANSITION,
+        _Event.INVITE_FAILED: _State.DELETED,
+        _Event.INVITE_ABANDONED: _State.DELETED,
+        _Event.LIFETIME_EXPIRED: NO_TRANSITION,
+        _Event.ENDED_BY_SERVER: _State.DELETED,
     },
     _State.CONFIRMED_NA: {
-        _Event.PROVISIONAL: IGNORE,
-        _Event.SUCCESS: IGNORE,  # retransmitted until the ACK arrives
-        _Event.SUCCESS_AFTER_BYE: IGNORE,
+        _Event.INVITE_1XX: NO_TRANSITION,
+        _Event.INVITE_2XX: NO_TRANSITION,  # retransmitted until the ACK arrives
+        _Event.INVITE_2XX_AFTER_BYE: NO_TRANSITION,
         _Event.ACK: _State.CONFIRMED,
         _Event.BYE: _State.DELETED,
-        _Event.REQUEST: IGNORE,
-        _Event.CANCEL: IGNORE,  # too late
-        _Event.FAILURE: IGNORE,
-        _Event.GONE: IGNORE,
-        _Event.TIMEOUT: _State.DELETED,
-        _Event.TERMINATE: _State.DELETED,
+        _Event.OTHER_IN_DIALOG_REQUEST: NO_TRANSITION,
+        _Event.CANCEL: NO_TRANSITION,  # too late
+        _Event.INVITE_FAILED: NO_TRANSITION,
+        _Event.INVITE_ABANDONED: NO_TRANSITION,
+        _Event.LIFETIME_EXPIRED: _State.DELETED,
+        _Event.ENDED_BY_SERVER: _State.DELETED,
     },
     _State.CONFIRMED: {
-        _Event.PROVISIONAL: IGNORE,
-        _Event.SUCCESS: IGNORE,
-        _Event.SUCCESS_AFTER_BYE: IGNORE,
-        _Event.ACK: IGNORE,
+        _Event.INVITE_1XX: NO_TRANSITION,
+        _Event.INVITE_2XX: NO_TRANSITION,
+        _Event.INVITE_2XX_AFTER_BYE: NO_TRANSITION,
+        _Event.ACK: NO_TRANSITION,
         _Event.BYE: _State.DELETED,
-        _Event.REQUEST: IGNORE,
-        _Event.CANCEL: IGNORE,
-        _Event.FAILURE: IGNORE,
-        _Event.GONE: IGNORE,
-        _Event.TIMEOUT: _State.DELETED,
-        _Event.TERMINATE: _State.DELETED,
+        _Event.OTHER_IN_DIALOG_REQUEST: NO_TRANSITION,
+        _Event.CANCEL: NO_TRANSITION,
+        _Event.INVITE_FAILED: NO_TRANSITION,
+        _Event.INVITE_ABANDONED: NO_TRANSITION,
+        _Event.LIFETIME_EXPIRED: _State.DELETED,
+        _Event.ENDED_BY_SERVER: _State.DELETED,
     },
     _State.DELETED: {
-        _Event.PROVISIONAL: IGNORE,
+        _Event.INVITE_1XX: NO_TRANSITION,
         # a 2xx crossed the event that ended the dialog, so the call exists
-        _Event.SUCCESS: _State.CONFIRMED_NA,
-        _Event.SUCCESS_AFTER_BYE: IGNORE,
-        _Event.ACK: IGNORE,
-        _Event.BYE: IGNORE,
-        _Event.REQUEST: IGNORE,
-        _Event.CANCEL: IGNORE,
-        _Event.FAILURE: IGNORE,
-        _Event.GONE: IGNORE,
-        _Event.TIMEOUT: IGNORE,
-        _Event.TERMINATE: IGNORE,
+        _Event.INVITE_2XX: _State.CONFIRMED_NA,
+        _Event.INVITE_2XX_AFTER_BYE: NO_TRANSITION,
+        _Event.ACK: NO_TRANSITION,
+        _Event.BYE: NO_TRANSITION,
+        _Event.OTHER_IN_DIALOG_REQUEST: NO_TRANSITION,
+        _Event.CANCEL: NO_TRANSITION,
+        _Event.INVITE_FAILED: NO_TRANSITION,
+        _Event.INVITE_ABANDONED: NO_TRANSITION,
+        _Event.LIFETIME_EXPIRED: NO_TRANSITION,
+        _Event.ENDED_BY_SERVER: NO_TRANSITION,
     },
 }
-EVENT_COUNT = len(DialogEvent)
+DIALOG_EVENT_COUNT = len(DialogEvent)
 
 
 def flatten_transitions() -> bytes:
@@ -149,8 +149,8 @@ def flatten_transitions() -> bytes:
 
     The byte at `state * EVENT_COUNT + event` is the next state, or 0 if the event is ignored.
     """
-    flat = bytearray((max(DialogState) + 1) * EVENT_COUNT)
+    flat = bytearray((max(DialogState) + 1) * DIALOG_EVENT_COUNT)
     for state, row in DIALOG_TRANSITIONS.items():
         for event, to in row.items():
-            flat[state * EVENT_COUNT + event] = to or 0
+            flat[state * DIALOG_EVENT_COUNT + event] = to or 0
     return bytes(flat)

@@ -2,24 +2,25 @@ cimport cython
 
 from proxy.versions.hlc cimport HybridClock
 from proxy.dialog.profiles cimport DialogProfiles
-from proxy.dialog.record cimport is_record_well_formed, read_dialog_string, dialog_gauge_weight
+from proxy.dialog.record cimport is_record_well_formed, read_dialog_string, dialog_gauge_increment
 from proxy.dialog.rules cimport DialogTrackingSettings
 from proxy.shm.shared_cluster_state cimport SharedClusterState
 from proxy.shm.dialog_table cimport DialogTable
 from proxy.shm.process_table cimport Counters
 from proxy.shm.packed cimport (
-    zeroed_buffer, frozen_copy, get_u16, get_u32, get_u64, put_u16, put_u32, put_u64,
+    zeroed_buffer, immutable_copy, get_u16, get_u32, get_u64, put_u16, put_u32, put_u64,
 )
 
-cdef int NEXT_CHECK_OFFSET, FLAGS_OFFSET, NODE_OFFSET, OWNER_NODE_OFFSET, STATE_OFFSET
-cdef int TIMEOUT_OFFSET, VERSION_OFFSET
+cdef int NEXT_CHECK_TIME_OFFSET, FLAGS_OFFSET, DIALOG_ID_NODE_OFFSET, OWNER_NODE_OFFSET
+cdef int STATE_OFFSET
+cdef int TIMEOUT_AT_OFFSET, VERSION_OFFSET
 cdef int SHARING_TAG_INDEX
-cdef int CLEANUP_PENDING_FLAGS, END_REQUESTED, CDR_STARTED
-cdef int CONFIRMED_NA, CONFIRMED, DELETED
+cdef int CLEANUP_PENDING_FLAGS, FLAG_END_REQUESTED, FLAG_CDR_WRITE_STARTED
+cdef int STATE_AWAITING_ACK, STATE_CONFIRMED, STATE_DELETED
 cdef size_t STEADY_CLOCK_BASE_OFFSET
 cdef long long ABANDONED_AFTER_S, ANYCAST_TAKEOVER_DELAY_S, MIN_CLOCK_STEP_MS
 cdef int CORRUPT_RECORDS, DIALOG_COMMITS_REFUSED, LOCK_TIMEOUTS
-cdef unsigned long long DIALOG_ID_BLOCK_SIZE, WRITE_FAILED_STAMP
+cdef unsigned long long DIALOG_ID_BLOCK_SIZE, WRITE_FAILED_COMMIT_STAMP
 
 
 @cython.final
@@ -27,15 +28,15 @@ cdef class DialogStore:
     cdef readonly DialogTable table
     cdef readonly DialogProfiles profiles
     cdef public DialogTrackingSettings rules
-    cdef readonly HybridClock clock
+    cdef readonly HybridClock version_clock
     cdef readonly Counters counters
     cdef readonly SharedClusterState cluster
-    cdef public object on_state_change, on_unmatched_ack_or_bye
+    cdef public object on_dialog_state_change, on_unmatched_ack_or_bye
     cdef double monotonic
     cdef readonly long long wall, wall_ms
-    cdef unsigned long long next_dialog_id, id_block_end
-    cdef readonly object retry_queue, replication_waiters
-    cdef public double next_retry_at
+    cdef unsigned long long next_dialog_id, reserved_dialog_ids_end
+    cdef readonly object commit_retry_queue, changes_awaiting_replication
+    cdef public double next_commit_retry_at
 
     cpdef set_time(self, long long wall_ms, double monotonic=*)
     @cython.locals(base="long long", monotonic_ms="long long", step="long long")
@@ -52,12 +53,12 @@ cdef class DialogStore:
     @cython.locals(p="const unsigned char *")
     cpdef unsigned long long commit_record(self, bytes key, unsigned long long commit_stamp,
                                    bytes payload) except? 2
-    cpdef bint release_ended_dialog(
+    cpdef bint remove_ended_dialog(
         self, bytes key, unsigned long long commit_stamp, bytes payload
     ) except *
     cpdef bint remove_record(self, bytes key, unsigned long long commit_stamp) except *
     @cython.locals(payload=bytes, commit_stamp="unsigned long long")
-    cpdef bint release_if_finished(self, bytes key) except *
+    cpdef bint remove_dialog_if_finished(self, bytes key) except *
     cpdef queue_retry(self, object apply_change)
     cpdef retry_until_replicated(self, object apply_change)
     cpdef retry_failed_commits(self, double now)

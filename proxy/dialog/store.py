@@ -9,24 +9,24 @@ from typing import Any
 import cython
 
 from proxy.dialog.clock_steps import MIN_CLOCK_STEP_MS, STEADY_CLOCK_BASE_OFFSET
-from proxy.dialog.deadlines import ABANDONED_DIALOG_S, ANYCAST_TAKEOVER_DELAY_S
+from proxy.dialog.deadlines import ANYCAST_TAKEOVER_DELAY_S, DIALOG_ABANDONED_AFTER_S
 from proxy.dialog.layout import (
-    CDR_STARTED,
     CLEANUP_PENDING_FLAGS,
-    END_REQUESTED,
+    DIALOG_ID_NODE_OFFSET,
+    FLAG_CDR_WRITE_STARTED,
+    FLAG_END_REQUESTED,
     FLAGS_OFFSET,
-    NEXT_CHECK_OFFSET,
-    NODE_OFFSET,
+    NEXT_CHECK_TIME_OFFSET,
     OWNER_NODE_OFFSET,
     SHARING_TAG_INDEX,
     STATE_OFFSET,
-    TIMEOUT_OFFSET,
+    TIMEOUT_AT_OFFSET,
     VERSION_OFFSET,
-    WRITE_FAILED_STAMP,
+    WRITE_FAILED_COMMIT_STAMP,
 )
 from proxy.dialog.peer_sync import PeerSyncTimes
 from proxy.dialog.profiles import DialogProfiles
-from proxy.dialog.record import dialog_gauge_weight, is_record_well_formed, read_dialog_string
+from proxy.dialog.record import dialog_gauge_increment, is_record_well_formed, read_dialog_string
 from proxy.dialog.replica import make_dialog_tombstone
 from proxy.dialog.rules import DialogTrackingSettings
 from proxy.dialog.states import DialogState
@@ -43,10 +43,10 @@ from proxy.versions.hlc import HybridClock
 
 if not cython.compiled:
     from proxy.shm.little_endian import (
-        frozen_copy,
         get_u16,
         get_u32,
         get_u64,
+        immutable_copy,
         put_u16,
         put_u32,
         put_u64,
@@ -54,13 +54,14 @@ if not cython.compiled:
     )
 
 DIALOG_ID_BLOCK_SIZE = DIALOG_IDS_PER_BLOCK
-RETRY_INTERVAL_S = 0.25
-RETRY_BATCH_SIZE = 1_000  # changes waiting for replication that are retried per round
-MAX_QUEUED_RETRIES = 10_000  # maximum queued retries per process; the oldest are dropped first
-CONFIRMED_NA = int(DialogState.CONFIRMED_NA)
-CONFIRMED = int(DialogState.CONFIRMED)
-DELETED = int(DialogState.DELETED)
-ABANDONED_AFTER_S = ABANDONED_DIALOG_S
+COMMIT_RETRY_INTERVAL_S = 0.25
+COMMIT_RETRY_BATCH_SIZE = 1_000  # changes waiting for replication that are retried per round
+# maximum queued retries per process; the oldest are dropped first
+MAX_QUEUED_COMMIT_RETRIES = 10_000
+STATE_AWAITING_ACK = int(DialogState.CONFIRMED_NA)
+STATE_CONFIRMED = int(DialogState.CONFIRMED)
+STATE_DELETED = int(DialogState.DELETED)
+ABANDONED_AFTER_S = DIALOG_ABANDONED_AFTER_S
 
 
 class DialogStore:
@@ -75,28 +76,32 @@ class DialogStore:
         table: DialogTable,
         profiles: DialogProfiles,
         rules: DialogTrackingSettings,
-        clock: HybridClock,
+        version_clock: HybridClock,
         counters: Counters,
         cluster: SharedClusterState | None = None,
     ) -> None:
         self.table = table
         self.profiles = profiles
         self.rules = rules
-        self.clock = clock
+        self.version_clock = version_clock
         self.counters = counters
         self.cluster = cluster  # sharing tag state; None if this node is active for everything
         # Called on each state change with the key, the old state and the new record.
-        self.on_state_change: Callable[[bytes, int, bytes], None] | None = None
+        self.on_dialog_state_change: Callable[[bytes, int, bytes], None] | None = None
         # Called for an ACK or BYE that matches no answered leg; see `on_unmatched_ack_or_bye`.
         self.on_unmatched_ack_or_bye: Any = None
         self.monotonic = 0.0
         self.wall = 0
         self.wall_ms = 0
         self.next_dialog_id = 0
-        self.id_block_end = 0
-        self.retry_queue: deque[Callable[[], object]] = deque(maxlen=MAX_QUEUED_RETRIES)
-        self.replication_waiters: deque[Callable[[], object]] = deque(maxlen=MAX_QUEUED_RETRIES)
-        self.next_retry_at = 0.0
+        self.reserved_dialog_ids_end = 0
+        self.commit_retry_queue: deque[Callable[[], object]] = deque(
+            maxlen=MAX_QUEUED_COMMIT_RETRIES
+        )
+        self.changes_awaiting_replication: deque[Callable[[], object]] = deque(
+            maxlen=MAX_QUEUED_COMMIT_RETRIES
+        )
+        self.next_commit_retry_at = 0.0
 
     def set_time(self, wall_ms: int, monotonic: float = 0.0) -> None:
         """Set the current time, once per event loop iteration. `monotonic` may be omitted by a
@@ -120,16 +125,16 @@ class DialogStore:
 
     def new_dialog_id(self) -> bytes:
         """Return a new unique dialog ID, as the 16 bytes stored in a record."""
-        if self.next_dialog_id == self.id_block_end:
-            self.next_dialog_id = self.table.reserve_id_block()
-            self.id_block_end = self.next_dialog_id + DIALOG_ID_BLOCK_SIZE
+        if self.next_dialog_id == self.reserved_dialog_ids_end:
+            self.next_dialog_id = self.table.reserve_dialog_id_block()
+            self.reserved_dialog_ids_end = self.next_dialog_id + DIALOG_ID_BLOCK_SIZE
         dialog_id = zeroed_buffer(16)
         p = dialog_id
         put_u64(p, 0, self.next_dialog_id)
-        put_u32(p, 8, self.table.id_epoch())
+        put_u32(p, 8, self.table.dialog_id_epoch())
         put_u16(p, 12, self.rules.node)
         self.next_dialog_id += 1
-        return frozen_copy(dialog_id)
+        return immutable_copy(dialog_id)
 
     def read_record(self, key: bytes) -> tuple[bytes | None, int]:
         """Return the encoded dialog record for `key` and its commit stamp, with which a later write
@@ -156,12 +161,12 @@ class DialogStore:
         tag = read_dialog_string(payload, SHARING_TAG_INDEX)
         p = payload
         owner = get_u16(p, OWNER_NODE_OFFSET)
-        is_open = self.rules.anycast and not get_u32(p, FLAGS_OFFSET) & CDR_STARTED
-        if is_open and get_u32(p, NEXT_CHECK_OFFSET) > self.wall - ANYCAST_TAKEOVER_DELAY_S:
-            owner = get_u16(p, NODE_OFFSET)
+        is_open = self.rules.anycast and not get_u32(p, FLAGS_OFFSET) & FLAG_CDR_WRITE_STARTED
+        if is_open and get_u32(p, NEXT_CHECK_TIME_OFFSET) > self.wall - ANYCAST_TAKEOVER_DELAY_S:
+            owner = get_u16(p, DIALOG_ID_NODE_OFFSET)
         if self.cluster.is_responsible_for(tag, owner):
             return True
-        return is_dialog_long_overdue(payload, self.wall) and not self.cluster.has_tag(tag)
+        return is_dialog_long_overdue(payload, self.wall) and not self.cluster.has_sharing_tag(tag)
 
     def sharing_tag_epoch(self, payload: bytes) -> int:
         """Return a number that changes whenever a dialog's sharing tag (its high availability
@@ -172,18 +177,18 @@ class DialogStore:
         return (
             0
             if self.cluster is None
-            else self.cluster.tag_epoch(read_dialog_string(payload, SHARING_TAG_INDEX))
+            else self.cluster.sharing_tag_epoch(read_dialog_string(payload, SHARING_TAG_INDEX))
         )
 
-    def peer_state(self) -> int:
+    def peer_replication_state(self) -> int:
         """Return the replication state of the cluster, which is `PEERS_IN_SYNC` if nothing is
         missing. Any other value says why another node may know more about a call than this one.
         """
-        return PEERS_IN_SYNC if self.cluster is None else self.cluster.peer_state()
+        return PEERS_IN_SYNC if self.cluster is None else self.cluster.peer_sync_state()
 
     def is_split_brain(self) -> bool:
         """Return True during a split brain: an unreachable peer seems to be handling calls too."""
-        is_waiting = self.peer_state() != PEERS_IN_SYNC
+        is_waiting = self.peer_replication_state() != PEERS_IN_SYNC
         return is_waiting and PeerSyncTimes(self.table).is_split_brain(self.wall_ms)
 
     def with_new_version(self, draft: bytearray, previous_version: int) -> bytes:
@@ -195,15 +200,15 @@ class DialogStore:
         """
         p = draft
         put_u16(p, OWNER_NODE_OFFSET, self.rules.node)
-        put_u64(p, VERSION_OFFSET, self.clock.next_version(self.wall_ms, previous_version))
-        return frozen_copy(draft)
+        put_u64(p, VERSION_OFFSET, self.version_clock.next_version(self.wall_ms, previous_version))
+        return immutable_copy(draft)
 
     def commit_record(self, key: bytes, commit_stamp: int, payload: bytes) -> int:
         """Write a dialog record, provided that it has not changed since it was read with
         `commit_stamp`.
 
         Return the record's new stamp, 0 if another process changed the record first, or
-        `WRITE_FAILED_STAMP` on a shared memory error.
+        `WRITE_FAILED_COMMIT_STAMP` on a shared memory error.
         """
         p = payload
         try:
@@ -211,16 +216,16 @@ class DialogStore:
                 key,
                 commit_stamp,
                 payload,
-                get_u32(p, NEXT_CHECK_OFFSET),
-                dialog_gauge_weight(p[STATE_OFFSET]),
+                get_u32(p, NEXT_CHECK_TIME_OFFSET),
+                dialog_gauge_increment(p[STATE_OFFSET]),
             ):
                 return 0
         except ShmError as error:
             self.count_commit_error(error)
-            return WRITE_FAILED_STAMP
+            return WRITE_FAILED_COMMIT_STAMP
         return self.table.last_commit_stamp
 
-    def release_ended_dialog(self, key: bytes, commit_stamp: int, payload: bytes) -> bool:
+    def remove_ended_dialog(self, key: bytes, commit_stamp: int, payload: bytes) -> bool:
         """Remove an ended dialog's record from the table.
 
         If dialogs are replicated, a tombstone takes its place to tell the other nodes. Return False
@@ -236,10 +241,10 @@ class DialogStore:
                     make_dialog_tombstone(payload), dialog_record_version(payload)
                 ),
             )
-            > WRITE_FAILED_STAMP
+            > WRITE_FAILED_COMMIT_STAMP
         )
 
-    def release_if_finished(self, key: bytes) -> bool:
+    def remove_dialog_if_finished(self, key: bytes) -> bool:
         """Remove an ended dialog from the dialog table, unless cleanup such as sending a BYE or
         releasing its media relay is still pending.
 
@@ -247,26 +252,26 @@ class DialogStore:
         another process may have changed the record in the meantime.
         """
         payload, commit_stamp = self.read_record(key)
-        if payload is None or payload[STATE_OFFSET] != DELETED:
+        if payload is None or payload[STATE_OFFSET] != STATE_DELETED:
             return False
         if get_u32(payload, FLAGS_OFFSET) & CLEANUP_PENDING_FLAGS or not self.is_responsible_for(
             payload
         ):
             return False
-        self.release_ended_dialog(key, commit_stamp, payload)
+        self.remove_ended_dialog(key, commit_stamp, payload)
         return True
 
     def queue_retry(self, apply_change: Callable[[], object]) -> None:
         """Queue a function that changes a dialog, to be called again because its write has
         failed.
         """
-        self.retry_queue.append(apply_change)
+        self.commit_retry_queue.append(apply_change)
 
     def retry_until_replicated(self, apply_change: Callable[[], object]) -> None:
         """Queue a function that changes a dialog, to be retried until the dialog reaches this
         node.
         """
-        self.replication_waiters.append(apply_change)
+        self.changes_awaiting_replication.append(apply_change)
 
     def retry_failed_commits(self, now: float) -> None:
         """Retry the dialog changes whose commit failed earlier.
@@ -274,15 +279,17 @@ class DialogStore:
         Stop at the first commit that fails again, because each failure may mean a slow wait for a
         lock.
         """
-        if now < self.next_retry_at or not (self.retry_queue or self.replication_waiters):
+        if now < self.next_commit_retry_at or not (
+            self.commit_retry_queue or self.changes_awaiting_replication
+        ):
             return
-        self.next_retry_at = now + RETRY_INTERVAL_S
-        for _ in range(min(len(self.replication_waiters), RETRY_BATCH_SIZE)):
-            self.replication_waiters.popleft()()
-        for _ in range(len(self.retry_queue)):
-            before = len(self.retry_queue)
-            self.retry_queue.popleft()()
-            if len(self.retry_queue) == before:
+        self.next_commit_retry_at = now + COMMIT_RETRY_INTERVAL_S
+        for _ in range(min(len(self.changes_awaiting_replication), COMMIT_RETRY_BATCH_SIZE)):
+            self.changes_awaiting_replication.popleft()()
+        for _ in range(len(self.commit_retry_queue)):
+            before = len(self.commit_retry_queue)
+            self.commit_retry_queue.popleft()()
+            if len(self.commit_retry_queue) == before:
                 return
 
     def remove_record(self, key: bytes, commit_stamp: int) -> bool:
@@ -312,8 +319,8 @@ def is_dialog_long_overdue(payload: bytes, now_s: int) -> bool:
     Its node is then assumed to have abandoned it. Overdue keepalive pings do not count.
     """
     p = payload
-    due = get_u32(p, NEXT_CHECK_OFFSET)
-    answered = p[STATE_OFFSET] == CONFIRMED or p[STATE_OFFSET] == CONFIRMED_NA
-    if answered and not get_u32(p, FLAGS_OFFSET) & END_REQUESTED:
-        due = get_u32(p, TIMEOUT_OFFSET)
+    due = get_u32(p, NEXT_CHECK_TIME_OFFSET)
+    answered = p[STATE_OFFSET] == STATE_CONFIRMED or p[STATE_OFFSET] == STATE_AWAITING_ACK
+    if answered and not get_u32(p, FLAGS_OFFSET) & FLAG_END_REQUESTED:
+        due = get_u32(p, TIMEOUT_AT_OFFSET)
     return 0 < due <= now_s - ABANDONED_AFTER_S

@@ -12,7 +12,7 @@ import orjson
 
 CdrFields = Mapping[str, Any]
 
-MAX_END_MS: Final = (1 << 48) - 1
+MAX_CALL_END_TIME_MS: Final = (1 << 48) - 1
 
 
 def parse_cdr_line(line: bytes) -> CdrFields:
@@ -31,11 +31,11 @@ def is_cdr(value: object) -> bool:
     if not isinstance(value, dict) or "did" not in value:
         return False
     end = value.get("end") or 0
-    is_time = isinstance(end, int | float) and 0 <= end < MAX_END_MS / 1_000
+    is_time = isinstance(end, int | float) and 0 <= end < MAX_CALL_END_TIME_MS / 1_000
     return is_time and isinstance(value.get("inferred") or [], list)
 
 
-def call_identity_of_cdr(cdr: CdrFields) -> str:
+def call_key_of_cdr(cdr: CdrFields) -> str:
     """Return a text that is equal for all CDRs of one call, and for no others.
 
     Anycast nodes that have both routed an INVITE agree only in the last part of the `did`.
@@ -54,10 +54,10 @@ def _outcome_certainty(cdr: CdrFields) -> int:
     return is_answered << 2 | has_answer_time << 1 | (not is_timeout)
 
 
-def cdr_rank(cdr: CdrFields) -> int:
+def cdr_precedence(cdr: CdrFields) -> int:
     """Return the sort key among duplicate CDRs of one call; the highest supersedes the others.
 
     The CDR with the more certain outcome ranks higher, and then the one with the earlier end.
     """
     end_ms = round(float(cdr.get("end") or 0) * 1_000)
-    return _outcome_certainty(cdr) << 48 | MAX_END_MS - end_ms
+    return _outcome_certainty(cdr) << 48 | MAX_CALL_END_TIME_MS - end_ms

@@ -8,21 +8,21 @@ from proxy.dialog.store cimport DialogStore, dialog_record_version
 from proxy.dialog.tracker cimport DialogTracker
 from proxy.shm.packed cimport get_u32
 
-cdef int FLAGS_OFFSET, STATE_OFFSET, DELETED, EARLY, SWEEPS_AFTER_PEER_RESYNC
-cdef unsigned int CDR_STARTED, CLEANUP_PENDING_FLAGS, IS_OBSERVATION_RECORD
+cdef int FLAGS_OFFSET, STATE_OFFSET, STATE_DELETED, STATE_EARLY, SWEEPS_AFTER_PEER_RESYNC
+cdef unsigned int FLAG_CDR_WRITE_STARTED, CLEANUP_PENDING_FLAGS, FLAG_UNMATCHED_MESSAGE_RECORD
 
 
 cdef class DialogSweep:
     cdef readonly DialogTracker tracker
     cdef public object profile_member_cursor, tombstone_cursor, profile_group_cursor
-    cdef object _peer_sync
+    cdef object _peer_sync_times
     cdef long long _sweeps_since_peer_sync
     cdef bint _has_seen_split_brain
-    cdef set _unapplied_observations
+    cdef set _unapplied_message_keys
 
     @cython.locals(dialog=Dialog, payload=bytes, state=int)
     cdef _process_due_dialog(self, bytes key)
-    cdef bint _must_wait_for_peer(self, bytes payload) except -1
+    cdef bint _must_delay_cdr_for_peer(self, bytes payload) except -1
     @cython.locals(store=DialogStore, key=bytes, seen=bytes, version="unsigned long long",
                    early="unsigned long long", has_room=bint)
     cpdef Py_ssize_t sweep_tombstones(

@@ -10,19 +10,19 @@ import cython
 from proxy.dialog.bridge import read_transfer_state
 from proxy.dialog.dialog import Dialog
 from proxy.dialog.layout import (
-    CDR_STARTED,
     CLEANUP_PENDING_FLAGS,
-    END_REQUESTED,
+    FLAG_CDR_WRITE_STARTED,
+    FLAG_END_REQUESTED,
+    FLAG_HAS_BRIDGE_STATE,
+    FLAG_UNMATCHED_MESSAGE_RECORD,
     FLAGS_OFFSET,
-    HAS_BRIDGE_STATE,
-    IS_OBSERVATION_RECORD,
     STATE_OFFSET,
 )
 from proxy.dialog.observations import (
     MAX_TABLE_FILL_FRACTION,
-    apply_observation,
-    is_observation,
-    read_observation,
+    apply_unmatched_message,
+    is_unmatched_message_record,
+    read_unmatched_message,
 )
 from proxy.dialog.outcome import is_outcome_inferred
 from proxy.dialog.peer_sync import PeerSyncTimes
@@ -38,18 +38,18 @@ from proxy.shm.shared_cluster_state import PEERS_IN_SYNC
 if not cython.compiled:
     from proxy.shm.little_endian import get_u32
 
-EARLY = int(DialogState.EARLY)
-DELETED = int(DialogState.DELETED)
-KEY_BATCH_SIZE = 64
+STATE_EARLY = int(DialogState.EARLY)
+STATE_DELETED = int(DialogState.DELETED)
+DUE_DIALOG_BATCH_SIZE = 64
 PROFILE_MEMBER_BATCH_SIZE = 200
 PROFILE_GROUP_BATCH_SIZE = 5_000
 TOMBSTONE_BATCH_SIZE = 200
-MIN_FREE_SPACE_DIVISOR = 4  # the table is nearly full when less than 1/4 of it is free
+NEARLY_FULL_FREE_SPACE_DIVISOR = 4  # the table is nearly full when less than 1/4 of it is free
 MIN_TOMBSTONE_AGE_S = 1  # minimum tombstone age, to give reachable nodes time to receive it
-VERSIONS_PER_SECOND = 1000 << 16
+VERSION_CLOCK_TICKS_PER_SECOND = 1000 << 16
 # newer members are skipped, because their dialog may not be stored yet
 NEW_PROFILE_MEMBER_GRACE_S = 5
-REQUEST_TIMEOUT = 408
+STATUS_REQUEST_TIMEOUT = 408
 # After a wait for peers, two sweeps apply their ACKs and BYEs in any order. The third concludes.
 SWEEPS_AFTER_PEER_RESYNC = 3
 
@@ -67,30 +67,30 @@ class DialogSweep:
         self.profile_member_cursor = 0
         self.tombstone_cursor = 0
         self.profile_group_cursor = 0
-        self._peer_sync = PeerSyncTimes(tracker.store.table)
+        self._peer_sync_times = PeerSyncTimes(tracker.store.table)
         # sweeps begun since this node waited for a peer
         self._sweeps_since_peer_sync = SWEEPS_AFTER_PEER_RESYNC
         self._has_seen_split_brain = False
-        self._unapplied_observations: set[bytes] = (
+        self._unapplied_message_keys: set[bytes] = (
             set()
         )  # observations that the last sweep could not apply
 
-    def on_live_dialog_due(self, dialog: Dialog) -> None:
+    def on_live_dialog_timer(self, dialog: Dialog) -> None:
         """Handle an ongoing call whose timer has expired.
 
         By default the call is ended, because its maximum lifetime is over.
         """
-        dialog.end(DialogEvent.TIMEOUT, EndReason.LIFETIME_TIMEOUT, 0)
+        dialog.end(DialogEvent.LIFETIME_EXPIRED, EndReason.LIFETIME_TIMEOUT, 0)
 
-    def on_ended_dialog_due(self, dialog: Dialog) -> None:
+    def on_ended_dialog_timer(self, dialog: Dialog) -> None:
         """Handle an ended call whose record has been kept long enough; by default, remove the
         record.
         """
-        self.tracker.store.release_ended_dialog(
+        self.tracker.store.remove_ended_dialog(
             dialog.key, dialog.commit_stamp, dialog.encoded_record
         )
 
-    def on_cleanup_due(self, dialog: Dialog) -> None:
+    def on_call_cleanup_due(self, dialog: Dialog) -> None:
         """Send an ended call's pending BYEs and release its media relay. This is a hook for
         subclasses and does nothing by default.
         """
@@ -107,13 +107,15 @@ class DialogSweep:
         """Handle every dialog whose next-check time has passed, and return how many there were."""
         store = self.tracker.store
         seen = 0
-        is_in_sync = store.peer_state() == PEERS_IN_SYNC
+        is_in_sync = store.peer_replication_state() == PEERS_IN_SYNC
         self._sweeps_since_peer_sync = self._sweeps_since_peer_sync + 1 if is_in_sync else 0
         if not is_in_sync or self._sweeps_since_peer_sync >= SWEEPS_AFTER_PEER_RESYNC:
             self._has_seen_split_brain = store.is_split_brain()
         cursor = -1
         while cursor:
-            keys, cursor = store.table.scan_expired(store.wall, max(cursor, 0), KEY_BATCH_SIZE)
+            keys, cursor = store.table.scan_expired(
+                store.wall, max(cursor, 0), DUE_DIALOG_BATCH_SIZE
+            )
             for key in keys:
                 self._process_due_dialog(key)
             seen += len(keys)
@@ -124,8 +126,8 @@ class DialogSweep:
     def _process_due_dialog(self, key: bytes) -> None:
         """Handle the dialog with this key, whose next-check time has passed.
 
-        An unanswered call is ended with a setup timeout. Other calls go to `on_live_dialog_due` or
-        `on_ended_dialog_due`. A dialog for which another node is responsible is skipped.
+        An unanswered call is ended with a setup timeout. Other calls go to `on_live_dialog_timer`
+        or `on_ended_dialog_timer`. A dialog for which another node is responsible is skipped.
         """
         dialog = self.tracker.get_dialog(key)
         if dialog is None:
@@ -133,39 +135,41 @@ class DialogSweep:
             return
         payload = dialog.encoded_record
         state = payload[STATE_OFFSET]
-        if get_u32(payload, FLAGS_OFFSET) & IS_OBSERVATION_RECORD:
-            self._apply_observation(dialog)
+        if get_u32(payload, FLAGS_OFFSET) & FLAG_UNMATCHED_MESSAGE_RECORD:
+            self._apply_unmatched_message(dialog)
         elif not self.tracker.store.is_responsible_for(payload):
             return  # the responsible node advances its deadline
-        elif state <= EARLY and not _needs_sip_requests(dialog):
+        elif state <= STATE_EARLY and not _must_pass_to_worker(dialog):
             if not self.is_waiting_for_peers:
-                dialog.end(DialogEvent.GONE, EndReason.SETUP_TIMEOUT, REQUEST_TIMEOUT)
-        elif state != DELETED:
-            self.on_live_dialog_due(dialog)
-        elif not self._must_wait_for_peer(payload):
-            self.on_ended_dialog_due(dialog)
+                dialog.end(
+                    DialogEvent.INVITE_ABANDONED, EndReason.SETUP_TIMEOUT, STATUS_REQUEST_TIMEOUT
+                )
+        elif state != STATE_DELETED:
+            self.on_live_dialog_timer(dialog)
+        elif not self._must_delay_cdr_for_peer(payload):
+            self.on_ended_dialog_timer(dialog)
         elif get_u32(payload, FLAGS_OFFSET) & CLEANUP_PENDING_FLAGS:
-            self.on_cleanup_due(dialog)
+            self.on_call_cleanup_due(dialog)
 
-    def _apply_observation(self, observation_entry: Dialog) -> None:
+    def _apply_unmatched_message(self, message_entry: Dialog) -> None:
         """Update a call's dialog record from an ACK, BYE or response that a node stored because it
         lacked that record.
 
         Later sweeps retry it until it has been applied or no node can need it.
         """
-        store, key = self.tracker.store, observation_entry.key
-        seen = read_observation(key, observation_entry.encoded_record)
-        is_settled, ended = (True, None) if seen is None else apply_observation(store, seen)
+        store, key = self.tracker.store, message_entry.key
+        seen = read_unmatched_message(key, message_entry.encoded_record)
+        is_settled, ended = (True, None) if seen is None else apply_unmatched_message(store, seen)
         if ended is not None:
-            self.on_cleanup_due(ended)
+            self.on_call_cleanup_due(ended)
         if not is_settled and (
             self._sweeps_since_peer_sync < SWEEPS_AFTER_PEER_RESYNC
-            or key not in self._unapplied_observations
+            or key not in self._unapplied_message_keys
         ):
-            self._unapplied_observations.add(key)
+            self._unapplied_message_keys.add(key)
             return
-        self._unapplied_observations.discard(key)
-        store.commit_record(key, observation_entry.commit_stamp, observation_entry.encoded_record)
+        self._unapplied_message_keys.discard(key)
+        store.commit_record(key, message_entry.commit_stamp, message_entry.encoded_record)
 
     @property
     def is_waiting_for_peers(self) -> bool:
@@ -175,11 +179,11 @@ class DialogSweep:
         The wait ends early if the dialog table is nearly full.
         """
         is_settled = self._sweeps_since_peer_sync >= SWEEPS_AFTER_PEER_RESYNC
-        if is_settled and self.tracker.store.peer_state() == PEERS_IN_SYNC:
+        if is_settled and self.tracker.store.peer_replication_state() == PEERS_IN_SYNC:
             return False
         return not self.is_table_nearly_full
 
-    def _must_wait_for_peer(self, payload: bytes) -> bool:
+    def _must_delay_cdr_for_peer(self, payload: bytes) -> bool:
         """Return True if an ended call's CDR must wait, because another node may know more about
         it.
 
@@ -188,15 +192,20 @@ class DialogSweep:
         """
         is_doubtful = self._has_seen_split_brain or is_outcome_inferred(payload)
         if not is_doubtful and self._sweeps_since_peer_sync < SWEEPS_AFTER_PEER_RESYNC:
-            is_doubtful = self._peer_sync.may_fail_again_on_peer(payload, self.tracker.store.rules)
-        is_sealed = get_u32(payload, FLAGS_OFFSET) & CDR_STARTED
+            is_doubtful = self._peer_sync_times.may_be_ringing_on_peer(
+                payload, self.tracker.store.rules
+            )
+        is_sealed = get_u32(payload, FLAGS_OFFSET) & FLAG_CDR_WRITE_STARTED
         return is_doubtful and not is_sealed and self.is_waiting_for_peers
 
     @property
     def is_table_nearly_full(self) -> bool:
         """True if more than three quarters of the dialog table is in use."""
         table = self.tracker.store.table
-        return MIN_FREE_SPACE_DIVISOR * table.count > (MIN_FREE_SPACE_DIVISOR - 1) * table.capacity
+        return (
+            NEARLY_FULL_FREE_SPACE_DIVISOR * table.count
+            > (NEARLY_FULL_FREE_SPACE_DIVISOR - 1) * table.capacity
+        )
 
     def sweep_tombstones(self, cutoff_version: int, replicated_version: int = 0) -> int:
         """Delete a batch of dialog tombstones with versions below `cutoff_version`; return the
@@ -210,7 +219,9 @@ class DialogSweep:
         table = store.table
         early = cutoff_version
         if self.is_table_nearly_full:
-            early = max(cutoff_version, (store.wall - MIN_TOMBSTONE_AGE_S) * VERSIONS_PER_SECOND)
+            early = max(
+                cutoff_version, (store.wall - MIN_TOMBSTONE_AGE_S) * VERSION_CLOCK_TICKS_PER_SECOND
+            )
         has_room = table.count < MAX_TABLE_FILL_FRACTION * table.capacity
         rows, self.tombstone_cursor = table.scan(self.tombstone_cursor, TOMBSTONE_BATCH_SIZE)
         removed = 0
@@ -221,7 +232,8 @@ class DialogSweep:
             if version >= early:
                 continue
             is_needed = version >= replicated_version and (
-                is_observation(seen) or self._peer_sync.is_known_to_peers(seen)
+                is_unmatched_message_record(seen)
+                or self._peer_sync_times.is_call_known_to_peers(seen)
             )
             payload, commit_stamp = store.read_record(key)
             if (
@@ -230,7 +242,7 @@ class DialogSweep:
                 and store.remove_record(key, commit_stamp)
             ):
                 removed += 1
-                self._unapplied_observations.discard(key)
+                self._unapplied_message_keys.discard(key)
                 if version >= cutoff_version:
                     store.counters.add(DIALOGS_FORGOTTEN, 1)
         return removed
@@ -252,7 +264,7 @@ class DialogSweep:
                     and not self.tracker.is_dialog_live(did, dialog_hash)
                 ):
                     removed += table.remove_member(key, did, store.wall)
-            self.profile_group_cursor = table.free_empty_groups(
+            self.profile_group_cursor = table.free_empty_entries(
                 self.profile_group_cursor, PROFILE_GROUP_BATCH_SIZE, store.wall
             )
         except LockTimeout:  # the next sweep retries
@@ -262,12 +274,12 @@ class DialogSweep:
         return removed
 
 
-def _needs_sip_requests(dialog: Dialog) -> bool:
+def _must_pass_to_worker(dialog: Dialog) -> bool:
     """Return True if a dialog must be passed to a worker because SIP requests have to be sent.
 
     That is so if its termination was requested or a transfer is in progress.
     """
     flags = get_u32(dialog.encoded_record, FLAGS_OFFSET)
-    return bool(flags & END_REQUESTED) or (
-        flags & HAS_BRIDGE_STATE > 0 and read_transfer_state(dialog.encoded_record) is not None
+    return bool(flags & FLAG_END_REQUESTED) or (
+        flags & FLAG_HAS_BRIDGE_STATE > 0 and read_transfer_state(dialog.encoded_record) is not None
     )

@@ -5,18 +5,18 @@ from proxy.dialog.record cimport read_leg_string, read_dialog_string
 from proxy.shm.named_values cimport encode_pairs, decode_pairs, find_pair_value
 from proxy.shm.packed cimport get_u32
 from proxy.sip.grammar cimport (
-    PARAM, contains_text, find_text, slice_bytes, slice_equals, span_param,
+    PARAM_CHARS, contains_text, find_text, slice_bytes, slice_equals, span_param,
 )
 from proxy.sip.headers cimport split_commas
 from proxy.sip.uri cimport parse_uri
 
-cdef int LEG_CALLER_GENERATED_CSEQ, LEG_ROUTES_INDEX, LEG_TAG_INDEX, CALLER_ROUTES_INDEX
+cdef int LEG_CALLER_GENERATED_CSEQ_OFFSET, LEG_ROUTES_INDEX, LEG_TAG_INDEX, CALLER_ROUTES_INDEX
 
 
 @cython.final
 cdef class TopologyHidingState:
     cdef readonly bytes flags, call_id_prefix, own_routes, routes_to_caller, routes_to_callee
-    cdef readonly bint is_tracked, is_b2bua, has_session_timers
+    cdef readonly bint has_dialog_record, is_b2bua, has_session_timers
     cpdef list to_fields(self)
     cpdef bytes dialog_id(self)
     cpdef bint needs_callee_cseq_offset(self) except -1
@@ -41,4 +41,4 @@ cpdef bytes build_hiding_contact(
 )
 @cython.locals(start=int)
 cpdef bytes find_parameter_value(bytes text, bytes name)
-cpdef bytes restore_hiding_parameters(bytes uri)
+cpdef bytes move_user_part_to_parameters(bytes uri)

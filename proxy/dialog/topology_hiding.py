@@ -17,7 +17,7 @@ from proxy.dialog.decoded import DialogRecord, Leg
 from proxy.dialog.fields import read_extension
 from proxy.dialog.layout import (
     CALLER_ROUTES_INDEX,
-    LEG_CALLER_GENERATED_CSEQ,
+    LEG_CALLER_GENERATED_CSEQ_OFFSET,
     LEG_ROUTES_INDEX,
     LEG_TAG_INDEX,
 )
@@ -30,7 +30,7 @@ from proxy.sip.uri import parse_uri
 if not cython.compiled:
     from proxy.shm.little_endian import get_u32
     from proxy.sip.grammar import (
-        PARAM,
+        PARAM_CHARS,
         contains_text,
         find_text,
         slice_bytes,
@@ -38,16 +38,18 @@ if not cython.compiled:
         span_param,
     )
 
-FLAG_TRACKED = b"t"  # flag: the call has a dialog record
-FLAG_KEEP_USER = b"u"  # flag: Contacts keep their user part
-FLAG_PARAMS_IN_USER = b"n"  # flag: our parameters are encoded in the user part
+FLAG_HAS_DIALOG_RECORD = b"t"  # flag: the call has a dialog record
+FLAG_KEEP_CONTACT_USER = b"u"  # flag: Contacts keep their user part
+FLAG_PARAMS_IN_CONTACT_USER = b"n"  # flag: our parameters are encoded in the user part
 FLAG_B2BUA = b"b"  # flag: B2BUA mode, with our own tags and CSeq numbers
-FLAG_LETTERS = FLAG_TRACKED + FLAG_KEEP_USER + FLAG_PARAMS_IN_USER + FLAG_B2BUA
+ALL_HIDING_FLAG_LETTERS = (
+    FLAG_HAS_DIALOG_RECORD + FLAG_KEEP_CONTACT_USER + FLAG_PARAMS_IN_CONTACT_USER + FLAG_B2BUA
+)
 # key suffix after a callee's tag: its CSeq offset, set by its first request
-CSEQ_OFFSET_SUFFIX = b"\0"
+CSEQ_OFFSET_KEY_SUFFIX = b"\0"
 TO_CALLER = b"1"
 TO_CALLEE = b"2"
-HIDING_FIELD_COUNT = 5
+HIDING_STATE_FIELD_COUNT = 5
 
 
 class TopologyHidingState:
@@ -75,10 +77,10 @@ class TopologyHidingState:
         self.own_routes = own_routes
         self.routes_to_caller = routes_to_caller
         self.routes_to_callee = routes_to_callee
-        self.is_tracked = contains_text(flags, FLAG_TRACKED)
+        self.has_dialog_record = contains_text(flags, FLAG_HAS_DIALOG_RECORD)
         self.is_b2bua = contains_text(flags, FLAG_B2BUA)  # we use our own tags and CSeq numbers
         # Each leg has its own session timer, which needs a dialog record to store the refresher.
-        self.has_session_timers = self.is_b2bua and self.is_tracked
+        self.has_session_timers = self.is_b2bua and self.has_dialog_record
 
     def to_fields(self) -> list[bytes]:
         """Return the topology hiding state as a list of byte strings, in the order of the
@@ -108,7 +110,7 @@ class TopologyHidingState:
         """
         if not self.is_b2bua:
             return 0
-        of_caller, _, of_callee = self.flags.strip(FLAG_LETTERS).partition(b"/")
+        of_caller, _, of_callee = self.flags.strip(ALL_HIDING_FLAG_LETTERS).partition(b"/")
         return int((of_caller if to_callee else of_callee) or 0)
 
 
@@ -160,7 +162,7 @@ def _parse_hiding_state(
     common = find_pair_value(hiding_field, b"") or b" "
     space = find_text(common, b" ")
     flags, prefix = (common, b"") if space < 0 else (common[:space], common[space + 1 :])
-    used = find_pair_value(hiding_field, tag + CSEQ_OFFSET_SUFFIX) or b""
+    used = find_pair_value(hiding_field, tag + CSEQ_OFFSET_KEY_SUFFIX) or b""
     return TopologyHidingState(flags + used, prefix, ours, to_caller, to_callee)
 
 
@@ -171,7 +173,11 @@ def hiding_state_for_bridge(hiding: TopologyHidingState) -> TopologyHidingState:
     The routes stay hidden, but the party keeps its own Call-ID, tags and CSeq numbers.
     """
     return TopologyHidingState(
-        FLAG_TRACKED, b"", hiding.own_routes, hiding.routes_to_caller, hiding.routes_to_callee
+        FLAG_HAS_DIALOG_RECORD,
+        b"",
+        hiding.own_routes,
+        hiding.routes_to_caller,
+        hiding.routes_to_callee,
     )
 
 
@@ -194,7 +200,7 @@ def hiding_state_extension_fields(
     # drop untracked early dialogs so that they cannot fill the record
     if len(known) > 2 * MAX_DIALOG_LEGS:
         for name in list(known):
-            if find_leg_offset(payload, name.removesuffix(CSEQ_OFFSET_SUFFIX)) < 0:
+            if find_leg_offset(payload, name.removesuffix(CSEQ_OFFSET_KEY_SUFFIX)) < 0:
                 del known[name]
     known[b""], known[tag] = hiding.flags + b" " + hiding.call_id_prefix, hiding.own_routes
     fields = {b"hidden": encode_pairs([*known.items()])}
@@ -212,10 +218,10 @@ def cseq_offset_extension_fields(
     If this server has already sent a request on the callee's behalf, the offset is 0.
     """
     known = dict(decode_pairs(_read_hiding_field(payload)))
-    name = read_leg_string(payload, leg_offset, LEG_TAG_INDEX) + CSEQ_OFFSET_SUFFIX
+    name = read_leg_string(payload, leg_offset, LEG_TAG_INDEX) + CSEQ_OFFSET_KEY_SUFFIX
     if name in known:
         return {}
-    is_first = get_u32(payload, leg_offset + LEG_CALLER_GENERATED_CSEQ) == 0
+    is_first = get_u32(payload, leg_offset + LEG_CALLER_GENERATED_CSEQ_OFFSET) == 0
     return {
         b"hidden": encode_pairs(
             [*known.items(), (name, b"/%d" % (first_cseq - 1 if is_first else 0))]
@@ -241,11 +247,13 @@ def build_hiding_contact(
         end -= 5
     hostport = route[len(b"<sip:") : end]
     user = (
-        parse_uri(contact).user if contact and contains_text(hiding.flags, FLAG_KEEP_USER) else b""
+        parse_uri(contact).user
+        if contact and contains_text(hiding.flags, FLAG_KEEP_CONTACT_USER)
+        else b""
     )
     if call_info_param or not hiding.is_b2bua:
         call_info_param = (call_info_param or b";did=" + hiding.dialog_id()) + b";th=" + direction
-    if contains_text(hiding.flags, FLAG_PARAMS_IN_USER):
+    if contains_text(hiding.flags, FLAG_PARAMS_IN_CONTACT_USER):
         user_suffix = call_info_param.replace(b";", b".").replace(b"=", b".")
         user, call_info_param = (user + user_suffix).removeprefix(b"."), b""
     return b"<sip:" + (user + b"@" if user else b"") + hostport + call_info_param + b">"
@@ -257,10 +265,10 @@ def find_parameter_value(text: bytes, name: bytes) -> bytes:
     if start < 0:
         return b""
     start += len(name)
-    return slice_bytes(text, start, span_param(text, start, len(text), PARAM))
+    return slice_bytes(text, start, span_param(text, start, len(text), PARAM_CHARS))
 
 
-def restore_hiding_parameters(uri: bytes) -> bytes:
+def move_user_part_to_parameters(uri: bytes) -> bytes:
     """Turn topology hiding data in a URI's user part back into URI parameters.
 
     For example, `sip:did.1.2.3.th.2@host` becomes `sip:host;did=1.2.3;th=2`. Any other URI is

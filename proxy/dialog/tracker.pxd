@@ -19,14 +19,15 @@ from proxy.shm.packed cimport get_u32, get_u64
 from proxy.sip.grammar cimport slice_bytes
 from proxy.sip.message cimport Message
 
-cdef int ANSWERED_MS_OFFSET, BRANCH_HASH_OFFSET, CREATED_MS_OFFSET, FLAGS_OFFSET, INVITE_CSEQ_OFFSET
-cdef int STATE_OFFSET, CONFIRMED
-cdef int DELETED
+cdef int ANSWERED_MS_OFFSET, INVITE_BRANCH_HASH_OFFSET, CREATED_MS_OFFSET, FLAGS_OFFSET
+cdef int INVITE_CSEQ_OFFSET
+cdef int STATE_OFFSET, STATE_CONFIRMED
+cdef int STATE_DELETED
 cdef int MAX_URI_BYTES, MAX_COMMIT_ATTEMPTS
-cdef unsigned int STORE_CALLER_SDP, CDR_STARTED, CDR_WRITTEN, U32_MASK
+cdef unsigned int FLAG_STORE_CALLER_SDP, FLAG_CDR_WRITE_STARTED, FLAG_CDR_WRITTEN, U32_MASK
 cdef int PROCESSED_DIALOGS, DIALOGS_UNTRACKED
-cdef unsigned long long WRITE_FAILED_STAMP
-cdef bytes EMPTY_BYTES, MAGIC_COOKIE
+cdef unsigned long long WRITE_FAILED_COMMIT_STAMP
+cdef bytes EMPTY_BYTES, BRANCH_MAGIC_COOKIE
 
 
 @cython.final
@@ -63,7 +64,7 @@ cdef class DialogTracker:
         bint from_caller,
                         bytes did)
     @cython.locals(store=DialogStore, is_stored="unsigned long long")
-    cdef bint _move_ended_dialog(
+    cdef bint _rekey_ended_dialog(
         self, bytes key, bytes payload, unsigned long long commit_stamp
     ) except *
 

@@ -15,27 +15,27 @@ from typing import Any
 
 import cython
 
-from proxy.dialog.clock_steps import START_CLOCK_STEP_FIELD, encode_clock_step
+from proxy.dialog.clock_steps import CLOCK_STEP_AT_START_FIELD, encode_clock_step
 from proxy.dialog.dialog import Dialog, make_dialog
 from proxy.dialog.layout import (
     ANSWERED_MS_OFFSET,
-    BRANCH_HASH_OFFSET,
-    CANCELLED,
-    CDR_STARTED,
-    CDR_WRITTEN,
     CREATED_MS_OFFSET,
     ENDED_MS_OFFSET,
+    FLAG_CANCELLED,
+    FLAG_CDR_WRITE_STARTED,
+    FLAG_CDR_WRITTEN,
+    FLAG_HAS_BRIDGE_STATE,
+    FLAG_INVITE_REROUTED,
+    FLAG_STORE_CALLER_SDP,
     FLAGS_OFFSET,
-    HAS_BRIDGE_STATE,
+    INVITE_BRANCH_HASH_OFFSET,
     INVITE_CSEQ_OFFSET,
-    INVITE_ROUTED_AGAIN,
     STATE_OFFSET,
-    STORE_CALLER_SDP,
-    WRITE_FAILED_STAMP,
+    WRITE_FAILED_COMMIT_STAMP,
 )
 from proxy.dialog.observations import (
-    Observation,
-    apply_or_defer_observation,
+    UnmatchedMessage,
+    apply_or_defer_unmatched_message,
     on_unmatched_ack_or_bye,
 )
 from proxy.dialog.record import (
@@ -52,7 +52,7 @@ from proxy.dialog.store import DialogStore, dialog_record_version
 from proxy.dialog.transitions import storable_sdp
 from proxy.dialog.unreplicated import placeholder_dialog
 from proxy.errors import PolicyAborted
-from proxy.limits.bounds import DIALOG_URI_BYTES
+from proxy.limits.bounds import MAX_DIALOG_URI_BYTES
 from proxy.limits.counters import DIALOGS_UNTRACKED, PROCESSED_DIALOGS
 from proxy.shm.hash_functions import fnv1a, mix64
 from proxy.shm.named_values import encode_pairs
@@ -64,11 +64,11 @@ if not cython.compiled:
     from proxy.shm.little_endian import get_u32, get_u64
     from proxy.sip.grammar import slice_bytes
 
-CONFIRMED = int(DialogState.CONFIRMED)
-DELETED = int(DialogState.DELETED)
-MAX_URI_BYTES = DIALOG_URI_BYTES
+STATE_CONFIRMED = int(DialogState.CONFIRMED)
+STATE_DELETED = int(DialogState.DELETED)
+MAX_URI_BYTES = MAX_DIALOG_URI_BYTES
 EMPTY_BYTES = b""
-MAGIC_COOKIE = b"z9hG4bK"
+BRANCH_MAGIC_COOKIE = b"z9hG4bK"
 U32_MASK = 0xFFFFFFFF  # a literal this large would be compiled to a Python int
 MAX_COMMIT_ATTEMPTS = 8
 # 64*T1: how long an INVITE may be retransmitted after its response
@@ -114,19 +114,19 @@ class DialogTracker:
             is_moved_aside = False
             payload, commit_stamp = store.read_record(key)
             if payload is not None:
-                if not flags & HAS_BRIDGE_STATE and _is_late_retransmission(
+                if not flags & FLAG_HAS_BRIDGE_STATE and _is_late_retransmission(
                     payload, invite.cseq, branch, store.wall_ms
                 ):
                     raise PolicyAborted
                 if _is_retransmitted_invite(payload, invite.cseq, branch):
-                    if payload[STATE_OFFSET] != DELETED:
+                    if payload[STATE_OFFSET] != STATE_DELETED:
                         return make_dialog(store, key, payload, commit_stamp)
-                    did, flags = read_dialog_id(payload), flags | INVITE_ROUTED_AGAIN
-                elif payload[STATE_OFFSET] != DELETED:
+                    did, flags = read_dialog_id(payload), flags | FLAG_INVITE_REROUTED
+                elif payload[STATE_OFFSET] != STATE_DELETED:
                     is_moved_aside, commit_stamp = True, 0  # a live call must never be overwritten
-                elif get_u32(payload, FLAGS_OFFSET) & CDR_WRITTEN:
+                elif get_u32(payload, FLAGS_OFFSET) & FLAG_CDR_WRITTEN:
                     pass  # a tombstone can be overwritten
-                elif self._move_ended_dialog(key, payload, commit_stamp):
+                elif self._rekey_ended_dialog(key, payload, commit_stamp):
                     commit_stamp = 0
                 else:
                     break
@@ -136,7 +136,7 @@ class DialogTracker:
             )  # fmt: skip
             record_key = key + b"\0" + format_dialog_id(record) if is_moved_aside else key
             commit_stamp = store.commit_record(record_key, commit_stamp, record)
-            if commit_stamp > WRITE_FAILED_STAMP:
+            if commit_stamp > WRITE_FAILED_COMMIT_STAMP:
                 store.counters.add(PROCESSED_DIALOGS, 1)
                 return make_dialog(store, record_key, record, commit_stamp)
             if commit_stamp:
@@ -173,7 +173,7 @@ class DialogTracker:
             payload, commit_stamp = self.store.read_record(key)
         if payload is None or get_u32(payload, INVITE_CSEQ_OFFSET) != message.cseq:
             return None
-        if not did and get_u32(payload, BRANCH_HASH_OFFSET) != self._branch_hash(
+        if not did and get_u32(payload, INVITE_BRANCH_HASH_OFFSET) != self._branch_hash(
             branch, EMPTY_BYTES
         ):
             return None
@@ -185,12 +185,12 @@ class DialogTracker:
         `branch` is the branch parameter of the caller's Via.
         """
         store = self.store
-        if store.peer_state() != PEERS_IN_SYNC and self.match_dialog(response) is None:
+        if store.peer_replication_state() != PEERS_IN_SYNC and self.match_dialog(response) is None:
             parties = response.call_id, response.from_tag, EMPTY_BYTES, False, EMPTY_BYTES
             time = store.wall_ms, store.clock_step_ms()
             invite = response.cseq, response.status, self._branch_hash(branch, EMPTY_BYTES)
-            apply_or_defer_observation(
-                store, Observation(DialogEvent.FAILURE, *parties, *time, *invite)
+            apply_or_defer_unmatched_message(
+                store, UnmatchedMessage(DialogEvent.INVITE_FAILED, *parties, *time, *invite)
             )
 
     def _branch_hash(self, branch: bytes, request_uri: bytes) -> int:
@@ -200,7 +200,7 @@ class DialogTracker:
         It is the same on every node, so that a peer recognizes the INVITE. RFC 2543 phones have no
         unique branch, so the Request-URI is used; they do not fork.
         """
-        if not branch.startswith(MAGIC_COOKIE):
+        if not branch.startswith(BRANCH_MAGIC_COOKIE):
             branch = request_uri
         return mix64(fnv1a(branch, 0)) & U32_MASK
 
@@ -219,7 +219,7 @@ class DialogTracker:
     def is_dialog_live(self, did: bytes, key_hash: int) -> bool:
         """Return True if the dialog with this 16-byte ID and key hash exists and has not ended."""
         for _, payload, _ in self.store.table.bucket_records(key_hash):
-            if read_dialog_id(payload) == did and payload[STATE_OFFSET] != DELETED:
+            if read_dialog_id(payload) == did and payload[STATE_OFFSET] != STATE_DELETED:
                 return True
         return False
 
@@ -252,10 +252,10 @@ class DialogTracker:
             created = _creation_time_after(old_record, did, store.wall_ms)
         if store.clock_step_ms():
             step = encode_clock_step(store.clock_step_ms())
-            extensions += encode_pairs([(START_CLOCK_STEP_FIELD, step)])
+            extensions += encode_pairs([(CLOCK_STEP_AT_START_FIELD, step)])
         return new_dialog_record(
             did,
-            store.clock.next_version(store.wall_ms, floor),
+            store.version_clock.next_version(store.wall_ms, floor),
             rules.node,
             created,
             store.wall + rules.setup_timeout_s,
@@ -275,7 +275,7 @@ class DialogTracker:
                 EMPTY_BYTES,
                 EMPTY_BYTES,
                 source,
-                storable_sdp(invite) if flags & STORE_CALLER_SDP else EMPTY_BYTES,
+                storable_sdp(invite) if flags & FLAG_STORE_CALLER_SDP else EMPTY_BYTES,
                 real_address,
                 EMPTY_BYTES,
                 EMPTY_BYTES,
@@ -304,7 +304,7 @@ class DialogTracker:
         found.from_caller = from_caller
         return found
 
-    def _move_ended_dialog(self, key: bytes, payload: bytes, commit_stamp: int) -> bool:
+    def _rekey_ended_dialog(self, key: bytes, payload: bytes, commit_stamp: int) -> bool:
         """Store an ended dialog under a different table key, to free its Call-ID and tag for a
         retried INVITE.
 
@@ -314,7 +314,7 @@ class DialogTracker:
         """
         store = self.store
         is_stored = store.commit_record(key + b"\0" + format_dialog_id(payload), 0, payload)
-        return is_stored != WRITE_FAILED_STAMP and store.remove_record(key, commit_stamp)
+        return is_stored != WRITE_FAILED_COMMIT_STAMP and store.remove_record(key, commit_stamp)
 
 
 def _creation_time_after(old_record: bytes, did: bytes, now_ms: int) -> int:
@@ -330,13 +330,19 @@ def _is_retransmitted_invite(payload: bytes, cseq: int, branch_hash: int) -> boo
     CDR is being written, is a finished call and does not match.
     """
     p = payload
-    if get_u32(p, BRANCH_HASH_OFFSET) != branch_hash or get_u32(p, INVITE_CSEQ_OFFSET) != cseq:
+    if (
+        get_u32(p, INVITE_BRANCH_HASH_OFFSET) != branch_hash
+        or get_u32(p, INVITE_CSEQ_OFFSET) != cseq
+    ):
         return False
-    if p[STATE_OFFSET] == CONFIRMED:
+    if p[STATE_OFFSET] == STATE_CONFIRMED:
         return False
-    if p[STATE_OFFSET] != DELETED:
+    if p[STATE_OFFSET] != STATE_DELETED:
         return True
-    return get_u64(p, ANSWERED_MS_OFFSET) == 0 and not get_u32(p, FLAGS_OFFSET) & CDR_STARTED
+    return (
+        get_u64(p, ANSWERED_MS_OFFSET) == 0
+        and not get_u32(p, FLAGS_OFFSET) & FLAG_CDR_WRITE_STARTED
+    )
 
 
 def _is_late_retransmission(payload: bytes, cseq: int, branch_hash: int, now_ms: int) -> bool:
@@ -345,12 +351,15 @@ def _is_late_retransmission(payload: bytes, cseq: int, branch_hash: int, now_ms:
     The worker or node that saw the response would absorb it (RFC 6026 §7.1), but may have died.
     """
     p = payload
-    if get_u32(p, BRANCH_HASH_OFFSET) != branch_hash or get_u32(p, INVITE_CSEQ_OFFSET) != cseq:
+    if (
+        get_u32(p, INVITE_BRANCH_HASH_OFFSET) != branch_hash
+        or get_u32(p, INVITE_CSEQ_OFFSET) != cseq
+    ):
         return False
     since = get_u64(p, ANSWERED_MS_OFFSET)
-    if p[STATE_OFFSET] == DELETED and get_u32(p, FLAGS_OFFSET) & CANCELLED:
+    if p[STATE_OFFSET] == STATE_DELETED and get_u32(p, FLAGS_OFFSET) & FLAG_CANCELLED:
         since = get_u64(p, ENDED_MS_OFFSET)
-    is_over = p[STATE_OFFSET] == CONFIRMED or p[STATE_OFFSET] == DELETED
+    is_over = p[STATE_OFFSET] == STATE_CONFIRMED or p[STATE_OFFSET] == STATE_DELETED
     return is_over and since + RETRANSMISSION_WINDOW_MS > now_ms
 
 

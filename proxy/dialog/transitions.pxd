@@ -8,30 +8,34 @@ from proxy.dialog.record cimport (
 from proxy.dialog.route_set cimport has_contact_uri, routes_to_callee, remote_target
 from proxy.dialog.store cimport DialogStore
 from proxy.shm.packed cimport (
-    mutable_copy, frozen_copy, get_u16, get_u32, get_u64, put_u16, put_u32, put_u64,
+    mutable_copy, immutable_copy, get_u16, get_u32, get_u64, put_u16, put_u32, put_u64,
 )
 from proxy.sip.message cimport Message
 
 cdef bytes TRANSITION_TABLE
-cdef int EVENT_COUNT, EARLY, CONFIRMED_NA, CONFIRMED, DELETED
-cdef int PROVISIONAL, SUCCESS, SUCCESS_AFTER_BYE, ACK, BYE, UPSTREAM_BYE, DOWNSTREAM_BYE
-cdef int ANSWERED_MS_OFFSET, NEXT_CHECK_OFFSET, END_CODE_OFFSET, END_REASON_OFFSET, ENDED_MS_OFFSET
+cdef int DIALOG_EVENT_COUNT, STATE_EARLY, STATE_AWAITING_ACK, STATE_CONFIRMED, STATE_DELETED
+cdef int EVENT_INVITE_1XX, EVENT_INVITE_2XX, EVENT_INVITE_2XX_AFTER_BYE, EVENT_ACK, EVENT_BYE
+cdef int END_REASON_CALLEE_BYE, END_REASON_CALLER_BYE
+cdef int ANSWERED_MS_OFFSET, NEXT_CHECK_TIME_OFFSET, END_STATUS_CODE_OFFSET, END_REASON_OFFSET
+cdef int ENDED_MS_OFFSET
 cdef int FLAGS_OFFSET, INVITE_CSEQ_OFFSET
-cdef int LEG_COUNT_OFFSET, LIFETIME_OFFSET, OWNER_NODE_OFFSET, STATE_OFFSET, TIMEOUT_OFFSET
-cdef int CALLER_CONTACT_INDEX, HEADER_BYTES, LEG_BYTES
-cdef int LEG_ANSWERED_MS_OFFSET, LEG_CALLER_CSEQ_OFFSET, LEG_CONTACT_INDEX, LEG_CSEQ_OFFSET
+cdef int LEG_COUNT_OFFSET, LIFETIME_OFFSET, OWNER_NODE_OFFSET, STATE_OFFSET, TIMEOUT_AT_OFFSET
+cdef int CALLER_CONTACT_INDEX, RECORD_HEADER_BYTES, LEG_HEADER_BYTES
+cdef int LEG_ANSWERED_MS_OFFSET, LEG_CALLER_CSEQ_OFFSET, LEG_CONTACT_INDEX, LEG_CALLEE_CSEQ_OFFSET
 cdef int LEG_END_REASON_OFFSET, LEG_ENDED_MS_OFFSET
-cdef int LEG_FLAGS_OFFSET, LEG_HAS_BYE, LEG_ROUTES_INDEX, LEG_STATE_OFFSET
+cdef int LEG_FLAGS_OFFSET, LEG_FLAG_BYE_SEEN, LEG_ROUTES_INDEX, LEG_STATE_OFFSET
 cdef int LEG_REAL_ADDRESS_INDEX, CALLER_REAL_ADDRESS_INDEX, LEG_DESTINATION_INDEX, LEG_SOCKET_INDEX
 cdef int LEG_TAG_INDEX
-cdef unsigned int CANCEL_RACE, CANCELLED, CLEANUP_PENDING_FLAGS, END_REQUESTED, CDR_STARTED
-cdef unsigned int EARLY_TIMER_FLAGS
-cdef unsigned int ANSWER_INFERRED, END_INFERENCE_FLAGS, END_INFERRED, OPTIONS_PING_FLAGS
-cdef int REQUEST_TIMEOUT
-cdef int REWRITTEN_FROM_INDEX, REWRITTEN_TO_INDEX, DIALOG_URI_BYTES
+cdef unsigned int FLAG_CANCEL_CROSSED_2XX, FLAG_CANCELLED, CLEANUP_PENDING_FLAGS, FLAG_END_REQUESTED
+cdef unsigned int FLAG_CDR_WRITE_STARTED
+cdef unsigned int FLAGS_NEEDING_CHECK_BEFORE_EXPIRY
+cdef unsigned int FLAG_ANSWER_INFERRED, UNCONFIRMED_END_FLAGS, FLAG_END_INFERRED, OPTIONS_PING_FLAGS
+cdef int STATUS_REQUEST_TIMEOUT
+cdef int REWRITTEN_FROM_URI_INDEX, REWRITTEN_TO_URI_INDEX, MAX_DIALOG_URI_BYTES
 cdef bytes EMPTY_BYTES
-cdef int SDP_FIRST_BYTE, DIALOG_SDP_BYTES, LEG_STORE_SDP, LEG_SDP_INDEX
-cdef int STATUS_OK, MAX_DIALOG_LEGS, SETUP_REFRESH_INTERVAL_S, BYE_RECHECK_INTERVAL_S, ACK_TIMEOUT_S
+cdef int SDP_FIRST_BYTE, MAX_DIALOG_SDP_BYTES, LEG_FLAG_STORE_SDP, LEG_SDP_INDEX
+cdef int STATUS_OK, MAX_DIALOG_LEGS, SETUP_TIMEOUT_RESET_INTERVAL_S, BYE_RECHECK_INTERVAL_S
+cdef int ACK_TIMEOUT_S
 
 @cython.final
 cdef class CalleeResponse:
@@ -71,9 +75,9 @@ cpdef bytearray record_after_ack(
 cpdef bint is_bye_successful(int status) except -1
 @cython.locals(p="unsigned char *", flags="unsigned int", due="long long", answered="long long",
                interval="long long")
-cpdef advance_next_check_time(bytearray draft, DialogStore store)
+cpdef bring_next_check_forward(bytearray draft, DialogStore store)
 @cython.locals(p="const unsigned char *")
-cdef bint _has_missed_answer(
+cdef bint _bye_implies_missed_2xx(
     bytes payload, DialogStore store, Py_ssize_t leg_offset, bint from_caller
 ) except *
 @cython.locals(p="const unsigned char *", draft=bytearray)

@@ -7,59 +7,59 @@ from __future__ import annotations
 
 import cython
 
-from proxy.dialog.clock_steps import ANSWER_CLOCK_STEP_FIELD, read_clock_step
+from proxy.dialog.clock_steps import CLOCK_STEP_AT_ANSWER_FIELD, read_clock_step
 from proxy.dialog.deadlines import (
     ACK_TIMEOUT_S,
     BYE_RECHECK_INTERVAL_S,
-    EARLY_TIMER_FLAGS,
+    FLAGS_NEEDING_CHECK_BEFORE_EXPIRY,
     OPTIONS_PING_FLAGS,
     next_check_time,
 )
 from proxy.dialog.decoded import decode
 from proxy.dialog.layout import (
-    ANSWER_INFERRED,
     ANSWERED_MS_OFFSET,
     CALLER_CONTACT_INDEX,
     CALLER_REAL_ADDRESS_INDEX,
-    CANCEL_RACE,
-    CANCELLED,
-    CDR_STARTED,
     CLEANUP_PENDING_FLAGS,
-    END_CODE_OFFSET,
-    END_INFERENCE_FLAGS,
-    END_INFERRED,
     END_REASON_OFFSET,
-    END_REQUESTED,
+    END_STATUS_CODE_OFFSET,
     ENDED_MS_OFFSET,
+    FLAG_ANSWER_INFERRED,
+    FLAG_CANCEL_CROSSED_2XX,
+    FLAG_CANCELLED,
+    FLAG_CDR_WRITE_STARTED,
+    FLAG_END_INFERRED,
+    FLAG_END_REQUESTED,
     FLAGS_OFFSET,
-    HEADER_BYTES,
     INVITE_CSEQ_OFFSET,
     LEG_ANSWERED_MS_OFFSET,
-    LEG_BYTES,
+    LEG_CALLEE_CSEQ_OFFSET,
     LEG_CALLER_CSEQ_OFFSET,
     LEG_CONTACT_INDEX,
     LEG_COUNT_OFFSET,
-    LEG_CSEQ_OFFSET,
     LEG_DESTINATION_INDEX,
     LEG_END_REASON_OFFSET,
     LEG_ENDED_MS_OFFSET,
+    LEG_FLAG_2XX_MISSED,
+    LEG_FLAG_BYE_SEEN,
+    LEG_FLAG_STORE_SDP,
     LEG_FLAGS_OFFSET,
-    LEG_HAS_BYE,
+    LEG_HEADER_BYTES,
     LEG_REAL_ADDRESS_INDEX,
     LEG_ROUTES_INDEX,
     LEG_SDP_INDEX,
     LEG_SOCKET_INDEX,
     LEG_STATE_OFFSET,
-    LEG_STORE_SDP,
     LEG_TAG_INDEX,
-    LEG_WITHOUT_2XX,
     LIFETIME_OFFSET,
-    NEXT_CHECK_OFFSET,
+    NEXT_CHECK_TIME_OFFSET,
     OWNER_NODE_OFFSET,
-    REWRITTEN_FROM_INDEX,
-    REWRITTEN_TO_INDEX,
+    RECORD_HEADER_BYTES,
+    REWRITTEN_FROM_URI_INDEX,
+    REWRITTEN_TO_URI_INDEX,
     STATE_OFFSET,
-    TIMEOUT_OFFSET,
+    TIMEOUT_AT_OFFSET,
+    UNCONFIRMED_END_FLAGS,
 )
 from proxy.dialog.record import (
     copy_with_added_leg,
@@ -73,23 +73,23 @@ from proxy.dialog.record import (
 )
 from proxy.dialog.route_set import has_contact_uri, remote_target, routes_to_callee
 from proxy.dialog.states import (
-    EVENT_COUNT,
+    DIALOG_EVENT_COUNT,
     DialogEvent,
     DialogState,
     EndReason,
     flatten_transitions,
 )
 from proxy.dialog.store import DialogStore
-from proxy.limits.bounds import DIALOG_SDP_BYTES, DIALOG_URI_BYTES, MAX_DIALOG_LEGS
+from proxy.limits.bounds import MAX_DIALOG_LEGS, MAX_DIALOG_SDP_BYTES, MAX_DIALOG_URI_BYTES
 from proxy.sip.message import Message
 from proxy.sip.sdp import extract_sdp
 
 if not cython.compiled:
     from proxy.shm.little_endian import (
-        frozen_copy,
         get_u16,
         get_u32,
         get_u64,
+        immutable_copy,
         mutable_copy,
         put_u16,
         put_u32,
@@ -97,28 +97,28 @@ if not cython.compiled:
     )
 
 TRANSITION_TABLE = flatten_transitions()
-EARLY = int(DialogState.EARLY)
-CONFIRMED_NA = int(DialogState.CONFIRMED_NA)
-CONFIRMED = int(DialogState.CONFIRMED)
-DELETED = int(DialogState.DELETED)
-PROVISIONAL = int(DialogEvent.PROVISIONAL)
-SUCCESS = int(DialogEvent.SUCCESS)
-SUCCESS_AFTER_BYE = int(DialogEvent.SUCCESS_AFTER_BYE)
-ACK = int(DialogEvent.ACK)
-BYE = int(DialogEvent.BYE)
-UPSTREAM_BYE = int(EndReason.UPSTREAM_BYE)
-DOWNSTREAM_BYE = int(EndReason.DOWNSTREAM_BYE)
+STATE_EARLY = int(DialogState.EARLY)
+STATE_AWAITING_ACK = int(DialogState.CONFIRMED_NA)
+STATE_CONFIRMED = int(DialogState.CONFIRMED)
+STATE_DELETED = int(DialogState.DELETED)
+EVENT_INVITE_1XX = int(DialogEvent.INVITE_1XX)
+EVENT_INVITE_2XX = int(DialogEvent.INVITE_2XX)
+EVENT_INVITE_2XX_AFTER_BYE = int(DialogEvent.INVITE_2XX_AFTER_BYE)
+EVENT_ACK = int(DialogEvent.ACK)
+EVENT_BYE = int(DialogEvent.BYE)
+END_REASON_CALLEE_BYE = int(EndReason.UPSTREAM_BYE)
+END_REASON_CALLER_BYE = int(EndReason.DOWNSTREAM_BYE)
 # Responses to a BYE that end the dialog or its INVITE usage (RFC 5057 §5.1; for 408 and 481, RFC
 # 3261 §15.1.1). After any other failure the sender may retry.
 DIALOG_ENDING_STATUSES = frozenset(
     {403, 404, 405, 408, 410, 416, 480, 481, 482, 483, 484, 485, 501, 502, 604}
 )
 STATUS_OK = 200
-REQUEST_TIMEOUT = 408
+STATUS_REQUEST_TIMEOUT = 408
 SDP_FIRST_BYTE = ord("v")  # every SDP starts with the v= line (RFC 4566 §5.1)
 EMPTY_BYTES = b""
 # minimum interval between writes that only keep an early dialog alive
-SETUP_REFRESH_INTERVAL_S = 60
+SETUP_TIMEOUT_RESET_INTERVAL_S = 60
 
 
 class CalleeResponse:
@@ -153,7 +153,7 @@ def storable_sdp(message: Message) -> bytes:
     data = message.data
     is_whole = data[start] == SDP_FIRST_BYTE  # a multipart body starts with a boundary instead
     text = data[start:end] if is_whole else extract_sdp(message)
-    return text if len(text) <= DIALOG_SDP_BYTES else EMPTY_BYTES
+    return text if len(text) <= MAX_DIALOG_SDP_BYTES else EMPTY_BYTES
 
 
 def is_setup_timeout_recently_reset(payload: bytes, store: DialogStore) -> bool:
@@ -161,8 +161,8 @@ def is_setup_timeout_recently_reset(payload: bytes, store: DialogStore) -> bool:
 
     The record then needs no write just to show that the call is still being handled.
     """
-    rest = store.rules.setup_timeout_s - SETUP_REFRESH_INTERVAL_S
-    return get_u32(payload, NEXT_CHECK_OFFSET) > store.wall + rest
+    rest = store.rules.setup_timeout_s - SETUP_TIMEOUT_RESET_INTERVAL_S
+    return get_u32(payload, NEXT_CHECK_TIME_OFFSET) > store.wall + rest
 
 
 def record_after_1xx(
@@ -172,7 +172,7 @@ def record_after_1xx(
     p = payload
     response = callee.response
     state = p[STATE_OFFSET]
-    to = TRANSITION_TABLE[state * EVENT_COUNT + PROVISIONAL]
+    to = TRANSITION_TABLE[state * DIALOG_EVENT_COUNT + EVENT_INVITE_1XX]
     tag = response.to_tag
     if not to:
         return None
@@ -180,7 +180,7 @@ def record_after_1xx(
     if leg < 0 and tag and p[LEG_COUNT_OFFSET] < MAX_DIALOG_LEGS:
         draft = mutable_copy_with_added_leg(
             payload,
-            EARLY,
+            STATE_EARLY,
             get_u32(p, INVITE_CSEQ_OFFSET),
             0,
             tag,
@@ -190,17 +190,19 @@ def record_after_1xx(
             callee.destination,
             callee.real_address,
         )
-        draft[HEADER_BYTES + p[LEG_COUNT_OFFSET] * LEG_BYTES + LEG_FLAGS_OFFSET] = callee.flags
+        draft[RECORD_HEADER_BYTES + p[LEG_COUNT_OFFSET] * LEG_HEADER_BYTES + LEG_FLAGS_OFFSET] = (
+            callee.flags
+        )
     # the callee had rejected the call and is called again
-    elif leg >= 0 and p[leg + LEG_STATE_OFFSET] == DELETED:
+    elif leg >= 0 and p[leg + LEG_STATE_OFFSET] == STATE_DELETED:
         draft = mutable_copy(payload)
-        draft[leg + LEG_STATE_OFFSET] = EARLY
+        draft[leg + LEG_STATE_OFFSET] = STATE_EARLY
     elif to == state and is_setup_timeout_recently_reset(payload, store):
         return None
     else:
         draft = mutable_copy(payload)
     draft[STATE_OFFSET] = to
-    put_u32(draft, NEXT_CHECK_OFFSET, store.wall + store.rules.setup_timeout_s)
+    put_u32(draft, NEXT_CHECK_TIME_OFFSET, store.wall + store.rules.setup_timeout_s)
     return draft
 
 
@@ -215,15 +217,15 @@ def record_after_2xx(
     if not contact and not (leg >= 0 and has_contact_uri(response, _leg_contact(payload, leg))):
         contact = remote_target(response)
     routes = routes_to_callee(response, did)
-    event = SUCCESS
-    if get_u32(p, FLAGS_OFFSET) & CDR_STARTED:  # the dialog can no longer be revived
+    event = EVENT_INVITE_2XX
+    if get_u32(p, FLAGS_OFFSET) & FLAG_CDR_WRITE_STARTED:  # the dialog can no longer be revived
         return None
     if leg >= 0:
-        if p[leg + LEG_FLAGS_OFFSET] & LEG_HAS_BYE:
-            event = SUCCESS_AFTER_BYE
+        if p[leg + LEG_FLAGS_OFFSET] & LEG_FLAG_BYE_SEEN:
+            event = EVENT_INVITE_2XX_AFTER_BYE
         if get_u64(p, leg + LEG_ANSWERED_MS_OFFSET):
             return None  # a retransmission, possibly crossing the BYE
-        if not TRANSITION_TABLE[p[leg + LEG_STATE_OFFSET] * EVENT_COUNT + event]:
+        if not TRANSITION_TABLE[p[leg + LEG_STATE_OFFSET] * DIALOG_EVENT_COUNT + event]:
             return None
         if contact and _leg_contact(payload, leg) != contact:
             payload = copy_with_leg_string(payload, leg, LEG_CONTACT_INDEX, contact)
@@ -232,10 +234,10 @@ def record_after_2xx(
         if reached and read_leg_string(payload, leg, LEG_REAL_ADDRESS_INDEX) != reached:
             payload = copy_with_leg_string(payload, leg, LEG_REAL_ADDRESS_INDEX, reached)
     elif p[LEG_COUNT_OFFSET] < MAX_DIALOG_LEGS:
-        leg = HEADER_BYTES + p[LEG_COUNT_OFFSET] * LEG_BYTES
+        leg = RECORD_HEADER_BYTES + p[LEG_COUNT_OFFSET] * LEG_HEADER_BYTES
         cseq, tag = get_u32(p, INVITE_CSEQ_OFFSET), response.to_tag
         payload = copy_with_added_leg(
-            payload, CONFIRMED_NA, cseq, 0, tag, contact, routes, socket, destination, reached
+            payload, STATE_AWAITING_ACK, cseq, 0, tag, contact, routes, socket, destination, reached
         )
     else:
         leg = _find_reusable_leg(payload)
@@ -250,18 +252,18 @@ def record_after_2xx(
             (LEG_REAL_ADDRESS_INDEX, reached),
         ):
             payload = copy_with_leg_string(payload, leg, field, text)
-    if callee.flags & LEG_STORE_SDP:
+    if callee.flags & LEG_FLAG_STORE_SDP:
         payload = copy_with_leg_string(payload, leg, LEG_SDP_INDEX, storable_sdp(response))
     draft = mutable_copy(payload)
-    draft[leg + LEG_STATE_OFFSET] = CONFIRMED_NA
+    draft[leg + LEG_STATE_OFFSET] = STATE_AWAITING_ACK
     draft[leg + LEG_FLAGS_OFFSET] |= callee.flags
     put_u64(draft, leg + LEG_ANSWERED_MS_OFFSET, store.wall_ms)
-    if TRANSITION_TABLE[p[STATE_OFFSET] * EVENT_COUNT + event]:
+    if TRANSITION_TABLE[p[STATE_OFFSET] * DIALOG_EVENT_COUNT + event]:
         _mark_answered(draft, store, response.status, cancelled)
-    if event == SUCCESS_AFTER_BYE and store.rules.replicated:
+    if event == EVENT_INVITE_2XX_AFTER_BYE and store.rules.replicated:
         # Another node may have seen the first 2xx and its ACK. If not, the caller sends BYE again.
         return record_after_bye_response(
-            frozen_copy(draft), store, leg, True, 0, STATUS_OK, store.wall_ms, cancelled
+            immutable_copy(draft), store, leg, True, 0, STATUS_OK, store.wall_ms, cancelled
         )
     return draft
 
@@ -278,10 +280,10 @@ def _find_reusable_leg(payload: bytes) -> int:
     create many early dialogs and then answer without being tracked or billed.
     """
     p = payload
-    offset = HEADER_BYTES + p[LEG_COUNT_OFFSET] * LEG_BYTES - LEG_BYTES
-    while offset >= HEADER_BYTES and get_u64(p, offset + LEG_ANSWERED_MS_OFFSET):
-        offset -= LEG_BYTES
-    return offset if offset >= HEADER_BYTES else -1
+    offset = RECORD_HEADER_BYTES + p[LEG_COUNT_OFFSET] * LEG_HEADER_BYTES - LEG_HEADER_BYTES
+    while offset >= RECORD_HEADER_BYTES and get_u64(p, offset + LEG_ANSWERED_MS_OFFSET):
+        offset -= LEG_HEADER_BYTES
+    return offset if offset >= RECORD_HEADER_BYTES else -1
 
 
 def _mark_answered(draft: bytearray, store: DialogStore, status: int, cancelled: bool) -> None:
@@ -289,28 +291,30 @@ def _mark_answered(draft: bytearray, store: DialogStore, status: int, cancelled:
     maximum call duration.
     """
     p = draft
-    draft[STATE_OFFSET] = CONFIRMED_NA
+    draft[STATE_OFFSET] = STATE_AWAITING_ACK
     until = store.wall + get_u32(p, LIFETIME_OFFSET)
     put_u64(p, ANSWERED_MS_OFFSET, store.wall_ms)
     put_u64(p, ENDED_MS_OFFSET, 0)
-    put_u32(p, TIMEOUT_OFFSET, until)
-    put_u32(p, NEXT_CHECK_OFFSET, min(until, store.wall + ACK_TIMEOUT_S))
-    if not get_u32(p, FLAGS_OFFSET) & END_REQUESTED:
+    put_u32(p, TIMEOUT_AT_OFFSET, until)
+    put_u32(p, NEXT_CHECK_TIME_OFFSET, min(until, store.wall + ACK_TIMEOUT_S))
+    if not get_u32(p, FLAGS_OFFSET) & FLAG_END_REQUESTED:
         put_u16(p, END_REASON_OFFSET, 0)
-    put_u16(p, END_CODE_OFFSET, status)
-    flags = get_u32(p, FLAGS_OFFSET) & ~(END_INFERENCE_FLAGS | ANSWER_INFERRED)
-    put_u32(p, FLAGS_OFFSET, flags | CANCEL_RACE | CANCELLED if cancelled else flags)
-    advance_next_check_time(draft, store)
+    put_u16(p, END_STATUS_CODE_OFFSET, status)
+    flags = get_u32(p, FLAGS_OFFSET) & ~(UNCONFIRMED_END_FLAGS | FLAG_ANSWER_INFERRED)
+    put_u32(
+        p, FLAGS_OFFSET, flags | FLAG_CANCEL_CROSSED_2XX | FLAG_CANCELLED if cancelled else flags
+    )
+    bring_next_check_forward(draft, store)
 
 
-def advance_next_check_time(draft: bytearray, store: DialogStore) -> None:
+def bring_next_check_forward(draft: bytearray, store: DialogStore) -> None:
     """Bring forward the time at which the periodic sweep next looks at a dialog, if necessary.
 
     This applies to a dialog that needs keepalive pings, must be ended if a CANCEL crosses its 2xx,
     or has another timer before its lifetime expires.
     """
     p = draft
-    flags = get_u32(p, FLAGS_OFFSET) & EARLY_TIMER_FLAGS
+    flags = get_u32(p, FLAGS_OFFSET) & FLAGS_NEEDING_CHECK_BEFORE_EXPIRY
     if not flags:
         return
     intervals = store.rules.timer_settings
@@ -322,9 +326,9 @@ def advance_next_check_time(draft: bytearray, store: DialogStore) -> None:
             intervals.options_ping_interval_s,
         )
         due = answered + ((store.wall - answered) // interval + 1) * interval
-        if 0 < get_u32(p, NEXT_CHECK_OFFSET) < due:
+        if 0 < get_u32(p, NEXT_CHECK_TIME_OFFSET) < due:
             return
-    put_u32(p, NEXT_CHECK_OFFSET, due)
+    put_u32(p, NEXT_CHECK_TIME_OFFSET, due)
 
 
 def record_after_ack(
@@ -335,20 +339,20 @@ def record_after_ack(
     `has_missed_2xx` is True if the leg counts as answered only because of this ACK.
     """
     p = payload
-    if not TRANSITION_TABLE[p[leg_offset + LEG_STATE_OFFSET] * EVENT_COUNT + ACK]:
+    if not TRANSITION_TABLE[p[leg_offset + LEG_STATE_OFFSET] * DIALOG_EVENT_COUNT + EVENT_ACK]:
         return None
     # the BYE was applied first
-    if has_missed_2xx and p[leg_offset + LEG_FLAGS_OFFSET] & LEG_HAS_BYE:
+    if has_missed_2xx and p[leg_offset + LEG_FLAGS_OFFSET] & LEG_FLAG_BYE_SEEN:
         bye_ms = get_u64(p, leg_offset + LEG_ENDED_MS_OFFSET) or store.wall_ms
         return record_after_bye_response(
             payload, store, leg_offset, True, 0, STATUS_OK, bye_ms, cancelled
         )
     draft = mutable_copy(payload)
-    draft[leg_offset + LEG_STATE_OFFSET] = CONFIRMED
-    if TRANSITION_TABLE[p[STATE_OFFSET] * EVENT_COUNT + ACK]:
-        draft[STATE_OFFSET] = CONFIRMED
-        put_u32(draft, NEXT_CHECK_OFFSET, get_u32(p, TIMEOUT_OFFSET))
-        advance_next_check_time(draft, store)
+    draft[leg_offset + LEG_STATE_OFFSET] = STATE_CONFIRMED
+    if TRANSITION_TABLE[p[STATE_OFFSET] * DIALOG_EVENT_COUNT + EVENT_ACK]:
+        draft[STATE_OFFSET] = STATE_CONFIRMED
+        put_u32(draft, NEXT_CHECK_TIME_OFFSET, get_u32(p, TIMEOUT_AT_OFFSET))
+        bring_next_check_forward(draft, store)
     return draft
 
 
@@ -377,46 +381,54 @@ def record_after_bye_response(
     if leg_offset < 0:
         return None
     over = is_bye_successful(status)
-    if over and _has_missed_answer(payload, store, leg_offset, from_caller):
+    if over and _bye_implies_missed_2xx(payload, store, leg_offset, from_caller):
         payload = copy_with_implied_answer(payload, store, leg_offset, bye_received_ms, True)
     p = payload
-    offset = leg_offset + (LEG_CALLER_CSEQ_OFFSET if from_caller else LEG_CSEQ_OFFSET)
+    offset = leg_offset + (LEG_CALLER_CSEQ_OFFSET if from_caller else LEG_CALLEE_CSEQ_OFFSET)
     rises = cseq > get_u32(p, offset)
-    ends = over and TRANSITION_TABLE[p[leg_offset + LEG_STATE_OFFSET] * EVENT_COUNT + BYE] != 0
-    if not ends and not rises and (not over or p[leg_offset + LEG_FLAGS_OFFSET] & LEG_HAS_BYE):
+    ends = (
+        over
+        and TRANSITION_TABLE[p[leg_offset + LEG_STATE_OFFSET] * DIALOG_EVENT_COUNT + EVENT_BYE] != 0
+    )
+    if (
+        not ends
+        and not rises
+        and (not over or p[leg_offset + LEG_FLAGS_OFFSET] & LEG_FLAG_BYE_SEEN)
+    ):
         return None
     draft = mutable_copy(payload)
     q = draft
     if rises:
         put_u32(q, offset, cseq)
     if over:
-        draft[leg_offset + LEG_FLAGS_OFFSET] |= LEG_HAS_BYE
+        draft[leg_offset + LEG_FLAGS_OFFSET] |= LEG_FLAG_BYE_SEEN
         # needed when merging with a node that saw the 2xx (replica.py)
-        if p[leg_offset + LEG_STATE_OFFSET] == EARLY:
+        if p[leg_offset + LEG_STATE_OFFSET] == STATE_EARLY:
             put_u64(q, leg_offset + LEG_ENDED_MS_OFFSET, bye_received_ms)
-            put_u16(q, leg_offset + LEG_END_REASON_OFFSET, DOWNSTREAM_BYE)
+            put_u16(q, leg_offset + LEG_END_REASON_OFFSET, END_REASON_CALLER_BYE)
     if ends:
-        reason = DOWNSTREAM_BYE if from_caller else UPSTREAM_BYE
+        reason = END_REASON_CALLER_BYE if from_caller else END_REASON_CALLEE_BYE
         ended_ms = max(bye_received_ms, get_u64(p, leg_offset + LEG_ANSWERED_MS_OFFSET))
         if ended_ms > bye_received_ms and store.clock_step_ms() != read_clock_step(
-            payload, ANSWER_CLOCK_STEP_FIELD
+            payload, CLOCK_STEP_AT_ANSWER_FIELD
         ):
             ended_ms = bye_received_ms  # the clock was set back, which the duration allows for
-        draft[leg_offset + LEG_STATE_OFFSET] = DELETED
+        draft[leg_offset + LEG_STATE_OFFSET] = STATE_DELETED
         put_u64(q, leg_offset + LEG_ENDED_MS_OFFSET, ended_ms)
         put_u16(q, leg_offset + LEG_END_REASON_OFFSET, reason)
         if not _count_confirmed_legs(draft):
             mark_dialog_ended(draft, store, reason, ended_ms, cancelled)
-            if status == REQUEST_TIMEOUT and store.rules.replicated:  # a peer may have the response
-                put_u32(q, FLAGS_OFFSET, get_u32(q, FLAGS_OFFSET) | END_INFERRED)
+            # a peer may have the response
+            if status == STATUS_REQUEST_TIMEOUT and store.rules.replicated:
+                put_u32(q, FLAGS_OFFSET, get_u32(q, FLAGS_OFFSET) | FLAG_END_INFERRED)
         elif (
-            get_u32(q, NEXT_CHECK_OFFSET) > store.wall + ACK_TIMEOUT_S
+            get_u32(q, NEXT_CHECK_TIME_OFFSET) > store.wall + ACK_TIMEOUT_S
         ):  # the remaining leg may lack its ACK
-            put_u32(q, NEXT_CHECK_OFFSET, store.wall + ACK_TIMEOUT_S)
+            put_u32(q, NEXT_CHECK_TIME_OFFSET, store.wall + ACK_TIMEOUT_S)
     return draft
 
 
-def _has_missed_answer(
+def _bye_implies_missed_2xx(
     payload: bytes, store: DialogStore, leg_offset: int, from_caller: bool
 ) -> bool:
     """Return True if a BYE shows that the call was answered although no 2xx is recorded.
@@ -426,7 +438,7 @@ def _has_missed_answer(
     is the one that saw it ring.
     """
     p = payload
-    if p[leg_offset + LEG_STATE_OFFSET] != EARLY:
+    if p[leg_offset + LEG_STATE_OFFSET] != STATE_EARLY:
         return False
     return not from_caller or get_u16(p, OWNER_NODE_OFFSET) != store.rules.node
 
@@ -441,16 +453,16 @@ def copy_with_implied_answer(
     """
     p = payload
     draft = mutable_copy(payload)
-    draft[leg_offset + LEG_STATE_OFFSET] = CONFIRMED_NA
+    draft[leg_offset + LEG_STATE_OFFSET] = STATE_AWAITING_ACK
     if store.rules.replicated:
-        draft[leg_offset + LEG_FLAGS_OFFSET] |= LEG_WITHOUT_2XX
+        draft[leg_offset + LEG_FLAGS_OFFSET] |= LEG_FLAG_2XX_MISSED
     put_u64(draft, leg_offset + LEG_ANSWERED_MS_OFFSET, wall_ms)
-    if TRANSITION_TABLE[p[STATE_OFFSET] * EVENT_COUNT + SUCCESS]:
+    if TRANSITION_TABLE[p[STATE_OFFSET] * DIALOG_EVENT_COUNT + EVENT_INVITE_2XX]:
         _mark_answered(draft, store, STATUS_OK, False)
         put_u64(draft, ANSWERED_MS_OFFSET, wall_ms)
         if is_inferred:
-            put_u32(draft, FLAGS_OFFSET, get_u32(draft, FLAGS_OFFSET) | ANSWER_INFERRED)
-    return frozen_copy(draft)
+            put_u32(draft, FLAGS_OFFSET, get_u32(draft, FLAGS_OFFSET) | FLAG_ANSWER_INFERRED)
+    return immutable_copy(draft)
 
 
 def mark_dialog_ended(
@@ -462,11 +474,11 @@ def mark_dialog_ended(
     unanswered = get_u32(p, FLAGS_OFFSET) & CLEANUP_PENDING_FLAGS
     put_u32(
         p,
-        NEXT_CHECK_OFFSET,
+        NEXT_CHECK_TIME_OFFSET,
         store.wall + (BYE_RECHECK_INTERVAL_S if unanswered else store.rules.delete_delay),
     )
     if cancelled:
-        put_u32(p, FLAGS_OFFSET, get_u32(p, FLAGS_OFFSET) | CANCELLED)
+        put_u32(p, FLAGS_OFFSET, get_u32(p, FLAGS_OFFSET) | FLAG_CANCELLED)
 
 
 def copy_with_remote_target(
@@ -494,10 +506,14 @@ def copy_with_rewritten_uris(
     """Return the record with the INVITE's rewritten Contact, From and To URIs, if not empty."""
     for field, value in (
         (CALLER_CONTACT_INDEX, contact),
-        (REWRITTEN_FROM_INDEX, from_uri),
-        (REWRITTEN_TO_INDEX, to_uri),
+        (REWRITTEN_FROM_URI_INDEX, from_uri),
+        (REWRITTEN_TO_URI_INDEX, to_uri),
     ):
-        if value and len(value) <= DIALOG_URI_BYTES and read_dialog_string(payload, field) != value:
+        if (
+            value
+            and len(value) <= MAX_DIALOG_URI_BYTES
+            and read_dialog_string(payload, field) != value
+        ):
             payload = copy_with_dialog_string(payload, field, value)
     return payload
 
@@ -506,12 +522,12 @@ def _count_confirmed_legs(payload: bytearray) -> int:
     """Return the number of callee legs that are answered and have not ended."""
     p = payload
     count = 0
-    offset = HEADER_BYTES
-    while offset < HEADER_BYTES + p[LEG_COUNT_OFFSET] * LEG_BYTES:
+    offset = RECORD_HEADER_BYTES
+    while offset < RECORD_HEADER_BYTES + p[LEG_COUNT_OFFSET] * LEG_HEADER_BYTES:
         if (
-            p[offset + LEG_STATE_OFFSET] == CONFIRMED
-            or p[offset + LEG_STATE_OFFSET] == CONFIRMED_NA
+            p[offset + LEG_STATE_OFFSET] == STATE_CONFIRMED
+            or p[offset + LEG_STATE_OFFSET] == STATE_AWAITING_ACK
         ):
             count += 1
-        offset += LEG_BYTES
+        offset += LEG_HEADER_BYTES
     return count

@@ -6,7 +6,7 @@ from __future__ import annotations
 
 from proxy.dialog.decoded import DialogRecord, Leg, encode
 from proxy.dialog.dialog import UNREPLICATED_COMMIT_STAMP, Dialog, make_dialog
-from proxy.dialog.layout import HEADER_BYTES
+from proxy.dialog.layout import RECORD_HEADER_BYTES
 from proxy.dialog.record import dialog_key
 from proxy.dialog.states import DialogState
 from proxy.dialog.store import DialogStore
@@ -31,6 +31,6 @@ def placeholder_dialog(
     ringing = Leg(callee_tag, state=DialogState.EARLY, generated_cseq=cseq_shift)
     payload = encode(DialogRecord(key, state=DialogState.EARLY, callees=[ringing]))
     call = make_dialog(store, key, payload, UNREPLICATED_COMMIT_STAMP)
-    call.did, call.callee_leg_offset, call.from_caller = did, HEADER_BYTES, from_caller
-    call.request_received_ms = store.wall_ms
+    call.did, call.callee_leg_offset, call.from_caller = did, RECORD_HEADER_BYTES, from_caller
+    call.bye_received_ms = store.wall_ms
     return call

@@ -7,7 +7,7 @@ from proxy.sip.headers cimport parse_name_addr, split_commas
 from proxy.sip.message cimport Message
 from proxy.sip.uri cimport Uri, parse_uri
 
-cdef int CALLER_CONTACT_INDEX, LEG_CALLER_CSEQ_OFFSET, LEG_CONTACT_INDEX, LEG_CSEQ_OFFSET
+cdef int CALLER_CONTACT_INDEX, LEG_CALLER_CSEQ_OFFSET, LEG_CONTACT_INDEX, LEG_CALLEE_CSEQ_OFFSET
 cdef int LEG_ROUTES_INDEX, CALLER_ROUTES_INDEX
 
 cpdef bytes recipient_contact(Dialog dialog)

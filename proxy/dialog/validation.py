@@ -10,9 +10,9 @@ from proxy.dialog.dialog import Dialog
 from proxy.dialog.layout import (
     CALLER_CONTACT_INDEX,
     CALLER_ROUTES_INDEX,
+    LEG_CALLEE_CSEQ_OFFSET,
     LEG_CALLER_CSEQ_OFFSET,
     LEG_CONTACT_INDEX,
-    LEG_CSEQ_OFFSET,
     LEG_ROUTES_INDEX,
 )
 from proxy.dialog.record import read_dialog_string, read_leg_string
@@ -59,7 +59,7 @@ def validate_in_dialog_request(
     """Check an in-dialog request's CSeq, Request-URI and remaining Route headers."""
     if dialog.callee_leg_offset < 0:
         return Validity.NO_DIALOG
-    offset = LEG_CALLER_CSEQ_OFFSET if dialog.from_caller else LEG_CSEQ_OFFSET
+    offset = LEG_CALLER_CSEQ_OFFSET if dialog.from_caller else LEG_CALLEE_CSEQ_OFFSET
     # An equal CSeq is the same request, which may spiral back through another proxy.
     last = get_u32(dialog.encoded_record, dialog.callee_leg_offset + offset)
     if request.method != "ACK" and (request.cseq < last or request.cseq == 0):

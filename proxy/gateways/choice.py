@@ -21,24 +21,24 @@ if not cython.compiled:
 ORDER_BY_WEIGHT = 0  # random, in proportion to weight
 ORDER_BY_FREE_CAPACITY = 1  # largest fraction of free capacity
 ORDER_AS_LISTED = 2  # configuration order
-ORDER_BY_NAME = {
+SELECTION_ORDERS_BY_NAME = {
     "weight": ORDER_BY_WEIGHT,
     "free": ORDER_BY_FREE_CAPACITY,
     "listed": ORDER_AS_LISTED,
 }
-ORDER_BY_KEY = 3  # the same key always selects the same gateway
+ORDER_BY_KEY_HASH = 3  # the same key always selects the same gateway
 
-_ORDER_BY_WEIGHT, _ORDER_AS_LISTED, _ORDER_BY_KEY = (
+_ORDER_BY_WEIGHT, _ORDER_AS_LISTED, _ORDER_BY_KEY_HASH = (
     ORDER_BY_WEIGHT,
     ORDER_AS_LISTED,
-    ORDER_BY_KEY,
+    ORDER_BY_KEY_HASH,
 )  # C constants for compiled code
 _HASH_TO_UNIT_INTERVAL = 1.0 / (1 << 53)
 _NO_PRIORITY = 1 << 30  # a value above every real priority
 _MAX_GATEWAYS_COMPARED = 4  # up to this many gateways, all are compared by free capacity
 
 UniformRandom = Callable[[], float]
-GatewayLoadFunction = Callable[[Gateway], int]
+GatewayCallCountFunction = Callable[[Gateway], int]
 
 
 @cython.cclass
@@ -55,19 +55,21 @@ class GatewaySelector:
         members: GatewaySet,
         table: GatewayTable,
         random_float: UniformRandom,
-        get_load: GatewayLoadFunction | None,
+        get_call_count: GatewayCallCountFunction | None,
         wall_ms: int,
         key: bytes | None = None,
     ) -> None:
         group: GatewaySet = cython.declare(GatewaySet, members)
-        self.first_choices = group.first_choices or group.compute_first_choices()
+        self.top_priority_gateways = (
+            group.top_priority_gateways or group.compute_top_priority_gateways()
+        )
         self.cumulative_weights = group.cumulative_weights
         self.members = group.members
-        self.selection_order = group.order if key is None else _ORDER_BY_KEY
-        self.first_ignores_priority = group.first_ignores_priority
+        self.selection_order = group.order if key is None else _ORDER_BY_KEY_HASH
+        self.first_try_ignores_priority = group.first_try_ignores_priority
         self.table = table
         self.random_float = random_float
-        self.get_load = get_load
+        self.get_call_count = get_call_count
         self.key_hash = 0 if key is None else mix64(fnv1a(key, 0))
         self.tried_gateways: list[Gateway] = []
         # if all seem down, try them anyway: the health checks are more likely wrong
@@ -84,8 +86,8 @@ class GatewaySelector:
 
     def next_gateway(self, wall_ms: int) -> Gateway | None:
         """Return the next gateway to try, or None when all have been tried or are unavailable."""
-        if not self.tried_gateways and self.first_choices:
-            first_choice = self._pick_first_choice()
+        if not self.tried_gateways and self.top_priority_gateways:
+            first_choice = self._pick_top_priority_gateway()
             if not self.table.is_disabled(first_choice.row) and (
                 self.ignores_health or self.table.is_gateway_available(first_choice.row, wall_ms)
             ):
@@ -95,7 +97,9 @@ class GatewaySelector:
         priority = _NO_PRIORITY
         for gateway in self.members:
             level = (
-                0 if self.first_ignores_priority and not self.tried_gateways else gateway.priority
+                0
+                if self.first_try_ignores_priority and not self.tried_gateways
+                else gateway.priority
             )
             if level > priority or gateway in self.tried_gateways:
                 continue
@@ -116,19 +120,19 @@ class GatewaySelector:
             chosen = (
                 self._pick_by_weight(best)
                 if self.selection_order == _ORDER_BY_WEIGHT
-                else self._pick_best_score(best)
+                else self._pick_by_hash_or_capacity(best)
             )
         self.tried_gateways.append(chosen)
         return chosen
 
-    def _pick_first_choice(self) -> Gateway:
+    def _pick_top_priority_gateway(self) -> Gateway:
         """Return the gateway to try first, without checking whether it is up or enabled."""
-        first = self.first_choices
+        first = self.top_priority_gateways
         last = len(first) - 1
         if last == 0 or self.selection_order == _ORDER_AS_LISTED:
             return first[0]
         if self.selection_order != _ORDER_BY_WEIGHT:
-            return self._pick_best_score(first)
+            return self._pick_by_hash_or_capacity(first)
         mark = self.random_float() * self.cumulative_weights[last]
         low, high = 0, last
         while low < high:
@@ -151,14 +155,14 @@ class GatewaySelector:
                 return gateway
         return candidates[len(candidates) - 1]
 
-    def _pick_best_score(self, candidates: list[Gateway]) -> Gateway:
+    def _pick_by_hash_or_capacity(self, candidates: list[Gateway]) -> Gateway:
         """Choose one gateway from `candidates`, by hashing the request's key or else by free
         capacity.
 
         Ties in capacity are broken at random. In a large set only two random gateways are compared,
         which is faster and still balances a hundred gateways about evenly.
         """
-        if self.selection_order == _ORDER_BY_KEY:
+        if self.selection_order == _ORDER_BY_KEY_HASH:
             return self._pick_by_key(candidates)
         if len(candidates) > _MAX_GATEWAYS_COMPARED:
             candidates = self.pick_two_random_gateways(candidates)
@@ -207,7 +211,7 @@ class GatewaySelector:
         Without a call limit, return minus its calls per unit of weight, so that fewer calls score
         higher.
         """
-        calls = 0 if self.get_load is None else self.get_load(gateway)
+        calls = 0 if self.get_call_count is None else self.get_call_count(gateway)
         if gateway.calls > 0:
             return 1.0 - float(calls) / gateway.calls
         return -float(calls) / max(gateway.weight, 1)

@@ -14,7 +14,7 @@ cdef class Gateway:
     cdef readonly bytes prefix
     cdef readonly int strip
     cdef readonly bytes socket
-    cdef readonly bint keeps_uri
+    cdef readonly bint keeps_request_uri
     cdef readonly str attrs
     cdef readonly bytes username, password, our_name, user
     cdef readonly uint64_t hash
@@ -25,9 +25,9 @@ cdef class Gateway:
 
 
 cdef class GatewaySet:
-    cdef public list members, first_choices, cumulative_weights
+    cdef public list members, top_priority_gateways, cumulative_weights
     cdef public int order
-    cdef public bint first_ignores_priority
+    cdef public bint first_try_ignores_priority
 
     @cython.locals(gateway=Gateway, lowest=int, total="long long")
-    cpdef list compute_first_choices(self)
+    cpdef list compute_top_priority_gateways(self)

@@ -105,10 +105,10 @@ class Gateway:
     `row` is its index in the shared gateway state table.
     """
 
-    def __init__(self, entry: GatewayEntry, row: int, keeps_uri: bool = False) -> None:
+    def __init__(self, entry: GatewayEntry, row: int, keeps_request_uri: bool = False) -> None:
         self.entry = entry
         self.row = row
-        self.keeps_uri = keeps_uri  # forward the Request-URI unchanged
+        self.keeps_request_uri = keeps_request_uri  # forward the Request-URI unchanged
         self.name = entry.name
         self.encoded_name = entry.name.encode()
         self.uri = entry.uri.encode()
@@ -146,7 +146,7 @@ class Gateway:
         """
         if self.user:
             target = target_for(b"sip:" + self.user + b"@" + self.address)
-        elif self.keeps_uri:
+        elif self.keeps_request_uri:
             target = target_for(request_uri)
             target.received = self.address
         else:
@@ -184,30 +184,30 @@ class GatewaySet:
     """A group of interchangeable gateways for load balancing and failover. `order` is the selection
     strategy, such as by weight.
 
-    With `first_ignores_priority`, any member can be the first choice and priority only orders the
-    failover, as in OpenSIPS' dispatcher.
+    With `first_try_ignores_priority`, any member can be the first choice and priority only orders
+    the failover, as in OpenSIPS' dispatcher.
     """
 
     def __init__(
-        self, members: list[Gateway], order: int, first_ignores_priority: bool = False
+        self, members: list[Gateway], order: int, first_try_ignores_priority: bool = False
     ) -> None:
         self.members = members
         self.order = order
-        self.first_ignores_priority = first_ignores_priority
+        self.first_try_ignores_priority = first_try_ignores_priority
         # members with the lowest priority value; computed on first use
-        self.first_choices: list[Gateway] = []
+        self.top_priority_gateways: list[Gateway] = []
         self.cumulative_weights: list[int] = []  # cumulative weights of those members
 
-    def compute_first_choices(self) -> list[Gateway]:
+    def compute_top_priority_gateways(self) -> list[Gateway]:
         """Compute and return the gateways among which a call's first attempt is balanced, normally
         those with the best priority.
         """
-        self.first_choices, self.cumulative_weights = [], []
+        self.top_priority_gateways, self.cumulative_weights = [], []
         lowest = min([gateway.priority for gateway in self.members]) if self.members else 0
         total = 0
         for gateway in self.members:
-            if self.first_ignores_priority or gateway.priority == lowest:
+            if self.first_try_ignores_priority or gateway.priority == lowest:
                 total += gateway.weight
-                self.first_choices.append(gateway)
+                self.top_priority_gateways.append(gateway)
                 self.cumulative_weights.append(total)
-        return self.first_choices
+        return self.top_priority_gateways

@@ -7,21 +7,22 @@ except 503, by which the gateway says that it is unavailable.
 from __future__ import annotations
 
 from proxy.shm.gateway_table import (
-    CONSECUTIVE_RESPONSES,
-    CONSECUTIVE_TIMEOUTS,
+    CONSECUTIVE_RESPONSES_FIELD,
+    CONSECUTIVE_TIMEOUTS_FIELD,
     IS_DOWN_FIELD,
-    LAST_RESPONSE_AT,
+    LAST_RESPONSE_AT_FIELD,
+    NEXT_TRIAL_CALL_AT_FIELD,
     PAUSED_UNTIL_FIELD,
-    RESPONDS_TO_OPTIONS,
-    RETRY_AT_FIELD,
+    RESPONDS_TO_OPTIONS_FIELD,
     STATE_CHANGED_AT_FIELD,
     GatewayTable,
 )
 
-FAILURES_FOR_FAST_PING = 2  # consecutive failures after which it is pinged every second
+FAILURES_BEFORE_FASTER_PINGS = 2  # consecutive failures after which it is pinged every second
 FAILURES_TO_MARK_DOWN = 3  # consecutive failures after which it is down
 SUCCESSES_TO_MARK_UP = 2  # successes after which it is up again
-TRIAL_CALL_INTERVAL_MS = 30_000  # interval at which one real call may test a gateway that is down
+# interval at which one real call may test a gateway that is down
+DOWN_GATEWAY_TRIAL_INTERVAL_MS = 30_000
 MAX_RETRY_AFTER_S = 300  # maximum Retry-After that is honoured
 
 
@@ -29,17 +30,17 @@ def record_gateway_success(
     table: GatewayTable, row: int, now_ms: int, wall_ms: int, is_ping: bool = False
 ) -> bool:
     """Record a gateway's response to a ping or call; return True if it is now up again."""
-    table.write_u64(row, LAST_RESPONSE_AT, now_ms)
+    table.write_u64(row, LAST_RESPONSE_AT_FIELD, now_ms)
     if is_ping:
-        table.write_u32(row, RESPONDS_TO_OPTIONS, 1)
-    if table.read_u32(row, CONSECUTIVE_TIMEOUTS):
-        table.write_u32(row, CONSECUTIVE_TIMEOUTS, 0)
+        table.write_u32(row, RESPONDS_TO_OPTIONS_FIELD, 1)
+    if table.read_u32(row, CONSECUTIVE_TIMEOUTS_FIELD):
+        table.write_u32(row, CONSECUTIVE_TIMEOUTS_FIELD, 0)
     if not table.read_u32(row, IS_DOWN_FIELD):
         return False
-    responses = table.read_u32(row, CONSECUTIVE_RESPONSES) + 1
-    table.write_u32(row, CONSECUTIVE_RESPONSES, responses)
+    responses = table.read_u32(row, CONSECUTIVE_RESPONSES_FIELD) + 1
+    table.write_u32(row, CONSECUTIVE_RESPONSES_FIELD, responses)
     if responses < SUCCESSES_TO_MARK_UP:
-        table.write_u64(row, RETRY_AT_FIELD, wall_ms)
+        table.write_u64(row, NEXT_TRIAL_CALL_AT_FIELD, wall_ms)
         return False
     return set_gateway_health(table, row, False, b"", wall_ms)
 
@@ -54,14 +55,14 @@ def record_gateway_failure(
     """
     if (
         is_ping
-        and table.read_u64(row, LAST_RESPONSE_AT)
-        and not table.read_u32(row, RESPONDS_TO_OPTIONS)
+        and table.read_u64(row, LAST_RESPONSE_AT_FIELD)
+        and not table.read_u32(row, RESPONDS_TO_OPTIONS_FIELD)
     ):
         return False
-    misses = table.read_u32(row, CONSECUTIVE_TIMEOUTS) + 1
-    table.write_u32(row, CONSECUTIVE_TIMEOUTS, misses)
+    misses = table.read_u32(row, CONSECUTIVE_TIMEOUTS_FIELD) + 1
+    table.write_u32(row, CONSECUTIVE_TIMEOUTS_FIELD, misses)
     if table.read_u32(row, IS_DOWN_FIELD):
-        table.write_u32(row, CONSECUTIVE_RESPONSES, 0)
+        table.write_u32(row, CONSECUTIVE_RESPONSES_FIELD, 0)
         return False
     return misses >= FAILURES_TO_MARK_DOWN and set_gateway_health(table, row, True, reason, wall_ms)
 
@@ -73,8 +74,8 @@ def set_gateway_health(
 
     If several processes report the same change, only one of them gets True.
     """
-    table.write_u32(row, CONSECUTIVE_RESPONSES, 0)
-    table.write_u64(row, RETRY_AT_FIELD, wall_ms + TRIAL_CALL_INTERVAL_MS)
+    table.write_u32(row, CONSECUTIVE_RESPONSES_FIELD, 0)
+    table.write_u64(row, NEXT_TRIAL_CALL_AT_FIELD, wall_ms + DOWN_GATEWAY_TRIAL_INTERVAL_MS)
     if not table.compare_swap_u32(row, IS_DOWN_FIELD, not is_down, is_down):
         return False
     table.set_down_reason(row, reason)
@@ -95,7 +96,7 @@ def record_trial_call(table: GatewayTable, row: int, wall_ms: int) -> None:
     postponed.
     """
     if table.read_u32(row, IS_DOWN_FIELD):
-        table.write_u64(row, RETRY_AT_FIELD, wall_ms + TRIAL_CALL_INTERVAL_MS)
+        table.write_u64(row, NEXT_TRIAL_CALL_AT_FIELD, wall_ms + DOWN_GATEWAY_TRIAL_INTERVAL_MS)
 
 
 def parse_retry_after(value: bytes) -> int:

@@ -4,13 +4,14 @@ from libc.stdint cimport uint64_t
 from proxy.shm.arena cimport Arena, hash64
 
 cdef uint64_t _HASH_SEED, _MASK32
-cdef size_t _RECURRENCE_FLAGS_OFFSET, _RECORD_HEADER_BYTES
+cdef size_t _TIME_WINDOW_FLAGS_OFFSET, _RECORD_HEADER_BYTES
 
 
 @cython.final
 cdef class RouteTable:
     cdef readonly Arena arena
-    cdef readonly uint64_t _bucket_count, _buckets_offset, _records_offset, _prefix_length_mask
+    cdef readonly uint64_t _bucket_count, _buckets_offset, _records_offset
+    cdef readonly uint64_t _used_prefix_lengths_bitmap
     cdef readonly object _extra_data_offset, _extra_data_bytes
 
     @cython.locals(length=Py_ssize_t, found=bytes, matches=list)
@@ -18,7 +19,7 @@ cdef class RouteTable:
     @cython.locals(key=bytes, hashed=uint64_t, index=uint64_t, word=uint64_t, offset=size_t,
                    length=Py_ssize_t)
     cpdef bytes lookup_prefix(self, object group, bytes prefix)
-    cpdef bint is_recurrence_active(self, size_t index) except -1
+    cpdef bint is_time_window_active(self, size_t index) except -1
 
 
 cdef bytes _prefix_key(object group, bytes prefix)

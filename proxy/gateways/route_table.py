@@ -21,7 +21,7 @@ LAYOUT_DESCRIPTION = (
 )
 _HASH_SEED = 1
 _MASK32 = 0xFFFFFFFF  # Cython would compile a literal this large to a Python int
-_RECURRENCE_FLAGS_OFFSET = layout.HEADER_BYTES
+_TIME_WINDOW_FLAGS_OFFSET = layout.HEADER_BYTES
 _RECORD_HEADER_BYTES = 8
 MAX_PREFIX_DIGITS = 63  # maximum digits in a prefix
 
@@ -33,7 +33,9 @@ class RouteTable:
         self.arena = arena
         words = layout.read_header(arena, SHM_FILE_KIND, LAYOUT_DESCRIPTION).geometry
         _, self._bucket_count, self._buckets_offset, self._records_offset = words[:4]
-        self._extra_data_offset, self._extra_data_bytes, self._prefix_length_mask = words[4:7]
+        self._extra_data_offset, self._extra_data_bytes, self._used_prefix_lengths_bitmap = words[
+            4:7
+        ]
         if self._extra_data_offset + self._extra_data_bytes > arena.size:
             raise ShmError(f"{arena.path} has an inconsistent header")
 
@@ -53,7 +55,7 @@ class RouteTable:
         count = 8
         while count < 2 * len(rules):
             count *= 2
-        slots_at = _RECURRENCE_FLAGS_OFFSET + (4 * recurrence_count + 7) // 8 * 8
+        slots_at = _TIME_WINDOW_FLAGS_OFFSET + (4 * recurrence_count + 7) // 8 * 8
         records_at = slots_at + 8 * count
         text_at = records_at
         for (group, prefix), value in rules.items():
@@ -61,7 +63,7 @@ class RouteTable:
         size = text_at + len(extra_data) + 8
         arena = Arena.anonymous(size) if path is None else Arena.create(path, size)
         for number in range(recurrence_count):
-            arena.put_u32(_RECURRENCE_FLAGS_OFFSET + 4 * number, 1)
+            arena.put_u32(_TIME_WINDOW_FLAGS_OFFSET + 4 * number, 1)
         slots = array("Q", bytes(8 * count))
         offset = records_at
         lengths: set[int] = set()
@@ -94,7 +96,7 @@ class RouteTable:
         """Return (prefix, value) for each prefix of `number` in a group, longest first."""
         matches = []
         for length in range(min(len(number), MAX_PREFIX_DIGITS), -1, -1):
-            if self._prefix_length_mask >> length & 1:
+            if self._used_prefix_lengths_bitmap >> length & 1:
                 found = self.lookup_prefix(group, number[:length])
                 if found is not None:
                     matches.append((number[:length], found))
@@ -116,19 +118,19 @@ class RouteTable:
             index = (index + 1) % self._bucket_count
         return None
 
-    def is_recurrence_active(self, index: int) -> bool:
+    def is_time_window_active(self, index: int) -> bool:
         """Return True if the time window of a routing rule applies now; `index` is the window's
         index.
         """
-        return self.arena.u32(_RECURRENCE_FLAGS_OFFSET + 4 * index) != 0
+        return self.arena.u32(_TIME_WINDOW_FLAGS_OFFSET + 4 * index) != 0
 
-    def set_recurrence_active(self, index: int, is_active: bool) -> None:
+    def set_time_window_active(self, index: int, is_active: bool) -> None:
         """Record whether the time window of a routing rule applies now; `index` is the window's
         index.
 
         Only the `timekeeper` process calls this.
         """
-        self.arena.put_u32(_RECURRENCE_FLAGS_OFFSET + 4 * index, is_active)
+        self.arena.put_u32(_TIME_WINDOW_FLAGS_OFFSET + 4 * index, is_active)
 
 
 def _prefix_key(group: int, prefix: bytes) -> bytes:

@@ -19,7 +19,7 @@ cdef class DynamicRouter:
     @cython.locals(found=tuple, members=list)
     cpdef Routes select_gateways(self, str number, object group, object random_float)
     @cython.locals(names=list)
-    cdef list _expand_destination(self, str name, object random_float)
+    cdef list _gateways_of_destination(self, str name, object random_float)
 
 
 @cython.locals(left=list, drawn=list, mark=double)

@@ -17,7 +17,8 @@ WEIGHTED_ORDER_LETTER = "W"
 NO_TIME_RECURRENCE = -1
 
 UniformRandom = Callable[[], float]
-WeightedNames = list[tuple[str, int]]  # (name, weight) pairs; a carrier's name starts with #
+# (name, weight) pairs; a carrier's name starts with #
+WeightedDestinationNames = list[tuple[str, int]]
 
 
 class DynamicRoutingRule(NamedTuple):
@@ -27,7 +28,7 @@ class DynamicRoutingRule(NamedTuple):
     priority: int
     recurrence_index: int  # index of its time recurrence, or `NO_TIME_RECURRENCE`
     order: str  # "W" = by weight; otherwise in listed order
-    destinations: WeightedNames
+    destinations: WeightedDestinationNames
     attrs: str = ""
 
 
@@ -37,7 +38,7 @@ class Carrier(NamedTuple):
     enabled: bool
     use_only_first_gateway: bool
     order: str
-    gateway_names: WeightedNames
+    gateway_names: WeightedDestinationNames
     attrs: str = ""
 
 
@@ -94,7 +95,7 @@ class DynamicRouter:
             for rule in self._decode_rules(value):  # in order of decreasing priority
                 if (
                     rule.recurrence_index == NO_TIME_RECURRENCE
-                    or self.route_table.is_recurrence_active(rule.recurrence_index)
+                    or self.route_table.is_time_window_active(rule.recurrence_index)
                 ):
                     return prefix.decode(), rule
         return self.find_rule(number.lstrip("+"), group) if digits.startswith(b"+") else None
@@ -109,12 +110,12 @@ class DynamicRouter:
         prefix, rule = found
         members: list[Gateway] = []
         for name in order_destinations(rule.destinations, rule.order, random_float):
-            for gateway in self._expand_destination(name, random_float):
+            for gateway in self._gateways_of_destination(name, random_float):
                 if gateway not in members:
                     members.append(gateway)
         return Routes(members, prefix, rule)
 
-    def _expand_destination(self, name: str, random_float: UniformRandom) -> list[Gateway]:
+    def _gateways_of_destination(self, name: str, random_float: UniformRandom) -> list[Gateway]:
         """Return the defined gateways that a gateway's or an enabled carrier's name stands for."""
         if not name.startswith("#"):
             return [self.gateways[name]] if name in self.gateways else []
@@ -128,7 +129,7 @@ class DynamicRouter:
 
 
 def order_destinations(
-    destinations: WeightedNames, order: str, random_float: UniformRandom
+    destinations: WeightedDestinationNames, order: str, random_float: UniformRandom
 ) -> list[str]:
     """Return gateway and carrier names in the order in which to try them: as listed, or shuffled by
     weight if `order` is "W".

@@ -10,13 +10,14 @@ from proxy.gateways.gateway import Gateway
 from proxy.limits.source import Network
 from proxy.sip.address import Address
 
-WILDCARD: Final = None  # wildcard for our listener or the gateway's port
-WILDCARD_KEY: Final = (WILDCARD, WILDCARD)  # under which all gateways of a host are indexed
+ANY_LISTENER_OR_PORT: Final = None  # wildcard for our listener or the gateway's port
+# under which all gateways of a host are indexed
+ANY_LISTENER_AND_PORT_KEY: Final = (ANY_LISTENER_OR_PORT, ANY_LISTENER_OR_PORT)
 MAX_CACHED_HOSTS: Final = 65_536
-SourceKey = tuple[bytes | None, int | None]
+ListenerAndPort = tuple[bytes | None, int | None]
 
 
-class SourceNetworks:
+class GatewayNetworkIndex:
     """The IP networks from which gateways send requests, according to their `sources` setting.
 
     `host in networks` is also true for the gateways' own addresses, which are given as `hosts`.
@@ -60,7 +61,7 @@ class SourceNetworks:
         return (on_socket or matches)[0] if matches else None
 
 
-class GatewaySources:
+class GatewaySourceIndex:
     """An index that identifies the gateway that sent a request by its source address.
 
     It covers each gateway's resolved addresses and the networks in its `sources` setting.
@@ -68,9 +69,9 @@ class GatewaySources:
 
     def __init__(self, gateways: Iterable[Gateway] = ()) -> None:
         # host -> (our listener, the gateway's port) -> gateways, in the order of the sets
-        self._gateways_by_host: dict[bytes, dict[SourceKey, dict[Gateway, None]]] = {}
+        self._gateways_by_host: dict[bytes, dict[ListenerAndPort, dict[Gateway, None]]] = {}
         self._addresses_by_gateway: dict[Gateway, tuple[Address, ...]] = {}
-        self._networks = SourceNetworks(gateways, self._gateways_by_host.keys())
+        self._networks = GatewayNetworkIndex(gateways, self._gateways_by_host.keys())
         self._has_networks = len(self._networks.network_gateway_pairs) > 0
         # a live view of the IP addresses of all gateways; without networks, a plain dict lookup
         self.hosts: Container[bytes] = (
@@ -89,7 +90,7 @@ class GatewaySources:
             gateways_by_key = self._gateways_by_host.get(address.host, {})
             for key in _source_keys(gateway, address):
                 gateways_by_key.get(key, {}).pop(gateway, None)
-            if not gateways_by_key.get(WILDCARD_KEY):
+            if not gateways_by_key.get(ANY_LISTENER_AND_PORT_KEY):
                 self._gateways_by_host.pop(address.host, None)
         self._addresses_by_gateway[gateway] = found
         for address in found:
@@ -106,13 +107,13 @@ class GatewaySources:
     def gateways_at_host(self, host: bytes) -> set[Gateway]:
         """Return the gateways at an IP address."""
         return {
-            *self._gateways_by_host.get(host, {}).get(WILDCARD_KEY, ()),
+            *self._gateways_by_host.get(host, {}).get(ANY_LISTENER_AND_PORT_KEY, ()),
             *self._networks.gateways_at(host),
         }
 
     def has_host_and_port(self, gateway: Gateway, host: bytes, port: int) -> bool:
         """Return True if one of a gateway's resolved addresses has this host and port."""
-        return gateway in self._gateways_by_host.get(host, {}).get((WILDCARD, port), ())
+        return gateway in self._gateways_by_host.get(host, {}).get((ANY_LISTENER_OR_PORT, port), ())
 
     def find_gateway(self, source: Address, socket: bytes) -> Gateway | None:
         """Return the gateway at `source` for a request received on listener `socket`, or None.
@@ -123,9 +124,13 @@ class GatewaySources:
         gateways_by_key = self._gateways_by_host.get(source.host)
         if gateways_by_key is None:
             return self._networks.find_gateway(source.host, socket) if self._has_networks else None
-        found = gateways_by_key.get(WILDCARD_KEY, {})
+        found = gateways_by_key.get(ANY_LISTENER_AND_PORT_KEY, {})
         if len(found) > 1:
-            for key in ((socket, source.port), (socket, WILDCARD), (WILDCARD, source.port)):
+            for key in (
+                (socket, source.port),
+                (socket, ANY_LISTENER_OR_PORT),
+                (ANY_LISTENER_OR_PORT, source.port),
+            ):
                 if gateways_by_key.get(key):
                     found = gateways_by_key[key]
                     break
@@ -134,9 +139,14 @@ class GatewaySources:
         return None
 
 
-def _source_keys(gateway: Gateway, address: Address) -> tuple[SourceKey, ...]:
+def _source_keys(gateway: Gateway, address: Address) -> tuple[ListenerAndPort, ...]:
     """Return the (listener, port) keys, with wildcards, under which a gateway's address is
     indexed.
     """
     own, port = gateway.socket, address.port
-    return (own, port), (own, WILDCARD), (WILDCARD, port), (WILDCARD, WILDCARD)
+    return (
+        (own, port),
+        (own, ANY_LISTENER_OR_PORT),
+        (ANY_LISTENER_OR_PORT, port),
+        (ANY_LISTENER_OR_PORT, ANY_LISTENER_OR_PORT),
+    )

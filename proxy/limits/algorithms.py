@@ -2,22 +2,22 @@
 
 from typing import Final
 
-TAILDROP: Final = 0
-RED: Final = 1
-SBT: Final = 2
-NETWORK: Final = 3
-FEEDBACK: Final = 4
-SECOND: Final = 5  # sipherd only: at most N requests in any one second
+ALGORITHM_TAILDROP: Final = 0
+ALGORITHM_RED: Final = 1
+ALGORITHM_SLOT_BASED_TAILDROP: Final = 2
+ALGORITHM_NETWORK_LOAD: Final = 3
+ALGORITHM_CPU_FEEDBACK: Final = 4
+ALGORITHM_SLIDING_SECOND: Final = 5  # sipherd only: at most N requests in any one second
 
 ALGORITHM_NAMES: Final = ("TAILDROP", "RED", "SBT", "NETWORK", "FEEDBACK", "SECOND")
-ALGORITHM_IDS: Final = {name: number for number, name in enumerate(ALGORITHM_NAMES)} | {
-    "HISTORY": SBT
+ALGORITHM_IDS_BY_NAME: Final = {name: number for number, name in enumerate(ALGORITHM_NAMES)} | {
+    "HISTORY": ALGORITHM_SLOT_BASED_TAILDROP
 }
 
 
 def rate_limit_algorithm_id(name: str) -> int:
     """Return the ID of a rate limit algorithm by case-insensitive name, or raise ValueError."""
-    number = ALGORITHM_IDS.get(name.upper())
+    number = ALGORITHM_IDS_BY_NAME.get(name.upper())
     if number is None:
-        raise ValueError(f"unknown algorithm {name}: use one of {', '.join(ALGORITHM_IDS)}")
+        raise ValueError(f"unknown algorithm {name}: use one of {', '.join(ALGORITHM_IDS_BY_NAME)}")
     return number

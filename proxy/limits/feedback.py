@@ -6,7 +6,7 @@ from __future__ import annotations
 
 from typing import Final, NamedTuple
 
-FULL_DROP_RATE: Final = 10_000  # drop rates are in hundredths of a percent
+DROP_RATE_100_PERCENT: Final = 10_000  # drop rates are in hundredths of a percent
 
 
 class PidGains(NamedTuple):
@@ -48,7 +48,7 @@ def run_pid_step(
     if gains.ki < 0:
         total = max(total, 100.0 / gains.ki)
     percent = gains.kp * error + gains.ki * total + gains.kd * (error - state.last_error)
-    return round(min(max(percent, 0.0), 100.0) * FULL_DROP_RATE / 100), PidControllerState(
+    return round(min(max(percent, 0.0), 100.0) * DROP_RATE_100_PERCENT / 100), PidControllerState(
         total, error
     )
 
@@ -58,5 +58,5 @@ def pid_state_from_drop_rate(gains: PidGains, drop_rate: int) -> PidControllerSt
 
     The controller uses it to continue smoothly after a process restart.
     """
-    percent = drop_rate * 100 / FULL_DROP_RATE
+    percent = drop_rate * 100 / DROP_RATE_100_PERCENT
     return PidControllerState(percent / gains.ki if gains.ki < 0 else 0.0)

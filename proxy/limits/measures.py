@@ -14,7 +14,7 @@ from typing import Final
 from proxy.limits import counters
 
 # A request counts under the first of these that it starts with; a response under its status code.
-METHODS: Final = (
+COUNTED_SIP_METHODS: Final = (
     "ACK",
     "BYE",
     "CANCEL",
@@ -31,34 +31,36 @@ METHODS: Final = (
     "UPDATE",
     "other",
 )
-METHOD_COUNT: Final = len(METHODS)
+SIP_METHOD_COUNT: Final = len(COUNTED_SIP_METHODS)
 FIRST_STATUS_CODE: Final = 100
 STATUS_CODE_COUNT: Final = 600  # 100 to 699
 
 # Message classes with their own processing time histogram.
-MESSAGE_CLASSES: Final = ("REGISTER", "INVITE", "OPTIONS", "other request", "response")
-MESSAGE_CLASS_COUNT: Final = len(MESSAGE_CLASSES)
+HISTOGRAM_MESSAGE_CLASSES: Final = ("REGISTER", "INVITE", "OPTIONS", "other request", "response")
+MESSAGE_CLASS_COUNT: Final = len(HISTOGRAM_MESSAGE_CLASSES)
 # Upper bounds of the histogram buckets in microseconds; one more bucket holds the rest.
-BUCKET_BOUNDS_US: Final = (
+HISTOGRAM_BUCKET_BOUNDS_US: Final = (
     *(100, 250, 500, 1_000, 2_500, 5_000, 10_000, 25_000, 50_000),
     *(100_000, 250_000, 500_000, 1_000_000),
 )
 # a bucket bound; messages and queries that take longer count as slow
-SLOW_THRESHOLD_US: Final = 100_000
-BUCKET_COUNT: Final = len(BUCKET_BOUNDS_US) + 1
-HISTOGRAM_COLUMNS: Final = BUCKET_COUNT + 1  # buckets plus the sum in microseconds
+SLOW_OPERATION_THRESHOLD_US: Final = 100_000
+HISTOGRAM_BUCKET_COUNT: Final = len(HISTOGRAM_BUCKET_BOUNDS_US) + 1
+COLUMNS_PER_HISTOGRAM: Final = HISTOGRAM_BUCKET_COUNT + 1  # buckets plus the sum in microseconds
 
 RECEIVED_BY_METHOD_COLUMN: Final = counters.FIRST_MEASURE_COLUMN
-SENT_BY_METHOD_COLUMN: Final = RECEIVED_BY_METHOD_COLUMN + METHOD_COUNT
-RECEIVED_BY_STATUS_COLUMN: Final = SENT_BY_METHOD_COLUMN + METHOD_COUNT
+SENT_BY_METHOD_COLUMN: Final = RECEIVED_BY_METHOD_COLUMN + SIP_METHOD_COUNT
+RECEIVED_BY_STATUS_COLUMN: Final = SENT_BY_METHOD_COLUMN + SIP_METHOD_COUNT
 SENT_BY_STATUS_COLUMN: Final = RECEIVED_BY_STATUS_COLUMN + STATUS_CODE_COUNT
 QUEUE_TIME_COLUMN: Final = (
     SENT_BY_STATUS_COLUMN + STATUS_CODE_COUNT
 )  # first column of the queue time histogram
 # first column of the histograms, one per message class
-PROCESSING_TIME_COLUMN: Final = QUEUE_TIME_COLUMN + HISTOGRAM_COLUMNS
-MEASURES_END_COLUMN: Final = PROCESSING_TIME_COLUMN + MESSAGE_CLASS_COUNT * HISTOGRAM_COLUMNS
+PROCESSING_TIME_COLUMN: Final = QUEUE_TIME_COLUMN + COLUMNS_PER_HISTOGRAM
+FIRST_COLUMN_AFTER_HISTOGRAMS: Final = (
+    PROCESSING_TIME_COLUMN + MESSAGE_CLASS_COUNT * COLUMNS_PER_HISTOGRAM
+)
 # total, including the counters
-TOTAL_COLUMNS: Final = max(
-    MEASURES_END_COLUMN, *(column + 1 for column in counters.COLUMN_BY_NAME.values())
+METRIC_COLUMN_COUNT: Final = max(
+    FIRST_COLUMN_AFTER_HISTOGRAMS, *(column + 1 for column in counters.COLUMN_BY_NAME.values())
 )

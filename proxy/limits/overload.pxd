@@ -2,15 +2,15 @@ cimport cython
 
 ctypedef const unsigned char *Bytes
 
-cdef int _ADMIT, _REJECT, _DROP
-cdef int TOO_OLD_DELAY_FACTOR
-cdef double UPDATE_INTERVAL_S, INTEGRAL_GAIN, PROPORTIONAL_GAIN, SHED_FRACTION_DECAY
-cdef double MAX_UPDATE_INTERVAL_S
+cdef int _VERDICT_ADMIT, _VERDICT_REJECT, _VERDICT_DROP
+cdef int MAX_AGE_IN_TARGET_DELAYS
+cdef double CONTROLLER_UPDATE_INTERVAL_S, INTEGRAL_GAIN, PROPORTIONAL_GAIN, SHED_FRACTION_DECAY
+cdef double MAX_CONTROLLER_TIME_STEP_S
 cdef double INFINITE_DELAY_S
-cdef tuple _SHED_ORDER, _PRIORITY_GROUPS
+cdef tuple _REQUEST_KINDS_IN_SHED_ORDER, _REQUEST_KINDS_BY_PRIORITY
 cdef dict _COST_BY_REQUEST_KIND
-cdef int _REQUEST_KIND_COUNT, _HASH_RANGE
-cdef Py_ssize_t _HASHED_PREFIX_BYTES
+cdef int _REQUEST_KIND_COUNT, _SHEDDING_HASH_RANGE
+cdef Py_ssize_t _HASHED_MESSAGE_PREFIX_BYTES
 cdef unsigned int _HASH_MULTIPLIER, _MASK32
 
 @cython.locals(
@@ -26,13 +26,13 @@ cdef class LoadShedder:
     cdef public double shed_fraction, silent_drop_fraction
     cdef public bint is_shedding
     cdef public bint is_too_old_to_serve, is_too_old_to_reject
-    cdef public long long serve_cutoff_ns, reject_cutoff_ns
+    cdef public long long oldest_arrival_to_serve_ns, oldest_arrival_to_reject_ns
     cdef readonly double standing_queue_delay_s
-    cdef public long long shed_count
+    cdef public long long shed_request_count
     cdef double _min_queue_delay_s, _previous_min_queue_delay_s, _updated_at
     cdef int shed_thresholds_by_kind[6]
     cdef long long request_counts_by_kind[6]
-    cdef double smoothed_loads[6]
+    cdef double smoothed_load_by_kind[6]
     cpdef apply_settings(self, object rules)
     cpdef observe_queue_delay(self, double oldest_age_s, double standing_delay_s, double now)
     cpdef set_age_cutoffs(self, double oldest_age_s, double standing_delay_s, long long now_ns)

@@ -20,41 +20,58 @@ from typing import Final, NamedTuple
 import cython
 
 # Request classes for load shedding.
-ESTABLISHED: Final = 0  # part of a dialog or transaction: never shed
-OPTIONS: Final = 1
-REGISTER: Final = 2  # from an unknown user agent
-INVITE: Final = 3
-OTHER: Final = 4
-REFRESH: Final = 5  # REGISTER from a registered phone, or with credentials
+KIND_ESTABLISHED_CALL: Final = 0  # part of a dialog or transaction: never shed
+KIND_OPTIONS: Final = 1
+KIND_NEW_REGISTER: Final = 2  # from an unknown user agent
+KIND_NEW_INVITE: Final = 3
+KIND_OTHER_REQUEST: Final = 4
+KIND_REGISTER_REFRESH: Final = 5  # REGISTER from a registered phone, or with credentials
 REQUEST_KIND_COUNT: Final = 6
 
-TOO_OLD_DELAY_FACTOR: Final = 5  # requests older than this multiple of the target are shed first
+# requests older than this multiple of the target are shed first
+MAX_AGE_IN_TARGET_DELAYS: Final = 5
 
-ADMIT: Final = 0
-REJECT: Final = 1  # with a 503
-DROP: Final = 2  # the request is stale, or there is no capacity to respond
+VERDICT_ADMIT: Final = 0
+VERDICT_REJECT: Final = 1  # with a 503
+VERDICT_DROP: Final = 2  # the request is stale, or there is no capacity to respond
 
-UPDATE_INTERVAL_S: Final = 0.05  # seconds between controller updates
+CONTROLLER_UPDATE_INTERVAL_S: Final = 0.05  # seconds between controller updates
 INTEGRAL_GAIN: Final = 12.5  # pressure change per second, per second of excess delay
 PROPORTIONAL_GAIN: Final = 5.0  # critically damped with the integral gain; time constant 0.2 s
 SHED_FRACTION_DECAY: Final = 0.93  # pressure factor after an interval without a queue, as in PIE
-MAX_UPDATE_INTERVAL_S: Final = 0.2  # cap on the elapsed time used in an update
-HASH_RANGE: Final = 65_536  # exclusive upper bound of the 16-bit hash value
-HASHED_PREFIX_BYTES: Final = 256  # the first line and the topmost Via, with its branch
+MAX_CONTROLLER_TIME_STEP_S: Final = 0.2  # cap on the elapsed time used in an update
+SHEDDING_HASH_RANGE: Final = 65_536  # exclusive upper bound of the 16-bit hash value
+HASHED_MESSAGE_PREFIX_BYTES: Final = 256  # the first line and the topmost Via, with its branch
 INFINITE_DELAY_S: Final = 1_000.0  # seconds; longer than any real queueing delay
 HASH_MULTIPLIER: Final = 0x9E3779B1
 MASK32: Final = 0xFFFFFFFF
 
 # Shedding order, and the cost of each request class relative to an OPTIONS.
-_SHED_ORDER = (OPTIONS, REGISTER, INVITE, OTHER, REFRESH)
-_PRIORITY_GROUPS = ((OPTIONS,), (REGISTER, INVITE, OTHER), (REFRESH,))
-_COST_BY_REQUEST_KIND = {OPTIONS: 1, REGISTER: 1, INVITE: 7, OTHER: 3, REFRESH: 1}
-_ADMIT = ADMIT
-_REJECT = REJECT
-_DROP = DROP
+_REQUEST_KINDS_IN_SHED_ORDER = (
+    KIND_OPTIONS,
+    KIND_NEW_REGISTER,
+    KIND_NEW_INVITE,
+    KIND_OTHER_REQUEST,
+    KIND_REGISTER_REFRESH,
+)
+_REQUEST_KINDS_BY_PRIORITY = (
+    (KIND_OPTIONS,),
+    (KIND_NEW_REGISTER, KIND_NEW_INVITE, KIND_OTHER_REQUEST),
+    (KIND_REGISTER_REFRESH,),
+)
+_COST_BY_REQUEST_KIND = {
+    KIND_OPTIONS: 1,
+    KIND_NEW_REGISTER: 1,
+    KIND_NEW_INVITE: 7,
+    KIND_OTHER_REQUEST: 3,
+    KIND_REGISTER_REFRESH: 1,
+}
+_VERDICT_ADMIT = VERDICT_ADMIT
+_VERDICT_REJECT = VERDICT_REJECT
+_VERDICT_DROP = VERDICT_DROP
 _REQUEST_KIND_COUNT = REQUEST_KIND_COUNT
-_HASH_RANGE = HASH_RANGE
-_HASHED_PREFIX_BYTES = HASHED_PREFIX_BYTES
+_SHEDDING_HASH_RANGE = SHEDDING_HASH_RANGE
+_HASHED_MESSAGE_PREFIX_BYTES = HASHED_MESSAGE_PREFIX_BYTES
 _HASH_MULTIPLIER = HASH_MULTIPLIER
 _MASK32 = MASK32
 
@@ -66,7 +83,7 @@ def shedding_hash(data: bytes, salt: int) -> int:
     Only the upper 16 bits are compared with the threshold.
     """
     p = data
-    size = min(len(data), _HASHED_PREFIX_BYTES) & ~3
+    size = min(len(data), _HASHED_MESSAGE_PREFIX_BYTES) & ~3
     value = salt
     offset = 0
     while offset < size:
@@ -94,8 +111,9 @@ class LoadShedder:
     """The overload controller of one worker, which decides whether to shed a new request.
 
     It receives the queueing delay in every loop iteration. A message received before
-    `serve_cutoff_ns` is too old to be served in time; one received before `reject_cutoff_ns` is too
-    old to get any response. Both are 0 while no message is that old.
+    `oldest_arrival_to_serve_ns` is too old to be served in time; one received before
+    `oldest_arrival_to_reject_ns` is too old to get any response. Both are 0 while no message is
+    that old.
     """
 
     def __init__(self, rules: OverloadRules, hash_salt: int = 0) -> None:
@@ -104,20 +122,20 @@ class LoadShedder:
         self.silent_drop_fraction = 0.0  # fraction of shed requests that get no response
         self.is_shedding = False  # True if requests may be shed now
         self.is_too_old_to_serve = self.is_too_old_to_reject = False  # for the current message
-        self.serve_cutoff_ns = self.reject_cutoff_ns = 0
+        self.oldest_arrival_to_serve_ns = self.oldest_arrival_to_reject_ns = 0
         self.standing_queue_delay_s = 0.0  # standing queue delay in seconds
-        self.shed_count = 0  # since the last controller update
+        self.shed_request_count = 0  # since the last controller update
         self._min_queue_delay_s = INFINITE_DELAY_S
         self._previous_min_queue_delay_s = 0.0
         self._updated_at = 0.0
         if not cython.compiled:
             self.shed_thresholds_by_kind = [0] * REQUEST_KIND_COUNT
             self.request_counts_by_kind = [0] * REQUEST_KIND_COUNT
-            self.smoothed_loads = [0.0] * REQUEST_KIND_COUNT
+            self.smoothed_load_by_kind = [0.0] * REQUEST_KIND_COUNT
         for kind in range(REQUEST_KIND_COUNT):
             self.shed_thresholds_by_kind[kind] = 0
             self.request_counts_by_kind[kind] = 0
-            self.smoothed_loads[kind] = 0.0
+            self.smoothed_load_by_kind[kind] = 0.0
         self.apply_settings(rules)
 
     def apply_settings(self, rules: OverloadRules) -> None:
@@ -136,7 +154,7 @@ class LoadShedder:
         """
         if standing_delay_s < self._min_queue_delay_s:
             self._min_queue_delay_s = standing_delay_s
-        if now >= self._updated_at + UPDATE_INTERVAL_S:
+        if now >= self._updated_at + CONTROLLER_UPDATE_INTERVAL_S:
             self._update_shed_fraction(now)
         self.is_shedding = (
             self.shed_fraction > 0
@@ -152,20 +170,25 @@ class LoadShedder:
         that could not be drained.
         """
         self.is_too_old_to_serve = self.is_too_old_to_reject = False
-        self.reject_cutoff_ns = (
+        self.oldest_arrival_to_reject_ns = (
             now_ns - int(self.stale_after * 1e9) if oldest_age_s > self.stale_after else 0
         )
-        self.serve_cutoff_ns = self.reject_cutoff_ns
-        if self.shed_fraction > 0 and standing_delay_s > TOO_OLD_DELAY_FACTOR * self.target_delay:
-            self.serve_cutoff_ns = now_ns - int(TOO_OLD_DELAY_FACTOR * self.target_delay * 1e9)
+        self.oldest_arrival_to_serve_ns = self.oldest_arrival_to_reject_ns
+        if (
+            self.shed_fraction > 0
+            and standing_delay_s > MAX_AGE_IN_TARGET_DELAYS * self.target_delay
+        ):
+            self.oldest_arrival_to_serve_ns = now_ns - int(
+                MAX_AGE_IN_TARGET_DELAYS * self.target_delay * 1e9
+            )
 
     def classify_message_age(self, received_ns: int) -> None:
         """Record whether the current message has been queued for too long to be served.
 
         `received_ns` is its receive time, or 0 if the kernel gave no timestamp.
         """
-        self.is_too_old_to_serve = 0 < received_ns < self.serve_cutoff_ns
-        self.is_too_old_to_reject = 0 < received_ns < self.reject_cutoff_ns
+        self.is_too_old_to_serve = 0 < received_ns < self.oldest_arrival_to_serve_ns
+        self.is_too_old_to_reject = 0 < received_ns < self.oldest_arrival_to_reject_ns
 
     def _update_shed_fraction(self, now: float) -> None:
         """Recompute the fraction of new requests to shed from the recent queueing delay.
@@ -173,7 +196,7 @@ class LoadShedder:
         This is one step of a PI controller. The share of silent drops and the threshold of each
         request class are then updated to match.
         """
-        elapsed = min(now - self._updated_at, MAX_UPDATE_INTERVAL_S)
+        elapsed = min(now - self._updated_at, MAX_CONTROLLER_TIME_STEP_S)
         delay = min(self._min_queue_delay_s, self._previous_min_queue_delay_s)
         if self.shed_fraction > 0 or delay > self.target_delay:
             change = INTEGRAL_GAIN * elapsed * (delay - self.target_delay)
@@ -193,11 +216,13 @@ class LoadShedder:
         rate.
         """
         granted = self.max_reject_rate * elapsed_s
-        drop_fraction = 1.0 - granted / self.shed_count if self.shed_count > granted else 0.0
+        drop_fraction = (
+            1.0 - granted / self.shed_request_count if self.shed_request_count > granted else 0.0
+        )
         self.silent_drop_fraction = (
             (self.silent_drop_fraction + drop_fraction) / 2 if drop_fraction else 0.0
         )
-        self.shed_count = 0
+        self.shed_request_count = 0
 
     def _update_thresholds(self) -> None:
         """Decide what fraction of each class of requests, such as OPTIONS or INVITE, to shed.
@@ -206,44 +231,49 @@ class LoadShedder:
         load.
         """
         total = 0.0
-        for kind in _SHED_ORDER:
-            self.smoothed_loads[kind] = (
-                self.smoothed_loads[kind]
+        for kind in _REQUEST_KINDS_IN_SHED_ORDER:
+            self.smoothed_load_by_kind[kind] = (
+                self.smoothed_load_by_kind[kind]
                 + self.request_counts_by_kind[kind] * _COST_BY_REQUEST_KIND[kind]
             ) / 2
             self.request_counts_by_kind[kind] = 0
-            total += self.smoothed_loads[kind]
+            total += self.smoothed_load_by_kind[kind]
         left = self.shed_fraction * total
-        for rank in _PRIORITY_GROUPS:
+        for rank in _REQUEST_KINDS_BY_PRIORITY:
             load = 0.0
             for kind in rank:
-                load += self.smoothed_loads[kind]
+                load += self.smoothed_load_by_kind[kind]
             part = 0.0
             if left > 0:
                 part = 1.0 if left >= load else left / load
             for kind in rank:
-                self.shed_thresholds_by_kind[kind] = int(part * _HASH_RANGE)
+                self.shed_thresholds_by_kind[kind] = int(part * _SHEDDING_HASH_RANGE)
             left -= load
 
     def decide_admission(self, request_kind: int, request_hash: int) -> int:
         """Decide whether a new request is processed, rejected with 503 or silently dropped.
 
-        `request_kind` is the request's class for load shedding, such as `INVITE`, and
-        `request_hash` is its `shedding_hash`. Return `ADMIT`, `REJECT` or `DROP`.
+        `request_kind` is the request's class for load shedding, such as `KIND_NEW_INVITE`, and
+        `request_hash` is its `shedding_hash`. Return `VERDICT_ADMIT`, `VERDICT_REJECT` or
+        `VERDICT_DROP`.
         """
         if request_kind <= 0 or request_kind >= _REQUEST_KIND_COUNT:
-            return _ADMIT
+            return _VERDICT_ADMIT
         self.request_counts_by_kind[request_kind] += 1
         if self.is_too_old_to_reject:
-            return _DROP
+            return _VERDICT_DROP
         high_bits = request_hash >> 16
         threshold = (
-            _HASH_RANGE if self.is_too_old_to_serve else self.shed_thresholds_by_kind[request_kind]
+            _SHEDDING_HASH_RANGE
+            if self.is_too_old_to_serve
+            else self.shed_thresholds_by_kind[request_kind]
         )
         if high_bits >= threshold:
-            return _ADMIT
-        self.shed_count += 1
-        return _DROP if high_bits < threshold * self.silent_drop_fraction else _REJECT
+            return _VERDICT_ADMIT
+        self.shed_request_count += 1
+        return (
+            _VERDICT_DROP if high_bits < threshold * self.silent_drop_fraction else _VERDICT_REJECT
+        )
 
     def shedding_threshold(self, request_kind: int) -> int:
         """Return the threshold that decides how many requests of one class are shed under overload.
@@ -256,4 +286,4 @@ class LoadShedder:
         """Add the requests that the kernel's socket filter dropped to the count of shed
         requests.
         """
-        self.shed_count += count
+        self.shed_request_count += count

@@ -11,7 +11,7 @@ import sys
 from collections.abc import Iterable
 from typing import Final
 
-IPV4_KEY_PREFIX: Final = 0xFFFF << 32
+IPV4_SOURCE_KEY_PREFIX: Final = 0xFFFF << 32
 AF_INET6: Final = 10  # Linux
 V4_MAPPED_PREFIX: Final = b"\0\0\xff\xff"  # prefix of an IPv4-mapped IPv6 address
 KEY_OF_ZERO_IPV6_PREFIX: Final = 1  # key of ::/64, because 0 marks an empty slot
@@ -29,16 +29,16 @@ def parse_source_key(text: str) -> int:
         if address.ipv4_mapped is None:
             return int(address) >> 64 or KEY_OF_ZERO_IPV6_PREFIX
         address = address.ipv4_mapped
-    return IPV4_KEY_PREFIX | int(address)
+    return IPV4_SOURCE_KEY_PREFIX | int(address)
 
 
 def source_key_from_sockaddr(sockaddr: bytes) -> int:
     """Convert a raw sockaddr_in or sockaddr_in6 to the integer key used by flood protection."""
     if int.from_bytes(sockaddr[:2], sys.byteorder) != AF_INET6:
-        return IPV4_KEY_PREFIX | int.from_bytes(sockaddr[4:8], "big")
+        return IPV4_SOURCE_KEY_PREFIX | int.from_bytes(sockaddr[4:8], "big")
     prefix = int.from_bytes(sockaddr[8:16], "big")
     if prefix == 0 and sockaddr[16:20] == V4_MAPPED_PREFIX:
-        return IPV4_KEY_PREFIX | int.from_bytes(sockaddr[20:24], "big")
+        return IPV4_SOURCE_KEY_PREFIX | int.from_bytes(sockaddr[20:24], "big")
     return prefix or KEY_OF_ZERO_IPV6_PREFIX
 
 
@@ -64,5 +64,5 @@ def _source_key_range(network: Network) -> tuple[int, int]:
     """Return the first and last source key of a network, widened to a whole /64 for IPv6."""
     first, last = int(network[0]), int(network[-1])
     if isinstance(network, ipaddress.IPv4Network) or first >> 32 == 0xFFFF:  # or IPv4-mapped
-        return IPV4_KEY_PREFIX | first, IPV4_KEY_PREFIX | last
+        return IPV4_SOURCE_KEY_PREFIX | first, IPV4_SOURCE_KEY_PREFIX | last
     return first >> 64 or KEY_OF_ZERO_IPV6_PREFIX, last >> 64 or KEY_OF_ZERO_IPV6_PREFIX

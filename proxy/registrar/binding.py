@@ -6,7 +6,9 @@ import cython
 
 from proxy.errors import CorruptRecord
 from proxy.registrar.layout import (
-    BINDING_BYTES,
+    ALLOWED_METHODS_OFFSET,
+    BINDING_HEADER_BYTES,
+    BINDING_STRING_COUNT,
     CALL_ID_INDEX,
     CONTACT_INDEX,
     CSEQ_OFFSET,
@@ -14,22 +16,20 @@ from proxy.registrar.layout import (
     FLAGS_OFFSET,
     FORMAT_VERSION,
     HEADER_BYTES,
-    INSTANCE_INDEX,
+    IS_UNRESPONSIVE_OFFSET,
     MAX_VERSION,
-    METHODS_OFFSET,
-    MODIFIED_OFFSET,
+    MODIFIED_TIME_OFFSET,
     NO_Q_VALUE,
     ORIGIN_NODE_OFFSET,
     PATH_INDEX,
     Q_VALUE_OFFSET,
-    RECEIVED_INDEX,
+    RECEIVED_ADDRESS_INDEX,
     REG_ID_OFFSET,
     SHARING_TAG_INDEX,
+    SIP_INSTANCE_INDEX,
     SOCKET_INDEX,
-    STRING_COUNT,
     STRING_LENGTHS_OFFSET,
     STRINGS_START_OFFSET,
-    UNRESPONSIVE_OFFSET,
     USER_AGENT_INDEX,
     VERSION_OFFSET,
 )
@@ -45,7 +45,7 @@ if not cython.compiled:
     from proxy.shm.little_endian import get_u16, get_u32, get_u64, put_u16, put_u32, put_u64
     from proxy.shm.named_values import count_valid_pairs
 
-MAX_BINDINGS = 255  # the count is stored in one byte
+MAX_BINDINGS_PER_RECORD = 255  # the count is stored in one byte
 MAX_STRING_BYTES = 0xFFFF
 
 
@@ -108,7 +108,8 @@ def decode(payload: bytes) -> list[Binding]:
     if count < 0:
         raise CorruptRecord(f"corrupt location record of {len(payload)} bytes")
     return [
-        _decode_binding(payload, HEADER_BYTES + index * BINDING_BYTES) for index in range(count)
+        _decode_binding(payload, HEADER_BYTES + index * BINDING_HEADER_BYTES)
+        for index in range(count)
     ]
 
 
@@ -118,23 +119,23 @@ def _decode_binding(payload: bytes, offset: int) -> Binding:
     binding.version = get_u64(p, offset + VERSION_OFFSET)
     binding.expires = get_u32(p, offset + EXPIRES_OFFSET)
     binding.cseq = get_u32(p, offset + CSEQ_OFFSET)
-    binding.methods = get_u32(p, offset + METHODS_OFFSET)
-    binding.modified = get_u32(p, offset + MODIFIED_OFFSET)
+    binding.methods = get_u32(p, offset + ALLOWED_METHODS_OFFSET)
+    binding.modified = get_u32(p, offset + MODIFIED_TIME_OFFSET)
     binding.reg_id = get_u32(p, offset + REG_ID_OFFSET)
     q = get_u16(p, offset + Q_VALUE_OFFSET)
     binding.q = -1 if q == NO_Q_VALUE else q
     binding.flags = get_u16(p, offset + FLAGS_OFFSET)
     binding.origin = get_u16(p, offset + ORIGIN_NODE_OFFSET)
-    binding.is_unresponsive = get_u16(p, offset + UNRESPONSIVE_OFFSET) != 0
+    binding.is_unresponsive = get_u16(p, offset + IS_UNRESPONSIVE_OFFSET) != 0
     binding.contact = read_binding_string(payload, offset, CONTACT_INDEX)
-    binding.received = read_binding_string(payload, offset, RECEIVED_INDEX)
+    binding.received = read_binding_string(payload, offset, RECEIVED_ADDRESS_INDEX)
     binding.path = read_binding_string(payload, offset, PATH_INDEX)
     binding.socket = read_binding_string(payload, offset, SOCKET_INDEX)
     binding.call_id = read_binding_string(payload, offset, CALL_ID_INDEX)
-    binding.instance = read_binding_string(payload, offset, INSTANCE_INDEX)
+    binding.instance = read_binding_string(payload, offset, SIP_INSTANCE_INDEX)
     binding.user_agent = read_binding_string(payload, offset, USER_AGENT_INDEX)
     binding.tag = read_binding_string(payload, offset, SHARING_TAG_INDEX)
-    start = binding_string_offset(p, offset, STRING_COUNT)
+    start = binding_string_offset(p, offset, BINDING_STRING_COUNT)
     end = binding_strings_end_offset(payload, offset)
     if end > start and count_valid_pairs(payload, start, end, 0xFF, 0xFFFF) >= 0:
         binding.extensions = dict(decode_pairs(payload[start:end]))
@@ -144,15 +145,15 @@ def _decode_binding(payload: bytes, offset: int) -> Binding:
 def encode(bindings: list[Binding]) -> bytes:
     """Serialize bindings into a location record, preserving their order."""
     count = len(bindings)
-    if not 0 < count <= MAX_BINDINGS:
+    if not 0 < count <= MAX_BINDINGS_PER_RECORD:
         raise CorruptRecord(f"a location record cannot hold {count} bindings")
-    head = bytearray(HEADER_BYTES + count * BINDING_BYTES)
+    head = bytearray(HEADER_BYTES + count * BINDING_HEADER_BYTES)
     pieces = [b""]
     size = len(head)
     offset = HEADER_BYTES
     for binding in bindings:
         size = _encode_binding(head, pieces, offset, size, binding)
-        offset += BINDING_BYTES
+        offset += BINDING_HEADER_BYTES
     head[0] = FORMAT_VERSION
     head[1] = count
     put_u32(head, 4, size)
@@ -169,14 +170,14 @@ def _encode_binding(
     put_u64(p, offset + VERSION_OFFSET, binding.version)
     put_u32(p, offset + EXPIRES_OFFSET, binding.expires)
     put_u32(p, offset + CSEQ_OFFSET, binding.cseq)
-    put_u32(p, offset + METHODS_OFFSET, binding.methods)
-    put_u32(p, offset + MODIFIED_OFFSET, binding.modified)
+    put_u32(p, offset + ALLOWED_METHODS_OFFSET, binding.methods)
+    put_u32(p, offset + MODIFIED_TIME_OFFSET, binding.modified)
     put_u32(p, offset + REG_ID_OFFSET, binding.reg_id)
     put_u32(p, offset + STRINGS_START_OFFSET, record_size)
     put_u16(p, offset + Q_VALUE_OFFSET, NO_Q_VALUE if binding.q < 0 else binding.q)
     put_u16(p, offset + FLAGS_OFFSET, binding.flags)
     put_u16(p, offset + ORIGIN_NODE_OFFSET, binding.origin)
-    put_u16(p, offset + UNRESPONSIVE_OFFSET, binding.is_unresponsive)
+    put_u16(p, offset + IS_UNRESPONSIVE_OFFSET, binding.is_unresponsive)
     field = offset + STRING_LENGTHS_OFFSET
     for text in (
         binding.contact,

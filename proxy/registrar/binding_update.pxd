@@ -1,44 +1,52 @@
 cimport cython
 
 from proxy.registrar.binding cimport Binding
-from proxy.registrar.registration cimport Registration, validate_contact, contact_reg_id
+from proxy.registrar.registration cimport ParsedRegister, validate_contact, contact_reg_id
 from proxy.registrar.rules cimport RegistrarRules
-from proxy.registrar.tombstones cimport wildcard_bindings
+from proxy.registrar.tombstones cimport wildcard_contact_bindings
 from proxy.sip.headers cimport ContactValue
 from proxy.sip.uri cimport Uri, parse_uri, uri_equal
 
-cdef int BEHIND_NAT, SIP_PORT
+cdef int FLAG_BEHIND_NAT, SIP_PORT
 cdef bytes PUSH_TOKEN_FIELD, REGISTERED_SINCE_FIELD
 
 
 @cython.final
 cdef class BindingUpdate:
     cdef readonly list bindings, changed_bindings, removals_of_unknown_contacts
-    cdef readonly int retransmitted_count, removed_count, added_count, moved_count
+    cdef readonly int retransmitted_count, removed_count, added_count, address_changed_count
 
     cpdef bint is_binding_updated(self, Binding binding)
 
 
 @cython.locals(update=BindingUpdate, binding=Binding, contact=ContactValue)
-cpdef BindingUpdate compute_binding_update(list live_bindings, Registration registration)
+cpdef BindingUpdate compute_binding_update(list live_bindings, ParsedRegister registration)
 @cython.locals(uri=Uri, seconds="long long", binding=Binding)
-cdef _apply_contact(BindingUpdate update, ContactValue contact, Registration registration)
+cdef _apply_register_contact(
+    BindingUpdate update, ContactValue contact, ParsedRegister registration
+)
 @cython.locals(binding=Binding)
-cdef Binding _binding_with_key_fields(ContactValue contact)
+cdef Binding _binding_for_removal(ContactValue contact)
 cdef int _remove_binding(BindingUpdate update, Binding binding) except -1
-cdef bint _is_removal_of_old_contact(Binding binding, Uri uri, Registration registration) except *
+cdef bint _removes_outdated_flow_contact(
+    Binding binding, Uri uri, ParsedRegister registration
+) except *
 @cython.locals(uri=Uri)
 cdef bytes _contact_hostport(bytes contact)
 @cython.locals(new=Binding, old=Binding)
-cdef int _remove_old_addresses(BindingUpdate update, Registration registration) except -1
+cdef int _remove_old_addresses(BindingUpdate update, ParsedRegister registration) except -1
 cdef bint _is_retransmission(Binding binding, ContactValue contact, long long requested_expires,
-                     Registration registration) except -1
+                     ParsedRegister registration) except -1
 @cython.locals(reg_id="long long", instance=bytes, binding=Binding, woken=Binding)
-cdef Binding _find_binding(list bindings, ContactValue contact, Uri uri, Registration registration)
+cdef Binding _find_binding(
+    list bindings, ContactValue contact, Uri uri, ParsedRegister registration
+)
 cdef bint _is_same_contact_uri(bytes stored_uri, Uri uri) except -1
 @cython.locals(rules=RegistrarRules)
-cdef int _update_binding(Binding binding, ContactValue contact, Registration registration) except -1
+cdef int _update_binding(
+    Binding binding, ContactValue contact, ParsedRegister registration
+) except -1
 @cython.locals(
     rules=RegistrarRules, surplus=Py_ssize_t, bindings=list, others=list, old=list, binding=Binding
 )
-cdef int _evict_bindings(BindingUpdate update, Registration registration) except -1
+cdef int _evict_bindings(BindingUpdate update, ParsedRegister registration) except -1

@@ -6,14 +6,14 @@ from proxy.constants import SIP_PORT
 from proxy.errors import BadMessage, RequestRejected
 from proxy.registrar.binding import Binding
 from proxy.registrar.layout import (
-    BEHIND_NAT,
+    FLAG_BEHIND_NAT,
     PUSH_TOKEN_FIELD,
-    REGISTERED_FROM_FIELD,
+    REGISTER_SOURCE_HOSTS_FIELD,
     REGISTERED_SINCE_FIELD,
 )
 from proxy.registrar.push import find_push_binding, set_push_token
-from proxy.registrar.registration import Registration, contact_reg_id, validate_contact
-from proxy.registrar.tombstones import wildcard_bindings
+from proxy.registrar.registration import ParsedRegister, contact_reg_id, validate_contact
+from proxy.registrar.tombstones import wildcard_contact_bindings
 from proxy.sip.headers import ContactValue
 from proxy.sip.uri import Uri, parse_uri, uri_equal
 
@@ -28,7 +28,7 @@ class BindingUpdate:
         self.retransmitted_count = 0
         self.removed_count = 0
         self.added_count = 0
-        self.moved_count = 0  # bindings whose address has changed
+        self.address_changed_count = 0  # bindings whose address has changed
         # contacts to remove that only other nodes may know
         self.removals_of_unknown_contacts: list[Binding] = []
 
@@ -56,7 +56,7 @@ class BindingUpdate:
         It is 1 if a contact was added, 2 if one changed its address, 3 if one was removed, and 0
         for no event.
         """
-        if self.moved_count or (self.added_count and self.removed_count):
+        if self.address_changed_count or (self.added_count and self.removed_count):
             return 2
         return 1 if self.added_count else 3 if self.removed_count else 0
 
@@ -69,7 +69,7 @@ class BindingUpdate:
 
 
 def compute_binding_update(
-    live_bindings: list[Binding], registration: Registration
+    live_bindings: list[Binding], registration: ParsedRegister
 ) -> BindingUpdate:
     """Apply a REGISTER to the live bindings; raise `BadMessage` if it must be rejected."""
     update = BindingUpdate(live_bindings)
@@ -80,10 +80,10 @@ def compute_binding_update(
         update.removed_count = len(live_bindings)
         update.bindings = []
         if registration.rules.replicated:
-            update.removals_of_unknown_contacts = wildcard_bindings()
+            update.removals_of_unknown_contacts = wildcard_contact_bindings()
         return update
     for contact in registration.contacts:
-        _apply_contact(update, contact, registration)
+        _apply_register_contact(update, contact, registration)
     if update.retransmitted_count and update.has_changes:
         # Only some contacts are known with this CSeq, so it is out of order, not a retransmission.
         raise _cseq_out_of_order_error()
@@ -94,8 +94,8 @@ def compute_binding_update(
     return update
 
 
-def _apply_contact(
-    update: BindingUpdate, contact: ContactValue, registration: Registration
+def _apply_register_contact(
+    update: BindingUpdate, contact: ContactValue, registration: ParsedRegister
 ) -> None:
     uri = validate_contact(contact)
     seconds = registration.requested_expires(contact)
@@ -103,7 +103,7 @@ def _apply_contact(
     if (
         binding is not None
         and seconds == 0
-        and _is_removal_of_old_contact(binding, uri, registration)
+        and _removes_outdated_flow_contact(binding, uri, registration)
     ):
         return
     if (
@@ -118,7 +118,7 @@ def _apply_contact(
         if binding is not None:
             _remove_binding(update, binding)
         elif registration.rules.replicated:
-            update.removals_of_unknown_contacts.append(_binding_with_key_fields(contact))
+            update.removals_of_unknown_contacts.append(_binding_for_removal(contact))
         return
     if binding is None:
         binding = Binding(contact.uri)
@@ -126,13 +126,13 @@ def _apply_contact(
         update.bindings.append(binding)
         update.added_count += 1
     elif binding.received != registration.received or binding.contact != contact.uri:
-        update.moved_count += 1
+        update.address_changed_count += 1
     if not update.is_binding_updated(binding):
         update.changed_bindings.append(binding)
     _update_binding(binding, contact, registration)
 
 
-def _binding_with_key_fields(contact: ContactValue) -> Binding:
+def _binding_for_removal(contact: ContactValue) -> Binding:
     """Return a minimal `Binding` that identifies `contact` by its URI, +sip.instance and reg-id. It
     serves to record the contact's removal.
     """
@@ -148,7 +148,9 @@ def _remove_binding(update: BindingUpdate, binding: Binding) -> None:
     update.removed_count += 1
 
 
-def _is_removal_of_old_contact(binding: Binding, uri: Uri, registration: Registration) -> bool:
+def _removes_outdated_flow_contact(
+    binding: Binding, uri: Uri, registration: ParsedRegister
+) -> bool:
     """Return True if a REGISTER removes an outdated Contact of an outbound flow that has a new one.
 
     The binding must then be kept. A phone whose address changes binds the new contact and removes
@@ -171,7 +173,7 @@ def _contact_hostport(contact: bytes) -> bytes:
     return uri.hostport if uri.port else uri.hostport + b":%d" % SIP_PORT
 
 
-def _remove_old_addresses(update: BindingUpdate, registration: Registration) -> None:
+def _remove_old_addresses(update: BindingUpdate, registration: ParsedRegister) -> None:
     """Remove a phone's bindings at other addresses, matched by +sip.instance.
 
     Bindings with a reg-id are flows, which may coexist and are matched separately.
@@ -193,7 +195,7 @@ def _remove_old_addresses(update: BindingUpdate, registration: Registration) -> 
 
 
 def _is_retransmission(
-    binding: Binding, contact: ContactValue, requested_expires: int, registration: Registration
+    binding: Binding, contact: ContactValue, requested_expires: int, registration: ParsedRegister
 ) -> bool:
     """Return True if a REGISTER is a retransmission of the one that last updated `binding`.
 
@@ -216,7 +218,7 @@ def _cseq_out_of_order_error() -> BadMessage:
 
 
 def _find_binding(
-    bindings: list[Binding], contact: ContactValue, uri: Uri, registration: Registration
+    bindings: list[Binding], contact: ContactValue, uri: Uri, registration: ParsedRegister
 ) -> Binding | None:
     """Return the binding that `contact` refers to, or None.
 
@@ -250,7 +252,7 @@ def _is_same_contact_uri(stored_uri: bytes, uri: Uri) -> bool:
         return False  # added manually, without validation
 
 
-def _update_binding(binding: Binding, contact: ContactValue, registration: Registration) -> None:
+def _update_binding(binding: Binding, contact: ContactValue, registration: ParsedRegister) -> None:
     rules = registration.rules
     binding.contact = contact.uri
     binding.call_id = registration.call_id
@@ -269,18 +271,18 @@ def _update_binding(binding: Binding, contact: ContactValue, registration: Regis
     binding.is_unresponsive = False
     binding.tag = rules.tag
     if hosts := registration.source_hosts_to_store(contact):
-        binding.extensions[REGISTERED_FROM_FIELD] = hosts
+        binding.extensions[REGISTER_SOURCE_HOSTS_FIELD] = hosts
     else:
-        binding.extensions.pop(REGISTERED_FROM_FIELD, None)
+        binding.extensions.pop(REGISTER_SOURCE_HOSTS_FIELD, None)
     if registration.push_tokens or PUSH_TOKEN_FIELD in binding.extensions:
         set_push_token(binding, registration.push_tokens.get(contact.uri, b""))
     if registration.received:
-        binding.flags |= BEHIND_NAT
+        binding.flags |= FLAG_BEHIND_NAT
     else:
-        binding.flags &= ~BEHIND_NAT
+        binding.flags &= ~FLAG_BEHIND_NAT
 
 
-def _evict_bindings(update: BindingUpdate, registration: Registration) -> None:
+def _evict_bindings(update: BindingUpdate, registration: ParsedRegister) -> None:
     """Remove the oldest bindings of an AoR that has too many, or reject the REGISTER with 503.
     Bindings that this REGISTER has added or refreshed are never removed.
 

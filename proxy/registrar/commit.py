@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from proxy.registrar.binding import Binding, encode
-from proxy.registrar.record import binding_count, location_gauge_weight, next_expiry
+from proxy.registrar.record import binding_count, location_gauge_increment, next_expiry
 from proxy.shm.table import SharedHashTable
 
 
@@ -19,7 +19,11 @@ def commit_location_record(
         return table.commit(aor, commit_stamp, None, 0, 0)
     count = binding_count(record)
     return table.commit(
-        aor, commit_stamp, record, next_expiry(record, count), location_gauge_weight(record, count)
+        aor,
+        commit_stamp,
+        record,
+        next_expiry(record, count),
+        location_gauge_increment(record, count),
     )
 
 

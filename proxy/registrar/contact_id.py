@@ -10,7 +10,7 @@ from zlib import crc32
 from proxy.shm.opensips_hash import opensips_hash
 
 INT63_MASK: Final = 2**63 - 1  # SQLite integers are signed
-CONTACT_BITS_MASK: Final = 0x3FFF
+CONTACT_HASH_MASK: Final = 0x3FFF
 
 
 def contact_id(aor: bytes, contact: bytes, call_id: bytes = b"") -> int:
@@ -23,7 +23,7 @@ def contact_id(aor: bytes, contact: bytes, call_id: bytes = b"") -> int:
     same for all contacts of a user, because OpenSIPS uses them to find contacts when it pings.
     """
     number: int = (opensips_hash(aor) & 0xFFFF) << 46 | crc32(aor) << 14
-    return number | crc32(call_id, crc32(contact)) & CONTACT_BITS_MASK
+    return number | crc32(call_id, crc32(contact)) & CONTACT_HASH_MASK
 
 
 def contact_ids(aor: bytes, contacts: Iterable[tuple[bytes, bytes]]) -> list[int]:
@@ -36,7 +36,7 @@ def contact_ids(aor: bytes, contacts: Iterable[tuple[bytes, bytes]]) -> list[int
     for contact, call_id in contacts:
         number = contact_id(aor, contact, call_id)
         while number in found:
-            number = number & ~CONTACT_BITS_MASK | number + 1 & CONTACT_BITS_MASK
+            number = number & ~CONTACT_HASH_MASK | number + 1 & CONTACT_HASH_MASK
         found.append(number)
     return found
 

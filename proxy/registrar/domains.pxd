@@ -9,7 +9,7 @@ cdef class Domains:
     cdef readonly dict domain_by_host
     cdef readonly frozenset wildcard_domains, served
     cdef readonly bytes default_domain
-    cdef readonly bint has_separate_users
+    cdef readonly bint has_per_domain_users
     cdef readonly object domain_table_rows
 
     cpdef bint is_local_host(self, bytes host) except *

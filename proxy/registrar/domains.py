@@ -9,7 +9,7 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Sequence
 
-from proxy.limits.bounds import MAX_DOMAINS_SEARCHED
+from proxy.limits.bounds import MAX_FALLBACK_LOOKUP_DOMAINS
 from proxy.sip.uri import Uri, aor_key, canonical_ipv6, legacy_aor_key
 
 
@@ -17,14 +17,14 @@ class Domains:
     """The domains that this server is responsible for, checked on every request.
 
     `load_rows` loads the rows of the `domain` table at runtime. `configured_domains` may include
-    our IP addresses. If `has_separate_users` is set, alice in one domain and alice in another are
+    our IP addresses. If `has_per_domain_users` is set, alice in one domain and alice in another are
     different users. `machine_host_names` are names of this machine, treated like its addresses.
     """
 
     def __init__(
         self,
         configured_domains: Iterable[bytes],
-        has_separate_users: bool = True,
+        has_per_domain_users: bool = True,
         machine_host_names: Iterable[bytes] = (),
     ) -> None:
         self.configured_domains = [normalize_domain(domain) for domain in configured_domains]
@@ -32,7 +32,7 @@ class Domains:
         self.default_domain = next(
             (name for name in self.configured_domains if not is_ip_address(name)), b""
         )
-        self.has_separate_users = has_separate_users
+        self.has_per_domain_users = has_per_domain_users
         self.domain_table_rows: Sequence[Sequence[bytes | None]] = ()
         self.add_hosts(machine_host_names)
 
@@ -66,9 +66,9 @@ class Domains:
         # Other hosts under which a user may be registered: addresses, and domains unless they have
         # separate users.
         others = [name for name in homes if homes[name] == name]
-        if self.has_separate_users:
+        if self.has_per_domain_users:
             others = [name for name in others if is_ip_address(name)]
-        self.fallback_domains = others[:MAX_DOMAINS_SEARCHED]
+        self.fallback_domains = others[:MAX_FALLBACK_LOOKUP_DOMAINS]
 
     def is_local_host(self, host: bytes) -> bool:
         """Return True if `host` is a local domain or address."""

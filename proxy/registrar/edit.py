@@ -12,7 +12,7 @@ from proxy.registrar.tombstones import (
     binding_key,
     bindings_with_tombstones,
     make_binding_tombstones,
-    wildcard_bindings,
+    wildcard_contact_bindings,
 )
 from proxy.shm.table import SharedHashTable
 from proxy.versions.hlc import HybridClock
@@ -110,11 +110,11 @@ class LocationEditor:
             if commit_stamp == 0 or (stored and not bindings):
                 return False
             version = self._next_version(stored, now_ms)
-            if self._commit(aor, commit_stamp, stored, [], wildcard_bindings(), version):
+            if self._commit(aor, commit_stamp, stored, [], wildcard_contact_bindings(), version):
                 return True
         raise LockTimeout(f"the record of {aor!r} is changing too fast to be removed")
 
-    def trim_after_merge(
+    def remove_excess_merged_bindings(
         self, aor: bytes, max_bindings: int, merged_records: tuple[bytes, bytes], now_ms: int
     ) -> int:
         """Remove an AoR's bindings in excess of `max_bindings` after a replication merge; return

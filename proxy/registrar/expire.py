@@ -7,7 +7,7 @@ from typing import NamedTuple
 from proxy.registrar.binding import LocationErrorCounts
 from proxy.registrar.commit import commit_location_record
 from proxy.registrar.layout import MAX_VERSION
-from proxy.registrar.record import binding_count, location_gauge_weight
+from proxy.registrar.record import binding_count, location_gauge_increment
 from proxy.registrar.replica import BindingsCodec
 from proxy.shm.layout import TOMBSTONE_GAUGE_VALUE
 from proxy.shm.table import SharedHashTable
@@ -72,5 +72,5 @@ def _count_bindings(record: bytes | None) -> int:
     return (
         0
         if record is None
-        else location_gauge_weight(record, binding_count(record)) % TOMBSTONE_GAUGE_VALUE
+        else location_gauge_increment(record, binding_count(record)) % TOMBSTONE_GAUGE_VALUE
     )

@@ -35,7 +35,7 @@ cdef int REQUIRE = header_ids.REQUIRE
 cdef int USER_AGENT = header_ids.USER_AGENT
 cdef int VIA = header_ids.VIA
 cdef int HEADER_BYTES = layout.HEADER_BYTES
-cdef int BINDING_BYTES = layout.BINDING_BYTES
+cdef int BINDING_BYTES = layout.BINDING_HEADER_BYTES
 cdef int AT_EXPIRES = layout.EXPIRES_OFFSET
 cdef int AT_CSEQ = layout.CSEQ_OFFSET
 cdef int AT_REG_ID = layout.REG_ID_OFFSET
@@ -45,8 +45,8 @@ cdef int AT_LENGTHS = layout.STRING_LENGTHS_OFFSET
 cdef int CALL_ID = layout.CALL_ID_INDEX
 cdef int FORMAT = layout.FORMAT_VERSION
 cdef int REMOVED = layout.TOMBSTONE_FLAG
-cdef int STRING_COUNT = layout.STRING_COUNT
-cdef int AGENT_BYTES = bounds.USER_AGENT_BYTES
+cdef int STRING_COUNT = layout.BINDING_STRING_COUNT
+cdef int AGENT_BYTES = bounds.MAX_USER_AGENT_BYTES
 cdef unsigned int ALL_METHODS = 0xFFFFFFFF
 cdef long long MAX_NUMBER = 2_000_000_000  # upper limit for a requested expiry and for reg-id
 
@@ -129,7 +129,7 @@ cdef class FastRefresh:
         cdef Bytes p = message.data
         cdef Bytes stored
         cdef int out[24]
-        cdef int index = message._first_line_by_id[CONTACT] - 1
+        cdef int index = message._first_line_by_header_id[CONTACT] - 1
         cdef long long wish = rules.default_expires
         cdef long long until
         cdef unsigned long long stamp
@@ -151,8 +151,8 @@ cdef class FastRefresh:
             return None
         if out[12] >= 0:
             wish = scan_number(p, out[12], out[13], MAX_NUMBER)
-        elif message._first_line_by_id[EXPIRES]:
-            index = message._first_line_by_id[EXPIRES] - 1
+        elif message._first_line_by_header_id[EXPIRES]:
+            index = message._first_line_by_header_id[EXPIRES] - 1
             wish = scan_number(p, message.value_start[index], message.value_end[index], MAX_NUMBER)
         if out[10] >= 0:
             if out[11] - out[10] != 3 or memcmp(p + out[10], b"1.0", 3) != 0:
@@ -206,13 +206,13 @@ cdef class FastRefresh:
         Its Via must clearly match or clearly differ from the source. A different IPv6 spelling or a
         different port alone is left to the general code.
         """
-        cdef int contact = message._first_line_by_id[CONTACT]
+        cdef int contact = message._first_line_by_header_id[CONTACT]
         return (
             contact != 0
-            and message._next_line_by_line[contact - 1] == 0
+            and message._next_line_of_same_header[contact - 1] == 0
             and message.via_count == 1
-            and message._first_line_by_id[PATH] == 0
-            and message._first_line_by_id[REQUIRE] == 0
+            and message._first_line_by_header_id[PATH] == 0
+            and message._first_line_by_header_id[REQUIRE] == 0
             and (
                 source.transport != 0
                 or (
@@ -265,7 +265,7 @@ cdef class FastRefresh:
     cdef unsigned int allowed_methods(self, Message message, RegistrarRules rules) except? 0:
         """Return the bit mask for the Allow header, reusing the last result if it is the same."""
         cdef Bytes p = message.data
-        cdef int index = message._first_line_by_id[ALLOW] - 1
+        cdef int index = message._first_line_by_header_id[ALLOW] - 1
         cdef int start, size
         if index < 0:
             return ALL_METHODS
@@ -289,15 +289,15 @@ cdef class FastRefresh:
         cdef Py_ssize_t at = get_u32(stored, HEADER_BYTES + AT_STRINGS)
         cdef Py_ssize_t end = at
         cdef bytes received = source.uri_target if uses_source_address(message, source) else b""
-        cdef int index = message._first_line_by_id[USER_AGENT] - 1
+        cdef int index = message._first_line_by_header_id[USER_AGENT] - 1
         cdef int agent = 0
         cdef int agent_size = 0
         cdef int instance = 0
         cdef int instance_size = 0
         cdef long long reg_id = 0
         cdef int field
-        cdef int allow_line = message._first_line_by_id[ALLOW]
-        if allow_line and message._next_line_by_line[allow_line - 1]:
+        cdef int allow_line = message._first_line_by_header_id[ALLOW]
+        if allow_line and message._next_line_of_same_header[allow_line - 1]:
             return False
         if index >= 0:
             agent = message.value_start[index]

@@ -5,10 +5,10 @@ from __future__ import annotations
 from typing import Any
 
 from proxy.registrar.binding import Binding
-from proxy.registrar.registration import Registration
+from proxy.registrar.registration import ParsedRegister
 from proxy.shm.history import EventKind, HistoryEvent
 
-EVENT_KINDS = (0, EventKind.REGISTERED, EventKind.MOVED, EventKind.UNREGISTERED)
+EVENT_KIND_BY_BINDING_CHANGE = (0, EventKind.REGISTERED, EventKind.MOVED, EventKind.UNREGISTERED)
 
 
 class RegistrationEventLogger:
@@ -19,12 +19,12 @@ class RegistrationEventLogger:
     def __init__(self, log: Any) -> None:
         self.log = log
 
-    def log_change(self, kind: int, registration: Registration) -> None:
+    def log_change(self, kind: int, registration: ParsedRegister) -> None:
         """Log a history event for a registration change that is about to be committed."""
         if self.log.has_history:
             source, agent = registration.source.hostport, registration.user_agent
             event = HistoryEvent(
-                EVENT_KINDS[kind],
+                EVENT_KIND_BY_BINDING_CHANGE[kind],
                 registration.now_ms,
                 registration.aor,
                 source=source,

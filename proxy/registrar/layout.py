@@ -18,40 +18,41 @@ All integers are little-endian.
 from typing import Final
 
 FORMAT_VERSION: Final = 1
-DELTA_FORMAT: Final = 2  # format of a delta record between nodes, without strings (replica.py)
+# format of a delta record between nodes, without strings (replica.py)
+DELTA_RECORD_FORMAT_VERSION: Final = 2
 HEADER_BYTES: Final = 8
-BINDING_BYTES: Final = 56
+BINDING_HEADER_BYTES: Final = 56
 
 VERSION_OFFSET: Final = 0
 EXPIRES_OFFSET: Final = 8
 CSEQ_OFFSET: Final = 12
-METHODS_OFFSET: Final = 16
-MODIFIED_OFFSET: Final = 20
+ALLOWED_METHODS_OFFSET: Final = 16
+MODIFIED_TIME_OFFSET: Final = 20
 REG_ID_OFFSET: Final = 24
 STRINGS_START_OFFSET: Final = 28
 Q_VALUE_OFFSET: Final = 32
 FLAGS_OFFSET: Final = 34
 ORIGIN_NODE_OFFSET: Final = 36
 STRING_LENGTHS_OFFSET: Final = 38
-UNRESPONSIVE_OFFSET: Final = 54
+IS_UNRESPONSIVE_OFFSET: Final = 54
 
 CONTACT_INDEX: Final = 0
-RECEIVED_INDEX: Final = 1
+RECEIVED_ADDRESS_INDEX: Final = 1
 PATH_INDEX: Final = 2
 SOCKET_INDEX: Final = 3
 CALL_ID_INDEX: Final = 4
-INSTANCE_INDEX: Final = 5
+SIP_INSTANCE_INDEX: Final = 5
 USER_AGENT_INDEX: Final = 6
 SHARING_TAG_INDEX: Final = 7
-STRING_COUNT: Final = 8
+BINDING_STRING_COUNT: Final = 8
 
 NO_Q_VALUE: Final = 0xFFFF
 NEVER_EXPIRES: Final = 0xFFFF_FFFF  # due time of a record that never expires
 MAX_VERSION: Final = 0xFFFF_FFFF_FFFF_FFFF
 
-BEHIND_NAT = 1  # flag: send requests to the source address of the REGISTER
+FLAG_BEHIND_NAT = 1  # flag: send requests to the source address of the REGISTER
 # the bits from here up to `TOMBSTONE_FLAG` are for the operator's flags
-OPERATOR_FLAG_SHIFT: Final = 1
+FIRST_OPERATOR_FLAG_BIT: Final = 1
 TOMBSTONE_FLAG: Final = 0x8000  # flag: the binding is a tombstone (replica.py)
 WILDCARD_CONTACT: Final = b"*"  # contact of a tombstone for all older bindings (`Contact: *`)
 TOMBSTONE_EXPIRES: Final = 1  # expiry time of a tombstone, so that it never looks live
@@ -61,14 +62,15 @@ MIN_TOMBSTONE_AGE_S: Final = 600  # minimum age of a tombstone before it is cons
 # Unix time since which the contact has been continuously registered
 REGISTERED_SINCE_FIELD: Final = b"since"
 PUSH_TOKEN_FIELD: Final = b"push"  # push token: provider, param and prid (push.py)
-REGISTERED_FROM_FIELD: Final = b"registered_from"  # hosts that the REGISTER passed (provenance.py)
+# hosts that the REGISTER passed (provenance.py)
+REGISTER_SOURCE_HOSTS_FIELD: Final = b"registered_from"
 
 # Values of `Target.provenance`: who supplied a target's URI. 0: the policy or the operator, or it
 # leads to where the user agent was seen. All others are checked by proxy/features/toll_fraud.
-PROVENANCE_BINDING: Final = 1  # the Contact or Path of a REGISTER
-PROVENANCE_REFERRED: Final = 2  # a 3xx Contact, a Refer-To, or the Contact of a call pickup
+URI_FROM_REGISTRATION: Final = 1  # the Contact or Path of a REGISTER
+URI_FROM_REDIRECT_OR_REFER: Final = 2  # a 3xx Contact, a Refer-To, or the Contact of a call pickup
 # Request-URI and Route of an in-dialog request with our signed Route
-PROVENANCE_IN_DIALOG: Final = 4
+URI_FROM_SIGNED_ROUTE: Final = 4
 # those of a request that has a To tag but not our signed Route
-PROVENANCE_UNSIGNED_ROUTE: Final = 8
-PROVENANCE_DENIED: Final = 16  # added when the check has failed
+URI_FROM_UNSIGNED_ROUTE: Final = 8
+URI_DENIED_AS_TOLL_FRAUD: Final = 16  # added when the check has failed

@@ -6,27 +6,27 @@ import cython
 
 from proxy.registrar.binding import LocationErrorCounts
 from proxy.registrar.layout import (
-    BINDING_BYTES,
+    ALLOWED_METHODS_OFFSET,
+    BINDING_HEADER_BYTES,
+    BINDING_STRING_COUNT,
     CONTACT_INDEX,
     FLAGS_OFFSET,
     HEADER_BYTES,
-    INSTANCE_INDEX,
-    METHODS_OFFSET,
+    IS_UNRESPONSIVE_OFFSET,
     NO_Q_VALUE,
     ORIGIN_NODE_OFFSET,
     PATH_INDEX,
-    PROVENANCE_BINDING,
     Q_VALUE_OFFSET,
-    RECEIVED_INDEX,
+    RECEIVED_ADDRESS_INDEX,
     REG_ID_OFFSET,
-    REGISTERED_FROM_FIELD,
+    REGISTER_SOURCE_HOSTS_FIELD,
+    SIP_INSTANCE_INDEX,
     SOCKET_INDEX,
-    STRING_COUNT,
-    UNRESPONSIVE_OFFSET,
+    URI_FROM_REGISTRATION,
     VERSION_OFFSET,
 )
 from proxy.registrar.methods import METHOD_BITS, OTHER_METHOD_BIT
-from proxy.registrar.push import PUSH_URI_MARKER, PushClient, read_push_client
+from proxy.registrar.push import PUSH_URI_MARKER, PushablePhone, read_push_client
 from proxy.registrar.record import (
     binding_count,
     binding_string_offset,
@@ -42,8 +42,9 @@ if not cython.compiled:
     from proxy.shm.named_values import count_valid_pairs
 
 DEFAULT_Q = 1000  # RFC 3261 §20.10 gives no default, but §16.6 needs an order
-MIN_REGISTERED_FROM_BYTES = len(REGISTERED_FROM_FIELD) + 4  # as a later field, with its lengths
-UNRESPONSIVE_Q = -1  # a contact that fails its NAT pings is tried last
+# as a later field, with its lengths
+MIN_SOURCE_HOSTS_FIELD_BYTES = len(REGISTER_SOURCE_HOSTS_FIELD) + 4
+UNRESPONSIVE_CONTACT_Q_VALUE = -1  # a contact that fails its NAT pings is tried last
 
 
 @cython.freelist(64)
@@ -78,7 +79,7 @@ class Target:
     other_flow: Target | None
     headers: bytes
     removed_headers: tuple[bytes, ...] | None
-    push_client: PushClient | None
+    push_client: PushablePhone | None
     aor: bytes  # of the binding; empty for any other target
     registered_from: bytes  # the hosts that its REGISTER passed, unless it leads back to its source
     provenance: int  # who supplied the URI (layout.py)
@@ -113,24 +114,24 @@ def lookup(
     offset = HEADER_BYTES
     for _ in range(count):
         if is_binding_live(payload, offset, now):
-            methods = get_u32(payload, offset + METHODS_OFFSET)
+            methods = get_u32(payload, offset + ALLOWED_METHODS_OFFSET)
             if method_bit == 0 or methods & method_bit:
                 target = _target_from_binding(payload, offset, methods)
                 target.aor = aor_key
                 if get_u32(payload, offset + REG_ID_OFFSET):
                     target.instance_id = read_binding_string(
-                        payload, offset, INSTANCE_INDEX
+                        payload, offset, SIP_INSTANCE_INDEX
                     ).lower()
                     target.version = get_u64(payload, offset + VERSION_OFFSET)
                     flows += 1
                 if target.uri.endswith(PUSH_URI_MARKER):
                     target.push_client = read_push_client(payload, offset, aor_key)
                     # a push client may ignore pings, so it keeps its q
-                    if target.q == UNRESPONSIVE_Q:
+                    if target.q == UNRESPONSIVE_CONTACT_Q_VALUE:
                         q = get_u16(payload, offset + Q_VALUE_OFFSET)
                         target.q = DEFAULT_Q if q == NO_Q_VALUE else q
                 targets.append(target)
-        offset += BINDING_BYTES
+        offset += BINDING_HEADER_BYTES
     if flows > 1:
         targets = _one_flow_per_phone(targets)
     if len(targets) > 1:
@@ -159,15 +160,15 @@ def _target_from_binding(payload: bytes, offset: int, methods: int) -> Target:
     """Return the target for the binding at `offset` of a valid location record."""
     target = Target.__new__(Target)
     target.uri = read_binding_string(payload, offset, CONTACT_INDEX)
-    target.received = read_binding_string(payload, offset, RECEIVED_INDEX)
+    target.received = read_binding_string(payload, offset, RECEIVED_ADDRESS_INDEX)
     if is_sips(target.uri) and b";flow=" not in target.received:
         target.received = b""  # use TLS to the contact, unless the phone has opened a connection
     target.path = read_binding_string(payload, offset, PATH_INDEX)
     target.socket = read_binding_string(payload, offset, SOCKET_INDEX)
     q = get_u16(payload, offset + Q_VALUE_OFFSET)
     target.q = DEFAULT_Q if q == NO_Q_VALUE else q
-    if get_u16(payload, offset + UNRESPONSIVE_OFFSET):
-        target.q = UNRESPONSIVE_Q
+    if get_u16(payload, offset + IS_UNRESPONSIVE_OFFSET):
+        target.q = UNRESPONSIVE_CONTACT_Q_VALUE
     target.methods = methods
     target.flags = get_u16(payload, offset + FLAGS_OFFSET)
     target.origin = get_u16(payload, offset + ORIGIN_NODE_OFFSET)
@@ -178,7 +179,7 @@ def _target_from_binding(payload: bytes, offset: int, methods: int) -> Target:
     target.push_client = target.removed_headers = None
     target.headers = target.next_hop = target.our_name = target.aor = b""
     target.registered_from = read_register_source_hosts(payload, offset)
-    target.provenance = PROVENANCE_BINDING if target.registered_from else 0
+    target.provenance = URI_FROM_REGISTRATION if target.registered_from else 0
     return target
 
 
@@ -189,15 +190,15 @@ def read_register_source_hosts(payload: bytes, offset: int) -> bytes:
     result is empty, if requests for the binding go to the host that sent the REGISTER.
     """
     start, end = (
-        binding_string_offset(payload, offset, STRING_COUNT),
+        binding_string_offset(payload, offset, BINDING_STRING_COUNT),
         binding_strings_end_offset(payload, offset),
     )
     if (
-        end - start < MIN_REGISTERED_FROM_BYTES
+        end - start < MIN_SOURCE_HOSTS_FIELD_BYTES
         or count_valid_pairs(payload, start, end, 0xFF, 0xFFFF) < 0
     ):
         return b""
-    return dict(decode_pairs(payload[start:end])).get(REGISTERED_FROM_FIELD, b"")
+    return dict(decode_pairs(payload[start:end])).get(REGISTER_SOURCE_HOSTS_FIELD, b"")
 
 
 def is_sips(uri: bytes) -> bool:
@@ -216,7 +217,7 @@ def _q_sort_key(target: Target) -> int:
 
 
 def _flow_sort_key(target: Target) -> tuple[bool, int]:
-    return target.q != UNRESPONSIVE_Q, target.version
+    return target.q != UNRESPONSIVE_CONTACT_Q_VALUE, target.version
 
 
 def has_live_binding(table: SharedHashTable, aor_key: bytes, now: int) -> bool:

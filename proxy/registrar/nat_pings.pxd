@@ -9,12 +9,13 @@ from proxy.sip.bytes_builder cimport BytesBuilder
 from proxy.sip.grammar cimport find_byte, slice_equals
 from proxy.sip.scanner cimport hash_call_id
 
-cdef int EXPIRES_OFFSET, FLAGS_OFFSET, MODIFIED_OFFSET, ORIGIN_NODE_OFFSET, UNRESPONSIVE_OFFSET
-cdef int BEHIND_NAT, BINDING_BYTES
+cdef int EXPIRES_OFFSET, FLAGS_OFFSET, MODIFIED_TIME_OFFSET, ORIGIN_NODE_OFFSET
+cdef int IS_UNRESPONSIVE_OFFSET
+cdef int FLAG_BEHIND_NAT, BINDING_HEADER_BYTES
 cdef int CONTACT_INDEX
-cdef int HEADER_BYTES, RECEIVED_INDEX, SOCKET_INDEX, SHARING_TAG_INDEX
-cdef int BRANCH_BYTES, MIN_RESPONSE_BYTES, MAX_MISSED_PINGS, MAX_CATCH_UP_MS
-cdef double REFRESH_OVERDUE_FRACTION
+cdef int HEADER_BYTES, RECEIVED_ADDRESS_INDEX, SOCKET_INDEX, SHARING_TAG_INDEX
+cdef int PING_VIA_BRANCH_BYTES, MIN_RESPONSE_BYTES, MAX_MISSED_PINGS, MAX_PING_CATCH_UP_MS
+cdef double OVERDUE_FRACTION_OF_EXPIRY
 cdef BytesBuilder _ping_buffer
 cdef bytes BRANCH_PARAMETER
 
@@ -29,7 +30,7 @@ cdef class NatPingScheduler:
     cdef public dict listeners
     cdef public bytes via_node_parameter
     cdef readonly SharedClusterState cluster
-    cdef readonly long long next_bucket, last_run_ms, ping_cycle
+    cdef readonly long long next_table_bucket, last_run_ms, ping_cycle_number
     cdef readonly dict missed_ping_counts, previous_missed_ping_counts, unresponsive_contacts
     cdef readonly dict previous_unresponsive_contacts
 

@@ -15,18 +15,18 @@ import cython
 from proxy.errors import ShmError
 from proxy.registrar.edit import LocationEditor
 from proxy.registrar.layout import (
-    BEHIND_NAT,
-    BINDING_BYTES,
+    BINDING_HEADER_BYTES,
     CONTACT_INDEX,
     EXPIRES_OFFSET,
+    FLAG_BEHIND_NAT,
     FLAGS_OFFSET,
     HEADER_BYTES,
-    MODIFIED_OFFSET,
+    IS_UNRESPONSIVE_OFFSET,
+    MODIFIED_TIME_OFFSET,
     ORIGIN_NODE_OFFSET,
-    RECEIVED_INDEX,
+    RECEIVED_ADDRESS_INDEX,
     SHARING_TAG_INDEX,
     SOCKET_INDEX,
-    UNRESPONSIVE_OFFSET,
 )
 from proxy.registrar.push import PUSH_URI_MARKER
 from proxy.registrar.record import binding_count, is_binding_live, read_binding_string
@@ -40,14 +40,14 @@ if not cython.compiled:
     from proxy.shm.little_endian import get_u16, get_u32
     from proxy.sip.grammar import find_byte, slice_equals
 
-BRANCH_PREFIX = b"z9hG4bKnat"
-BRANCH_PARAMETER = b";branch=" + BRANCH_PREFIX
+PING_VIA_BRANCH_PREFIX = b"z9hG4bKnat"
+BRANCH_PARAMETER = b";branch=" + PING_VIA_BRANCH_PREFIX
 MIN_RESPONSE_BYTES = 80  # minimum response size, and search limit for the status line and the Via
-BRANCH_BYTES = len(BRANCH_PREFIX) + 8
+PING_VIA_BRANCH_BYTES = len(PING_VIA_BRANCH_PREFIX) + 8
 MAX_MISSED_PINGS = 3  # consecutive missed pings after which a contact is tried last
 # fraction of the granted expiry; some phones refresh only 30 s before it ends
-REFRESH_OVERDUE_FRACTION = 0.99
-MAX_CATCH_UP_MS = 1_000  # after a longer pause, skipped pings wait for the next round
+OVERDUE_FRACTION_OF_EXPIRY = 0.99
+MAX_PING_CATCH_UP_MS = 1_000  # after a longer pause, skipped pings wait for the next round
 _ping_buffer = BytesBuilder()
 
 NatPing = tuple[bytes, Address, int]  # datagram, destination, listener index
@@ -110,9 +110,9 @@ class NatPingScheduler:
         self.cluster = cluster
         # `;node=` and this node's ID, if other nodes share our addresses
         self.via_node_parameter = b""
-        self.next_bucket = 0  # the next table bucket to ping
+        self.next_table_bucket = 0  # the next table bucket to ping
         self.last_run_ms = 0
-        self.ping_cycle = 0
+        self.ping_cycle_number = 0
         # Consecutive unanswered pings by ping ID, for this round and the previous one.
         self.missed_ping_counts: dict[int, int] = {}
         self.previous_missed_ping_counts: dict[int, int] = {}
@@ -134,19 +134,22 @@ class NatPingScheduler:
         round_ms = interval * 1_000
         now_at = first + (last - first) * (wall_ms % round_ms) // round_ms
         pings: list[NatPing] = []
-        if wall_ms - self.last_run_ms > MAX_CATCH_UP_MS or not first <= self.next_bucket <= last:
-            self.next_bucket = now_at
-        elif wall_ms // round_ms != self.ping_cycle:
+        if (
+            wall_ms - self.last_run_ms > MAX_PING_CATCH_UP_MS
+            or not first <= self.next_table_bucket <= last
+        ):
+            self.next_table_bucket = now_at
+        elif wall_ms // round_ms != self.ping_cycle_number:
             self._queue_pings_up_to_bucket(last, wall_ms // 1_000, interval, call_id, pings)
-            self.next_bucket = first
-        if wall_ms // round_ms != self.ping_cycle:
+            self.next_table_bucket = first
+        if wall_ms // round_ms != self.ping_cycle_number:
             self._begin_ping_cycle(wall_ms // round_ms)
         self.last_run_ms = wall_ms
         self._queue_pings_up_to_bucket(now_at, wall_ms // 1_000, interval, call_id, pings)
         return pings
 
     def _begin_ping_cycle(self, cycle_number: int) -> None:
-        self.ping_cycle = cycle_number
+        self.ping_cycle_number = cycle_number
         self.previous_missed_ping_counts, self.missed_ping_counts = self.missed_ping_counts, {}
         self.previous_unresponsive_contacts, self.unresponsive_contacts = (
             self.unresponsive_contacts,
@@ -156,15 +159,17 @@ class NatPingScheduler:
     def _queue_pings_up_to_bucket(
         self, end_bucket: int, now: int, interval: int, call_id: bytes, pings: list[NatPing]
     ) -> None:
-        self.next_bucket = self.table.next_used_bucket(self.next_bucket, end_bucket)
-        while self.next_bucket < end_bucket:
-            for aor, payload in self.table.scan_bucket(self.next_bucket):
+        self.next_table_bucket = self.table.next_used_bucket(self.next_table_bucket, end_bucket)
+        while self.next_table_bucket < end_bucket:
+            for aor, payload in self.table.scan_bucket(self.next_table_bucket):
                 offset = HEADER_BYTES
                 for _ in range(binding_count(payload)):
                     if self._needs_ping(payload, offset, now, interval):
                         self._queue_ping(aor, payload, offset, now, call_id, pings)
-                    offset += BINDING_BYTES
-            self.next_bucket = self.table.next_used_bucket(self.next_bucket + 1, end_bucket)
+                    offset += BINDING_HEADER_BYTES
+            self.next_table_bucket = self.table.next_used_bucket(
+                self.next_table_bucket + 1, end_bucket
+            )
 
     def _needs_ping(self, payload: bytes, offset: int, now: int, interval: int) -> bool:
         """Return True if this node must send NAT keepalive pings to the binding at `offset`.
@@ -175,11 +180,11 @@ class NatPingScheduler:
         REGISTER.
         """
         return (
-            get_u16(payload, offset + FLAGS_OFFSET) & BEHIND_NAT != 0
+            get_u16(payload, offset + FLAGS_OFFSET) & FLAG_BEHIND_NAT != 0
             and is_binding_live(payload, offset, now)
             and not 0
             < get_u32(payload, offset + EXPIRES_OFFSET)
-            <= get_u32(payload, offset + MODIFIED_OFFSET) + interval
+            <= get_u32(payload, offset + MODIFIED_TIME_OFFSET) + interval
             and (
                 self.cluster is None
                 or self.cluster.is_responsible_for(
@@ -207,7 +212,7 @@ class NatPingScheduler:
         listener = self.listeners.get(socket, -1)
         contact, received = (
             read_binding_string(payload, offset, CONTACT_INDEX),
-            read_binding_string(payload, offset, RECEIVED_INDEX),
+            read_binding_string(payload, offset, RECEIVED_ADDRESS_INDEX),
         )
         host, _, port = received.rpartition(b":")
         if listener < 0 or not port.isdigit():  # connections have their own keepalive
@@ -219,7 +224,7 @@ class NatPingScheduler:
         number = hash_call_id(aor + received + contact)
         missed = self.previous_missed_ping_counts.pop(number, 0)
         self.missed_ping_counts[number] = missed + 1
-        if missed >= MAX_MISSED_PINGS or get_u16(payload, offset + UNRESPONSIVE_OFFSET):
+        if missed >= MAX_MISSED_PINGS or get_u16(payload, offset + IS_UNRESPONSIVE_OFFSET):
             self.unresponsive_contacts[number] = (aor, contact, received)
             if self._on_unresponsive(aor, contact, payload, offset, missed, now):
                 return
@@ -233,12 +238,12 @@ class NatPingScheduler:
         Return True if it was removed.
         """
         modified, expires = (
-            get_u32(payload, offset + MODIFIED_OFFSET),
+            get_u32(payload, offset + MODIFIED_TIME_OFFSET),
             get_u32(payload, offset + EXPIRES_OFFSET),
         )
-        received = read_binding_string(payload, offset, RECEIVED_INDEX)
+        received = read_binding_string(payload, offset, RECEIVED_ADDRESS_INDEX)
         is_overdue = (
-            expires != 0 and now > modified + (expires - modified) * REFRESH_OVERDUE_FRACTION
+            expires != 0 and now > modified + (expires - modified) * OVERDUE_FRACTION_OF_EXPIRY
         )
         with suppress(ShmError):  # the record is locked; the next ping retries
             # a push client may be suspended
@@ -249,7 +254,7 @@ class NatPingScheduler:
             ):
                 self.location_editor.remove_contact(aor, contact, now, now * 1_000, received)
                 return True
-            if not get_u16(payload, offset + UNRESPONSIVE_OFFSET):
+            if not get_u16(payload, offset + IS_UNRESPONSIVE_OFFSET):
                 self.location_editor.set_unresponsive(aor, contact, True, now * 1_000, received)
         return False
 
@@ -274,7 +279,7 @@ class NatPingScheduler:
         draft.add(b">\r\nCall-ID: ")
         draft.add(call_id)
         draft.add(b"\r\nCSeq: ")
-        draft.add_number(self.ping_cycle)
+        draft.add_number(self.ping_cycle_number)
         draft.add(b" OPTIONS\r\nContent-Length: 0\r\n\r\n")
         return draft.to_bytes()
 
@@ -283,7 +288,7 @@ class NatPingScheduler:
 
         Any status code shows that the contact is alive.
         """
-        if len(branch) != BRANCH_BYTES or not branch.startswith(BRANCH_PREFIX):
+        if len(branch) != PING_VIA_BRANCH_BYTES or not branch.startswith(PING_VIA_BRANCH_PREFIX):
             return False
         try:
             number = int(branch[-8:], 16)

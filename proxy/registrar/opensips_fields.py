@@ -8,7 +8,7 @@ from typing import Any, Final, NamedTuple
 
 import orjson
 
-Row = dict[str, Any]
+LocationRow = dict[str, Any]
 
 NAT_FLAG_NAME: Final = "NAT"
 SIPHERD_FLAGS_KV_KEY: Final = "_fl"
@@ -45,7 +45,7 @@ def extract_opensips_data(row: Mapping[str, Any]) -> OpensipsContactData:
     return OpensipsContactData(row["attr"] or None, names, flags, keys)
 
 
-def _restore_opensips_data(row: Row, opensips_data: OpensipsContactData) -> None:
+def _restore_opensips_data(row: LocationRow, opensips_data: OpensipsContactData) -> None:
     """Write preserved OpenSIPS-only data back into a row that sipherd has built."""
     row["attr"] = opensips_data.attr
     if opensips_data.branch_flags:
@@ -78,7 +78,7 @@ class OpensipsDataCache:
         elif aor in self._data_by_aor:  # drop what was stored earlier
             self._data_by_aor[aor].pop(str(row["contact"]), None)
 
-    def restore_rows(self, aor: bytes, rows: list[Row]) -> None:
+    def restore_rows(self, aor: bytes, rows: list[LocationRow]) -> None:
         """Add the cached OpenSIPS-only data to an AoR's `location` rows before they are written."""
         parts = self._data_by_aor.get(aor, {})
         for row in rows:

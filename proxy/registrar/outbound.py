@@ -11,10 +11,10 @@ from proxy.sip.headers import parse_contacts, parse_routes, split_commas
 from proxy.sip.message import Message
 from proxy.sip.uri import parse_uri
 
-REQUIRE_OUTBOUND: Final = b"Require: outbound\r\n"
+REQUIRE_OUTBOUND_HEADER: Final = b"Require: outbound\r\n"
 
 
-def require_outbound_line(request: Message, accepts_path: bool) -> bytes:
+def outbound_require_header(request: Message, accepts_path: bool) -> bytes:
     """Return the Require line for the 200 to a REGISTER; empty if Outbound does not apply.
 
     It applies if the phone supports it and registers a flow, and the first hop keeps that flow:
@@ -28,7 +28,7 @@ def require_outbound_line(request: Message, accepts_path: bool) -> bytes:
         return b""
     for contact in parse_contacts(request.headers(CONTACT)):
         if contact_reg_id(contact):
-            return REQUIRE_OUTBOUND
+            return REQUIRE_OUTBOUND_HEADER
     return b""
 
 

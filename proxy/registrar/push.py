@@ -13,15 +13,15 @@ from typing import TYPE_CHECKING, Final, NamedTuple
 from urllib.parse import unquote, unquote_to_bytes
 
 from proxy.errors import BadMessage, RequestRejected
-from proxy.limits.bounds import PUSH_PARAMS_BYTES
+from proxy.limits.bounds import MAX_PUSH_PARAMS_BYTES
 from proxy.registrar.layout import (
+    BINDING_STRING_COUNT,
     CALL_ID_INDEX,
     CSEQ_OFFSET,
-    MODIFIED_OFFSET,
+    IS_UNRESPONSIVE_OFFSET,
+    MODIFIED_TIME_OFFSET,
     PUSH_TOKEN_FIELD,
-    RECEIVED_INDEX,
-    STRING_COUNT,
-    UNRESPONSIVE_OFFSET,
+    RECEIVED_ADDRESS_INDEX,
 )
 from proxy.registrar.record import (
     binding_string_offset,
@@ -41,7 +41,7 @@ REFRESH_BEFORE_EXPIRY_S: Final = 130
 MIN_PUSH_EXPIRES_S: Final = 2 * REFRESH_BEFORE_EXPIRY_S  # minimum registration expiry (§5.6.1)
 
 # Parameter names from RFC 8599, and the parameter and service names that Linphone used before it.
-TOKEN_PARAMETERS: Final = {
+PUSH_TOKEN_PARAMETERS: Final = {
     b"pn-provider": 0,
     b"pn-param": 1,
     b"pn-prid": 2,
@@ -49,7 +49,13 @@ TOKEN_PARAMETERS: Final = {
     b"app-id": 1,
     b"pn-tok": 2,
 }
-DROPPED_PARAMETERS: Final = (b"pn-purr", b"pn-timeout", b"pn-silent", b"pn-msg-str", b"pn-call-str")
+UNSTORED_PUSH_PARAMETERS: Final = (
+    b"pn-purr",
+    b"pn-timeout",
+    b"pn-silent",
+    b"pn-msg-str",
+    b"pn-call-str",
+)
 LEGACY_PROVIDERS: Final = {
     b"apple": b"apns",
     b"android": b"fcm",
@@ -85,7 +91,7 @@ class PushContact(NamedTuple):
     feature_caps: bytes
 
 
-class PushClient(NamedTuple):
+class PushablePhone(NamedTuple):
     """A phone that can be woken by push: its AoR, its token and the ID of its last REGISTER."""
 
     aor: bytes
@@ -154,9 +160,9 @@ def parse_push_contact(
     uri_parts = [contact.uri[:offset] + head]
     for param in params:
         name, _, value = param.partition(b"=")
-        if name.lower() in TOKEN_PARAMETERS:
-            found[TOKEN_PARAMETERS[name.lower()]] = value
-        elif name.lower() not in DROPPED_PARAMETERS:
+        if name.lower() in PUSH_TOKEN_PARAMETERS:
+            found[PUSH_TOKEN_PARAMETERS[name.lower()]] = value
+        elif name.lower() not in UNSTORED_PUSH_PARAMETERS:
             uri_parts.append(param)
     plain = b";".join(uri_parts)
     param_name = found[0].lower()
@@ -171,7 +177,7 @@ def parse_push_contact(
     if not param_name or not found[2]:  # only a query for push support
         return PushContact(plain, b"", features)
     token = b" ".join(found)
-    if len(token) > PUSH_PARAMS_BYTES:
+    if len(token) > MAX_PUSH_PARAMS_BYTES:
         raise BadMessage("Push parameters too long", 400)
     if not all(_TOKEN_CHARACTERS_PATTERN.fullmatch(unquote_to_bytes(part)) for part in found):
         raise BadMessage("Invalid characters in push parameters", 400)
@@ -208,28 +214,31 @@ def find_push_binding(
     return None
 
 
-def read_push_client(payload: bytes, offset: int, aor: bytes) -> PushClient | None:
+def read_push_client(payload: bytes, offset: int, aor: bytes) -> PushablePhone | None:
     """Return the push data of the binding at `offset`, or None if it has no token."""
     later = dict(
         decode_pairs(
             payload[
-                binding_string_offset(payload, offset, STRING_COUNT) : binding_strings_end_offset(
-                    payload, offset
-                )
+                binding_string_offset(
+                    payload, offset, BINDING_STRING_COUNT
+                ) : binding_strings_end_offset(payload, offset)
             ]
         )
     )
     token = later.get(PUSH_TOKEN_FIELD)
     if token is None:
         return None
-    cseq, modified = payload[offset + CSEQ_OFFSET :][:4], payload[offset + MODIFIED_OFFSET :][:4]
+    cseq, modified = (
+        payload[offset + CSEQ_OFFSET :][:4],
+        payload[offset + MODIFIED_TIME_OFFSET :][:4],
+    )
     last = (
         cseq
         + modified
-        + read_binding_string(payload, offset, RECEIVED_INDEX)
+        + read_binding_string(payload, offset, RECEIVED_ADDRESS_INDEX)
         + read_binding_string(payload, offset, CALL_ID_INDEX)
     )
-    return PushClient(aor, token, last, payload[offset + UNRESPONSIVE_OFFSET] != 0)
+    return PushablePhone(aor, token, last, payload[offset + IS_UNRESPONSIVE_OFFSET] != 0)
 
 
 def set_push_token(binding: Binding, token: bytes) -> None:

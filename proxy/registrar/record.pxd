@@ -4,11 +4,12 @@ from proxy.shm.packed cimport get_u16, get_u32, get_u64, put_u16, put_u32, put_u
 from proxy.sip.bytes_builder cimport BytesBuilder
 from proxy.sip.grammar cimport slice_equals
 
-cdef int CSEQ_OFFSET, EXPIRES_OFFSET, FLAGS_OFFSET, STRING_LENGTHS_OFFSET, METHODS_OFFSET
-cdef int MODIFIED_OFFSET, ORIGIN_NODE_OFFSET, Q_VALUE_OFFSET
-cdef int REG_ID_OFFSET, UNRESPONSIVE_OFFSET, STRINGS_START_OFFSET, VERSION_OFFSET, BINDING_BYTES
+cdef int CSEQ_OFFSET, EXPIRES_OFFSET, FLAGS_OFFSET, STRING_LENGTHS_OFFSET, ALLOWED_METHODS_OFFSET
+cdef int MODIFIED_TIME_OFFSET, ORIGIN_NODE_OFFSET, Q_VALUE_OFFSET
+cdef int REG_ID_OFFSET, IS_UNRESPONSIVE_OFFSET, STRINGS_START_OFFSET, VERSION_OFFSET
+cdef int BINDING_HEADER_BYTES
 cdef int CONTACT_INDEX, FORMAT_VERSION
-cdef int HEADER_BYTES, INSTANCE_INDEX, STRING_COUNT
+cdef int HEADER_BYTES, SIP_INSTANCE_INDEX, BINDING_STRING_COUNT
 cdef unsigned int NEVER_EXPIRES, NO_Q_VALUE, TOMBSTONE_GAUGE_VALUE, TOMBSTONE_FLAG
 cdef unsigned int MIN_TOMBSTONE_AGE_S
 cdef unsigned long long MAX_VERSION
@@ -44,7 +45,7 @@ cpdef Py_ssize_t find_contact_offset(bytes payload, Py_ssize_t count, bytes cont
 cpdef unsigned int next_expiry(bytes payload, Py_ssize_t count) except? 0
 cpdef bint _is_tombstone(const unsigned char *payload, Py_ssize_t offset) noexcept
 @cython.locals(p="const unsigned char *", units="unsigned int", offset=Py_ssize_t, _=Py_ssize_t)
-cpdef unsigned int location_gauge_weight(bytes payload, Py_ssize_t count) except? 0
+cpdef unsigned int location_gauge_increment(bytes payload, Py_ssize_t count) except? 0
 @cython.locals(p="unsigned char *", draft=BytesBuilder)
 cpdef bytes copy_with_refreshed_binding(
     bytes payload, Py_ssize_t offset, unsigned long long version, unsigned int expires,

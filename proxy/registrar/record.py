@@ -8,28 +8,28 @@ from __future__ import annotations
 import cython
 
 from proxy.registrar.layout import (
-    BINDING_BYTES,
+    ALLOWED_METHODS_OFFSET,
+    BINDING_HEADER_BYTES,
+    BINDING_STRING_COUNT,
     CONTACT_INDEX,
     CSEQ_OFFSET,
     EXPIRES_OFFSET,
     FLAGS_OFFSET,
     FORMAT_VERSION,
     HEADER_BYTES,
-    INSTANCE_INDEX,
+    IS_UNRESPONSIVE_OFFSET,
     MAX_VERSION,
-    METHODS_OFFSET,
     MIN_TOMBSTONE_AGE_S,
-    MODIFIED_OFFSET,
+    MODIFIED_TIME_OFFSET,
     NEVER_EXPIRES,
     NO_Q_VALUE,
     ORIGIN_NODE_OFFSET,
     Q_VALUE_OFFSET,
     REG_ID_OFFSET,
-    STRING_COUNT,
+    SIP_INSTANCE_INDEX,
     STRING_LENGTHS_OFFSET,
     STRINGS_START_OFFSET,
     TOMBSTONE_FLAG,
-    UNRESPONSIVE_OFFSET,
     VERSION_OFFSET,
 )
 from proxy.shm.layout import TOMBSTONE_GAUGE_VALUE
@@ -49,7 +49,7 @@ def binding_count(payload: bytes) -> int:
     if size < HEADER_BYTES or p[0] != FORMAT_VERSION or get_u32(p, 4) != size:
         return -1
     count = p[1]
-    strings = HEADER_BYTES + count * BINDING_BYTES
+    strings = HEADER_BYTES + count * BINDING_HEADER_BYTES
     if count == 0 or strings > size:
         return -1
     offset = HEADER_BYTES
@@ -59,21 +59,21 @@ def binding_count(payload: bytes) -> int:
         if start < end:
             return -1
         end = start
-        for field in range(STRING_COUNT):
+        for field in range(BINDING_STRING_COUNT):
             end += get_u16(p, offset + STRING_LENGTHS_OFFSET + 2 * field)
         if end > size or get_u64(p, offset) == MAX_VERSION:
             return -1
-        offset += BINDING_BYTES
+        offset += BINDING_HEADER_BYTES
     return count
 
 
 def binding_strings_end_offset(payload: bytes, offset: int) -> int:
     """Return the end offset of the strings and extension fields of the binding at `offset`."""
     p = payload
-    offset += BINDING_BYTES
+    offset += BINDING_HEADER_BYTES
     return (
         get_u32(p, offset + STRINGS_START_OFFSET)
-        if offset < HEADER_BYTES + p[1] * BINDING_BYTES
+        if offset < HEADER_BYTES + p[1] * BINDING_HEADER_BYTES
         else len(payload)
     )
 
@@ -136,7 +136,7 @@ def find_contact_offset(payload: bytes, count: int, contact: bytes) -> int:
     for _ in range(count):
         if binding_string_equals(payload, offset, CONTACT_INDEX, contact):
             return offset
-        offset += BINDING_BYTES
+        offset += BINDING_HEADER_BYTES
     return -1
 
 
@@ -156,7 +156,7 @@ def next_expiry(payload: bytes, count: int) -> int:
             expires = removed if removed < NEVER_EXPIRES else NEVER_EXPIRES
         if expires != 0 and expires < earliest:
             earliest = expires
-        offset += BINDING_BYTES
+        offset += BINDING_HEADER_BYTES
     return earliest
 
 
@@ -165,7 +165,7 @@ def _is_tombstone(payload: bytes, offset: int) -> bool:
     return get_u16(payload, offset + FLAGS_OFFSET) & TOMBSTONE_FLAG != 0
 
 
-def location_gauge_weight(payload: bytes, count: int) -> int:
+def location_gauge_increment(payload: bytes, count: int) -> int:
     """Return the value that a location record adds to the location table's running count of
     bindings.
 
@@ -176,7 +176,7 @@ def location_gauge_weight(payload: bytes, count: int) -> int:
     offset = HEADER_BYTES
     for _ in range(count):
         units += not _is_tombstone(payload, offset)
-        offset += BINDING_BYTES
+        offset += BINDING_HEADER_BYTES
     return units if units else TOMBSTONE_GAUGE_VALUE
 
 
@@ -199,11 +199,11 @@ def copy_with_refreshed_binding(
     put_u64(p, offset + VERSION_OFFSET, version)
     put_u32(p, offset + EXPIRES_OFFSET, expires)
     put_u32(p, offset + CSEQ_OFFSET, cseq)
-    put_u32(p, offset + METHODS_OFFSET, methods)
-    put_u32(p, offset + MODIFIED_OFFSET, modified)
+    put_u32(p, offset + ALLOWED_METHODS_OFFSET, methods)
+    put_u32(p, offset + MODIFIED_TIME_OFFSET, modified)
     put_u16(p, offset + Q_VALUE_OFFSET, NO_Q_VALUE if q < 0 else q)
     put_u16(p, offset + ORIGIN_NODE_OFFSET, origin)
-    put_u16(p, offset + UNRESPONSIVE_OFFSET, 0)
+    put_u16(p, offset + IS_UNRESPONSIVE_OFFSET, 0)
     return draft.to_bytes()
 
 
@@ -216,7 +216,7 @@ def highest_version(payload: bytes, count: int) -> int:
         version = get_u64(p, offset)
         if version > highest:
             highest = version
-        offset += BINDING_BYTES
+        offset += BINDING_HEADER_BYTES
     return highest
 
 
@@ -224,7 +224,7 @@ def count_live_bindings(payload: bytes, count: int, now: int) -> int:
     """Return the number of unexpired bindings in a record."""
     live = 0
     for index in range(count):
-        live += is_binding_live(payload, HEADER_BYTES + index * BINDING_BYTES, now)
+        live += is_binding_live(payload, HEADER_BYTES + index * BINDING_HEADER_BYTES, now)
     return live
 
 
@@ -236,7 +236,7 @@ def contact_lines(payload: bytes, count: int, now: int) -> bytes:
     for _ in range(count):
         if is_binding_live(payload, offset, now):
             _add_contact_line(draft, payload, offset, now)
-        offset += BINDING_BYTES
+        offset += BINDING_HEADER_BYTES
     return draft.to_bytes()
 
 
@@ -258,9 +258,9 @@ def _add_contact_line(draft: BytesBuilder, payload: bytes, offset: int, now: int
     # A permanent binding has no expiry, but RFC 3261 §10.3, step 8, requires one.
     left = 3600 if expires == 0 else expires - now
     draft.add_number(left)
-    if get_u16(p, offset + STRING_LENGTHS_OFFSET + 2 * INSTANCE_INDEX):
+    if get_u16(p, offset + STRING_LENGTHS_OFFSET + 2 * SIP_INSTANCE_INDEX):
         draft.add(b';+sip.instance="')
-        _append_binding_string(draft, payload, offset, INSTANCE_INDEX)
+        _append_binding_string(draft, payload, offset, SIP_INSTANCE_INDEX)
         draft.add(b'"')
         reg_id = get_u32(p, offset + REG_ID_OFFSET)
         if reg_id:

@@ -14,16 +14,16 @@ from proxy.sip.uri cimport Uri, aor_key, legacy_aor_key, uri_has_host, parse_uri
 
 cdef int ALLOW, CONTACT, EXPIRES, PATH, REQUIRE, SUPPORTED, USER_AGENT, VIA, SIP_PORT
 cdef dict NO_PUSH_TOKENS
-cdef int CONTACT_BYTES, MAX_SIP_INSTANCE_BYTES, PATH_BYTES
-cdef int USER_AGENT_BYTES
+cdef int MAX_CONTACT_BYTES, MAX_SIP_INSTANCE_BYTES, MAX_PATH_HEADER_BYTES
+cdef int MAX_USER_AGENT_BYTES
 cdef int TO_URI_OFFSET_INDEX
 cdef long long MAX_CSEQ, MAX_EXPIRY_TIME
 cdef unsigned int ALL_METHODS
 
 
 @cython.final
-cdef class Registration:
-    cdef readonly bytes call_id, received, socket, aor, legacy_aor, path, user_agent
+cdef class ParsedRegister:
+    cdef readonly bytes call_id, received, socket, aor, legacy_aor_key, path, user_agent
     cdef readonly Address source
     cdef readonly RegistrarRules rules
     cdef readonly list contacts
@@ -40,20 +40,20 @@ cdef class Registration:
     cpdef long long expiry_time(self, ContactValue contact) except? 0
 
 
-@cython.locals(registration=Registration, to=Uri, to_uri=bytes)
-cpdef Registration parse_register_request(Message request, Address source, bytes listener,
+@cython.locals(registration=ParsedRegister, to=Uri, to_uri=bytes)
+cpdef ParsedRegister parse_register_request(Message request, Address source, bytes listener,
                                      long long now, long long now_ms, RegistrarRules rules)
 @cython.locals(home=bytes, former=bytes)
-cdef int _read_aor(Registration registration, Uri to_uri) except -1
+cdef int _read_aor(ParsedRegister registration, Uri to_uri) except -1
 cdef int _check_request_uri_domain(Uri request_uri, bytes domain, RegistrarRules rules) except -1
 @cython.locals(contact=ContactValue, uri=Uri)
 cpdef bint is_behind_nat(Message request, Address source, list contacts) except *
-cdef int _read_path(Registration registration, Message request) except -1
+cdef int _read_path(ParsedRegister registration, Message request) except -1
 @cython.locals(rules=RegistrarRules, contacts=list, contact=ContactValue, expires=bytes,
                allow=bytes, agent=bytes)
-cdef int _read_contacts(Registration registration, Message request) except -1
+cdef int _read_contacts(ParsedRegister registration, Message request) except -1
 @cython.locals(rules=RegistrarRules)
-cdef _read_push_parameters(Registration registration, ContactValue contact)
+cdef _read_push_parameters(ParsedRegister registration, ContactValue contact)
 @cython.locals(instance=bytes, uri=Uri)
 cpdef Uri validate_contact(ContactValue contact)
 cpdef long long contact_reg_id(ContactValue contact)

@@ -7,11 +7,11 @@ import cython
 from proxy.constants import SIP_PORT
 from proxy.errors import BadMessage, RequestRejected
 from proxy.limits.bounds import (
-    CONTACT_BYTES,
+    MAX_CONTACT_BYTES,
     MAX_CSEQ,
+    MAX_PATH_HEADER_BYTES,
     MAX_SIP_INSTANCE_BYTES,
-    PATH_BYTES,
-    USER_AGENT_BYTES,
+    MAX_USER_AGENT_BYTES,
 )
 from proxy.registrar.domains import is_ip_address
 from proxy.registrar.methods import ALL_METHODS
@@ -36,7 +36,7 @@ TO_URI_OFFSET_INDEX = 2  # index into `Message.to_offsets`, as defined in proxy/
 
 @cython.freelist(16)
 @cython.cclass
-class Registration:
+class ParsedRegister:
     """The parsed content of one REGISTER request, independent of the stored bindings."""
 
     now: int
@@ -48,7 +48,7 @@ class Registration:
     call_id: bytes
     cseq: int
     aor: bytes
-    legacy_aor: bytes  # the AoR key used by version 0.1.0, if it differs
+    legacy_aor_key: bytes  # the AoR key used by version 0.1.0, if it differs
     contacts: list[ContactValue]
     has_wildcard_contact: bool
     default_expires: int  # expiry for contacts without an expires parameter
@@ -93,10 +93,10 @@ def parse_register_request(
     now: int,
     now_ms: int,
     rules: RegistrarRules,
-) -> Registration:
+) -> ParsedRegister:
     """Parse and validate a REGISTER; raise `BadMessage` or `RequestRejected` to reject it."""
     # Bypass the constructor: a call with six arguments has a measurable cost per REGISTER.
-    registration = Registration.__new__(Registration)
+    registration = ParsedRegister.__new__(ParsedRegister)
     registration.now = now
     registration.now_ms = now_ms
     registration.rules = rules
@@ -109,7 +109,7 @@ def parse_register_request(
     registration.contacts = []
     registration.has_wildcard_contact = False
     registration.default_expires = 0
-    registration.legacy_aor = registration.path = b""
+    registration.legacy_aor_key = registration.path = b""
     registration.supports_path = False
     registration.methods = ALL_METHODS
     registration.user_agent = registration.feature_caps = b""
@@ -136,7 +136,7 @@ def parse_register_request(
     return registration
 
 
-def _read_aor(registration: Registration, to_uri: Uri) -> None:
+def _read_aor(registration: ParsedRegister, to_uri: Uri) -> None:
     """Set the AoR from the To URI; raise 404 if it is not local (RFC 3261 §10.3, step 5)."""
     if not to_uri.is_sip or not to_uri.user:
         raise BadMessage("Not Found", 404)
@@ -146,7 +146,7 @@ def _read_aor(registration: Registration, to_uri: Uri) -> None:
     registration.aor = aor_key(to_uri, home)
     if to_uri.port or home != to_uri.host or contains_text(to_uri.user, b"%"):
         former = legacy_aor_key(to_uri)
-        registration.legacy_aor = b"" if former == registration.aor else former
+        registration.legacy_aor_key = b"" if former == registration.aor else former
 
 
 def _check_request_uri_domain(request_uri: Uri, domain: bytes, rules: RegistrarRules) -> None:
@@ -177,7 +177,7 @@ def is_behind_nat(request: Message, source: Address, contacts: list[ContactValue
     if request.next_header_index(request.first_header_index(VIA)) >= 0:
         return False
     for contact in contacts:
-        if contact.star:
+        if contact.is_wildcard:
             continue
         if uri_has_host(contact.uri, source.host) and not contains_text(contact.uri, b":0"):
             continue
@@ -198,7 +198,7 @@ def _check_require_options(options: list[bytes], rules: RegistrarRules) -> None:
         raise RequestRejected("Bad Extension", 420, lines)
 
 
-def _read_path(registration: Registration, request: Message) -> None:
+def _read_path(registration: ParsedRegister, request: Message) -> None:
     """Read and validate the Path headers of a REGISTER (RFC 3327 §5.3).
 
     With the path mode `strict`, a REGISTER that lacks `Supported: path` gets 420. The RFC
@@ -211,12 +211,12 @@ def _read_path(registration: Registration, request: Message) -> None:
     if registration.rules.requires_path_support and not registration.supports_path:
         lines = b"Unsupported: path\r\nPath: " + registration.path + b"\r\n"
         raise RequestRejected("Bad Extension", 420, lines)
-    if len(registration.path) > PATH_BYTES:
+    if len(registration.path) > MAX_PATH_HEADER_BYTES:
         raise BadMessage("Path too long", 400)
     parse_routes(values)
 
 
-def _read_contacts(registration: Registration, request: Message) -> None:
+def _read_contacts(registration: ParsedRegister, request: Message) -> None:
     rules = registration.rules
     contacts = parse_contacts(request.headers(CONTACT))
     expires = request.header(EXPIRES)
@@ -227,7 +227,7 @@ def _read_contacts(registration: Registration, request: Message) -> None:
     for contact in contacts:
         if rules.push is not None and contains_text(contact.uri, b";pn-"):
             _read_push_parameters(registration, contact)
-        if contact.star:
+        if contact.is_wildcard:
             # `*` may only remove all bindings (§10.3, step 6). The parser has checked that it is
             # alone.
             if expires is None or registration.default_expires != 0:
@@ -244,11 +244,11 @@ def _read_contacts(registration: Registration, request: Message) -> None:
     agent = request.header(USER_AGENT)
     if agent is not None:
         registration.user_agent = (
-            agent if len(agent) <= USER_AGENT_BYTES else agent[:USER_AGENT_BYTES]
+            agent if len(agent) <= MAX_USER_AGENT_BYTES else agent[:MAX_USER_AGENT_BYTES]
         )
 
 
-def _read_push_parameters(registration: Registration, contact: ContactValue) -> None:
+def _read_push_parameters(registration: ParsedRegister, contact: ContactValue) -> None:
     """Separate the push parameters (RFC 8599) from a contact's URI."""
     rules = registration.rules
     assert rules.push is not None
@@ -264,7 +264,7 @@ def _read_push_parameters(registration: Registration, contact: ContactValue) -> 
 
 def validate_contact(contact: ContactValue) -> Uri:
     """Return a contact's parsed URI; raise `BadMessage` if the contact cannot be stored."""
-    if len(contact.uri) > CONTACT_BYTES:
+    if len(contact.uri) > MAX_CONTACT_BYTES:
         raise BadMessage("Contact too long", 400)
     instance = contact.instance
     if len(instance) > MAX_SIP_INSTANCE_BYTES or b'"' in instance or b"\\" in instance:

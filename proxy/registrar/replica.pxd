@@ -8,19 +8,20 @@ from proxy.registrar.record cimport (
     read_binding_string,
     binding_string_offset,
 )
-from proxy.shm.hash_functions cimport fnv1a, fnv1a_slice, hash_words, mix64
+from proxy.shm.hash_functions cimport fnv1a, fnv1a_slice, hash_64bit_words, mix64
 from proxy.shm.packed cimport get_u16, get_u32, get_u64, put_u32, put_u64
 from proxy.sip.bytes_builder cimport BytesBuilder
 
 cdef int CSEQ_OFFSET, EXPIRES_OFFSET, FLAGS_OFFSET, STRING_LENGTHS_OFFSET, ORIGIN_NODE_OFFSET
-cdef int REG_ID_OFFSET, STRINGS_START_OFFSET, BINDING_BYTES
-cdef int CONTACT_INDEX, FORMAT_VERSION, HEADER_BYTES, INSTANCE_INDEX, TOMBSTONE_FLAG, STRING_COUNT
-cdef int DELTA_FORMAT, DELTA_HASH_BYTES, MAX_BINDINGS, MAX_RECORD_BYTES
+cdef int REG_ID_OFFSET, STRINGS_START_OFFSET, BINDING_HEADER_BYTES
+cdef int CONTACT_INDEX, FORMAT_VERSION, HEADER_BYTES, SIP_INSTANCE_INDEX, TOMBSTONE_FLAG
+cdef int BINDING_STRING_COUNT
+cdef int DELTA_RECORD_FORMAT_VERSION, DELTA_STRINGS_HASH_BYTES, MAX_BINDINGS, MAX_RECORD_BYTES
 cdef unsigned long long U64_MASK
 cdef BytesBuilder _record_buffer
 
 @cython.locals(reg_id="unsigned int")
-cpdef bytes binding_identity(bytes payload, Py_ssize_t offset)
+cpdef bytes binding_merge_key(bytes payload, Py_ssize_t offset)
 @cython.locals(value="unsigned long long", version="unsigned long long",
                expires="unsigned long long", start=Py_ssize_t)
 cpdef unsigned long long _binding_fingerprint(bytes payload, Py_ssize_t offset) except? 0

@@ -29,18 +29,18 @@ from __future__ import annotations
 import cython
 
 from proxy.registrar.layout import (
-    BINDING_BYTES,
+    BINDING_HEADER_BYTES,
+    BINDING_STRING_COUNT,
     CONTACT_INDEX,
     CSEQ_OFFSET,
-    DELTA_FORMAT,
+    DELTA_RECORD_FORMAT_VERSION,
     EXPIRES_OFFSET,
     FLAGS_OFFSET,
     FORMAT_VERSION,
     HEADER_BYTES,
-    INSTANCE_INDEX,
     ORIGIN_NODE_OFFSET,
     REG_ID_OFFSET,
-    STRING_COUNT,
+    SIP_INSTANCE_INDEX,
     STRING_LENGTHS_OFFSET,
     STRINGS_START_OFFSET,
     TOMBSTONE_FLAG,
@@ -52,7 +52,7 @@ from proxy.registrar.record import (
     binding_strings_end_offset,
     read_binding_string,
 )
-from proxy.shm.hash_functions import fnv1a, fnv1a_slice, hash_words, mix64
+from proxy.shm.hash_functions import fnv1a, fnv1a_slice, hash_64bit_words, mix64
 from proxy.sip.bytes_builder import BytesBuilder
 from proxy.versions.record_codec import RecordCodec
 
@@ -62,21 +62,21 @@ if not cython.compiled:
 
 # A delta record has the header, the binding headers and a hash of the strings. Most changes are
 # refreshes, which leave the strings unchanged.
-DELTA_HASH_BYTES = 8
+DELTA_STRINGS_HASH_BYTES = 8
 MAX_BINDINGS = 255
 MAX_RECORD_BYTES = 60_000  # slightly less than a table slot can hold
 _record_buffer = BytesBuilder()
 U64_MASK = 0xFFFF_FFFF_FFFF_FFFF  # a literal this large would be compiled to a Python int
 
 
-def binding_identity(payload: bytes, offset: int) -> bytes:
+def binding_merge_key(payload: bytes, offset: int) -> bytes:
     """Return the key that identifies a binding: its instance and reg-id (RFC 5626 §6), or its
     URI.
     """
     reg_id = get_u32(payload, offset + REG_ID_OFFSET)
     if reg_id == 0:
         return read_binding_string(payload, offset, CONTACT_INDEX)
-    return read_binding_string(payload, offset, INSTANCE_INDEX).lower() + b"\0%d" % reg_id
+    return read_binding_string(payload, offset, SIP_INSTANCE_INDEX).lower() + b"\0%d" % reg_id
 
 
 def _binding_fingerprint(payload: bytes, offset: int) -> int:
@@ -86,7 +86,7 @@ def _binding_fingerprint(payload: bytes, offset: int) -> int:
     back may reuse a version.
     """
     if get_u32(payload, offset + REG_ID_OFFSET):
-        value = fnv1a(binding_identity(payload, offset), 0)
+        value = fnv1a(binding_merge_key(payload, offset), 0)
     else:
         start = get_u32(payload, offset + STRINGS_START_OFFSET)
         value = fnv1a_slice(
@@ -126,7 +126,7 @@ def _tie_break_key(payload: bytes, offset: int) -> tuple[bool, bytes, bytes]:
     removed = get_u16(payload, offset + FLAGS_OFFSET) & TOMBSTONE_FLAG != 0
     head = (
         payload[offset : offset + STRINGS_START_OFFSET]
-        + payload[offset + STRINGS_START_OFFSET + 4 : offset + BINDING_BYTES]
+        + payload[offset + STRINGS_START_OFFSET + 4 : offset + BINDING_HEADER_BYTES]
     )
     return removed, head, _binding_strings(payload, offset)
 
@@ -148,10 +148,10 @@ def merge(local: bytes, remote: bytes) -> bytes:
         return local
     chosen: dict[bytes, tuple[bytes, int]] = {}
     for index in range(binding_count(local)):
-        _keep_newer_binding(chosen, local, HEADER_BYTES + index * BINDING_BYTES)
+        _keep_newer_binding(chosen, local, HEADER_BYTES + index * BINDING_HEADER_BYTES)
     news = 0
     for index in range(count):
-        news += _keep_newer_binding(chosen, remote, HEADER_BYTES + index * BINDING_BYTES)
+        news += _keep_newer_binding(chosen, remote, HEADER_BYTES + index * BINDING_HEADER_BYTES)
     if news == 0:
         return local
     if WILDCARD_CONTACT in chosen:
@@ -201,7 +201,7 @@ def is_binding_older(payload: bytes, offset: int, other: bytes, other_offset: in
 def _keep_newer_binding(
     newest_bindings: dict[bytes, tuple[bytes, int]], payload: bytes, offset: int
 ) -> bool:
-    name = binding_identity(payload, offset)
+    name = binding_merge_key(payload, offset)
     held = newest_bindings.get(name)
     if held is not None and not is_peer_binding_newer(payload, offset, held[0], held[1]):
         return False
@@ -230,7 +230,7 @@ def _count_bindings_that_fit(
     size = HEADER_BYTES
     for number, name in enumerate(binding_keys):
         payload, offset = newest_bindings[name]
-        size += BINDING_BYTES + len(_binding_strings(payload, offset))
+        size += BINDING_HEADER_BYTES + len(_binding_strings(payload, offset))
         if number == MAX_BINDINGS or (number and size > MAX_RECORD_BYTES):
             return number
     return len(binding_keys)
@@ -239,7 +239,7 @@ def _count_bindings_that_fit(
 def _retention_rank(payload: bytes, offset: int) -> tuple[bool, int, int]:
     live = (
         get_u16(payload, offset + FLAGS_OFFSET) & TOMBSTONE_FLAG == 0
-        or binding_identity(payload, offset) == WILDCARD_CONTACT
+        or binding_merge_key(payload, offset) == WILDCARD_CONTACT
     )
     return live, get_u64(payload, offset), get_u16(payload, offset + ORIGIN_NODE_OFFSET)
 
@@ -247,17 +247,17 @@ def _retention_rank(payload: bytes, offset: int) -> tuple[bool, int, int]:
 def _build_location_record(bindings: list[tuple[bytes, int]]) -> bytes:
     """Build a location record from bindings given as (source record, offset) pairs."""
     count = len(bindings)
-    head = bytearray(HEADER_BYTES + count * BINDING_BYTES)
+    head = bytearray(HEADER_BYTES + count * BINDING_HEADER_BYTES)
     pieces = [b""]
     size = len(head)
     to = HEADER_BYTES
     for payload, offset in bindings:
-        head[to : to + BINDING_BYTES] = payload[offset : offset + BINDING_BYTES]
+        head[to : to + BINDING_HEADER_BYTES] = payload[offset : offset + BINDING_HEADER_BYTES]
         text = _binding_strings(payload, offset)
         put_u32(head, to + STRINGS_START_OFFSET, size)
         pieces.append(text)
         size += len(text)
-        to += BINDING_BYTES
+        to += BINDING_HEADER_BYTES
     head[0] = FORMAT_VERSION
     head[1] = count
     put_u32(head, 4, size)
@@ -268,12 +268,15 @@ def _build_location_record(bindings: list[tuple[bytes, int]]) -> bytes:
 def _is_valid_delta(body: bytes) -> bool:
     p = body
     size = len(body)
-    if size < HEADER_BYTES + BINDING_BYTES + DELTA_HASH_BYTES or get_u32(p, 4) != size:
+    if (
+        size < HEADER_BYTES + BINDING_HEADER_BYTES + DELTA_STRINGS_HASH_BYTES
+        or get_u32(p, 4) != size
+    ):
         return False
-    if size != HEADER_BYTES + p[1] * BINDING_BYTES + DELTA_HASH_BYTES:
+    if size != HEADER_BYTES + p[1] * BINDING_HEADER_BYTES + DELTA_STRINGS_HASH_BYTES:
         return False
     for index in range(p[1]):
-        version = get_u64(p, HEADER_BYTES + index * BINDING_BYTES)
+        version = get_u64(p, HEADER_BYTES + index * BINDING_HEADER_BYTES)
         if version == 0 or version == U64_MASK:
             return False
     return True
@@ -287,11 +290,11 @@ class BindingsCodec(RecordCodec):
 
         Each binding needs a version, an origin, and a contact or reg-id.
         """
-        if len(body) > 0 and body[0] == DELTA_FORMAT:
+        if len(body) > 0 and body[0] == DELTA_RECORD_FORMAT_VERSION:
             return _is_valid_delta(body)
         count = binding_count(body)
         for index in range(count):
-            offset = HEADER_BYTES + index * BINDING_BYTES
+            offset = HEADER_BYTES + index * BINDING_HEADER_BYTES
             if get_u64(body, offset) == 0 or get_u16(body, offset + ORIGIN_NODE_OFFSET) == 0:
                 return False
             if (
@@ -299,7 +302,7 @@ class BindingsCodec(RecordCodec):
                 and get_u16(body, offset + STRING_LENGTHS_OFFSET) == 0
             ):
                 return False
-            later = binding_string_offset(body, offset, STRING_COUNT)
+            later = binding_string_offset(body, offset, BINDING_STRING_COUNT)
             if (
                 count_valid_pairs(
                     body, later, binding_strings_end_offset(body, offset), 0xFF, 0xFFFF
@@ -314,7 +317,7 @@ class BindingsCodec(RecordCodec):
         p = body
         highest = 0
         for index in range(p[1]):
-            version = get_u64(body, HEADER_BYTES + index * BINDING_BYTES)
+            version = get_u64(body, HEADER_BYTES + index * BINDING_HEADER_BYTES)
             if version > highest:
                 highest = version
         return highest
@@ -322,18 +325,18 @@ class BindingsCodec(RecordCodec):
     def compute_fingerprints(self, body: bytes) -> int:
         """Compute the checksums by which cluster nodes compare their copies of a location record.
 
-        The sum for the live bindings is stored in `live_fingerprint`, and that for the tombstones
-        of removed bindings in `tombstone_fingerprint`.
+        The sum for the live bindings is stored in `live_data_fingerprint`, and that for the
+        tombstones of removed bindings in `tombstone_fingerprint`.
         """
         live = 0
         dead = 0
         for index in range(binding_count(body)):
-            offset = HEADER_BYTES + index * BINDING_BYTES
+            offset = HEADER_BYTES + index * BINDING_HEADER_BYTES
             if get_u16(body, offset + FLAGS_OFFSET) & TOMBSTONE_FLAG:
                 dead = (dead + _binding_fingerprint(body, offset)) & U64_MASK
             else:
                 live = (live + _binding_fingerprint(body, offset)) & U64_MASK
-        self.live_fingerprint = live
+        self.live_data_fingerprint = live
         self.tombstone_fingerprint = dead
         return 0
 
@@ -342,7 +345,7 @@ class BindingsCodec(RecordCodec):
         unchanged, such as Contact and Call-ID.
         """
         p = body
-        return hash_words(body, HEADER_BYTES + p[1] * BINDING_BYTES)
+        return hash_64bit_words(body, HEADER_BYTES + p[1] * BINDING_HEADER_BYTES)
 
     def encode_delta(self, body: bytes, static_hash: int) -> bytes:
         """Return a short form of a location record for replicating a registration refresh.
@@ -350,14 +353,14 @@ class BindingsCodec(RecordCodec):
         The record's strings, which the peer already has, are replaced by their hash `static_hash`.
         """
         p = body
-        end = HEADER_BYTES + p[1] * BINDING_BYTES
+        end = HEADER_BYTES + p[1] * BINDING_HEADER_BYTES
         draft = _record_buffer
         draft.reset()
         draft.add_slice(body, 0, end)
-        draft.add_slice(body, 0, DELTA_HASH_BYTES)  # placeholder for the hash
+        draft.add_slice(body, 0, DELTA_STRINGS_HASH_BYTES)  # placeholder for the hash
         q = draft.buffer
-        q[0] = DELTA_FORMAT
-        put_u32(q, 4, end + DELTA_HASH_BYTES)
+        q[0] = DELTA_RECORD_FORMAT_VERSION
+        put_u32(q, 4, end + DELTA_STRINGS_HASH_BYTES)
         put_u64(q, end, static_hash)
         return draft.to_bytes()
 
@@ -368,12 +371,12 @@ class BindingsCodec(RecordCodec):
         The omitted strings are taken from the local record `local`. The result is None if they do
         not match the hash that was sent. A full record is returned unchanged.
         """
-        if body[0] != DELTA_FORMAT:
+        if body[0] != DELTA_RECORD_FORMAT_VERSION:
             return body
-        end = len(body) - DELTA_HASH_BYTES
+        end = len(body) - DELTA_STRINGS_HASH_BYTES
         if local is None or binding_count(local) != body[1]:
             return None
-        if get_u64(body, end) != hash_words(local, end):
+        if get_u64(body, end) != hash_64bit_words(local, end):
             return None
         draft = _record_buffer
         draft.reset()
@@ -406,7 +409,7 @@ class BindingsCodec(RecordCodec):
         for index in range(count):
             over += _is_expired(
                 body,
-                HEADER_BYTES + index * BINDING_BYTES,
+                HEADER_BYTES + index * BINDING_HEADER_BYTES,
                 local_node_id,
                 now_s,
                 grace_s,
@@ -416,7 +419,7 @@ class BindingsCodec(RecordCodec):
             return body
         selected: list[tuple[bytes, int]] = []
         for index in range(count):
-            offset = HEADER_BYTES + index * BINDING_BYTES
+            offset = HEADER_BYTES + index * BINDING_HEADER_BYTES
             if not _is_expired(body, offset, local_node_id, now_s, grace_s, tombstone_cutoff):
                 selected.append((body, offset))
         return _build_location_record(selected) if selected else None

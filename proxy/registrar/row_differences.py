@@ -15,14 +15,15 @@ from proxy.registrar.contact_id import contact_id, legacy_contact_id
 from proxy.registrar.layout import TOMBSTONE_FLAG
 from proxy.registrar.rows import (
     DatetimeConverter,
-    Row,
+    LocationRow,
     binding_contact_ids,
     location_row,
     split_aor,
 )
 from proxy.registrar.tombstones import binding_key, is_wildcard_tombstone
 
-UNKNOWN_OUTCOME_DIGEST: Final = -1  # special digest: the outcome of the last transaction is unknown
+# special digest: the outcome of the last transaction is unknown
+DIGEST_AFTER_UNCERTAIN_COMMIT: Final = -1
 
 
 class KnownDatabaseRows(NamedTuple):
@@ -30,12 +31,13 @@ class KnownDatabaseRows(NamedTuple):
 
     `rows` alternates row IDs and versions, in one flat tuple to save memory per phone.
     `static_fields_digest` is the digest (`static_fields_digest`) of a single row's other columns,
-    or 0 if unknown. `removal_version` is the version of the last removal written to the database.
+    or 0 if unknown. `newest_tombstone_version` is the version of the last removal written to the
+    database.
     """
 
     row_ids_and_versions: tuple[int, ...]
     static_fields_digest: int = 0
-    removal_version: int = 0
+    newest_tombstone_version: int = 0
 
     @property
     def versions_by_row_id(self) -> dict[int, int]:
@@ -49,17 +51,17 @@ class RowChanges(NamedTuple):
     """The database writes that bring the `location` rows of one AoR up to date.
 
     `rows_to_delete` maps row IDs to versions; a row is deleted unless it is newer.
-    `unwritten_tombstones` are the removals not yet written to the database. `known_rows_after`
-    describes the rows afterwards, and is None if nothing is left.
+    `unwritten_tombstones` are the removals not yet written to the database.
+    `known_rows_after_write` describes the rows afterwards, and is None if nothing is left.
     """
 
-    rows_to_write: list[Row]
+    rows_to_write: list[LocationRow]
     rows_to_delete: dict[int, int]
     unwritten_tombstones: list[Binding]
-    known_rows_after: KnownDatabaseRows | None
+    known_rows_after_write: KnownDatabaseRows | None
 
 
-NO_ROWS: Final = KnownDatabaseRows(())
+NO_KNOWN_ROWS: Final = KnownDatabaseRows(())
 
 
 def make_known_rows(
@@ -86,13 +88,15 @@ def compute_row_changes(
     Every change raises a binding's version, so a row with an equal version is current. A row with a
     higher version comes from a wrong clock; it is deleted first, or it would never be replaced.
     """
-    before = known_rows or NO_ROWS
+    before = known_rows or NO_KNOWN_ROWS
     versions = before.versions_by_row_id
     live = [binding for binding in bindings if not binding.flags & TOMBSTONE_FLAG]
     tombstones = [binding for binding in bindings if binding.flags & TOMBSTONE_FLAG]
-    removed = [tombstone for tombstone in tombstones if tombstone.version > before.removal_version]
+    removed = [
+        tombstone for tombstone in tombstones if tombstone.version > before.newest_tombstone_version
+    ]
     is_equal = sorted(versions.values()) == sorted(binding.version for binding in live)
-    if is_equal and not removed and before.static_fields_digest != UNKNOWN_OUTCOME_DIGEST:
+    if is_equal and not removed and before.static_fields_digest != DIGEST_AFTER_UNCERTAIN_COMMIT:
         return None  # even if OpenSIPS has changed a row's ID
     user, domain = split_aor(key)
     name = user if default_domain else key
@@ -101,7 +105,7 @@ def compute_row_changes(
         location_row(key, binding, identity, to_db_time)
         for identity, binding in now.items()
         if binding.version != versions.get(identity)
-        or before.static_fields_digest == UNKNOWN_OUTCOME_DIGEST
+        or before.static_fields_digest == DIGEST_AFTER_UNCERTAIN_COMMIT
     ]
     if default_domain and domain == default_domain:
         for row in rows:
@@ -127,7 +131,7 @@ def compute_row_changes(
     )
 
 
-def is_removed_by(tombstone: Binding, binding: Binding) -> bool:
+def tombstone_removes_binding(tombstone: Binding, binding: Binding) -> bool:
     """Return True if the removal marker `tombstone` applies to `binding` and is newer than it."""
     if binding.version >= tombstone.version:
         return False
@@ -141,11 +145,13 @@ def union_of_known_rows(
 
     These are the rows of both states, `before` and `after` the transaction.
     """
-    old, new = (before or NO_ROWS), (after or NO_ROWS)
+    old, new = (before or NO_KNOWN_ROWS), (after or NO_KNOWN_ROWS)
     rows = old.versions_by_row_id
     for identity, version in new.versions_by_row_id.items():
         rows[identity] = max(version, rows.get(identity, 0))
-    return make_known_rows(rows.items(), UNKNOWN_OUTCOME_DIGEST, old.removal_version)
+    return make_known_rows(
+        rows.items(), DIGEST_AFTER_UNCERTAIN_COMMIT, old.newest_tombstone_version
+    )
 
 
 def merge_loaded_bindings(

@@ -4,10 +4,10 @@ from proxy.registrar.record cimport binding_count
 from proxy.shm.table cimport SharedHashTable
 from proxy.shm.packed cimport get_u16, get_u32, get_u64, put_u32, put_u64
 
-cdef int CSEQ_OFFSET, EXPIRES_OFFSET, MODIFIED_OFFSET, ORIGIN_NODE_OFFSET, VERSION_OFFSET
+cdef int CSEQ_OFFSET, EXPIRES_OFFSET, MODIFIED_TIME_OFFSET, ORIGIN_NODE_OFFSET, VERSION_OFFSET
 cdef int HEADER_BYTES
 cdef unsigned int MAX_DB_CSEQ
-cdef str VERSION_PREFIX
+cdef str KV_STORE_VERSION_PREFIX
 
 @cython.locals(copy=bytearray, p="unsigned char *")
 cpdef long long static_fields_digest(bytes payload) except? 0
@@ -15,6 +15,6 @@ cpdef long long static_fields_digest(bytes payload) except? 0
                version="unsigned long long", new_version="unsigned long long",
                modified="long long", last_time="long long", cseq="unsigned int",
                refreshed=list, after=dict, others=list, rows=tuple, when=str)
-cpdef object classify_changes(
+cpdef object plan_location_writes(
     object keys, SharedHashTable table, dict known_rows, unsigned int node, object to_db_time
 )

@@ -16,7 +16,7 @@ from proxy.registrar.layout import (
     CSEQ_OFFSET,
     EXPIRES_OFFSET,
     HEADER_BYTES,
-    MODIFIED_OFFSET,
+    MODIFIED_TIME_OFFSET,
     ORIGIN_NODE_OFFSET,
     VERSION_OFFSET,
 )
@@ -30,21 +30,21 @@ if not cython.compiled:
 
 # Parameters of the UPDATE. "known" and "now" are the old and new versions with their prefix.
 REFRESH_UPDATE_PARAMETERS = ("identity", "known", "expires", "cseq", "modified", "now")
-RefreshValues = tuple[int, str, int, int, str, str]
+RefreshUpdateParameters = tuple[int, str, int, int, str, str]
 
-VERSION_PREFIX = KV_STORE_PREFIX
+KV_STORE_VERSION_PREFIX = KV_STORE_PREFIX
 MAX_DB_CSEQ = 0x7FFF_FFFF  # cseq is signed in OpenSIPS' table
 
 
-class ClassifiedChanges(NamedTuple):
+class LocationWritePlan(NamedTuple):
     """Changed location records, sorted by how they are written to the database.
 
-    A plain registration refresh needs only a short UPDATE; `known_rows_after` describes the rows
-    after those updates. All other changes need the general path.
+    A plain registration refresh needs only a short UPDATE; `known_rows_after_write` describes the
+    rows after those updates. All other changes need the general path.
     """
 
-    refresh_updates: list[RefreshValues]
-    known_rows_after: dict[bytes, KnownDatabaseRows]
+    refresh_updates: list[RefreshUpdateParameters]
+    known_rows_after_write: dict[bytes, KnownDatabaseRows]
     other_changed_records: list[tuple[bytes, bytes | None]]
 
 
@@ -61,22 +61,22 @@ def static_fields_digest(payload: bytes) -> int:
     put_u64(p, HEADER_BYTES + VERSION_OFFSET, 0)
     put_u32(p, HEADER_BYTES + EXPIRES_OFFSET, 0)
     put_u32(p, HEADER_BYTES + CSEQ_OFFSET, 0)
-    put_u32(p, HEADER_BYTES + MODIFIED_OFFSET, 0)
+    put_u32(p, HEADER_BYTES + MODIFIED_TIME_OFFSET, 0)
     return hash(bytes(copy))
 
 
-def classify_changes(
+def plan_location_writes(
     keys: Iterable[bytes],
     table: SharedHashTable,
     known_rows: Mapping[bytes, KnownDatabaseRows],
     node: int,
     to_db_time: DatetimeConverter,
-) -> ClassifiedChanges:
+) -> LocationWritePlan:
     """Sort changed location records into plain registration refreshes and all other changes.
 
     A refresh that this node received can be written to the database with a short UPDATE.
     """
-    refreshed: list[RefreshValues] = []
+    refreshed: list[RefreshUpdateParameters] = []
     after: dict[bytes, KnownDatabaseRows] = {}
     others: list[tuple[bytes, bytes | None]] = []
     last_time = -1
@@ -100,7 +100,7 @@ def classify_changes(
         if get_u16(p, HEADER_BYTES + ORIGIN_NODE_OFFSET) != node:
             others.append((key, payload))  # another node may have written it first
             continue
-        modified = get_u32(p, HEADER_BYTES + MODIFIED_OFFSET)
+        modified = get_u32(p, HEADER_BYTES + MODIFIED_TIME_OFFSET)
         if modified != last_time:
             last_time = modified
             when = to_db_time(modified)
@@ -108,12 +108,14 @@ def classify_changes(
         refreshed.append(
             (
                 rows[0],
-                f"{VERSION_PREFIX}{version:016x}",
+                f"{KV_STORE_VERSION_PREFIX}{version:016x}",
                 get_u32(p, HEADER_BYTES + EXPIRES_OFFSET),
                 cseq if cseq < MAX_DB_CSEQ else MAX_DB_CSEQ,
                 when,
-                f"{VERSION_PREFIX}{new_version:016x}",
+                f"{KV_STORE_VERSION_PREFIX}{new_version:016x}",
             )
         )
-        after[key] = KnownDatabaseRows((rows[0], new_version), rest, previous_rows.removal_version)
-    return ClassifiedChanges(refreshed, after, others)
+        after[key] = KnownDatabaseRows(
+            (rows[0], new_version), rest, previous_rows.newest_tombstone_version
+        )
+    return LocationWritePlan(refreshed, after, others)

@@ -21,19 +21,19 @@ from proxy.errors import CorruptRecord
 from proxy.registrar.binding import Binding
 from proxy.registrar.contact_id import contact_ids
 from proxy.registrar.domains import normalize_domain
-from proxy.registrar.layout import BEHIND_NAT, OPERATOR_FLAG_SHIFT, TOMBSTONE_FLAG
+from proxy.registrar.layout import FIRST_OPERATOR_FLAG_BIT, FLAG_BEHIND_NAT, TOMBSTONE_FLAG
 from proxy.registrar.opensips_fields import NAT_FLAG_NAME, SIPHERD_FLAGS_KV_KEY
 from proxy.shm.named_values import decode_pairs
 from proxy.sip.socket_names import from_opensips_socket, to_opensips_socket
 
-Row = dict[str, Any]
+LocationRow = dict[str, Any]
 DatetimeConverter = Callable[[int], Any]  # converts Unix time to the database's DATETIME value
 
 ALL_METHODS: Final = 0xFFFF_FFFF
 KV_STORE_PREFIX: Final = '{"_v":"'  # prefix of kv_store in a row written by sipherd
 HEX_DIGITS: Final = "0123456789abcdefABCDEF"
 MAX_TIMESTAMP: Final = 0xFFFF_FFFF
-VERSIONS_PER_SECOND: Final = 1_000 << 16  # of the hybrid clock
+VERSION_CLOCK_TICKS_PER_SECOND: Final = 1_000 << 16  # of the hybrid clock
 DEFAULT_CALL_ID: Final = "Default-Call-ID"
 COLUMN_WIDTHS: Final = {
     "username": 64,
@@ -47,7 +47,7 @@ COLUMN_WIDTHS: Final = {
     "sip_instance": 255,
 }
 NUL_PLACEHOLDER: Final = "\u2400"  # replaces a zero byte, which OpenSIPS treats as an error
-NUL_ESCAPED: Final = "\\u2400"
+NUL_PLACEHOLDER_AS_JSON: Final = "\\u2400"
 # kv_store key for each column's full value
 KV_STORE_KEY_BY_COLUMN: Final = {column: f"_{column}" for column in COLUMN_WIDTHS}
 
@@ -60,10 +60,12 @@ def split_aor(key: bytes) -> tuple[bytes, bytes]:
     return user, domain
 
 
-def location_row(key: bytes, binding: Binding, row_id: int, to_db_time: DatetimeConverter) -> Row:
+def location_row(
+    key: bytes, binding: Binding, row_id: int, to_db_time: DatetimeConverter
+) -> LocationRow:
     """Return the row for one binding of the AoR `key`; `row_id` is its contact_id."""
     user, domain = split_aor(key)
-    behind_nat = binding.flags & BEHIND_NAT
+    behind_nat = binding.flags & FLAG_BEHIND_NAT
     kv_items: dict[str, str] = {}
     if not behind_nat and binding.received:
         kv_items["_rc"] = binding.received.decode("latin-1")
@@ -73,9 +75,9 @@ def location_row(key: bytes, binding: Binding, row_id: int, to_db_time: Datetime
         kv_items["_ri"] = str(binding.reg_id)
     # always set: OpenSIPS moves it first, which `read_kv_store_version` detects
     kv_items["_on"] = str(binding.origin)
-    if binding.flags >> OPERATOR_FLAG_SHIFT:
+    if binding.flags >> FIRST_OPERATOR_FLAG_BIT:
         kv_items[SIPHERD_FLAGS_KV_KEY] = str(binding.flags)
-    row: Row = {
+    row: LocationRow = {
         "contact_id": row_id,
         "username": fit_to_column("username", user, kv_items),
         "domain": fit_to_column("domain", domain, kv_items) if domain else None,
@@ -136,7 +138,7 @@ def fit_to_column(column: str, value: bytes, kv_items: dict[str, str]) -> str:
     return text.replace("\0", "\ufffd")[: COLUMN_WIDTHS[column]]
 
 
-def ascii_only_row(row: Row) -> Row:
+def ascii_only_row(row: LocationRow) -> LocationRow:
     """Return an ASCII-only copy of a row, with the original strings preserved in kv_store."""
     kv_items = parse_kv_store(row["kv_store"])
     version = kv_items.pop("_v", "0")
@@ -173,7 +175,7 @@ def parse_kv_store(kv_store: Any) -> dict[str, str]:
     if not isinstance(parsed, dict):
         return {}
     found = {name: value for name, value in parsed.items() if isinstance(value, str)}
-    if NUL_PLACEHOLDER in kv_store or NUL_ESCAPED in kv_store:
+    if NUL_PLACEHOLDER in kv_store or NUL_PLACEHOLDER_AS_JSON in kv_store:
         found = {name: value.replace(NUL_PLACEHOLDER, "\0") for name, value in found.items()}
     return found
 
@@ -197,8 +199,8 @@ class LocationRowReader:
         return self._build_aor_key(row, parse_kv_store(row["kv_store"]))
 
     def _build_aor_key(self, row: Mapping[str, Any], kv_items: dict[str, str]) -> bytes:
-        user = _column_bytes("username", row, kv_items)
-        domain = normalize_domain(_column_bytes("domain", row, kv_items))
+        user = _bytes_from_column("username", row, kv_items)
+        domain = normalize_domain(_bytes_from_column("domain", row, kv_items))
         if not domain and not ("_v" in kv_items and self.stores_domains):
             domain = self.default_domain
         return user + b"@" + domain if domain else user
@@ -206,35 +208,37 @@ class LocationRowReader:
     def read_binding(self, row: Mapping[str, Any]) -> tuple[bytes, Binding]:
         """Return the AoR key and the binding of a row."""
         kv_items = parse_kv_store(row["kv_store"])
-        binding = Binding(_column_bytes("contact", row, kv_items))
-        binding.call_id = _column_bytes("callid", row, kv_items) or DEFAULT_CALL_ID.encode()
-        binding.cseq = _column_int(row["cseq"], 0x7FFF_FFFF)
+        binding = Binding(_bytes_from_column("contact", row, kv_items))
+        binding.call_id = _bytes_from_column("callid", row, kv_items) or DEFAULT_CALL_ID.encode()
+        binding.cseq = _int_from_column(row["cseq"], 0x7FFF_FFFF)
         binding.expires = _parse_expires(row["expires"])
-        binding.path = _column_bytes("path", row, kv_items)
-        binding.user_agent = _column_bytes("user_agent", row, kv_items)
-        binding.instance = _column_bytes("sip_instance", row, kv_items).strip(b'"')
-        binding.socket = from_opensips_socket(_column_bytes("socket", row, kv_items))
-        binding.methods = ALL_METHODS if row["methods"] is None else _column_int(row["methods"])
+        binding.path = _bytes_from_column("path", row, kv_items)
+        binding.user_agent = _bytes_from_column("user_agent", row, kv_items)
+        binding.instance = _bytes_from_column("sip_instance", row, kv_items).strip(b'"')
+        binding.socket = from_opensips_socket(_bytes_from_column("socket", row, kv_items))
+        binding.methods = (
+            ALL_METHODS if row["methods"] is None else _int_from_column(row["methods"])
+        )
         binding.version = read_kv_store_version(row["kv_store"])
         # Prefer the version's timestamp: a DATETIME has no time zone and is affected by DST.
-        changed = binding.version // VERSIONS_PER_SECOND or self.db_time_to_seconds(
+        changed = binding.version // VERSION_CLOCK_TICKS_PER_SECOND or self.db_time_to_seconds(
             row["last_modified"]
         )
         binding.modified = min(max(changed, 0), MAX_TIMESTAMP)
         binding.tag = kv_items.get("_st", "").encode("latin-1", "ignore")
         binding.extensions = _parse_extensions(kv_items.get("_la", ""))
-        binding.reg_id = _column_int(kv_items.get("_ri"), MAX_TIMESTAMP)
-        binding.origin = _column_int(kv_items.get("_on"), 0xFFFF)
+        binding.reg_id = _int_from_column(kv_items.get("_ri"), MAX_TIMESTAMP)
+        binding.origin = _int_from_column(kv_items.get("_on"), 0xFFFF)
         binding.q = _parse_q(row["q"], kv_items)
-        binding.flags = _column_int(kv_items.get(SIPHERD_FLAGS_KV_KEY), 0xFFFF)
+        binding.flags = _int_from_column(kv_items.get(SIPHERD_FLAGS_KV_KEY), 0xFFFF)
         if (
             "_v" in kv_items and SIPHERD_FLAGS_KV_KEY not in kv_items
         ):  # 0.1.0 stored them in OpenSIPS' column
-            binding.flags = _column_int(row["flags"], 0x7FFF) << OPERATOR_FLAG_SHIFT
+            binding.flags = _int_from_column(row["flags"], 0x7FFF) << FIRST_OPERATOR_FLAG_BIT
         binding.flags &= ~TOMBSTONE_FLAG  # a contact row is never a tombstone
-        received = _column_bytes("received", row, kv_items)
+        received = _bytes_from_column("received", row, kv_items)
         if received or NAT_FLAG_NAME in str(row["cflags"] or "").split():
-            binding.flags |= BEHIND_NAT
+            binding.flags |= FLAG_BEHIND_NAT
         binding.received = _received_address(received)
         # no other program has rewritten the row
         if not received and str(row["kv_store"]).startswith(KV_STORE_PREFIX):
@@ -242,7 +246,7 @@ class LocationRowReader:
         return self._build_aor_key(row, kv_items), binding
 
 
-def _column_bytes(column: str, row: Mapping[str, Any], kv_items: dict[str, str]) -> bytes:
+def _bytes_from_column(column: str, row: Mapping[str, Any], kv_items: dict[str, str]) -> bytes:
     value = row[column]
     whole = kv_items.get(KV_STORE_KEY_BY_COLUMN[column])
     if whole is not None:
@@ -265,7 +269,7 @@ def _parse_extensions(text: str) -> dict[bytes, bytes]:
         return {}
 
 
-def _column_int(value: Any, maximum: int = ALL_METHODS) -> int:
+def _int_from_column(value: Any, maximum: int = ALL_METHODS) -> int:
     try:
         return min(max(int(value or 0), 0), maximum)
     except (ValueError, OverflowError, TypeError):

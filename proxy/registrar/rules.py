@@ -5,8 +5,8 @@ from __future__ import annotations
 from collections.abc import Callable, Iterable
 
 from proxy.limits.bounds import (
-    CONTACTS_PER_REGISTER,
     MAX_CACHED_TEXT_BYTES,
+    MAX_CONTACTS_PER_REGISTER,
     MAX_EXPIRES_SECONDS,
     MAX_SHARING_TAG_BYTES,
 )
@@ -15,8 +15,8 @@ from proxy.registrar.methods import methods_mask
 from proxy.registrar.push import PushRules
 
 PATH_MODES = ("none", "off", "lazy", "strict")
-NEVER_TOO_BRIEF_EXPIRES_S = 3600  # RFC 3261 §10.3, step 7: an hour or more is never "too brief"
-ALLOW_CACHE_SIZE = 1024
+MIN_EXPIRES_EXEMPT_FROM_423_S = 3600  # RFC 3261 §10.3, step 7: an hour or more is never "too brief"
+ALLOW_HEADER_CACHE_SIZE = 1024
 
 
 def _no_jitter() -> float:
@@ -60,7 +60,7 @@ class RegistrarRules:
         self.nat_expires = nat_expires  # maximum expiry behind a NAT; 0 = no separate limit
         self.expires_jitter = expires_jitter
         self.random_float = random_float
-        self.max_contacts = max_contacts or CONTACTS_PER_REGISTER
+        self.max_contacts = max_contacts or MAX_CONTACTS_PER_REGISTER
         self.replace_when_full = when_full == "replace"
         self.retry_after = b"Retry-After: %d\r\n" % retry_after
         self.rejects_too_brief = short_expires == "refuse"
@@ -90,8 +90,8 @@ class RegistrarRules:
             (self.nat_expires >= 0, "nat_expires must not be negative"),
             (0 <= self.expires_jitter < 1, "expires_jitter must be at least 0 and below 1"),
             (
-                0 < self.max_contacts <= CONTACTS_PER_REGISTER,
-                f"max_contacts must be between 0 and {CONTACTS_PER_REGISTER}",
+                0 < self.max_contacts <= MAX_CONTACTS_PER_REGISTER,
+                f"max_contacts must be between 0 and {MAX_CONTACTS_PER_REGISTER}",
             ),
             (when_full in ("replace", "refuse"), "when_full must be replace or refuse"),
             (short_expires in ("refuse", "raise"), "short_expires must be refuse or raise"),
@@ -114,7 +114,7 @@ class RegistrarRules:
             mask = methods_mask(allow)
             if len(allow) > MAX_CACHED_TEXT_BYTES:
                 return mask
-            if len(self._allow_mask_cache) >= ALLOW_CACHE_SIZE:
+            if len(self._allow_mask_cache) >= ALLOW_HEADER_CACHE_SIZE:
                 self._allow_mask_cache.clear()
             self._allow_mask_cache[allow] = mask
         return mask
@@ -124,7 +124,7 @@ class RegistrarRules:
         return (
             self.rejects_too_brief
             and 0 < seconds < self.min_expires
-            and seconds < NEVER_TOO_BRIEF_EXPIRES_S
+            and seconds < MIN_EXPIRES_EXEMPT_FROM_423_S
         )
 
     def granted_expires(self, seconds: int) -> int:

@@ -11,9 +11,9 @@ from proxy.shm.packed cimport get_u32
 from proxy.registrar.record cimport (
     binding_count, contact_lines, next_expiry, find_contact_offset, highest_version,
     is_binding_live,
-    copy_with_refreshed_binding, binding_string_equals, location_gauge_weight,
+    copy_with_refreshed_binding, binding_string_equals, location_gauge_increment,
 )
-from proxy.registrar.registration cimport Registration, parse_register_request, contact_reg_id
+from proxy.registrar.registration cimport ParsedRegister, parse_register_request, contact_reg_id
 from proxy.registrar.rules cimport RegistrarRules
 from proxy.registrar.tombstones cimport bindings_with_tombstones, make_binding_tombstones
 from proxy.registrar.fast_refresh cimport FastRefresh
@@ -23,7 +23,8 @@ from proxy.sip.message cimport Message
 from proxy.sip.uri cimport Uri
 
 cdef int MAX_COMMIT_ATTEMPTS, REQUIRE, SUPPORTED
-cdef int CSEQ_OFFSET, REG_ID_OFFSET, CALL_ID_INDEX, INSTANCE_INDEX, PATH_INDEX, RECEIVED_INDEX
+cdef int CSEQ_OFFSET, REG_ID_OFFSET, CALL_ID_INDEX, SIP_INSTANCE_INDEX, PATH_INDEX
+cdef int RECEIVED_ADDRESS_INDEX
 cdef int SOCKET_INDEX, SHARING_TAG_INDEX, USER_AGENT_INDEX
 
 
@@ -39,10 +40,10 @@ cdef bint _may_use_outbound(Message request, bytes contact_headers) except -1
 cpdef RegisterResult _make_result(int status, bytes reason, bytes headers, bytes aor)
 @cython.locals(contact=ContactValue, offset=Py_ssize_t)
 cdef Py_ssize_t _find_refreshed_binding(
-    bytes payload, Py_ssize_t count, Registration registration
+    bytes payload, Py_ssize_t count, ParsedRegister registration
 ) except -1
 @cython.locals(headers=bytes)
-cdef RegisterResult _make_200_result(Registration registration, bytes record, Py_ssize_t count)
+cdef RegisterResult _make_200_ok_result(ParsedRegister registration, bytes record, Py_ssize_t count)
 
 
 @cython.final
@@ -55,22 +56,22 @@ cdef class Registrar:
     cdef public object on_binding_event
     @cython.locals(table=SharedHashTable, rules=RegistrarRules, faults=LocationErrorCounts,
                    fast_refresh=FastRefresh,
-                   registration=Registration, refreshed=RegisterResult, result=RegisterResult,
+                   registration=ParsedRegister, refreshed=RegisterResult, result=RegisterResult,
                    aor=bytes, headers=bytes, now="long long", _=int)
     cpdef RegisterResult save(self, Message request, Address source, bytes listener,
                               long long now_ms)
     @cython.locals(domains=Domains, targets=list, key=bytes)
     cpdef list lookup_targets(self, Uri uri, str method, unsigned int now)
     @cython.locals(payload=bytes, count=Py_ssize_t, offset=Py_ssize_t, single=bint)
-    cdef RegisterResult try_register(self, Registration registration)
+    cdef RegisterResult try_register(self, ParsedRegister registration)
     @cython.locals(contact=ContactValue, record=bytes, due="unsigned int",
                    units="unsigned int", result=RegisterResult)
-    cdef RegisterResult _refresh_binding(self, Registration registration, bytes payload,
+    cdef RegisterResult _refresh_binding(self, ParsedRegister registration, bytes payload,
         Py_ssize_t count,
                                 unsigned long long commit_stamp, Py_ssize_t offset)
     @cython.locals(stored=list, live=list, rules=RegistrarRules, each_leaves_one=bint, gone=list,
                    plan=BindingUpdate, record=bytes, version="unsigned long long", binding=Binding,
                    bindings=list, result=RegisterResult, has_room=bint)
-    cdef RegisterResult _update_bindings(self, Registration registration, bytes payload,
+    cdef RegisterResult _update_bindings(self, ParsedRegister registration, bytes payload,
         Py_ssize_t count,
                                 unsigned long long commit_stamp)

@@ -14,16 +14,16 @@ from proxy.registrar.edit import LocationEditor
 from proxy.registrar.layout import (
     CALL_ID_INDEX,
     CSEQ_OFFSET,
-    INSTANCE_INDEX,
     PATH_INDEX,
-    RECEIVED_INDEX,
+    RECEIVED_ADDRESS_INDEX,
     REG_ID_OFFSET,
     SHARING_TAG_INDEX,
+    SIP_INSTANCE_INDEX,
     SOCKET_INDEX,
     USER_AGENT_INDEX,
 )
 from proxy.registrar.lookup import Target, lookup, read_register_source_hosts
-from proxy.registrar.outbound import require_outbound_line
+from proxy.registrar.outbound import outbound_require_header
 from proxy.registrar.record import (
     binding_count,
     binding_string_equals,
@@ -32,10 +32,10 @@ from proxy.registrar.record import (
     find_contact_offset,
     highest_version,
     is_binding_live,
-    location_gauge_weight,
+    location_gauge_increment,
     next_expiry,
 )
-from proxy.registrar.registration import Registration, contact_reg_id, parse_register_request
+from proxy.registrar.registration import ParsedRegister, contact_reg_id, parse_register_request
 from proxy.registrar.rules import RegistrarRules
 from proxy.registrar.tombstone_collection import has_excess_tombstones
 from proxy.registrar.tombstones import bindings_with_tombstones, make_binding_tombstones
@@ -90,7 +90,7 @@ class Registrar:
         rules: RegistrarRules,
         version_clock: HybridClock,
         error_counts: LocationErrorCounts,
-        on_binding_event: Callable[[int, Registration], None] | None = None,
+        on_binding_event: Callable[[int, ParsedRegister], None] | None = None,
     ) -> None:
         self.table = table
         self.rules = rules
@@ -122,7 +122,7 @@ class Registrar:
             )
             if headers is not None:
                 if _may_use_outbound(request, headers):
-                    headers += require_outbound_line(request, rules.accepts_path)
+                    headers += outbound_require_header(request, rules.accepts_path)
                 refreshed = _make_result(200, b"OK", headers, fast_refresh.aor)
                 refreshed.is_record_changed = True
                 return refreshed
@@ -131,9 +131,9 @@ class Registrar:
                 fast_refresh.conflicts = 0
             registration = parse_register_request(request, source, listener, now, now_ms, rules)
             aor = registration.aor
-            if registration.legacy_aor and table.read(registration.legacy_aor) is not None:
+            if registration.legacy_aor_key and table.read(registration.legacy_aor_key) is not None:
                 LocationEditor(table, rules, self.version_clock).move_bindings(
-                    registration.legacy_aor, aor, now, now_ms
+                    registration.legacy_aor_key, aor, now, now_ms
                 )
             for _ in range(MAX_COMMIT_ATTEMPTS):
                 result = self.try_register(registration)
@@ -166,7 +166,7 @@ class Registrar:
                     break
         return targets
 
-    def try_register(self, registration: Registration) -> RegisterResult | None:
+    def try_register(self, registration: ParsedRegister) -> RegisterResult | None:
         """Make one attempt to apply a REGISTER to the location table, and return the response.
 
         Return None if another process changed the AoR's record meanwhile, so that the attempt must
@@ -189,11 +189,16 @@ class Registrar:
             if offset:
                 return self._refresh_binding(registration, payload, count, commit_stamp, offset)
         if not registration.contacts:
-            return _make_200_result(registration, payload, count)
+            return _make_200_ok_result(registration, payload, count)
         return self._update_bindings(registration, payload, count, commit_stamp)
 
     def _refresh_binding(
-        self, registration: Registration, payload: bytes, count: int, commit_stamp: int, offset: int
+        self,
+        registration: ParsedRegister,
+        payload: bytes,
+        count: int,
+        commit_stamp: int,
+        offset: int,
     ) -> RegisterResult | None:
         """Renew the expiry of the binding at `offset` of an AoR's location record and write it.
         Return None if another process has changed the record meanwhile.
@@ -210,15 +215,15 @@ class Registrar:
             contact.q,
             registration.rules.node,
         )
-        due, units = next_expiry(record, count), location_gauge_weight(record, count)
+        due, units = next_expiry(record, count), location_gauge_increment(record, count)
         if not self.table.commit(registration.aor, commit_stamp, record, due, units):
             return None
-        result = _make_200_result(registration, record, count)
+        result = _make_200_ok_result(registration, record, count)
         result.is_record_changed = True
         return result
 
     def _update_bindings(
-        self, registration: Registration, payload: bytes | None, count: int, commit_stamp: int
+        self, registration: ParsedRegister, payload: bytes | None, count: int, commit_stamp: int
     ) -> RegisterResult | None:
         """Apply all contacts of a REGISTER to the AoR's location record and write it. Return None
         if another process has changed the record meanwhile.
@@ -234,9 +239,9 @@ class Registrar:
         )
         plan = compute_binding_update(live, registration)
         if not plan.needs_write:
-            return _make_200_result(registration, payload, count)
+            return _make_200_ok_result(registration, payload, count)
         if payload is None and not plan.has_changes and has_excess_tombstones(self.table):
-            return _make_200_result(
+            return _make_200_ok_result(
                 registration, None, 0
             )  # no room for a tombstone of a binding that only other nodes may have
         version = self.version_clock.next_version(registration.now_ms, _highest_version(stored))
@@ -259,12 +264,12 @@ class Registrar:
         if witness is not None and not has_room:
             # a full table can accept one more record after a writer died
             witness(plan.history_event_kind, registration)
-        result = _make_200_result(registration, record, len(bindings))
+        result = _make_200_ok_result(registration, record, len(bindings))
         result.is_record_changed = True
         return result
 
 
-def _find_refreshed_binding(payload: bytes, count: int, registration: Registration) -> int:
+def _find_refreshed_binding(payload: bytes, count: int, registration: ParsedRegister) -> int:
     """Return the offset in a location record of the binding that a REGISTER merely refreshes; 0 if
     the REGISTER changes more than that.
     """
@@ -276,10 +281,10 @@ def _find_refreshed_binding(payload: bytes, count: int, registration: Registrati
         and is_binding_live(payload, offset, registration.now)
         and registration.cseq > get_u32(payload, offset + CSEQ_OFFSET)
         and binding_string_equals(payload, offset, CALL_ID_INDEX, registration.call_id)
-        and binding_string_equals(payload, offset, RECEIVED_INDEX, registration.received)
+        and binding_string_equals(payload, offset, RECEIVED_ADDRESS_INDEX, registration.received)
         and binding_string_equals(payload, offset, SOCKET_INDEX, registration.socket)
         and binding_string_equals(payload, offset, PATH_INDEX, registration.path)
-        and binding_string_equals(payload, offset, INSTANCE_INDEX, contact.instance)
+        and binding_string_equals(payload, offset, SIP_INSTANCE_INDEX, contact.instance)
         and get_u32(payload, offset + REG_ID_OFFSET) == contact_reg_id(contact)
         and binding_string_equals(payload, offset, USER_AGENT_INDEX, registration.user_agent)
         and binding_string_equals(payload, offset, SHARING_TAG_INDEX, registration.rules.tag)
@@ -301,15 +306,17 @@ def _highest_version(stored_bindings: list[Binding]) -> int:
     return max([binding.version for binding in stored_bindings], default=0)
 
 
-def _make_200_result(
-    registration: Registration, record: bytes | None, count: int
+def _make_200_ok_result(
+    registration: ParsedRegister, record: bytes | None, count: int
 ) -> RegisterResult:
     """Return the 200 with all live bindings, and the Path if the phone supports it."""
     headers = b""
     if record is not None and count:
         headers = contact_lines(record, count, registration.now)
         if _may_use_outbound(registration.request, headers):
-            headers += require_outbound_line(registration.request, registration.rules.accepts_path)
+            headers += outbound_require_header(
+                registration.request, registration.rules.accepts_path
+            )
     if registration.path and registration.supports_path and registration.rules.echoes_path:
         headers += b"Path: " + registration.path + b"\r\nSupported: path\r\n"
     if registration.feature_caps:

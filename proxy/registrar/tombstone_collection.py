@@ -10,11 +10,11 @@ binding back until it expires.
 from __future__ import annotations
 
 from proxy.errors import LockTimeout
-from proxy.registrar.record import binding_count, highest_version, location_gauge_weight
+from proxy.registrar.record import binding_count, highest_version, location_gauge_increment
 from proxy.shm.layout import TOMBSTONE_GAUGE_VALUE
 from proxy.shm.table import SharedHashTable
 
-TOMBSTONE_SHARE_DIVISOR = 4  # tombstone-only records may fill 1/4 of the table
+MAX_TOMBSTONE_SPACE_DIVISOR = 4  # tombstone-only records may fill 1/4 of the table
 RESERVED_SPACE_DIVISOR = 16  # and none may remain once the last 1/16 is in use
 
 
@@ -28,7 +28,7 @@ def _count_excess_tombstones(table: SharedHashTable) -> int:
     is 0 or negative if there are not too many.
     """
     tombstone_count = table.gauge_total // TOMBSTONE_GAUGE_VALUE
-    max_tombstones = table.capacity // TOMBSTONE_SHARE_DIVISOR
+    max_tombstones = table.capacity // MAX_TOMBSTONE_SPACE_DIVISOR
     free_records = table.capacity - table.capacity // RESERVED_SPACE_DIVISOR - table.count
     return max(tombstone_count - max_tombstones, -free_records)
 
@@ -41,7 +41,7 @@ class TombstoneCollector:
 
     def __init__(self, table: SharedHashTable) -> None:
         self.table = table
-        self.unreplicated_drop_count = 0  # deleted tombstones that some node may lack
+        self.deleted_unreplicated_count = 0  # deleted tombstones that some node may lack
         self._scan_cursor = 0
         self._delete_below_version = 0  # tombstones with lower versions are deleted
         self._scanned_versions: list[
@@ -68,15 +68,15 @@ class TombstoneCollector:
         removed = 0
         for key, payload in rows:
             count = binding_count(payload)
-            if count > 0 and location_gauge_weight(payload, count) == TOMBSTONE_GAUGE_VALUE:
+            if count > 0 and location_gauge_increment(payload, count) == TOMBSTONE_GAUGE_VALUE:
                 version = highest_version(payload, count)
                 if version >= max(replicated_version, self._delete_below_version):
                     self._scanned_versions.append(version)
                 elif self._remove_if_unchanged(key, payload):
                     removed += 1
-                    self.unreplicated_drop_count += version >= replicated_version
+                    self.deleted_unreplicated_count += version >= replicated_version
         if self._scan_cursor == 0:
-            self._delete_below_version = self._cutoff_version(_count_excess_tombstones(table))
+            self._delete_below_version = self._version_above_oldest(_count_excess_tombstones(table))
         return removed
 
     def _remove_if_unchanged(self, key: bytes, scanned_payload: bytes) -> bool:
@@ -86,7 +86,7 @@ class TombstoneCollector:
         except LockTimeout:  # the next scan retries
             return False
 
-    def _cutoff_version(self, count: int) -> int:
+    def _version_above_oldest(self, count: int) -> int:
         """Return the version below which tombstones must be deleted in order to remove the `count`
         oldest ones found in the last scan.
 

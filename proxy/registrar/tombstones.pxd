@@ -3,12 +3,12 @@ cimport cython
 from proxy.registrar.binding cimport Binding
 
 cdef int TOMBSTONE_FLAG, TOMBSTONE_EXPIRES
-cdef Py_ssize_t MAX_TOMBSTONES
+cdef Py_ssize_t MAX_TOMBSTONES_PER_AOR
 
 cpdef bytes binding_key(Binding binding)
 @cython.locals(tombstone=Binding)
 cpdef Binding make_binding_tombstone(Binding binding, unsigned int now, unsigned int node)
-cpdef list wildcard_bindings()
+cpdef list wildcard_contact_bindings()
 cpdef bint is_wildcard_tombstone(Binding binding) except -1
 @cython.locals(binding=Binding)
 cpdef list make_binding_tombstones(list bindings, unsigned int now, unsigned int node)

@@ -33,7 +33,7 @@ from proxy.limits.bounds import MAX_CONTACT_TOMBSTONES
 from proxy.registrar.binding import Binding
 from proxy.registrar.layout import TOMBSTONE_EXPIRES, TOMBSTONE_FLAG, WILDCARD_CONTACT
 
-MAX_TOMBSTONES = MAX_CONTACT_TOMBSTONES
+MAX_TOMBSTONES_PER_AOR = MAX_CONTACT_TOMBSTONES
 
 
 def binding_key(binding: Binding) -> bytes:
@@ -62,7 +62,7 @@ def make_binding_tombstone(binding: Binding, now: int, node: int) -> Binding:
     return tombstone
 
 
-def wildcard_bindings() -> list[Binding]:
+def wildcard_contact_bindings() -> list[Binding]:
     """Return a list with one `Contact: *` binding, which stands for all of an AoR's bindings."""
     return [Binding(WILDCARD_CONTACT)]
 
@@ -99,9 +99,9 @@ def bindings_with_tombstones(
     tombstones = [
         item for name, item in dead.items() if name not in names and item.version >= least
     ]
-    if len(tombstones) > MAX_TOMBSTONES:
+    if len(tombstones) > MAX_TOMBSTONES_PER_AOR:
         tombstones.sort(key=_newest_first_sort_key)
-        del tombstones[MAX_TOMBSTONES:]
+        del tombstones[MAX_TOMBSTONES_PER_AOR:]
     return remaining + tombstones
 
 

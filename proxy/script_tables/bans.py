@@ -27,7 +27,7 @@ def apply_ban_record(
         source = parse_source_key(name[1:].decode())  # skip the leading zero byte
     except ValueError:
         return False
-    live = decode_or_empty(body).live_parts(wall_ms)
+    live = decode_or_empty(body).unexpired_node_values(wall_ms)
     if not live or source in trusted:
         sources.lift_ban(source, now_ms)
         return False

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from proxy.errors import CorruptRecord
 from proxy.script_tables.record import NEVER_EXPIRES, decode, encode
-from proxy.shm.hash_functions import hash_words
+from proxy.shm.hash_functions import hash_64bit_words
 from proxy.versions.record_codec import RecordCodec
 
 
@@ -28,12 +28,12 @@ class ScriptRecordCodec(RecordCodec):
     def compute_fingerprints(self, body: bytes) -> int:
         """Compute the fingerprint of a script table record, which nodes use to compare data.
 
-        The result is stored in `live_fingerprint`, or in `tombstone_fingerprint` if the record is a
-        tombstone. The return value is always 0.
+        The result is stored in `live_data_fingerprint`, or in `tombstone_fingerprint` if the record
+        is a tombstone. The return value is always 0.
         """
-        fingerprint = hash_words(body, 0) or 1
-        self.live_fingerprint, self.tombstone_fingerprint = (
-            (fingerprint, 0) if decode(body).parts else (0, fingerprint)
+        fingerprint = hash_64bit_words(body, 0) or 1
+        self.live_data_fingerprint, self.tombstone_fingerprint = (
+            (fingerprint, 0) if decode(body).node_values else (0, fingerprint)
         )
         return 0
 

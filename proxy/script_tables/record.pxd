@@ -1,50 +1,52 @@
 cimport cython
 from proxy.shm.packed cimport (
-    frozen_copy, get_u16, get_u32, get_u64, put_u16, put_u32, put_u64, zeroed_buffer,
+    immutable_copy, get_u16, get_u32, get_u64, put_u16, put_u32, put_u64, zeroed_buffer,
 )
 from proxy.sip.bytes_builder cimport put_bytes
 from proxy.sip.grammar cimport slice_bytes
 
-cdef Py_ssize_t _RECORD_HEADER_BYTES, _PART_HEADER_BYTES, _NUMBER_BYTES, _NUMBER_LENGTH_MARKER
-cdef Py_ssize_t SCRIPT_VALUE_BYTES
+cdef Py_ssize_t _RECORD_HEADER_BYTES, _NODE_VALUE_HEADER_BYTES, _NUMBER_BYTES, _INTEGER_VALUE_MARKER
+cdef Py_ssize_t MAX_SCRIPT_TABLE_VALUE_BYTES
 cdef unsigned long long _SIGN_BIT, _U32_MASK
 
 @cython.final
-cdef class RecordPart:
+cdef class PerNodeValue:
     cdef readonly tuple created_version
     cdef readonly unsigned long long change_count, expires_at_ms
     cdef readonly object value
 
 @cython.final
-cdef class ScriptRecord:
-    cdef readonly tuple invalid_up_to_version, parts
-    cdef readonly unsigned long long invalidation_expires_at_ms
-    @cython.locals(part=RecordPart)
+cdef class ScriptTableRecord:
+    cdef readonly tuple deleted_up_to_version, node_values
+    cdef readonly unsigned long long tombstone_expires_at_ms
+    @cython.locals(part=PerNodeValue)
     cpdef unsigned long long latest_expiry_ms(self, unsigned long long at_least_ms) except? 0
-    @cython.locals(live=list, part=RecordPart, total=object)
+    @cython.locals(live=list, part=PerNodeValue, total=object)
     cpdef object value(self, unsigned long long now_ms)
-    @cython.locals(part=RecordPart)
-    cpdef list live_parts(self, unsigned long long now_ms)
-    @cython.locals(cleared=ScriptRecord)
-    cpdef ScriptRecord with_value(
+    @cython.locals(part=PerNodeValue)
+    cpdef list unexpired_node_values(self, unsigned long long now_ms)
+    @cython.locals(cleared=ScriptTableRecord)
+    cpdef ScriptTableRecord with_value(
         self, object value, unsigned long long expires_at_ms, tuple node_version,
         unsigned long long now_ms)
-    @cython.locals(part=RecordPart, until_ms="unsigned long long")
-    cpdef ScriptRecord as_tombstone(self, tuple node_version, unsigned long long now_ms)
-    @cython.locals(live=list, part=RecordPart, own=RecordPart, shared_ends_ms="unsigned long long")
-    cpdef ScriptRecord incremented(
+    @cython.locals(part=PerNodeValue, until_ms="unsigned long long")
+    cpdef ScriptTableRecord as_tombstone(self, tuple node_version, unsigned long long now_ms)
+    @cython.locals(
+        live=list, part=PerNodeValue, own=PerNodeValue, shared_ends_ms="unsigned long long"
+    )
+    cpdef ScriptTableRecord incremented(
         self, object amount, unsigned long long expires_at_ms, tuple node_version,
         unsigned long long now_ms,
         bint reset_expiry=*)
-    @cython.locals(part=RecordPart, parts=dict)
-    cdef ScriptRecord _with_part(self, RecordPart new_part, list live_parts)
+    @cython.locals(part=PerNodeValue, parts=dict)
+    cdef ScriptTableRecord _with_node_value(self, PerNodeValue new_part, list live_parts)
 
 cdef object _check_integer_range(object value)
 cdef object _int_or_zero(object value)
-@cython.locals(size=Py_ssize_t, part=RecordPart, body=bytearray, p="unsigned char *",
+@cython.locals(size=Py_ssize_t, part=PerNodeValue, body=bytearray, p="unsigned char *",
                offset=Py_ssize_t, text=bytes)
-cpdef bytes encode(ScriptRecord record)
+cpdef bytes encode(ScriptTableRecord record)
 @cython.locals(p="const unsigned char *", cut=tuple, before=tuple, created=tuple, parts=list,
                offset=Py_ssize_t, start=Py_ssize_t, end=Py_ssize_t, size=Py_ssize_t)
-cpdef ScriptRecord decode(bytes body)
+cpdef ScriptTableRecord decode(bytes body)
 cdef object _to_signed_64(unsigned long long unsigned)

@@ -25,17 +25,17 @@ import cython
 
 from proxy.errors import CorruptRecord
 from proxy.limits.bounds import (
-    MAX_SCRIPT_RECORD_PARTS,
+    MAX_NODES_PER_SCRIPT_COUNTER,
     MAX_SCRIPT_TABLE_INTEGER,
-    SCRIPT_VALUE_BYTES,
+    MAX_SCRIPT_TABLE_VALUE_BYTES,
 )
 
 if not cython.compiled:
     from proxy.shm.little_endian import (
-        frozen_copy,
         get_u16,
         get_u32,
         get_u64,
+        immutable_copy,
         put_u16,
         put_u32,
         put_u64,
@@ -45,20 +45,20 @@ if not cython.compiled:
     from proxy.sip.grammar import slice_bytes
 
 TableValue = bytes | int
-NodeVersion = tuple[int, int]  # (version, node ID)
+VersionAndNodeId = tuple[int, int]  # (version, node ID)
 
 NEVER_EXPIRES: Final = 0xFFFF_FFFF_FFFF_FFFF
 _RECORD_HEADER_BYTES: Final = 20
-_PART_HEADER_BYTES: Final = 24  # without the value
+_NODE_VALUE_HEADER_BYTES: Final = 24  # without the value
 _NUMBER_BYTES: Final = 8
 _SIGN_BIT: Final = 1 << 63
 _U64_MASK: Final = (1 << 64) - 1
 _U32_MASK: Final = 0xFFFF_FFFF
 _INTEGER_PATTERN: Final = re.compile(rb"-?[0-9]{1,18}")
-_NUMBER_LENGTH_MARKER: Final = 0xFFFF
+_INTEGER_VALUE_MARKER: Final = 0xFFFF
 
 
-class RecordPart:
+class PerNodeValue:
     """One cluster node's contribution to the value of a key in a script table.
 
     A counter is the sum of its parts, so concurrent increments on different nodes are not lost. A
@@ -66,7 +66,11 @@ class RecordPart:
     """
 
     def __init__(
-        self, created_version: NodeVersion, change_count: int, expires_at_ms: int, value: TableValue
+        self,
+        created_version: VersionAndNodeId,
+        change_count: int,
+        expires_at_ms: int,
+        value: TableValue,
     ) -> None:
         self.created_version = created_version
         self.change_count = change_count
@@ -74,7 +78,7 @@ class RecordPart:
         self.value = value
 
     def __eq__(self, other: object) -> bool:
-        return isinstance(other, RecordPart) and self._as_tuple() == other._as_tuple()
+        return isinstance(other, PerNodeValue) and self._as_tuple() == other._as_tuple()
 
     def __hash__(self) -> int:
         return hash(self._as_tuple())
@@ -82,7 +86,7 @@ class RecordPart:
     def __repr__(self) -> str:
         return f"RecordPart{self._as_tuple()}"
 
-    def _as_tuple(self) -> tuple[NodeVersion, int, int, TableValue]:
+    def _as_tuple(self) -> tuple[VersionAndNodeId, int, int, TableValue]:
         return self.created_version, self.change_count, self.expires_at_ms, self.value
 
     @property
@@ -98,21 +102,21 @@ class RecordPart:
         return self.change_count, self.expires_at_ms, self.is_number, self.value
 
 
-class ScriptRecord:
+class ScriptTableRecord:
     """The replicated state of one key in a script table."""
 
     def __init__(
         self,
-        invalid_up_to_version: NodeVersion = (0, 0),
-        invalidation_expires_at_ms: int = 0,
-        parts: tuple[RecordPart, ...] = (),
+        deleted_up_to_version: VersionAndNodeId = (0, 0),
+        tombstone_expires_at_ms: int = 0,
+        node_values: tuple[PerNodeValue, ...] = (),
     ) -> None:
-        self.invalid_up_to_version = invalid_up_to_version
-        self.invalidation_expires_at_ms = invalidation_expires_at_ms
-        self.parts = parts
+        self.deleted_up_to_version = deleted_up_to_version
+        self.tombstone_expires_at_ms = tombstone_expires_at_ms
+        self.node_values = node_values
 
     def __eq__(self, other: object) -> bool:
-        return isinstance(other, ScriptRecord) and self._as_tuple() == other._as_tuple()
+        return isinstance(other, ScriptTableRecord) and self._as_tuple() == other._as_tuple()
 
     def __hash__(self) -> int:
         return hash(self._as_tuple())
@@ -120,15 +124,17 @@ class ScriptRecord:
     def __repr__(self) -> str:
         return f"ScriptRecord{self._as_tuple()}"
 
-    def _as_tuple(self) -> tuple[NodeVersion, int, tuple[RecordPart, ...]]:
-        return self.invalid_up_to_version, self.invalidation_expires_at_ms, self.parts
+    def _as_tuple(self) -> tuple[VersionAndNodeId, int, tuple[PerNodeValue, ...]]:
+        return self.deleted_up_to_version, self.tombstone_expires_at_ms, self.node_values
 
     @property
     def newest_version(self) -> int:
         """The replication version of the newest value in this record, or that of its deletion if it
         has no value.
         """
-        return (self.parts[-1].created_version if self.parts else self.invalid_up_to_version)[0]
+        return (
+            self.node_values[-1].created_version if self.node_values else self.deleted_up_to_version
+        )[0]
 
     @property
     def expires_at_ms(self) -> int:
@@ -136,13 +142,13 @@ class ScriptRecord:
 
         By then every value in it has expired, and so has the marker that invalidates older values.
         """
-        return self.latest_expiry_ms(self.invalidation_expires_at_ms)
+        return self.latest_expiry_ms(self.tombstone_expires_at_ms)
 
     def latest_expiry_ms(self, at_least_ms: int) -> int:
         """Return the latest expiry time in ms among the values that nodes have written to this
         record, or `at_least_ms` if that is later.
         """
-        for part in self.parts:
+        for part in self.node_values:
             at_least_ms = max(at_least_ms, part.expires_at_ms)
         return at_least_ms
 
@@ -152,7 +158,7 @@ class ScriptRecord:
         The value of a text record is the newest text. The value of a counter is the sum of the
         numbers written by all nodes.
         """
-        live = self.live_parts(now_ms)
+        live = self.unexpired_node_values(now_ms)
         if not live:
             return None
         part = live[-1]
@@ -163,49 +169,49 @@ class ScriptRecord:
             total += _int_or_zero(part.value)
         return total
 
-    def live_parts(self, now_ms: int) -> list[RecordPart]:
+    def unexpired_node_values(self, now_ms: int) -> list[PerNodeValue]:
         """Return the unexpired values that the individual nodes wrote to this record."""
-        return [part for part in self.parts if part.expires_at_ms > now_ms]
+        return [part for part in self.node_values if part.expires_at_ms > now_ms]
 
     def with_value(
-        self, value: TableValue, expires_at_ms: int, node_version: NodeVersion, now_ms: int
-    ) -> ScriptRecord:
+        self, value: TableValue, expires_at_ms: int, node_version: VersionAndNodeId, now_ms: int
+    ) -> ScriptTableRecord:
         """Return a copy of the record whose value is `value`, replacing what any node wrote before.
 
         `expires_at_ms` is the expiry time, and `node_version` is the version and node ID of this
         write.
         """
-        part = RecordPart(node_version, 1, expires_at_ms, value)
+        part = PerNodeValue(node_version, 1, expires_at_ms, value)
         cleared = self.as_tombstone((node_version[0], node_version[1] - 1), now_ms)
-        return ScriptRecord(
-            cleared.invalid_up_to_version, cleared.invalidation_expires_at_ms, (part,)
+        return ScriptTableRecord(
+            cleared.deleted_up_to_version, cleared.tombstone_expires_at_ms, (part,)
         )
 
-    def as_tombstone(self, node_version: NodeVersion, now_ms: int) -> ScriptRecord:
+    def as_tombstone(self, node_version: VersionAndNodeId, now_ms: int) -> ScriptTableRecord:
         """Return a deletion marker (tombstone) for this record.
 
         When merged with another node's copy, it invalidates all values written up to
         `node_version`, a pair of version and node ID.
         """
-        until_ms = self.invalidation_expires_at_ms
-        for part in self.live_parts(now_ms):
+        until_ms = self.tombstone_expires_at_ms
+        for part in self.unexpired_node_values(now_ms):
             until_ms = max(until_ms, part.expires_at_ms)
-        return ScriptRecord(node_version, until_ms)
+        return ScriptTableRecord(node_version, until_ms)
 
     def incremented(
         self,
         amount: int,
         expires_at_ms: int,
-        node_version: NodeVersion,
+        node_version: VersionAndNodeId,
         now_ms: int,
         reset_expiry: bool = False,
-    ) -> ScriptRecord:
+    ) -> ScriptTableRecord:
         """Return a copy of the counter record with `amount` added.
 
         An existing counter keeps its expiry time. With `reset_expiry`, this node's share of the
         count gets the new expiry time `expires_at_ms`.
         """
-        live = self.live_parts(now_ms)
+        live = self.unexpired_node_values(now_ms)
         part = live[-1] if live else None
         if part is not None and isinstance(part.value, bytes):
             # an external program may have stored a number as text
@@ -224,48 +230,53 @@ class ScriptRecord:
         if shared_ends_ms and not reset_expiry:
             expires_at_ms = shared_ends_ms if own is None else own.expires_at_ms
         if own is None:
-            return self._with_part(
-                RecordPart(node_version, 1, expires_at_ms, _check_integer_range(amount)), live
+            return self._with_node_value(
+                PerNodeValue(node_version, 1, expires_at_ms, _check_integer_range(amount)), live
             )
         total = _check_integer_range(_int_or_zero(own.value) + amount)
-        return self._with_part(
-            RecordPart(own.created_version, own.change_count + 1, expires_at_ms, total), live
+        return self._with_node_value(
+            PerNodeValue(own.created_version, own.change_count + 1, expires_at_ms, total), live
         )
 
-    def _with_part(self, new_part: RecordPart, live_parts: list[RecordPart]) -> ScriptRecord:
+    def _with_node_value(
+        self, new_part: PerNodeValue, live_parts: list[PerNodeValue]
+    ) -> ScriptTableRecord:
         """Return a copy of the record in which one node's value, `new_part`, is added or updated.
 
-        Expired values that are older than all of the unexpired ones, `live_parts`, are dropped.
+        Expired values that are older than all of the unexpired ones, `unexpired_node_values`, are
+        dropped.
         """
-        first, cut = new_part.created_version, self.invalid_up_to_version
+        first, cut = new_part.created_version, self.deleted_up_to_version
         for part in live_parts:
             first = min(first, part.created_version)
         parts = {new_part.created_version: new_part}
-        for part in self.parts:
+        for part in self.node_values:
             if part.created_version < first:
                 cut = max(cut, part.created_version)
             elif part.created_version != new_part.created_version:
                 parts[part.created_version] = part
-        new_parts = _sorted_parts(parts) if len(parts) > 1 else (new_part,)
-        return ScriptRecord(cut, self.invalidation_expires_at_ms, new_parts)
+        new_parts = _sorted_node_values(parts) if len(parts) > 1 else (new_part,)
+        return ScriptTableRecord(cut, self.tombstone_expires_at_ms, new_parts)
 
-    def merged_with(self, other: ScriptRecord) -> ScriptRecord:
+    def merged_with(self, other: ScriptTableRecord) -> ScriptTableRecord:
         """Return the merge of this record with another node's copy."""
-        cut = max(self.invalid_up_to_version, other.invalid_up_to_version)
-        parts = {part.created_version: part for part in self.parts if part.created_version > cut}
-        for part in other.parts:
+        cut = max(self.deleted_up_to_version, other.deleted_up_to_version)
+        parts = {
+            part.created_version: part for part in self.node_values if part.created_version > cut
+        }
+        for part in other.node_values:
             if part.created_version > cut:
                 parts[part.created_version] = max(
-                    parts.get(part.created_version, part), part, key=_part_merge_key
+                    parts.get(part.created_version, part), part, key=_node_value_merge_key
                 )
-        return ScriptRecord(
+        return ScriptTableRecord(
             cut,
-            max(self.invalidation_expires_at_ms, other.invalidation_expires_at_ms),
-            _sorted_parts(parts),
+            max(self.tombstone_expires_at_ms, other.tombstone_expires_at_ms),
+            _sorted_node_values(parts),
         )
 
 
-def _part_merge_key(part: RecordPart) -> tuple[int, int, bool, TableValue]:
+def _node_value_merge_key(part: PerNodeValue) -> tuple[int, int, bool, TableValue]:
     return part.merge_key
 
 
@@ -279,25 +290,25 @@ def _int_or_zero(value: TableValue) -> int:
     return value if isinstance(value, int) else 0
 
 
-def _sorted_parts(parts: dict[NodeVersion, RecordPart]) -> tuple[RecordPart, ...]:
-    return tuple(parts[part] for part in sorted(parts)[-MAX_SCRIPT_RECORD_PARTS:])
+def _sorted_node_values(parts: dict[VersionAndNodeId, PerNodeValue]) -> tuple[PerNodeValue, ...]:
+    return tuple(parts[part] for part in sorted(parts)[-MAX_NODES_PER_SCRIPT_COUNTER:])
 
 
-def encode(record: ScriptRecord) -> bytes:
+def encode(record: ScriptTableRecord) -> bytes:
     """Serialize a script table record for storage and replication."""
     size = _RECORD_HEADER_BYTES
-    for part in record.parts:
-        size += _PART_HEADER_BYTES + (
+    for part in record.node_values:
+        size += _NODE_VALUE_HEADER_BYTES + (
             len(part.value) if isinstance(part.value, bytes) else _NUMBER_BYTES
         )
     body = zeroed_buffer(size)
     p = body
-    put_u64(p, 0, record.invalid_up_to_version[0])
-    put_u16(p, 8, record.invalid_up_to_version[1])
-    put_u16(p, 10, len(record.parts))
-    put_u64(p, 12, record.invalidation_expires_at_ms)
+    put_u64(p, 0, record.deleted_up_to_version[0])
+    put_u16(p, 8, record.deleted_up_to_version[1])
+    put_u16(p, 10, len(record.node_values))
+    put_u64(p, 12, record.tombstone_expires_at_ms)
     offset = _RECORD_HEADER_BYTES
-    for part in record.parts:
+    for part in record.node_values:
         put_u64(p, offset, part.created_version[0])
         put_u16(p, offset + 8, part.created_version[1])
         put_u32(p, offset + 12, part.change_count & _U32_MASK)
@@ -305,41 +316,41 @@ def encode(record: ScriptRecord) -> bytes:
         if isinstance(part.value, bytes):
             text = part.value
             put_u16(p, offset + 10, len(text))
-            put_bytes(p, offset + _PART_HEADER_BYTES, text, 0, len(text))
-            offset += _PART_HEADER_BYTES + len(text)
+            put_bytes(p, offset + _NODE_VALUE_HEADER_BYTES, text, 0, len(text))
+            offset += _NODE_VALUE_HEADER_BYTES + len(text)
         else:
-            put_u16(p, offset + 10, _NUMBER_LENGTH_MARKER)
-            put_u64(p, offset + _PART_HEADER_BYTES, part.value & _U64_MASK)
-            offset += _PART_HEADER_BYTES + _NUMBER_BYTES
-    return frozen_copy(body)
+            put_u16(p, offset + 10, _INTEGER_VALUE_MARKER)
+            put_u64(p, offset + _NODE_VALUE_HEADER_BYTES, part.value & _U64_MASK)
+            offset += _NODE_VALUE_HEADER_BYTES + _NUMBER_BYTES
+    return immutable_copy(body)
 
 
-def decode(body: bytes) -> ScriptRecord:
+def decode(body: bytes) -> ScriptTableRecord:
     """Parse a serialized record; raise CorruptRecord if it is invalid."""
     if len(body) < _RECORD_HEADER_BYTES:
         raise CorruptRecord("a table record is too short")
     p = body
     cut = before = (get_u64(p, 0), get_u16(p, 8))
-    parts: list[RecordPart] = []
+    parts: list[PerNodeValue] = []
     offset = _RECORD_HEADER_BYTES
     for _ in range(get_u16(p, 10)):
-        start = offset + _PART_HEADER_BYTES
+        start = offset + _NODE_VALUE_HEADER_BYTES
         if start > len(body):
             raise CorruptRecord("a table record is truncated")
         created, size = (get_u64(p, offset), get_u16(p, offset + 8)), get_u16(p, offset + 10)
-        end = start + (_NUMBER_BYTES if size == _NUMBER_LENGTH_MARKER else size)
+        end = start + (_NUMBER_BYTES if size == _INTEGER_VALUE_MARKER else size)
         if end > len(body) or created <= before or not created[1]:
             raise CorruptRecord("a table record has an invalid part")
-        if end - start > SCRIPT_VALUE_BYTES:
+        if end - start > MAX_SCRIPT_TABLE_VALUE_BYTES:
             raise CorruptRecord("a table record has a string that is too long")
         value = (
             _to_signed_64(get_u64(p, start))
-            if size == _NUMBER_LENGTH_MARKER
+            if size == _INTEGER_VALUE_MARKER
             else slice_bytes(body, start, end)
         )
-        parts.append(RecordPart(created, get_u32(p, offset + 12), get_u64(p, offset + 16), value))
+        parts.append(PerNodeValue(created, get_u32(p, offset + 12), get_u64(p, offset + 16), value))
         offset, before = end, created
-    return ScriptRecord(cut, get_u64(p, 12), tuple(parts))
+    return ScriptTableRecord(cut, get_u64(p, 12), tuple(parts))
 
 
 def _to_signed_64(unsigned: int) -> TableValue:

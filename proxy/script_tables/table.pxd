@@ -1,29 +1,29 @@
 cimport cython
-from proxy.script_tables.record cimport ScriptRecord, decode, encode
+from proxy.script_tables.record cimport ScriptTableRecord, decode, encode
 from proxy.shm.table cimport SharedHashTable
 from proxy.versions.hlc cimport version_milliseconds
 
 cdef int MAX_COMMIT_ATTEMPTS
-cdef Py_ssize_t SCRIPT_KEY_BYTES
+cdef Py_ssize_t MAX_SCRIPT_TABLE_KEY_BYTES
 
 @cython.final
 cdef class ScriptTable:
     cdef readonly SharedHashTable records
     cdef bytes _key_prefix
-    cdef object _before_write
+    cdef object _before_write_hook
     cdef readonly object _default_ttl_s, _context
     @cython.locals(view=ScriptTable)
     cpdef ScriptTable with_write_hook(self, object before_write)
     cdef object _expiry_ms(self, object seconds, object now_ms)
     @cython.locals(name=bytes)
     cdef bytes _storage_key(self, object key)
-    @cython.locals(name=bytes, before=ScriptRecord, after=ScriptRecord)
-    cdef ScriptRecord _update_record(self, object key, object update)
+    @cython.locals(name=bytes, before=ScriptTableRecord, after=ScriptTableRecord)
+    cdef ScriptTableRecord _update_record(self, object key, object update)
 
-cpdef ScriptRecord decode_or_empty(bytes body)
+cpdef ScriptTableRecord decode_or_empty(bytes body)
 cdef object _validate_number(object value)
 cdef bint _commit_decoded_record(
-    SharedHashTable records, bytes name, unsigned long long commit_stamp, ScriptRecord record,
+    SharedHashTable records, bytes name, unsigned long long commit_stamp, ScriptTableRecord record,
     bytes body,
     object counters,
 ) except -1

@@ -8,15 +8,19 @@ from hashlib import blake2b
 from typing import Final, NamedTuple
 
 from proxy.errors import CorruptRecord, LockTimeout, TableFull
-from proxy.limits.bounds import MAX_SCRIPT_TABLE_INTEGER, SCRIPT_KEY_BYTES, SCRIPT_VALUE_BYTES
+from proxy.limits.bounds import (
+    MAX_SCRIPT_TABLE_INTEGER,
+    MAX_SCRIPT_TABLE_KEY_BYTES,
+    MAX_SCRIPT_TABLE_VALUE_BYTES,
+)
 from proxy.limits.counters import LOCK_TIMEOUTS, TABLES_FULL
 from proxy.script_tables.codec import ScriptRecordCodec
 from proxy.script_tables.record import (
     NEVER_EXPIRES,
-    NodeVersion,
-    RecordPart,
-    ScriptRecord,
+    PerNodeValue,
+    ScriptTableRecord,
     TableValue,
+    VersionAndNodeId,
     decode,
     encode,
 )
@@ -27,16 +31,16 @@ from proxy.sip.grammar import as_bytes
 from proxy.versions.hlc import HybridClock, version_milliseconds
 
 MAX_COMMIT_ATTEMPTS: Final = 64  # retries when another process changes the record concurrently
-MAX_EVICTIONS: Final = 16  # maximum evictions to make a large record fit
+MAX_EVICTIONS_PER_WRITE: Final = 16  # maximum evictions to make a large record fit
 SWEEP_BATCH_SIZE: Final = 64
 # delay before checking whether a permanent value's tombstone can be dropped
-TOMBSTONE_CHECK_MS: Final = 600_000
+TOMBSTONE_CHECK_DELAY_MS: Final = 600_000
 MAX_TTL_S: Final = 10**16  # maximum TTL, so that the expiry fits in 64 bits of milliseconds
 SCRIPT_RECORD_CODEC: Final = ScriptRecordCodec()
 _KEY_HASH_BYTES: Final = 16
 
-Text = str | bytes
-RecordUpdate = Callable[[ScriptRecord, NodeVersion], ScriptRecord]
+StrOrBytes = str | bytes
+RecordUpdateFunction = Callable[[ScriptTableRecord, VersionAndNodeId], ScriptTableRecord]
 
 
 class ScriptTableContext(NamedTuple):
@@ -59,7 +63,7 @@ class ScriptTable:
         writer: ScriptTableContext,
     ) -> None:
         self.records = records
-        self._before_write: Callable[[], object] | None = None
+        self._before_write_hook: Callable[[], object] | None = None
         self._key_prefix = name.encode() + b"\0"
         self._default_ttl_s = default_ttl_s
         self._context = writer
@@ -74,26 +78,30 @@ class ScriptTable:
             self._key_prefix,
             self._context,
         )
-        view._default_ttl_s, view._before_write = self._default_ttl_s, before_write
+        view._default_ttl_s, view._before_write_hook = self._default_ttl_s, before_write
         return view
 
-    def get(self, key: Text, default: TableValue | None = None) -> TableValue | None:
+    def get(self, key: StrOrBytes, default: TableValue | None = None) -> TableValue | None:
         """Return the bytes or integer stored under `key`, or `default` if there is none."""
         value = decode_or_empty(self.records.read(self._storage_key(key))).value(
             self._context.now_ms()
         )
         return default if value is None else value
 
-    def get_with_expiry(self, key: Text) -> tuple[TableValue, int] | None:
+    def get_with_expiry(self, key: StrOrBytes) -> tuple[TableValue, int] | None:
         """Return the value of `key` and its expiry in wall-clock ms, or None if absent."""
         record, now_ms = (
             decode_or_empty(self.records.read(self._storage_key(key))),
             self._context.now_ms(),
         )
         value = record.value(now_ms)
-        return None if value is None else (value, record.live_parts(now_ms)[-1].expires_at_ms)
+        return (
+            None
+            if value is None
+            else (value, record.unexpired_node_values(now_ms)[-1].expires_at_ms)
+        )
 
-    def set(self, key: Text, value: Text | int, seconds: float | None = None) -> None:
+    def set(self, key: StrOrBytes, value: StrOrBytes | int, seconds: float | None = None) -> None:
         """Store a text or an integer; `seconds` overrides the table's default lifetime."""
         now_ms = self._context.now_ms()
         stored_value, ends_ms = validate_value(value), self._expiry_ms(seconds, now_ms)
@@ -101,19 +109,21 @@ class ScriptTable:
             key, lambda record, mark: record.with_value(stored_value, ends_ms, mark, now_ms)
         )
 
-    def setdefault(self, key: Text, value: Text | int, seconds: float | None = None) -> TableValue:
+    def setdefault(
+        self, key: StrOrBytes, value: StrOrBytes | int, seconds: float | None = None
+    ) -> TableValue:
         """Return the value of `key`, first storing `value` if absent; atomic across workers."""
         now_ms = self._context.now_ms()
         stored_value, ends_ms = validate_value(value), self._expiry_ms(seconds, now_ms)
 
-        def keep(record: ScriptRecord, mark: NodeVersion) -> ScriptRecord:
+        def keep(record: ScriptTableRecord, mark: VersionAndNodeId) -> ScriptTableRecord:
             is_there = record.value(now_ms) is not None
             return record if is_there else record.with_value(stored_value, ends_ms, mark, now_ms)
 
         found = self._update_record(key, keep).value(now_ms)
         return stored_value if found is None else found
 
-    def increment(self, key: Text, by: int = 1, seconds: float | None = None) -> int:
+    def increment(self, key: StrOrBytes, by: int = 1, seconds: float | None = None) -> int:
         """Add `by` to a counter and return the result.
 
         An existing counter keeps its expiry, unless `seconds` restarts it for this node's count.
@@ -127,13 +137,13 @@ class ScriptTable:
         value = done.value(now_ms)
         return value if isinstance(value, int) else by
 
-    def remove(self, key: Text) -> bool:
+    def remove(self, key: StrOrBytes) -> bool:
         """Remove a key; return True if it had a value."""
         now_ms = self._context.now_ms()
-        record_parts: list[RecordPart] = []
+        record_parts: list[PerNodeValue] = []
 
-        def without(record: ScriptRecord, mark: NodeVersion) -> ScriptRecord:
-            record_parts[:] = record.live_parts(now_ms)
+        def without(record: ScriptTableRecord, mark: VersionAndNodeId) -> ScriptTableRecord:
+            record_parts[:] = record.unexpired_node_values(now_ms)
             return record.as_tombstone(mark, now_ms) if record_parts else record
 
         self._update_record(key, without)
@@ -146,27 +156,27 @@ class ScriptTable:
             raise ValueError(f"invalid lifetime of {seconds} seconds")
         return now_ms + max(int(1_000 * lifetime_s), 1) if lifetime_s else NEVER_EXPIRES
 
-    def _storage_key(self, key: Text) -> bytes:
+    def _storage_key(self, key: StrOrBytes) -> bytes:
         """Return the key in shared memory for a policy's `key`. It starts with this table's prefix,
         and a key that is too long is shortened with a hash.
         """
         if not isinstance(key, (str, bytes)):
             raise TypeError(f"a table key must be str or bytes, not {key!r}")
         name = as_bytes(key)
-        if len(name) > SCRIPT_KEY_BYTES:
+        if len(name) > MAX_SCRIPT_TABLE_KEY_BYTES:
             digest = blake2b(name, digest_size=_KEY_HASH_BYTES).digest()
-            name = name[: SCRIPT_KEY_BYTES - _KEY_HASH_BYTES] + digest
+            name = name[: MAX_SCRIPT_TABLE_KEY_BYTES - _KEY_HASH_BYTES] + digest
         return self._key_prefix + name
 
-    def _update_record(self, key: Text, update: RecordUpdate) -> ScriptRecord:
+    def _update_record(self, key: StrOrBytes, update: RecordUpdateFunction) -> ScriptTableRecord:
         """Atomically replace the record of `key` with the result of the callback `update`, and
         return the new record.
 
         On a lock timeout the update is lost and counted.
         """
         writer, name = self._context, self._storage_key(key)
-        if self._before_write is not None:
-            self._before_write()
+        if self._before_write_hook is not None:
+            self._before_write_hook()
         for _ in range(MAX_COMMIT_ATTEMPTS):
             body = self.records.read(name)
             commit_stamp = self.records.last_read_commit_stamp
@@ -186,23 +196,25 @@ class ScriptTable:
         return after
 
 
-def decode_or_empty(body: bytes | None) -> ScriptRecord:
+def decode_or_empty(body: bytes | None) -> ScriptTableRecord:
     """Decode a stored record; return an empty record if it is missing or corrupt."""
     try:
-        return ScriptRecord() if body is None else decode(body)
+        return ScriptTableRecord() if body is None else decode(body)
     except CorruptRecord:
-        return ScriptRecord()
+        return ScriptTableRecord()
 
 
-def validate_value(value: Text | int) -> TableValue:
+def validate_value(value: StrOrBytes | int) -> TableValue:
     """Return `value` as bytes or int for storage; raise TypeError or ValueError if invalid."""
     if isinstance(value, int):
         return _validate_number(value)
     if not isinstance(value, (str, bytes)):
         raise TypeError(f"a table value must be str, bytes or int, not {value!r}")
     text = as_bytes(value)
-    if len(text) > SCRIPT_VALUE_BYTES:
-        raise ValueError(f"a string in a table must not exceed {SCRIPT_VALUE_BYTES} bytes")
+    if len(text) > MAX_SCRIPT_TABLE_VALUE_BYTES:
+        raise ValueError(
+            f"a string in a table must not exceed {MAX_SCRIPT_TABLE_VALUE_BYTES} bytes"
+        )
     return text
 
 
@@ -237,20 +249,22 @@ def _commit_decoded_record(
     records: ScriptRecordStore,
     name: bytes,
     commit_stamp: int,
-    record: ScriptRecord,
+    record: ScriptTableRecord,
     body: bytes,
     counters: Counters,
 ) -> bool:
     """Write a script table record, evicting others if the table is full; False on a write conflict.
     `body` is the encoded form of `record`.
     """
-    due_ms = record.latest_expiry_ms(record.invalidation_expires_at_ms)
+    due_ms = record.latest_expiry_ms(record.tombstone_expires_at_ms)
     if due_ms == NEVER_EXPIRES:
-        asked_ms = version_milliseconds(record.newest_version) + TOMBSTONE_CHECK_MS
+        asked_ms = version_milliseconds(record.newest_version) + TOMBSTONE_CHECK_DELAY_MS
         due_ms = record.latest_expiry_ms(asked_ms)
-    for _ in range(MAX_EVICTIONS):
+    for _ in range(MAX_EVICTIONS_PER_WRITE):
         try:
-            return records.commit(name, commit_stamp, body, due_ms, int(len(record.parts) > 0))
+            return records.commit(
+                name, commit_stamp, body, due_ms, int(len(record.node_values) > 0)
+            )
         except TableFull:
             counters.add(TABLES_FULL, 1)
             records.evict_soonest_expiring(name)

@@ -7,7 +7,7 @@ from proxy.shm.table cimport SharedHashTable
 
 cdef uint32_t _SLOT_FREE
 cdef size_t _SLOT_NEXT_OFFSET, _SLOT_STATE_OFFSET, _SLOT_HASH_OFFSET, _CACHE_LINE_BYTES, _PAGE_BYTES
-cdef int _SIZE_CLASS_COUNT, _FREE_LISTS_PER_CLASS
+cdef int _SIZE_CLASS_COUNT, _FREE_LISTS_PER_SIZE_CLASS
 
 
 cdef class FileTable(SharedHashTable):
@@ -18,7 +18,7 @@ cpdef int _init_locks(SharedHashTable table) except -1
 @cython.locals(page="size_t", offset="size_t")
 cdef int _clear_pages(SharedHashTable table) except -1
 @cython.locals(page="size_t", offset="size_t", written_at="size_t")
-cdef list _dirty_unassigned_pages(SharedHashTable table)
+cdef list _list_dirty_unassigned_pages(SharedHashTable table)
 @cython.locals(
     bucket="uint32_t", offset="size_t", link_offset="size_t", bad="int", dropped="Py_ssize_t"
 )

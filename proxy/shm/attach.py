@@ -19,25 +19,25 @@ from proxy.shm.table import SharedHashTable
 
 TableType = TypeVar("TableType", bound=SharedHashTable)
 
-_SLOT_FREE = layout.SLOT_FREE
+_SLOT_FREE = layout.SLOT_STATE_FREE
 _SLOT_NEXT_OFFSET = layout.SLOT_NEXT_OFFSET
 _SLOT_STATE_OFFSET = layout.SLOT_STATE_OFFSET
 _SLOT_HASH_OFFSET = layout.SLOT_HASH_OFFSET
 _CACHE_LINE_BYTES = layout.CACHE_LINE_BYTES
 _PAGE_BYTES = layout.PAGE_BYTES
 _SIZE_CLASS_COUNT = len(layout.SLOT_SIZES)
-_FREE_LISTS_PER_CLASS = layout.FREE_LISTS_PER_CLASS
+_FREE_LISTS_PER_SIZE_CLASS = layout.FREE_LISTS_PER_SIZE_CLASS
 _MIN_TABLE_BYTES = 8 << 20
 
 
 class FileTable(SharedHashTable):
     """A shared hash table backed by a file.
 
-    `KIND` identifies the contents, and `BYTES_PER_RECORD` is the space per record, including
-    overhead.
+    `KIND` identifies the contents, and `EXPECTED_BYTES_PER_RECORD` is the space per record,
+    including overhead.
     """
 
-    BYTES_PER_RECORD = 400
+    EXPECTED_BYTES_PER_RECORD = 400
 
     @classmethod
     def create(
@@ -57,13 +57,13 @@ class FileTable(SharedHashTable):
         """
         least = _MIN_TABLE_BYTES // max(capacity, 1)
         geometry, size = layout.compute_table_geometry(
-            capacity, max(bytes_per_record or cls.BYTES_PER_RECORD, least)
+            capacity, max(bytes_per_record or cls.EXPECTED_BYTES_PER_RECORD, least)
         )
         arena = Arena.create(path, size)
         table = cls(arena, geometry, seed)
         _init_locks(table)
         layout.write_header(
-            *(arena, cls.FILE_KIND, layout.TABLE_LAYOUT, geometry),
+            *(arena, cls.FILE_KIND, layout.TABLE_LAYOUT_DESCRIPTION, geometry),
             seed=seed,
             boot_id=boot_id,
             created_at=created_at,
@@ -78,12 +78,12 @@ class FileTable(SharedHashTable):
         Raise ShmError if the file cannot be trusted.
         """
         arena = Arena.open_exclusive(path)
-        header = layout.read_header(arena, cls.FILE_KIND, layout.TABLE_LAYOUT)
+        header = layout.read_header(arena, cls.FILE_KIND, layout.TABLE_LAYOUT_DESCRIPTION)
         table = open_table(cls, arena, header)
         layout.set_clean_shutdown_flag(arena, False)
         layout.set_boot_id(arena, boot_id)
         found = _recover_table(table)
-        table.recovery_result = found._replace(
+        table.crash_recovery_result = found._replace(
             was_clean=header.was_closed_cleanly, same_boot=header.boot_id == boot_id
         )
         return table
@@ -94,7 +94,9 @@ class FileTable(SharedHashTable):
 
         No recovery is run, and the memory is not modified.
         """
-        return open_table(cls, arena, layout.read_header(arena, cls.FILE_KIND, layout.TABLE_LAYOUT))
+        return open_table(
+            cls, arena, layout.read_header(arena, cls.FILE_KIND, layout.TABLE_LAYOUT_DESCRIPTION)
+        )
 
 
 def open_table(table_class: type[TableType], arena: Arena, header: layout.FileHeader) -> TableType:
@@ -109,10 +111,10 @@ def open_table(table_class: type[TableType], arena: Arena, header: layout.FileHe
 
 def _init_locks(table: SharedHashTable) -> int:
     """Initialise all locks of a table. No other process may have the file open."""
-    for stripe in range(table.stripe_mask + 1):
+    for stripe in range(table.lock_stripe_mask + 1):
         table.arena.init_lock(table.stripes_offset + stripe * _CACHE_LINE_BYTES)
     for size_class in range(_SIZE_CLASS_COUNT):
-        for free_list in range(_FREE_LISTS_PER_CLASS):
+        for free_list in range(_FREE_LISTS_PER_SIZE_CLASS):
             table.arena.init_lock(table.slabs.free_list_lock_offset(size_class, free_list))
     return 0
 
@@ -129,9 +131,9 @@ def _recover_table(table: SharedHashTable) -> layout.RecoveryResult:
         if table.slabs.page_size_class(page) >= 0:
             table.slabs.release_page_if_empty(page)  # the free lists are rebuilt below
     for size_class in range(_SIZE_CLASS_COUNT):
-        for free_list in range(_FREE_LISTS_PER_CLASS):
+        for free_list in range(_FREE_LISTS_PER_SIZE_CLASS):
             table.slabs.rebuild_free_list(size_class, free_list)
-    for stripe in range(table.stripe_mask + 1):
+    for stripe in range(table.lock_stripe_mask + 1):
         table.repair_stripe(stripe)
     table.recount_records()
     records = table.count
@@ -143,7 +145,7 @@ def _recover_table(table: SharedHashTable) -> layout.RecoveryResult:
 def _clear_pages(table: SharedHashTable) -> int:
     """Fill a table's unused memory pages with zeros, so that all their slots count as free."""
     slabs = table.slabs
-    for page in _dirty_unassigned_pages(table):
+    for page in _list_dirty_unassigned_pages(table):
         offset = slabs.pages_offset + page * _PAGE_BYTES
         if not table.arena.is_zero(offset, _PAGE_BYTES):
             table.arena.zero(offset, _PAGE_BYTES)
@@ -154,7 +156,7 @@ def _clear_pages(table: SharedHashTable) -> int:
     return 0
 
 
-def _dirty_unassigned_pages(table: SharedHashTable) -> list[int]:
+def _list_dirty_unassigned_pages(table: SharedHashTable) -> list[int]:
     """List the unassigned pages that may contain data, without reading any page.
 
     Reading a file hole would make the kernel allocate memory for it and for the pages around it.

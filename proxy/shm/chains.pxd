@@ -8,9 +8,10 @@ from proxy.shm.slabs cimport SlabAllocator
 cdef unsigned long long _MASK32
 cdef uint32_t _SLOT_LIVE, _MAX_CHAIN_LENGTH
 cdef size_t _SLOT_GENERATION_OFFSET, _SLOT_NEXT_OFFSET, _SLOT_STATE_OFFSET, _SLOT_CHECKSUM_OFFSET
-cdef size_t _SLOT_HASH_OFFSET, _PAYLOAD_LENGTH_OFFSET, _SLOT_GAUGE_OFFSET
+cdef size_t _SLOT_HASH_OFFSET, _PAYLOAD_LENGTH_OFFSET, _SLOT_GAUGE_VALUE_OFFSET
 cdef size_t _KEY_LENGTH_OFFSET, _SLOT_HEADER_BYTES, _STRIPE_EPOCH_OFFSET
-cdef size_t _STRIPE_RECORD_COUNT_OFFSET, _STRIPE_GAUGE_SUM_OFFSET, _CORRUPT_CHAIN, _CACHE_LINE_BYTES
+cdef size_t _STRIPE_RECORD_COUNT_OFFSET, _STRIPE_GAUGE_SUM_OFFSET, _CORRUPT_CHAIN_SENTINEL
+cdef size_t _CACHE_LINE_BYTES
 cdef size_t _RECORD_COUNT_OFFSET, _REPAIR_COUNT_OFFSET
 
 
@@ -18,12 +19,12 @@ cdef class HashChains:
     cdef readonly Arena arena
     cdef readonly SlabAllocator slabs
     cdef readonly size_t stripes_offset, buckets_offset
-    cdef readonly uint32_t stripe_mask, bucket_mask, capacity
+    cdef readonly uint32_t lock_stripe_mask, bucket_mask, capacity
     cdef readonly uint64_t seed
     cdef readonly ChangeRing changes
     cdef readonly uint32_t table_id
-    cdef readonly uint64_t last_change_position
-    cdef size_t _found_link_offset
+    cdef readonly uint64_t last_change_ring_position
+    cdef size_t _link_to_found_slot_offset
     cdef uint32_t _chain_steps_walked
 
     cpdef uint32_t hash_key(self, bytes key)
@@ -37,7 +38,7 @@ cdef class HashChains:
     @cython.locals(offset="size_t")
     cdef size_t _find_slot_locked(self, bytes key, uint32_t hash32) except? 2
     @cython.locals(commit_stamp="uint64_t")
-    cdef uint64_t _record_commit_stamp(self, size_t offset) except? 0
+    cdef uint64_t _commit_stamp_of_record(self, size_t offset) except? 0
     cpdef bytes read_slot_key(self, size_t offset)
     cpdef uint32_t record_checksum(self, size_t offset, size_t length) except? 0
     @cython.locals(key_length="size_t", length="size_t", size="size_t")

@@ -12,7 +12,7 @@ from proxy.shm.changes import ChangeRing
 from proxy.shm.slabs import SlabAllocator
 
 _MASK32 = 0xFFFFFFFF  # Cython would compile a literal this large to a Python int
-_SLOT_LIVE = layout.SLOT_LIVE
+_SLOT_LIVE = layout.SLOT_STATE_LIVE
 _MAX_CHAIN_LENGTH = layout.MAX_CHAIN_LENGTH
 _SLOT_GENERATION_OFFSET = layout.SLOT_GENERATION_OFFSET
 _SLOT_NEXT_OFFSET = layout.SLOT_NEXT_OFFSET
@@ -20,7 +20,7 @@ _SLOT_STATE_OFFSET = layout.SLOT_STATE_OFFSET
 _SLOT_CHECKSUM_OFFSET = layout.SLOT_CHECKSUM_OFFSET
 _SLOT_HASH_OFFSET = layout.SLOT_HASH_OFFSET
 _PAYLOAD_LENGTH_OFFSET = layout.PAYLOAD_LENGTH_OFFSET
-_SLOT_GAUGE_OFFSET = layout.SLOT_GAUGE_OFFSET
+_SLOT_GAUGE_VALUE_OFFSET = layout.SLOT_GAUGE_VALUE_OFFSET
 _KEY_LENGTH_OFFSET = layout.KEY_LENGTH_OFFSET
 _SLOT_HEADER_BYTES = layout.SLOT_HEADER_BYTES
 _CACHE_LINE_BYTES = layout.CACHE_LINE_BYTES
@@ -29,9 +29,9 @@ _STRIPE_EPOCH_OFFSET = layout.LOCK_BYTES
 _STRIPE_RECORD_COUNT_OFFSET = layout.LOCK_BYTES + 4
 _STRIPE_GAUGE_SUM_OFFSET = layout.LOCK_BYTES + 8
 # Offsets of the table's words in the file header, after the page hint.
-_RECORD_COUNT_OFFSET = layout.CUSTOM_HEADER_OFFSET + 8
-_REPAIR_COUNT_OFFSET = layout.CUSTOM_HEADER_OFFSET + 16
-_CORRUPT_CHAIN = 1  # sentinel: never a valid slot offset
+_RECORD_COUNT_OFFSET = layout.KIND_SPECIFIC_HEADER_OFFSET + 8
+_REPAIR_COUNT_OFFSET = layout.KIND_SPECIFIC_HEADER_OFFSET + 16
+_CORRUPT_CHAIN_SENTINEL = 1  # sentinel: never a valid slot offset
 
 
 class HashChains:
@@ -47,21 +47,21 @@ class HashChains:
         )
         self.arena = arena
         self.bucket_mask = buckets - 1
-        self.stripe_mask = stripes - 1
+        self.lock_stripe_mask = stripes - 1
         self.stripes_offset = stripes_at
         self.buckets_offset = buckets_at
         self.seed = seed
         self.slabs = SlabAllocator(arena, lists_at, table_at, geometry[8], pages)
         self.changes: ChangeRing | None = None
         self.table_id = 0
-        self.last_change_position = 0
-        self._found_link_offset = 0
+        self.last_change_ring_position = 0
+        self._link_to_found_slot_offset = 0
         self._chain_steps_walked = 0
 
     def enable_change_log(self, ring: ChangeRing, table_id: int) -> None:
         """Log every future write to this table in the change ring `ring`.
 
-        `last_change_position` then holds the ring position of the latest write.
+        `last_change_ring_position` then holds the ring position of the latest write.
         """
         self.changes = ring
         self.table_id = table_id
@@ -74,7 +74,7 @@ class HashChains:
         """Return the shared memory offset of the lock that protects the hash bucket for
         `hash32`.
         """
-        return self.stripes_offset + (hash32 & self.stripe_mask) * _CACHE_LINE_BYTES
+        return self.stripes_offset + (hash32 & self.lock_stripe_mask) * _CACHE_LINE_BYTES
 
     def bucket_head_offset(self, hash32: int) -> int:
         """Return the shared memory offset of the head of the hash chain for the key hash
@@ -109,8 +109,8 @@ class HashChains:
         return 0
 
     def _find_slot(self, key: bytes, hash32: int) -> int:
-        """Return the slot offset of a key, 0 if absent, or `_CORRUPT_CHAIN` if the chain is
-        corrupt.
+        """Return the slot offset of a key, 0 if absent, or `_CORRUPT_CHAIN_SENTINEL` if the chain
+        is corrupt.
         """
         link_offset = self.bucket_head_offset(hash32)
         key_length = len(key)
@@ -118,7 +118,7 @@ class HashChains:
         offset = self.slabs.follow_link(link_offset)
         while offset != 0:
             if steps == _MAX_CHAIN_LENGTH or self.slabs.slot_size(offset) == 0:
-                return _CORRUPT_CHAIN
+                return _CORRUPT_CHAIN_SENTINEL
             if (
                 self.arena.u32(offset + _SLOT_HASH_OFFSET) == hash32
                 and self.arena.u32(offset + _KEY_LENGTH_OFFSET) == key_length
@@ -128,20 +128,20 @@ class HashChains:
             steps += 1
             link_offset = offset + _SLOT_NEXT_OFFSET
             offset = self.slabs.follow_link(link_offset)
-        self._found_link_offset = link_offset
+        self._link_to_found_slot_offset = link_offset
         self._chain_steps_walked = steps
         return offset
 
     def _find_slot_locked(self, key: bytes, hash32: int) -> int:
         offset = self._find_slot(key, hash32)
-        if offset == _CORRUPT_CHAIN:
-            self.repair_stripe(hash32 & self.stripe_mask)
+        if offset == _CORRUPT_CHAIN_SENTINEL:
+            self.repair_stripe(hash32 & self.lock_stripe_mask)
             offset = self._find_slot(key, hash32)
-            if offset == _CORRUPT_CHAIN:
+            if offset == _CORRUPT_CHAIN_SENTINEL:
                 raise ShmError(f"{self.arena.path}: a bucket is damaged beyond repair")
         return offset
 
-    def _record_commit_stamp(self, offset: int) -> int:
+    def _commit_stamp_of_record(self, offset: int) -> int:
         commit_stamp = self.arena.u32(offset + _SLOT_GENERATION_OFFSET)
         return commit_stamp << 32 | offset >> 5
 
@@ -189,14 +189,14 @@ class HashChains:
             stripe_offset + _STRIPE_EPOCH_OFFSET,
             (self.arena.u32(stripe_offset + _STRIPE_EPOCH_OFFSET) + 1) & _MASK32,
         )
-        for bucket in range(stripe, self.bucket_mask + 1, self.stripe_mask + 1):
+        for bucket in range(stripe, self.bucket_mask + 1, self.lock_stripe_mask + 1):
             if self.arena.u32(self.bucket_head_offset(bucket)) == 0:
                 continue  # most buckets of a sparse table are empty
             self.repair_chain(bucket)
             offset = self.slabs.follow_link(self.bucket_head_offset(bucket))
             while offset != 0:
                 records += 1
-                units += self.arena.u32(offset + _SLOT_GAUGE_OFFSET)
+                units += self.arena.u32(offset + _SLOT_GAUGE_VALUE_OFFSET)
                 offset = self.slabs.follow_link(offset + _SLOT_NEXT_OFFSET)
         self.arena.put_u32(stripe_offset + _STRIPE_RECORD_COUNT_OFFSET, records)
         self.arena.put_u64(stripe_offset + _STRIPE_GAUGE_SUM_OFFSET, units)
@@ -241,7 +241,7 @@ class HashChains:
 
     def _sum_stripe_record_counts(self) -> int:
         total = 0
-        for stripe in range(self.stripe_mask + 1):
+        for stripe in range(self.lock_stripe_mask + 1):
             total += self.arena.u32(
                 self.stripes_offset + stripe * _CACHE_LINE_BYTES + _STRIPE_RECORD_COUNT_OFFSET
             )

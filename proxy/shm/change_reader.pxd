@@ -1,10 +1,10 @@
 cimport cython
 from libc.stdint cimport uint64_t
 
-from proxy.shm.changes cimport ChangeRing, ring_units_for_key
+from proxy.shm.changes cimport ChangeRing, ring_slots_for_key
 
-cdef int _ENTRY_OVERWRITTEN, _ENTRY_SKIPPED, _ENTRY_STRIPE_CHANGED, _NO_ENTRY_YET
-cdef long long _PUBLISH_TIMEOUT_MS
+cdef int _ENTRY_OVERWRITTEN, _ENTRY_SKIPPED, _ENTRY_LOCK_STRIPE_CHANGED, _ENTRY_NOT_YET_WRITTEN
+cdef long long _STALLED_WRITER_TIMEOUT_MS
 
 
 @cython.final
@@ -12,7 +12,7 @@ cdef class TableChange:
     cdef readonly int table
     cdef readonly bytes key
     cdef readonly long long stripe
-    cdef readonly uint64_t end_position
+    cdef readonly uint64_t ring_end_position
 
 
 @cython.locals(change=TableChange)
@@ -24,9 +24,9 @@ cpdef TableChange make_table_change(int table, bytes key, long long stripe=*,
 cdef class ChangeReader:
     cdef readonly ChangeRing ring
     cdef readonly uint64_t position
-    cdef readonly bint overrun
+    cdef readonly bint has_missed_changes
     cdef uint64_t _last_lost_change_count
-    cdef long long _unpublished_since_ms
+    cdef long long _writer_stalled_since_ms
 
     cpdef skip_to_ring_head(self)
     @cython.locals(table_changes=list, ring=ChangeRing, state=int)
@@ -34,4 +34,4 @@ cdef class ChangeReader:
     @cython.locals(ring=ChangeRing, state=int)
     cpdef int read_next_entry(self, long long now_ms) except -1
     cpdef bint skip_own_change(self, bytes key, uint64_t end_position) except -1
-    cdef bint _has_publish_timed_out(self, long long now_ms) except *
+    cdef bint _has_stalled_writer_timed_out(self, long long now_ms) except *

@@ -5,20 +5,20 @@ from __future__ import annotations
 import cython
 
 from proxy.shm.changes import (
+    ENTRY_LOCK_STRIPE_CHANGED,
+    ENTRY_NOT_YET_WRITTEN,
     ENTRY_OVERWRITTEN,
     ENTRY_SKIPPED,
-    ENTRY_STRIPE_CHANGED,
-    NO_ENTRY_YET,
     ChangeRing,
-    ring_units_for_key,
+    ring_slots_for_key,
 )
 
-PUBLISH_TIMEOUT_MS = 20  # wait for a stalled writer to publish a reserved entry
+STALLED_WRITER_TIMEOUT_MS = 20  # wait for a stalled writer to publish a reserved entry
 _ENTRY_OVERWRITTEN = ENTRY_OVERWRITTEN
 _ENTRY_SKIPPED = ENTRY_SKIPPED
-_ENTRY_STRIPE_CHANGED = ENTRY_STRIPE_CHANGED
-_NO_ENTRY_YET = NO_ENTRY_YET
-_PUBLISH_TIMEOUT_MS = PUBLISH_TIMEOUT_MS
+_ENTRY_LOCK_STRIPE_CHANGED = ENTRY_LOCK_STRIPE_CHANGED
+_ENTRY_NOT_YET_WRITTEN = ENTRY_NOT_YET_WRITTEN
+_STALLED_WRITER_TIMEOUT_MS = STALLED_WRITER_TIMEOUT_MS
 
 
 @cython.freelist(256)
@@ -30,12 +30,12 @@ class TableChange:
     buckets that share one lock) may have changed.
     """
 
-    __slots__ = ("end_position", "key", "stripe", "table")
+    __slots__ = ("key", "ring_end_position", "stripe", "table")
 
     table: int
     key: bytes
     stripe: int
-    end_position: int  # ring position after this entry
+    ring_end_position: int  # ring position after this entry
 
     def __eq__(self, other: object) -> bool:
         if not isinstance(other, TableChange):
@@ -58,23 +58,23 @@ def make_table_change(
     change.table = table
     change.key = key
     change.stripe = stripe
-    change.end_position = end_position
+    change.ring_end_position = end_position
     return change
 
 
 class ChangeReader:
     """One process's read position in the change ring, the shared log of table writes.
 
-    If writers overwrite entries before they are read, `overrun` is set until `skip_to_ring_head` is
-    called.
+    If writers overwrite entries before they are read, `has_missed_changes` is set until
+    `skip_to_ring_head` is called.
     """
 
     def __init__(self, ring: ChangeRing) -> None:
         self.ring = ring
         self.position = ring.head_position
-        self.overrun = False
+        self.has_missed_changes = False
         self._last_lost_change_count = ring.lost_change_count
-        self._unpublished_since_ms = -1
+        self._writer_stalled_since_ms = -1
 
     def skip_to_ring_head(self) -> None:
         """Discard all unread entries of the shared log of table writes, and clear the flag which
@@ -85,8 +85,8 @@ class ChangeReader:
         """
         self._last_lost_change_count = self.ring.lost_change_count
         self.position = self.ring.head_position
-        self.overrun = False
-        self._unpublished_since_ms = -1
+        self.has_missed_changes = False
+        self._writer_stalled_since_ms = -1
 
     def read_changes(self, limit: int, now_ms: int) -> list[TableChange]:
         """Return the next unread table changes from the shared change log, at most `limit`.
@@ -98,9 +98,9 @@ class ChangeReader:
         ring = self.ring
         while len(table_changes) < limit:
             state = self.read_next_entry(now_ms)
-            if state in (_NO_ENTRY_YET, _ENTRY_OVERWRITTEN):
+            if state in (_ENTRY_NOT_YET_WRITTEN, _ENTRY_OVERWRITTEN):
                 break
-            if state == _ENTRY_STRIPE_CHANGED:
+            if state == _ENTRY_LOCK_STRIPE_CHANGED:
                 stripe = int.from_bytes(ring.key, "little")
                 table_changes.append(make_table_change(ring.table, b"", stripe, ring.next_position))
             else:
@@ -118,19 +118,21 @@ class ChangeReader:
         """
         ring = self.ring
         if ring.lost_change_count != self._last_lost_change_count:
-            self.overrun = True
-        while not self.overrun:
+            self.has_missed_changes = True
+        while not self.has_missed_changes:
             state = ring.read_entry(self.position)
             if state == _ENTRY_OVERWRITTEN:
-                self.overrun = True
-            elif state == _NO_ENTRY_YET:
-                if self.position == ring.head_position or not self._has_publish_timed_out(now_ms):
-                    return _NO_ENTRY_YET
+                self.has_missed_changes = True
+            elif state == _ENTRY_NOT_YET_WRITTEN:
+                if self.position == ring.head_position or not self._has_stalled_writer_timed_out(
+                    now_ms
+                ):
+                    return _ENTRY_NOT_YET_WRITTEN
                 # on the next read it is either skipped or published
                 ring.skip_unpublished_entry(self.position)
             else:
                 self.position = ring.next_position
-                self._unpublished_since_ms = -1
+                self._writer_stalled_since_ms = -1
                 if state != _ENTRY_SKIPPED:
                     return state
         return _ENTRY_OVERWRITTEN
@@ -138,15 +140,15 @@ class ChangeReader:
     def skip_own_change(self, key: bytes, end_position: int) -> bool:
         """Skip the change log entry for a write that this process made itself.
 
-        `key` is the record's key and `end_position` is the log position after the entry. Return
-        False and do nothing if it is not the next unread entry.
+        `key` is the record's key and `ring_end_position` is the log position after the entry.
+        Return False and do nothing if it is not the next unread entry.
         """
-        if self.position + ring_units_for_key(key) != end_position:
+        if self.position + ring_slots_for_key(key) != end_position:
             return False
         self.position = end_position
         return True
 
-    def _has_publish_timed_out(self, now_ms: int) -> bool:
-        if self._unpublished_since_ms < 0:
-            self._unpublished_since_ms = now_ms
-        return now_ms - self._unpublished_since_ms >= _PUBLISH_TIMEOUT_MS
+    def _has_stalled_writer_timed_out(self, now_ms: int) -> bool:
+        if self._writer_stalled_since_ms < 0:
+            self._writer_stalled_since_ms = now_ms
+        return now_ms - self._writer_stalled_since_ms >= _STALLED_WRITER_TIMEOUT_MS

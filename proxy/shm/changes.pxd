@@ -5,23 +5,23 @@ from proxy.shm.arena cimport Arena, hash64
 
 cdef unsigned long long _MASK32
 cdef size_t _RING_HEAD_OFFSET, _LOST_CHANGE_COUNT_OFFSET, _READER_STATES_OFFSET
-cdef size_t _PROCESSED_POSITION_OFFSET, _CACHE_LINE_BYTES, _RING_DATA_OFFSET, _RING_UNIT_BYTES
+cdef size_t _PROCESSED_POSITION_OFFSET, _CACHE_LINE_BYTES, _RING_DATA_OFFSET, _RING_SLOT_BYTES
 cdef size_t _ENTRY_CHECKSUM_OFFSET, _ENTRY_TABLE_ID_OFFSET, _ENTRY_KEY_LENGTH_OFFSET
-cdef size_t _ENTRY_KEY_OFFSET, _FIRST_UNIT_KEY_BYTES, _NEXT_UNIT_KEY_BYTES
-cdef uint64_t _UNIT_STATE_PUBLISHED, _UNIT_STATE_CONTINUATION, _UNIT_STATE_SKIPPED
-cdef uint32_t _STRIPE_KEY_LENGTH_MARKER, _MAX_READERS
+cdef size_t _ENTRY_KEY_OFFSET, _KEY_BYTES_IN_FIRST_SLOT, _KEY_BYTES_IN_CONTINUATION_SLOT
+cdef uint64_t _RING_SLOT_PUBLISHED, _RING_SLOT_CONTINUATION, _RING_SLOT_SKIPPED
+cdef uint32_t _KEY_LENGTH_OF_STRIPE_ENTRY, _MAX_RING_READERS
 cdef size_t _MAX_KEY_BYTES
-cdef int _MAX_APPEND_ATTEMPTS, _UNIT_STATE_BITS, _NO_ENTRY_YET, _ENTRY_RECORD_CHANGED
-cdef int _ENTRY_STRIPE_CHANGED, _ENTRY_SKIPPED, _ENTRY_OVERWRITTEN
+cdef int _MAX_APPEND_ATTEMPTS, _RING_SLOT_STATE_BITS, _ENTRY_NOT_YET_WRITTEN, _ENTRY_RECORD_CHANGED
+cdef int _ENTRY_LOCK_STRIPE_CHANGED, _ENTRY_SKIPPED, _ENTRY_OVERWRITTEN
 
 
 @cython.final
 cdef class ChangeRing:
     cdef readonly Arena arena
-    cdef readonly uint64_t unit_count, next_position, last_appended_position
+    cdef readonly uint64_t ring_slot_count, next_position, last_appended_position
     cdef readonly uint32_t table
     cdef readonly bytes key
-    cdef uint64_t _cached_head
+    cdef uint64_t _cached_head_position
 
     cpdef uint64_t append_change(self, uint32_t table_id, bytes key) except? 0
     cpdef uint64_t append_stripe_change(self, uint32_t table_id, uint32_t stripe) except? 0
@@ -40,7 +40,7 @@ cdef class ChangeRing:
     cpdef bint skip_unpublished_entry(self, uint64_t position) except -1
     @cython.locals(key="bytes", done="size_t")
     cdef bytes _read_key(self, uint64_t position, size_t size)
-    cdef size_t _unit_offset(self, uint64_t position)
+    cdef size_t _ring_slot_offset(self, uint64_t position)
     cdef uint32_t _checksum(self, uint64_t position, uint32_t table_id, uint32_t key_length,
                          bytes key) except? 0
     @cython.locals(offset="size_t")
@@ -53,4 +53,4 @@ cdef class ChangeRing:
 
 
 @cython.locals(size="size_t")
-cpdef uint64_t ring_units_for_key(bytes key) except 0
+cpdef uint64_t ring_slots_for_key(bytes key) except 0

@@ -44,13 +44,13 @@ FILE_LAYOUT = (
     "u64 position << 2 + state, u32 check, u16 table, u16 key length, 48 of the key, or "
     "u64 position << 2 + state, 56 of the key"
 )
-STRIPE_KEY_LENGTH_MARKER = 0xFFFF  # special key length: the key is a stripe number
+KEY_LENGTH_OF_STRIPE_ENTRY = 0xFFFF  # special key length: the key is a stripe number
 MAX_KEY_BYTES = 1_000
-MAX_READERS = 4
+MAX_RING_READERS = 4
 # Results of `ChangeRing.read_entry`.
-NO_ENTRY_YET = 0  # no entry yet
+ENTRY_NOT_YET_WRITTEN = 0  # no entry yet
 ENTRY_RECORD_CHANGED = 1  # the key of a changed record
-ENTRY_STRIPE_CHANGED = 2  # a stripe number: any of its records may have changed
+ENTRY_LOCK_STRIPE_CHANGED = 2  # a stripe number: any of its records may have changed
 ENTRY_SKIPPED = 3  # a skipped or continuation unit
 ENTRY_OVERWRITTEN = 4  # the entry has been overwritten
 
@@ -58,28 +58,28 @@ _RING_HEAD_OFFSET = layout.HEADER_BYTES
 _LOST_CHANGE_COUNT_OFFSET = _RING_HEAD_OFFSET + layout.CACHE_LINE_BYTES
 _READER_STATES_OFFSET = _LOST_CHANGE_COUNT_OFFSET + layout.CACHE_LINE_BYTES
 _PROCESSED_POSITION_OFFSET = 8
-_MAX_READERS = MAX_READERS
+_MAX_RING_READERS = MAX_RING_READERS
 _CACHE_LINE_BYTES = layout.CACHE_LINE_BYTES
 _RING_DATA_OFFSET = 2 * layout.HEADER_BYTES
-_RING_UNIT_BYTES = 64
+_RING_SLOT_BYTES = 64
 _ENTRY_CHECKSUM_OFFSET = 8
 _ENTRY_TABLE_ID_OFFSET = 12
 _ENTRY_KEY_LENGTH_OFFSET = 14
 _ENTRY_KEY_OFFSET = 16
-_FIRST_UNIT_KEY_BYTES = 48
-_NEXT_UNIT_KEY_BYTES = 56
-_UNIT_STATE_PUBLISHED = 1
-_UNIT_STATE_CONTINUATION = 2
-_UNIT_STATE_SKIPPED = 3
-_STRIPE_KEY_LENGTH_MARKER = STRIPE_KEY_LENGTH_MARKER
+_KEY_BYTES_IN_FIRST_SLOT = 48
+_KEY_BYTES_IN_CONTINUATION_SLOT = 56
+_RING_SLOT_PUBLISHED = 1
+_RING_SLOT_CONTINUATION = 2
+_RING_SLOT_SKIPPED = 3
+_KEY_LENGTH_OF_STRIPE_ENTRY = KEY_LENGTH_OF_STRIPE_ENTRY
 _MAX_KEY_BYTES = MAX_KEY_BYTES
-_NO_ENTRY_YET = NO_ENTRY_YET
+_ENTRY_NOT_YET_WRITTEN = ENTRY_NOT_YET_WRITTEN
 _ENTRY_RECORD_CHANGED = ENTRY_RECORD_CHANGED
-_ENTRY_STRIPE_CHANGED = ENTRY_STRIPE_CHANGED
+_ENTRY_LOCK_STRIPE_CHANGED = ENTRY_LOCK_STRIPE_CHANGED
 _ENTRY_SKIPPED = ENTRY_SKIPPED
 _ENTRY_OVERWRITTEN = ENTRY_OVERWRITTEN
 _MAX_APPEND_ATTEMPTS = 8
-_UNIT_STATE_BITS = 2
+_RING_SLOT_STATE_BITS = 2
 
 
 class ChangeRing:
@@ -95,8 +95,8 @@ class ChangeRing:
         self.key = b""
         self.next_position = 0
         self.last_appended_position = 0  # position after this process's last entry
-        self._cached_head = 0  # cached head, to avoid reading a contended cache line
-        self.unit_count = (arena.size - _RING_DATA_OFFSET) // _RING_UNIT_BYTES
+        self._cached_head_position = 0  # cached head, to avoid reading a contended cache line
+        self.ring_slot_count = (arena.size - _RING_DATA_OFFSET) // _RING_SLOT_BYTES
 
     @staticmethod
     def create(path: str | None = None, units: int = 65_536) -> ChangeRing:
@@ -105,7 +105,7 @@ class ChangeRing:
         """
         if units < 64 or units & (units - 1):
             raise ShmError(f"a change ring of {units} units is not possible: a power of two >= 64")
-        total = _RING_DATA_OFFSET + units * _RING_UNIT_BYTES
+        total = _RING_DATA_OFFSET + units * _RING_SLOT_BYTES
         arena = layout.allocate_shared_file(path, total)
         arena.cache_as_single_pages()
         arena.put_u64(_RING_HEAD_OFFSET, units)  # puts never-written units before every position
@@ -117,7 +117,7 @@ class ChangeRing:
         """Return the change ring in an existing mapping, without modifying it."""
         header = layout.read_header(arena, FILE_KIND, FILE_LAYOUT)
         layout.raise_if_header_mismatch(
-            arena, _RING_DATA_OFFSET + header.geometry[0] * _RING_UNIT_BYTES != arena.size
+            arena, _RING_DATA_OFFSET + header.geometry[0] * _RING_SLOT_BYTES != arena.size
         )
         return ChangeRing(arena)
 
@@ -132,16 +132,16 @@ class ChangeRing:
 
         Return the ring position after the new entry.
         """
-        return self._append(table_id, _STRIPE_KEY_LENGTH_MARKER, stripe.to_bytes(4, "little"))
+        return self._append(table_id, _KEY_LENGTH_OF_STRIPE_ENTRY, stripe.to_bytes(4, "little"))
 
     def _append(self, table_id: int, key_length: int, key: bytes) -> int:
         size = len(key)
         if size > _MAX_KEY_BYTES:
             return self._record_lost_change()
-        units = ring_units_for_key(key)
+        units = ring_slots_for_key(key)
         for _attempt in range(_MAX_APPEND_ATTEMPTS):
             position = self.arena.fetch_add_u64(_RING_HEAD_OFFSET, units)
-            offset = self._unit_offset(position)
+            offset = self._ring_slot_offset(position)
             held = self.arena.u64(offset)
             self.arena.put_u32(
                 offset + _ENTRY_CHECKSUM_OFFSET, self._checksum(position, table_id, key_length, key)
@@ -152,24 +152,26 @@ class ChangeRing:
                 self.arena.put(offset + _ENTRY_KEY_OFFSET, key)
             else:
                 self._write_long_key(position, key)
-            if held >> _UNIT_STATE_BITS < position and self.arena.compare_swap_u64(
-                offset, held, position << _UNIT_STATE_BITS | _UNIT_STATE_PUBLISHED
+            if held >> _RING_SLOT_STATE_BITS < position and self.arena.compare_swap_u64(
+                offset, held, position << _RING_SLOT_STATE_BITS | _RING_SLOT_PUBLISHED
             ):  # commit point
                 self.last_appended_position = position + units
                 return position + units
-            if self.arena.u64(_RING_HEAD_OFFSET) > position + self.unit_count:
+            if self.arena.u64(_RING_HEAD_OFFSET) > position + self.ring_slot_count:
                 break  # stalled for a whole lap; may have overwritten other entries
         return self._record_lost_change()
 
     def _write_long_key(self, position: int, key: bytes) -> int:
-        self.arena.put(self._unit_offset(position) + _ENTRY_KEY_OFFSET, key[:_FIRST_UNIT_KEY_BYTES])
-        done = _FIRST_UNIT_KEY_BYTES
+        self.arena.put(
+            self._ring_slot_offset(position) + _ENTRY_KEY_OFFSET, key[:_KEY_BYTES_IN_FIRST_SLOT]
+        )
+        done = _KEY_BYTES_IN_FIRST_SLOT
         while done < len(key):
             position += 1
-            offset = self._unit_offset(position)
-            self.arena.put(offset + 8, key[done : done + _NEXT_UNIT_KEY_BYTES])
-            self.arena.put_u64(offset, position << _UNIT_STATE_BITS | _UNIT_STATE_CONTINUATION)
-            done += _NEXT_UNIT_KEY_BYTES
+            offset = self._ring_slot_offset(position)
+            self.arena.put(offset + 8, key[done : done + _KEY_BYTES_IN_CONTINUATION_SLOT])
+            self.arena.put_u64(offset, position << _RING_SLOT_STATE_BITS | _RING_SLOT_CONTINUATION)
+            done += _KEY_BYTES_IN_CONTINUATION_SLOT
         return 0
 
     def _record_lost_change(self) -> int:
@@ -199,20 +201,24 @@ class ChangeRing:
         remaining codes mean that no entry is published there yet, or that it was already
         overwritten.
         """
-        if position >= self._cached_head:
-            self._cached_head = self.arena.u64(_RING_HEAD_OFFSET)
-            if position >= self._cached_head:
-                return _NO_ENTRY_YET
-        offset = self._unit_offset(position)
+        if position >= self._cached_head_position:
+            self._cached_head_position = self.arena.u64(_RING_HEAD_OFFSET)
+            if position >= self._cached_head_position:
+                return _ENTRY_NOT_YET_WRITTEN
+        offset = self._ring_slot_offset(position)
         word = self.arena.u64(offset)
-        if word >> _UNIT_STATE_BITS != position:
-            return _ENTRY_OVERWRITTEN if word >> _UNIT_STATE_BITS > position else _NO_ENTRY_YET
+        if word >> _RING_SLOT_STATE_BITS != position:
+            return (
+                _ENTRY_OVERWRITTEN
+                if word >> _RING_SLOT_STATE_BITS > position
+                else _ENTRY_NOT_YET_WRITTEN
+            )
         self.next_position = position + 1
-        if word & 3 != _UNIT_STATE_PUBLISHED:
+        if word & 3 != _RING_SLOT_PUBLISHED:
             return _ENTRY_SKIPPED
         table = self.arena.u16(offset + _ENTRY_TABLE_ID_OFFSET)
         length = self.arena.u16(offset + _ENTRY_KEY_LENGTH_OFFSET)
-        size = 4 if length == _STRIPE_KEY_LENGTH_MARKER else length
+        size = 4 if length == _KEY_LENGTH_OF_STRIPE_ENTRY else length
         if size > _MAX_KEY_BYTES:
             return _ENTRY_OVERWRITTEN
         key = self._read_key(position, size)
@@ -220,11 +226,13 @@ class ChangeRing:
             position, table, length, key
         ):
             return _ENTRY_OVERWRITTEN
-        self.next_position = position + ring_units_for_key(key)
+        self.next_position = position + ring_slots_for_key(key)
         self.table = table
         self.key = key
         return (
-            _ENTRY_STRIPE_CHANGED if length == _STRIPE_KEY_LENGTH_MARKER else _ENTRY_RECORD_CHANGED
+            _ENTRY_LOCK_STRIPE_CHANGED
+            if length == _KEY_LENGTH_OF_STRIPE_ENTRY
+            else _ENTRY_RECORD_CHANGED
         )
 
     def skip_unpublished_entry(self, position: int) -> bool:
@@ -233,29 +241,31 @@ class ChangeRing:
         Return True if the entry was marked as skipped. If its writer is still alive, it appends the
         entry again.
         """
-        offset = self._unit_offset(position)
+        offset = self._ring_slot_offset(position)
         held = self.arena.u64(offset)
-        if held >> _UNIT_STATE_BITS >= position:
+        if held >> _RING_SLOT_STATE_BITS >= position:
             return False
         return self.arena.compare_swap_u64(
-            offset, held, position << _UNIT_STATE_BITS | _UNIT_STATE_SKIPPED
+            offset, held, position << _RING_SLOT_STATE_BITS | _RING_SLOT_SKIPPED
         )
 
     def _read_key(self, position: int, size: int) -> bytes:
         key = self.arena.copy(
-            self._unit_offset(position) + _ENTRY_KEY_OFFSET, min(size, _FIRST_UNIT_KEY_BYTES)
+            self._ring_slot_offset(position) + _ENTRY_KEY_OFFSET,
+            min(size, _KEY_BYTES_IN_FIRST_SLOT),
         )
-        done = _FIRST_UNIT_KEY_BYTES
+        done = _KEY_BYTES_IN_FIRST_SLOT
         while done < size:
             position += 1
             key += self.arena.copy(
-                self._unit_offset(position) + 8, min(size - done, _NEXT_UNIT_KEY_BYTES)
+                self._ring_slot_offset(position) + 8,
+                min(size - done, _KEY_BYTES_IN_CONTINUATION_SLOT),
             )
-            done += _NEXT_UNIT_KEY_BYTES
+            done += _KEY_BYTES_IN_CONTINUATION_SLOT
         return key
 
-    def _unit_offset(self, position: int) -> int:
-        return _RING_DATA_OFFSET + (position & (self.unit_count - 1)) * _RING_UNIT_BYTES
+    def _ring_slot_offset(self, position: int) -> int:
+        return _RING_DATA_OFFSET + (position & (self.ring_slot_count - 1)) * _RING_SLOT_BYTES
 
     def _checksum(self, position: int, table_id: int, key_length: int, key: bytes) -> int:
         return hash64(key, position << 32 | table_id << 16 | key_length) & _MASK32
@@ -304,16 +314,18 @@ class ChangeRing:
         return self.arena.u64(self._reader_state_offset(reader) + _PROCESSED_POSITION_OFFSET)
 
     def _reader_state_offset(self, reader: int) -> int:
-        if reader >= _MAX_READERS:
+        if reader >= _MAX_RING_READERS:
             raise ShmError(f"there is no reader {reader} of the change ring")
         return _READER_STATES_OFFSET + reader * _CACHE_LINE_BYTES
 
 
-def ring_units_for_key(key: bytes) -> int:
+def ring_slots_for_key(key: bytes) -> int:
     """Return how many 64-byte units the change log entry for a record key occupies."""
     size = len(key)
     return (
         1
-        if size <= _FIRST_UNIT_KEY_BYTES
-        else 1 + (size - _FIRST_UNIT_KEY_BYTES + _NEXT_UNIT_KEY_BYTES - 1) // _NEXT_UNIT_KEY_BYTES
+        if size <= _KEY_BYTES_IN_FIRST_SLOT
+        else 1
+        + (size - _KEY_BYTES_IN_FIRST_SLOT + _KEY_BYTES_IN_CONTINUATION_SLOT - 1)
+        // _KEY_BYTES_IN_CONTINUATION_SLOT
     )

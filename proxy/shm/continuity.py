@@ -11,38 +11,38 @@ from typing import Final
 from proxy.shm import layout
 from proxy.shm.table import SharedHashTable
 
-_COMPLETE_SINCE_S_OFFSET: Final = (
-    layout.CUSTOM_HEADER_OFFSET + 40
+_LOSSLESS_SINCE_S_OFFSET: Final = (
+    layout.KIND_SPECIFIC_HEADER_OFFSET + 40
 )  # rounded up to seconds, for older versions
-_SHUTDOWN_TOKEN_OFFSET: Final = layout.CUSTOM_HEADER_OFFSET + 48
-_SHUTDOWN_TIME_OFFSET: Final = layout.CUSTOM_HEADER_OFFSET + 56
-_COMPLETE_SINCE_MS_OFFSET: Final = layout.CUSTOM_HEADER_OFFSET + 80
+_SHUTDOWN_TOKEN_OFFSET: Final = layout.KIND_SPECIFIC_HEADER_OFFSET + 48
+_SHUTDOWN_TIME_OFFSET: Final = layout.KIND_SPECIFIC_HEADER_OFFSET + 56
+_LOSSLESS_SINCE_MS_OFFSET: Final = layout.KIND_SPECIFIC_HEADER_OFFSET + 80
 
 
-def complete_since_ms(table: SharedHashTable) -> int:
+def no_records_lost_since_ms(table: SharedHashTable) -> int:
     """Return the wall-clock ms since which a table has lost no records; 0 if unknown."""
     second, exact = (
-        table.arena.u64(_COMPLETE_SINCE_S_OFFSET),
-        table.arena.u64(_COMPLETE_SINCE_MS_OFFSET),
+        table.arena.u64(_LOSSLESS_SINCE_S_OFFSET),
+        table.arena.u64(_LOSSLESS_SINCE_MS_OFFSET),
     )
     since: int = exact if exact // 1_000 + 1 == second else second * 1_000
     return since
 
 
-def mark_table_complete(table: SharedHashTable, now: float) -> None:
+def mark_no_records_lost_since(table: SharedHashTable, now: float) -> None:
     """Record that a table has lost no records from `now` on.
 
     An earlier such time is kept if the table already has one.
     """
-    if complete_since_ms(table) == 0:
+    if no_records_lost_since_ms(table) == 0:
         exact = int(now * 1_000)
-        table.arena.put_u64(_COMPLETE_SINCE_MS_OFFSET, exact)
-        table.arena.put_u64(_COMPLETE_SINCE_S_OFFSET, exact // 1_000 + 1)
+        table.arena.put_u64(_LOSSLESS_SINCE_MS_OFFSET, exact)
+        table.arena.put_u64(_LOSSLESS_SINCE_S_OFFSET, exact // 1_000 + 1)
     # older versions delete database rows that predate this and are not in the table
     table.set_legacy_timestamp(0)
 
 
-def init_complete_since(table: SharedHashTable, now: float) -> None:
+def init_no_records_lost_since(table: SharedHashTable, now: float) -> None:
     """Initialise at server start the timestamp that says since when a shared table has lost no
     records.
 
@@ -50,25 +50,25 @@ def init_complete_since(table: SharedHashTable, now: float) -> None:
     `now`.
     """
     if not _has_lost_no_records(table):
-        table.arena.put_u64(_COMPLETE_SINCE_S_OFFSET, 0)
-    mark_table_complete(table, now)
+        table.arena.put_u64(_LOSSLESS_SINCE_S_OFFSET, 0)
+    mark_no_records_lost_since(table, now)
 
 
-def copy_completeness_state(table: SharedHashTable, larger_table: SharedHashTable) -> None:
+def copy_record_loss_state(table: SharedHashTable, larger_table: SharedHashTable) -> None:
     """Copy the header fields with which record loss is detected from a shared table to the larger
     table that replaces it.
 
     This is the time since which the table has lost no records, and the token stored at the last
     shutdown.
     """
-    record_shutdown(larger_table, *last_shutdown(table))
+    record_clean_shutdown(larger_table, *last_shutdown(table))
     for word in (
-        (_COMPLETE_SINCE_S_OFFSET, _COMPLETE_SINCE_MS_OFFSET) if _has_lost_no_records(table) else ()
+        (_LOSSLESS_SINCE_S_OFFSET, _LOSSLESS_SINCE_MS_OFFSET) if _has_lost_no_records(table) else ()
     ):
         larger_table.arena.put_u64(word, table.arena.u64(word))
 
 
-def record_shutdown(table: SharedHashTable, token: int, now: int) -> None:
+def record_clean_shutdown(table: SharedHashTable, token: int, now: int) -> None:
     """Store a random token and the time in a table when the server stops cleanly.
 
     The token is also written to the databases. A database that has the same token at the next start
@@ -90,5 +90,5 @@ def last_shutdown(table: SharedHashTable) -> tuple[int, int]:
 
 
 def _has_lost_no_records(table: SharedHashTable) -> bool:
-    loaded = table.recovery_result
+    loaded = table.crash_recovery_result
     return loaded is None or ((loaded.was_clean or loaded.same_boot) and not loaded.dropped)

@@ -1,7 +1,7 @@
-"""Cython declaration of `DestinationTable`, which adds no C members."""
+"""Cython declaration of `DestinationHealthTable`, which adds no C members."""
 
 from proxy.shm.attach cimport FileTable
 
 
-cdef class DestinationTable(FileTable):
+cdef class DestinationHealthTable(FileTable):
     pass

@@ -5,7 +5,7 @@ from __future__ import annotations
 from proxy.shm.attach import FileTable
 
 
-class DestinationTable(FileTable):
+class DestinationHealthTable(FileTable):
     """The shared memory table that records which gateways are up and which are down.
 
     Only tombstones (markers of deleted records) have an expiry time, which says when they can be

@@ -9,9 +9,9 @@ from proxy.shm.opensips_hash import opensips_dialog_id
 _CACHE_LINE_BYTES = layout.CACHE_LINE_BYTES
 _STRIPE_GAUGE_SUM_OFFSET = layout.LOCK_BYTES + 8
 # Header words of the dialog table, after those common to all tables.
-_ID_EPOCH_OFFSET = layout.CUSTOM_HEADER_OFFSET + 64
-_ID_BLOCK_COUNTER_OFFSET = layout.CUSTOM_HEADER_OFFSET + 68
-_OPENSIPS_HASH_SIZE_OFFSET = layout.CUSTOM_HEADER_OFFSET + 72
+_DIALOG_ID_EPOCH_OFFSET = layout.KIND_SPECIFIC_HEADER_OFFSET + 64
+_DIALOG_ID_BLOCK_COUNTER_OFFSET = layout.KIND_SPECIFIC_HEADER_OFFSET + 68
+_OPENSIPS_HASH_SIZE_OFFSET = layout.KIND_SPECIFIC_HEADER_OFFSET + 72
 _DIALOG_COUNT_MASK = 0xFFFF
 DIALOG_IDS_PER_BLOCK = 4_096  # dialog IDs that a process reserves at a time
 
@@ -20,34 +20,34 @@ class DialogTable(FileTable):
     """The shared memory table of tracked dialogs; it also counts the early and active ones."""
 
     FILE_KIND = b"dialog"
-    BYTES_PER_RECORD = 1_500
+    EXPECTED_BYTES_PER_RECORD = 1_500
 
-    def begin_id_epoch(self, now: int) -> int:
+    def begin_dialog_id_epoch(self, now: int) -> int:
         """Choose and return a new epoch, the number that keeps dialog IDs unique across restarts.
 
         It is derived from `now` (seconds). Call this before any ID is reserved; the ID counter is
         not reset. An ID can repeat only if two servers start in the same second of a clock that was
         set back, and one of them has a new file.
         """
-        epoch = max(self.arena.u32(_ID_EPOCH_OFFSET) + 1, now) & 0xFFFFFFFF
-        self.arena.put_u32(_ID_EPOCH_OFFSET, epoch)
+        epoch = max(self.arena.u32(_DIALOG_ID_EPOCH_OFFSET) + 1, now) & 0xFFFFFFFF
+        self.arena.put_u32(_DIALOG_ID_EPOCH_OFFSET, epoch)
         return epoch
 
-    def id_epoch(self) -> int:
+    def dialog_id_epoch(self) -> int:
         """Return the number, chosen at startup, that keeps dialog IDs unique across restarts."""
-        return self.arena.u32(_ID_EPOCH_OFFSET)
+        return self.arena.u32(_DIALOG_ID_EPOCH_OFFSET)
 
-    def reserve_id_block(self) -> int:
+    def reserve_dialog_id_block(self) -> int:
         """Reserve `DIALOG_IDS_PER_BLOCK` dialog IDs and return the first. A crash wastes at most
         one block.
         """
         while True:
-            block = self.arena.u32(_ID_BLOCK_COUNTER_OFFSET)
-            if self.arena.compare_swap_u32(_ID_BLOCK_COUNTER_OFFSET, block, block + 1):
+            block = self.arena.u32(_DIALOG_ID_BLOCK_COUNTER_OFFSET)
+            if self.arena.compare_swap_u32(_DIALOG_ID_BLOCK_COUNTER_OFFSET, block, block + 1):
                 return block * DIALOG_IDS_PER_BLOCK
 
     @property
-    def hash_size(self) -> int:
+    def opensips_hash_size(self) -> int:
         """The size of OpenSIPS' dialog hash table, used to make compatible dialog IDs.
 
         It is 0 while dialogs are replicated to a 0.1.0 node, which understands only its own ID
@@ -55,7 +55,7 @@ class DialogTable(FileTable):
         """
         return self.arena.u32(_OPENSIPS_HASH_SIZE_OFFSET)
 
-    def set_hash_size(self, size: int) -> None:
+    def set_opensips_hash_size(self, size: int) -> None:
         """Set the size of OpenSIPS' dialog hash table, for generating dialog IDs in its format.
 
         0 selects the format of sipherd 0.1.0. Called at startup and by the clusterer.
@@ -76,7 +76,7 @@ class DialogTable(FileTable):
         early = active = 0
         for line in range(
             self.stripes_offset,
-            self.stripes_offset + (self.stripe_mask + 1) * _CACHE_LINE_BYTES,
+            self.stripes_offset + (self.lock_stripe_mask + 1) * _CACHE_LINE_BYTES,
             _CACHE_LINE_BYTES,
         ):
             units = self.arena.u64(line + _STRIPE_GAUGE_SUM_OFFSET)

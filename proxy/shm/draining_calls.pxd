@@ -4,12 +4,12 @@ from libc.stdint cimport uint32_t
 from proxy.shm.arena cimport Arena
 
 cdef size_t _HASH_SLOTS_OFFSET, _HASH_SLOTS_BYTES
-cdef uint32_t _SLOT_INDEX_MASK, _MASK32, _HASH_MULTIPLIER, _SLOT_FREE, _SLOT_REMOVED
+cdef uint32_t _SLOT_INDEX_MASK, _MASK32, _HASH_MULTIPLIER, _SLOT_FREE, _SLOT_TOMBSTONE
 cdef int _HASH_TO_SLOT_SHIFT
 
 
 @cython.final
-cdef class DrainingCalls:
+cdef class DrainingWorkerCalls:
     cdef readonly Arena arena
     cdef readonly Py_ssize_t used_slots
 
@@ -22,5 +22,5 @@ cdef class DrainingCalls:
     cdef size_t _find_slot(self, uint32_t call_id_hash) except 0
 
 
-cdef uint32_t _stored_hash(uint32_t call_id_hash) noexcept
-cdef uint32_t _first_slot(uint32_t call_id_hash) noexcept
+cdef uint32_t _slot_value_for_hash(uint32_t call_id_hash) noexcept
+cdef uint32_t _first_probe_slot(uint32_t call_id_hash) noexcept

@@ -15,7 +15,7 @@ from proxy.shm.arena import Arena
 FILE_KIND = b"kept"
 FILE_LAYOUT = "2^18 x u32 hash of a Call-ID, 0 free, 1 removed"
 HASH_SLOT_COUNT = 1 << 18
-MAX_ENTRIES = 3 * HASH_SLOT_COUNT // 4  # a fuller set makes failed lookups slow
+MAX_DRAINING_CALLS = 3 * HASH_SLOT_COUNT // 4  # a fuller set makes failed lookups slow
 
 _HASH_SLOTS_OFFSET = layout.HEADER_BYTES
 _HASH_SLOTS_BYTES = 4 * HASH_SLOT_COUNT
@@ -24,10 +24,10 @@ _HASH_TO_SLOT_SHIFT = 32 - 18
 _MASK32 = 0xFFFFFFFF  # Cython would compile literals this large to Python ints
 _HASH_MULTIPLIER = 0x9E3779B1
 _SLOT_FREE = 0
-_SLOT_REMOVED = 1
+_SLOT_TOMBSTONE = 1
 
 
-class DrainingCalls:
+class DrainingWorkerCalls:
     """The Call-IDs that a worker still handles while it is draining before it exits.
 
     Other workers consult this shared set of hashes to pass it the messages of those calls.
@@ -39,22 +39,22 @@ class DrainingCalls:
         self.used_slots = 0
 
     @staticmethod
-    def create(path: str | None = None) -> DrainingCalls:
+    def create(path: str | None = None) -> DrainingWorkerCalls:
         """Create an empty set of Call-ID hashes in the file `path`, or in anonymous shared memory
         if `path` is None.
         """
         size = _HASH_SLOTS_OFFSET + _HASH_SLOTS_BYTES
         arena = layout.allocate_shared_file(path, size)
         layout.write_header(arena, FILE_KIND, FILE_LAYOUT, (HASH_SLOT_COUNT,))
-        return DrainingCalls(arena)
+        return DrainingWorkerCalls(arena)
 
     @staticmethod
-    def open_shared(path: str) -> DrainingCalls:
+    def open_shared(path: str) -> DrainingWorkerCalls:
         """Open the file of a draining worker's Call-ID hashes, which another process created."""
-        return DrainingCalls.from_arena(Arena.open_shared(path))
+        return DrainingWorkerCalls.from_arena(Arena.open_shared(path))
 
     @staticmethod
-    def from_arena(arena: Arena) -> DrainingCalls:
+    def from_arena(arena: Arena) -> DrainingWorkerCalls:
         """Return the set of draining calls in an existing memory mapping, without modifying it."""
         header = layout.read_header(arena, FILE_KIND, FILE_LAYOUT)
         layout.raise_if_header_mismatch(
@@ -62,7 +62,7 @@ class DrainingCalls:
             header.geometry[0] != HASH_SLOT_COUNT
             or arena.size != _HASH_SLOTS_OFFSET + _HASH_SLOTS_BYTES,
         )
-        return DrainingCalls(arena)
+        return DrainingWorkerCalls(arena)
 
     def clear(self) -> None:
         """Remove all entries. No process may be reading the set."""
@@ -71,7 +71,7 @@ class DrainingCalls:
 
     def contains_call(self, call_id_hash: int) -> bool:
         """Return True if the draining worker still handles the call with this hash."""
-        call_id_hash = _stored_hash(call_id_hash)
+        call_id_hash = _slot_value_for_hash(call_id_hash)
         return self.arena.u32(self._find_slot(call_id_hash)) == call_id_hash
 
     def add(self, call_id_hash: int) -> bool:
@@ -79,11 +79,11 @@ class DrainingCalls:
 
         Only the draining worker that owns the set may call this.
         """
-        call_id_hash = _stored_hash(call_id_hash)
+        call_id_hash = _slot_value_for_hash(call_id_hash)
         offset = self._find_slot(call_id_hash)
         if self.arena.u32(offset) == call_id_hash:
             return True
-        if self.used_slots >= MAX_ENTRIES:
+        if self.used_slots >= MAX_DRAINING_CALLS:
             return False
         self.used_slots += 1
         self.arena.put_u32(offset, call_id_hash)
@@ -91,18 +91,18 @@ class DrainingCalls:
 
     def remove(self, call_id_hash: int) -> None:
         """Remove a Call-ID hash if it is present."""
-        call_id_hash = _stored_hash(call_id_hash)
+        call_id_hash = _slot_value_for_hash(call_id_hash)
         offset = self._find_slot(call_id_hash)
         if self.arena.u32(offset) == call_id_hash:
-            self.arena.put_u32(offset, _SLOT_REMOVED)
+            self.arena.put_u32(offset, _SLOT_TOMBSTONE)
 
     def _find_slot(self, call_id_hash: int) -> int:
         """Return the offset of the hash table slot that holds `call_id_hash`, or else of the free
         slot where it would go.
 
-        `MAX_ENTRIES` guarantees that a free slot exists.
+        `MAX_DRAINING_CALLS` guarantees that a free slot exists.
         """
-        index = _first_slot(call_id_hash)
+        index = _first_probe_slot(call_id_hash)
         for _ in range(HASH_SLOT_COUNT):
             found = self.arena.u32(_HASH_SLOTS_OFFSET + 4 * index)
             if found in (call_id_hash, _SLOT_FREE):
@@ -111,14 +111,14 @@ class DrainingCalls:
         return _HASH_SLOTS_OFFSET + 4 * index
 
 
-def _stored_hash(call_id_hash: int) -> int:
+def _slot_value_for_hash(call_id_hash: int) -> int:
     """Return the value to store for a Call-ID hash. The values 0 and 1 are avoided, because they
     mark free and removed slots.
     """
-    return call_id_hash if call_id_hash > _SLOT_REMOVED else call_id_hash + 2
+    return call_id_hash if call_id_hash > _SLOT_TOMBSTONE else call_id_hash + 2
 
 
-def _first_slot(call_id_hash: int) -> int:
+def _first_probe_slot(call_id_hash: int) -> int:
     """Return the slot at which the search for a Call-ID hash starts.
 
     The hash is scrambled first, because its low bits select the worker and are therefore the same

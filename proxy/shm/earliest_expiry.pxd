@@ -4,7 +4,7 @@ from libc.stdint cimport uint32_t, uint64_t
 from proxy.shm.packed cimport get_u32
 from proxy.shm.table cimport SharedHashTable
 
-cdef uint64_t _NEVER
+cdef uint64_t _NO_EXPIRY
 cdef uint32_t _MAX_CHAIN_LENGTH
 cdef size_t _SLOT_NEXT_OFFSET, _SLOT_EXPIRY_OFFSET, _EXPIRY_BYTES
 

@@ -10,8 +10,8 @@ from proxy.shm.table import SharedHashTable
 if not cython.compiled:
     from proxy.shm.little_endian import get_u32
 
-NEVER = 0xFFFF_FFFF_FFFF_FFFF
-_NEVER = NEVER
+NO_EXPIRY = 0xFFFF_FFFF_FFFF_FFFF
+_NO_EXPIRY = NO_EXPIRY
 _MAX_CHAIN_LENGTH = layout.MAX_CHAIN_LENGTH
 _SLOT_NEXT_OFFSET = layout.SLOT_NEXT_OFFSET
 _SLOT_EXPIRY_OFFSET = layout.SLOT_EXPIRY_OFFSET
@@ -21,12 +21,12 @@ _EXPIRY_BYTES = 8
 def earliest_expiry(table: SharedHashTable, cursor: int, limit: int) -> tuple[int, int]:
     """Return the earliest record expiry time in part of a table, and the cursor to continue at.
 
-    `limit` buckets are examined from `cursor` on, as in `SharedHashTable.scan`. The time is `NEVER`
-    if they are empty. No lock is taken; the change ring reports concurrent changes.
+    `limit` buckets are examined from `cursor` on, as in `SharedHashTable.scan`. The time is
+    `NO_EXPIRY` if they are empty. No lock is taken; the change ring reports concurrent changes.
     """
     bucket = cursor
     end = min(bucket + limit, table.bucket_mask + 1)
-    first = _NEVER
+    first = _NO_EXPIRY
     while bucket < end:
         heads = table.prefetch_buckets(bucket, end, _EXPIRY_BYTES)
         for offset in range(0, len(heads), 4):
@@ -40,7 +40,7 @@ def _earliest_in_bucket(table: SharedHashTable, bucket: int) -> int:
     """Return the earliest expiry time of the records in a hash bucket. Return 0 if the bucket is
     corrupt, so that the expiry scan runs at once and repairs it.
     """
-    first = _NEVER
+    first = _NO_EXPIRY
     offset = table.slabs.follow_link(table.bucket_head_offset(bucket))
     steps = 0
     while offset != 0 and steps < _MAX_CHAIN_LENGTH:

@@ -40,7 +40,7 @@ class EventFile:
     def open_exclusive(cls, path: str) -> Self:
         """Open an event file for writing; raise ShmError if it is invalid or has a writer."""
         ring = EventRing.from_arena(Arena.open_exclusive(path))
-        ring.relink_last_event()
+        ring.reindex_newest_event()
         return cls(ring)
 
     @classmethod
@@ -64,7 +64,7 @@ class EventFile:
             yield position, body
             position = before
 
-    def drop_oldest(self, is_old: Callable[[bytes], bool], max_events: int) -> None:
+    def delete_oldest_events(self, is_old: Callable[[bytes], bool], max_events: int) -> None:
         """Erase the oldest events for which the function `is_old` returns True, at most
         `max_events`.
 

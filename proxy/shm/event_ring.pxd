@@ -3,10 +3,11 @@ from libc.stdint cimport uint16_t, uint32_t, uint64_t
 
 from proxy.shm.arena cimport Arena
 from proxy.shm.hash_functions cimport mix64
-from proxy.shm.packed cimport zeroed_buffer, frozen_copy, put_u16, put_u32
+from proxy.shm.packed cimport zeroed_buffer, immutable_copy, put_u16, put_u32
 
-cdef size_t _INDEX_BUCKETS_OFFSET, _RING_DATA_OFFSET, _RING_HEAD_OFFSET, _OLDEST_POSITION_OFFSET
-cdef size_t _NEWEST_POSITION_OFFSET, _EVENT_HEADER_BYTES
+cdef size_t _INDEX_BUCKETS_OFFSET, _RING_DATA_OFFSET, _RING_HEAD_OFFSET
+cdef size_t _OLDEST_EVENT_POSITION_OFFSET
+cdef size_t _NEWEST_EVENT_POSITION_OFFSET, _EVENT_HEADER_BYTES
 cdef uint64_t _BUCKET_INDEX_MASK, _MASK64, _FNV_OFFSET_BASIS, _FNV_PRIME
 cdef int _PLUS_SIGN, _AT_SIGN
 
@@ -16,7 +17,7 @@ cdef class EventRing:
     cdef readonly Arena arena
     cdef readonly uint64_t size
     @cython.locals(last=uint64_t)
-    cpdef relink_last_event(self)
+    cpdef reindex_newest_event(self)
     @cython.locals(arena=Arena, head=uint64_t, size=size_t, left=uint64_t, position=uint64_t,
                    header=bytearray, p="unsigned char *")
     cpdef append(

@@ -22,13 +22,13 @@ from __future__ import annotations
 
 import cython
 
-from proxy.constants import FNV_OFFSET, FNV_PRIME
+from proxy.constants import FNV_OFFSET_BASIS, FNV_PRIME
 from proxy.shm import layout
 from proxy.shm.arena import Arena
 from proxy.shm.hash_functions import mix64
 
 if not cython.compiled:
-    from proxy.shm.little_endian import frozen_copy, put_u16, put_u32, zeroed_buffer
+    from proxy.shm.little_endian import immutable_copy, put_u16, put_u32, zeroed_buffer
 
 FILE_KIND = b"events"
 FILE_LAYOUT = "head floor last | buckets | size 0 buckets*4 before*4 body"
@@ -36,13 +36,13 @@ EVENT_HEADER_BYTES = 32
 INDEX_BUCKET_COUNT = 65_536
 _INDEX_BUCKETS_OFFSET = layout.HEADER_BYTES
 _RING_DATA_OFFSET = _INDEX_BUCKETS_OFFSET + 8 * INDEX_BUCKET_COUNT
-_RING_HEAD_OFFSET = layout.CUSTOM_HEADER_OFFSET
-_OLDEST_POSITION_OFFSET = _RING_HEAD_OFFSET + 8
-_NEWEST_POSITION_OFFSET = _RING_HEAD_OFFSET + 16
+_RING_HEAD_OFFSET = layout.KIND_SPECIFIC_HEADER_OFFSET
+_OLDEST_EVENT_POSITION_OFFSET = _RING_HEAD_OFFSET + 8
+_NEWEST_EVENT_POSITION_OFFSET = _RING_HEAD_OFFSET + 16
 _EVENT_HEADER_BYTES = EVENT_HEADER_BYTES
 _BUCKET_INDEX_MASK = INDEX_BUCKET_COUNT - 1
 _MASK64 = 0xFFFFFFFFFFFFFFFF
-_FNV_OFFSET_BASIS = FNV_OFFSET
+_FNV_OFFSET_BASIS = FNV_OFFSET_BASIS
 _FNV_PRIME = FNV_PRIME
 _PLUS_SIGN = ord("+")
 _AT_SIGN = ord("@")
@@ -61,7 +61,7 @@ class EventRing:
         ring = EventRing(layout.allocate_shared_file(path, size))
         ring.arena.cache_as_single_pages()
         ring.arena.put_u64(_RING_HEAD_OFFSET, ring.size)  # position 0 is reserved to mean "none"
-        ring.arena.put_u64(_OLDEST_POSITION_OFFSET, ring.size)
+        ring.arena.put_u64(_OLDEST_EVENT_POSITION_OFFSET, ring.size)
         layout.write_header(ring.arena, FILE_KIND, FILE_LAYOUT, ())
         return ring
 
@@ -71,11 +71,11 @@ class EventRing:
         layout.read_header(arena, FILE_KIND, FILE_LAYOUT)
         return EventRing(arena)
 
-    def relink_last_event(self) -> None:
+    def reindex_newest_event(self) -> None:
         """Add the newest event to the search index again, in case its writer crashed before doing
         so.
         """
-        last = self.arena.u64(_NEWEST_POSITION_OFFSET)
+        last = self.arena.u64(_NEWEST_EVENT_POSITION_OFFSET)
         if self.has_event(last):
             self._add_to_index(last)
 
@@ -114,17 +114,17 @@ class EventRing:
         put_u32(p, 20, self._distance_to_previous_event(peer_bucket, position))
         put_u32(p, 24, self._distance_to_previous_event(source_bucket, position))
         put_u32(p, 28, self._distance_to_previous_event(call_id_bucket, position))
-        arena.put(self.file_offset(position), frozen_copy(header) + body)
-        arena.put_u64(_NEWEST_POSITION_OFFSET, position)
+        arena.put(self.file_offset(position), immutable_copy(header) + body)
+        arena.put_u64(_NEWEST_EVENT_POSITION_OFFSET, position)
         arena.put_u64(_RING_HEAD_OFFSET, position + size)  # commit point
         self._add_to_index(position)
 
     def discard_before(self, min_position: int) -> None:
         """Discard all events that start before the ring position `min_position`."""
-        floor = self.arena.u64(_OLDEST_POSITION_OFFSET)
+        floor = self.arena.u64(_OLDEST_EVENT_POSITION_OFFSET)
         while floor < min_position:
             floor += self.event_size(floor)
-        self.arena.put_u64(_OLDEST_POSITION_OFFSET, floor)
+        self.arena.put_u64(_OLDEST_EVENT_POSITION_OFFSET, floor)
 
     def _distance_to_previous_event(self, bucket: int, position: int) -> int:
         before = self.newest_in_bucket(bucket)
@@ -140,7 +140,9 @@ class EventRing:
     def has_event(self, position: int) -> bool:
         """Return True if the event at `position` is committed and not yet overwritten."""
         return (
-            self.arena.u64(_OLDEST_POSITION_OFFSET) <= position < self.arena.u64(_RING_HEAD_OFFSET)
+            self.arena.u64(_OLDEST_EVENT_POSITION_OFFSET)
+            <= position
+            < self.arena.u64(_RING_HEAD_OFFSET)
         )
 
     def newest_in_bucket(self, bucket: int) -> int:
@@ -175,7 +177,7 @@ class EventRing:
 
     def oldest_position(self) -> int:
         """Return the position of the oldest event, or 0 if the ring is empty."""
-        return self._skip_padding(self.arena.u64(_OLDEST_POSITION_OFFSET))
+        return self._skip_padding(self.arena.u64(_OLDEST_EVENT_POSITION_OFFSET))
 
     def next_position(self, position: int) -> int:
         """Return the position of the event after `position`, or 0 if there is none."""

@@ -4,8 +4,8 @@ from libc.stdint cimport uint64_t
 from proxy.shm.process_table cimport Counters
 from proxy.shm.flood_sources cimport FloodSourceTable
 
-cdef int _OVER_LIMIT, _BANNED, _EVICTED_OTHER_SOURCE, EMERGENCY_CHECKS_PER_MS
-cdef int EMERGENCY_EXEMPTIONS_PER_S
+cdef int _SOURCE_OVER_LIMIT, _SOURCE_BANNED, _EVICTED_OTHER_SOURCE, MAX_EMERGENCY_CALL_CHECKS_PER_MS
+cdef int MAX_EMERGENCY_CALLS_PER_S
 
 
 @cython.final
@@ -15,14 +15,14 @@ cdef class FloodGuard:
     cdef readonly int dropped_counter_id
     cdef readonly int evicted_counter_id
     cdef readonly object on_limit_exceeded
-    cdef readonly object is_emergency
-    cdef uint64_t emergency_check_window_ms, emergency_exemption_window_s
-    cdef int emergency_check_count, emergency_exemption_count
+    cdef readonly object is_emergency_call
+    cdef uint64_t emergency_call_check_ms, emergency_call_second
+    cdef int emergency_call_checks_this_ms, emergency_calls_this_second
     cdef public uint64_t now_ms
 
     @cython.locals(answer=int)
     cpdef bint should_drop(self, uint64_t source) except *
-    cpdef bint admit_emergency_check(self) except *
+    cpdef bint may_check_for_emergency_call(self) except *
     @cython.locals(second=uint64_t)
-    cpdef bint is_emergency_exempt(self, bytes datagram) except *
+    cpdef bint is_allowed_emergency_call(self, bytes datagram) except *
     cpdef count_drop(self)

@@ -3,15 +3,16 @@ from libc.stdint cimport uint32_t, uint64_t
 
 from proxy.shm.arena cimport Arena
 
-cdef int _ALLOWED, _OVER_LIMIT, _BANNED, _EVICTED_OTHER_SOURCE, _SLOTS_PER_SET, _MAX_CAS_ATTEMPTS
-cdef size_t _SLOT_BYTES, _SET_BYTES, _SETS_OFFSET, _DATAGRAM_COUNT_OFFSET, _BAN_EXPIRY_OFFSET
-cdef uint64_t _MASK32, _SOURCE_HASH_MASK, _HASH_MULTIPLIER, _MASK64, _BAN_EVICTION_COST
+cdef int _SOURCE_ALLOWED, _SOURCE_OVER_LIMIT, _SOURCE_BANNED, _EVICTED_OTHER_SOURCE
+cdef int _SLOTS_PER_BUCKET, _MAX_CAS_ATTEMPTS
+cdef size_t _SLOT_BYTES, _BUCKET_BYTES, _BUCKETS_OFFSET, _DATAGRAM_COUNT_OFFSET, _BAN_EXPIRY_OFFSET
+cdef uint64_t _MASK32, _SOURCE_HASH_MASK, _HASH_MULTIPLIER, _MASK64, _BANNED_SOURCE_EVICTION_COST
 
 
 @cython.final
 cdef class FloodSourceTable:
     cdef readonly Arena arena
-    cdef readonly size_t set_count
+    cdef readonly size_t bucket_count
     cdef readonly uint64_t seed
     cdef readonly uint64_t sampling_interval_ms
     cdef readonly uint64_t max_datagrams_per_interval
@@ -20,7 +21,7 @@ cdef class FloodSourceTable:
     cpdef int count_datagram(self, uint64_t source, uint64_t now_ms) except -1
     @cython.locals(unit="uint64_t", least="uint64_t", offset="size_t", chosen="size_t",
                    cost="uint64_t", ban="uint64_t", old="uint64_t", _=int)
-    cdef int _insert_source(self, size_t set_offset, uint64_t source, uint64_t now_ms) except -1
+    cdef int _insert_source(self, size_t bucket_offset, uint64_t source, uint64_t now_ms) except -1
     @cython.locals(source="uint64_t", word="uint64_t")
     cdef uint64_t _eviction_cost(self, size_t offset, uint64_t interval_number,
         uint64_t now_ms) except? 0
@@ -29,7 +30,7 @@ cdef class FloodSourceTable:
     @cython.locals(ban="uint64_t")
     cdef bint _is_banned(self, size_t offset, uint64_t source, uint64_t now_ms) except *
     @cython.locals(mixed="uint64_t")
-    cdef size_t _set_offset_for_source(self, uint64_t source) noexcept
+    cdef size_t _bucket_offset_for_source(self, uint64_t source) noexcept
     cdef uint64_t _source_hash16(self, uint64_t source) noexcept
     @cython.locals(offset="size_t", _=int)
     cdef size_t _find_slot(self, uint64_t source) except? 0

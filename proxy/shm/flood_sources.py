@@ -20,19 +20,19 @@ from proxy.shm.arena import Arena
 FILE_KIND = b"sources"
 FILE_LAYOUT = "sets of 4: source u64, unit u32 count u32, ban u48 ms and u16 of its source, u64 0"
 
-ALLOWED = 0
-OVER_LIMIT = 1  # the source has just exceeded the limit; the caller decides on a ban
-BANNED = 2
+SOURCE_ALLOWED = 0
+SOURCE_OVER_LIMIT = 1  # the source has just exceeded the limit; the caller decides on a ban
+SOURCE_BANNED = 2
 EVICTED_OTHER_SOURCE = 4  # flag: another active source was evicted
 
-_ALLOWED = ALLOWED
-_OVER_LIMIT = OVER_LIMIT
-_BANNED = BANNED
+_SOURCE_ALLOWED = SOURCE_ALLOWED
+_SOURCE_OVER_LIMIT = SOURCE_OVER_LIMIT
+_SOURCE_BANNED = SOURCE_BANNED
 _EVICTED_OTHER_SOURCE = EVICTED_OTHER_SOURCE
-_SLOTS_PER_SET = 4
+_SLOTS_PER_BUCKET = 4
 _SLOT_BYTES = 32
-_SET_BYTES = _SLOTS_PER_SET * _SLOT_BYTES
-_SETS_OFFSET = layout.HEADER_BYTES
+_BUCKET_BYTES = _SLOTS_PER_BUCKET * _SLOT_BYTES
+_BUCKETS_OFFSET = layout.HEADER_BYTES
 _DATAGRAM_COUNT_OFFSET = 8
 _BAN_EXPIRY_OFFSET = 16
 _MASK32 = 0xFFFFFFFF
@@ -40,7 +40,7 @@ _SOURCE_HASH_MASK = 0xFFFF
 _MAX_CAS_ATTEMPTS = 16
 _HASH_MULTIPLIER = 0x9E3779B97F4A7C15
 _MASK64 = 0xFFFFFFFFFFFFFFFF
-_BAN_EVICTION_COST = 1 << 32
+_BANNED_SOURCE_EVICTION_COST = 1 << 32
 
 
 class FloodSourceTable:
@@ -54,13 +54,13 @@ class FloodSourceTable:
     def __init__(
         self,
         arena: Arena,
-        set_count: int,
+        bucket_count: int,
         seed: int,
         sampling_interval_ms: int,
         max_datagrams_per_interval: int,
     ) -> None:
         self.arena = arena
-        self.set_count = set_count
+        self.bucket_count = bucket_count
         self.seed = seed
         self.sampling_interval_ms = sampling_interval_ms
         self.max_datagrams_per_interval = max_datagrams_per_interval
@@ -78,9 +78,9 @@ class FloodSourceTable:
         if capacity < 1 or sampling_interval_ms < 1 or max_datagrams_per_interval < 1:
             raise ShmError("a table of sources needs room for one, a unit and a density")
         sets = 16
-        while sets * _SLOTS_PER_SET < capacity:
+        while sets * _SLOTS_PER_BUCKET < capacity:
             sets *= 2
-        size = _SETS_OFFSET + sets * _SET_BYTES
+        size = _BUCKETS_OFFSET + sets * _BUCKET_BYTES
         arena = layout.allocate_shared_file(path, size)
         layout.write_header(
             arena,
@@ -98,36 +98,39 @@ class FloodSourceTable:
         sets, unit, density = header.geometry[:3]
         layout.raise_if_header_mismatch(
             arena,
-            _SETS_OFFSET + sets * _SET_BYTES != arena.size or unit < 1 or sets & (sets - 1) != 0,
+            _BUCKETS_OFFSET + sets * _BUCKET_BYTES != arena.size
+            or unit < 1
+            or sets & (sets - 1) != 0,
         )
         return FloodSourceTable(arena, sets, header.hash_seed, unit, density)
 
     def count_datagram(self, source: int, now_ms: int) -> int:
         """Count a datagram from `source` and return the flood guard's verdict.
 
-        The source is within its rate (`ALLOWED`), has exceeded it (`OVER_LIMIT`) or is banned. The
-        flag `EVICTED_OTHER_SOURCE` is added if another source had to be evicted from the table.
+        The source is within its rate (`SOURCE_ALLOWED`), has exceeded it (`SOURCE_OVER_LIMIT`) or
+        is banned. The flag `EVICTED_OTHER_SOURCE` is added if another source had to be evicted from
+        the table.
         """
-        first = self._set_offset_for_source(source)
+        first = self._bucket_offset_for_source(source)
         offset = first
-        for _ in range(_SLOTS_PER_SET):
+        for _ in range(_SLOTS_PER_BUCKET):
             if self.arena.u64(offset) == source:
                 if self._is_banned(offset, source, now_ms):
-                    return _BANNED
+                    return _SOURCE_BANNED
                 return (
-                    _OVER_LIMIT
+                    _SOURCE_OVER_LIMIT
                     if self._increment_datagram_count(offset, now_ms // self.sampling_interval_ms)
                     == self.max_datagrams_per_interval + 1
-                    else _ALLOWED
+                    else _SOURCE_ALLOWED
                 )
             offset += _SLOT_BYTES
         return self._insert_source(first, source, now_ms)
 
-    def _insert_source(self, set_offset: int, source: int, now_ms: int) -> int:
+    def _insert_source(self, bucket_offset: int, source: int, now_ms: int) -> int:
         unit = (now_ms // self.sampling_interval_ms) & _MASK32
         least = _MASK64
-        offset = chosen = set_offset
-        for _ in range(_SLOTS_PER_SET):
+        offset = chosen = bucket_offset
+        for _ in range(_SLOTS_PER_BUCKET):
             cost = self._eviction_cost(offset, unit, now_ms)
             if cost < least:
                 least = cost
@@ -140,7 +143,7 @@ class FloodSourceTable:
             self.arena.put_u64(chosen + _DATAGRAM_COUNT_OFFSET, 0)
         if self.arena.compare_swap_u64(chosen, old, source):
             self._increment_datagram_count(chosen, unit)
-        return _ALLOWED if least == 0 else _EVICTED_OTHER_SOURCE
+        return _SOURCE_ALLOWED if least == 0 else _EVICTED_OTHER_SOURCE
 
     def _eviction_cost(self, offset: int, interval_number: int, now_ms: int) -> int:
         """Return how important it is to keep the source address in the slot at `offset`. When its
@@ -153,7 +156,9 @@ class FloodSourceTable:
         if source == 0:
             return 0
         if self._is_banned(offset, source, now_ms):
-            return _BAN_EVICTION_COST + (self.arena.u64(offset + _BAN_EXPIRY_OFFSET) >> 16)
+            return _BANNED_SOURCE_EVICTION_COST + (
+                self.arena.u64(offset + _BAN_EXPIRY_OFFSET) >> 16
+            )
         word = self.arena.u64(offset + _DATAGRAM_COUNT_OFFSET)
         return word & _MASK32 if word >> 32 == interval_number else 0
 
@@ -179,9 +184,9 @@ class FloodSourceTable:
             and now_ms < ban >> 16
         )
 
-    def _set_offset_for_source(self, source: int) -> int:
+    def _bucket_offset_for_source(self, source: int) -> int:
         mixed = ((source ^ self.seed) * _HASH_MULTIPLIER) & _MASK64
-        return _SETS_OFFSET + ((mixed >> 32) & (self.set_count - 1)) * _SET_BYTES
+        return _BUCKETS_OFFSET + ((mixed >> 32) & (self.bucket_count - 1)) * _BUCKET_BYTES
 
     def _source_hash16(self, source: int) -> int:
         """Return a 16-bit hash of a source address, which is stored with its ban.
@@ -192,8 +197,8 @@ class FloodSourceTable:
         return ((((source ^ self.seed) * _HASH_MULTIPLIER) & _MASK64) >> 8) & _SOURCE_HASH_MASK
 
     def _find_slot(self, source: int) -> int:
-        offset = self._set_offset_for_source(source)
-        for _ in range(_SLOTS_PER_SET):
+        offset = self._bucket_offset_for_source(source)
+        for _ in range(_SLOTS_PER_BUCKET):
             if self.arena.u64(offset) == source:
                 return offset
             offset += _SLOT_BYTES
@@ -217,7 +222,7 @@ class FloodSourceTable:
         Return False if another process took its slot in the meantime, so that no ban was stored.
         """
         if self._find_slot(source) == 0:
-            self._insert_source(self._set_offset_for_source(source), source, now_ms)
+            self._insert_source(self._bucket_offset_for_source(source), source, now_ms)
         return self.ban(source, until_ms)
 
     def lift_ban(self, source: int, now_ms: int) -> bool:
@@ -232,7 +237,9 @@ class FloodSourceTable:
     def list_bans(self, now_ms: int) -> list[tuple[int, int]]:
         """Return (source, remaining ms) for every banned source."""
         found = []
-        for offset in range(_SETS_OFFSET, _SETS_OFFSET + self.set_count * _SET_BYTES, _SLOT_BYTES):
+        for offset in range(
+            _BUCKETS_OFFSET, _BUCKETS_OFFSET + self.bucket_count * _BUCKET_BYTES, _SLOT_BYTES
+        ):
             source = self.arena.u64(offset)
             if source != 0 and self._is_banned(offset, source, now_ms):
                 found.append((source, (self.arena.u64(offset + _BAN_EXPIRY_OFFSET) >> 16) - now_ms))

@@ -18,23 +18,23 @@ FILE_LAYOUT: Final = (
     "u16 length, sockaddr"
 )
 MAX_FLOWS_PER_PROCESS: Final = 1 << 17  # per process
-PROCESS_STOPPED: Final = 0  # process state: not running
-PROCESS_ACCEPTING: Final = 1
+STREAMS_PROCESS_STOPPED: Final = 0  # process state: not running
+STREAMS_PROCESS_ACCEPTING: Final = 1
 
-_LAST_SERIAL_OFFSET = layout.HEADER_BYTES
+_LAST_FLOW_SERIAL_OFFSET = layout.HEADER_BYTES
 _PROCESS_STATE_OFFSET = layout.HEADER_BYTES + 4
-_SLOT_HIGH_WATER_OFFSET = layout.HEADER_BYTES + 8
+_SLOT_HIGH_WATER_MARK_OFFSET = layout.HEADER_BYTES + 8
 _FLOW_SLOTS_OFFSET = layout.HEADER_BYTES + layout.CACHE_LINE_BYTES
 _FLOW_SLOT_BYTES = layout.CACHE_LINE_BYTES
-_REGISTERED_SERIAL_OFFSET = 4
+_HAS_REGISTRATION_MARK_OFFSET = 4
 _OPEN_TIME_OFFSET = 8
 _LISTENER_OFFSET = 12
 _TRANSPORT_OFFSET = 14
 _SOCKADDR_LENGTH_OFFSET = 16
 _SOCKADDR_OFFSET = 20
-_HALF_CLOSED_SERIAL_OFFSET = 60  # copy of the serial while half-closed: only responses are sent
+_HALF_CLOSED_MARK_OFFSET = 60  # copy of the serial while half-closed: only responses are sent
 _MASK32 = 0xFFFFFFFF
-_PROCESS_STOPPED = PROCESS_STOPPED
+_STREAMS_PROCESS_STOPPED = STREAMS_PROCESS_STOPPED
 _SLOT_INDEX_MASK = 0xFFFFFF
 
 
@@ -69,7 +69,7 @@ class FlowTable:
         """
         arena = Arena.anonymous(_FLOW_SLOTS_OFFSET + MAX_FLOWS_PER_PROCESS * _FLOW_SLOT_BYTES)
         layout.write_header(arena, FILE_KIND, FILE_LAYOUT, (MAX_FLOWS_PER_PROCESS, process_index))
-        arena.put_u32(_LAST_SERIAL_OFFSET, serial & _MASK32)
+        arena.put_u32(_LAST_FLOW_SERIAL_OFFSET, serial & _MASK32)
         return FlowTable(arena, process_index)
 
     @staticmethod
@@ -87,18 +87,18 @@ class FlowTable:
 
     def reset(self) -> None:
         """Empty the connection table for a newly started streams process and mark it as running."""
-        self.set_process_state(PROCESS_STOPPED)
+        self.set_process_state(STREAMS_PROCESS_STOPPED)
         self.arena.zero(
-            _FLOW_SLOTS_OFFSET, self.arena.u32(_SLOT_HIGH_WATER_OFFSET) * _FLOW_SLOT_BYTES
+            _FLOW_SLOTS_OFFSET, self.arena.u32(_SLOT_HIGH_WATER_MARK_OFFSET) * _FLOW_SLOT_BYTES
         )
-        self.arena.put_u32(_SLOT_HIGH_WATER_OFFSET, 0)
-        self.set_process_state(PROCESS_ACCEPTING)
+        self.arena.put_u32(_SLOT_HIGH_WATER_MARK_OFFSET, 0)
+        self.set_process_state(STREAMS_PROCESS_ACCEPTING)
 
     def set_process_state(self, state: int) -> None:
         """Set the state of the streams process that owns this table.
 
-        In state `PROCESS_ACCEPTING` it accepts connections. `PROCESS_STOPPED` marks all its
-        connections as closed.
+        In state `STREAMS_PROCESS_ACCEPTING` it accepts connections. `STREAMS_PROCESS_STOPPED` marks
+        all its connections as closed.
         """
         self.arena.put_u32(_PROCESS_STATE_OFFSET, state)
 
@@ -107,14 +107,14 @@ class FlowTable:
     ) -> int:
         """Store a new connection in `slot` and return its flow ID."""
         arena, offset = self.arena, _slot_offset(slot)
-        serial = (arena.u32(_LAST_SERIAL_OFFSET) + 1) & _MASK32 or 1
-        arena.put_u32(_LAST_SERIAL_OFFSET, serial)
+        serial = (arena.u32(_LAST_FLOW_SERIAL_OFFSET) + 1) & _MASK32 or 1
+        arena.put_u32(_LAST_FLOW_SERIAL_OFFSET, serial)
         arena.put_u32(offset + _OPEN_TIME_OFFSET, now)
         arena.put_u16(offset + _LISTENER_OFFSET, listener)
         arena.put_u16(offset + _TRANSPORT_OFFSET, transport | is_outbound << 8)
         self.set_peer_address(slot, sockaddr)
-        if slot >= arena.u32(_SLOT_HIGH_WATER_OFFSET):
-            arena.put_u32(_SLOT_HIGH_WATER_OFFSET, slot + 1)
+        if slot >= arena.u32(_SLOT_HIGH_WATER_MARK_OFFSET):
+            arena.put_u32(_SLOT_HIGH_WATER_MARK_OFFSET, slot + 1)
         arena.put_u32(offset, serial)
         return self.process_index << 56 | slot << 32 | serial
 
@@ -126,21 +126,21 @@ class FlowTable:
     def mark_half_closed(self, slot: int) -> None:
         """Mark a connection as half-closed by the peer, so that only responses are sent on it."""
         self.arena.put_u32(
-            _slot_offset(slot) + _HALF_CLOSED_SERIAL_OFFSET, self.arena.u32(_slot_offset(slot))
+            _slot_offset(slot) + _HALF_CLOSED_MARK_OFFSET, self.arena.u32(_slot_offset(slot))
         )
         self.arena.put_u32(_slot_offset(slot), 0)
 
     def mark_connection_closed(self, slot: int) -> None:
         """Mark the connection in `slot` as closed."""
         self.arena.put_u32(_slot_offset(slot), 0)
-        self.arena.put_u32(_slot_offset(slot) + _HALF_CLOSED_SERIAL_OFFSET, 0)
+        self.arena.put_u32(_slot_offset(slot) + _HALF_CLOSED_MARK_OFFSET, 0)
 
     # -- used by any process -------------------------------------------------------------------
 
     @property
     def state(self) -> int:
-        """The state of the streams process that owns this table: `PROCESS_ACCEPTING` or
-        `PROCESS_STOPPED`.
+        """The state of the streams process that owns this table: `STREAMS_PROCESS_ACCEPTING` or
+        `STREAMS_PROCESS_STOPPED`.
         """
         return self.arena.u32(_PROCESS_STATE_OFFSET)
 
@@ -149,7 +149,7 @@ class FlowTable:
         slot = flow_id >> 32 & _SLOT_INDEX_MASK
         if (
             slot >= MAX_FLOWS_PER_PROCESS
-            or self.arena.u32(_PROCESS_STATE_OFFSET) == _PROCESS_STOPPED
+            or self.arena.u32(_PROCESS_STATE_OFFSET) == _STREAMS_PROCESS_STOPPED
         ):
             return False
         return 0 < self.arena.u32(_slot_offset(slot)) == flow_id & _MASK32
@@ -159,16 +159,16 @@ class FlowTable:
         if self.is_open(flow_id):
             return True
         slot = flow_id >> 32 & _SLOT_INDEX_MASK
-        if slot >= MAX_FLOWS_PER_PROCESS or self.state == PROCESS_STOPPED:
+        if slot >= MAX_FLOWS_PER_PROCESS or self.state == STREAMS_PROCESS_STOPPED:
             return False
         return (
-            0 < self.arena.u32(_slot_offset(slot) + _HALF_CLOSED_SERIAL_OFFSET) == flow_id & _MASK32
+            0 < self.arena.u32(_slot_offset(slot) + _HALF_CLOSED_MARK_OFFSET) == flow_id & _MASK32
         )
 
     def mark_registered(self, flow_id: int) -> None:
         """Record that a contact has registered over this open flow."""
         self.arena.put_u32(
-            _slot_offset(flow_id >> 32 & _SLOT_INDEX_MASK) + _REGISTERED_SERIAL_OFFSET,
+            _slot_offset(flow_id >> 32 & _SLOT_INDEX_MASK) + _HAS_REGISTRATION_MARK_OFFSET,
             flow_id & _MASK32,
         )
 
@@ -176,7 +176,7 @@ class FlowTable:
         """Return True if a contact has registered over this flow."""
         return (
             self.arena.u32(
-                _slot_offset(flow_id >> 32 & _SLOT_INDEX_MASK) + _REGISTERED_SERIAL_OFFSET
+                _slot_offset(flow_id >> 32 & _SLOT_INDEX_MASK) + _HAS_REGISTRATION_MARK_OFFSET
             )
             == flow_id & _MASK32
         )
@@ -185,7 +185,11 @@ class FlowTable:
         """Return all open connections. No lock is taken, so the data of a connection that changes
         meanwhile may be inconsistent.
         """
-        top = self.arena.u32(_SLOT_HIGH_WATER_OFFSET) if self.state != PROCESS_STOPPED else 0
+        top = (
+            self.arena.u32(_SLOT_HIGH_WATER_MARK_OFFSET)
+            if self.state != STREAMS_PROCESS_STOPPED
+            else 0
+        )
         return [flow for slot in range(top) if (flow := self._read_flow(slot)) is not None]
 
     def _read_flow(self, slot: int) -> Flow | None:
@@ -197,7 +201,7 @@ class FlowTable:
         return Flow(
             self.process_index << 56 | slot << 32 | serial,
             arena.u32(offset + _OPEN_TIME_OFFSET),
-            arena.u32(offset + _REGISTERED_SERIAL_OFFSET) == serial,
+            arena.u32(offset + _HAS_REGISTRATION_MARK_OFFSET) == serial,
             arena.u16(offset + _LISTENER_OFFSET),
             kind & 255,
             bool(kind >> 8),

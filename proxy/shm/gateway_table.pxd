@@ -8,11 +8,11 @@ cdef uint64_t _MASK32
 cdef size_t _SNAPSHOT_GENERATION_OFFSET, _DB_LOAD_ATTEMPTS_OFFSET
 cdef size_t _LOCK_OFFSET, _ROWS_OFFSET, _ROW_BYTES, _NAME_LENGTH_OFFSET, _NAME_HASH_OFFSET
 cdef size_t _LAST_USE_TIME_OFFSET, _NAME_OFFSET, _DOWN_REASON_OFFSET, _COUNTERS_OFFSET
-cdef size_t _STATUS_COUNTERS_OFFSET
-cdef size_t _MAX_STATUS_COUNTERS
+cdef size_t _STATUS_CODE_COUNTERS_OFFSET
+cdef size_t _MAX_STATUS_CODE_COUNTERS
 cdef int _STATUS_CODE_SHIFT, _MAX_LOCK_ATTEMPTS
-cdef size_t _IS_DISABLED_OFFSET, _IS_DOWN_OFFSET, _PAUSED_UNTIL_OFFSET, _RETRY_TIME_OFFSET
-cdef size_t _OTHER_STATUS_FAILURES
+cdef size_t _IS_DISABLED_OFFSET, _IS_DOWN_OFFSET, _PAUSED_UNTIL_OFFSET, _NEXT_TRIAL_CALL_AT_OFFSET
+cdef size_t _OTHER_STATUS_FAILURES_COUNTER
 cdef Py_ssize_t _MAX_NAME_BYTES, _DOWN_REASON_BYTES
 
 
@@ -24,7 +24,7 @@ cdef class GatewayTable:
     @cython.locals(hash32=uint32_t, length=uint32_t, step=uint32_t, row=uint32_t, offset=size_t)
     cpdef int64_t find_row(self, bytes name) except -2
     @cython.locals(row=int64_t)
-    cpdef int64_t claim_row(self, bytes name, uint64_t now_s) except -1
+    cpdef int64_t find_or_allocate_row(self, bytes name, uint64_t now_s) except -1
     @cython.locals(left=int)
     cdef int _lock_with_retries(self) except -1
     @cython.locals(hash32=uint32_t, step=uint32_t, row=uint32_t, offset=size_t, oldest=int64_t,

@@ -20,17 +20,18 @@ FILE_LAYOUT = (
 )
 _MASK32 = 0xFFFFFFFF  # Cython would compile a literal this large to a Python int
 _SNAPSHOT_GENERATION_OFFSET = (
-    layout.CUSTOM_HEADER_OFFSET
+    layout.KIND_SPECIFIC_HEADER_OFFSET
 )  # generation of the current gateway snapshot file
 _DB_LOAD_ATTEMPTS_OFFSET = (
-    layout.CUSTOM_HEADER_OFFSET + 8
+    layout.KIND_SPECIFIC_HEADER_OFFSET + 8
 )  # database load attempts, successful or not
-_IS_LOADING_OFFSET = layout.CUSTOM_HEADER_OFFSET + 16  # 1 while a database load is in progress
+# 1 while a database load is in progress
+_IS_LOADING_FROM_DB_OFFSET = layout.KIND_SPECIFIC_HEADER_OFFSET + 16
 _LOCK_OFFSET = layout.HEADER_BYTES
 _MAX_LOCK_ATTEMPTS = 50
 _ROWS_OFFSET = layout.HEADER_BYTES + layout.CACHE_LINE_BYTES
 _ROW_BYTES = 512
-_MAX_NAME_BYTES = bounds.GATEWAY_NAME_BYTES
+_MAX_NAME_BYTES = bounds.MAX_GATEWAY_NAME_BYTES
 _DOWN_REASON_BYTES = 48
 _NAME_LENGTH_OFFSET = 0
 _NAME_HASH_OFFSET = 4
@@ -38,47 +39,47 @@ _LAST_USE_TIME_OFFSET = 8
 _NAME_OFFSET = 80
 _DOWN_REASON_OFFSET = 144
 _COUNTERS_OFFSET = 192
-_STATUS_COUNTERS_OFFSET = 256
-_MAX_STATUS_COUNTERS = 28
+_STATUS_CODE_COUNTERS_OFFSET = 256
+_MAX_STATUS_CODE_COUNTERS = 28
 _STATUS_CODE_SHIFT = 48
 _FAILURE_COUNT_MASK = 0xFFFF_FFFF_FFFF  # the bits below the status code
 
 # Field offsets within a row. 32-bit fields:
 IS_DISABLED_FIELD = 12  # 1: disabled by the operator
 IS_DOWN_FIELD = 16  # 1: the gateway does not respond
-CONSECUTIVE_TIMEOUTS = 20  # consecutive attempts without a response
-CONSECUTIVE_RESPONSES = 24  # consecutive responses since it went down
-RESPONDS_TO_OPTIONS = 28  # 1: it has responded to an OPTIONS ping
-CALL_LIMIT_OVERRIDE = 32  # call limit set by the operator, plus one; 0: as configured
+CONSECUTIVE_TIMEOUTS_FIELD = 20  # consecutive attempts without a response
+CONSECUTIVE_RESPONSES_FIELD = 24  # consecutive responses since it went down
+RESPONDS_TO_OPTIONS_FIELD = 28  # 1: it has responded to an OPTIONS ping
+CALL_LIMIT_OVERRIDE_FIELD = 32  # call limit set by the operator, plus one; 0: as configured
 # 64-bit fields:
 PAUSED_UNTIL_FIELD = 40  # wall-clock ms; from Retry-After
-RETRY_AT_FIELD = 48  # wall-clock ms from which one call may test whether it is up again
+NEXT_TRIAL_CALL_AT_FIELD = 48  # wall-clock ms from which one call may test whether it is up again
 STATE_CHANGED_AT_FIELD = 56  # wall-clock seconds of the last up/down change
-LAST_RESPONSE_AT = 64  # monotonic ms of the last response
+LAST_RESPONSE_AT_FIELD = 64  # monotonic ms of the last response
 # Fields for outbound registration at the gateway:
-REGISTRATION_STATE = 480  # 32 bits: registration state
-REGISTER_CSEQ = 484  # 32 bits
-REGISTERED_AT = 488  # wall-clock seconds of the last REGISTER
-REGISTERED_UNTIL = 496  # wall-clock seconds
-REGISTRATION_HASH = 504  # hash of the account and the registrar address
+REGISTRATION_STATE_FIELD = 480  # 32 bits: registration state
+REGISTER_CSEQ_FIELD = 484  # 32 bits
+REGISTERED_AT_FIELD = 488  # wall-clock seconds of the last REGISTER
+REGISTERED_UNTIL_FIELD = 496  # wall-clock seconds
+REGISTRATION_ACCOUNT_HASH_FIELD = 504  # hash of the account and the registrar address
 # Counter indexes:
-CALLS_ATTEMPTED = 0  # calls sent to the gateway
-CALLS_ANSWERED = 1  # calls answered
-CALLS_RINGING = 2  # calls that rang, or were answered without ringing
-POST_DIAL_DELAY_MS = 3  # total post-dial delay of those calls
-OVER_CALL_LIMIT = 4  # calls not sent because of the concurrent call limit
-OVER_CPS_LIMIT = 5  # calls not sent because of the CPS limit
-RESPONSE_TIMEOUTS = 6  # attempts without any response
-OTHER_STATUS_FAILURES = 7  # failures whose status code got no counter cell
+CALLS_ATTEMPTED_COUNTER = 0  # calls sent to the gateway
+CALLS_ANSWERED_COUNTER = 1  # calls answered
+CALLS_RUNG_COUNTER = 2  # calls that rang, or were answered without ringing
+POST_DIAL_DELAY_MS_COUNTER = 3  # total post-dial delay of those calls
+OVER_CALL_LIMIT_COUNTER = 4  # calls not sent because of the concurrent call limit
+OVER_CPS_LIMIT_COUNTER = 5  # calls not sent because of the CPS limit
+RESPONSE_TIMEOUTS_COUNTER = 6  # attempts without any response
+OTHER_STATUS_FAILURES_COUNTER = 7  # failures whose status code got no counter cell
 
 # C-level copies for the compiled module; these are not visible to other modules.
-_IS_DISABLED_OFFSET, _IS_DOWN_OFFSET, _PAUSED_UNTIL_OFFSET, _RETRY_TIME_OFFSET = (
+_IS_DISABLED_OFFSET, _IS_DOWN_OFFSET, _PAUSED_UNTIL_OFFSET, _NEXT_TRIAL_CALL_AT_OFFSET = (
     IS_DISABLED_FIELD,
     IS_DOWN_FIELD,
     PAUSED_UNTIL_FIELD,
-    RETRY_AT_FIELD,
+    NEXT_TRIAL_CALL_AT_FIELD,
 )
-_OTHER_STATUS_FAILURES = OTHER_STATUS_FAILURES
+_OTHER_STATUS_FAILURES_COUNTER = OTHER_STATUS_FAILURES_COUNTER
 
 
 class GatewayTable:
@@ -117,7 +118,7 @@ class GatewayTable:
         """The number of attempts to load the gateway tables from the database."""
         return self.arena.u64(_DB_LOAD_ATTEMPTS_OFFSET)
 
-    def publish_generation(self, generation: int) -> None:
+    def publish_snapshot_generation(self, generation: int) -> None:
         """Tell all processes which file holds the gateways most recently loaded from the database.
 
         `generation` is the version number of that file.
@@ -131,11 +132,11 @@ class GatewayTable:
     @property
     def is_loading_from_db(self) -> bool:
         """True while a database load is running, whose result may predate recent changes."""
-        return self.arena.u64(_IS_LOADING_OFFSET) != 0
+        return self.arena.u64(_IS_LOADING_FROM_DB_OFFSET) != 0
 
     def set_loading_from_db(self, is_loading: bool) -> None:
         """Record that a load of the gateway tables has started (True) or ended (False)."""
-        self.arena.put_u64(_IS_LOADING_OFFSET, int(is_loading))
+        self.arena.put_u64(_IS_LOADING_FROM_DB_OFFSET, int(is_loading))
 
     # -- rows ---------------------------------------------------------------------------------
 
@@ -156,7 +157,7 @@ class GatewayTable:
                 return row
         return -1
 
-    def claim_row(self, name: bytes, now_s: int) -> int:
+    def find_or_allocate_row(self, name: bytes, now_s: int) -> int:
         """Return the index of the named gateway's row in the shared table, adding a row if needed.
 
         If no row is free, the one that was least recently requested is reused. May raise TableFull.
@@ -262,7 +263,7 @@ class GatewayTable:
         """
         offset = self._row_offset(row)
         if self.arena.u32(offset + _IS_DOWN_OFFSET):
-            return self.arena.u64(offset + _RETRY_TIME_OFFSET) <= wall_ms
+            return self.arena.u64(offset + _NEXT_TRIAL_CALL_AT_OFFSET) <= wall_ms
         return self.arena.u64(offset + _PAUSED_UNTIL_OFFSET) <= wall_ms
 
     def down_reason(self, row: int) -> bytes:
@@ -290,8 +291,8 @@ class GatewayTable:
 
     def count_failure(self, row: int, code: int) -> int:
         """Count a failed call by its status code."""
-        start = self._row_offset(row) + _STATUS_COUNTERS_OFFSET
-        for offset in range(start, start + 8 * _MAX_STATUS_COUNTERS, 8):
+        start = self._row_offset(row) + _STATUS_CODE_COUNTERS_OFFSET
+        for offset in range(start, start + 8 * _MAX_STATUS_CODE_COUNTERS, 8):
             word = self.arena.u64(offset)
             if word == 0 and self.arena.compare_swap_u64(
                 offset, 0, (code << _STATUS_CODE_SHIFT) + 1
@@ -300,14 +301,15 @@ class GatewayTable:
             if self.arena.u64(offset) >> _STATUS_CODE_SHIFT == code:
                 self.arena.add_u64(offset, 1)
                 return 0
-        self.increment_counter(row, _OTHER_STATUS_FAILURES)
+        self.increment_counter(row, _OTHER_STATUS_FAILURES_COUNTER)
         return 0
 
     def failures_by_code(self, row: int) -> dict[int, int]:
         """Return the gateway's failure counts by status code."""
-        start = self._row_offset(row) + _STATUS_COUNTERS_OFFSET
+        start = self._row_offset(row) + _STATUS_CODE_COUNTERS_OFFSET
         words = [
-            self.arena.u64(offset) for offset in range(start, start + 8 * _MAX_STATUS_COUNTERS, 8)
+            self.arena.u64(offset)
+            for offset in range(start, start + 8 * _MAX_STATUS_CODE_COUNTERS, 8)
         ]
         return {word >> _STATUS_CODE_SHIFT: word & _FAILURE_COUNT_MASK for word in words if word}
 

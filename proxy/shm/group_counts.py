@@ -35,18 +35,18 @@ import cython
 
 from proxy.shm.profile_table import (
     DIALOG_COUNT_OFFSET,
-    GROUP_BYTES,
-    GROUP_GENERATION_OFFSET,
-    GROUP_INDEX_OFFSET,
+    ENTRY_GENERATION_OFFSET,
+    ENTRY_HASH_INDEX_OFFSET,
+    PROFILE_ENTRY_BYTES,
     ProfileTable,
 )
 
 if not cython.compiled:
     from proxy.shm.little_endian import get_u32, put_u32
 
-_GROUP_INDEX_OFFSET = GROUP_INDEX_OFFSET
-_GROUP_BYTES = GROUP_BYTES
-_GROUP_GENERATION_OFFSET = GROUP_GENERATION_OFFSET
+_PROFILE_GROUP_INDEX_OFFSET = ENTRY_HASH_INDEX_OFFSET
+_PROFILE_GROUP_BYTES = PROFILE_ENTRY_BYTES
+_PROFILE_GROUP_GENERATION_OFFSET = ENTRY_GENERATION_OFFSET
 _DIALOG_COUNT_OFFSET = DIALOG_COUNT_OFFSET
 
 
@@ -58,9 +58,10 @@ class ProfileCountTracker:
 
     def __init__(self, table: ProfileTable) -> None:
         self.table = table
-        self.last_counts = bytearray(8 * table.group_capacity)  # generation, count
+        # generation, count
+        self.previous_dialog_counts = bytearray(8 * table.profile_entry_capacity)
         self.profile_key_by_group: dict[int, bytes] = {}  # keys of the groups that had members
-        self.groups_in_use = 0  # groups in use, with local or remote members
+        self.used_profile_group_count = 0  # groups in use, with local or remote members
 
     def changed_counts(self) -> dict[bytes, int]:
         """Return the dialog profile counts of this node that have changed since the last check.
@@ -68,16 +69,16 @@ class ProfileCountTracker:
         The result maps each profile key (name and value) to its current number of dialogs.
         """
         table = self.table
-        p = self.last_counts
+        p = self.previous_dialog_counts
         found: dict[bytes, int] = {}
         gone: list[bytes] = []
         used = 0
-        for group in range(table.group_capacity):
+        for group in range(table.profile_entry_capacity):
             generation = count = 0
-            if table.arena.u32(_GROUP_INDEX_OFFSET + 4 * group):
+            if table.arena.u32(_PROFILE_GROUP_INDEX_OFFSET + 4 * group):
                 used += 1
-                offset = table.groups_offset + group * _GROUP_BYTES
-                generation = table.arena.u32(offset + _GROUP_GENERATION_OFFSET)
+                offset = table.profile_entries_offset + group * _PROFILE_GROUP_BYTES
+                generation = table.arena.u32(offset + _PROFILE_GROUP_GENERATION_OFFSET)
                 count = table.arena.u32(offset + _DIALOG_COUNT_OFFSET)
             before = get_u32(p, 8 * group + 4)
             if count == before and (count == 0 or generation == get_u32(p, 8 * group)):
@@ -85,15 +86,18 @@ class ProfileCountTracker:
             if before:
                 gone.append(self.profile_key_by_group.pop(group))
             if count:
-                key = table.read_group_key(group)
-                if not key or table.arena.u32(offset + _GROUP_GENERATION_OFFSET) != generation:
+                key = table.read_entry_key(group)
+                if (
+                    not key
+                    or table.arena.u32(offset + _PROFILE_GROUP_GENERATION_OFFSET) != generation
+                ):
                     count = 0  # the group is being reassigned; check it next time
                 else:
                     self.profile_key_by_group[group] = key
                     found[key] = count
             put_u32(p, 8 * group, generation)
             put_u32(p, 8 * group + 4, count)
-        self.groups_in_use = used
+        self.used_profile_group_count = used
         for key in gone:
             found.setdefault(key, 0)
         return found

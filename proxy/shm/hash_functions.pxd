@@ -11,4 +11,4 @@ cpdef unsigned long long fnv1a_slice(const unsigned char *data, Py_ssize_t offse
                                     unsigned long long seed) noexcept
 @cython.locals(p="const unsigned char *", value="unsigned long long", end=Py_ssize_t,
                word="unsigned long long")
-cpdef unsigned long long hash_words(bytes data, Py_ssize_t offset) except? 0
+cpdef unsigned long long hash_64bit_words(bytes data, Py_ssize_t offset) except? 0

@@ -40,7 +40,7 @@ def fnv1a_slice(data: bytes, offset: int, end: int, seed: int) -> int:
     return value
 
 
-def hash_words(data: bytes, offset: int) -> int:
+def hash_64bit_words(data: bytes, offset: int) -> int:
     """Hash `data[offset:]` eight bytes at a time, which is faster than FNV for long input."""
     p = data
     end = len(data)

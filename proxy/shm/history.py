@@ -18,10 +18,10 @@ from proxy.shm.event_ring import (
     strip_port,
 )
 from proxy.shm.history_codec import (
-    CALL_KIND,
-    CATEGORY_HEADS_OFFSET,
-    CATEGORY_LINK_OFFSET,
+    EVENT_KIND_CALL,
     GATEWAY_CALLS_CATEGORY,
+    NEWEST_BY_CATEGORY_OFFSET,
+    PREVIOUS_IN_CATEGORY_OFFSET,
     add_answered_call,
     append_event,
     encode_event,
@@ -31,24 +31,24 @@ from proxy.shm.history_codec import (
 
 EVENT_STRUCT: Final = Struct("<BBHHBBQIII8B")
 TIME_STRUCT: Final = Struct("<8xQ8xI")
-REPEAT_COUNT_OFFSET: Final = EVENT_HEADER_BYTES + 20
-REPEAT_SPAN_OFFSET: Final = EVENT_HEADER_BYTES + 24
+OCCURRENCE_COUNT_OFFSET: Final = EVENT_HEADER_BYTES + 20
+REPEAT_DURATION_OFFSET: Final = EVENT_HEADER_BYTES + 24
 MAX_TEXT_BYTES: Final = history_codec.MAX_TEXT_BYTES
 MAX_NUMBER_DIGITS: Final = 15  # digits
 DIGITS: Final = b"0123456789"
 SCAN_CHUNK_BYTES: Final = 8 << 20  # bytes of the file searched at a time
 DUPLICATE_SEARCH_DEPTH: Final = 16  # recent events of a user that are checked for duplicates
-MERGE_WINDOW_MS: Final = 4 * 3_600_000  # repeats within this time are merged into one event
+REPEAT_MERGE_WINDOW_MS: Final = 4 * 3_600_000  # repeats within this time are merged into one event
 # A repeated call replaces the stored event, so that this has the newest Call-ID. After this many
 # repeats, calls that follow each other within FLOOD_GAP_MS only increase the count.
-MAX_REPEATS_BEFORE_FLOOD: Final = 10
-FLOOD_REPEAT_INTERVAL_MS: Final = 2_000
+CALL_FLOOD_REPEAT_THRESHOLD: Final = 10
+CALL_FLOOD_MAX_GAP_MS: Final = 2_000
 
 
 class EventKind(IntEnum):
     """The type of a history event."""
 
-    CALL = CALL_KIND  # a call ended or was rejected
+    CALL = EVENT_KIND_CALL  # a call ended or was rejected
     REGISTERED = 2
     MOVED = 3
     UNREGISTERED = 4
@@ -71,10 +71,10 @@ class EventCategory(IntEnum):
 
 
 # busy, cancelled, declined …
-NON_FAILURE_CODES: Final = frozenset((0, 200, 408, 486, 487, 600, 603))
+NON_FAILURE_STATUS_CODES: Final = frozenset((0, 200, 408, 486, 487, 600, 603))
 # … unless one of our own limits caused them
 LIMIT_REJECTION_PREFIXES: Final = (b"limit ", b"pipe ")
-FAILURE_KINDS: Final = {
+FAILURE_EVENT_KINDS: Final = {
     EventKind.REFUSED,
     EventKind.BANNED,
     EventKind.GATEWAY_DOWN,
@@ -82,7 +82,7 @@ FAILURE_KINDS: Final = {
 }
 
 
-UNREGISTERED_KINDS: Final = {EventKind.EXPIRED, EventKind.UNREGISTERED}
+UNREGISTRATION_EVENT_KINDS: Final = {EventKind.EXPIRED, EventKind.UNREGISTERED}
 
 
 class HistoryEvent(NamedTuple):
@@ -128,7 +128,7 @@ class HistoryEvent(NamedTuple):
         return self.duration_ms // 1_000
 
     @property
-    def last_ms(self) -> int:
+    def last_occurrence_ms(self) -> int:
         """The time of the last occurrence, in wall-clock ms."""
         return self.at_ms + self.repeat_span_s * 1_000
 
@@ -137,7 +137,7 @@ class HistoryEvent(NamedTuple):
         """The `EventCategory` under which operators can list this event, such as failures or lost
         registrations.
         """
-        if self.kind in FAILURE_KINDS or self.code not in NON_FAILURE_CODES:
+        if self.kind in FAILURE_EVENT_KINDS or self.code not in NON_FAILURE_STATUS_CODES:
             return EventCategory.FAILURES
         if self.rejected_by.startswith(LIMIT_REJECTION_PREFIXES):
             return EventCategory.FAILURES
@@ -145,7 +145,7 @@ class HistoryEvent(NamedTuple):
             return EventCategory.GATEWAY_CALLS
         return (
             EventCategory.LOST_REGISTRATIONS
-            if self.kind in UNREGISTERED_KINDS
+            if self.kind in UNREGISTRATION_EVENT_KINDS
             else EventCategory.NONE
         )
 
@@ -189,8 +189,8 @@ class HistoryEvent(NamedTuple):
     def is_repeat_of(self, earlier: HistoryEvent) -> bool:
         """Return True if this event repeats the earlier event `earlier`, so both can be merged.
 
-        A repeat has the same parties, source host and outcome, and occurs within `MERGE_WINDOW_MS`.
-        An answered call is never a repeat.
+        A repeat has the same parties, source host and outcome, and occurs within
+        `REPEAT_MERGE_WINDOW_MS`. An answered call is never a repeat.
         """
         return (
             (self.kind, self.user, self.callee_aor)
@@ -199,19 +199,19 @@ class HistoryEvent(NamedTuple):
             and self.code == earlier.code != 200
             and (self.rejected_by, self.phrase) == (earlier.rejected_by, earlier.phrase)
             and self.details == earlier.details
-            and 0 <= self.at_ms - earlier.at_ms < MERGE_WINDOW_MS
+            and 0 <= self.at_ms - earlier.at_ms < REPEAT_MERGE_WINDOW_MS
         )
 
-    def replaces(self, earlier: HistoryEvent) -> bool:
+    def should_replace(self, earlier: HistoryEvent) -> bool:
         """Return True if this call event should overwrite `earlier`, the stored event of a previous
         attempt at the same call.
 
         Replacing it keeps the newest Call-ID in the history. During a flood of rapid repeats the
         result is False, so that only the repeat count is increased.
         """
-        gap_ms = self.at_ms - earlier.last_ms
+        gap_ms = self.at_ms - earlier.last_occurrence_ms
         return self.call_id not in (b"", earlier.call_id) and gap_ms >= (
-            0 if earlier.occurrences < MAX_REPEATS_BEFORE_FLOOD else FLOOD_REPEAT_INTERVAL_MS
+            0 if earlier.occurrences < CALL_FLOOD_REPEAT_THRESHOLD else CALL_FLOOD_MAX_GAP_MS
         )
 
 
@@ -243,24 +243,24 @@ class History(EventFile):
         if event.is_duplicate_of(before):
             return False
         offset, arena = self.ring.file_offset(position), self.ring.arena
-        until_s = (max(event.last_ms, before.last_ms) - before.at_ms) // 1_000
+        until_s = (max(event.last_occurrence_ms, before.last_occurrence_ms) - before.at_ms) // 1_000
         times = before.occurrences + event.occurrences
-        if event.replaces(before):
+        if event.should_replace(before):
             event = event._replace(at_ms=before.at_ms, repeat_span_s=until_s, occurrences=times)
             append_event(self.ring, event.encode(), event.category)
             if self.ring.has_event(position):  # unless the new event has overwritten it
-                arena.put_u32(offset + REPEAT_COUNT_OFFSET, 0)
+                arena.put_u32(offset + OCCURRENCE_COUNT_OFFSET, 0)
             return True
-        arena.put_u32(offset + REPEAT_SPAN_OFFSET, until_s)
-        arena.put_u32(offset + REPEAT_COUNT_OFFSET, times)
+        arena.put_u32(offset + REPEAT_DURATION_OFFSET, until_s)
+        arena.put_u32(offset + OCCURRENCE_COUNT_OFFSET, times)
         return False
 
     def newest_events_in_category(self, category: EventCategory) -> Iterator[HistoryEvent]:
         """Yield the events of a category, newest first."""
         arena = self.ring.arena
-        position = arena.u64(CATEGORY_HEADS_OFFSET + 8 * category)
+        position = arena.u64(NEWEST_BY_CATEGORY_OFFSET + 8 * category)
         while self.ring.has_event(position):
-            step = arena.u32(self.ring.file_offset(position) + CATEGORY_LINK_OFFSET)
+            step = arena.u32(self.ring.file_offset(position) + PREVIOUS_IN_CATEGORY_OFFSET)
             body = self.ring.read_body(position)
             if not body:
                 return
@@ -291,7 +291,7 @@ class History(EventFile):
 
     def delete_older_than(self, before_ms: int, max_events: int) -> None:
         """Delete up to `max_events` events that last occurred before `before_ms`."""
-        self.drop_oldest(lambda body: _last_occurrence_ms(body) < before_ms, max_events)
+        self.delete_oldest_events(lambda body: _last_occurrence_ms(body) < before_ms, max_events)
 
     def search(self, text: bytes, max_events: int) -> list[HistoryEvent]:
         """Return the latest events for a user, number, address or Call-ID, newest first."""
@@ -301,7 +301,7 @@ class History(EventFile):
             map(bucket_for_name, (normalize_search_name(text), strip_port(text)))
         ):
             found += islice(self._matching_events(bucket, text), max_events)
-        return sorted(found, key=lambda event: event.last_ms, reverse=True)[:max_events]
+        return sorted(found, key=lambda event: event.last_occurrence_ms, reverse=True)[:max_events]
 
     def events_for_user(self, aor: bytes) -> Iterator[HistoryEvent]:
         """Yield the events of user@domain, newest first."""

@@ -3,7 +3,7 @@ from libc.stdint cimport uint64_t
 
 from proxy.shm.event_ring cimport EventRing, bucket_for_name_slice
 from proxy.shm.packed cimport (
-    frozen_copy, get_u16, get_u64, put_u16, put_u32, put_u64, zeroed_buffer,
+    immutable_copy, get_u16, get_u64, put_u16, put_u32, put_u64, zeroed_buffer,
 )
 from proxy.sip.bytes_builder cimport put_bytes
 from proxy.sip.grammar cimport find_byte, ranges_equal
@@ -27,7 +27,7 @@ cpdef bytes encode_event(int kind, uint64_t at_ms, tuple texts, unsigned int cod
 cpdef bytes join_events(list bodies)
 @cython.locals(p="const unsigned char *", bodies=list, offset=Py_ssize_t)
 cpdef list split_events(bytes batch)
-cdef Py_ssize_t _stored_length(bytes text, int field_index) except -1
+cdef Py_ssize_t _truncated_text_length(bytes text, int field_index) except -1
 @cython.locals(offsets="const unsigned char *", offset=Py_ssize_t, before=int)
 cdef Py_ssize_t _text_offset(const unsigned char *event, int field_index) except -1
 @cython.locals(p="const unsigned char *")

@@ -16,13 +16,13 @@ from __future__ import annotations
 import cython
 
 from proxy.shm.event_ring import EVENT_HEADER_BYTES, EventRing, bucket_for_name_slice
-from proxy.shm.layout import CUSTOM_HEADER_OFFSET
+from proxy.shm.layout import KIND_SPECIFIC_HEADER_OFFSET
 
 if not cython.compiled:
     from proxy.shm.little_endian import (
-        frozen_copy,
         get_u16,
         get_u64,
+        immutable_copy,
         put_u16,
         put_u32,
         put_u64,
@@ -33,10 +33,10 @@ if not cython.compiled:
 
 MAX_TEXT_BYTES = 120  # maximum size of each text field
 MAX_DETAILS_BYTES = 200
-CATEGORY_LINK_OFFSET = 4
-CATEGORY_HEADS_OFFSET = CUSTOM_HEADER_OFFSET + 24  # after the ring's own header words
+PREVIOUS_IN_CATEGORY_OFFSET = 4
+NEWEST_BY_CATEGORY_OFFSET = KIND_SPECIFIC_HEADER_OFFSET + 24  # after the ring's own header words
 GATEWAY_CALLS_CATEGORY = 3
-CALL_KIND = 1
+EVENT_KIND_CALL = 1
 NODE_ID_OFFSET = 4
 
 # Cython compiles these to C constants.
@@ -81,7 +81,7 @@ def encode_event(
     offsets = _TEXT_LENGTH_OFFSETS
     size = _TEXT_FIELDS_OFFSET
     for field in range(_TEXT_FIELD_COUNT):
-        size += _stored_length(texts[field], field)
+        size += _truncated_text_length(texts[field], field)
     body = zeroed_buffer(size)
     p = body
     p[0] = kind
@@ -94,11 +94,11 @@ def encode_event(
     offset = _TEXT_FIELDS_OFFSET
     for field in range(_TEXT_FIELD_COUNT):
         text = texts[field]
-        size = _stored_length(text, field)
+        size = _truncated_text_length(text, field)
         p[offsets[field]] = size
         put_bytes(p, offset, text, 0, size)
         offset += size
-    return frozen_copy(body)
+    return immutable_copy(body)
 
 
 def join_events(bodies: list[bytes]) -> bytes:
@@ -112,7 +112,7 @@ def join_events(bodies: list[bytes]) -> bytes:
         put_u16(batch, offset, len(body))
         put_bytes(batch, offset + 2, body, 0, len(body))
         offset += 2 + len(body)
-    return frozen_copy(batch)
+    return immutable_copy(batch)
 
 
 def split_events(batch: bytes) -> list[bytes]:
@@ -128,7 +128,7 @@ def split_events(batch: bytes) -> list[bytes]:
     return bodies
 
 
-def _stored_length(text: bytes, field_index: int) -> int:
+def _truncated_text_length(text: bytes, field_index: int) -> int:
     return min(len(text), _MAX_DETAILS_BYTES if field_index == _DETAILS_FIELD else _MAX_TEXT_BYTES)
 
 
@@ -152,7 +152,7 @@ def is_answered_call(body: bytes) -> bool:
     p = body
     if len(body) < _TEXT_FIELDS_OFFSET or len(body) < _text_offset(p, _TEXT_FIELD_COUNT):
         return False
-    return p[0] == CALL_KIND and get_u16(p, _STATUS_CODE_OFFSET) == _STATUS_OK
+    return p[0] == EVENT_KIND_CALL and get_u16(p, _STATUS_CODE_OFFSET) == _STATUS_OK
 
 
 def add_answered_call(ring: EventRing, body: bytes) -> bool:
@@ -242,10 +242,13 @@ def append_event(ring: EventRing, body: bytes, category: int) -> None:
         _bucket_of_name(p, _CALL_ID_FIELD),
     )
     if category:
-        position, head = ring.newest_in_bucket(user_bucket), CATEGORY_HEADS_OFFSET + 8 * category
+        position, head = (
+            ring.newest_in_bucket(user_bucket),
+            NEWEST_BY_CATEGORY_OFFSET + 8 * category,
+        )
         before = ring.arena.u64(head)
         if ring.has_event(before):
-            link_offset = ring.file_offset(position) + CATEGORY_LINK_OFFSET
+            link_offset = ring.file_offset(position) + PREVIOUS_IN_CATEGORY_OFFSET
             ring.arena.put_u32(link_offset, (position - before) // 8)
         ring.arena.put_u64(head, position)
 

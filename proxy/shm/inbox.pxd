@@ -4,8 +4,8 @@ from libc.stdint cimport uint16_t, uint32_t, uint64_t
 from proxy.shm.arena cimport Arena
 
 cdef size_t _LOCK_OFFSET, _RING_HEAD_OFFSET, _RING_TAIL_OFFSET, _WAKEUP_REQUEST_OFFSET
-cdef size_t _RING_DATA_OFFSET, _MESSAGE_HEADER_BYTES, _REWIND_THRESHOLD_BYTES
-cdef uint32_t _WRAP_MARKER, _CLEAR_LOW_BIT_MASK
+cdef size_t _RING_DATA_OFFSET, _MESSAGE_HEADER_BYTES, _RING_REWIND_THRESHOLD_BYTES
+cdef uint32_t _RING_WRAP_MARKER, _CLEAR_LOW_BIT_MASK
 cdef int _LOCK_BUSY, _LOCK_OWNER_DIED
 
 
@@ -37,7 +37,7 @@ cdef class Inbox:
                    first="uint64_t", address_length="size_t", length="size_t", data="bytes")
     cpdef bytes peek(self)
     @cython.locals(got=int, offset=size_t)
-    cdef uint64_t _rewind(self, uint64_t tail) except? 0
+    cdef uint64_t _rewind_empty_ring(self, uint64_t tail) except? 0
     cpdef int consume_peeked(self) except -1
     @cython.locals(number=uint32_t)
     cpdef bint request_wakeup(self) except -1

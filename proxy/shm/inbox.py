@@ -48,9 +48,9 @@ _RING_TAIL_OFFSET = _LOCK_OFFSET + layout.CACHE_LINE_BYTES
 _WAKEUP_REQUEST_OFFSET = _RING_TAIL_OFFSET + 8
 _RING_DATA_OFFSET = 2 * layout.HEADER_BYTES
 _MESSAGE_HEADER_BYTES = 24
-_WRAP_MARKER = 0xFFFFFFFF  # wrap marker: the next message did not fit at the end
+_RING_WRAP_MARKER = 0xFFFFFFFF  # wrap marker: the next message did not fit at the end
 _CLEAR_LOW_BIT_MASK = 0xFFFFFFFE
-_REWIND_THRESHOLD_BYTES = 1 << 17  # larger than any message
+_RING_REWIND_THRESHOLD_BYTES = 1 << 17  # larger than any message
 _LOCK_BUSY = BUSY
 _LOCK_OWNER_DIED = OWNER_DIED
 
@@ -150,7 +150,7 @@ class Inbox:
             return False
         offset = _RING_DATA_OFFSET + (head & (self.size - 1))
         if skip:
-            self.arena.put_u32(offset, _WRAP_MARKER)
+            self.arena.put_u32(offset, _RING_WRAP_MARKER)
             offset = _RING_DATA_OFFSET
         first = listener  # widen first: a C shift has the width of its operand
         length = len(sockaddr)
@@ -196,8 +196,8 @@ class Inbox:
             left = self.size - (tail & (self.size - 1))
             offset = _RING_DATA_OFFSET + (tail & (self.size - 1))
             first = self.arena.u64(offset)
-            need = first & _WRAP_MARKER
-            if need == _WRAP_MARKER:
+            need = first & _RING_WRAP_MARKER
+            if need == _RING_WRAP_MARKER:
                 tail += left
                 continue
             address_length = first >> 48
@@ -212,12 +212,12 @@ class Inbox:
             self.next_position = tail + need
             data: bytes = self.arena.copy(offset + _MESSAGE_HEADER_BYTES + address_length, length)
             return data
-        if tail & (self.size - 1) >= _REWIND_THRESHOLD_BYTES:
-            tail = self._rewind(tail)
+        if tail & (self.size - 1) >= _RING_REWIND_THRESHOLD_BYTES:
+            tail = self._rewind_empty_ring(tail)
         self.next_position = tail
         return None
 
-    def _rewind(self, tail: int) -> int:
+    def _rewind_empty_ring(self, tail: int) -> int:
         """Restart an empty inbox at the start of its buffer, which stays in the CPU cache.
 
         Return the new read position. It is unchanged if the inbox is locked or no longer empty.
@@ -230,7 +230,7 @@ class Inbox:
         if self.arena.u64(_RING_HEAD_OFFSET) == tail:
             offset = tail & (self.size - 1)
             self.arena.put_u32(
-                _RING_DATA_OFFSET + offset, _WRAP_MARKER
+                _RING_DATA_OFFSET + offset, _RING_WRAP_MARKER
             )  # for a successor that finds the tail here
             tail += self.size - offset
             self.arena.put_u64(_RING_HEAD_OFFSET, tail)

@@ -32,7 +32,7 @@ from typing import Final, NamedTuple
 from proxy.errors import ShmError
 from proxy.shm.arena import Arena, hash64
 
-MAGIC: Final = b"SIPHERD\x00"
+FILE_MAGIC: Final = b"SIPHERD\x00"
 HEADER_VERSION: Final = 1
 HEADER_BYTES: Final = 4096
 CACHE_LINE_BYTES: Final = 64
@@ -51,7 +51,7 @@ _CLEAN_SHUTDOWN_OFFSET: Final = 512
 _OPEN_COUNT_OFFSET: Final = 516
 _BOOT_ID_OFFSET: Final = 528
 _BOOT_ID_BYTES: Final = 48
-CUSTOM_HEADER_OFFSET: Final = 576  # start of the header words specific to the kind of file
+KIND_SPECIFIC_HEADER_OFFSET: Final = 576  # start of the header words specific to the kind of file
 
 # Offset of the words that follow a lock in its cache line.
 LOCK_BYTES: Final = 48
@@ -63,20 +63,20 @@ SLOT_STATE_OFFSET: Final = 8
 SLOT_CHECKSUM_OFFSET: Final = 12
 SLOT_HASH_OFFSET: Final = 16  # the checksum covers everything from here on
 PAYLOAD_LENGTH_OFFSET: Final = 20
-SLOT_GAUGE_OFFSET: Final = 24
+SLOT_GAUGE_VALUE_OFFSET: Final = 24
 KEY_LENGTH_OFFSET: Final = 28
 SLOT_EXPIRY_OFFSET: Final = 32
 SLOT_HEADER_BYTES: Final = 40
 
-SLOT_FREE: Final = 0  # zero, so that the slots of a new page are free
-SLOT_CLAIMED: Final = 0x434C4149
-SLOT_LIVE: Final = 0x4C495645
+SLOT_STATE_FREE: Final = 0  # zero, so that the slots of a new page are free
+SLOT_STATE_CLAIMED: Final = 0x434C4149
+SLOT_STATE_LIVE: Final = 0x4C495645
 
 TOMBSTONE_GAUGE_VALUE: Final = 1 << 24  # units of a location record that has only tombstones
 
-SLOT_REFERENCE_SHIFT: Final = 5  # a reference is a file offset in units of 32 bytes
+SLOT_REF_TO_OFFSET_SHIFT: Final = 5  # a reference is a file offset in units of 32 bytes
 PAGE_BYTES: Final = 65_536
-FREE_LISTS_PER_CLASS: Final = 4  # free lists per size class
+FREE_LISTS_PER_SIZE_CLASS: Final = 4  # free lists per size class
 MAX_CHAIN_LENGTH: Final = 4_096
 
 SLOT_SIZES: Final = tuple(
@@ -84,15 +84,15 @@ SLOT_SIZES: Final = tuple(
     + [(1 << power) // 4 * (4 + quarter) for power in range(7, 16) for quarter in (1, 2, 3, 4)]
 )
 
-TABLE_LAYOUT: Final = (
+TABLE_LAYOUT_DESCRIPTION: Final = (
     f"slot {SLOT_HEADER_BYTES}: generation next state checksum hash payload_length units "
-    f"key_length expires_at; ref >> {SLOT_REFERENCE_SHIFT}; page {PAGE_BYTES}; "
-    f"lists {FREE_LISTS_PER_CLASS}; sizes "
+    f"key_length expires_at; ref >> {SLOT_REF_TO_OFFSET_SHIFT}; page {PAGE_BYTES}; "
+    f"lists {FREE_LISTS_PER_SIZE_CLASS}; sizes "
     f"{SLOT_SIZES}; "
     f"line {CACHE_LINE_BYTES}: lock {LOCK_BYTES} then epoch count units, or head"
 )
 _MAX_LOCK_STRIPES: Final = 1_024
-_MIN_PAGES: Final = 32  # minimum for existing files; new tables get more
+_MIN_TABLE_PAGES: Final = 32  # minimum for existing files; new tables get more
 
 
 class FileHeader(NamedTuple):
@@ -169,13 +169,13 @@ def compute_table_geometry(capacity: int, bytes_per_record: int) -> tuple[tuple[
     stripes = min(_MAX_LOCK_STRIPES, buckets)
     stripes_at = HEADER_BYTES
     lists_at = stripes_at + stripes * CACHE_LINE_BYTES
-    buckets_at = lists_at + len(SLOT_SIZES) * FREE_LISTS_PER_CLASS * CACHE_LINE_BYTES
+    buckets_at = lists_at + len(SLOT_SIZES) * FREE_LISTS_PER_SIZE_CLASS * CACHE_LINE_BYTES
     table_at = buckets_at + buckets * 4
     budget = capacity * bytes_per_record
-    pages = max(_MIN_PAGES, (budget - table_at - 4096) // (PAGE_BYTES + 4))
+    pages = max(_MIN_TABLE_PAGES, (budget - table_at - 4096) // (PAGE_BYTES + 4))
     pages_at = (table_at + pages * 4 + 4095) & ~4095
     size = pages_at + pages * PAGE_BYTES
-    if capacity < 1 or size >> SLOT_REFERENCE_SHIFT > 0xFFFFFFFF:
+    if capacity < 1 or size >> SLOT_REF_TO_OFFSET_SHIFT > 0xFFFFFFFF:
         raise ShmError(f"a table of {capacity} records of {bytes_per_record} bytes is not possible")
     return (
         (capacity, buckets, stripes, pages, stripes_at, lists_at, table_at, buckets_at, pages_at)
@@ -211,7 +211,7 @@ def write_header(
     for index, word in enumerate(geometry):
         arena.put_u64(_GEOMETRY_OFFSET + 8 * index, word)
     set_boot_id(arena, boot_id)
-    arena.put(0, MAGIC)
+    arena.put(0, FILE_MAGIC)
     arena.put_u64(
         _HEADER_CHECKSUM_OFFSET, arena.hash_range(0, _HEADER_CHECKSUM_OFFSET, HEADER_VERSION)
     )
@@ -220,7 +220,7 @@ def write_header(
 def read_header(arena: Arena, kind: bytes, layout: str) -> FileHeader:
     """Validate and return a file's header; raise ShmError with the reason if it is unusable."""
     path = arena.path
-    if arena.size < HEADER_BYTES or arena.copy(0, 8) != MAGIC:
+    if arena.size < HEADER_BYTES or arena.copy(0, 8) != FILE_MAGIC:
         raise ShmError(f"{path} is not a sipherd shared file")
     if arena.u32(8) != HEADER_VERSION:
         raise ShmError(

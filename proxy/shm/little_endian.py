@@ -15,7 +15,7 @@ def mutable_copy(record: bytes) -> bytearray:
     return bytearray(record)
 
 
-def frozen_copy(buffer: bytearray) -> bytes:
+def immutable_copy(buffer: bytearray) -> bytes:
     """Return an immutable copy of a buffer."""
     return bytes(buffer)
 

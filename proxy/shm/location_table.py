@@ -18,7 +18,7 @@ class LocationTable(FileTable):
     """
 
     FILE_KIND = b"location"
-    BYTES_PER_RECORD = 600
+    EXPECTED_BYTES_PER_RECORD = 600
 
     def count_aors_and_bindings(self) -> tuple[int, int]:
         """Return the number of AoRs with a live binding and the number of live bindings."""
@@ -26,7 +26,7 @@ class LocationTable(FileTable):
         contacts = 0
         for line in range(
             self.stripes_offset,
-            self.stripes_offset + (self.stripe_mask + 1) * _CACHE_LINE_BYTES,
+            self.stripes_offset + (self.lock_stripe_mask + 1) * _CACHE_LINE_BYTES,
             _CACHE_LINE_BYTES,
         ):
             units = self.arena.u64(line + _STRIPE_GAUGE_SUM_OFFSET)

@@ -33,37 +33,38 @@ FILE_KIND = b"nonces"
 FILE_LAYOUT = (
     "set 512: lock forgotten_ms evicted; 10 places 40: serial issued_ms nc used_s window twin"
 )
-SLOTS_PER_SET = 10
-ACCEPTED = 0
-REPLAYED = 1
+SLOTS_PER_BUCKET = 10
+NONCE_ACCEPTED = 0
+NONCE_REPLAYED = 1
 NONCE_TOO_OLD = 2
-ACCEPTED_WITH_EVICTION = 3  # accepted, and a valid nonce of the same set was evicted
+NONCE_ACCEPTED_WITH_EVICTION = 3  # accepted, and a valid nonce of the same set was evicted
 RETRANSMISSION_WINDOW_S = 32  # RFC 3261 §17: no request is retransmitted for longer than 64*T1
 
-_NONCE_SETS_OFFSET = layout.HEADER_BYTES
-_NONCE_SET_BYTES = 512
-_EVICTED_ISSUE_TIME_OFFSET = layout.LOCK_BYTES
+_BUCKETS_OFFSET = layout.HEADER_BYTES
+_BUCKET_BYTES = 512
+_NEWEST_EVICTED_ISSUE_TIME_OFFSET = layout.LOCK_BYTES
 _EVICTION_COUNT_OFFSET = layout.LOCK_BYTES + 8
-_SET_SLOTS_OFFSET = layout.CACHE_LINE_BYTES
+_BUCKET_SLOTS_OFFSET = layout.CACHE_LINE_BYTES
 _SLOT_BYTES = 40
-_SLOTS_PER_SET = SLOTS_PER_SET
+_SLOTS_PER_BUCKET = SLOTS_PER_BUCKET
 # Field offsets within a slot.
 _ISSUE_TIME_OFFSET = 8
 _HIGHEST_NC_OFFSET = 16
 _LAST_USE_TIME_OFFSET = 20
 _USED_NC_BITMAP_OFFSET = 24  # bit n: nc - 1 - n was seen
 _REQUEST_HASH_OFFSET = 32  # hash of the whole request that used `highest_nonce_count`
-_CREATION_TIME_OFFSET = layout.CUSTOM_HEADER_OFFSET  # creation time of the table, in the header
+# creation time of the table, in the header
+_CREATION_TIME_OFFSET = layout.KIND_SPECIFIC_HEADER_OFFSET
 _MASK64 = 0xFFFFFFFFFFFFFFFF
 _MASK32 = 0xFFFFFFFF
 _U64_ONE = 1
 _MAX_CLOCK_SKEW_S = 12  # a nonce that a peer node has issued further ahead is rejected as stale
 _TYPICAL_NONCE_USE_DELAY_S = 2  # a nonce is usually used within this time after it was issued
 _RETRANSMISSION_WINDOW_S = RETRANSMISSION_WINDOW_S
-_ACCEPTED = ACCEPTED
-_REPLAYED = REPLAYED
+_NONCE_ACCEPTED = NONCE_ACCEPTED
+_NONCE_REPLAYED = NONCE_REPLAYED
 _NONCE_TOO_OLD = NONCE_TOO_OLD
-_ACCEPTED_WITH_EVICTION = ACCEPTED_WITH_EVICTION
+_NONCE_ACCEPTED_WITH_EVICTION = NONCE_ACCEPTED_WITH_EVICTION
 
 
 class NonceUsage(NamedTuple):
@@ -82,7 +83,7 @@ class NonceTable:
 
     def __init__(self, arena: Arena, sets: int, lifetime_ms: int) -> None:
         self.arena = arena
-        self.set_index_mask = sets - 1
+        self.bucket_index_mask = sets - 1
         self.lifetime_ms = lifetime_ms
         self.created_ms = arena.u64(_CREATION_TIME_OFFSET)
         arena.lock_wait_ns = 2_000_000
@@ -95,14 +96,14 @@ class NonceTable:
         memory if `path` is None.
         """
         sets = 1
-        while sets * SLOTS_PER_SET < nonces:
+        while sets * SLOTS_PER_BUCKET < nonces:
             sets *= 2
-        size = _NONCE_SETS_OFFSET + sets * _NONCE_SET_BYTES
+        size = _BUCKETS_OFFSET + sets * _BUCKET_BYTES
         arena = layout.allocate_shared_file(path, size)
         arena.cache_as_single_pages()
         arena.put_u64(_CREATION_TIME_OFFSET, now_ms)
         for index in range(sets):
-            arena.init_lock(_NONCE_SETS_OFFSET + index * _NONCE_SET_BYTES)
+            arena.init_lock(_BUCKETS_OFFSET + index * _BUCKET_BYTES)
         layout.write_header(
             arena, FILE_KIND, FILE_LAYOUT, (sets, lifetime_ms), created_at=now_ms // 1000
         )
@@ -112,8 +113,8 @@ class NonceTable:
     def open_and_recover(path: str) -> NonceTable:
         """Open an existing nonce table exclusively and reinitialise its locks."""
         table = NonceTable.from_arena(Arena.open_exclusive(path))
-        for index in range(table.set_index_mask + 1):
-            table.arena.init_lock(_NONCE_SETS_OFFSET + index * _NONCE_SET_BYTES)
+        for index in range(table.bucket_index_mask + 1):
+            table.arena.init_lock(_BUCKETS_OFFSET + index * _BUCKET_BYTES)
         return table
 
     @staticmethod
@@ -125,7 +126,7 @@ class NonceTable:
             arena,
             sets < 1
             or sets & (sets - 1) != 0
-            or _NONCE_SETS_OFFSET + sets * _NONCE_SET_BYTES != arena.size,
+            or _BUCKETS_OFFSET + sets * _BUCKET_BYTES != arena.size,
         )
         return NonceTable(arena, sets, header.geometry[1])
 
@@ -134,34 +135,34 @@ class NonceTable:
     ) -> int:
         """Record that a request has used a nonce with the nonce count `nc`, to detect replays.
 
-        Return `ACCEPTED` on success, or `ACCEPTED_WITH_EVICTION` if success required evicting
-        another nonce. `REPLAYED` means that this count was used before. `NONCE_TOO_OLD` means that
-        the nonce is too old for the table to tell, so the phone needs a new one. A retransmission,
-        recognised by `request_hash`, is accepted for 64*T1.
+        Return `NONCE_ACCEPTED` on success, or `NONCE_ACCEPTED_WITH_EVICTION` if success required
+        evicting another nonce. `NONCE_REPLAYED` means that this count was used before.
+        `NONCE_TOO_OLD` means that the nonce is too old for the table to tell, so the phone needs a
+        new one. A retransmission, recognised by `request_hash`, is accepted for 64*T1.
         """
         if issued_ms < self.created_ms and issued_ms < self._checked_created_ms(now_s):
             return _NONCE_TOO_OLD
-        set_offset = self._nonce_set_offset(serial)
-        self._lock_nonce_set(set_offset)
+        bucket_offset = self._bucket_offset_for_serial(serial)
+        self._lock_bucket(bucket_offset)
         try:
             verdict = self._record_use_locked(
-                set_offset, serial, issued_ms, nc, request_hash, now_s
+                bucket_offset, serial, issued_ms, nc, request_hash, now_s
             )
             if verdict == _NONCE_TOO_OLD:
-                self._drop_future_entries(set_offset, now_s)
+                self._drop_future_dated_nonces(bucket_offset, now_s)
                 return self._record_use_locked(
-                    set_offset, serial, issued_ms, nc, request_hash, now_s
+                    bucket_offset, serial, issued_ms, nc, request_hash, now_s
                 )
             return verdict
         finally:
-            self.arena.unlock(set_offset)
+            self.arena.unlock(bucket_offset)
 
     def get_usage(self, serial: int) -> NonceUsage | None:
         """Return the usage state of a nonce, or None if it is not in the table."""
-        set_offset = self._nonce_set_offset(serial)
-        self._lock_nonce_set(set_offset)
+        bucket_offset = self._bucket_offset_for_serial(serial)
+        self._lock_bucket(bucket_offset)
         try:
-            offset = self._find_nonce_slot(set_offset, serial)
+            offset = self._find_nonce_slot(bucket_offset, serial)
             if offset == 0:
                 return None
             issued_ms, window = (
@@ -172,20 +173,20 @@ class NonceTable:
                 serial, issued_ms, self.arena.u32(offset + _HIGHEST_NC_OFFSET), window
             )
         finally:
-            self.arena.unlock(set_offset)
+            self.arena.unlock(bucket_offset)
 
     @property
     def capacity(self) -> int:
         """The maximum number of nonces that the table can hold."""
-        return (self.set_index_mask + 1) * SLOTS_PER_SET
+        return (self.bucket_index_mask + 1) * SLOTS_PER_BUCKET
 
     @property
     def occupied_slot_count(self) -> int:
         """The number of occupied slots, including those of expired nonces."""
         taken = 0
-        for index in range(self.set_index_mask + 1):
-            first = _NONCE_SETS_OFFSET + index * _NONCE_SET_BYTES + _SET_SLOTS_OFFSET
-            slot_offsets = range(first, first + SLOTS_PER_SET * _SLOT_BYTES, _SLOT_BYTES)
+        for index in range(self.bucket_index_mask + 1):
+            first = _BUCKETS_OFFSET + index * _BUCKET_BYTES + _BUCKET_SLOTS_OFFSET
+            slot_offsets = range(first, first + SLOTS_PER_BUCKET * _SLOT_BYTES, _SLOT_BYTES)
             taken += sum(self.arena.u64(offset) != 0 for offset in slot_offsets)
         return taken
 
@@ -193,9 +194,9 @@ class NonceTable:
     def evicted_nonce_count(self) -> int:
         """The number of nonces that were evicted while still valid."""
         ends = range(
-            _NONCE_SETS_OFFSET,
-            _NONCE_SETS_OFFSET + (self.set_index_mask + 1) * _NONCE_SET_BYTES,
-            _NONCE_SET_BYTES,
+            _BUCKETS_OFFSET,
+            _BUCKETS_OFFSET + (self.bucket_index_mask + 1) * _BUCKET_BYTES,
+            _BUCKET_BYTES,
         )
         return sum(self.arena.u64(offset + _EVICTION_COUNT_OFFSET) for offset in ends)
 
@@ -216,29 +217,35 @@ class NonceTable:
 
     # -- internals, called with the set's lock held ------------------------------------------------
 
-    def _nonce_set_offset(self, serial: int) -> int:
-        return _NONCE_SETS_OFFSET + (serial & self.set_index_mask) * _NONCE_SET_BYTES
+    def _bucket_offset_for_serial(self, serial: int) -> int:
+        return _BUCKETS_OFFSET + (serial & self.bucket_index_mask) * _BUCKET_BYTES
 
-    def _lock_nonce_set(self, set_offset: int) -> int:
-        if self.arena.lock(set_offset):
+    def _lock_bucket(self, bucket_offset: int) -> int:
+        if self.arena.lock(bucket_offset):
             # no repair needed: a crash can only overcount uses
-            self.arena.mark_consistent(set_offset)
+            self.arena.mark_consistent(bucket_offset)
         return 0
 
-    def _find_nonce_slot(self, set_offset: int, serial: int) -> int:
-        offset = set_offset + _SET_SLOTS_OFFSET
-        for _ in range(_SLOTS_PER_SET):
+    def _find_nonce_slot(self, bucket_offset: int, serial: int) -> int:
+        offset = bucket_offset + _BUCKET_SLOTS_OFFSET
+        for _ in range(_SLOTS_PER_BUCKET):
             if self.arena.u64(offset) == serial:
                 return offset
             offset += _SLOT_BYTES
         return 0
 
     def _record_use_locked(
-        self, set_offset: int, serial: int, issued_ms: int, nc: int, request_hash: int, now_s: int
+        self,
+        bucket_offset: int,
+        serial: int,
+        issued_ms: int,
+        nc: int,
+        request_hash: int,
+        now_s: int,
     ) -> int:
-        offset = self._find_nonce_slot(set_offset, serial)
+        offset = self._find_nonce_slot(bucket_offset, serial)
         if offset == 0:
-            return self._record_first_use(set_offset, serial, issued_ms, nc, request_hash, now_s)
+            return self._record_first_use(bucket_offset, serial, issued_ms, nc, request_hash, now_s)
         last = self.arena.u32(offset + _HIGHEST_NC_OFFSET)
         if nc > last:
             self._advance_nc(offset, last, nc)
@@ -247,17 +254,17 @@ class NonceTable:
             in_time = (
                 now_s <= self.arena.u32(offset + _LAST_USE_TIME_OFFSET) + _RETRANSMISSION_WINDOW_S
             )
-            return _ACCEPTED if same and in_time else _REPLAYED
+            return _NONCE_ACCEPTED if same and in_time else _NONCE_REPLAYED
         else:
             behind = last - nc - 1
             window = self.arena.u64(offset + _USED_NC_BITMAP_OFFSET)
             if behind > 63 or (window >> behind) & 1:
-                return _REPLAYED
+                return _NONCE_REPLAYED
             self.arena.put_u64(offset + _USED_NC_BITMAP_OFFSET, window | _U64_ONE << behind)
-            return _ACCEPTED
+            return _NONCE_ACCEPTED
         self.arena.put_u32(offset + _LAST_USE_TIME_OFFSET, now_s & _MASK32)
         self.arena.put_u64(offset + _REQUEST_HASH_OFFSET, request_hash)
-        return _ACCEPTED
+        return _NONCE_ACCEPTED
 
     def _advance_nc(self, offset: int, previous_nc: int, nc: int) -> int:
         """Record `nc` as the highest nonce count that has been used with a digest nonce.
@@ -277,25 +284,31 @@ class NonceTable:
         return 0
 
     def _record_first_use(
-        self, set_offset: int, serial: int, issued_ms: int, nc: int, request_hash: int, now_s: int
+        self,
+        bucket_offset: int,
+        serial: int,
+        issued_ms: int,
+        nc: int,
+        request_hash: int,
+        now_s: int,
     ) -> int:
-        if issued_ms <= self.arena.u64(set_offset + _EVICTED_ISSUE_TIME_OFFSET):
+        if issued_ms <= self.arena.u64(bucket_offset + _NEWEST_EVICTED_ISSUE_TIME_OFFSET):
             return _NONCE_TOO_OLD
-        offset = self._free_or_oldest_slot(set_offset)
+        offset = self._free_or_oldest_slot(bucket_offset)
         evicting = self.arena.u64(offset) != 0
         if evicting:
             issued = self.arena.u64(offset + _ISSUE_TIME_OFFSET)
             if issued >= issued_ms:  # the new nonce would be the one evicted
                 return _NONCE_TOO_OLD
             self.arena.put_u64(
-                set_offset + _EVICTED_ISSUE_TIME_OFFSET, issued
+                bucket_offset + _NEWEST_EVICTED_ISSUE_TIME_OFFSET, issued
             )  # always later than the previous value
             self.arena.put_u64(offset, 0)  # evicts the old nonce
             evicting = issued + self.lifetime_ms > now_s * 1000  # an expired nonce does not count
             if evicting:
                 self.arena.put_u64(
-                    set_offset + _EVICTION_COUNT_OFFSET,
-                    self.arena.u64(set_offset + _EVICTION_COUNT_OFFSET) + 1,
+                    bucket_offset + _EVICTION_COUNT_OFFSET,
+                    self.arena.u64(bucket_offset + _EVICTION_COUNT_OFFSET) + 1,
                 )
         self.arena.put_u64(offset + _ISSUE_TIME_OFFSET, issued_ms)
         self.arena.put_u32(offset + _HIGHEST_NC_OFFSET, nc)
@@ -303,23 +316,23 @@ class NonceTable:
         self.arena.put_u64(offset + _USED_NC_BITMAP_OFFSET, 0)
         self.arena.put_u64(offset + _REQUEST_HASH_OFFSET, request_hash)
         self.arena.put_u64(offset, serial)  # commit point
-        return _ACCEPTED_WITH_EVICTION if evicting else _ACCEPTED
+        return _NONCE_ACCEPTED_WITH_EVICTION if evicting else _NONCE_ACCEPTED
 
-    def _drop_future_entries(self, set_offset: int, now_s: int) -> None:
+    def _drop_future_dated_nonces(self, bucket_offset: int, now_s: int) -> None:
         latest_ms = (now_s + _MAX_CLOCK_SKEW_S) * 1000
-        if self.arena.u64(set_offset + _EVICTED_ISSUE_TIME_OFFSET) > latest_ms:
-            self.arena.put_u64(set_offset + _EVICTED_ISSUE_TIME_OFFSET, 0)
-        for index in range(_SLOTS_PER_SET):
-            offset = set_offset + _SET_SLOTS_OFFSET + index * _SLOT_BYTES
+        if self.arena.u64(bucket_offset + _NEWEST_EVICTED_ISSUE_TIME_OFFSET) > latest_ms:
+            self.arena.put_u64(bucket_offset + _NEWEST_EVICTED_ISSUE_TIME_OFFSET, 0)
+        for index in range(_SLOTS_PER_BUCKET):
+            offset = bucket_offset + _BUCKET_SLOTS_OFFSET + index * _SLOT_BYTES
             if self.arena.u64(offset + _ISSUE_TIME_OFFSET) > latest_ms:
                 self.arena.put_u64(offset, 0)
 
-    def _free_or_oldest_slot(self, set_offset: int) -> int:
+    def _free_or_oldest_slot(self, bucket_offset: int) -> int:
         """Return the offset of a free slot in one set (hash bucket) of the nonce table. If the set
         is full, return the slot of its oldest nonce.
         """
-        found = offset = set_offset + _SET_SLOTS_OFFSET
-        for _ in range(_SLOTS_PER_SET):
+        found = offset = bucket_offset + _BUCKET_SLOTS_OFFSET
+        for _ in range(_SLOTS_PER_BUCKET):
             if self.arena.u64(offset) == 0:
                 return offset
             if self.arena.u64(offset + _ISSUE_TIME_OFFSET) < self.arena.u64(

@@ -1,7 +1,7 @@
 cimport cython
 
 from proxy.shm.hash_functions cimport fnv1a_slice
-from proxy.shm.packed cimport frozen_copy, get_u64, mutable_copy, put_u32
+from proxy.shm.packed cimport immutable_copy, get_u64, mutable_copy, put_u32
 
 cdef unsigned int MASK32, MASK31, TOP_BIT
 cdef unsigned long long HASH_MULTIPLIER

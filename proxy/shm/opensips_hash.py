@@ -7,7 +7,7 @@ import cython
 from proxy.shm.hash_functions import fnv1a_slice
 
 if not cython.compiled:
-    from proxy.shm.little_endian import frozen_copy, get_u64, mutable_copy, put_u32
+    from proxy.shm.little_endian import get_u64, immutable_copy, mutable_copy, put_u32
 
 MASK32 = 0xFFFFFFFF
 MASK31 = 0x7FFFFFFF
@@ -42,7 +42,7 @@ def opensips_dialog_id(did: bytes, call_id: bytes, size: int) -> bytes:
     dialog_id = mutable_copy(did)
     put_u32(dialog_id, 0, low)
     put_u32(dialog_id, 4, opensips_hash(call_id) & size - 1 | TOP_BIT)
-    return frozen_copy(dialog_id)
+    return immutable_copy(dialog_id)
 
 
 def shared_dialog_id(did: bytes, common_id: int) -> bytes:
@@ -57,4 +57,4 @@ def shared_dialog_id(did: bytes, common_id: int) -> bytes:
         return did
     dialog_id = mutable_copy(did)
     put_u32(dialog_id, 0, common_id & MASK31)
-    return frozen_copy(dialog_id)
+    return immutable_copy(dialog_id)

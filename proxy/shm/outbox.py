@@ -18,15 +18,16 @@ from proxy.shm import layout
 from proxy.shm.event_file import EventFile
 from proxy.shm.event_ring import EventRing, bucket_for_name
 
-ID_BYTES: Final = 32
-_NEWEST_POSITION_OFFSET: Final = layout.CUSTOM_HEADER_OFFSET + 16  # maintained by the ring
-_ACCEPTED_SEQUENCE_OFFSET: Final = layout.CUSTOM_HEADER_OFFSET + 24
-_PROCESSED_UNTIL_OFFSET: Final = layout.CUSTOM_HEADER_OFFSET + 32
-_NEWEST_SEQUENCE_OFFSET: Final = layout.CUSTOM_HEADER_OFFSET + 40
+EVENT_ID_BYTES: Final = 32
+# maintained by the ring
+_NEWEST_EVENT_POSITION_OFFSET: Final = layout.KIND_SPECIFIC_HEADER_OFFSET + 16
+_LAST_DELIVERED_SEQUENCE_OFFSET: Final = layout.KIND_SPECIFIC_HEADER_OFFSET + 24
+_PROCESSED_UNTIL_MS_OFFSET: Final = layout.KIND_SPECIFIC_HEADER_OFFSET + 32
+_NEWEST_SEQUENCE_OFFSET: Final = layout.KIND_SPECIFIC_HEADER_OFFSET + 40
 _SEQUENCE_NUMBER_BYTES: Final = 8
 
 
-class PendingEvent(NamedTuple):
+class UndeliveredEvent(NamedTuple):
     """An outbox event that the receiver has not accepted yet."""
 
     sequence_number: int
@@ -49,7 +50,7 @@ class EventOutbox(EventFile):
     def open_exclusive(cls, path: str) -> Self:
         """Open the outbox for writing; raise ShmError if it is invalid or has a writer."""
         outbox = super().open_exclusive(path)
-        outbox.newest_sequence_number = outbox.last_accepted_sequence
+        outbox.newest_sequence_number = outbox.last_delivered_sequence
         for _, event in outbox._iter_events_from(outbox.ring.oldest_position()):
             outbox.newest_sequence_number = max(
                 outbox.newest_sequence_number, event.sequence_number
@@ -57,18 +58,18 @@ class EventOutbox(EventFile):
         return outbox
 
     @property
-    def last_accepted_sequence(self) -> int:
+    def last_delivered_sequence(self) -> int:
         """The sequence number of the last event that the receiver has accepted."""
-        return self.ring.arena.u64(_ACCEPTED_SEQUENCE_OFFSET)
+        return self.ring.arena.u64(_LAST_DELIVERED_SEQUENCE_OFFSET)
 
-    @last_accepted_sequence.setter
-    def last_accepted_sequence(self, sequence_number: int) -> None:
-        self.ring.arena.put_u64(_ACCEPTED_SEQUENCE_OFFSET, sequence_number)
+    @last_delivered_sequence.setter
+    def last_delivered_sequence(self, sequence_number: int) -> None:
+        self.ring.arena.put_u64(_LAST_DELIVERED_SEQUENCE_OFFSET, sequence_number)
 
     @property
     def pending_event_count(self) -> int:
         """The number of events that have not been accepted yet."""
-        return max(0, self.ring.arena.u64(_NEWEST_SEQUENCE_OFFSET) - self.last_accepted_sequence)
+        return max(0, self.ring.arena.u64(_NEWEST_SEQUENCE_OFFSET) - self.last_delivered_sequence)
 
     @property
     def processed_until_ms(self) -> int:
@@ -77,11 +78,11 @@ class EventOutbox(EventFile):
 
         It is stored in the file, so that it survives a restart of that process.
         """
-        return self.ring.arena.u64(_PROCESSED_UNTIL_OFFSET)
+        return self.ring.arena.u64(_PROCESSED_UNTIL_MS_OFFSET)
 
     @processed_until_ms.setter
     def processed_until_ms(self, wall_ms: int) -> None:
-        self.ring.arena.put_u64(_PROCESSED_UNTIL_OFFSET, wall_ms)
+        self.ring.arena.put_u64(_PROCESSED_UNTIL_MS_OFFSET, wall_ms)
 
     def add(self, event_id: bytes, text: bytes) -> bool:
         """Append an event; return False if the outbox already has one with this ID."""
@@ -89,22 +90,26 @@ class EventOutbox(EventFile):
         position = ring.newest_in_bucket(bucket)
         while ring.has_event(position):
             if (
-                ring.read_body(position)[_SEQUENCE_NUMBER_BYTES : _SEQUENCE_NUMBER_BYTES + ID_BYTES]
+                ring.read_body(position)[
+                    _SEQUENCE_NUMBER_BYTES : _SEQUENCE_NUMBER_BYTES + EVENT_ID_BYTES
+                ]
                 == event_id
             ):
                 return False
             position = ring.previous_in_bucket(position, bucket)
-        self._append(PendingEvent(self.newest_sequence_number + 1, event_id, text))
+        self._append(UndeliveredEvent(self.newest_sequence_number + 1, event_id, text))
         return True
 
     def copy_from(self, old_file: Self) -> None:
         """Copy the pending events and the delivery state from the outbox that this one replaces."""
-        self.newest_sequence_number = self.last_accepted_sequence = old_file.last_accepted_sequence
+        self.newest_sequence_number = self.last_delivered_sequence = (
+            old_file.last_delivered_sequence
+        )
         self.processed_until_ms = old_file.processed_until_ms
         for event in old_file.pending_events(old_file.newest_sequence_number):
             self._append(event)
 
-    def _append(self, event: PendingEvent) -> None:
+    def _append(self, event: UndeliveredEvent) -> None:
         bucket = bucket_for_name(event.id)
         body = (
             event.sequence_number.to_bytes(_SEQUENCE_NUMBER_BYTES, "little") + event.id + event.text
@@ -113,15 +118,15 @@ class EventOutbox(EventFile):
         self.newest_sequence_number = event.sequence_number
         self.ring.arena.put_u64(_NEWEST_SEQUENCE_OFFSET, event.sequence_number)
 
-    def pending_events(self, max_events: int) -> list[PendingEvent]:
+    def pending_events(self, max_events: int) -> list[UndeliveredEvent]:
         """Return up to `max_events` of the events not yet accepted, oldest first."""
-        accepted = self.last_accepted_sequence
+        accepted = self.last_delivered_sequence
         offset = (
             self._last_read_position
             if self.ring.has_event(self._last_read_position)
             else self.ring.oldest_position()
         )
-        found: list[PendingEvent] = []
+        found: list[UndeliveredEvent] = []
         for position, event in self._iter_events_from(offset):
             if event.sequence_number <= accepted:
                 self._last_read_position = position
@@ -131,7 +136,7 @@ class EventOutbox(EventFile):
                 found.append(event)
         return found
 
-    def newest_event_as_list(self) -> list[PendingEvent]:
+    def newest_event_as_list(self) -> list[UndeliveredEvent]:
         """Return the most recently appended event as a list of one element.
 
         The list is empty if no event can be read, as happens while one is being appended.
@@ -139,19 +144,19 @@ class EventOutbox(EventFile):
         return [
             event
             for _, event in islice(
-                self._iter_events_from(self.ring.arena.u64(_NEWEST_POSITION_OFFSET)), 1
+                self._iter_events_from(self.ring.arena.u64(_NEWEST_EVENT_POSITION_OFFSET)), 1
             )
         ]
 
-    def _iter_events_from(self, position: int) -> Iterator[tuple[int, PendingEvent]]:
+    def _iter_events_from(self, position: int) -> Iterator[tuple[int, UndeliveredEvent]]:
         """Yield (position, event) from `position` on, stopping if the writer overwrites them."""
         ring = self.ring
         while position and (body := ring.read_body(position)):
             number = int.from_bytes(body[:_SEQUENCE_NUMBER_BYTES], "little")
-            text_at = _SEQUENCE_NUMBER_BYTES + ID_BYTES
+            text_at = _SEQUENCE_NUMBER_BYTES + EVENT_ID_BYTES
             yield (
                 position,
-                PendingEvent(
+                UndeliveredEvent(
                     number, body[_SEQUENCE_NUMBER_BYTES:text_at], body[text_at:].rstrip(b"\0")
                 ),
             )

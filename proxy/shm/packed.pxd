@@ -25,7 +25,7 @@ cdef inline bytearray zeroed_buffer(Py_ssize_t size):
 cdef inline bytearray mutable_copy(bytes record):
     return PyByteArray_FromStringAndSize(PyBytes_AS_STRING(record), PyBytes_GET_SIZE(record))
 
-cdef inline bytes frozen_copy(bytearray draft):
+cdef inline bytes immutable_copy(bytearray draft):
     return PyBytes_FromStringAndSize(PyByteArray_AS_STRING(draft), PyByteArray_GET_SIZE(draft))
 
 cdef inline unsigned int get_u16(const unsigned char *p, Py_ssize_t at) noexcept:

@@ -15,7 +15,7 @@ from proxy.shm.named_integers import NamedSharedIntegers
 _RUNNING_PROCESS_MASK: Final = 0xFFFF
 
 
-class PeriodicTaskRuns:
+class PeriodicTaskCoordinator:
     """Coordinator that lets only one process of a node run each periodic policy task at a time.
 
     `row` is the current process's row in the process table. Times are monotonic ms.
@@ -24,9 +24,9 @@ class PeriodicTaskRuns:
     def __init__(self, words: NamedSharedIntegers, row: int) -> None:
         self._task_states = words
         self._arena = words.arena
-        self._process_row = row
+        self._own_process_index = row
         for offset in words.integer_offsets():  # end the runs of this row's previous process
-            self._end_own_run(offset)
+            self._release_task_if_owned(offset)
 
     def try_begin_run(
         self, name: bytes, interval_ms: int, now_ms: int, is_row_alive: Callable[[int], bool]
@@ -41,15 +41,17 @@ class PeriodicTaskRuns:
         runner = word & _RUNNING_PROCESS_MASK
         if word and (now_ms < (word >> 16) + interval_ms or (runner and is_row_alive(runner - 1))):
             return False
-        return self._arena.compare_swap_u64(offset, word, now_ms << 16 | self._process_row + 1)
+        return self._arena.compare_swap_u64(
+            offset, word, now_ms << 16 | self._own_process_index + 1
+        )
 
     def end_run(self, name: bytes) -> None:
         """Mark this process's run of the named task as finished."""
         offset = self._task_states.find_offset(name)
         if offset:
-            self._end_own_run(offset)
+            self._release_task_if_owned(offset)
 
-    def _end_own_run(self, offset: int) -> None:
+    def _release_task_if_owned(self, offset: int) -> None:
         word = self._arena.u64(offset)
-        if word & _RUNNING_PROCESS_MASK == self._process_row + 1:
+        if word & _RUNNING_PROCESS_MASK == self._own_process_index + 1:
             self._arena.compare_swap_u64(offset, word, word & ~_RUNNING_PROCESS_MASK)

@@ -8,7 +8,7 @@ cdef size_t _NAME_BYTES, _HASH_INDEX_OFFSET, _NAME_LENGTH_OFFSET, _NAME_OFFSET
 
 
 @cython.final
-cdef class PipeHashIndex:
+cdef class RateLimitHashIndex:
     cdef Arena _arena
     cdef size_t _capacity, _entries_offset, _entry_bytes
     cdef int64_t _index_mask

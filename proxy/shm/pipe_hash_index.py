@@ -7,13 +7,13 @@ from proxy.shm import pipe_layout
 from proxy.shm.arena import Arena
 
 _MASK32 = 0xFFFFFFFF  # Cython would compile a literal this large to a Python int
-_NAME_BYTES = bounds.PIPE_NAME_BYTES
+_NAME_BYTES = bounds.MAX_RATE_LIMIT_NAME_BYTES
 _HASH_INDEX_OFFSET = pipe_layout.HASH_INDEX_OFFSET
-_NAME_LENGTH_OFFSET = pipe_layout.NAME_LENGTH_OFFSET
-_NAME_OFFSET = pipe_layout.NAME_OFFSET
+_NAME_LENGTH_OFFSET = pipe_layout.PIPE_NAME_LENGTH_OFFSET
+_NAME_OFFSET = pipe_layout.PIPE_NAME_OFFSET
 
 
-class PipeHashIndex:
+class RateLimitHashIndex:
     """The hash index by which rate limit pipes are found by name. The calling code must hold the
     lock of the pipe table.
     """

@@ -38,72 +38,75 @@ from proxy.shm import layout
 FILE_KIND: Final = b"pipes"
 
 # Header words.
-CPU_LOAD_OFFSET: Final = layout.CUSTOM_HEADER_OFFSET  # u64 CPU load, in hundredths of a percent
-QUEUED_BYTES_OFFSET: Final = CPU_LOAD_OFFSET + 8  # u64 bytes waiting in receive queues
-SAMPLE_TIME_OFFSET: Final = CPU_LOAD_OFFSET + 16  # u64 ms; 0 = never
+# u64 CPU load, in hundredths of a percent
+CPU_LOAD_OFFSET: Final = layout.KIND_SPECIFIC_HEADER_OFFSET
+RECEIVE_QUEUE_BYTES_OFFSET: Final = CPU_LOAD_OFFSET + 8  # u64 bytes waiting in receive queues
+LOAD_SAMPLE_TIME_OFFSET: Final = CPU_LOAD_OFFSET + 16  # u64 ms; 0 = never
 PID_GAINS_OFFSET: Final = CPU_LOAD_OFFSET + 24  # ki, kp, kd: u64 each, millionths, two's complement
 PIPE_COUNT_OFFSET: Final = CPU_LOAD_OFFSET + 48  # u32 number of pipes
-NEXT_FREE_HINT_OFFSET: Final = CPU_LOAD_OFFSET + 52  # u32 entry to try first for a new pipe
+NEXT_FREE_ENTRY_HINT_OFFSET: Final = CPU_LOAD_OFFSET + 52  # u32 entry to try first for a new pipe
 
 LOCK_OFFSET: Final = layout.HEADER_BYTES
 # u64 each: hash of the name, entry + 1; 0 = never used
 HASH_INDEX_OFFSET: Final = LOCK_OFFSET + layout.CACHE_LINE_BYTES
-DELETED_INDEX_MARKER: Final = 0xFFFFFFFF  # in place of entry + 1: deleted, continue the search
+DELETED_HASH_SLOT_MARKER: Final = 0xFFFFFFFF  # in place of entry + 1: deleted, continue the search
 
 # Field offsets within an entry, whose first word says whether it is in use.
-NAME_LENGTH_OFFSET: Final = 4
+PIPE_NAME_LENGTH_OFFSET: Final = 4
 ALGORITHM_OFFSET: Final = 8
 DROP_RATE_OFFSET: Final = 12  # FEEDBACK: hundredths of a percent
-LIMIT_OFFSET: Final = 16
+RATE_LIMIT_OFFSET: Final = 16
 LAST_USE_TIME_OFFSET: Final = 24  # ms
 IS_PRECONFIGURED_OFFSET: Final = 32
-PEER_SLOTS_USED_OFFSET: Final = 36  # number of peer slots ever used
-NAME_OFFSET: Final = 40
+USED_PEER_SLOT_COUNT_OFFSET: Final = 36  # number of peer slots ever used
+PIPE_NAME_OFFSET: Final = 40
 # two slots of (u32 interval, u32 count)
-OFFERED_COUNTS_OFFSET: Final = NAME_OFFSET + bounds.PIPE_NAME_BYTES
-ADMITTED_COUNTS_OFFSET: Final = OFFERED_COUNTS_OFFSET + 16
-PEER_COUNTS_OFFSET: Final = ADMITTED_COUNTS_OFFSET + 16
-PEER_COUNT_BYTES: Final = 24  # u32 node, u64 incarnation, u32 received at in 0.1 s, u32 count
-TIME_SLOT_COUNTS_OFFSET: Final = PEER_COUNTS_OFFSET + bounds.MAX_PIPE_NODES * PEER_COUNT_BYTES
+OFFERED_REQUEST_COUNTS_OFFSET: Final = PIPE_NAME_OFFSET + bounds.MAX_RATE_LIMIT_NAME_BYTES
+ADMITTED_REQUEST_COUNTS_OFFSET: Final = OFFERED_REQUEST_COUNTS_OFFSET + 16
+PEER_REQUEST_COUNTS_OFFSET: Final = ADMITTED_REQUEST_COUNTS_OFFSET + 16
+PEER_SLOT_BYTES: Final = 24  # u32 node, u64 incarnation, u32 received at in 0.1 s, u32 count
+WINDOW_SLOT_COUNTS_OFFSET: Final = (
+    PEER_REQUEST_COUNTS_OFFSET + bounds.MAX_RATE_LIMIT_PEER_NODES * PEER_SLOT_BYTES
+)
 
-SPARE_TIME_SLOTS: Final = 14
+SPARE_WINDOW_SLOT_COUNT: Final = 14
 FILE_LAYOUT: Final = (
     f"entry: in_use name_length algorithm drop_rate limit used_at declared remotes name "
-    f"offered {OFFERED_COUNTS_OFFSET} admitted {ADMITTED_COUNTS_OFFSET} remote "
-    f"{bounds.MAX_PIPE_NODES} x {PEER_COUNT_BYTES} "
-    f"slots {TIME_SLOT_COUNTS_OFFSET}; tags u64; lock {LOCK_OFFSET}"
+    f"offered {OFFERED_REQUEST_COUNTS_OFFSET} admitted {ADMITTED_REQUEST_COUNTS_OFFSET} remote "
+    f"{bounds.MAX_RATE_LIMIT_PEER_NODES} x {PEER_SLOT_BYTES} "
+    f"slots {WINDOW_SLOT_COUNTS_OFFSET}; tags u64; lock {LOCK_OFFSET}"
 )
 
 
 class PipeTiming(NamedTuple):
     """Timing parameters common to all rate limit pipes, named as in OpenSIPS, in ms."""
 
-    timer_interval: int = 10_000
-    window_size: int = 10_000
-    slot_period: int = 200
-    limit_per_interval: bool = False
-    expire_time: int = 3_600_000
+    timer_interval_ms: int = 10_000
+    window_size_ms: int = 10_000
+    slot_period_ms: int = 200
+    is_limit_per_interval: bool = False
+    idle_expiry_ms: int = 3_600_000
 
     @property
-    def window_slots(self) -> int:
+    def window_slot_count(self) -> int:
         """The number of time slots in the sliding window of the SBT rate limit algorithm."""
-        return self.window_size // self.slot_period
+        return self.window_size_ms // self.slot_period_ms
 
     @property
-    def ring_slots(self) -> int:
+    def stored_slot_count(self) -> int:
         """The number of time slots that each rate limit pipe stores counts for.
 
         It exceeds the sliding window by a few slots, so that a process that stalled briefly still
         finds its whole window.
         """
-        return self.window_slots + SPARE_TIME_SLOTS
+        return self.window_slot_count + SPARE_WINDOW_SLOT_COUNT
 
 
 class PipeFileGeometry(NamedTuple):
     """The sizes and offsets of the parts of the shared file that holds the rate limit pipes."""
 
     capacity: int
-    index_slot_count: int
+    hash_index_slot_count: int
     entries_offset: int
     entry_bytes: int
     file_bytes: int
@@ -111,14 +114,18 @@ class PipeFileGeometry(NamedTuple):
 
 def compute_pipe_file_geometry(capacity: int, timing: PipeTiming) -> PipeFileGeometry:
     """Compute the sizes and offsets in a shared memory file for `capacity` rate limit pipes."""
-    slots = timing.window_slots
-    if capacity < 1 or not 1 <= slots <= bounds.MAX_PIPE_SLOTS or timing.timer_interval < 1:
+    slots = timing.window_slot_count
+    if (
+        capacity < 1
+        or not 1 <= slots <= bounds.MAX_RATE_LIMIT_WINDOW_SLOTS
+        or timing.timer_interval_ms < 1
+    ):
         raise ShmError(f"pipes: {capacity} with {slots} slots each are not possible")
     tags = 8
     while tags < 2 * capacity:
         tags *= 2
     stride = (
-        (TIME_SLOT_COUNTS_OFFSET + 8 * timing.ring_slots + layout.CACHE_LINE_BYTES - 1)
+        (WINDOW_SLOT_COUNTS_OFFSET + 8 * timing.stored_slot_count + layout.CACHE_LINE_BYTES - 1)
         // layout.CACHE_LINE_BYTES
         * layout.CACHE_LINE_BYTES
     )

@@ -11,9 +11,9 @@ from proxy.shm.pipes import RateLimitTable
 
 _MASK32: Final = 0xFFFFFFFF
 _MASK64: Final = 0xFFFFFFFFFFFFFFFF
-_MILLION: Final = 1_000_000
-MS_PER_TENTH_SECOND: Final = 100  # the age of a peer's count is stored in tenths of a second
-PEER_COUNT_TTL_TENTHS: Final = 100
+_PID_GAIN_SCALE: Final = 1_000_000
+MS_PER_DECISECOND: Final = 100  # the age of a peer's count is stored in tenths of a second
+PEER_COUNT_TTL_DECISECONDS: Final = 100
 
 
 class PipeSnapshot(NamedTuple):
@@ -37,19 +37,19 @@ class PipeDump(NamedTuple):
     algorithm only) and the counts reported by peer nodes.
     """
 
-    pipe: PipeSnapshot
+    snapshot: PipeSnapshot
     window_slot_counts: list[int]
     counts_by_peer: dict[int, int]
 
 
 def _read_pipe_snapshot(pipes: RateLimitTable, entry: int, now_ms: int) -> PipeSnapshot:
     arena = pipes.arena
-    length = min(arena.u32(entry + at.NAME_LENGTH_OFFSET), bounds.PIPE_NAME_BYTES)
+    length = min(arena.u32(entry + at.PIPE_NAME_LENGTH_OFFSET), bounds.MAX_RATE_LIMIT_NAME_BYTES)
     algorithm = arena.u32(entry + at.ALGORITHM_OFFSET) % len(algorithms.ALGORITHM_NAMES)
     return PipeSnapshot(
-        arena.copy(entry + at.NAME_OFFSET, length),
+        arena.copy(entry + at.PIPE_NAME_OFFSET, length),
         algorithm,
-        arena.u64(entry + at.LIMIT_OFFSET),
+        arena.u64(entry + at.RATE_LIMIT_OFFSET),
         pipes.recently_admitted_count(entry, algorithm, now_ms),
         arena.u32(entry + at.DROP_RATE_OFFSET),
         arena.u32(entry + at.IS_PRECONFIGURED_OFFSET) != 0,
@@ -65,7 +65,7 @@ def declare_pipe(
     entry = pipes.find_or_create_pipe(name, limit, algorithm, now_ms)
     if entry:
         pipes.arena.put_u32(entry + at.IS_PRECONFIGURED_OFFSET, 1)
-        pipes.arena.put_u64(entry + at.LIMIT_OFFSET, limit)
+        pipes.arena.put_u64(entry + at.RATE_LIMIT_OFFSET, limit)
         pipes.arena.put_u32(entry + at.ALGORITHM_OFFSET, algorithm)
     return entry != 0
 
@@ -96,7 +96,7 @@ def dump_pipe(pipes: RateLimitTable, name: bytes, now_ms: int) -> PipeDump | Non
         return None
     pipe = _read_pipe_snapshot(pipes, entry, now_ms)
     slots = []
-    if pipe.algorithm == algorithms.SBT:
+    if pipe.algorithm == algorithms.ALGORITHM_SLOT_BASED_TAILDROP:
         slots = _window_counts(pipes, entry, now_ms)
     return PipeDump(pipe, slots, _counts_by_peer(pipes, entry, now_ms))
 
@@ -104,10 +104,12 @@ def dump_pipe(pipes: RateLimitTable, name: bytes, now_ms: int) -> PipeDump | Non
 def _window_counts(pipes: RateLimitTable, entry: int, now_ms: int) -> list[int]:
     """Return a rate limit pipe's request count for each time slot of its window, oldest first."""
     timing = pipes.timing
-    newest = now_ms // timing.slot_period
+    newest = now_ms // timing.slot_period_ms
     counts = []
-    for epoch in range(newest - timing.window_slots + 1, newest + 1):
-        word = pipes.arena.u64(entry + at.TIME_SLOT_COUNTS_OFFSET + 8 * (epoch % timing.ring_slots))
+    for epoch in range(newest - timing.window_slot_count + 1, newest + 1):
+        word = pipes.arena.u64(
+            entry + at.WINDOW_SLOT_COUNTS_OFFSET + 8 * (epoch % timing.stored_slot_count)
+        )
         counts.append(word & _MASK32 if word >> 32 == epoch & _MASK32 else 0)
     return counts
 
@@ -119,10 +121,10 @@ def reset_pipe(pipes: RateLimitTable, name: bytes) -> bool:
     entry = pipes.find_pipe_offset(name)
     if not entry:
         return False
-    for word in range(at.OFFERED_COUNTS_OFFSET, at.PEER_COUNTS_OFFSET, 8):
+    for word in range(at.OFFERED_REQUEST_COUNTS_OFFSET, at.PEER_REQUEST_COUNTS_OFFSET, 8):
         pipes.arena.put_u64(entry + word, 0)
-    for slot in range(pipes.timing.ring_slots):
-        pipes.arena.put_u64(entry + at.TIME_SLOT_COUNTS_OFFSET + 8 * slot, 0)
+    for slot in range(pipes.timing.stored_slot_count):
+        pipes.arena.put_u64(entry + at.WINDOW_SLOT_COUNTS_OFFSET + 8 * slot, 0)
     return True
 
 
@@ -136,14 +138,14 @@ def store_load_sample(pipes: RateLimitTable, load: float, queued_bytes: int, now
     queues.
     """
     pipes.arena.put_u64(at.CPU_LOAD_OFFSET, round(load * 10_000))
-    pipes.arena.put_u64(at.QUEUED_BYTES_OFFSET, queued_bytes)
-    pipes.arena.put_u64(at.SAMPLE_TIME_OFFSET, max(now_ms, 1))
+    pipes.arena.put_u64(at.RECEIVE_QUEUE_BYTES_OFFSET, queued_bytes)
+    pipes.arena.put_u64(at.LOAD_SAMPLE_TIME_OFFSET, max(now_ms, 1))
 
 
 def get_pid_gains(pipes: RateLimitTable) -> PidGains:
     """Return the gains of the PID controller that the FEEDBACK rate limit algorithm uses."""
     words = (pipes.arena.u64(at.PID_GAINS_OFFSET + 8 * index) for index in range(3))
-    return PidGains(*((word - (word >> 63 << 64)) / _MILLION for word in words))
+    return PidGains(*((word - (word >> 63 << 64)) / _PID_GAIN_SCALE for word in words))
 
 
 def set_pid_gains(pipes: RateLimitTable, gains: PidGains) -> None:
@@ -151,7 +153,9 @@ def set_pid_gains(pipes: RateLimitTable, gains: PidGains) -> None:
     algorithm uses.
     """
     for index, gain in enumerate(gains):
-        pipes.arena.put_u64(at.PID_GAINS_OFFSET + 8 * index, round(gain * _MILLION) & _MASK64)
+        pipes.arena.put_u64(
+            at.PID_GAINS_OFFSET + 8 * index, round(gain * _PID_GAIN_SCALE) & _MASK64
+        )
 
 
 def set_drop_rate(pipes: RateLimitTable, name: bytes, drop_rate: int) -> None:
@@ -175,8 +179,11 @@ def local_pipe_counts(pipes: RateLimitTable, now_ms: int) -> list[tuple[bytes, i
             entry, pipes.arena.u32(entry + at.ALGORITHM_OFFSET), now_ms
         )
         if count:
-            length = min(pipes.arena.u32(entry + at.NAME_LENGTH_OFFSET), bounds.PIPE_NAME_BYTES)
-            found.append((pipes.arena.copy(entry + at.NAME_OFFSET, length), count))
+            length = min(
+                pipes.arena.u32(entry + at.PIPE_NAME_LENGTH_OFFSET),
+                bounds.MAX_RATE_LIMIT_NAME_BYTES,
+            )
+            found.append((pipes.arena.copy(entry + at.PIPE_NAME_OFFSET, length), count))
     return found
 
 
@@ -200,7 +207,7 @@ def store_peer_count(
     slot = _find_peer_slot(pipes, entry, node, now_ms)
     if slot < 0:
         return False
-    where = entry + at.PEER_COUNTS_OFFSET + slot * at.PEER_COUNT_BYTES
+    where = entry + at.PEER_REQUEST_COUNTS_OFFSET + slot * at.PEER_SLOT_BYTES
     arena = pipes.arena
     if arena.u32(where) != node or arena.u64(where + 8) != incarnation:
         if arena.u32(where) == node and arena.u64(where + 8) > incarnation:
@@ -208,9 +215,9 @@ def store_peer_count(
         arena.put_u64(where + 16, 0)  # an incomplete slot counts as zero
         arena.put_u32(where, node)
         arena.put_u64(where + 8, incarnation)
-    if arena.u32(entry + at.PEER_SLOTS_USED_OFFSET) <= slot:
-        arena.put_u32(entry + at.PEER_SLOTS_USED_OFFSET, slot + 1)
-    told_at = now_ms // MS_PER_TENTH_SECOND & _MASK32
+    if arena.u32(entry + at.USED_PEER_SLOT_COUNT_OFFSET) <= slot:
+        arena.put_u32(entry + at.USED_PEER_SLOT_COUNT_OFFSET, slot + 1)
+    told_at = now_ms // MS_PER_DECISECOND & _MASK32
     arena.put_u64(where + 16, told_at << 32 | min(count, _MASK32))
     if count:
         arena.put_u64(entry + at.LAST_USE_TIME_OFFSET, now_ms)
@@ -223,8 +230,8 @@ def _find_peer_slot(pipes: RateLimitTable, entry: int, node: int, now_ms: int) -
     If the peer has no slot yet, return an unused or expired one, or -1 if there is none.
     """
     free = -1
-    for index in range(bounds.MAX_PIPE_NODES):
-        where = entry + at.PEER_COUNTS_OFFSET + index * at.PEER_COUNT_BYTES
+    for index in range(bounds.MAX_RATE_LIMIT_PEER_NODES):
+        where = entry + at.PEER_REQUEST_COUNTS_OFFSET + index * at.PEER_SLOT_BYTES
         holder = pipes.arena.u32(where)
         if holder == node:
             return index
@@ -236,18 +243,18 @@ def _find_peer_slot(pipes: RateLimitTable, entry: int, node: int, now_ms: int) -
 def _is_peer_count_fresh(packed_count: int, now_ms: int) -> bool:
     """Return True if the rate limit count received from a peer is at most ten seconds old.
 
-    `packed_count` packs the count and its receive time. `RateLimitTable._peer_count` applies the
-    same rule.
+    `packed_count` packs the count and its receive time. `RateLimitTable._sum_peer_request_counts`
+    applies the same rule.
     """
-    age = now_ms // MS_PER_TENTH_SECOND - (packed_count >> 32)
-    return packed_count != 0 and age <= PEER_COUNT_TTL_TENTHS
+    age = now_ms // MS_PER_DECISECOND - (packed_count >> 32)
+    return packed_count != 0 and age <= PEER_COUNT_TTL_DECISECONDS
 
 
 def _counts_by_peer(pipes: RateLimitTable, entry: int, now_ms: int) -> dict[int, int]:
     """Return the request count that each peer node recently reported for a rate limit pipe."""
     counts = {}
-    for index in range(bounds.MAX_PIPE_NODES):
-        where = entry + at.PEER_COUNTS_OFFSET + index * at.PEER_COUNT_BYTES
+    for index in range(bounds.MAX_RATE_LIMIT_PEER_NODES):
+        where = entry + at.PEER_REQUEST_COUNTS_OFFSET + index * at.PEER_SLOT_BYTES
         word = pipes.arena.u64(where + 16)
         if _is_peer_count_fresh(word, now_ms):
             counts[pipes.arena.u32(where)] = word & _MASK32

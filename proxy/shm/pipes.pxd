@@ -1,24 +1,26 @@
 cimport cython
 from libc.stdint cimport int64_t, uint32_t, uint64_t
 
-from proxy.limits.rates cimport sliding_window_count, is_sampled
+from proxy.limits.rates cimport sliding_window_count, is_in_sample_fraction
 from proxy.shm.arena cimport Arena, hash64
 
-cdef uint32_t _TAILDROP_ALGORITHM, _RED_ALGORITHM, _SBT_ALGORITHM, _NETWORK_ALGORITHM
-cdef uint32_t _PER_SECOND_ALGORITHM, _EVICTION_SCAN_ENTRIES
-cdef Py_ssize_t _NAME_BYTES
+cdef uint32_t _TAILDROP_ALGORITHM, _RED_ALGORITHM, _SLIDING_WINDOW_ALGORITHM, _NETWORK_ALGORITHM
+cdef uint32_t _PER_SECOND_ALGORITHM, _MAX_EVICTION_SCAN_ENTRIES
+cdef Py_ssize_t _MAX_PIPE_NAME_BYTES
 cdef int _MAX_CAS_ATTEMPTS
 cdef size_t _MAX_PEERS_PER_PIPE
-cdef uint64_t _MAX_RATE_LIMIT, _MASK32, _MAX_EPOCH_SKEW, _MAX_SAMPLE_AGE_MS, _LAST_USE_RESOLUTION_MS
-cdef uint64_t _PEER_COUNT_TTL_TENTHS
-cdef uint64_t _DELETED_INDEX_MARKER
-cdef size_t _LOCK_OFFSET, _HASH_INDEX_OFFSET, _QUEUED_BYTES_OFFSET, _SAMPLE_TIME_OFFSET
-cdef size_t _PIPE_COUNT_OFFSET, _NEXT_FREE_HINT_OFFSET
-cdef size_t _NAME_LENGTH_OFFSET, _ALGORITHM_OFFSET, _DROP_RATE_OFFSET, _LIMIT_OFFSET
-cdef size_t _LAST_USE_TIME_OFFSET, _IS_PRECONFIGURED_OFFSET, _PEER_SLOTS_USED_OFFSET
-cdef size_t _NAME_OFFSET
-cdef size_t _OFFERED_COUNTS_OFFSET, _ADMITTED_COUNTS_OFFSET, _PEER_COUNTS_OFFSET, _PEER_COUNT_BYTES
-cdef size_t _TIME_SLOT_COUNTS_OFFSET
+cdef uint64_t _MAX_RATE_LIMIT, _MASK32, _MAX_CLOCK_SKEW_INTERVALS, _MAX_LOAD_SAMPLE_AGE_MS
+cdef uint64_t _LAST_USE_TIME_RESOLUTION_MS
+cdef uint64_t _PEER_COUNT_TTL_DECISECONDS
+cdef uint64_t _DELETED_HASH_SLOT_MARKER
+cdef size_t _LOCK_OFFSET, _HASH_INDEX_OFFSET, _RECEIVE_QUEUE_BYTES_OFFSET, _LOAD_SAMPLE_TIME_OFFSET
+cdef size_t _PIPE_COUNT_OFFSET, _NEXT_FREE_ENTRY_HINT_OFFSET
+cdef size_t _PIPE_NAME_LENGTH_OFFSET, _ALGORITHM_OFFSET, _DROP_RATE_OFFSET, _RATE_LIMIT_OFFSET
+cdef size_t _LAST_USE_TIME_OFFSET, _IS_PRECONFIGURED_OFFSET, _USED_PEER_SLOT_COUNT_OFFSET
+cdef size_t _PIPE_NAME_OFFSET
+cdef size_t _OFFERED_REQUEST_COUNTS_OFFSET, _ADMITTED_REQUEST_COUNTS_OFFSET
+cdef size_t _PEER_REQUEST_COUNTS_OFFSET, _PEER_SLOT_BYTES
+cdef size_t _WINDOW_SLOT_COUNTS_OFFSET
 
 
 @cython.final
@@ -26,7 +28,7 @@ cdef class RateLimitTable:
     cdef readonly Arena arena
     cdef readonly object timing
     cdef readonly uint32_t capacity
-    cdef readonly size_t hash_index
+    cdef readonly size_t hash_index_slot_count
     cdef readonly size_t entries_offset
     cdef readonly size_t entry_bytes
     cdef readonly uint64_t seed
@@ -34,7 +36,7 @@ cdef class RateLimitTable:
     cdef uint64_t _slot_period_ms
     cdef uint64_t _window_slot_count
     cdef uint64_t _stored_slot_count
-    cdef uint64_t _count_lifetime_ms
+    cdef uint64_t _request_count_lifetime_ms
     cdef bint _is_limit_per_interval
 
     @cython.locals(offset="size_t")
@@ -47,13 +49,13 @@ cdef class RateLimitTable:
                           uint64_t now_ms) except -1
     @cython.locals(period="uint64_t", slots="uint64_t", epoch="uint64_t", oldest="uint64_t",
                    before="uint64_t", span="uint64_t")
-    cdef uint64_t _count_last_second(self, size_t offset, uint64_t now_ms) except? 0
+    cdef uint64_t _admitted_in_last_second(self, size_t offset, uint64_t now_ms) except? 0
     @cython.locals(epoch="uint64_t")
     cdef int _check_taildrop(self, size_t offset, uint64_t limit, uint64_t now_ms) except -1
     @cython.locals(number="uint64_t", offered="uint64_t")
     cdef int _check_red(self, size_t offset, uint64_t limit, uint64_t now_ms) except -1
     @cython.locals(number="uint64_t")
-    cdef bint _should_drop_for_feedback(self, size_t offset, uint64_t now_ms) except *
+    cdef bint _should_drop_for_cpu_load(self, size_t offset, uint64_t now_ms) except *
     @cython.locals(sampled_at="uint64_t")
     cdef bint _has_fresh_load_sample(self, uint64_t now_ms) except *
     @cython.locals(oldest="uint64_t", span="uint64_t")
@@ -63,10 +65,12 @@ cdef class RateLimitTable:
     @cython.locals(remotes="uint32_t", taken="uint64_t")
     cdef uint64_t _remaining_quota(self, size_t offset, uint64_t limit, uint64_t now_ms) except? 0
     @cython.locals(oldest="uint64_t", total="uint64_t", word="uint64_t", index="size_t")
-    cpdef uint64_t _peer_count(self, size_t offset, uint64_t now_ms) except? 0
-    cdef uint64_t _increment_interval(self, size_t counters_offset, uint64_t epoch) except? 0
+    cpdef uint64_t _sum_peer_request_counts(self, size_t offset, uint64_t now_ms) except? 0
+    cdef uint64_t _increment_interval_counter(
+        self, size_t counters_offset, uint64_t epoch
+    ) except? 0
     @cython.locals(epoch="uint64_t", current="uint64_t", previous="uint64_t")
-    cdef uint64_t _sliding_count(self, size_t counters_offset, uint64_t now_ms) except? 0
+    cdef uint64_t _sliding_window_count(self, size_t counters_offset, uint64_t now_ms) except? 0
     @cython.locals(word="uint64_t")
     cdef uint64_t _read_counter(self, size_t offset, uint64_t epoch) except? 0
     @cython.locals(word="uint64_t", changed="uint64_t", current="bint", _=int)
@@ -100,7 +104,7 @@ cdef class RateLimitTable:
     cpdef int remove_idle_pipes(self, uint64_t now_ms) except -1
     cdef bint _lock(self) except *
     @cython.locals(live="uint32_t", number="uint64_t", index="size_t")
-    cpdef int _repair(self) except -1
+    cpdef int _repair_after_lock_holder_crash(self) except -1
     @cython.locals(number="uint64_t", index="size_t", found="list")
     cpdef list all_pipe_offsets(self)
     @cython.locals(found=list, number="uint32_t", offset="size_t", used_at="uint64_t")

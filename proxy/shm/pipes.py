@@ -11,55 +11,55 @@ from __future__ import annotations
 
 from proxy.errors import LockTimeout
 from proxy.limits import algorithms, bounds
-from proxy.limits.rates import is_sampled, sliding_window_count
+from proxy.limits.rates import is_in_sample_fraction, sliding_window_count
 from proxy.shm import layout, pipe_layout
 from proxy.shm.arena import Arena, hash64
-from proxy.shm.pipe_hash_index import PipeHashIndex
+from proxy.shm.pipe_hash_index import RateLimitHashIndex
 from proxy.shm.pipe_layout import PipeTiming
 
 REJECTED = 0
 ADMITTED = 1
 PIPE_TABLE_FULL = 2
 
-_TAILDROP_ALGORITHM = algorithms.TAILDROP
-_RED_ALGORITHM = algorithms.RED
-_SBT_ALGORITHM = algorithms.SBT
-_NETWORK_ALGORITHM = algorithms.NETWORK
-_PER_SECOND_ALGORITHM = algorithms.SECOND
-_NAME_BYTES = bounds.PIPE_NAME_BYTES
-_MAX_PEERS_PER_PIPE = bounds.MAX_PIPE_NODES
+_TAILDROP_ALGORITHM = algorithms.ALGORITHM_TAILDROP
+_RED_ALGORITHM = algorithms.ALGORITHM_RED
+_SLIDING_WINDOW_ALGORITHM = algorithms.ALGORITHM_SLOT_BASED_TAILDROP
+_NETWORK_ALGORITHM = algorithms.ALGORITHM_NETWORK_LOAD
+_PER_SECOND_ALGORITHM = algorithms.ALGORITHM_SLIDING_SECOND
+_MAX_PIPE_NAME_BYTES = bounds.MAX_RATE_LIMIT_NAME_BYTES
+_MAX_PEERS_PER_PIPE = bounds.MAX_RATE_LIMIT_PEER_NODES
 _MAX_RATE_LIMIT = 0xFFFFFFFF
 _MASK32 = 0xFFFFFFFF
-_MAX_EPOCH_SKEW = 1_024  # epochs by which another process's clock may be ahead
+_MAX_CLOCK_SKEW_INTERVALS = 1_024  # epochs by which another process's clock may be ahead
 # compare-and-swap attempts; each failure means another process succeeded
 _MAX_CAS_ATTEMPTS = 10_000
-_MAX_SAMPLE_AGE_MS = 5_000  # older load and queue samples are ignored
-_LAST_USE_RESOLUTION_MS = 1_000  # resolution of a pipe's last-use time
-_PEER_COUNT_TTL_TENTHS = 100  # lifetime of a peer's count unless it is refreshed
-_PER_SECOND_MAX_SLOT_MS = 200  # maximum slot length for the SECOND algorithm
-_EVICTION_SCAN_ENTRIES = 64  # entries examined when searching for one to evict
+_MAX_LOAD_SAMPLE_AGE_MS = 5_000  # older load and queue samples are ignored
+_LAST_USE_TIME_RESOLUTION_MS = 1_000  # resolution of a pipe's last-use time
+_PEER_COUNT_TTL_DECISECONDS = 100  # lifetime of a peer's count unless it is refreshed
+_PER_SECOND_ALGORITHM_MAX_SLOT_MS = 200  # maximum slot length for the SECOND algorithm
+_MAX_EVICTION_SCAN_ENTRIES = 64  # entries examined when searching for one to evict
 _LOCK_TIMEOUT_NS = 500_000
 
 _LOCK_OFFSET = pipe_layout.LOCK_OFFSET
 _HASH_INDEX_OFFSET = pipe_layout.HASH_INDEX_OFFSET
-_DELETED_INDEX_MARKER = pipe_layout.DELETED_INDEX_MARKER
-_QUEUED_BYTES_OFFSET = pipe_layout.QUEUED_BYTES_OFFSET
-_SAMPLE_TIME_OFFSET = pipe_layout.SAMPLE_TIME_OFFSET
+_DELETED_HASH_SLOT_MARKER = pipe_layout.DELETED_HASH_SLOT_MARKER
+_RECEIVE_QUEUE_BYTES_OFFSET = pipe_layout.RECEIVE_QUEUE_BYTES_OFFSET
+_LOAD_SAMPLE_TIME_OFFSET = pipe_layout.LOAD_SAMPLE_TIME_OFFSET
 _PIPE_COUNT_OFFSET = pipe_layout.PIPE_COUNT_OFFSET
-_NEXT_FREE_HINT_OFFSET = pipe_layout.NEXT_FREE_HINT_OFFSET
-_NAME_LENGTH_OFFSET = pipe_layout.NAME_LENGTH_OFFSET
+_NEXT_FREE_ENTRY_HINT_OFFSET = pipe_layout.NEXT_FREE_ENTRY_HINT_OFFSET
+_PIPE_NAME_LENGTH_OFFSET = pipe_layout.PIPE_NAME_LENGTH_OFFSET
 _ALGORITHM_OFFSET = pipe_layout.ALGORITHM_OFFSET
 _DROP_RATE_OFFSET = pipe_layout.DROP_RATE_OFFSET
-_LIMIT_OFFSET = pipe_layout.LIMIT_OFFSET
+_RATE_LIMIT_OFFSET = pipe_layout.RATE_LIMIT_OFFSET
 _LAST_USE_TIME_OFFSET = pipe_layout.LAST_USE_TIME_OFFSET
 _IS_PRECONFIGURED_OFFSET = pipe_layout.IS_PRECONFIGURED_OFFSET
-_PEER_SLOTS_USED_OFFSET = pipe_layout.PEER_SLOTS_USED_OFFSET
-_NAME_OFFSET = pipe_layout.NAME_OFFSET
-_OFFERED_COUNTS_OFFSET = pipe_layout.OFFERED_COUNTS_OFFSET
-_ADMITTED_COUNTS_OFFSET = pipe_layout.ADMITTED_COUNTS_OFFSET
-_PEER_COUNTS_OFFSET = pipe_layout.PEER_COUNTS_OFFSET
-_PEER_COUNT_BYTES = pipe_layout.PEER_COUNT_BYTES
-_TIME_SLOT_COUNTS_OFFSET = pipe_layout.TIME_SLOT_COUNTS_OFFSET
+_USED_PEER_SLOT_COUNT_OFFSET = pipe_layout.USED_PEER_SLOT_COUNT_OFFSET
+_PIPE_NAME_OFFSET = pipe_layout.PIPE_NAME_OFFSET
+_OFFERED_REQUEST_COUNTS_OFFSET = pipe_layout.OFFERED_REQUEST_COUNTS_OFFSET
+_ADMITTED_REQUEST_COUNTS_OFFSET = pipe_layout.ADMITTED_REQUEST_COUNTS_OFFSET
+_PEER_REQUEST_COUNTS_OFFSET = pipe_layout.PEER_REQUEST_COUNTS_OFFSET
+_PEER_SLOT_BYTES = pipe_layout.PEER_SLOT_BYTES
+_WINDOW_SLOT_COUNTS_OFFSET = pipe_layout.WINDOW_SLOT_COUNTS_OFFSET
 
 
 class RateLimitTable:
@@ -70,17 +70,17 @@ class RateLimitTable:
         self.arena = arena
         self.timing = timing
         self.capacity = capacity
-        self.hash_index = plan.index_slot_count
+        self.hash_index_slot_count = plan.hash_index_slot_count
         self.entries_offset = plan.entries_offset
         self.entry_bytes = plan.entry_bytes
         self.seed = seed
-        self._timer_interval_ms = timing.timer_interval
-        self._slot_period_ms = timing.slot_period
-        self._window_slot_count = timing.window_slots
-        self._stored_slot_count = timing.ring_slots
-        self._is_limit_per_interval = timing.limit_per_interval
-        self._count_lifetime_ms = max(
-            2 * timing.timer_interval, timing.window_size + timing.slot_period
+        self._timer_interval_ms = timing.timer_interval_ms
+        self._slot_period_ms = timing.slot_period_ms
+        self._window_slot_count = timing.window_slot_count
+        self._stored_slot_count = timing.stored_slot_count
+        self._is_limit_per_interval = timing.is_limit_per_interval
+        self._request_count_lifetime_ms = max(
+            2 * timing.timer_interval_ms, timing.window_size_ms + timing.slot_period_ms
         )
         arena.lock_wait_ns = _LOCK_TIMEOUT_NS
 
@@ -123,7 +123,7 @@ class RateLimitTable:
             if offset == 0:
                 return PIPE_TABLE_FULL
         self._update_pipe_on_use(offset, limit, algorithm, now_ms)
-        if algorithm in (_SBT_ALGORITHM, _PER_SECOND_ALGORITHM):
+        if algorithm in (_SLIDING_WINDOW_ALGORITHM, _PER_SECOND_ALGORITHM):
             return self._check_sliding_window(
                 offset, self._remaining_quota(offset, limit, now_ms), algorithm, now_ms
             )
@@ -141,12 +141,12 @@ class RateLimitTable:
             )
         if self._has_fresh_load_sample(now_ms):
             if algorithm == _NETWORK_ALGORITHM:
-                if self.arena.u64(_QUEUED_BYTES_OFFSET) > limit:
+                if self.arena.u64(_RECEIVE_QUEUE_BYTES_OFFSET) > limit:
                     return REJECTED
-            elif self._should_drop_for_feedback(offset, now_ms):
+            elif self._should_drop_for_cpu_load(offset, now_ms):
                 return REJECTED
-        self._increment_interval(
-            offset + _ADMITTED_COUNTS_OFFSET, now_ms // self._timer_interval_ms
+        self._increment_interval_counter(
+            offset + _ADMITTED_REQUEST_COUNTS_OFFSET, now_ms // self._timer_interval_ms
         )
         return ADMITTED
 
@@ -163,114 +163,122 @@ class RateLimitTable:
         if self.recently_admitted_count(offset, algorithm, now_ms) >= limit:
             return REJECTED
         if algorithm == _PER_SECOND_ALGORITHM:
-            epoch = (now_ms // min(self._slot_period_ms, _PER_SECOND_MAX_SLOT_MS)) & _MASK32
+            epoch = (
+                now_ms // min(self._slot_period_ms, _PER_SECOND_ALGORITHM_MAX_SLOT_MS)
+            ) & _MASK32
         else:
             epoch = (now_ms // self._slot_period_ms) & _MASK32
-        counter_offset = offset + _TIME_SLOT_COUNTS_OFFSET + 8 * (epoch % self._stored_slot_count)
+        counter_offset = offset + _WINDOW_SLOT_COUNTS_OFFSET + 8 * (epoch % self._stored_slot_count)
         self._increment_counter(counter_offset, epoch)
         if self.recently_admitted_count(offset, algorithm, now_ms) > limit:
             self._undo_increment(counter_offset, epoch)
             return REJECTED
         return ADMITTED
 
-    def _count_last_second(self, offset: int, now_ms: int) -> int:
+    def _admitted_in_last_second(self, offset: int, now_ms: int) -> int:
         """Return the number of requests that a rate limit pipe admitted in the last second.
 
         The oldest time slot lies only partly within that second, so it is counted in proportion.
         """
-        period = min(self._slot_period_ms, _PER_SECOND_MAX_SLOT_MS)
+        period = min(self._slot_period_ms, _PER_SECOND_ALGORITHM_MAX_SLOT_MS)
         slots = (999 + period) // period
         epoch = now_ms // period
         oldest = (epoch - slots) & _MASK32
         before = self._read_counter(
-            offset + _TIME_SLOT_COUNTS_OFFSET + 8 * (oldest % self._stored_slot_count), oldest
+            offset + _WINDOW_SLOT_COUNTS_OFFSET + 8 * (oldest % self._stored_slot_count), oldest
         )
         if before != 0:
             before = (before * (period - now_ms % period) + period - 1) // period
-        span = slots - 1 + _MAX_EPOCH_SKEW
+        span = slots - 1 + _MAX_CLOCK_SKEW_INTERVALS
         return before + self.arena.sum_recent_counts(
-            offset + _TIME_SLOT_COUNTS_OFFSET, self._stored_slot_count, (oldest + 1) & _MASK32, span
+            offset + _WINDOW_SLOT_COUNTS_OFFSET,
+            self._stored_slot_count,
+            (oldest + 1) & _MASK32,
+            span,
         )
 
     def _check_taildrop(self, offset: int, limit: int, now_ms: int) -> int:
         epoch = now_ms // self._timer_interval_ms
-        if self._sliding_count(offset + _ADMITTED_COUNTS_OFFSET, now_ms) >= limit:
+        if self._sliding_window_count(offset + _ADMITTED_REQUEST_COUNTS_OFFSET, now_ms) >= limit:
             return REJECTED
-        self._increment_interval(offset + _ADMITTED_COUNTS_OFFSET, epoch)
-        if self._sliding_count(offset + _ADMITTED_COUNTS_OFFSET, now_ms) > limit:
+        self._increment_interval_counter(offset + _ADMITTED_REQUEST_COUNTS_OFFSET, epoch)
+        if self._sliding_window_count(offset + _ADMITTED_REQUEST_COUNTS_OFFSET, now_ms) > limit:
             self._undo_increment(
-                offset + _ADMITTED_COUNTS_OFFSET + 8 * (epoch & 1), epoch & _MASK32
+                offset + _ADMITTED_REQUEST_COUNTS_OFFSET + 8 * (epoch & 1), epoch & _MASK32
             )
             return REJECTED
         return ADMITTED
 
     def _check_red(self, offset: int, limit: int, now_ms: int) -> int:
-        number = self._increment_interval(
-            offset + _OFFERED_COUNTS_OFFSET, now_ms // self._timer_interval_ms
+        number = self._increment_interval_counter(
+            offset + _OFFERED_REQUEST_COUNTS_OFFSET, now_ms // self._timer_interval_ms
         )
-        offered = self._sliding_count(offset + _OFFERED_COUNTS_OFFSET, now_ms)
-        if offered > limit and not is_sampled(number, limit, offered):
+        offered = self._sliding_window_count(offset + _OFFERED_REQUEST_COUNTS_OFFSET, now_ms)
+        if offered > limit and not is_in_sample_fraction(number, limit, offered):
             return REJECTED
         return self._check_taildrop(offset, limit, now_ms)
 
-    def _should_drop_for_feedback(self, offset: int, now_ms: int) -> bool:
-        number = self._increment_interval(
-            offset + _OFFERED_COUNTS_OFFSET, now_ms // self._timer_interval_ms
+    def _should_drop_for_cpu_load(self, offset: int, now_ms: int) -> bool:
+        number = self._increment_interval_counter(
+            offset + _OFFERED_REQUEST_COUNTS_OFFSET, now_ms // self._timer_interval_ms
         )
-        return is_sampled(number, self.arena.u32(offset + _DROP_RATE_OFFSET), 10_000)
+        return is_in_sample_fraction(number, self.arena.u32(offset + _DROP_RATE_OFFSET), 10_000)
 
     def _has_fresh_load_sample(self, now_ms: int) -> bool:
-        sampled_at = self.arena.u64(_SAMPLE_TIME_OFFSET)
-        return sampled_at != 0 and now_ms < sampled_at + _MAX_SAMPLE_AGE_MS
+        sampled_at = self.arena.u64(_LOAD_SAMPLE_TIME_OFFSET)
+        return sampled_at != 0 and now_ms < sampled_at + _MAX_LOAD_SAMPLE_AGE_MS
 
     def recently_admitted_count(self, offset: int, algorithm: int, now_ms: int) -> int:
         """Return the number of requests this node recently admitted through the pipe at
         `offset`.
         """
-        if algorithm == _SBT_ALGORITHM:
+        if algorithm == _SLIDING_WINDOW_ALGORITHM:
             oldest = (now_ms // self._slot_period_ms - self._window_slot_count + 1) & _MASK32
-            span = self._window_slot_count - 1 + _MAX_EPOCH_SKEW
+            span = self._window_slot_count - 1 + _MAX_CLOCK_SKEW_INTERVALS
             return self.arena.sum_recent_counts(
-                offset + _TIME_SLOT_COUNTS_OFFSET, self._stored_slot_count, oldest, span
+                offset + _WINDOW_SLOT_COUNTS_OFFSET, self._stored_slot_count, oldest, span
             )
         if algorithm == _PER_SECOND_ALGORITHM:
-            return self._count_last_second(offset, now_ms)
-        return self._sliding_count(offset + _ADMITTED_COUNTS_OFFSET, now_ms)
+            return self._admitted_in_last_second(offset, now_ms)
+        return self._sliding_window_count(offset + _ADMITTED_REQUEST_COUNTS_OFFSET, now_ms)
 
     def _remaining_quota(self, offset: int, limit: int, now_ms: int) -> int:
         """Return how much of a cluster-wide rate limit is left for this node.
 
         This is `limit` minus the requests that peer nodes have admitted, but at least 0.
         """
-        remotes = self.arena.u32(offset + _PEER_SLOTS_USED_OFFSET)
+        remotes = self.arena.u32(offset + _USED_PEER_SLOT_COUNT_OFFSET)
         if remotes == 0:
             return limit
-        taken = self._peer_count(offset, now_ms)
+        taken = self._sum_peer_request_counts(offset, now_ms)
         return limit - taken if taken < limit else 0
 
-    def _peer_count(self, offset: int, now_ms: int) -> int:
+    def _sum_peer_request_counts(self, offset: int, now_ms: int) -> int:
         """Return how many requests the peer nodes have recently admitted through a rate limit pipe.
 
         `offset` is the offset of the pipe's entry. Expired reports are ignored.
         """
-        oldest = (now_ms // 100 - _PEER_COUNT_TTL_TENTHS) & _MASK32
+        oldest = (now_ms // 100 - _PEER_COUNT_TTL_DECISECONDS) & _MASK32
         total = 0
         for index in range(_MAX_PEERS_PER_PIPE):
-            word = self.arena.u64(offset + _PEER_COUNTS_OFFSET + index * _PEER_COUNT_BYTES + 16)
+            word = self.arena.u64(
+                offset + _PEER_REQUEST_COUNTS_OFFSET + index * _PEER_SLOT_BYTES + 16
+            )
             if (
                 word != 0
-                and ((word >> 32) - oldest) & _MASK32 <= _PEER_COUNT_TTL_TENTHS + _MAX_EPOCH_SKEW
+                and ((word >> 32) - oldest) & _MASK32
+                <= _PEER_COUNT_TTL_DECISECONDS + _MAX_CLOCK_SKEW_INTERVALS
             ):
                 total += word & _MASK32
         return total
 
     # -- counting -----------------------------------------------------------------------------
 
-    def _increment_interval(self, counters_offset: int, epoch: int) -> int:
+    def _increment_interval_counter(self, counters_offset: int, epoch: int) -> int:
         """Count a request in a rate limit pipe's current interval and return the new count."""
         return self._increment_counter(counters_offset + 8 * (epoch & 1), epoch & _MASK32)
 
-    def _sliding_count(self, counters_offset: int, now_ms: int) -> int:
+    def _sliding_window_count(self, counters_offset: int, now_ms: int) -> int:
         """Estimate a rate limit pipe's request count over the last timer interval.
 
         `counters_offset` is the offset of the two counters for the current and the previous fixed
@@ -287,12 +295,14 @@ class RateLimitTable:
 
     def _read_counter(self, offset: int, epoch: int) -> int:
         word = self.arena.u64(offset)
-        return word & _MASK32 if ((word >> 32) - epoch) & _MASK32 <= _MAX_EPOCH_SKEW else 0
+        return (
+            word & _MASK32 if ((word >> 32) - epoch) & _MASK32 <= _MAX_CLOCK_SKEW_INTERVALS else 0
+        )
 
     def _increment_counter(self, offset: int, epoch: int) -> int:
         for _ in range(_MAX_CAS_ATTEMPTS):
             word = self.arena.u64(offset)
-            current = ((word >> 32) - epoch) & _MASK32 <= _MAX_EPOCH_SKEW
+            current = ((word >> 32) - epoch) & _MASK32 <= _MAX_CLOCK_SKEW_INTERVALS
             changed = word + 1 if current else (epoch << 32) | 1
             if self.arena.compare_swap_u64(offset, word, changed):
                 return changed & _MASK32
@@ -301,7 +311,7 @@ class RateLimitTable:
     def _undo_increment(self, offset: int, epoch: int) -> int:
         for _ in range(_MAX_CAS_ATTEMPTS):
             word = self.arena.u64(offset)
-            if word & _MASK32 == 0 or ((word >> 32) - epoch) & _MASK32 > _MAX_EPOCH_SKEW:
+            if word & _MASK32 == 0 or ((word >> 32) - epoch) & _MASK32 > _MAX_CLOCK_SKEW_INTERVALS:
                 return 0
             if self.arena.compare_swap_u64(offset, word, word - 1):
                 return 0
@@ -309,10 +319,10 @@ class RateLimitTable:
 
     def _update_pipe_on_use(self, offset: int, limit: int, algorithm: int, now_ms: int) -> int:
         """Update a pipe's limit, algorithm and last-use time, writing only what has changed."""
-        if self.arena.u64(offset + _LAST_USE_TIME_OFFSET) + _LAST_USE_RESOLUTION_MS <= now_ms:
+        if self.arena.u64(offset + _LAST_USE_TIME_OFFSET) + _LAST_USE_TIME_RESOLUTION_MS <= now_ms:
             self.arena.put_u64(offset + _LAST_USE_TIME_OFFSET, now_ms)
-        if self.arena.u64(offset + _LIMIT_OFFSET) != limit:
-            self.arena.put_u64(offset + _LIMIT_OFFSET, limit)
+        if self.arena.u64(offset + _RATE_LIMIT_OFFSET) != limit:
+            self.arena.put_u64(offset + _RATE_LIMIT_OFFSET, limit)
         if self.arena.u32(offset + _ALGORITHM_OFFSET) != algorithm:
             self.arena.put_u32(offset + _ALGORITHM_OFFSET, algorithm)
         return 0
@@ -323,7 +333,7 @@ class RateLimitTable:
         """Return the offset of a rate limit pipe's entry, or 0 if it does not exist. Takes no
         lock.
         """
-        if len(name) > _NAME_BYTES:
+        if len(name) > _MAX_PIPE_NAME_BYTES:
             name = self._shorten_pipe_name(name)
         tag = self._find_in_hash_index(name)
         return (
@@ -334,18 +344,18 @@ class RateLimitTable:
 
     def _find_in_hash_index(self, name: bytes) -> int:
         hashed = hash64(name, self.seed)
-        mask = self.hash_index - 1
+        mask = self.hash_index_slot_count - 1
         index = (hashed >> 32) & mask
         hashed &= _MASK32
-        for _ in range(self.hash_index):
+        for _ in range(self.hash_index_slot_count):
             word = self.arena.u64(_HASH_INDEX_OFFSET + 8 * index)
             if word == 0:
                 return -1
             if word >> 32 == hashed and 0 < word & _MASK32 <= self.capacity:
                 offset = self._entry_offset((word & _MASK32) - 1)
-                if self.arena.u32(offset + _NAME_LENGTH_OFFSET) == len(name) and self.arena.equals(
-                    offset + _NAME_OFFSET, name
-                ):
+                if self.arena.u32(offset + _PIPE_NAME_LENGTH_OFFSET) == len(
+                    name
+                ) and self.arena.equals(offset + _PIPE_NAME_OFFSET, name):
                     return index
             index = (index + 1) & mask
         return -1
@@ -355,13 +365,13 @@ class RateLimitTable:
 
     def _shorten_pipe_name(self, name: bytes) -> bytes:
         # Do not use the table's seed, because peer nodes identify the pipe by this name.
-        return name[: _NAME_BYTES - 17] + b"~%016x" % hash64(name, 0)
+        return name[: _MAX_PIPE_NAME_BYTES - 17] + b"~%016x" % hash64(name, 0)
 
     def find_or_create_pipe(self, name: bytes, limit: int, algorithm: int, now_ms: int) -> int:
         """Return the offset of a rate limit pipe's entry, creating it if needed; 0 if that
         fails.
         """
-        if len(name) > _NAME_BYTES:
+        if len(name) > _MAX_PIPE_NAME_BYTES:
             name = self._shorten_pipe_name(name)
         if not self._lock():
             return 0
@@ -380,19 +390,19 @@ class RateLimitTable:
     ) -> int:
         offset = self._entry_offset(entry_index)
         self.arena.zero(offset, self.entry_bytes)
-        self.arena.put_u32(offset + _NAME_LENGTH_OFFSET, len(name))
-        self.arena.put(offset + _NAME_OFFSET, name)
-        self.arena.put_u64(offset + _LIMIT_OFFSET, limit)
+        self.arena.put_u32(offset + _PIPE_NAME_LENGTH_OFFSET, len(name))
+        self.arena.put(offset + _PIPE_NAME_OFFSET, name)
+        self.arena.put_u64(offset + _RATE_LIMIT_OFFSET, limit)
         self.arena.put_u32(offset + _ALGORITHM_OFFSET, algorithm)
         self.arena.put_u64(offset + _LAST_USE_TIME_OFFSET, now_ms)
         self.arena.put_u32(offset, 1)
         hashed = hash64(name, self.seed)
-        index = (hashed >> 32) & (self.hash_index - 1)
+        index = (hashed >> 32) & (self.hash_index_slot_count - 1)
         while True:
             word = self.arena.u64(_HASH_INDEX_OFFSET + 8 * index)
-            if word == 0 or word & _MASK32 == _DELETED_INDEX_MARKER:
+            if word == 0 or word & _MASK32 == _DELETED_HASH_SLOT_MARKER:
                 break
-            index = (index + 1) & (self.hash_index - 1)
+            index = (index + 1) & (self.hash_index_slot_count - 1)
         tag = (hashed & _MASK32) << 32 | (entry_index + 1)
         self.arena.put_u64(_HASH_INDEX_OFFSET + 8 * index, tag)  # commit point
         self.arena.put_u32(_PIPE_COUNT_OFFSET, self.arena.u32(_PIPE_COUNT_OFFSET) + 1)
@@ -403,18 +413,21 @@ class RateLimitTable:
 
         If the table is full, an idle pipe is evicted.
         """
-        hint = self.arena.u32(_NEXT_FREE_HINT_OFFSET)
+        hint = self.arena.u32(_NEXT_FREE_ENTRY_HINT_OFFSET)
         number = -1
         if self.arena.u32(_PIPE_COUNT_OFFSET) >= self.capacity:
-            for step in range(min(_EVICTION_SCAN_ENTRIES, self.capacity)):
+            for step in range(min(_MAX_EVICTION_SCAN_ENTRIES, self.capacity)):
                 tried = (hint + step) % self.capacity
-                if self._is_idle(self._entry_offset(tried), now_ms, self._count_lifetime_ms):
+                if self._is_idle(
+                    self._entry_offset(tried), now_ms, self._request_count_lifetime_ms
+                ):
                     self._remove_pipe(tried)
                     number = tried
                     break
             else:
                 self.arena.put_u32(
-                    _NEXT_FREE_HINT_OFFSET, (hint + _EVICTION_SCAN_ENTRIES) % self.capacity
+                    _NEXT_FREE_ENTRY_HINT_OFFSET,
+                    (hint + _MAX_EVICTION_SCAN_ENTRIES) % self.capacity,
                 )
                 return -1
         else:
@@ -424,27 +437,33 @@ class RateLimitTable:
                     number = tried
                     break
         if number >= 0:
-            self.arena.put_u32(_NEXT_FREE_HINT_OFFSET, (number + 1) % self.capacity)
+            self.arena.put_u32(_NEXT_FREE_ENTRY_HINT_OFFSET, (number + 1) % self.capacity)
         return number
 
     def _is_idle(self, offset: int, now_ms: int, min_idle_ms: int) -> bool:
         if self.arena.u32(offset) == 0 or self.arena.u32(offset + _IS_PRECONFIGURED_OFFSET) != 0:
             return False
         return (
-            self.arena.u64(offset + _LAST_USE_TIME_OFFSET) + _LAST_USE_RESOLUTION_MS + min_idle_ms
+            self.arena.u64(offset + _LAST_USE_TIME_OFFSET)
+            + _LAST_USE_TIME_RESOLUTION_MS
+            + min_idle_ms
             <= now_ms
         )
 
     def _remove_pipe(self, entry_index: int) -> int:
         """Remove the pipe in entry `entry_index`. The lock must be held."""
         offset = self._entry_offset(entry_index)
-        length = self.arena.u32(offset + _NAME_LENGTH_OFFSET)
-        name = self.arena.copy(offset + _NAME_OFFSET, min(length, _NAME_BYTES))
+        length = self.arena.u32(offset + _PIPE_NAME_LENGTH_OFFSET)
+        name = self.arena.copy(offset + _PIPE_NAME_OFFSET, min(length, _MAX_PIPE_NAME_BYTES))
         index = self._find_in_hash_index(name)
         if index >= 0:
-            self.arena.put_u64(_HASH_INDEX_OFFSET + 8 * index, _DELETED_INDEX_MARKER)
-            PipeHashIndex(
-                self.arena, self.hash_index, self.entries_offset, self.entry_bytes, self.seed
+            self.arena.put_u64(_HASH_INDEX_OFFSET + 8 * index, _DELETED_HASH_SLOT_MARKER)
+            RateLimitHashIndex(
+                self.arena,
+                self.hash_index_slot_count,
+                self.entries_offset,
+                self.entry_bytes,
+                self.seed,
             ).clear_deletion_markers(index)
             # a corrupt count may be 0
             self.arena.put_u32(_PIPE_COUNT_OFFSET, max(self.arena.u32(_PIPE_COUNT_OFFSET), 1) - 1)
@@ -459,7 +478,7 @@ class RateLimitTable:
         if not self._lock():  # also repairs the table if the last holder died
             return 0
         self.arena.unlock(_LOCK_OFFSET)
-        longer = max(self.timing.expire_time, self._count_lifetime_ms)
+        longer = max(self.timing.idle_expiry_ms, self._request_count_lifetime_ms)
         for number in range(self.capacity):
             if self._is_idle(self._entry_offset(number), now_ms, longer) and self._lock():
                 try:
@@ -473,13 +492,13 @@ class RateLimitTable:
     def _lock(self) -> bool:
         try:
             if self.arena.lock(_LOCK_OFFSET):
-                self._repair()
+                self._repair_after_lock_holder_crash()
                 self.arena.mark_consistent(_LOCK_OFFSET)
         except LockTimeout:
             return False
         return True
 
-    def _repair(self) -> int:
+    def _repair_after_lock_holder_crash(self) -> int:
         """Repair the rate limit table after a process crashed while holding its lock.
 
         Each entry's in-use flag and the number of pipes are rebuilt from the hash index.
@@ -487,7 +506,7 @@ class RateLimitTable:
         live = 0
         for number in range(self.capacity):
             self.arena.put_u32(self._entry_offset(number), 0)
-        for index in range(self.hash_index):
+        for index in range(self.hash_index_slot_count):
             number = self.arena.u64(_HASH_INDEX_OFFSET + 8 * index) & _MASK32
             if 0 < number <= self.capacity:
                 self.arena.put_u32(self._entry_offset(number - 1), 1)
@@ -498,7 +517,7 @@ class RateLimitTable:
     def all_pipe_offsets(self) -> list[int]:
         """Return the shared memory offsets of the entries of all rate limit pipes."""
         found = []
-        for index in range(self.hash_index):
+        for index in range(self.hash_index_slot_count):
             number = self.arena.u64(_HASH_INDEX_OFFSET + 8 * index) & _MASK32
             if 0 < number <= self.capacity:
                 found.append(self._entry_offset(number - 1))
@@ -512,7 +531,8 @@ class RateLimitTable:
             used_at = self.arena.u64(offset + _LAST_USE_TIME_OFFSET)
             if (
                 self.arena.u32(offset)
-                and used_at + _LAST_USE_RESOLUTION_MS + self._count_lifetime_ms > now_ms
+                and used_at + _LAST_USE_TIME_RESOLUTION_MS + self._request_count_lifetime_ms
+                > now_ms
             ):
                 found.append(offset)
         return found

@@ -13,16 +13,20 @@ class PolicyCounters:
     def __init__(self, words: NamedSharedIntegers, names: Iterable[str]) -> None:
         self._arena = words.arena
         in_use = [name.encode() for name in names]
-        self._offsets = {name.decode(): words.find_or_allocate(name, in_use) for name in in_use}
+        self._offset_by_counter_name = {
+            name.decode(): words.find_or_allocate(name, in_use) for name in in_use
+        }
 
     def count(self, name: str, by: int) -> None:
         """Add `by` to a counter; raise KeyError if the name is not configured."""
-        self._arena.add_u64(self._offsets[name], by)
+        self._arena.add_u64(self._offset_by_counter_name[name], by)
 
     def values(self) -> dict[str, int]:
         """Return the current value of every counter, by name."""
-        return {name: self._arena.u64(offset) for name, offset in self._offsets.items()}
+        return {
+            name: self._arena.u64(offset) for name, offset in self._offset_by_counter_name.items()
+        }
 
     def reset(self, name: str) -> None:
         """Reset a counter to zero."""
-        self._arena.put_u64(self._offsets[name], 0)
+        self._arena.put_u64(self._offset_by_counter_name[name], 0)

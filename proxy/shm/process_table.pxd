@@ -18,13 +18,13 @@ cdef class Counters:
     cdef Arena _arena
     cdef readonly size_t offset
     cdef readonly uint32_t count
-    cdef Counters _extension
+    cdef Counters _overflow_counters
 
     cpdef int add(self, uint32_t counter, int64_t amount=*) except -1
     @cython.locals(word="uint64_t")
     cpdef int64_t get(self, uint32_t counter) except? -1
     cpdef int set(self, uint32_t counter, int64_t value) except -1
-    cdef Counters _extension_for(self, uint32_t counter)
+    cdef Counters _overflow_counters_for(self, uint32_t counter)
 
 
 @cython.final
@@ -34,12 +34,12 @@ cdef class ProcessTable:
     cdef readonly uint32_t counter_count
     cdef readonly size_t counter_arrays_offset
     cdef readonly size_t counter_row_bytes
-    cdef public ProcessTable extension
+    cdef public ProcessTable overflow_table
 
     @cython.locals(offset="size_t")
     cpdef int record_heartbeat(self, uint32_t row, uint64_t now) except -1
     cpdef Counters counters(self, uint32_t row)
     @cython.locals(offset="size_t", row="Py_ssize_t", summed="uint64_t", word="uint64_t")
     cpdef int64_t counter_total(self, uint32_t counter) except? -1
-    cdef ProcessTable _extension_for(self, uint32_t counter)
+    cdef ProcessTable _overflow_table_for(self, uint32_t counter)
     cdef size_t _row_offset(self, uint32_t row) except 0

@@ -36,13 +36,13 @@ FILE_LAYOUT = (
 _ROWS_OFFSET = layout.HEADER_BYTES
 _ROW_BYTES = 128
 _PID_OFFSET = 0
-_START_COUNT_OFFSET = 4
+_PROCESS_START_COUNT_OFFSET = 4
 _START_TIME_OFFSET = 8
 _HEARTBEAT_OFFSET = 16
 _ROLE_OFFSET = 32
 _ROLE_BYTES = 24
-_VERSION_OFFSET = 56
-_VERSION_BYTES = 32
+_PROGRAM_VERSION_OFFSET = 56
+_PROGRAM_VERSION_BYTES = 32
 _PROGRAM_DIR_OFFSET = 88  # left empty by version 0.1.0
 _PROGRAM_DIR_BYTES = 40
 
@@ -73,33 +73,33 @@ class Counters:
         self._arena = arena
         self.offset = offset
         self.count = count
-        self._extension = extension
+        self._overflow_counters = extension
 
     def add(self, counter: int, amount: int = 1) -> int:
         """Add `amount`, which may be negative, to a counter."""
         if counter >= self.count:
-            return self._extension_for(counter).add(counter - self.count, amount)
+            return self._overflow_counters_for(counter).add(counter - self.count, amount)
         _add_to_counter(self._arena, self.offset + 8 * counter, amount)
         return 0
 
     def get(self, counter: int) -> int:
         """Return this process's value of a counter."""
         if counter >= self.count:
-            return self._extension_for(counter).get(counter - self.count)
+            return self._overflow_counters_for(counter).get(counter - self.count)
         word = self._arena.u64(self.offset + 8 * counter)
         return word if word < 0x8000000000000000 else word - 0x10000000000000000
 
     def set(self, counter: int, value: int) -> int:
         """Set a statistics counter to `value`. This is meant for gauges."""
         if counter >= self.count:
-            return self._extension_for(counter).set(counter - self.count, value)
+            return self._overflow_counters_for(counter).set(counter - self.count, value)
         self._arena.put_u64(self.offset + 8 * counter, value & _MASK64)
         return 0
 
-    def _extension_for(self, counter: int) -> Counters:
-        if self._extension is None:
+    def _overflow_counters_for(self, counter: int) -> Counters:
+        if self._overflow_counters is None:
             raise ShmError(f"there is no counter {counter}")
-        return self._extension
+        return self._overflow_counters
 
 
 class ProcessTable:
@@ -116,7 +116,7 @@ class ProcessTable:
         )
         self.counter_arrays_offset = _ROWS_OFFSET + row_count * _ROW_BYTES
         # holds the counters that do not fit in this file
-        self.extension: ProcessTable | None = None
+        self.overflow_table: ProcessTable | None = None
 
     @staticmethod
     def create(path: str | None, rows: int, counters: int, *, boot_id: bytes = b"") -> ProcessTable:
@@ -172,17 +172,18 @@ class ProcessTable:
         self.arena.put_u64(offset + _START_TIME_OFFSET, started_at)
         self.arena.put_u64(offset + _HEARTBEAT_OFFSET, started_at)
         self.arena.put_u32(
-            offset + _START_COUNT_OFFSET, self.arena.u32(offset + _START_COUNT_OFFSET) + 1
+            offset + _PROCESS_START_COUNT_OFFSET,
+            self.arena.u32(offset + _PROCESS_START_COUNT_OFFSET) + 1,
         )
         self.arena.put_u32(offset + _PID_OFFSET, pid)
 
     def set_version(self, row: int, version: str, program_directory: str = "") -> None:
         """Store the program version and directory of a row's process."""
-        text = version.encode()[:_VERSION_BYTES].ljust(_VERSION_BYTES, b"\0")
+        text = version.encode()[:_PROGRAM_VERSION_BYTES].ljust(_PROGRAM_VERSION_BYTES, b"\0")
         directory_bytes = program_directory.encode()[-_PROGRAM_DIR_BYTES:].ljust(
             _PROGRAM_DIR_BYTES, b"\0"
         )
-        self.arena.put(self._row_offset(row) + _VERSION_OFFSET, text + directory_bytes)
+        self.arena.put(self._row_offset(row) + _PROGRAM_VERSION_OFFSET, text + directory_bytes)
 
     def release_row(self, row: int) -> None:
         """Mark a row of the process table as free after its process has exited."""
@@ -203,8 +204,8 @@ class ProcessTable:
             role=self._read_string(offset + _ROLE_OFFSET, _ROLE_BYTES),
             started_at=self.arena.u64(offset + _START_TIME_OFFSET),
             last_heartbeat_at=self.arena.u64(offset + _HEARTBEAT_OFFSET),
-            start_count=self.arena.u32(offset + _START_COUNT_OFFSET),
-            version=self._read_string(offset + _VERSION_OFFSET, _VERSION_BYTES),
+            start_count=self.arena.u32(offset + _PROCESS_START_COUNT_OFFSET),
+            version=self._read_string(offset + _PROGRAM_VERSION_OFFSET, _PROGRAM_VERSION_BYTES),
             program_directory=self._read_string(offset + _PROGRAM_DIR_OFFSET, _PROGRAM_DIR_BYTES),
         )
 
@@ -229,19 +230,21 @@ class ProcessTable:
         Only the process that holds the row may change them.
         """
         self._row_offset(row)
-        further = None if self.extension is None else self.extension.counters(row)
+        further = None if self.overflow_table is None else self.overflow_table.counters(row)
         offset = self.counter_arrays_offset + (row + 1) * self.counter_row_bytes
         return Counters(self.arena, offset, self.counter_count, further)
 
     @property
     def column_count(self) -> int:
         """The number of counters per row, including those in extension files."""
-        return self.counter_count + (0 if self.extension is None else self.extension.column_count)
+        return self.counter_count + (
+            0 if self.overflow_table is None else self.overflow_table.column_count
+        )
 
     def counter_total(self, counter: int) -> int:
         """Return the sum of a counter over all rows since its last reset."""
         if counter >= self.counter_count:
-            return self._extension_for(counter).counter_total(counter - self.counter_count)
+            return self._overflow_table_for(counter).counter_total(counter - self.counter_count)
         offset = self.counter_arrays_offset + 8 * counter
         summed = 0
         for row in range(self.row_count):
@@ -261,15 +264,15 @@ class ProcessTable:
         that is subtracted when the total is read.
         """
         if counter >= self.counter_count:
-            self._extension_for(counter).reset_counter(counter - self.counter_count)
+            self._overflow_table_for(counter).reset_counter(counter - self.counter_count)
             return
         offset = self.counter_arrays_offset + 8 * counter
         self.arena.add_u64(offset, self.counter_total(counter))
 
-    def _extension_for(self, counter: int) -> ProcessTable:
-        if self.extension is None:
+    def _overflow_table_for(self, counter: int) -> ProcessTable:
+        if self.overflow_table is None:
             raise ShmError(f"there is no counter {counter}")
-        return self.extension
+        return self.overflow_table
 
     def _row_offset(self, row: int) -> int:
         if row >= self.row_count:

@@ -5,43 +5,46 @@ from proxy.shm.arena cimport Arena, hash64
 from proxy.shm.packed cimport get_u32
 
 cdef uint64_t _MASK32
-cdef size_t _CACHE_LINE_BYTES, _LOCK_STRIPE_COUNT, _LOCK_STRIPES_OFFSET, _GROUP_INDEX_OFFSET
-cdef size_t _INTENT_OP_OFFSET, _INTENT_GROUP_OFFSET, _INTENT_MEMBER_OFFSET, _INTENT_OLD_COUNT_OFFSET
-cdef uint32_t _OP_ADD_DIALOG, _OP_REMOVE_DIALOG, _SLOT_RESERVED_BIT
-cdef size_t _GROUP_BYTES, _GROUP_GENERATION_OFFSET, _DIALOG_COUNT_OFFSET, _KEY_LENGTH_OFFSET
-cdef size_t _PROFILE_KEY_OFFSET, _PEER_COUNTS_OFFSET, _PEER_COUNT_BYTES
-cdef Py_ssize_t _KEY_BYTES
-cdef size_t _MEMBER_SLOT_BYTES, _MEMBER_GROUP_OFFSET, _JOIN_TIME_OFFSET, _DIALOG_HASH_OFFSET
+cdef size_t _CACHE_LINE_BYTES, _LOCK_STRIPE_COUNT, _LOCK_STRIPES_OFFSET, _ENTRY_HASH_INDEX_OFFSET
+cdef size_t _PENDING_OP_CODE_OFFSET, _PENDING_OP_ENTRY_OFFSET, _PENDING_OP_MEMBER_SLOT_OFFSET
+cdef size_t _PENDING_OP_OLD_COUNT_OFFSET
+cdef uint32_t _OP_ADD_DIALOG, _OP_REMOVE_DIALOG, _MEMBER_SLOT_RESERVED_BIT
+cdef size_t _PROFILE_ENTRY_BYTES, _ENTRY_GENERATION_OFFSET, _DIALOG_COUNT_OFFSET
+cdef size_t _PROFILE_KEY_LENGTH_OFFSET
+cdef size_t _PROFILE_KEY_OFFSET, _PEER_DIALOG_COUNTS_OFFSET, _PEER_SLOT_BYTES
+cdef Py_ssize_t _MAX_PROFILE_KEY_BYTES
+cdef size_t _MEMBER_SLOT_BYTES, _MEMBER_ENTRY_NUMBER_OFFSET, _DIALOG_JOIN_TIME_OFFSET
+cdef size_t _DIALOG_HASH_OFFSET
 cdef size_t _DIALOG_ID_OFFSET
-cdef uint32_t _MAX_GROUP_PROBES, _MAX_MEMBER_PROBES
-cdef uint64_t _SCAN_SLOTS_PER_MEMBER
+cdef uint32_t _MAX_ENTRY_HASH_PROBES, _MAX_MEMBER_SLOT_PROBES
+cdef uint64_t _MAX_SLOTS_SCANNED_PER_RESULT
 
 
 @cython.final
 cdef class ProfileTable:
     cdef readonly Arena arena
-    cdef readonly uint32_t group_capacity, member_capacity
+    cdef readonly uint32_t profile_entry_capacity, member_slot_count
     cdef readonly uint64_t seed
-    cdef readonly size_t groups_offset, members_offset
+    cdef readonly size_t profile_entries_offset, member_slots_offset
 
-    @cython.locals(hash32=uint32_t, stripe_offset=size_t, group=int64_t, group_offset=size_t,
+    @cython.locals(hash32=uint32_t, stripe_offset=size_t, entry_index=int64_t, entry_offset=size_t,
                    count=uint32_t, member=int64_t, member_at=size_t)
     cpdef bint join(self, bytes key, bytes dialog_id, uint32_t dialog_hash, uint32_t limit,
                     uint64_t now, bint may_be_member=*) except -1
-    @cython.locals(hash32=uint32_t, stripe_offset=size_t, group=int64_t, member=int64_t)
+    @cython.locals(hash32=uint32_t, stripe_offset=size_t, entry_index=int64_t, member=int64_t)
     cpdef bint remove_member(self, bytes key, bytes dialog_id, uint64_t now) except -1
-    @cython.locals(hash32=uint32_t, stripe_offset=size_t, group=int64_t, offset=size_t)
+    @cython.locals(hash32=uint32_t, stripe_offset=size_t, entry_index=int64_t, offset=size_t)
     cpdef bint store_peer_count(self, bytes key, uint32_t node, uint32_t incarnation,
         uint32_t count,
                       uint32_t expires_at, uint64_t now) except -1
-    @cython.locals(hash32=uint32_t, group=int64_t, group_offset=size_t, generation=uint32_t,
+    @cython.locals(hash32=uint32_t, entry_index=int64_t, entry_offset=size_t, generation=uint32_t,
                    size=uint32_t)
     cpdef uint32_t member_count(self, bytes key, uint64_t now) except? 0
-    cpdef bint has_group(self, bytes key) except *
+    cpdef bint has_profile_entry(self, bytes key) except *
     @cython.locals(stripe=size_t)
     cpdef _finish_interrupted_ops(self)
-    cpdef bytes read_group_key(self, uint32_t group)
-    @cython.locals(found=list, group=uint32_t, group_offset=size_t, key=bytes, count=uint32_t)
+    cpdef bytes read_entry_key(self, uint32_t entry_index)
+    @cython.locals(found=list, entry_index=uint32_t, entry_offset=size_t, key=bytes, count=uint32_t)
     cpdef list counts_by_prefix(self, bytes prefix, uint64_t now)
     @cython.locals(offset=size_t)
     cpdef list list_members(self, bytes key)
@@ -52,44 +55,49 @@ cdef class ProfileTable:
         dialog_id=bytes, dialog_hash=uint32_t,
     )
     cpdef tuple scan_members(self, uint32_t cursor, Py_ssize_t limit)
-    @cython.locals(group=uint32_t, end=uint32_t, offset=size_t)
-    cpdef uint32_t free_empty_groups(self, uint32_t cursor, uint32_t limit, uint64_t now) except? 1
-    @cython.locals(offset=size_t, owner=uint32_t, group=uint32_t, stripe_offset=size_t)
+    @cython.locals(entry_index=uint32_t, end=uint32_t, offset=size_t)
+    cpdef uint32_t free_empty_entries(self, uint32_t cursor, uint32_t limit, uint64_t now) except? 1
+    @cython.locals(offset=size_t, owner=uint32_t, entry_index=uint32_t, stripe_offset=size_t)
     cpdef bint free_abandoned_slot(self, uint32_t member) except -1
     @cython.locals(hash32=uint32_t, stripe_offset=size_t)
-    cpdef bint _free_group_if_empty(self, uint32_t group, uint64_t now) except -1
-    cpdef uint32_t hash_group_key(self, bytes key) except 0
+    cpdef bint _free_entry_if_empty(self, uint32_t entry_index, uint64_t now) except -1
+    cpdef uint32_t hash_profile_key(self, bytes key) except 0
     @cython.locals(offset=size_t)
     cdef size_t _lock_stripe(self, uint32_t hash32) except 0
-    @cython.locals(op=uint32_t, group=uint32_t, before=uint32_t, offset=size_t, owner=uint32_t,
-                   is_member=bint, count=uint32_t)
+    @cython.locals(
+        op=uint32_t, entry_index=uint32_t, before=uint32_t, offset=size_t, owner=uint32_t,
+        is_member=bint, count=uint32_t,
+    )
     cdef int _repair_stripe(self, size_t stripe_offset) except -1
-    cdef int _write_intent(self, size_t stripe_offset, uint32_t op, uint32_t group, uint32_t member,
-                   uint32_t old_count) except -1
-    @cython.locals(group_offset=size_t, count=uint32_t)
-    cdef int _remove_member_locked(self, size_t stripe_offset, uint32_t group, uint32_t member,
-                     uint64_t now) except -1
-    @cython.locals(group=int64_t, found=list, member=uint32_t, offset=size_t)
+    cdef int _record_pending_op(
+        self, size_t stripe_offset, uint32_t op, uint32_t entry_index, uint32_t member,
+        uint32_t old_count,
+    ) except -1
+    @cython.locals(entry_offset=size_t, count=uint32_t)
+    cdef int _remove_member_locked(
+        self, size_t stripe_offset, uint32_t entry_index, uint32_t member, uint64_t now
+    ) except -1
+    @cython.locals(entry_index=int64_t, found=list, member=uint32_t, offset=size_t)
     cdef list _member_offsets(self, bytes key)
     @cython.locals(mask=uint32_t, first=uint32_t, before_wrap=uint32_t, hashes=bytes,
                    p="const unsigned char *", step=uint32_t)
-    cdef int64_t _find_group(self, bytes key, uint32_t hash32) except -2
+    cdef int64_t _find_profile_entry(self, bytes key, uint32_t hash32) except -2
     @cython.locals(offset=size_t)
-    cdef bint _group_has_key(self, uint32_t group, bytes key, uint32_t hash32) except -1
-    @cython.locals(mask=uint32_t, step=uint32_t, group=uint32_t, offset=size_t)
-    cdef int64_t _create_group(self, bytes key, uint32_t hash32) except -1
+    cdef bint _entry_has_key(self, uint32_t entry_index, bytes key, uint32_t hash32) except -1
+    @cython.locals(mask=uint32_t, step=uint32_t, entry_index=uint32_t, offset=size_t)
+    cdef int64_t _create_profile_entry(self, bytes key, uint32_t hash32) except -1
     @cython.locals(offset=size_t)
-    cdef bint _release_if_empty(self, uint32_t group, uint64_t now) except -1
+    cdef bint _release_entry_if_empty(self, uint32_t entry_index, uint64_t now) except -1
     @cython.locals(mask=uint32_t, step=uint32_t, member=uint32_t, first=uint64_t, offset=size_t)
-    cdef int64_t _claim_member_slot(self, uint32_t group, bytes dialog_id) except -1
+    cdef int64_t _claim_member_slot(self, uint32_t entry_index, bytes dialog_id) except -1
     @cython.locals(mask=uint32_t, step=uint32_t, member=uint32_t, first=uint64_t, offset=size_t)
-    cdef int64_t _find_member(self, uint32_t group, bytes dialog_id) except -2
+    cdef int64_t _find_member(self, uint32_t entry_index, bytes dialog_id) except -2
     @cython.locals(total=uint32_t, offset=size_t)
-    cdef uint32_t _peer_count(self, size_t group_offset, uint64_t now) except? 0
+    cdef uint32_t _sum_peer_dialog_counts(self, size_t entry_offset, uint64_t now) except? 0
     @cython.locals(free=size_t, offset=size_t)
-    cdef size_t _find_peer_slot(self, size_t group_offset, uint32_t node, uint64_t now) except? 0
+    cdef size_t _find_peer_slot(self, size_t entry_offset, uint32_t node, uint64_t now) except? 0
     @cython.locals(length=Py_ssize_t)
-    cdef bytes _read_profile_key(self, size_t group_offset)
+    cdef bytes _read_profile_key(self, size_t entry_offset)
 
 
 cdef uint32_t _round_up_to_power_of_two(long long minimum) except 0

@@ -26,36 +26,36 @@ _MASK32 = 0xFFFFFFFF  # Cython would compile a literal this large to a Python in
 _CACHE_LINE_BYTES = layout.CACHE_LINE_BYTES
 _LOCK_STRIPE_COUNT = 256
 _LOCK_STRIPES_OFFSET = layout.HEADER_BYTES
-_GROUP_INDEX_OFFSET = _LOCK_STRIPES_OFFSET + _LOCK_STRIPE_COUNT * layout.CACHE_LINE_BYTES
+_ENTRY_HASH_INDEX_OFFSET = _LOCK_STRIPES_OFFSET + _LOCK_STRIPE_COUNT * layout.CACHE_LINE_BYTES
 # The lock holder's intent record, stored after the stripe's lock.
-_INTENT_OP_OFFSET = layout.LOCK_BYTES
-_INTENT_GROUP_OFFSET = layout.LOCK_BYTES + 4
-_INTENT_MEMBER_OFFSET = layout.LOCK_BYTES + 8
-_INTENT_OLD_COUNT_OFFSET = layout.LOCK_BYTES + 12
+_PENDING_OP_CODE_OFFSET = layout.LOCK_BYTES
+_PENDING_OP_ENTRY_OFFSET = layout.LOCK_BYTES + 4
+_PENDING_OP_MEMBER_SLOT_OFFSET = layout.LOCK_BYTES + 8
+_PENDING_OP_OLD_COUNT_OFFSET = layout.LOCK_BYTES + 12
 _OP_ADD_DIALOG, _OP_REMOVE_DIALOG = 1, 2
 # Layout of a group: its key and the counts reported by peer nodes.
-_GROUP_BYTES = 256
-_GROUP_GENERATION_OFFSET = 0
+_PROFILE_ENTRY_BYTES = 256
+_ENTRY_GENERATION_OFFSET = 0
 _DIALOG_COUNT_OFFSET = 4
-_KEY_LENGTH_OFFSET = 8
+_PROFILE_KEY_LENGTH_OFFSET = 8
 _PROFILE_KEY_OFFSET = 16
-_PEER_COUNTS_OFFSET = 144
-_PEER_COUNT_BYTES = 16
-_KEY_BYTES = bounds.PROFILE_KEY_BYTES
+_PEER_DIALOG_COUNTS_OFFSET = 144
+_PEER_SLOT_BYTES = 16
+_MAX_PROFILE_KEY_BYTES = bounds.MAX_PROFILE_KEY_BYTES
 _MEMBER_SLOT_BYTES = 32  # size of a member slot
-_MEMBER_GROUP_OFFSET = 0
-_JOIN_TIME_OFFSET = 4
+_MEMBER_ENTRY_NUMBER_OFFSET = 0
+_DIALOG_JOIN_TIME_OFFSET = 4
 _DIALOG_HASH_OFFSET = 8
 _DIALOG_ID_OFFSET = 16
-_SLOT_RESERVED_BIT = 0x80000000
-_MAX_GROUP_PROBES = 256  # slots probed for a group, starting at its hash
-_MAX_MEMBER_PROBES = 128
-_SCAN_SLOTS_PER_MEMBER = 50  # slots that `scan_members` scans per requested member
-NO_GROUP = -1
+_MEMBER_SLOT_RESERVED_BIT = 0x80000000
+_MAX_ENTRY_HASH_PROBES = 256  # slots probed for a group, starting at its hash
+_MAX_MEMBER_SLOT_PROBES = 128
+_MAX_SLOTS_SCANNED_PER_RESULT = 50  # slots that `scan_members` scans per requested member
+NO_PROFILE_ENTRY = -1
 # Exported for `ProfileCountTracker`, which scans all groups.
-GROUP_INDEX_OFFSET = _GROUP_INDEX_OFFSET
-GROUP_BYTES = _GROUP_BYTES
-GROUP_GENERATION_OFFSET = _GROUP_GENERATION_OFFSET
+ENTRY_HASH_INDEX_OFFSET = _ENTRY_HASH_INDEX_OFFSET
+PROFILE_ENTRY_BYTES = _PROFILE_ENTRY_BYTES
+ENTRY_GENERATION_OFFSET = _ENTRY_GENERATION_OFFSET
 DIALOG_COUNT_OFFSET = _DIALOG_COUNT_OFFSET
 
 
@@ -66,20 +66,28 @@ class ProfileTable:
     Group keys and dialog IDs are bytes.
     """
 
-    def __init__(self, arena: Arena, group_capacity: int, member_capacity: int, seed: int) -> None:
+    def __init__(
+        self, arena: Arena, profile_entry_capacity: int, member_slot_count: int, seed: int
+    ) -> None:
         self.arena = arena
-        self.group_capacity = group_capacity
-        self.member_capacity = member_capacity
+        self.profile_entry_capacity = profile_entry_capacity
+        self.member_slot_count = member_slot_count
         self.seed = seed
-        self.groups_offset = _GROUP_INDEX_OFFSET + 4 * group_capacity
-        self.members_offset = self.groups_offset + _GROUP_BYTES * group_capacity
+        self.profile_entries_offset = _ENTRY_HASH_INDEX_OFFSET + 4 * profile_entry_capacity
+        self.member_slots_offset = (
+            self.profile_entries_offset + _PROFILE_ENTRY_BYTES * profile_entry_capacity
+        )
 
     @staticmethod
     def create(path: str | None, groups: int, members: int, *, seed: int = 0) -> ProfileTable:
         """Create an empty table, rounding the sizes up; anonymous if `path` is None."""
-        groups = _round_up_to_power_of_two(max(groups, _MAX_GROUP_PROBES))
-        members = _round_up_to_power_of_two(max(members, _MAX_MEMBER_PROBES))
-        size = _GROUP_INDEX_OFFSET + groups * (4 + _GROUP_BYTES) + members * _MEMBER_SLOT_BYTES
+        groups = _round_up_to_power_of_two(max(groups, _MAX_ENTRY_HASH_PROBES))
+        members = _round_up_to_power_of_two(max(members, _MAX_MEMBER_SLOT_PROBES))
+        size = (
+            _ENTRY_HASH_INDEX_OFFSET
+            + groups * (4 + _PROFILE_ENTRY_BYTES)
+            + members * _MEMBER_SLOT_BYTES
+        )
         arena = layout.allocate_shared_file(path, size)
         for stripe in range(_LOCK_STRIPE_COUNT):
             arena.init_lock(_LOCK_STRIPES_OFFSET + stripe * _CACHE_LINE_BYTES)
@@ -95,7 +103,9 @@ class ProfileTable:
         groups, members = header.geometry[:2]
         layout.raise_if_header_mismatch(
             arena,
-            _GROUP_INDEX_OFFSET + groups * (4 + _GROUP_BYTES) + members * _MEMBER_SLOT_BYTES
+            _ENTRY_HASH_INDEX_OFFSET
+            + groups * (4 + _PROFILE_ENTRY_BYTES)
+            + members * _MEMBER_SLOT_BYTES
             != arena.size,
         )
         return ProfileTable(arena, groups, members, header.hash_seed)
@@ -117,43 +127,44 @@ class ProfileTable:
         this once per dialog, or pass `may_be_member` so that an existing member is not added twice.
         TableFull and LockTimeout leave the table unchanged.
         """
-        hash32 = self.hash_group_key(key)
+        hash32 = self.hash_profile_key(key)
         stripe_offset = self._lock_stripe(hash32)
         try:
-            group = self._find_group(key, hash32)
-            if group < 0:
-                group = self._create_group(key, hash32)
-            elif may_be_member and self._find_member(group, dialog_id) >= 0:
+            entry_index = self._find_profile_entry(key, hash32)
+            if entry_index < 0:
+                entry_index = self._create_profile_entry(key, hash32)
+            elif may_be_member and self._find_member(entry_index, dialog_id) >= 0:
                 return True
-            group_offset = self.groups_offset + group * _GROUP_BYTES
-            count = self.arena.u32(group_offset + _DIALOG_COUNT_OFFSET)
-            if 0 < limit <= count + self._peer_count(group_offset, now):
+            entry_offset = self.profile_entries_offset + entry_index * _PROFILE_ENTRY_BYTES
+            count = self.arena.u32(entry_offset + _DIALOG_COUNT_OFFSET)
+            if 0 < limit <= count + self._sum_peer_dialog_counts(entry_offset, now):
                 return False
-            member = self._claim_member_slot(group, dialog_id)
-            member_at = self.members_offset + member * _MEMBER_SLOT_BYTES
-            self._write_intent(stripe_offset, _OP_ADD_DIALOG, group, member, count)
-            self.arena.put_u32(member_at + _JOIN_TIME_OFFSET, now & _MASK32)
+            member = self._claim_member_slot(entry_index, dialog_id)
+            member_at = self.member_slots_offset + member * _MEMBER_SLOT_BYTES
+            self._record_pending_op(stripe_offset, _OP_ADD_DIALOG, entry_index, member, count)
+            self.arena.put_u32(member_at + _DIALOG_JOIN_TIME_OFFSET, now & _MASK32)
             self.arena.put_u32(member_at + _DIALOG_HASH_OFFSET, dialog_hash)
             self.arena.put(member_at + _DIALOG_ID_OFFSET, dialog_id)
-            self.arena.put_u32(member_at + _MEMBER_GROUP_OFFSET, group + 1)  # commit point
-            self.arena.put_u32(group_offset + _DIALOG_COUNT_OFFSET, count + 1)
-            self.arena.put_u32(stripe_offset + _INTENT_OP_OFFSET, 0)
+            # commit point
+            self.arena.put_u32(member_at + _MEMBER_ENTRY_NUMBER_OFFSET, entry_index + 1)
+            self.arena.put_u32(entry_offset + _DIALOG_COUNT_OFFSET, count + 1)
+            self.arena.put_u32(stripe_offset + _PENDING_OP_CODE_OFFSET, 0)
             return True
         finally:
             self.arena.unlock(stripe_offset)
 
     def remove_member(self, key: bytes, dialog_id: bytes, now: int) -> bool:
         """Remove a dialog from one profile value (`key`); return False if it was not in it."""
-        hash32 = self.hash_group_key(key)
+        hash32 = self.hash_profile_key(key)
         stripe_offset = self._lock_stripe(hash32)
         try:
-            group = self._find_group(key, hash32)
-            if group < 0:
+            entry_index = self._find_profile_entry(key, hash32)
+            if entry_index < 0:
                 return False
-            member = self._find_member(group, dialog_id)
+            member = self._find_member(entry_index, dialog_id)
             if member < 0:
                 return False
-            self._remove_member_locked(stripe_offset, group, member, now)
+            self._remove_member_locked(stripe_offset, entry_index, member, now)
             return True
         finally:
             self.arena.unlock(stripe_offset)
@@ -167,15 +178,17 @@ class ProfileTable:
         Return False if the report predates that node's last restart, or if there is no room for
         another peer's count.
         """
-        hash32 = self.hash_group_key(key)
+        hash32 = self.hash_profile_key(key)
         stripe_offset = self._lock_stripe(hash32)
         try:
-            group = self._find_group(key, hash32)
-            if group < 0:
+            entry_index = self._find_profile_entry(key, hash32)
+            if entry_index < 0:
                 if count == 0:
                     return True
-                group = self._create_group(key, hash32)
-            offset = self._find_peer_slot(self.groups_offset + group * _GROUP_BYTES, node, now)
+                entry_index = self._create_profile_entry(key, hash32)
+            offset = self._find_peer_slot(
+                self.profile_entries_offset + entry_index * _PROFILE_ENTRY_BYTES, node, now
+            )
             if offset == 0:
                 return False
             if self.arena.u32(offset) == node and self.arena.u32(offset + 4) > incarnation:
@@ -187,7 +200,7 @@ class ProfileTable:
             self.arena.put_u32(offset + 8, count)
             self.arena.put_u32(offset + 12, expires_at if count else 0)  # commit point
             if count == 0:
-                self._release_if_empty(group, now)
+                self._release_entry_if_empty(entry_index, now)
             return True
         finally:
             self.arena.unlock(stripe_offset)
@@ -196,34 +209,36 @@ class ProfileTable:
 
     def member_count(self, key: bytes, now: int) -> int:
         """Return the number of dialogs on all nodes that have the profile name and value `key`."""
-        hash32 = self.hash_group_key(key)
+        hash32 = self.hash_profile_key(key)
         while True:
-            group = self._find_group(key, hash32)
-            if group < 0:
+            entry_index = self._find_profile_entry(key, hash32)
+            if entry_index < 0:
                 return 0
-            group_offset = self.groups_offset + group * _GROUP_BYTES
-            generation = self.arena.u32(group_offset + _GROUP_GENERATION_OFFSET)
-            size = self.arena.u32(group_offset + _DIALOG_COUNT_OFFSET) + self._peer_count(
-                group_offset, now
-            )
-            if self._find_group(key, hash32) == group and self.arena.is_unchanged(
-                group_offset + _GROUP_GENERATION_OFFSET, generation
+            entry_offset = self.profile_entries_offset + entry_index * _PROFILE_ENTRY_BYTES
+            generation = self.arena.u32(entry_offset + _ENTRY_GENERATION_OFFSET)
+            size = self.arena.u32(
+                entry_offset + _DIALOG_COUNT_OFFSET
+            ) + self._sum_peer_dialog_counts(entry_offset, now)
+            if self._find_profile_entry(key, hash32) == entry_index and self.arena.is_unchanged(
+                entry_offset + _ENTRY_GENERATION_OFFSET, generation
             ):
                 return size
 
-    def has_group(self, key: bytes) -> bool:
+    def has_profile_entry(self, key: bytes) -> bool:
         """Return True if the table has an entry for a dialog profile with this value (`key`).
 
         The entry may exist because of local dialogs or because of a peer's count.
         """
-        return self._find_group(key, self.hash_group_key(key)) >= 0
+        return self._find_profile_entry(key, self.hash_profile_key(key)) >= 0
 
-    def read_group_key(self, group: int) -> bytes:
-        """Return the profile name and value stored at the index `group`, as one key.
+    def read_entry_key(self, entry_index: int) -> bytes:
+        """Return the profile name and value stored at the index `entry_index`, as one key.
 
         Return b"" while that entry is still being created.
         """
-        return self._read_profile_key(self.groups_offset + group * _GROUP_BYTES)
+        return self._read_profile_key(
+            self.profile_entries_offset + entry_index * _PROFILE_ENTRY_BYTES
+        )
 
     def counts_by_prefix(self, prefix: bytes, now: int) -> list[tuple[bytes, int, int]]:
         """Return the dialog counts of every profile value whose key starts with `prefix`.
@@ -231,14 +246,14 @@ class ProfileTable:
         Each item is (key, number of dialogs on this node, number on peer nodes).
         """
         found: list[tuple[bytes, int, int]] = []
-        for group in range(self.group_capacity):
-            if self.arena.u32(_GROUP_INDEX_OFFSET + 4 * group) == 0:
+        for entry_index in range(self.profile_entry_capacity):
+            if self.arena.u32(_ENTRY_HASH_INDEX_OFFSET + 4 * entry_index) == 0:
                 continue
-            group_offset = self.groups_offset + group * _GROUP_BYTES
-            key = self._read_profile_key(group_offset)
+            entry_offset = self.profile_entries_offset + entry_index * _PROFILE_ENTRY_BYTES
+            key = self._read_profile_key(entry_offset)
             if key and key.startswith(prefix):
-                count = self.arena.u32(group_offset + _DIALOG_COUNT_OFFSET)
-                found.append((key, count, self._peer_count(group_offset, now)))
+                count = self.arena.u32(entry_offset + _DIALOG_COUNT_OFFSET)
+                found.append((key, count, self._sum_peer_dialog_counts(entry_offset, now)))
         return found
 
     def list_members(self, key: bytes) -> list[bytes]:
@@ -266,14 +281,16 @@ class ProfileTable:
         """
         found: list[tuple[int, bytes, bytes, int, int]] = []
         member = cursor
-        end = min(cursor + limit * _SCAN_SLOTS_PER_MEMBER, self.member_capacity)
+        end = min(cursor + limit * _MAX_SLOTS_SCANNED_PER_RESULT, self.member_slot_count)
         while member < end and len(found) < limit:
-            offset = self.members_offset + member * _MEMBER_SLOT_BYTES
-            owner = self.arena.u32(offset + _MEMBER_GROUP_OFFSET)
-            if owner & _SLOT_RESERVED_BIT:
+            offset = self.member_slots_offset + member * _MEMBER_SLOT_BYTES
+            owner = self.arena.u32(offset + _MEMBER_ENTRY_NUMBER_OFFSET)
+            if owner & _MEMBER_SLOT_RESERVED_BIT:
                 found.append((member, b"", b"", 0, 0))
-            elif 0 < owner <= self.group_capacity:
-                key = self._read_profile_key(self.groups_offset + (owner - 1) * _GROUP_BYTES)
+            elif 0 < owner <= self.profile_entry_capacity:
+                key = self._read_profile_key(
+                    self.profile_entries_offset + (owner - 1) * _PROFILE_ENTRY_BYTES
+                )
                 dialog_id = self.arena.copy(offset + _DIALOG_ID_OFFSET, 16)
                 dialog_hash = self.arena.u32(offset + _DIALOG_HASH_OFFSET)
                 found.append(
@@ -282,13 +299,13 @@ class ProfileTable:
                         key,
                         dialog_id,
                         dialog_hash,
-                        self.arena.u32(offset + _JOIN_TIME_OFFSET),
+                        self.arena.u32(offset + _DIALOG_JOIN_TIME_OFFSET),
                     )
                 )
             member += 1
-        return found, member if member < self.member_capacity else 0
+        return found, member if member < self.member_slot_count else 0
 
-    def free_empty_groups(self, cursor: int, limit: int, now: int) -> int:
+    def free_empty_entries(self, cursor: int, limit: int, now: int) -> int:
         """Free the entries of dialog profile values that no longer have any dialog.
 
         Such entries are left by a crash or by an expired peer count. `limit` entries are examined
@@ -298,18 +315,18 @@ class ProfileTable:
         """
         if cursor == 0:
             self._finish_interrupted_ops()
-        group = cursor
-        end = min(cursor + limit, self.group_capacity)
-        while group < end:
-            if self.arena.u32(_GROUP_INDEX_OFFSET + 4 * group):
-                offset = self.groups_offset + group * _GROUP_BYTES
-                if self.arena.u32(offset + _KEY_LENGTH_OFFSET) == 0 or (
+        entry_index = cursor
+        end = min(cursor + limit, self.profile_entry_capacity)
+        while entry_index < end:
+            if self.arena.u32(_ENTRY_HASH_INDEX_OFFSET + 4 * entry_index):
+                offset = self.profile_entries_offset + entry_index * _PROFILE_ENTRY_BYTES
+                if self.arena.u32(offset + _PROFILE_KEY_LENGTH_OFFSET) == 0 or (
                     self.arena.u32(offset + _DIALOG_COUNT_OFFSET) == 0
-                    and self._peer_count(offset, now) == 0
+                    and self._sum_peer_dialog_counts(offset, now) == 0
                 ):
-                    self._free_group_if_empty(group, now)
-            group += 1
-        return group if group < self.group_capacity else 0
+                    self._free_entry_if_empty(entry_index, now)
+            entry_index += 1
+        return entry_index if entry_index < self.profile_entry_capacity else 0
 
     # -- crash recovery -----------------------------------------------------------------------
 
@@ -320,7 +337,7 @@ class ProfileTable:
         """
         for stripe in range(_LOCK_STRIPE_COUNT):
             if self.arena.u32(
-                _LOCK_STRIPES_OFFSET + stripe * _CACHE_LINE_BYTES + _INTENT_OP_OFFSET
+                _LOCK_STRIPES_OFFSET + stripe * _CACHE_LINE_BYTES + _PENDING_OP_CODE_OFFSET
             ):
                 self.arena.unlock(self._lock_stripe(stripe))
 
@@ -329,43 +346,45 @@ class ProfileTable:
 
         Return True if the slot was freed.
         """
-        offset = self.members_offset + member * _MEMBER_SLOT_BYTES
-        owner = self.arena.u32(offset + _MEMBER_GROUP_OFFSET)
-        if owner & _SLOT_RESERVED_BIT == 0:
+        offset = self.member_slots_offset + member * _MEMBER_SLOT_BYTES
+        owner = self.arena.u32(offset + _MEMBER_ENTRY_NUMBER_OFFSET)
+        if owner & _MEMBER_SLOT_RESERVED_BIT == 0:
             return False
-        group = (owner & ~_SLOT_RESERVED_BIT) - 1
-        if group >= self.group_capacity:
+        entry_index = (owner & ~_MEMBER_SLOT_RESERVED_BIT) - 1
+        if entry_index >= self.profile_entry_capacity:
             return False
-        stripe_offset = self._lock_stripe(self.arena.u32(_GROUP_INDEX_OFFSET + 4 * group))
+        stripe_offset = self._lock_stripe(
+            self.arena.u32(_ENTRY_HASH_INDEX_OFFSET + 4 * entry_index)
+        )
         try:
             # A live claimer would hold this lock. If the group was reassigned, the claimer is dead
             # too.
-            if self.arena.u32(offset + _MEMBER_GROUP_OFFSET) == owner:
-                self.arena.put_u32(offset + _MEMBER_GROUP_OFFSET, 0)
+            if self.arena.u32(offset + _MEMBER_ENTRY_NUMBER_OFFSET) == owner:
+                self.arena.put_u32(offset + _MEMBER_ENTRY_NUMBER_OFFSET, 0)
                 return True
             return False
         finally:
             self.arena.unlock(stripe_offset)
 
-    def _free_group_if_empty(self, group: int, now: int) -> bool:
+    def _free_entry_if_empty(self, entry_index: int, now: int) -> bool:
         """Free a dialog profile value's entry if it is empty or a crash left it incomplete.
 
         Return True if the entry was freed.
         """
-        hash32 = self.arena.u32(_GROUP_INDEX_OFFSET + 4 * group)
+        hash32 = self.arena.u32(_ENTRY_HASH_INDEX_OFFSET + 4 * entry_index)
         if hash32 == 0:
             return False
         stripe_offset = self._lock_stripe(hash32)
         try:
-            if self.arena.u32(_GROUP_INDEX_OFFSET + 4 * group) != hash32:
+            if self.arena.u32(_ENTRY_HASH_INDEX_OFFSET + 4 * entry_index) != hash32:
                 return False
-            return self._release_if_empty(group, now)
+            return self._release_entry_if_empty(entry_index, now)
         finally:
             self.arena.unlock(stripe_offset)
 
     # -- internals ----------------------------------------------------------------------------
 
-    def hash_group_key(self, key: bytes) -> int:
+    def hash_profile_key(self, key: bytes) -> int:
         """Return the non-zero hash of a profile name and value, to select its slot and lock."""
         return (hash64(key, self.seed) & _MASK32) or 1
 
@@ -381,29 +400,32 @@ class ProfileTable:
         return offset
 
     def _repair_stripe(self, stripe_offset: int) -> int:
-        op = self.arena.u32(stripe_offset + _INTENT_OP_OFFSET)
+        op = self.arena.u32(stripe_offset + _PENDING_OP_CODE_OFFSET)
         if op == 0:
             return 0
-        group = self.arena.u32(stripe_offset + _INTENT_GROUP_OFFSET)
-        before = self.arena.u32(stripe_offset + _INTENT_OLD_COUNT_OFFSET)
+        entry_index = self.arena.u32(stripe_offset + _PENDING_OP_ENTRY_OFFSET)
+        before = self.arena.u32(stripe_offset + _PENDING_OP_OLD_COUNT_OFFSET)
         offset = (
-            self.members_offset
-            + self.arena.u32(stripe_offset + _INTENT_MEMBER_OFFSET) * _MEMBER_SLOT_BYTES
+            self.member_slots_offset
+            + self.arena.u32(stripe_offset + _PENDING_OP_MEMBER_SLOT_OFFSET) * _MEMBER_SLOT_BYTES
         )
-        owner = self.arena.u32(offset + _MEMBER_GROUP_OFFSET)
-        is_member = owner == group + 1
+        owner = self.arena.u32(offset + _MEMBER_ENTRY_NUMBER_OFFSET)
+        is_member = owner == entry_index + 1
         if op == _OP_ADD_DIALOG:
-            if owner == _SLOT_RESERVED_BIT | (group + 1):
-                self.arena.put_u32(offset + _MEMBER_GROUP_OFFSET, 0)
+            if owner == _MEMBER_SLOT_RESERVED_BIT | (entry_index + 1):
+                self.arena.put_u32(offset + _MEMBER_ENTRY_NUMBER_OFFSET, 0)
             count = before + is_member
         else:
             count = before - (not is_member)
-        self.arena.put_u32(self.groups_offset + group * _GROUP_BYTES + _DIALOG_COUNT_OFFSET, count)
-        self.arena.put_u32(stripe_offset + _INTENT_OP_OFFSET, 0)
+        self.arena.put_u32(
+            self.profile_entries_offset + entry_index * _PROFILE_ENTRY_BYTES + _DIALOG_COUNT_OFFSET,
+            count,
+        )
+        self.arena.put_u32(stripe_offset + _PENDING_OP_CODE_OFFSET, 0)
         return 0
 
-    def _write_intent(
-        self, stripe_offset: int, op: int, group: int, member: int, old_count: int
+    def _record_pending_op(
+        self, stripe_offset: int, op: int, entry_index: int, member: int, old_count: int
     ) -> int:
         """Record that a dialog is about to be added to or removed from a profile, for crash
         recovery.
@@ -411,107 +433,114 @@ class ProfileTable:
         If this process crashes midway, the next holder of the lock uses the record to correct the
         group's count. The operation code is written last, because it marks the record as valid.
         """
-        self.arena.put_u32(stripe_offset + _INTENT_GROUP_OFFSET, group)
-        self.arena.put_u32(stripe_offset + _INTENT_MEMBER_OFFSET, member)
-        self.arena.put_u32(stripe_offset + _INTENT_OLD_COUNT_OFFSET, old_count)
-        self.arena.put_u32(stripe_offset + _INTENT_OP_OFFSET, op)
+        self.arena.put_u32(stripe_offset + _PENDING_OP_ENTRY_OFFSET, entry_index)
+        self.arena.put_u32(stripe_offset + _PENDING_OP_MEMBER_SLOT_OFFSET, member)
+        self.arena.put_u32(stripe_offset + _PENDING_OP_OLD_COUNT_OFFSET, old_count)
+        self.arena.put_u32(stripe_offset + _PENDING_OP_CODE_OFFSET, op)
         return 0
 
-    def _remove_member_locked(self, stripe_offset: int, group: int, member: int, now: int) -> int:
-        group_offset = self.groups_offset + group * _GROUP_BYTES
+    def _remove_member_locked(
+        self, stripe_offset: int, entry_index: int, member: int, now: int
+    ) -> int:
+        entry_offset = self.profile_entries_offset + entry_index * _PROFILE_ENTRY_BYTES
         # at least 1, even if the count is corrupt
-        count = max(self.arena.u32(group_offset + _DIALOG_COUNT_OFFSET), 1)
-        self._write_intent(stripe_offset, _OP_REMOVE_DIALOG, group, member, count)
+        count = max(self.arena.u32(entry_offset + _DIALOG_COUNT_OFFSET), 1)
+        self._record_pending_op(stripe_offset, _OP_REMOVE_DIALOG, entry_index, member, count)
         self.arena.put_u32(
-            self.members_offset + member * _MEMBER_SLOT_BYTES + _MEMBER_GROUP_OFFSET, 0
+            self.member_slots_offset + member * _MEMBER_SLOT_BYTES + _MEMBER_ENTRY_NUMBER_OFFSET, 0
         )  # commit point
-        self.arena.put_u32(group_offset + _DIALOG_COUNT_OFFSET, count - 1)
-        self.arena.put_u32(stripe_offset + _INTENT_OP_OFFSET, 0)
+        self.arena.put_u32(entry_offset + _DIALOG_COUNT_OFFSET, count - 1)
+        self.arena.put_u32(stripe_offset + _PENDING_OP_CODE_OFFSET, 0)
         if count == 1:
-            self._release_if_empty(group, now)
+            self._release_entry_if_empty(entry_index, now)
         return 0
 
     def _member_offsets(self, key: bytes) -> list[int]:
         """Return the offsets of the slots that hold the dialogs of one profile value (`key`)."""
-        group = self._find_group(key, self.hash_group_key(key))
+        entry_index = self._find_profile_entry(key, self.hash_profile_key(key))
         found: list[int] = []
-        if group < 0:
+        if entry_index < 0:
             return found
-        for member in range(self.member_capacity):
-            offset = self.members_offset + member * _MEMBER_SLOT_BYTES
-            if self.arena.u32(offset + _MEMBER_GROUP_OFFSET) == group + 1:
+        for member in range(self.member_slot_count):
+            offset = self.member_slots_offset + member * _MEMBER_SLOT_BYTES
+            if self.arena.u32(offset + _MEMBER_ENTRY_NUMBER_OFFSET) == entry_index + 1:
                 found.append(offset)
         return found
 
-    def _find_group(self, key: bytes, hash32: int) -> int:
+    def _find_profile_entry(self, key: bytes, hash32: int) -> int:
         """Return the index of the table entry for the profile name and value `key`, or -1 if
         absent.
         """
-        mask = self.group_capacity - 1
+        mask = self.profile_entry_capacity - 1
         first = hash32 & mask
-        if self._group_has_key(first, key, hash32):
+        if self._entry_has_key(first, key, hash32):
             return first
         # Freed entries leave no tombstones, so an absent key needs all probes. Copy them at once.
-        before_wrap = min(_MAX_GROUP_PROBES, self.group_capacity - first)
-        hashes = self.arena.copy(_GROUP_INDEX_OFFSET + 4 * first, 4 * before_wrap)
-        if before_wrap < _MAX_GROUP_PROBES:
-            hashes += self.arena.copy(_GROUP_INDEX_OFFSET, 4 * (_MAX_GROUP_PROBES - before_wrap))
+        before_wrap = min(_MAX_ENTRY_HASH_PROBES, self.profile_entry_capacity - first)
+        hashes = self.arena.copy(_ENTRY_HASH_INDEX_OFFSET + 4 * first, 4 * before_wrap)
+        if before_wrap < _MAX_ENTRY_HASH_PROBES:
+            hashes += self.arena.copy(
+                _ENTRY_HASH_INDEX_OFFSET, 4 * (_MAX_ENTRY_HASH_PROBES - before_wrap)
+            )
         p = hashes
-        for step in range(_MAX_GROUP_PROBES):
-            if get_u32(p, 4 * step) == hash32 and self._group_has_key(
+        for step in range(_MAX_ENTRY_HASH_PROBES):
+            if get_u32(p, 4 * step) == hash32 and self._entry_has_key(
                 first + step & mask, key, hash32
             ):
                 return first + step & mask
-        return NO_GROUP
+        return NO_PROFILE_ENTRY
 
-    def _group_has_key(self, group: int, key: bytes, hash32: int) -> bool:
-        """Return True if the table entry at the index `group` belongs to the dialog profile name
-        and value `key`.
+    def _entry_has_key(self, entry_index: int, key: bytes, hash32: int) -> bool:
+        """Return True if the table entry at the index `entry_index` belongs to the dialog profile
+        name and value `key`.
         """
-        offset = self.groups_offset + group * _GROUP_BYTES
+        offset = self.profile_entries_offset + entry_index * _PROFILE_ENTRY_BYTES
         return (
-            self.arena.u32(_GROUP_INDEX_OFFSET + 4 * group) == hash32
-            and self.arena.u32(offset + _KEY_LENGTH_OFFSET) == len(key)
+            self.arena.u32(_ENTRY_HASH_INDEX_OFFSET + 4 * entry_index) == hash32
+            and self.arena.u32(offset + _PROFILE_KEY_LENGTH_OFFSET) == len(key)
             and self.arena.equals(offset + _PROFILE_KEY_OFFSET, key)
         )
 
-    def _create_group(self, key: bytes, hash32: int) -> int:
+    def _create_profile_entry(self, key: bytes, hash32: int) -> int:
         """Create the table entry for the profile name and value `key`, and return its index.
 
         The lock for the key's hash must be held.
         """
-        if not 0 < len(key) <= _KEY_BYTES:
-            raise ShmError(f"a profile with its value has 1 to {_KEY_BYTES} bytes")
-        mask = self.group_capacity - 1
-        for step in range(_MAX_GROUP_PROBES):
-            group = (hash32 + step) & mask
-            if self.arena.compare_swap_u32(_GROUP_INDEX_OFFSET + 4 * group, 0, hash32):
-                offset = self.groups_offset + group * _GROUP_BYTES
+        if not 0 < len(key) <= _MAX_PROFILE_KEY_BYTES:
+            raise ShmError(f"a profile with its value has 1 to {_MAX_PROFILE_KEY_BYTES} bytes")
+        mask = self.profile_entry_capacity - 1
+        for step in range(_MAX_ENTRY_HASH_PROBES):
+            entry_index = (hash32 + step) & mask
+            if self.arena.compare_swap_u32(_ENTRY_HASH_INDEX_OFFSET + 4 * entry_index, 0, hash32):
+                offset = self.profile_entries_offset + entry_index * _PROFILE_ENTRY_BYTES
                 self.arena.put_u32(
-                    offset + _GROUP_GENERATION_OFFSET,
-                    (self.arena.u32(offset + _GROUP_GENERATION_OFFSET) + 1) & _MASK32,
+                    offset + _ENTRY_GENERATION_OFFSET,
+                    (self.arena.u32(offset + _ENTRY_GENERATION_OFFSET) + 1) & _MASK32,
                 )
-                self.arena.zero(offset + _DIALOG_COUNT_OFFSET, _GROUP_BYTES - _DIALOG_COUNT_OFFSET)
+                self.arena.zero(
+                    offset + _DIALOG_COUNT_OFFSET, _PROFILE_ENTRY_BYTES - _DIALOG_COUNT_OFFSET
+                )
                 self.arena.put(offset + _PROFILE_KEY_OFFSET, key)
-                self.arena.put_u32(offset + _KEY_LENGTH_OFFSET, len(key))  # commit point
-                return group
+                self.arena.put_u32(offset + _PROFILE_KEY_LENGTH_OFFSET, len(key))  # commit point
+                return entry_index
         raise TableFull(f"{self.arena.path} has no room for one more value of a profile")
 
-    def _release_if_empty(self, group: int, now: int) -> bool:
+    def _release_entry_if_empty(self, entry_index: int, now: int) -> bool:
         """Free the entry of a dialog profile value if no node has a dialog in it.
 
         Return True if it was freed. The lock for the entry must be held.
         """
-        offset = self.groups_offset + group * _GROUP_BYTES
-        if self.arena.u32(offset + _KEY_LENGTH_OFFSET) and (
-            self.arena.u32(offset + _DIALOG_COUNT_OFFSET) or self._peer_count(offset, now)
+        offset = self.profile_entries_offset + entry_index * _PROFILE_ENTRY_BYTES
+        if self.arena.u32(offset + _PROFILE_KEY_LENGTH_OFFSET) and (
+            self.arena.u32(offset + _DIALOG_COUNT_OFFSET)
+            or self._sum_peer_dialog_counts(offset, now)
         ):
             return False
-        self.arena.put_u32(offset + _KEY_LENGTH_OFFSET, 0)
-        self.arena.put_u32(_GROUP_INDEX_OFFSET + 4 * group, 0)
+        self.arena.put_u32(offset + _PROFILE_KEY_LENGTH_OFFSET, 0)
+        self.arena.put_u32(_ENTRY_HASH_INDEX_OFFSET + 4 * entry_index, 0)
         return True
 
-    def _claim_member_slot(self, group: int, dialog_id: bytes) -> int:
+    def _claim_member_slot(self, entry_index: int, dialog_id: bytes) -> int:
         """Reserve a slot for adding the dialog `dialog_id` to a profile value, and return its
         index.
 
@@ -519,53 +548,57 @@ class ProfileTable:
         """
         if len(dialog_id) != 16:
             raise ShmError("the id of a dialog has 16 bytes")
-        mask = self.member_capacity - 1
-        first = hash64(dialog_id, self.seed ^ group)
-        for step in range(_MAX_MEMBER_PROBES):
+        mask = self.member_slot_count - 1
+        first = hash64(dialog_id, self.seed ^ entry_index)
+        for step in range(_MAX_MEMBER_SLOT_PROBES):
             member = (first + step) & mask
-            offset = self.members_offset + member * _MEMBER_SLOT_BYTES + _MEMBER_GROUP_OFFSET
+            offset = (
+                self.member_slots_offset + member * _MEMBER_SLOT_BYTES + _MEMBER_ENTRY_NUMBER_OFFSET
+            )
             # Read first: a read fault maps the neighbouring pages too, and a write fault does not.
             if self.arena.u32(offset) == 0 and self.arena.compare_swap_u32(
-                offset, 0, _SLOT_RESERVED_BIT | (group + 1)
+                offset, 0, _MEMBER_SLOT_RESERVED_BIT | (entry_index + 1)
             ):
                 return member
         raise TableFull(f"{self.arena.path} has no room for one more member")
 
-    def _find_member(self, group: int, dialog_id: bytes) -> int:
+    def _find_member(self, entry_index: int, dialog_id: bytes) -> int:
         """Return the slot that records a dialog's membership in a profile value; -1 if none."""
-        mask = self.member_capacity - 1
-        first = hash64(dialog_id, self.seed ^ group)
-        for step in range(_MAX_MEMBER_PROBES):
+        mask = self.member_slot_count - 1
+        first = hash64(dialog_id, self.seed ^ entry_index)
+        for step in range(_MAX_MEMBER_SLOT_PROBES):
             member = (first + step) & mask
-            offset = self.members_offset + member * _MEMBER_SLOT_BYTES
-            if self.arena.u32(offset + _MEMBER_GROUP_OFFSET) == group + 1 and self.arena.equals(
-                offset + _DIALOG_ID_OFFSET, dialog_id
-            ):
+            offset = self.member_slots_offset + member * _MEMBER_SLOT_BYTES
+            if self.arena.u32(
+                offset + _MEMBER_ENTRY_NUMBER_OFFSET
+            ) == entry_index + 1 and self.arena.equals(offset + _DIALOG_ID_OFFSET, dialog_id):
                 return member
         return -1
 
-    def _peer_count(self, group_offset: int, now: int) -> int:
+    def _sum_peer_dialog_counts(self, entry_offset: int, now: int) -> int:
         """Return how many dialogs the peer nodes have reported for a profile value.
 
         Expired reports are ignored.
         """
         total = 0
-        offset = group_offset + _PEER_COUNTS_OFFSET
+        offset = entry_offset + _PEER_DIALOG_COUNTS_OFFSET
         # a range with a variable step would not be compiled
-        while offset < group_offset + _GROUP_BYTES:
+        while offset < entry_offset + _PROFILE_ENTRY_BYTES:
             if self.arena.u32(offset + 12) > now:
                 total += self.arena.u32(offset + 8)
-            offset += _PEER_COUNT_BYTES
+            offset += _PEER_SLOT_BYTES
         return total
 
-    def _find_peer_slot(self, group_offset: int, node: int, now: int) -> int:
+    def _find_peer_slot(self, entry_offset: int, node: int, now: int) -> int:
         """Return the offset of the slot for a peer node's dialog count in a profile entry.
 
         Return 0 if all seven slots hold unexpired counts of other nodes.
         """
         free = 0
         for offset in range(
-            group_offset + _PEER_COUNTS_OFFSET, group_offset + _GROUP_BYTES, _PEER_COUNT_BYTES
+            entry_offset + _PEER_DIALOG_COUNTS_OFFSET,
+            entry_offset + _PROFILE_ENTRY_BYTES,
+            _PEER_SLOT_BYTES,
         ):
             if self.arena.u32(offset) == node:
                 return offset
@@ -573,11 +606,11 @@ class ProfileTable:
                 free = offset
         return free
 
-    def _read_profile_key(self, group_offset: int) -> bytes:
-        length = self.arena.u32(group_offset + _KEY_LENGTH_OFFSET)
+    def _read_profile_key(self, entry_offset: int) -> bytes:
+        length = self.arena.u32(entry_offset + _PROFILE_KEY_LENGTH_OFFSET)
         return (
-            self.arena.copy(group_offset + _PROFILE_KEY_OFFSET, length)
-            if length <= _KEY_BYTES
+            self.arena.copy(entry_offset + _PROFILE_KEY_OFFSET, length)
+            if length <= _MAX_PROFILE_KEY_BYTES
             else b""
         )
 

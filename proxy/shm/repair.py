@@ -8,25 +8,25 @@ from proxy.shm.arena import BUSY, OWNER_DIED, Arena
 from proxy.shm.layout import TableCheckReport
 from proxy.shm.table import SharedHashTable
 
-_SLOT_FREE = layout.SLOT_FREE
-_SLOT_LIVE = layout.SLOT_LIVE
+_SLOT_FREE = layout.SLOT_STATE_FREE
+_SLOT_LIVE = layout.SLOT_STATE_LIVE
 _MAX_CHAIN_LENGTH = layout.MAX_CHAIN_LENGTH
 _SLOT_NEXT_OFFSET = layout.SLOT_NEXT_OFFSET
 _SLOT_STATE_OFFSET = layout.SLOT_STATE_OFFSET
 _SLOT_HASH_OFFSET = layout.SLOT_HASH_OFFSET
-_SLOT_GAUGE_OFFSET = layout.SLOT_GAUGE_OFFSET
+_SLOT_GAUGE_OFFSET = layout.SLOT_GAUGE_VALUE_OFFSET
 _CACHE_LINE_BYTES = layout.CACHE_LINE_BYTES
 _LOCK_BYTES = layout.LOCK_BYTES
 _STRIPE_RECORD_COUNT_OFFSET = layout.LOCK_BYTES + 4
 _STRIPE_GAUGE_SUM_OFFSET = layout.LOCK_BYTES + 8
 _PAGE_BYTES = layout.PAGE_BYTES
 _SIZE_CLASS_COUNT = len(layout.SLOT_SIZES)
-_FREE_LISTS_PER_CLASS = layout.FREE_LISTS_PER_CLASS
+_FREE_LISTS_PER_CLASS = layout.FREE_LISTS_PER_SIZE_CLASS
 _LOCK_BUSY = BUSY
 _LOCK_OWNER_DIED = OWNER_DIED
-_RECOVERED_SLOTS_OFFSET = layout.CUSTOM_HEADER_OFFSET + 24
+_RECOVERED_SLOT_COUNT_OFFSET = layout.KIND_SPECIFIC_HEADER_OFFSET + 24
 
-TABLE_KINDS = (b"location", b"dialog", b"script", b"answers", b"destinations", b"table")
+HASH_TABLE_FILE_KINDS = (b"location", b"dialog", b"script", b"answers", b"destinations", b"table")
 _FILE_KIND_OFFSET = 16  # offset of the kind in the file header
 _CHECK_LOCK_WAIT_NS = 2_000_000_000  # a check can afford to wait for locks
 
@@ -41,7 +41,7 @@ def reclaim_leaked_slots(table: SharedHashTable, max_scanned_slots: int = 1000) 
     table.slabs.release_empty_pages()
     slabs = table.slabs
     arena = table.arena
-    page = table.leak_scan_cursor
+    page = table.leaked_slot_scan_cursor
     found = 0
     seen = 0
     visited = 0
@@ -63,9 +63,9 @@ def reclaim_leaked_slots(table: SharedHashTable, max_scanned_slots: int = 1000) 
         if page == slabs.page_count:
             page = 0
             table.recount_records()
-    table.leak_scan_cursor = page
+    table.leaked_slot_scan_cursor = page
     if found:
-        arena.add_u64(_RECOVERED_SLOTS_OFFSET, found)
+        arena.add_u64(_RECOVERED_SLOT_COUNT_OFFSET, found)
     return found
 
 
@@ -76,7 +76,7 @@ def recover_abandoned_locks(table: SharedHashTable) -> int:
         for free_list in range(_FREE_LISTS_PER_CLASS):
             if table.slabs.recover_abandoned_free_list(size_class, free_list):
                 recovered += 1
-    for stripe in range(table.stripe_mask + 1):
+    for stripe in range(table.lock_stripe_mask + 1):
         offset = table.stripes_offset + stripe * _CACHE_LINE_BYTES
         got = table.arena.try_lock(offset)
         if got == _LOCK_BUSY:
@@ -99,7 +99,7 @@ def _free_if_leaked(table: SharedHashTable, offset: int) -> bool:
     hash32 = table.arena.u32(offset + _SLOT_HASH_OFFSET)
     if _is_in_hash_chain(table, offset, hash32):
         return False
-    stripe = hash32 & table.stripe_mask
+    stripe = hash32 & table.lock_stripe_mask
     try:
         table.lock_stripe(stripe)
     except LockTimeout:
@@ -132,7 +132,7 @@ def _is_in_hash_chain(table: SharedHashTable, offset: int, hash32: int) -> bool:
 
 def _is_slot_accounted_for(table: SharedHashTable, offset: int) -> bool:
     hash32 = table.arena.u32(offset + _SLOT_HASH_OFFSET)
-    table.lock_stripe(hash32 & table.stripe_mask)
+    table.lock_stripe(hash32 & table.lock_stripe_mask)
     try:
         return (
             table.arena.u32(offset + _SLOT_STATE_OFFSET) == _SLOT_FREE
@@ -154,7 +154,9 @@ def check_table_file(path: str) -> TableCheckReport:
         in_use = True
     kind = arena.copy(_FILE_KIND_OFFSET, 16).rstrip(b"\0")
     header = layout.read_header(
-        arena, kind if kind in TABLE_KINDS else TABLE_KINDS[0], layout.TABLE_LAYOUT
+        arena,
+        kind if kind in HASH_TABLE_FILE_KINDS else HASH_TABLE_FILE_KINDS[0],
+        layout.TABLE_LAYOUT_DESCRIPTION,
     )
     table = attach.open_table(SharedHashTable, arena, header)
     return _build_report(table, in_use, in_use or header.was_closed_cleanly)
@@ -197,14 +199,14 @@ def _check_stripes(
 ) -> tuple[int, int]:
     all_records = 0
     all_units = 0
-    for stripe in range(table.stripe_mask + 1):
+    for stripe in range(table.lock_stripe_mask + 1):
         stripe_offset = table.stripes_offset + stripe * _CACHE_LINE_BYTES
         if take_locks:
             table.lock_stripe(stripe)
         try:
             records = 0
             units = 0
-            for bucket in range(stripe, table.bucket_mask + 1, table.stripe_mask + 1):
+            for bucket in range(stripe, table.bucket_mask + 1, table.lock_stripe_mask + 1):
                 in_chain = _check_hash_chain(table, bucket, slot_marks, errors)
                 records += in_chain[0]
                 units += in_chain[1]

@@ -20,7 +20,7 @@ class ScriptRecordStore(FileTable):
     """
 
     FILE_KIND = b"script"
-    BYTES_PER_RECORD = 300  # larger records reduce the capacity
+    EXPECTED_BYTES_PER_RECORD = 300  # larger records reduce the capacity
 
     def evict_soonest_expiring(self, key: bytes) -> bool:
         """Make room for `key` in a full table by evicting a record that expires soon.

@@ -14,8 +14,8 @@ FILE_LAYOUT: Final = (
 )
 DEFAULT_FILE_BYTES: Final = 65_536
 
-_CHANGE_SERIAL_OFFSET: Final = layout.HEADER_BYTES
-_BUFFERS_OFFSET: Final = 2 * layout.HEADER_BYTES
+_WRITE_COUNT_OFFSET: Final = layout.HEADER_BYTES
+_DOUBLE_BUFFER_OFFSET: Final = 2 * layout.HEADER_BYTES
 _MAX_READ_ATTEMPTS: Final = 10
 
 
@@ -27,7 +27,7 @@ class SharedByteString:
 
     def __init__(self, arena: Arena) -> None:
         self.arena = arena
-        self.buffer_bytes = (arena.size - _BUFFERS_OFFSET) // 2
+        self.buffer_bytes = (arena.size - _DOUBLE_BUFFER_OFFSET) // 2
 
     @staticmethod
     def create(path: str | None = None, size: int = DEFAULT_FILE_BYTES) -> SharedByteString:
@@ -48,26 +48,26 @@ class SharedByteString:
         return SharedByteString(arena)
 
     @property
-    def change_serial(self) -> int:
+    def write_count(self) -> int:
         """A counter that changes with every write; 0 before the first write."""
-        return self.arena.u32(_CHANGE_SERIAL_OFFSET)
+        return self.arena.u32(_WRITE_COUNT_OFFSET)
 
     def write(self, text: bytes) -> None:
         """Replace the text atomically. Only one process may write."""
         if len(text) > self.buffer_bytes - 16:
             raise ShmError(f"a page holds at most {self.buffer_bytes - 16} bytes, not {len(text)}")
-        serial = (self.arena.u32(_CHANGE_SERIAL_OFFSET) + 1) & 0xFFFFFFFF
-        offset = _BUFFERS_OFFSET + (serial & 1) * self.buffer_bytes
+        serial = (self.arena.u32(_WRITE_COUNT_OFFSET) + 1) & 0xFFFFFFFF
+        offset = _DOUBLE_BUFFER_OFFSET + (serial & 1) * self.buffer_bytes
         self.arena.put_u32(offset, len(text))
         self.arena.put_u64(offset + 8, hash64(text, serial))
         self.arena.put(offset + 16, text)
-        self.arena.put_u32(_CHANGE_SERIAL_OFFSET, serial)  # commit point
+        self.arena.put_u32(_WRITE_COUNT_OFFSET, serial)  # commit point
 
     def read(self) -> bytes:
         """Return the stored bytes, or b"" if nothing has been written yet."""
         for _ in range(_MAX_READ_ATTEMPTS):
-            serial = self.arena.u32(_CHANGE_SERIAL_OFFSET)
-            offset = _BUFFERS_OFFSET + (serial & 1) * self.buffer_bytes
+            serial = self.arena.u32(_WRITE_COUNT_OFFSET)
+            offset = _DOUBLE_BUFFER_OFFSET + (serial & 1) * self.buffer_bytes
             length = self.arena.u32(offset)
             if serial and length <= self.buffer_bytes - 16:
                 text = self.arena.copy(offset + 16, length)

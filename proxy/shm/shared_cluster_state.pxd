@@ -3,9 +3,10 @@ from libc.stdint cimport uint64_t
 
 from proxy.shm.arena cimport Arena
 
-cdef size_t _CLUSTERER_EPOCH_OFFSET, _TOMBSTONE_CUTOFF_OFFSET, _REPLICATED_VERSION_OFFSET
-cdef size_t _EXPIRY_GRACE_OFFSET, _TAG_CHANGE_COUNT_OFFSET
-cdef uint64_t _CLUSTER_SYNCED_BIT, _TAG_ACTIVE_BIT, _TAG_EPOCH_MASK
+cdef size_t _CLUSTERER_START_EPOCH_OFFSET, _TOMBSTONE_CUTOFF_OFFSET
+cdef size_t _FULLY_REPLICATED_VERSION_OFFSET
+cdef size_t _EXPIRY_GRACE_SECONDS_OFFSET, _SHARING_TAG_CHANGE_COUNT_OFFSET
+cdef uint64_t _CLUSTER_SYNCED_BIT, _SHARING_TAG_ACTIVE_BIT, _SHARING_TAG_EPOCH_MASK
 
 
 @cython.final
@@ -13,16 +14,16 @@ cdef class SharedClusterState:
     cdef readonly Arena arena
     cdef readonly uint64_t node
     cdef readonly tuple tags
-    cdef readonly dict tag_offsets
+    cdef readonly dict offset_by_sharing_tag
     cdef readonly dict cluster_offsets
 
     cpdef bint is_active_for_tag(self, bytes tag) except *
     cpdef bint is_responsible_for(self, bytes tag, uint64_t owner) except *
-    cpdef bint has_tag(self, bytes tag) except *
-    cpdef uint64_t tag_epoch(self, bytes tag) except? 0
+    cpdef bint has_sharing_tag(self, bytes tag) except *
+    cpdef uint64_t sharing_tag_epoch(self, bytes tag) except? 0
     @cython.locals(word="uint64_t")
     cpdef int set_sharing_tag_state(self, bytes tag, uint64_t epoch, bint active) except -1
-    cpdef uint64_t tag_change_count(self) except? 0
+    cpdef uint64_t sharing_tag_change_count(self) except? 0
     @cython.locals(me="uint64_t", grace_s="uint64_t")
     cpdef tuple expiry_cutoffs(self, bytes tag=*)
     cpdef uint64_t fully_replicated_version(self) except? 0

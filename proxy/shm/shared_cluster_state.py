@@ -22,7 +22,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 
 from proxy.errors import ShmError
-from proxy.limits.bounds import MAX_CLUSTERS, MAX_SHARING_TAGS
+from proxy.limits.bounds import MAX_CLUSTERS_PER_NODE, MAX_SHARING_TAGS
 from proxy.shm import layout
 from proxy.shm.arena import Arena
 
@@ -32,26 +32,27 @@ FILE_LAYOUT = (
     " | 64 x u64 tag: active at bit 63, epoch"
 )
 
-_CLUSTERER_EPOCH_OFFSET = layout.HEADER_BYTES
+_CLUSTERER_START_EPOCH_OFFSET = layout.HEADER_BYTES
 _TOMBSTONE_CUTOFF_OFFSET = layout.HEADER_BYTES + 8
-_REPLICATED_VERSION_OFFSET = layout.HEADER_BYTES + 16
-_EXPIRY_GRACE_OFFSET = layout.HEADER_BYTES + 24
-_TAG_CHANGE_COUNT_OFFSET = layout.HEADER_BYTES + 32
-_PEER_STATE_OFFSET = (
+_FULLY_REPLICATED_VERSION_OFFSET = layout.HEADER_BYTES + 16
+_EXPIRY_GRACE_SECONDS_OFFSET = layout.HEADER_BYTES + 24
+_SHARING_TAG_CHANGE_COUNT_OFFSET = layout.HEADER_BYTES + 32
+_PEER_SYNC_STATE_OFFSET = (
     layout.HEADER_BYTES + 40
 )  # not in `FILE_LAYOUT`, because earlier versions share the file
 _CLUSTER_STATES_OFFSET = layout.HEADER_BYTES + layout.CACHE_LINE_BYTES
 _SHARING_TAGS_OFFSET = _CLUSTER_STATES_OFFSET + layout.CACHE_LINE_BYTES
 _FILE_BYTES = _SHARING_TAGS_OFFSET + 8 * MAX_SHARING_TAGS
-_MAX_CLUSTERS = MAX_CLUSTERS
+_MAX_CLUSTERS = MAX_CLUSTERS_PER_NODE
 _MAX_SHARING_TAGS = MAX_SHARING_TAGS
 _CLUSTER_SYNCED_BIT = 1 << 32  # Cython would compile a literal over 31 bits to a Python int
-_TAG_ACTIVE_BIT = 1 << 63
-_TAG_EPOCH_MASK = _TAG_ACTIVE_BIT - 1
+_SHARING_TAG_ACTIVE_BIT = 1 << 63
+_SHARING_TAG_EPOCH_MASK = _SHARING_TAG_ACTIVE_BIT - 1
 
 PEERS_IN_SYNC = 0  # this node knows what its peers know about calls, or has given up waiting
 PEERS_RESYNC_PENDING = 1  # a peer is unreachable or has just returned, and may know more
-PEERS_UNREACHABLE_ISOLATED = 2  # a peer is unreachable, and no SIP message has arrived since
+# a peer is unreachable, and no SIP message has arrived since
+PEERS_UNREACHABLE_AND_NO_SIP_TRAFFIC = 2
 PEERS_HEARTBEAT_LATE = 3  # a peer has missed heartbeats, but does not count as unreachable yet
 
 
@@ -69,7 +70,7 @@ class SharedClusterState:
         self.arena = arena
         self.node = node
         self.tags = tuple(tags)
-        self.tag_offsets = {
+        self.offset_by_sharing_tag = {
             tag.encode(): _SHARING_TAGS_OFFSET + 8 * index for index, tag in enumerate(tags)
         }
         self.cluster_offsets = {
@@ -114,10 +115,10 @@ class SharedClusterState:
 
     def is_active_for_tag(self, tag: bytes) -> bool:
         """Return True if a sharing tag is configured on this node and active here."""
-        offset = self.tag_offsets.get(tag)
+        offset = self.offset_by_sharing_tag.get(tag)
         if offset is None:
             return False
-        return self.arena.u64(offset) & _TAG_ACTIVE_BIT != 0
+        return self.arena.u64(offset) & _SHARING_TAG_ACTIVE_BIT != 0
 
     def is_responsible_for(self, tag: bytes, owner: int) -> bool:
         """Return True if this node is responsible for a replicated record.
@@ -125,37 +126,37 @@ class SharedClusterState:
         If the record's sharing tag is configured here, the node that is active for that tag is
         responsible. Otherwise the node `owner` is.
         """
-        offset = self.tag_offsets.get(tag)
+        offset = self.offset_by_sharing_tag.get(tag)
         if offset is None:
             return owner == self.node
-        return self.arena.u64(offset) & _TAG_ACTIVE_BIT != 0
+        return self.arena.u64(offset) & _SHARING_TAG_ACTIVE_BIT != 0
 
-    def has_tag(self, tag: bytes) -> bool:
+    def has_sharing_tag(self, tag: bytes) -> bool:
         """Return True if the sharing tag is configured on this node."""
-        return tag in self.tag_offsets
+        return tag in self.offset_by_sharing_tag
 
-    def tag_epoch(self, tag: bytes) -> int:
+    def sharing_tag_epoch(self, tag: bytes) -> int:
         """Return a sharing tag's epoch, a number that increases whenever its state changes.
 
         Return 0 if the tag has never changed or is not configured.
         """
-        offset = self.tag_offsets.get(tag)
-        return 0 if offset is None else self.arena.u64(offset) & _TAG_EPOCH_MASK
+        offset = self.offset_by_sharing_tag.get(tag)
+        return 0 if offset is None else self.arena.u64(offset) & _SHARING_TAG_EPOCH_MASK
 
     def set_sharing_tag_state(self, tag: bytes, epoch: int, active: bool) -> None:
         """Set a sharing tag to active or backup. Only the clusterer may call this."""
-        offset = self.tag_offsets.get(tag)
-        if offset is None or epoch > _TAG_EPOCH_MASK:
+        offset = self.offset_by_sharing_tag.get(tag)
+        if offset is None or epoch > _SHARING_TAG_EPOCH_MASK:
             raise ShmError(f"there is no sharing tag {tag!r} with an epoch of {epoch}")
         word = epoch
         if active:
-            word |= _TAG_ACTIVE_BIT
+            word |= _SHARING_TAG_ACTIVE_BIT
         self.arena.put_u64(offset, word)
-        self.arena.add_u64(_TAG_CHANGE_COUNT_OFFSET, 1)
+        self.arena.add_u64(_SHARING_TAG_CHANGE_COUNT_OFFSET, 1)
 
-    def tag_change_count(self) -> int:
+    def sharing_tag_change_count(self) -> int:
         """Return a counter that increases whenever a sharing tag changes."""
-        return self.arena.u64(_TAG_CHANGE_COUNT_OFFSET)
+        return self.arena.u64(_SHARING_TAG_CHANGE_COUNT_OFFSET)
 
     # -- expiry horizon ----------------------------------------------------------------------------
 
@@ -170,10 +171,10 @@ class SharedClusterState:
         node treats none as its own.
         """
         me = self.node
-        grace_s = self.arena.u64(_EXPIRY_GRACE_OFFSET)
-        offset = self.tag_offsets.get(tag)
+        grace_s = self.arena.u64(_EXPIRY_GRACE_SECONDS_OFFSET)
+        offset = self.offset_by_sharing_tag.get(tag)
         if offset is not None:
-            if self.arena.u64(offset) & _TAG_ACTIVE_BIT != 0:
+            if self.arena.u64(offset) & _SHARING_TAG_ACTIVE_BIT != 0:
                 grace_s = 0
             else:
                 me = 0
@@ -184,7 +185,7 @@ class SharedClusterState:
 
         No replication frame with an older change is still in transit.
         """
-        return self.arena.u64(_REPLICATED_VERSION_OFFSET)
+        return self.arena.u64(_FULLY_REPLICATED_VERSION_OFFSET)
 
     def set_expiry_cutoffs(
         self, tombstone_cutoff: int, replicated_version: int, grace_s: int
@@ -196,8 +197,8 @@ class SharedClusterState:
         `grace_s` seconds after they expire. Only the clusterer may call this.
         """
         self.arena.put_u64(_TOMBSTONE_CUTOFF_OFFSET, tombstone_cutoff)
-        self.arena.put_u64(_REPLICATED_VERSION_OFFSET, replicated_version)
-        self.arena.put_u64(_EXPIRY_GRACE_OFFSET, grace_s)
+        self.arena.put_u64(_FULLY_REPLICATED_VERSION_OFFSET, replicated_version)
+        self.arena.put_u64(_EXPIRY_GRACE_SECONDS_OFFSET, grace_s)
 
     # -- clusterer status --------------------------------------------------------------------------
 
@@ -216,36 +217,36 @@ class SharedClusterState:
             word |= _CLUSTER_SYNCED_BIT
         self.arena.put_u64(offset, word)
 
-    def peer_state(self) -> int:
+    def peer_sync_state(self) -> int:
         """Return a `PEERS_*` constant that tells whether this node may be missing a peer's dialog
         updates.
 
         `PEERS_IN_SYNC` means no, or that the wait for them has timed out. `PEERS_RESYNC_PENDING`
-        means that a peer is unreachable or has just reconnected. `PEERS_UNREACHABLE_ISOLATED` means
-        that no peer is reachable and no SIP message has arrived since, so this node may be
-        isolated.
+        means that a peer is unreachable or has just reconnected.
+        `PEERS_UNREACHABLE_AND_NO_SIP_TRAFFIC` means that no peer is reachable and no SIP message
+        has arrived since, so this node may be isolated.
         """
-        state: int = self.arena.u64(_PEER_STATE_OFFSET)
+        state: int = self.arena.u64(_PEER_SYNC_STATE_OFFSET)
         return state
 
-    def set_peer_state(self, state: int) -> None:
+    def set_peer_sync_state(self, state: int) -> None:
         """Publish to the other processes whether this node may be missing dialog updates from a
         peer.
 
         `state` is one of the `PEERS_*` constants. Only the clusterer process may call this.
         """
-        self.arena.put_u64(_PEER_STATE_OFFSET, state)
+        self.arena.put_u64(_PEER_SYNC_STATE_OFFSET, state)
 
     def clusterer_start_epoch(self) -> int:
         """Return the number (epoch) that identifies the latest run of the clusterer process.
 
         Return 0 if the clusterer has not been started since the supervisor started.
         """
-        return self.arena.u64(_CLUSTERER_EPOCH_OFFSET)
+        return self.arena.u64(_CLUSTERER_START_EPOCH_OFFSET)
 
     def set_clusterer_start_epoch(self, epoch: int) -> None:
         """Store the number (epoch) that identifies the current run of the clusterer process.
 
         Only the clusterer may call this.
         """
-        self.arena.put_u64(_CLUSTERER_EPOCH_OFFSET, epoch)
+        self.arena.put_u64(_CLUSTERER_START_EPOCH_OFFSET, epoch)

@@ -9,7 +9,8 @@ cdef uint32_t _SLOT_FREE, _SLOT_CLAIMED
 cdef int _FREE_LISTS_PER_CLASS, _SIZE_CLASS_COUNT, _LOCK_ACQUIRED, _LOCK_OWNER_DIED, _LOCK_BUSY
 cdef int _MAX_FREE_LIST_LOCK_ATTEMPTS, _ALLOC_WAIT_FOR_LOCK, _ALLOC_MAY_ADD_PAGE
 cdef int _ALLOC_MAY_TAKE_LAST_SLOT
-cdef size_t _PAGE_BYTES, _CACHE_LINE_BYTES, _LOCK_BYTES, _MAX_SLOT_32B_UNITS, _FREE_LIST_BUSY
+cdef size_t _PAGE_BYTES, _CACHE_LINE_BYTES, _LOCK_BYTES, _MAX_SLOT_SIZE_IN_32_BYTE_UNITS
+cdef size_t _FREE_LIST_LOCKED_SENTINEL
 
 
 @cython.locals(check="uint32_t")
@@ -20,9 +21,9 @@ cdef uint32_t _encode_page_table_entry(uint32_t size_class, uint32_t free_list)
 cdef class SlabAllocator:
     cdef readonly Arena arena
     cdef readonly size_t free_lists_offset, page_table_offset, pages_offset, page_count
-    cdef readonly size_t free_page_hint_offset, repair_count_offset
-    cdef readonly size_t initial_generation_offset
-    cdef readonly bytes size_class_lookup
+    cdef readonly size_t free_page_hint_offset, recovered_lock_count_offset
+    cdef readonly size_t initial_slot_generation_offset
+    cdef readonly bytes size_class_by_slot_size
     cdef public int writer_number
 
     @cython.locals(size="size_t")
@@ -53,7 +54,7 @@ cdef class SlabAllocator:
     @cython.locals(size_class="int", free_list="int", page="size_t")
     cpdef int release_empty_pages(self) except -1
     @cython.locals(entry="uint32_t", lock_at="size_t", released="int", got="int", page="size_t")
-    cdef int _release_empty_list_pages(self, int size_class, int free_list) except -1
+    cdef int _release_empty_pages_of_free_list(self, int size_class, int free_list) except -1
     @cython.locals(size="size_t", first="size_t", offset="size_t", generation="uint32_t",
                    used="uint32_t")
     cpdef bint release_page_if_empty(self, size_t page) except -1

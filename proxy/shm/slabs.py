@@ -58,16 +58,16 @@ _SLOT_NEXT_OFFSET = layout.SLOT_NEXT_OFFSET
 _SLOT_STATE_OFFSET = layout.SLOT_STATE_OFFSET
 _SLOT_HASH_OFFSET = layout.SLOT_HASH_OFFSET
 _SLOT_GENERATION_OFFSET = layout.SLOT_GENERATION_OFFSET
-_SLOT_FREE = layout.SLOT_FREE
-_SLOT_CLAIMED = layout.SLOT_CLAIMED
-_FREE_LISTS_PER_CLASS = layout.FREE_LISTS_PER_CLASS
+_SLOT_FREE = layout.SLOT_STATE_FREE
+_SLOT_CLAIMED = layout.SLOT_STATE_CLAIMED
+_FREE_LISTS_PER_CLASS = layout.FREE_LISTS_PER_SIZE_CLASS
 _PAGE_BYTES = layout.PAGE_BYTES
 _CACHE_LINE_BYTES = layout.CACHE_LINE_BYTES
 _LOCK_BYTES = layout.LOCK_BYTES
 _SIZE_CLASS_COUNT = len(layout.SLOT_SIZES)
-_MAX_SLOT_32B_UNITS = _PAGE_BYTES >> 5
+_MAX_SLOT_SIZE_IN_32_BYTE_UNITS = _PAGE_BYTES >> 5
 _MAX_FREE_LIST_LOCK_ATTEMPTS = 200
-_FREE_LIST_BUSY = 2  # sentinel: never a valid slot offset
+_FREE_LIST_LOCKED_SENTINEL = 2  # sentinel: never a valid slot offset
 _ALLOC_WAIT_FOR_LOCK = 1
 _ALLOC_MAY_ADD_PAGE = 2
 _ALLOC_MAY_TAKE_LAST_SLOT = 4  # flag: may take the last slot of a list
@@ -75,8 +75,9 @@ _LOCK_ACQUIRED = LOCKED
 _LOCK_OWNER_DIED = OWNER_DIED
 _LOCK_BUSY = BUSY
 # The smallest size class that fits each number of 32-byte units.
-_SIZE_CLASS_LOOKUP = bytes(
-    bisect_left(layout.SLOT_SIZES, units << 5) for units in range(_MAX_SLOT_32B_UNITS + 1)
+_SIZE_CLASS_BY_SLOT_SIZE = bytes(
+    bisect_left(layout.SLOT_SIZES, units << 5)
+    for units in range(_MAX_SLOT_SIZE_IN_32_BYTE_UNITS + 1)
 )
 
 
@@ -97,10 +98,10 @@ class SlabAllocator:
         self.page_table_offset = table_at
         self.pages_offset = pages_at
         self.page_count = page_count
-        self.free_page_hint_offset = layout.CUSTOM_HEADER_OFFSET
-        self.initial_generation_offset = layout.CUSTOM_HEADER_OFFSET + 4
-        self.repair_count_offset = layout.CUSTOM_HEADER_OFFSET + 16
-        self.size_class_lookup = _SIZE_CLASS_LOOKUP
+        self.free_page_hint_offset = layout.KIND_SPECIFIC_HEADER_OFFSET
+        self.initial_slot_generation_offset = layout.KIND_SPECIFIC_HEADER_OFFSET + 4
+        self.recovered_lock_count_offset = layout.KIND_SPECIFIC_HEADER_OFFSET + 16
+        self.size_class_by_slot_size = _SIZE_CLASS_BY_SLOT_SIZE
         # Selects the free list that this process tries first; -1 leaves that to the key's hash. A
         # process with lists of its own reuses slots and locks that are still in its CPU's cache.
         self.writer_number = -1
@@ -153,9 +154,9 @@ class SlabAllocator:
         freed in exchange, or 0.
         """
         units = (size + 31) >> 5
-        if units > _MAX_SLOT_32B_UNITS:
+        if units > _MAX_SLOT_SIZE_IN_32_BYTE_UNITS:
             raise ShmError(f"{self.arena.path}: a record of {size} bytes exceeds {_PAGE_BYTES}")
-        size_class = self.size_class_lookup[units]
+        size_class = self.size_class_by_slot_size[units]
         while size_class < _SIZE_CLASS_COUNT:  # fall back to larger slots
             how = (
                 _ALLOC_MAY_TAKE_LAST_SLOT
@@ -184,7 +185,7 @@ class SlabAllocator:
             offset = self._allocate_from_list(
                 size_class, (own + index) & (_FREE_LISTS_PER_CLASS - 1), hash32, alloc_flags | grow
             )
-            if offset == _FREE_LIST_BUSY:
+            if offset == _FREE_LIST_LOCKED_SENTINEL:
                 busy = True
             elif offset != 0:
                 return offset
@@ -206,13 +207,14 @@ class SlabAllocator:
     ) -> int:
         """Take a slot from one free list and return its offset.
 
-        Return 0 if the list is empty, or `_FREE_LIST_BUSY` if another process holds its lock.
+        Return 0 if the list is empty, or `_FREE_LIST_LOCKED_SENTINEL` if another process holds its
+        lock.
         """
         lock_at = self.free_list_lock_offset(size_class, free_list)
         if alloc_flags & _ALLOC_WAIT_FOR_LOCK == 0:
             got = self.arena.try_lock(lock_at)
             if got == _LOCK_BUSY:
-                return _FREE_LIST_BUSY
+                return _FREE_LIST_LOCKED_SENTINEL
         else:
             got = _LOCK_OWNER_DIED if self.arena.lock(lock_at) else _LOCK_ACQUIRED
         try:
@@ -274,7 +276,7 @@ class SlabAllocator:
         slots = _PAGE_BYTES // size
         first = self.pages_offset + page * _PAGE_BYTES
         head_at = self.free_list_lock_offset(size_class, free_list) + _LOCK_BYTES
-        generation = self.arena.u32(self.initial_generation_offset)
+        generation = self.arena.u32(self.initial_slot_generation_offset)
         for index in range(slots):
             offset = first + index * size
             next_link = (offset + size) >> 5 if index < slots - 1 else self.arena.u32(head_at)
@@ -295,7 +297,7 @@ class SlabAllocator:
         released = 0
         for size_class in range(_SIZE_CLASS_COUNT):
             for free_list in range(_FREE_LISTS_PER_CLASS):
-                released += self._release_empty_list_pages(size_class, free_list)
+                released += self._release_empty_pages_of_free_list(size_class, free_list)
         # A concurrent allocation may have moved the hint past unassigned pages.
         for page in range(self.page_count):
             if self.arena.u32(self.page_table_offset + 4 * page) == 0:
@@ -303,7 +305,7 @@ class SlabAllocator:
                 break
         return released
 
-    def _release_empty_list_pages(self, size_class: int, free_list: int) -> int:
+    def _release_empty_pages_of_free_list(self, size_class: int, free_list: int) -> int:
         entry = _encode_page_table_entry(size_class, free_list)
         lock_at = self.free_list_lock_offset(size_class, free_list)
         released = 0
@@ -333,7 +335,7 @@ class SlabAllocator:
         """
         size = self.class_slot_size(self.page_size_class(page))
         first = self.pages_offset + page * _PAGE_BYTES
-        generation = self.arena.u32(self.initial_generation_offset)
+        generation = self.arena.u32(self.initial_slot_generation_offset)
         offset = first
         while offset + size <= first + _PAGE_BYTES:
             if self.arena.u32(offset + _SLOT_STATE_OFFSET) != _SLOT_FREE:
@@ -342,7 +344,7 @@ class SlabAllocator:
             if used > generation:  # stamps must not repeat after the page is reused
                 generation = used
             offset += size
-        self.arena.put_u32(self.initial_generation_offset, generation)
+        self.arena.put_u32(self.initial_slot_generation_offset, generation)
         self.arena.zero(first, _PAGE_BYTES)
         self.arena.put_u32(self.page_table_offset + 4 * page, 0)
         if page < self.arena.u32(self.free_page_hint_offset):
@@ -406,7 +408,7 @@ class SlabAllocator:
     def _recover_free_list(self, size_class: int, free_list: int) -> int:
         self.rebuild_free_list(size_class, free_list)
         self.arena.mark_consistent(self.free_list_lock_offset(size_class, free_list))
-        self.arena.add_u64(self.repair_count_offset, 1)
+        self.arena.add_u64(self.recovered_lock_count_offset, 1)
         return 0
 
     def free_list_lock_offset(self, size_class: int, free_list: int) -> int:

@@ -10,16 +10,17 @@ cdef uint32_t _SLOT_LIVE, _MAX_CHAIN_LENGTH
 cdef size_t _SLOT_NEXT_OFFSET, _SLOT_STATE_OFFSET, _SLOT_CHECKSUM_OFFSET, _PAYLOAD_LENGTH_OFFSET
 cdef size_t _SLOT_GAUGE_OFFSET, _KEY_LENGTH_OFFSET, _SLOT_EXPIRY_OFFSET, _SLOT_HEADER_BYTES
 cdef size_t _STRIPE_EPOCH_OFFSET, _STRIPE_RECORD_COUNT_OFFSET, _STRIPE_GAUGE_SUM_OFFSET
-cdef size_t _CORRUPT_CHAIN, _RECORD_COUNT_OFFSET, _REPAIR_COUNT_OFFSET, _RECOVERED_SLOTS_OFFSET
+cdef size_t _CORRUPT_CHAIN, _RECORD_COUNT_OFFSET, _RECOVERED_LOCK_COUNT_OFFSET
+cdef size_t _RECOVERED_SLOT_COUNT_OFFSET
 cdef size_t _LEGACY_TIMESTAMP_OFFSET
-cdef size_t _CACHE_LINE_BYTES, _PAGE_BYTES, _PREFETCH_BYTES
-cdef Py_ssize_t _PREFETCH_BUCKETS
-cdef int _MAX_LOCK_FREE_READS
+cdef size_t _CACHE_LINE_BYTES, _PAGE_BYTES, _PREFETCH_BYTES_PER_RECORD
+cdef Py_ssize_t _BUCKETS_PER_PREFETCH
+cdef int _MAX_LOCK_FREE_READ_ATTEMPTS
 
 
 cdef class SharedHashTable(HashChains):
-    cdef public object recovery_result
-    cdef public size_t leak_scan_cursor
+    cdef public object crash_recovery_result
+    cdef public size_t leaked_slot_scan_cursor
     cdef readonly uint64_t last_commit_stamp, last_read_commit_stamp
 
     cpdef tuple read_with_commit_stamp(self, bytes key)

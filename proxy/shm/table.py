@@ -60,13 +60,13 @@ if not cython.compiled:
     from proxy.shm.little_endian import get_u32
 
 _MASK32 = 0xFFFFFFFF  # Cython would compile a literal this large to a Python int
-_SLOT_LIVE = layout.SLOT_LIVE
+_SLOT_LIVE = layout.SLOT_STATE_LIVE
 _MAX_CHAIN_LENGTH = layout.MAX_CHAIN_LENGTH
 _SLOT_NEXT_OFFSET = layout.SLOT_NEXT_OFFSET
 _SLOT_STATE_OFFSET = layout.SLOT_STATE_OFFSET
 _SLOT_CHECKSUM_OFFSET = layout.SLOT_CHECKSUM_OFFSET
 _PAYLOAD_LENGTH_OFFSET = layout.PAYLOAD_LENGTH_OFFSET
-_SLOT_GAUGE_OFFSET = layout.SLOT_GAUGE_OFFSET
+_SLOT_GAUGE_OFFSET = layout.SLOT_GAUGE_VALUE_OFFSET
 _KEY_LENGTH_OFFSET = layout.KEY_LENGTH_OFFSET
 _SLOT_EXPIRY_OFFSET = layout.SLOT_EXPIRY_OFFSET
 _SLOT_HEADER_BYTES = layout.SLOT_HEADER_BYTES
@@ -77,14 +77,14 @@ _STRIPE_EPOCH_OFFSET = layout.LOCK_BYTES
 _STRIPE_RECORD_COUNT_OFFSET = layout.LOCK_BYTES + 4
 _STRIPE_GAUGE_SUM_OFFSET = layout.LOCK_BYTES + 8
 # Offsets of the table's words in the file header, after the page hint.
-_RECORD_COUNT_OFFSET = layout.CUSTOM_HEADER_OFFSET + 8
-_REPAIR_COUNT_OFFSET = layout.CUSTOM_HEADER_OFFSET + 16
-_RECOVERED_SLOTS_OFFSET = layout.CUSTOM_HEADER_OFFSET + 24
-_LEGACY_TIMESTAMP_OFFSET = layout.CUSTOM_HEADER_OFFSET + 32
+_RECORD_COUNT_OFFSET = layout.KIND_SPECIFIC_HEADER_OFFSET + 8
+_RECOVERED_LOCK_COUNT_OFFSET = layout.KIND_SPECIFIC_HEADER_OFFSET + 16
+_RECOVERED_SLOT_COUNT_OFFSET = layout.KIND_SPECIFIC_HEADER_OFFSET + 24
+_LEGACY_TIMESTAMP_OFFSET = layout.KIND_SPECIFIC_HEADER_OFFSET + 32
 _CORRUPT_CHAIN = 1  # sentinel: never a valid slot offset
-_MAX_LOCK_FREE_READS = 100
-_PREFETCH_BYTES = 7 * _CACHE_LINE_BYTES  # bytes prefetched per record; enough for most
-_PREFETCH_BUCKETS = 96  # buckets prefetched together
+_MAX_LOCK_FREE_READ_ATTEMPTS = 100
+_PREFETCH_BYTES_PER_RECORD = 7 * _CACHE_LINE_BYTES  # bytes prefetched per record; enough for most
+_BUCKETS_PER_PREFETCH = 96  # buckets prefetched together
 
 
 class SharedHashTable(HashChains):
@@ -94,8 +94,8 @@ class SharedHashTable(HashChains):
 
     def __init__(self, arena: Arena, geometry: tuple[int, ...], seed: int) -> None:
         super().__init__(arena, geometry, seed)
-        self.recovery_result: layout.RecoveryResult | None = None
-        self.leak_scan_cursor = 0
+        self.crash_recovery_result: layout.RecoveryResult | None = None
+        self.leaked_slot_scan_cursor = 0
         self.last_commit_stamp = 0  # commit stamp of the record written by the last commit
         self.last_read_commit_stamp = 0  # commit stamp of the record returned by the last `read`
 
@@ -117,7 +117,7 @@ class SharedHashTable(HashChains):
         """
         hash32 = self.hash_key(key)
         epoch_at = self.stripe_lock_offset(hash32) + _STRIPE_EPOCH_OFFSET
-        for _attempt in range(_MAX_LOCK_FREE_READS):
+        for _attempt in range(_MAX_LOCK_FREE_READ_ATTEMPTS):
             epoch = self.arena.u32(epoch_at)
             offset = self._find_slot(key, hash32)
             if offset == 0:
@@ -134,7 +134,7 @@ class SharedHashTable(HashChains):
             ) % _PAGE_BYTES + _SLOT_HEADER_BYTES + key_length + length > _PAGE_BYTES:
                 continue
             payload = self.arena.copy(offset + _SLOT_HEADER_BYTES + key_length, length)
-            self.last_read_commit_stamp = self._record_commit_stamp(offset)
+            self.last_read_commit_stamp = self._commit_stamp_of_record(offset)
             if self.arena.is_unchanged(epoch_at, epoch):
                 return payload
         return self._read_locked(key, hash32)
@@ -150,7 +150,7 @@ class SharedHashTable(HashChains):
             self.arena.prefetch(self.bucket_head_offset(hash32), 4)
         for key in keys:
             head = self.arena.u32(self.bucket_head_offset(self.hash_key(key)))
-            self._prefetch_record(head, _PREFETCH_BYTES)
+            self._prefetch_record(head, _PREFETCH_BYTES_PER_RECORD)
         return 0
 
     def prefetch_buckets(self, bucket: int, end: int, record_bytes: int) -> bytes:
@@ -160,7 +160,7 @@ class SharedHashTable(HashChains):
         `record_bytes` bytes of each bucket's first record, usually the only one, are prefetched. A
         scan would otherwise wait for one cache miss per record.
         """
-        count = min(end - bucket, _PREFETCH_BUCKETS)
+        count = min(end - bucket, _BUCKETS_PER_PREFETCH)
         heads = self.arena.copy(self.bucket_head_offset(bucket), 4 * count)
         for index in range(count):
             self._prefetch_record(get_u32(heads, 4 * index), record_bytes)
@@ -192,7 +192,7 @@ class SharedHashTable(HashChains):
         """
         hash32 = self.hash_key(key)
         stripe_offset = self.stripe_lock_offset(hash32)
-        self.lock_stripe(hash32 & self.stripe_mask)
+        self.lock_stripe(hash32 & self.lock_stripe_mask)
         try:
             return self._commit_locked(key, hash32, commit_stamp, payload, expires_at, gauge_value)
         finally:
@@ -215,7 +215,7 @@ class SharedHashTable(HashChains):
         bucket = cursor
         end = min(bucket + 16 * limit + 64, self.bucket_mask + 1)
         while bucket < end and len(found) < limit:
-            heads = self.prefetch_buckets(bucket, end, _PREFETCH_BYTES)
+            heads = self.prefetch_buckets(bucket, end, _PREFETCH_BYTES_PER_RECORD)
             for offset in range(0, len(heads), 4):
                 if get_u32(heads, offset):
                     if len(found) >= limit:
@@ -235,7 +235,7 @@ class SharedHashTable(HashChains):
         This is needed when the change log reports that any record of the stripe may have changed.
         """
         found: list[tuple[bytes, bytes]] = []
-        for bucket in range(stripe, self.bucket_mask + 1, self.stripe_mask + 1):
+        for bucket in range(stripe, self.bucket_mask + 1, self.lock_stripe_mask + 1):
             for row in self._read_bucket(bucket, False, 0):
                 found.append((row[0], row[1]))
         return found
@@ -275,7 +275,7 @@ class SharedHashTable(HashChains):
         """
         lines = range(
             self.stripes_offset,
-            self.stripes_offset + (self.stripe_mask + 1) * _CACHE_LINE_BYTES,
+            self.stripes_offset + (self.lock_stripe_mask + 1) * _CACHE_LINE_BYTES,
             _CACHE_LINE_BYTES,
         )
         return sum(self.arena.u64(line + _STRIPE_GAUGE_SUM_OFFSET) for line in lines)
@@ -294,12 +294,12 @@ class SharedHashTable(HashChains):
     @property
     def recovered_lock_count(self) -> int:
         """The number of locks recovered from processes that died holding them."""
-        return self.arena.u64(_REPAIR_COUNT_OFFSET)
+        return self.arena.u64(_RECOVERED_LOCK_COUNT_OFFSET)
 
     @property
     def recovered_slot_count(self) -> int:
         """The number of record slots that crashed writers leaked and the periodic cleanup freed."""
-        return self.arena.u64(_RECOVERED_SLOTS_OFFSET)
+        return self.arena.u64(_RECOVERED_SLOT_COUNT_OFFSET)
 
     def set_legacy_timestamp(self, now: int) -> int:
         """Store a timestamp in the file header that only older sipherd versions read.
@@ -326,13 +326,13 @@ class SharedHashTable(HashChains):
         data.
         """
         stripe_offset = self.stripe_lock_offset(hash32)
-        self.lock_stripe(hash32 & self.stripe_mask)
+        self.lock_stripe(hash32 & self.lock_stripe_mask)
         try:
             offset = self._find_slot_locked(key, hash32)
             if offset != 0 and not self.is_valid_record(offset, hash32 & self.bucket_mask):
-                self.repair_stripe(hash32 & self.stripe_mask)
+                self.repair_stripe(hash32 & self.lock_stripe_mask)
                 offset = self._find_slot_locked(key, hash32)
-            self.last_read_commit_stamp = self._record_commit_stamp(offset) if offset else 0
+            self.last_read_commit_stamp = self._commit_stamp_of_record(offset) if offset else 0
             if offset == 0:
                 return None
             return self.arena.copy(
@@ -352,7 +352,7 @@ class SharedHashTable(HashChains):
         gauge_value: int,
     ) -> bool:
         offset = self._find_slot_locked(key, hash32)
-        link_offset = self._found_link_offset
+        link_offset = self._link_to_found_slot_offset
         if offset == 0:
             if commit_stamp != 0:
                 return False
@@ -364,19 +364,19 @@ class SharedHashTable(HashChains):
             self.arena.put_u32(fresh + _SLOT_NEXT_OFFSET, self.arena.u32(link_offset))
             self.arena.put_u32(fresh + _SLOT_STATE_OFFSET, _SLOT_LIVE)
             self.arena.put_u32(link_offset, fresh >> 5)  # commit point of an insert
-            self.last_commit_stamp = self._record_commit_stamp(fresh)
+            self.last_commit_stamp = self._commit_stamp_of_record(fresh)
             if self.changes is not None:
-                self.last_change_position = self.changes.append_change(self.table_id, key)
+                self.last_change_ring_position = self.changes.append_change(self.table_id, key)
             self._update_counts(hash32, 1, gauge_value)
             return True
-        if self._record_commit_stamp(offset) != commit_stamp:
+        if self._commit_stamp_of_record(offset) != commit_stamp:
             return False
         old_units = self.arena.u32(offset + _SLOT_GAUGE_OFFSET)
         next_link = self.arena.u32(offset + _SLOT_NEXT_OFFSET)
         if payload is None:
             self.arena.put_u32(link_offset, next_link)  # commit point of a delete
             if self.changes is not None:
-                self.last_change_position = self.changes.append_change(self.table_id, key)
+                self.last_change_ring_position = self.changes.append_change(self.table_id, key)
             self._update_counts(hash32, -1, -old_units)
         else:
             old_size = self.slabs.slot_size(offset)
@@ -384,9 +384,9 @@ class SharedHashTable(HashChains):
             self.arena.put_u32(fresh + _SLOT_NEXT_OFFSET, next_link)
             self.arena.put_u32(fresh + _SLOT_STATE_OFFSET, _SLOT_LIVE)
             self.arena.put_u32(link_offset, fresh >> 5)  # commit point of a replacement
-            self.last_commit_stamp = self._record_commit_stamp(fresh)
+            self.last_commit_stamp = self._commit_stamp_of_record(fresh)
             if self.changes is not None:
-                self.last_change_position = self.changes.append_change(self.table_id, key)
+                self.last_change_ring_position = self.changes.append_change(self.table_id, key)
             if gauge_value != old_units:
                 self._update_counts(hash32, 0, gauge_value - old_units)
         self.free_unlinked_slot(offset, hash32)
@@ -459,16 +459,16 @@ class SharedHashTable(HashChains):
         self, bucket: int, only_expired: bool, now: int
     ) -> list[tuple[bytes, bytes, int]]:
         epoch_at = self.stripe_lock_offset(bucket) + _STRIPE_EPOCH_OFFSET
-        for _attempt in range(_MAX_LOCK_FREE_READS):
+        for _attempt in range(_MAX_LOCK_FREE_READ_ATTEMPTS):
             epoch = self.arena.u32(epoch_at)
             rows = self._walk_chain(bucket, only_expired, now)
             if rows is not None and self.arena.is_unchanged(epoch_at, epoch):
                 return rows
-        self.lock_stripe(bucket & self.stripe_mask)
+        self.lock_stripe(bucket & self.lock_stripe_mask)
         try:
             rows = self._walk_chain(bucket, only_expired, now)
             if rows is None:
-                self.repair_stripe(bucket & self.stripe_mask)
+                self.repair_stripe(bucket & self.lock_stripe_mask)
                 rows = self._walk_chain(bucket, only_expired, now)
             return rows or []
         finally:

@@ -19,7 +19,7 @@ POLICY_EVENT_MESSAGE: Final = 47  # the `InternalMessage` that takes an event to
 # being reused, because the table reuses the smallest word when it is full.
 _WANTED_EVENTS_KEY: Final = b"@events"
 _EVENT_MASK_SHIFT: Final = 16
-_IN_USE_BIT: Final = 1 << 62
+_EVENT_MASK_IN_USE_BIT: Final = 1 << 62
 
 
 def publish_wanted_events(shared_integers: NamedSharedIntegers, names: Iterable[str]) -> None:
@@ -35,7 +35,7 @@ def publish_wanted_events(shared_integers: NamedSharedIntegers, names: Iterable[
     )
     if offset:
         shared_integers.arena.compare_swap_u64(
-            offset, shared_integers.arena.u64(offset), bits | _IN_USE_BIT
+            offset, shared_integers.arena.u64(offset), bits | _EVENT_MASK_IN_USE_BIT
         )
 
 

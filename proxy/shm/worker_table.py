@@ -31,15 +31,15 @@ MAX_WORKER_SLOTS: Final = 192  # three generations of the maximum number of work
 _TABLE_VERSION_OFFSET: Final = layout.HEADER_BYTES
 _IS_STOPPING_OFFSET: Final = _TABLE_VERSION_OFFSET + 4
 _WORKER_SLOTS_OFFSET: Final = _TABLE_VERSION_OFFSET + layout.CACHE_LINE_BYTES
-_SLOT_BYTES: Final = layout.CACHE_LINE_BYTES
-_GENERATION_OFFSET: Final = 0
-_COMMAND_OFFSET: Final = 4
-_PHASE_OFFSET: Final = 8
-_ACKED_VERSION_OFFSET: Final = 12
+_WORKER_SLOT_BYTES: Final = layout.CACHE_LINE_BYTES
+_WORKER_GENERATION_OFFSET: Final = 0
+_WORKER_COMMAND_OFFSET: Final = 4
+_WORKER_PHASE_OFFSET: Final = 8
+_ACKED_TABLE_VERSION_OFFSET: Final = 12
 _ACTIVE_CALLS_OFFSET: Final = 16
-_LISTENER_MASK_OFFSET: Final = 24
-_DROP_BASELINE_OFFSET: Final = 32
-_DROP_BASELINE_UNSET: Final = 1 << 63  # marks an unset drop count
+_RETAINED_LISTENER_MASK_OFFSET: Final = 24
+_SOCKET_DROP_BASELINE_OFFSET: Final = 32
+_SOCKET_DROP_BASELINE_UNSET: Final = 1 << 63  # marks an unset drop count
 _MASK64: Final = (1 << 64) - 1
 
 
@@ -47,11 +47,11 @@ class WorkerCommand(enum.IntEnum):
     """The supervisor's command to the worker in a slot."""
 
     NO_WORKER = 0  # the slot has no worker
-    PREPARE = 1  # initialise, but do not read the sockets yet
+    INITIALIZE = 1  # initialise, but do not read the sockets yet
     SERVE = 2
     DRAIN = 3  # other workers read the sockets; finish the active calls
-    CLOSE = 4  # like DRAIN, but no more messages are passed to it
-    REJECT_NEW = 5  # keep reading but reject new work, because the server is stopping
+    DRAIN_WITHOUT_NEW_MESSAGES = 4  # like DRAIN, but no more messages are passed to it
+    REJECT_NEW_REQUESTS = 5  # keep reading but reject new work, because the server is stopping
     EXIT = 6  # process the inbox and exit
 
 
@@ -65,8 +65,13 @@ class WorkerPhase(enum.IntEnum):
     EMPTY = 4  # accepts no new work and has no calls left
 
 
-ACTIVE_COMMANDS: Final = frozenset(
-    {WorkerCommand.SERVE, WorkerCommand.DRAIN, WorkerCommand.CLOSE, WorkerCommand.REJECT_NEW}
+ACTIVE_WORKER_COMMANDS: Final = frozenset(
+    {
+        WorkerCommand.SERVE,
+        WorkerCommand.DRAIN,
+        WorkerCommand.DRAIN_WITHOUT_NEW_MESSAGES,
+        WorkerCommand.REJECT_NEW_REQUESTS,
+    }
 )
 
 
@@ -79,12 +84,12 @@ class WorkerTable:
 
     def __init__(self, arena: Arena) -> None:
         self.arena = arena
-        self._slot_cache: tuple[int, list[int], list[int]] = (-1, [], [])
+        self._cached_slot_lists: tuple[int, list[int], list[int]] = (-1, [], [])
 
     @staticmethod
     def create(path: str | None = None) -> WorkerTable:
         """Create a table without workers; anonymous shared memory if `path` is None."""
-        size = _WORKER_SLOTS_OFFSET + MAX_WORKER_SLOTS * _SLOT_BYTES
+        size = _WORKER_SLOTS_OFFSET + MAX_WORKER_SLOTS * _WORKER_SLOT_BYTES
         arena = layout.allocate_shared_file(path, size)
         layout.write_header(arena, FILE_KIND, FILE_LAYOUT, (MAX_WORKER_SLOTS,))
         return WorkerTable(arena)
@@ -96,7 +101,7 @@ class WorkerTable:
         layout.raise_if_header_mismatch(
             arena,
             header.geometry[0] != MAX_WORKER_SLOTS
-            or arena.size != _WORKER_SLOTS_OFFSET + MAX_WORKER_SLOTS * _SLOT_BYTES,
+            or arena.size != _WORKER_SLOTS_OFFSET + MAX_WORKER_SLOTS * _WORKER_SLOT_BYTES,
         )
         return WorkerTable(arena)
 
@@ -107,7 +112,7 @@ class WorkerTable:
 
     # -- written by the supervisor -----------------------------------------------------------------
 
-    def announce_change(self) -> int:
+    def increment_version(self) -> int:
         """Increment the version so that all workers reread the table; return the new version."""
         version = self.version + 1 & 0xFFFFFFFF
         self.arena.put_u32(_TABLE_VERSION_OFFSET, version)
@@ -120,10 +125,10 @@ class WorkerTable:
         `generation` identifies the set of workers that it belongs to.
         """
         offset = _slot_offset(worker_slot)
-        self.arena.put_u32(offset + _GENERATION_OFFSET, generation)
+        self.arena.put_u32(offset + _WORKER_GENERATION_OFFSET, generation)
         self.arena.put_u32(offset + _ACTIVE_CALLS_OFFSET, 0)
-        self.arena.put_u64(offset + _LISTENER_MASK_OFFSET, 0)
-        self.arena.put_u64(offset + _DROP_BASELINE_OFFSET, _DROP_BASELINE_UNSET)
+        self.arena.put_u64(offset + _RETAINED_LISTENER_MASK_OFFSET, 0)
+        self.arena.put_u64(offset + _SOCKET_DROP_BASELINE_OFFSET, _SOCKET_DROP_BASELINE_UNSET)
         self.reset_phase(worker_slot)
         self.set_command(worker_slot, command)
 
@@ -134,12 +139,12 @@ class WorkerTable:
         acknowledged.
         """
         offset = _slot_offset(worker_slot)
-        self.arena.put_u32(offset + _PHASE_OFFSET, WorkerPhase.BEGINNING)
-        self.arena.put_u32(offset + _ACKED_VERSION_OFFSET, self.version)
+        self.arena.put_u32(offset + _WORKER_PHASE_OFFSET, WorkerPhase.BEGINNING)
+        self.arena.put_u32(offset + _ACKED_TABLE_VERSION_OFFSET, self.version)
 
     def set_command(self, worker_slot: int, command: WorkerCommand) -> None:
         """Set what the supervisor tells a worker to do, such as serve, drain or exit."""
-        self.arena.put_u32(_slot_offset(worker_slot) + _COMMAND_OFFSET, command)
+        self.arena.put_u32(_slot_offset(worker_slot) + _WORKER_COMMAND_OFFSET, command)
 
     def set_stopping(self) -> None:
         """Flag that the server is stopping, so workers need not wait for retransmissions."""
@@ -150,7 +155,7 @@ class WorkerTable:
 
         `listeners` is a bit mask that uses that worker's own listener indexes.
         """
-        self.arena.put_u64(_slot_offset(worker_slot) + _LISTENER_MASK_OFFSET, listeners)
+        self.arena.put_u64(_slot_offset(worker_slot) + _RETAINED_LISTENER_MASK_OFFSET, listeners)
 
     # -- written by the worker ---------------------------------------------------------------------
 
@@ -159,7 +164,7 @@ class WorkerTable:
         self.arena.put_u32(
             _slot_offset(worker_slot) + _ACTIVE_CALLS_OFFSET, min(active_calls, 0xFFFFFFFF)
         )
-        self.arena.put_u32(_slot_offset(worker_slot) + _PHASE_OFFSET, phase)
+        self.arena.put_u32(_slot_offset(worker_slot) + _WORKER_PHASE_OFFSET, phase)
 
     def set_socket_drop_baseline(self, worker_slot: int, drop_count: int) -> None:
         """Store the number of datagrams that the kernel had dropped on a worker's sockets so far.
@@ -167,20 +172,22 @@ class WorkerTable:
         Later drops are counted relative to this baseline. If the worker is killed, its successor
         continues from this value.
         """
-        self.arena.put_u64(_slot_offset(worker_slot) + _DROP_BASELINE_OFFSET, drop_count & _MASK64)
+        self.arena.put_u64(
+            _slot_offset(worker_slot) + _SOCKET_DROP_BASELINE_OFFSET, drop_count & _MASK64
+        )
 
     def socket_drop_baseline(self, worker_slot: int) -> int | None:
         """Return the kernel's drop count from which a worker's socket drops are counted; None if
         unset.
         """
-        word = self.arena.u64(_slot_offset(worker_slot) + _DROP_BASELINE_OFFSET)
-        if word == _DROP_BASELINE_UNSET:
+        word = self.arena.u64(_slot_offset(worker_slot) + _SOCKET_DROP_BASELINE_OFFSET)
+        if word == _SOCKET_DROP_BASELINE_UNSET:
             return None
-        return word if word < _DROP_BASELINE_UNSET else word - _MASK64 - 1
+        return word if word < _SOCKET_DROP_BASELINE_UNSET else word - _MASK64 - 1
 
     def acknowledge_version(self, worker_slot: int, version: int) -> None:
         """Tell the supervisor that a worker has applied this table's changes up to `version`."""
-        self.arena.put_u32(_slot_offset(worker_slot) + _ACKED_VERSION_OFFSET, version)
+        self.arena.put_u32(_slot_offset(worker_slot) + _ACKED_TABLE_VERSION_OFFSET, version)
 
     # -- read by any process -----------------------------------------------------------------------
 
@@ -188,7 +195,7 @@ class WorkerTable:
         """Return what the supervisor currently tells a worker to do, such as serve, drain or
         exit.
         """
-        return WorkerCommand(self.arena.u32(_slot_offset(worker_slot) + _COMMAND_OFFSET))
+        return WorkerCommand(self.arena.u32(_slot_offset(worker_slot) + _WORKER_COMMAND_OFFSET))
 
     @property
     def is_stopping(self) -> bool:
@@ -199,11 +206,11 @@ class WorkerTable:
         """Return the lifecycle phase, such as serving or draining, that a worker has last
         reported.
         """
-        return WorkerPhase(self.arena.u32(_slot_offset(worker_slot) + _PHASE_OFFSET))
+        return WorkerPhase(self.arena.u32(_slot_offset(worker_slot) + _WORKER_PHASE_OFFSET))
 
     def acknowledged_version(self, worker_slot: int) -> int:
         """Return the version of the worker table up to which a worker has applied all changes."""
-        return self.arena.u32(_slot_offset(worker_slot) + _ACKED_VERSION_OFFSET)
+        return self.arena.u32(_slot_offset(worker_slot) + _ACKED_TABLE_VERSION_OFFSET)
 
     def active_calls(self, worker_slot: int) -> int:
         """Return the number of calls that a draining worker still has."""
@@ -213,7 +220,7 @@ class WorkerTable:
         """Return the bit mask of the listening sockets that a draining worker must continue to
         read.
         """
-        return self.arena.u64(_slot_offset(worker_slot) + _LISTENER_MASK_OFFSET)
+        return self.arena.u64(_slot_offset(worker_slot) + _RETAINED_LISTENER_MASK_OFFSET)
 
     def generation(self, worker_slot: int) -> int:
         """Return the generation number of a worker, which tells old workers from their
@@ -222,31 +229,33 @@ class WorkerTable:
         Workers that were started together have the same generation number. The value is meaningless
         for an empty slot.
         """
-        return self.arena.u32(_slot_offset(worker_slot) + _GENERATION_OFFSET)
+        return self.arena.u32(_slot_offset(worker_slot) + _WORKER_GENERATION_OFFSET)
 
     def active_slots(self) -> list[int]:
         """Return the slots whose workers handle calls, including those that are draining."""
-        return self._cached_slots()[1]
+        return self._active_and_draining_slots()[1]
 
     def draining_slots(self) -> list[int]:
         """Return the slots of the workers that take no new calls but finish their active ones."""
-        return self._cached_slots()[2]
+        return self._active_and_draining_slots()[2]
 
-    def _cached_slots(self) -> tuple[int, list[int], list[int]]:
+    def _active_and_draining_slots(self) -> tuple[int, list[int], list[int]]:
         version = self.version
-        if self._slot_cache[0] != version:
+        if self._cached_slot_lists[0] != version:
             orders = [self.get_command(worker_slot) for worker_slot in range(MAX_WORKER_SLOTS)]
             at_work = [
-                worker_slot for worker_slot, order in enumerate(orders) if order in ACTIVE_COMMANDS
+                worker_slot
+                for worker_slot, order in enumerate(orders)
+                if order in ACTIVE_WORKER_COMMANDS
             ]
             draining = [
                 worker_slot for worker_slot in at_work if orders[worker_slot] is WorkerCommand.DRAIN
             ]
-            self._slot_cache = version, at_work, draining
-        return self._slot_cache
+            self._cached_slot_lists = version, at_work, draining
+        return self._cached_slot_lists
 
 
 def _slot_offset(worker_slot: int) -> int:
     if not 0 <= worker_slot < MAX_WORKER_SLOTS:
         raise ShmError(f"there is no place {worker_slot}")
-    return _WORKER_SLOTS_OFFSET + worker_slot * _SLOT_BYTES
+    return _WORKER_SLOTS_OFFSET + worker_slot * _WORKER_SLOT_BYTES

@@ -16,12 +16,12 @@ cdef class Address:
     cdef readonly unsigned long long flow
     cdef readonly bytes name
     cdef readonly bytes uri_target
-    cdef public bytes via_flow_text
+    cdef public bytes via_flow_param
 
 
 cdef dict _cache_by_text
 cdef dict _cache_by_sockaddr
-cdef list _recent_addresses
+cdef list _recent_address_cache
 
 @cython.locals(found=Address, text=bytes, raw=bytes)
 cpdef Address parse_address(bytes host, int port)

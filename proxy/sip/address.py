@@ -20,15 +20,16 @@ _TRANSPORT_SUFFIX_STRUCT = struct.Struct("<BQ")
 _SOCKADDR_IN_STRUCT = struct.Struct("=H6B8x")
 _IPV6_GROUPS_STRUCT = struct.Struct("!8H")
 # With more peers than the caches hold, most addresses are converted again, and ipaddress is slow.
-_OCTET_TEXTS = tuple(b"%d" % number for number in range(256))
-_OCTET_BY_TEXT = {text: number for number, text in enumerate(_OCTET_TEXTS)}
-_IPV6_ZERO_RUNS = tuple(b":0" * length + b":" for length in range(8, 1, -1))
+_DECIMAL_TEXT_BY_OCTET = tuple(b"%d" % number for number in range(256))
+_OCTET_BY_TEXT = {text: number for number, text in enumerate(_DECIMAL_TEXT_BY_OCTET)}
+_IPV6_ZERO_RUN_TEXTS = tuple(b":0" * length + b":" for length in range(8, 1, -1))
 _IPV4_MAPPED_PREFIX = bytes(10) + b"\xff\xff"
 _MAX_CACHED_ADDRESSES = 65_536  # cache size; it is cleared when full, so a flood cannot grow it
 
 _cache_by_text: dict[tuple[bytes, int], Address] = {}
 _cache_by_sockaddr: dict[bytes, Address] = {}
-_recent_addresses: list[Address | None] = [None] * 256  # front cache that avoids hashing the bytes
+# front cache that avoids hashing the bytes
+_recent_address_cache: list[Address | None] = [None] * 256
 
 
 @cython.no_gc
@@ -37,7 +38,7 @@ class Address:
     """An immutable transport address: IP address, port, transport and, if any, connection (flow).
 
     `uri_target` is the text after `sip:` in a URI that leads to this address, over the same
-    connection if there is one. `via_flow_text` caches how this proxy's Via identifies that
+    connection if there is one. `via_flow_param` caches how this proxy's Via identifies that
     connection.
     """
 
@@ -52,7 +53,7 @@ class Address:
         "sockaddr",
         "transport",
         "uri_target",
-        "via_flow_text",
+        "via_flow_param",
         "via_rport_received_params",
     )
 
@@ -67,7 +68,7 @@ class Address:
     flow: int
     name: bytes
     uri_target: bytes
-    via_flow_text: bytes
+    via_flow_param: bytes
 
     @staticmethod
     def parse(host: bytes, port: int) -> Address:
@@ -127,17 +128,17 @@ def address_from_sockaddr(raw: bytes) -> Address:
         return _build_address(raw)  # raises ValueError
     # Hash the port and the last bytes of the IPv4 or IPv6 host.
     slot = (p[3] + 31 * p[2] + 7 * p[7] + 113 * p[6] + 13 * p[size - 5]) & 255
-    found = _recent_addresses[slot]
+    found = _recent_address_cache[slot]
     if found is not None and found.sockaddr == raw:
         return found
     found = _cache_by_sockaddr.get(raw)
     if found is not None:
-        _recent_addresses[slot] = found
+        _recent_address_cache[slot] = found
         return found
     found = _build_address(raw)
     if len(_cache_by_sockaddr) >= _MAX_CACHED_ADDRESSES:
         _cache_by_sockaddr.clear()
-    _cache_by_sockaddr[raw] = _recent_addresses[slot] = found
+    _cache_by_sockaddr[raw] = _recent_address_cache[slot] = found
     return found
 
 
@@ -197,7 +198,7 @@ def _format_ipv6(packed: bytes) -> bytes:
     if packed.startswith(_IPV4_MAPPED_PREFIX):  # its form depends on the Python version, as in URIs
         return IPv6Address(packed).compressed.encode("ascii")
     text = b":%x:%x:%x:%x:%x:%x:%x:%x:" % _IPV6_GROUPS_STRUCT.unpack(packed)
-    for zeros in _IPV6_ZERO_RUNS:
+    for zeros in _IPV6_ZERO_RUN_TEXTS:
         if zeros in text:
             before, _, after = text.partition(zeros)
             return before[1:] + b"::" + after[:-1]
@@ -209,7 +210,7 @@ def _build_address(raw: bytes) -> Address:
     address = Address.__new__(Address)
     if family == _AF_INET and len(raw) >= 16:
         address.is_v6 = False
-        texts = _OCTET_TEXTS
+        texts = _DECIMAL_TEXT_BY_OCTET
         address.host = b".".join((texts[raw[4]], texts[raw[5]], texts[raw[6]], texts[raw[7]]))
         address.sockaddr = raw[:8] + b"\0\0\0\0\0\0\0\0"
         tail = raw[16:]
@@ -234,7 +235,7 @@ def _build_address(raw: bytes) -> Address:
     address.transport = UDP
     address.flow = 0
     address.name = b""
-    address.via_flow_text = b""
+    address.via_flow_param = b""
     if len(tail) >= _TRANSPORT_SUFFIX_STRUCT.size:
         _parse_transport_suffix(address, tail)
     return address

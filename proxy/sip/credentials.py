@@ -14,8 +14,8 @@ from proxy.sip.digest_algorithms import DIGEST_NAMES, RESPONSE_HEX_LENGTHS
 
 if not cython.compiled:
     from proxy.sip.grammar import (
-        HEX,
-        LWS,
+        HEX_CHARS,
+        LWS_CHARS,
         equals_ignore_case,
         find_byte,
         scan_param,
@@ -23,17 +23,24 @@ if not cython.compiled:
         slice_bytes,
     )
 
-_MAX_USERNAME_BYTES = bounds.AOR_BYTES
-_MAX_REALM_BYTES = bounds.AOR_BYTES
-_MAX_NONCE_BYTES = bounds.NONCE_BYTES
-_MAX_URI_BYTES = bounds.URI_BYTES
-_MAX_PARAMS = bounds.MAX_PARAMS
+_MAX_USERNAME_BYTES = bounds.MAX_AOR_BYTES
+_MAX_REALM_BYTES = bounds.MAX_AOR_BYTES
+_MAX_NONCE_BYTES = bounds.MAX_NONCE_BYTES
+_MAX_URI_BYTES = bounds.MAX_SIP_URI_BYTES
+_MAX_PARAMS = bounds.MAX_HEADER_OR_URI_PARAMS
 _ALGORITHM_IDS = {name.lower(): number for number, name in DIGEST_NAMES.items()}
 _RESPONSE_HEX_LENGTHS = RESPONSE_HEX_LENGTHS
 _QOP_IDS = {b"auth": 1, b"auth-int": 2}
 
 # Indexes in `found` of the parameters that are read.
-_USERNAME_INDEX, _REALM_INDEX, _NONCE_INDEX, _URI_INDEX, _RESPONSE_INDEX, _ALGORITHM_INDEX = (
+(
+    _USERNAME_PARAM_INDEX,
+    _REALM_PARAM_INDEX,
+    _NONCE_PARAM_INDEX,
+    _URI_PARAM_INDEX,
+    _RESPONSE_PARAM_INDEX,
+    _ALGORITHM_PARAM_INDEX,
+) = (
     0,
     1,
     2,
@@ -41,7 +48,13 @@ _USERNAME_INDEX, _REALM_INDEX, _NONCE_INDEX, _URI_INDEX, _RESPONSE_INDEX, _ALGOR
     4,
     5,
 )
-_CNONCE_INDEX, _OPAQUE_INDEX, _QOP_INDEX, _NC_INDEX, _USERNAME_STAR_INDEX = 6, 7, 8, 9, 10
+(
+    _CNONCE_PARAM_INDEX,
+    _OPAQUE_PARAM_INDEX,
+    _QOP_PARAM_INDEX,
+    _NC_PARAM_INDEX,
+    _USERNAME_STAR_PARAM_INDEX,
+) = 6, 7, 8, 9, 10
 _PARAM_NAMES = (
     *(b"username", b"realm", b"nonce", b"uri", b"response", b"algorithm"),
     *(b"cnonce", b"opaque", b"qop", b"nc", b"username*"),
@@ -88,7 +101,7 @@ def parse_credentials(value: bytes) -> Credentials | None:
         p = value + b"\0"
         out = [0] * 24
     end = len(value)
-    if not equals_ignore_case(p, 0, min(6, end), b"digest") or (end > 6 and not LWS[p[6]]):
+    if not equals_ignore_case(p, 0, min(6, end), b"digest") or (end > 6 and not LWS_CHARS[p[6]]):
         return None
     param_values: list[bytes | None] = [None] * 11
     count = 0
@@ -123,17 +136,17 @@ def _param_index(data: bytes, start: int, end: int) -> int:
     first = data[start] | 32
     slot = -1
     if length == 8:
-        slot = _USERNAME_INDEX if first == ord("u") else _RESPONSE_INDEX
+        slot = _USERNAME_PARAM_INDEX if first == ord("u") else _RESPONSE_PARAM_INDEX
     elif length == 5:
-        slot = _REALM_INDEX if first == ord("r") else _NONCE_INDEX
+        slot = _REALM_PARAM_INDEX if first == ord("r") else _NONCE_PARAM_INDEX
     elif length == 3:
-        slot = _URI_INDEX if first == ord("u") else _QOP_INDEX
+        slot = _URI_PARAM_INDEX if first == ord("u") else _QOP_PARAM_INDEX
     elif length == 6:
-        slot = _CNONCE_INDEX if first == ord("c") else _OPAQUE_INDEX
+        slot = _CNONCE_PARAM_INDEX if first == ord("c") else _OPAQUE_PARAM_INDEX
     elif length == 9:
-        slot = _ALGORITHM_INDEX if first == ord("a") else _USERNAME_STAR_INDEX
+        slot = _ALGORITHM_PARAM_INDEX if first == ord("a") else _USERNAME_STAR_PARAM_INDEX
     elif length == 2:
-        slot = _NC_INDEX
+        slot = _NC_PARAM_INDEX
     return slot if slot >= 0 and equals_ignore_case(data, start, end, _PARAM_NAMES[slot]) else -1
 
 
@@ -152,19 +165,22 @@ def _unquote_value(value: bytes, data: bytes, start: int, end: int) -> bytes:
 def _build_credentials(param_values: list[bytes | None]) -> Credentials:
     """Validate the collected parameters and build `Credentials` from them."""
     credentials = Credentials.__new__(Credentials)
-    if param_values[_USERNAME_STAR_INDEX] is not None:  # RFC 7616 §3.4; not in SIP (RFC 8760 §2.7)
+    # RFC 7616 §3.4; not in SIP (RFC 8760 §2.7)
+    if param_values[_USERNAME_STAR_PARAM_INDEX] is not None:
         raise BadMessage("Credentials with a username*")
     credentials.username = _required_param(
-        param_values, _USERNAME_INDEX, "username", _MAX_USERNAME_BYTES
+        param_values, _USERNAME_PARAM_INDEX, "username", _MAX_USERNAME_BYTES
     )
-    credentials.realm = _required_param(param_values, _REALM_INDEX, "realm", _MAX_REALM_BYTES)
-    credentials.nonce = _required_param(param_values, _NONCE_INDEX, "nonce", _MAX_NONCE_BYTES)
-    credentials.uri = _required_param(param_values, _URI_INDEX, "uri", _MAX_URI_BYTES)
-    credentials.response = _required_param(param_values, _RESPONSE_INDEX, "response", 64).lower()
+    credentials.realm = _required_param(param_values, _REALM_PARAM_INDEX, "realm", _MAX_REALM_BYTES)
+    credentials.nonce = _required_param(param_values, _NONCE_PARAM_INDEX, "nonce", _MAX_NONCE_BYTES)
+    credentials.uri = _required_param(param_values, _URI_PARAM_INDEX, "uri", _MAX_URI_BYTES)
+    credentials.response = _required_param(
+        param_values, _RESPONSE_PARAM_INDEX, "response", 64
+    ).lower()
     if not credentials.username:
         raise BadMessage("Credentials with an empty username")
     _check_username(credentials.username)
-    algorithm = param_values[_ALGORITHM_INDEX]
+    algorithm = param_values[_ALGORITHM_PARAM_INDEX]
     credentials.algorithm = 1 if algorithm is None else _ALGORITHM_IDS.get(algorithm.lower(), 0)
     if credentials.response and credentials.algorithm:
         _check_hex(credentials.response, _RESPONSE_HEX_LENGTHS[credentials.algorithm], "response")
@@ -203,14 +219,14 @@ def _check_hex(text: bytes, size: int, name: str) -> int:
     if len(text) != size:
         raise BadMessage(f"Credentials with a {name} of the wrong length")
     for i in range(size):
-        if not HEX[p[i]]:
+        if not HEX_CHARS[p[i]]:
             raise BadMessage(f"Credentials with a {name} that is not hexadecimal")
     return 0
 
 
 def _read_qop(credentials: Credentials, param_values: list[bytes | None]) -> int:
     """Read qop and the nc and cnonce parameters that it requires (RFC 7616 §3.4)."""
-    qop = param_values[_QOP_INDEX]
+    qop = param_values[_QOP_PARAM_INDEX]
     credentials.qop = credentials.nc = 0
     credentials.qop_text = credentials.nc_text = credentials.cnonce = b""
     if qop is None:
@@ -219,8 +235,10 @@ def _read_qop(credentials: Credentials, param_values: list[bytes | None]) -> int
     credentials.qop = _QOP_IDS.get(qop.lower(), 0)
     if credentials.qop == 0:
         raise BadMessage("Credentials with a qop that is neither auth nor auth-int")
-    credentials.cnonce = _required_param(param_values, _CNONCE_INDEX, "cnonce", _MAX_NONCE_BYTES)
-    credentials.nc_text = _required_param(param_values, _NC_INDEX, "nc", 8)
+    credentials.cnonce = _required_param(
+        param_values, _CNONCE_PARAM_INDEX, "cnonce", _MAX_NONCE_BYTES
+    )
+    credentials.nc_text = _required_param(param_values, _NC_PARAM_INDEX, "nc", 8)
     _check_hex(credentials.nc_text, 8, "nc")
     credentials.nc = int(credentials.nc_text, 16)
     if credentials.nc == 0:

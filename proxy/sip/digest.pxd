@@ -5,7 +5,7 @@ cimport cython
 from proxy.sip.credentials cimport Credentials
 from proxy.sip.bytes_builder cimport BytesBuilder
 
-cdef int _MAX_CACHED_TEXT_BYTES, _QOP_AUTH_INT, _HA2_CACHE_SIZE
+cdef int _MAX_HA2_CACHE_KEY_BYTES, _QOP_AUTH_INT, _HA2_CACHE_SIZE
 cdef tuple _HASH_BY_ALGORITHM
 cdef tuple _HASH_FUNCTIONS
 cdef object _SESS_ALGORITHMS

@@ -18,7 +18,7 @@ from proxy.sip.digest_algorithms import (
     SHA_512_256_SESS,
 )
 
-_MAX_CACHED_TEXT_BYTES = bounds.MAX_CACHED_TEXT_BYTES
+_MAX_HA2_CACHE_KEY_BYTES = bounds.MAX_CACHED_TEXT_BYTES
 _QOP_AUTH_INT = 2
 _HASH_BY_ALGORITHM = HASH_BY_ALGORITHM
 _HA2_CACHE_SIZE = 1_024
@@ -127,7 +127,7 @@ class DigestVerifier:
         a2 = known.get(text)
         if a2 is None:
             a2 = _HASH_FUNCTIONS[hash_index](text).hexdigest().encode()
-            if len(text) <= _MAX_CACHED_TEXT_BYTES:
+            if len(text) <= _MAX_HA2_CACHE_KEY_BYTES:
                 if len(known) >= _HA2_CACHE_SIZE:
                     known.clear()
                 known[text] = a2

@@ -54,7 +54,7 @@ cdef bytes fast_forwarded_request(
     cdef char digits[3]
     cdef char *room
     cdef int count = 0
-    cdef int index = request._first_line_by_id[MAX_FORWARDS] - 1
+    cdef int index = request._first_line_by_header_id[MAX_FORWARDS] - 1
     cdef int at = 0
     cdef int verb = <int>len(request.method) + 1
     cdef Py_ssize_t size
@@ -72,11 +72,11 @@ cdef bytes fast_forwarded_request(
     digits[at] = <char>(48 + max_forwards % 10)
     change(changes, &count, request.value_start[index], request.value_end[index], digits, at + 1)
     if drop_routes:
-        index = request._first_line_by_id[ROUTE] - 1
+        index = request._first_line_by_header_id[ROUTE] - 1
         if (
             drop_routes != 1
             or index < 0
-            or request._next_line_by_line[index]
+            or request._next_line_of_same_header[index]
             or memchr(p + request.value_start[index], c",",
                       request.value_end[index] - request.value_start[index]) != NULL
         ):

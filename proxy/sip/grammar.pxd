@@ -5,39 +5,40 @@ from libc.string cimport memchr, memcmp, memcpy
 
 ctypedef const unsigned char *Bytes
 
-cdef bytes _TOKEN_TABLE
+cdef bytes _TOKEN_CHAR_TABLE
 cdef bytes _LWS_TABLE
 cdef bytes _DIGIT_TABLE
 cdef bytes _HEX_TABLE
-cdef bytes _HOST_TABLE
-cdef bytes _PARAM_TABLE
-cdef bytes _CALL_ID_TABLE
-cdef bytes _URI_TABLE
-cdef bytes _DISPLAY_TABLE
+cdef bytes _HOST_CHAR_TABLE
+cdef bytes _PARAM_CHAR_TABLE
+cdef bytes _CALL_ID_CHAR_TABLE
+cdef bytes _URI_CHAR_TABLE
+cdef bytes _DISPLAY_NAME_CHAR_TABLE
 cdef bytes _PRINTABLE_TABLE
-cdef bytes _LOWER_TABLE
-cdef bytes _ID_BY_NAME_HASH_TABLE
-cdef bytes _NAME_LENGTH_TABLE
-cdef bytes _NAME_TEXT_TABLE
-cdef bytes _NAME_CASE_BITS_TABLE
+cdef bytes _TO_LOWERCASE_TABLE
+cdef bytes _HEADER_ID_BY_HASH_TABLE
+cdef bytes _HEADER_NAME_LENGTH_TABLE
+cdef bytes _HEADER_NAME_TEXT_TABLE
+cdef bytes _HEADER_NAME_LOWERCASE_BITS_TABLE
 cdef bytes _ID_BY_COMPACT_NAME_TABLE
-cdef Bytes TOKEN
-cdef Bytes LWS
-cdef Bytes DIGIT
-cdef Bytes HEX
-cdef Bytes HOST
-cdef Bytes PARAM
+cdef Bytes TOKEN_CHARS
+cdef Bytes LWS_CHARS
+cdef Bytes DIGIT_CHARS
+cdef Bytes HEX_CHARS
+cdef Bytes HOST_CHARS
+cdef Bytes PARAM_CHARS
 cdef Bytes CALL_ID_CHARS
-cdef Bytes URI
-cdef Bytes DISPLAY
-cdef Bytes PRINTABLE
-cdef Bytes LOWER
+cdef Bytes URI_CHARS
+cdef Bytes DISPLAY_NAME_CHARS
+cdef Bytes PRINTABLE_CHARS
+cdef Bytes TO_LOWERCASE
 cdef Bytes HEADER_ID_BY_HASH
 cdef Bytes HEADER_NAME_LENGTHS
 cdef Bytes HEADER_NAME_TEXTS
-cdef Bytes HEADER_NAME_CASE_BITS
-cdef Bytes HEADER_ID_BY_COMPACT
-cdef unsigned long long _LOWERCASE_BITS, _SIP_SCHEME_WORD, _SIP_SCHEME_CASE_BITS, _SIP_SCHEME_MASK
+cdef Bytes HEADER_NAME_LOWERCASE_BITS
+cdef Bytes HEADER_ID_BY_COMPACT_NAME
+cdef unsigned long long _LOWERCASE_BITS, _SIP_SCHEME_WORD, _SIP_SCHEME_LOWERCASE_BITS
+cdef unsigned long long _SIP_SCHEME_MASK
 
 cdef extern from "proxy/sip/spans.h":
     int span_printable(Bytes p, int i, int end, Bytes members) noexcept
@@ -109,17 +110,19 @@ cdef inline int header_id_at(Bytes p, int start, int end, int limit) noexcept:
     cdef int length = end - start
     cdef int number
     if length == 1:
-        return HEADER_ID_BY_COMPACT[p[start]]
+        return HEADER_ID_BY_COMPACT_NAME[p[start]]
     number = HEADER_ID_BY_HASH[(length * 2 + (p[start] | 32) * 43 + (p[end - 1] | 32) * 62) & 255]
     if number == 0 or HEADER_NAME_LENGTHS[number] != length:
         return 0
-    if same_letters(p, start, length, limit, HEADER_NAME_TEXTS, HEADER_NAME_CASE_BITS, number * 32):
+    if same_letters(
+        p, start, length, limit, HEADER_NAME_TEXTS, HEADER_NAME_LOWERCASE_BITS, number * 32
+    ):
         return number
     return 0
 
 cdef inline int skip_lws(Bytes p, int i, int end) noexcept:
     """Return the first index from `i` that is not linear white space."""
-    while i < end and p[i] <= 32 and LWS[p[i]]:
+    while i < end and p[i] <= 32 and LWS_CHARS[p[i]]:
         i += 1
     return i
 

@@ -14,7 +14,7 @@ from proxy.errors import BadMessage, BadUri
 from proxy.sip.header_ids import HEADER_NAMES, ID_BY_COMPACT_NAME, header_id
 
 _ALNUM = b"0123456789abcdefghijklmnopqrstuvwxyzABCDEFGHIJKLMNOPQRSTUVWXYZ"
-_PRINTABLE = bytes(range(0x21, 0x7F))
+_PRINTABLE_BYTES = bytes(range(0x21, 0x7F))
 
 
 def _byte_class_table(member_bytes: bytes) -> bytes:
@@ -26,56 +26,56 @@ def _bytes_without(members: bytes, excluded: bytes) -> bytes:
     return bytes(value for value in members if value not in excluded)
 
 
-_TOKEN_TABLE = _byte_class_table(_ALNUM + b"-.!%*_+`'~")
+_TOKEN_CHAR_TABLE = _byte_class_table(_ALNUM + b"-.!%*_+`'~")
 _LWS_TABLE = _byte_class_table(b" \t\r\n")
 _DIGIT_TABLE = _byte_class_table(b"0123456789")
 _HEX_TABLE = _byte_class_table(b"0123456789abcdefABCDEF")
 # A hostname has alphanumerics, "-" and ".". Underscores are too common in real networks to reject.
-_HOST_TABLE = _byte_class_table(_ALNUM + b"-._")
+_HOST_CHAR_TABLE = _byte_class_table(_ALNUM + b"-._")
 # An unquoted generic-param is a token or host. We also allow base64 and URIs, but no separators.
-_PARAM_TABLE = _byte_class_table(_bytes_without(_PRINTABLE, b'",;<>\\'))
+_PARAM_CHAR_TABLE = _byte_class_table(_bytes_without(_PRINTABLE_BYTES, b'",;<>\\'))
 # "word" of RFC 3261 §25.1, plus characters that phones use. "," and ";" would be ambiguous.
-_CALL_ID_TABLE = _byte_class_table(_bytes_without(_PRINTABLE, b",;"))
+_CALL_ID_CHAR_TABLE = _byte_class_table(_bytes_without(_PRINTABLE_BYTES, b",;"))
 # Characters of a Request-URI or a URI in <>: no quotes, angle brackets, spaces or 8-bit bytes.
-_URI_TABLE = _byte_class_table(_bytes_without(_PRINTABLE, b'<>"'))
+_URI_CHAR_TABLE = _byte_class_table(_bytes_without(_PRINTABLE_BYTES, b'<>"'))
 # An unquoted display name is *(token LWS); we also allow 8-bit text and punctuation seen in the
 # field. "," and ";" are excluded because they could end a URI that is not in <>.
-_DISPLAY_TABLE = _byte_class_table(
+_DISPLAY_NAME_CHAR_TABLE = _byte_class_table(
     _ALNUM + b"-.!%*_+`'~ \t\r\n@()/&#$=:[]{}|^?" + bytes(range(0x80, 0x100))
 )
-_PRINTABLE_TABLE = _byte_class_table(b" " + _PRINTABLE)
-_LOWER_TABLE = bytes(value + 32 if 65 <= value <= 90 else value for value in range(256))
+_PRINTABLE_TABLE = _byte_class_table(b" " + _PRINTABLE_BYTES)
+_TO_LOWERCASE_TABLE = bytes(value + 32 if 65 <= value <= 90 else value for value in range(256))
 
-TOKEN = _TOKEN_TABLE
-LWS = _LWS_TABLE
-DIGIT = _DIGIT_TABLE
-HEX = _HEX_TABLE
-HOST = _HOST_TABLE
-PARAM = _PARAM_TABLE
-CALL_ID_CHARS = _CALL_ID_TABLE
-URI = _URI_TABLE
-DISPLAY = _DISPLAY_TABLE
-PRINTABLE = _PRINTABLE_TABLE
-LOWER = _LOWER_TABLE
+TOKEN_CHARS = _TOKEN_CHAR_TABLE
+LWS_CHARS = _LWS_TABLE
+DIGIT_CHARS = _DIGIT_TABLE
+HEX_CHARS = _HEX_TABLE
+HOST_CHARS = _HOST_CHAR_TABLE
+PARAM_CHARS = _PARAM_CHAR_TABLE
+CALL_ID_CHARS = _CALL_ID_CHAR_TABLE
+URI_CHARS = _URI_CHAR_TABLE
+DISPLAY_NAME_CHARS = _DISPLAY_NAME_CHAR_TABLE
+PRINTABLE_CHARS = _PRINTABLE_TABLE
+TO_LOWERCASE = _TO_LOWERCASE_TABLE
 
 # Cython would compile a literal over 31 bits to a Python int.
 _LOWERCASE_BITS = 0x2020202020202020
 _SIP_SCHEME_WORD = int.from_bytes(b"sip:", "little")
-_SIP_SCHEME_CASE_BITS = 0x202020  # case bits of the letters in "sip:"
+_SIP_SCHEME_LOWERCASE_BITS = 0x202020  # case bits of the letters in "sip:"
 _SIP_SCHEME_MASK = 0xFFFFFFFF
 
 # Header names: a perfect hash over length, first and last letter (a test proves it perfect).
-_HEADER_NAME_STRIDE = 32
+_HEADER_NAME_SLOT_BYTES = 32
 
 
 def _build_header_name_tables() -> tuple[bytes, bytes, bytes, bytes, bytes]:
     slots, compact, lengths = bytearray(256), bytearray(256), bytearray(64)
-    texts, cases = bytearray(64 * _HEADER_NAME_STRIDE), bytearray(64 * _HEADER_NAME_STRIDE)
+    texts, cases = bytearray(64 * _HEADER_NAME_SLOT_BYTES), bytearray(64 * _HEADER_NAME_SLOT_BYTES)
     for number, name in HEADER_NAMES.items():
         lower = name.lower()
         slots[(len(lower) * 2 + lower[0] * 43 + lower[-1] * 62) & 255] = number
         lengths[number] = len(lower)
-        offset = number * _HEADER_NAME_STRIDE
+        offset = number * _HEADER_NAME_SLOT_BYTES
         texts[offset : offset + len(lower)] = lower
         cases[offset : offset + len(lower)] = bytes(32 if letter > 64 else 0 for letter in lower)
     for letter, number in ID_BY_COMPACT_NAME.items():
@@ -84,17 +84,17 @@ def _build_header_name_tables() -> tuple[bytes, bytes, bytes, bytes, bytes]:
 
 
 (
-    _ID_BY_NAME_HASH_TABLE,
-    _NAME_LENGTH_TABLE,
-    _NAME_TEXT_TABLE,
-    _NAME_CASE_BITS_TABLE,
+    _HEADER_ID_BY_HASH_TABLE,
+    _HEADER_NAME_LENGTH_TABLE,
+    _HEADER_NAME_TEXT_TABLE,
+    _HEADER_NAME_LOWERCASE_BITS_TABLE,
     _ID_BY_COMPACT_NAME_TABLE,
 ) = _build_header_name_tables()
-HEADER_ID_BY_HASH = _ID_BY_NAME_HASH_TABLE
-HEADER_NAME_LENGTHS = _NAME_LENGTH_TABLE
-HEADER_NAME_TEXTS = _NAME_TEXT_TABLE
-HEADER_NAME_CASE_BITS = _NAME_CASE_BITS_TABLE
-HEADER_ID_BY_COMPACT = _ID_BY_COMPACT_NAME_TABLE
+HEADER_ID_BY_HASH = _HEADER_ID_BY_HASH_TABLE
+HEADER_NAME_LENGTHS = _HEADER_NAME_LENGTH_TABLE
+HEADER_NAME_TEXTS = _HEADER_NAME_TEXT_TABLE
+HEADER_NAME_LOWERCASE_BITS = _HEADER_NAME_LOWERCASE_BITS_TABLE
+HEADER_ID_BY_COMPACT_NAME = _ID_BY_COMPACT_NAME_TABLE
 
 
 if not cython.compiled:
@@ -152,7 +152,7 @@ if not cython.compiled:
 
     def skip_lws(p: bytes, i: int, end: int) -> int:
         """Return the first index from `i` that is not linear white space."""
-        while i < end and LWS[p[i]]:
+        while i < end and LWS_CHARS[p[i]]:
             i += 1
         return i
 
@@ -199,7 +199,7 @@ def scan_param(data: bytes, pos: int, end: int, offsets: list[int]) -> int:
     follows the ';', because some devices send an extra one.
     """
     start = pos = skip_lws(data, pos, end)
-    while TOKEN[data[pos]]:  # stops at the terminating NUL at the latest
+    while TOKEN_CHARS[data[pos]]:  # stops at the terminating NUL at the latest
         pos += 1
     pos = min(pos, end)
     if pos == start and pos < end and data[pos] != ord(";") and data[pos] != ord(","):
@@ -212,7 +212,7 @@ def scan_param(data: bytes, pos: int, end: int, offsets: list[int]) -> int:
         pos = skip_lws(data, pos + 1, end)
         offsets[22] = pos
         quoted = pos < end and data[pos] == ord('"')
-        pos = skip_quoted(data, pos, end) if quoted else span_param(data, pos, end, PARAM)
+        pos = skip_quoted(data, pos, end) if quoted else span_param(data, pos, end, PARAM_CHARS)
         offsets[23] = pos
         pos = skip_lws(data, pos, end)
     return pos
@@ -224,7 +224,7 @@ def equals_ignore_case(data: bytes, start: int, end: int, name: bytes) -> bool:
         return False
     other = name
     index = 0
-    while start + index < end and LOWER[data[start + index]] == other[index]:
+    while start + index < end and TO_LOWERCASE[data[start + index]] == other[index]:
         index += 1
     return start + index == end
 
@@ -242,7 +242,7 @@ def _is_valid_ipv4(data: bytes, start: int, end: int) -> bool:
             i += 1
         first = i
         value = 0
-        while i < end and i - first < 3 and DIGIT[data[i]]:
+        while i < end and i - first < 3 and DIGIT_CHARS[data[i]]:
             value = value * 10 + (data[i] - 48)
             i += 1
         if i == first or value > 255 or (data[first] == ord("0") and i - first > 1):
@@ -266,7 +266,7 @@ def _is_valid_ipv6(data: bytes, start: int, end: int) -> bool:
         if compressed and data[i] == ord(":") and data[i - 1] == ord(":"):
             return groups < 6 and _is_valid_ipv4(data, i + 1, end)
         first = i
-        while i < end and HEX[data[i]]:
+        while i < end and HEX_CHARS[data[i]]:
             i += 1
         if i < end and data[i] == ord("."):
             return _is_valid_ipv4(data, first, end) and (groups < 6 if compressed else groups == 6)
@@ -295,7 +295,7 @@ def scan_host(data: bytes, pos: int, end: int) -> int:
         if pos == end or not _is_valid_ipv6(data, first + 1, pos):
             raise BadMessage("A bad IPv6 address")
         return pos + 1
-    pos = span_host(data, pos, end, HOST)
+    pos = span_host(data, pos, end, HOST_CHARS)
     if pos == first:
         raise BadMessage("A host is missing")
     return pos
@@ -303,7 +303,7 @@ def scan_host(data: bytes, pos: int, end: int) -> int:
 
 def skip_digits(data: bytes, pos: int, end: int) -> int:
     """Return the index of the first byte at or after `pos` that is not a digit."""
-    while pos < end and DIGIT[data[pos]]:
+    while pos < end and DIGIT_CHARS[data[pos]]:
         pos += 1
     return pos
 
@@ -321,10 +321,11 @@ def skip_scheme(data: bytes, start: int, end: int) -> int:
     i = start
     if (
         start + 8 <= end
-        and (word_at(data, start) | _SIP_SCHEME_CASE_BITS) & _SIP_SCHEME_MASK == _SIP_SCHEME_WORD
+        and (word_at(data, start) | _SIP_SCHEME_LOWERCASE_BITS) & _SIP_SCHEME_MASK
+        == _SIP_SCHEME_WORD
     ):
         return start + 4
-    while i < end and TOKEN[data[i]]:
+    while i < end and TOKEN_CHARS[data[i]]:
         i += 1
     if i == start or i + 1 >= end or data[i] != ord(":"):
         raise BadUri("A URI without a scheme")

@@ -28,7 +28,7 @@ static void md5_block(uint32_t *h, const unsigned char *p)
     uint32_t a = h[0], b = h[1], c = h[2], d = h[3], m[16];
     int i;
     memcpy(m, p, 64);
-/* What waits for the step before is added last, so that the rest is ready by then. */
+/* The term that depends on the previous step is added last, so that the others overlap with it. */
 #define STEP(a, b, mixed, word, by) \
     a += sines[i] + m[(word) & 15]; \
     a += mixed; \
@@ -64,7 +64,7 @@ static const uint32_t sha256_roots[64] = {
     0x748f82ee, 0x78a5636f, 0x84c87814, 0x8cc70208, 0x90befffa, 0xa4506ceb, 0xbef9a3f7, 0xc67178f2};
 
 #ifdef __x86_64__
-/* Whether the processor has instructions for SHA-256, which is asked once: a hypervisor answers. */
+/* Return whether the CPU has SHA extensions. The result is cached, because CPUID traps in a VM. */
 static int hashes_itself(void)
 {
     static int answer = -1;
@@ -115,7 +115,7 @@ static void sha256_block(uint32_t *h, const unsigned char *p)
         two = turned_right(w[i - 2], 17) ^ turned_right(w[i - 2], 19) ^ w[i - 2] >> 10;
         w[i] = w[i - 16] + one + w[i - 7] + two;
     }
-/* The eight words change places by name, so that none has to be moved. */
+/* Each round rotates the names of the eight state words instead of moving their values. */
 #define STEP(a, b, c, d, e, f, g, k) \
     k += (turned_right(e, 6) ^ turned_right(e, 11) ^ turned_right(e, 25)) \
        + (g ^ (e & (f ^ g))) + sha256_roots[i] + w[i]; \
@@ -132,7 +132,7 @@ static void sha256_block(uint32_t *h, const unsigned char *p)
     h[0] += a; h[1] += b; h[2] += c; h[3] += d; h[4] += e; h[5] += f; h[6] += g; h[7] += k;
 }
 
-/* Two digits for each byte, eight at a time: `size` is a multiple of four. */
+/* Write two hex digits per byte, eight at a time. `size` must be a multiple of four. */
 static void put_hex(const unsigned char *raw, int size, unsigned char *out)
 {
     int i;
@@ -147,7 +147,7 @@ static void put_hex(const unsigned char *raw, int size, unsigned char *out)
     }
 }
 
-/* The hash of p[0:size]: 32 digits of MD5, or 64 of SHA-256; how many. */
+/* Write the hex digest of p[0:size] and return its length: 32 for MD5, 64 for SHA-256. */
 static int hash_hex(int sha256, const unsigned char *p, int size, unsigned char *out)
 {
     uint32_t h[8] = {0x67452301, 0xefcdab89, 0x98badcfe, 0x10325476};

@@ -4,7 +4,7 @@ cimport cython
 
 from proxy.sip.grammar cimport (
     slice_bytes,
-    LWS,
+    LWS_CHARS,
     Bytes,
     find_byte,
     equals_ignore_case,
@@ -49,7 +49,7 @@ cdef class NameAddr:
 
 @cython.final
 cdef class ContactValue(NameAddr):
-    cdef readonly bint star
+    cdef readonly bint is_wildcard
     cdef readonly int q
     cdef readonly long long expires
     cdef readonly bytes instance

@@ -20,8 +20,8 @@ if not cython.compiled:
     from proxy.sip.values import scan_name_addr, scan_single_address, scan_via
 
 _MAX_EXPIRES = bounds.MAX_EXPIRES_SECONDS
-_MAX_CONTACTS = bounds.CONTACTS_PER_REGISTER
-_MAX_ROUTES = bounds.MAX_ROUTES
+_MAX_CONTACTS = bounds.MAX_CONTACTS_PER_REGISTER
+_MAX_ROUTES = bounds.MAX_ROUTE_HEADER_VALUES
 EXPIRES_IF_MALFORMED = 3600  # RFC 3261 §20.19, and §20.10 for the parameter
 
 
@@ -218,14 +218,14 @@ class NameAddr:
         return slice_bytes(self._text, self._tag_start, self._tag_end)
 
     @property
-    def _display(self) -> bytes:
+    def _raw_display_name(self) -> bytes:
         """The display name as received, including any quotes."""
         return slice_bytes(self._text, self._display_start, self._display_end)
 
     @property
     def display(self) -> bytes:
         """The unquoted display name, or b"" if there is none."""
-        return unquote(self._display.strip())
+        return unquote(self._raw_display_name.strip())
 
     def param(self, name: bytes) -> bytes | None:
         """Return a header parameter's value; None if absent, b"" if it has no value."""
@@ -240,7 +240,13 @@ def rewrite_name_addr(addr: NameAddr, display: bytes | None, uri: bytes | None) 
 
     None keeps the existing part, and a `display` of b"" removes the display name.
     """
-    shown = addr._display.strip() if display is None else quote_string(display) if display else b""
+    shown = (
+        addr._raw_display_name.strip()
+        if display is None
+        else quote_string(display)
+        if display
+        else b""
+    )
     value = shown + b" " if shown else b""
     value += b"<" + (addr.uri if uri is None else uri) + b">"
     return value + b";" + addr.params if addr.params else value
@@ -251,9 +257,9 @@ def rewrite_name_addr(addr: NameAddr, display: bytes | None, uri: bytes | None) 
 class ContactValue(NameAddr):
     """A parsed Contact value: `*`, or an address with its registrar parameters (§20.10)."""
 
-    __slots__ = ("expires", "instance", "q", "reg_id", "star")
+    __slots__ = ("expires", "instance", "is_wildcard", "q", "reg_id")
 
-    star: bool
+    is_wildcard: bool
     q: int
     expires: int
     instance: bytes
@@ -356,7 +362,7 @@ def _wildcard_contact() -> ContactValue:
     ) = contact_value._tag_end = 0
     contact_value._end = contact_value._params_start = 1
     contact_value.uri = contact_value.instance = b""
-    contact_value.star = True
+    contact_value.is_wildcard = True
     contact_value.bracketed = False
     contact_value.q = contact_value.expires = contact_value.reg_id = -1
     return contact_value
@@ -365,7 +371,7 @@ def _wildcard_contact() -> ContactValue:
 def _contact_from_offsets(data: bytes, buffer: bytes, offsets: list[int]) -> ContactValue:
     contact_value = ContactValue.__new__(ContactValue)
     _fill_name_addr(contact_value, data, offsets)
-    contact_value.star = False
+    contact_value.is_wildcard = False
     contact_value.q = (
         _parse_q_value(slice_bytes(data, offsets[10], offsets[11])) if offsets[10] >= 0 else -1
     )

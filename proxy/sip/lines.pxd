@@ -4,10 +4,10 @@ cimport cython
 
 from proxy.sip.grammar cimport (
     CALL_ID_CHARS,
-    DIGIT,
-    LWS,
-    TOKEN,
-    URI,
+    DIGIT_CHARS,
+    LWS_CHARS,
+    TOKEN_CHARS,
+    URI_CHARS,
     Bytes,
     skip_scheme,
     find_byte,
@@ -21,9 +21,9 @@ from proxy.sip.grammar cimport (
 
 cdef tuple _METHODS
 cdef bytes _METHOD_HASH_TABLE
-cdef bytes _METHOD_TEXT_TABLE
-cdef Bytes METHOD_BY_HASH
-cdef Bytes METHOD_TEXT
+cdef bytes _METHOD_NAME_TABLE
+cdef Bytes METHOD_INDEX_BY_HASH
+cdef Bytes PACKED_METHOD_NAMES
 cdef unsigned long long _SIP_VERSION_AND_SPACE, _SIP_VERSION_AND_CR
 cdef int _MAX_CALL_ID_BYTES
 cdef int _MAX_URI_BYTES

@@ -13,10 +13,10 @@ from proxy.sip.header_ids import HEADER_NAMES, SINGLE_VALUE_HEADERS, header_id
 if not cython.compiled:
     from proxy.sip.grammar import (
         CALL_ID_CHARS,
-        DIGIT,
-        LWS,
-        TOKEN,
-        URI,
+        DIGIT_CHARS,
+        LWS_CHARS,
+        TOKEN_CHARS,
+        URI_CHARS,
         equals_ignore_case,
         find_byte,
         ranges_equal,
@@ -54,13 +54,13 @@ def _build_method_tables() -> tuple[bytes, bytes]:
     return bytes(slots), bytes(texts)
 
 
-_METHOD_HASH_TABLE, _METHOD_TEXT_TABLE = _build_method_tables()
-METHOD_BY_HASH = _METHOD_HASH_TABLE
-METHOD_TEXT = _METHOD_TEXT_TABLE
-_MAX_CALL_ID_BYTES = bounds.CALL_ID_BYTES
-_MAX_URI_BYTES = bounds.URI_BYTES
-_MAX_HEADER_NAME_BYTES = bounds.HEADER_NAME_BYTES
-_MAX_REQUEST_LINE_BYTES = bounds.REQUEST_LINE_BYTES
+_METHOD_HASH_TABLE, _METHOD_NAME_TABLE = _build_method_tables()
+METHOD_INDEX_BY_HASH = _METHOD_HASH_TABLE
+PACKED_METHOD_NAMES = _METHOD_NAME_TABLE
+_MAX_CALL_ID_BYTES = bounds.MAX_CALL_ID_BYTES
+_MAX_URI_BYTES = bounds.MAX_SIP_URI_BYTES
+_MAX_HEADER_NAME_BYTES = bounds.MAX_HEADER_NAME_BYTES
+_MAX_REQUEST_LINE_BYTES = bounds.MAX_REQUEST_LINE_BYTES
 _SIP_VERSION_AND_SPACE = int.from_bytes(b"SIP/2.0 ", "little")
 _SIP_VERSION_AND_CR = int.from_bytes(b"SIP/2.0\r", "little")
 _HEADERS_END_PATTERN = re.compile(rb"\r?\n\r?\n")
@@ -110,14 +110,14 @@ def skip_version(data: bytes, pos: int, end: int) -> int:
         return pos + 7
     if (
         equals_ignore_case(data, pos, min(pos + 7, end), b"sip/2.0")
-        and not DIGIT[data[pos + 7]]
+        and not DIGIT_CHARS[data[pos + 7]]
         and data[pos + 7] != 46
     ):
         return pos + 7
     if (
         equals_ignore_case(data, pos, min(pos + 4, end), b"sip/")
         and pos + 4 < end
-        and DIGIT[data[pos + 4]]
+        and DIGIT_CHARS[data[pos + 4]]
     ):
         raise BadMessage("Version Not Supported", 505)
     raise BadMessage("The first line does not end in SIP/2.0")
@@ -125,7 +125,7 @@ def skip_version(data: bytes, pos: int, end: int) -> int:
 
 def skip_request_uri(data: bytes, start: int, end: int) -> int:
     """Return the index of the space after the Request-URI, including any URI headers."""
-    i = span_uri(data, start, end, URI)
+    i = span_uri(data, start, end, URI_CHARS)
     if i == start or data[i] != ord(" "):
         raise BadMessage("The Request-URI has a character that must be escaped")
     if i - start > _MAX_URI_BYTES:
@@ -161,7 +161,7 @@ def skip_status_line(data: bytes, start: int, end: int) -> int:
         raise BadMessage("The status line has no status")
     status = scan_number(data, i + 1, min(i + 4, end), 699)
     i += 4
-    if status < 100 or i >= end or not LWS[data[i]]:
+    if status < 100 or i >= end or not LWS_CHARS[data[i]]:
         raise BadMessage("The status is not 100 to 699")
     while data[i] >= 32 or data[i] == 9:
         i += 1
@@ -177,13 +177,13 @@ def skip_status_line(data: bytes, start: int, end: int) -> int:
 def method_name(buffer: bytes, start: int, end: int, data: bytes) -> str:
     """Return the method in `buffer[start:end]`, as a shared string object if it is a known one."""
     length = end - start
-    number = METHOD_BY_HASH[(length * 10 + buffer[start]) & 127]
+    number = METHOD_INDEX_BY_HASH[(length * 10 + buffer[start]) & 127]
     offset = number * 16
     if (
         number
         and length < 16
-        and METHOD_TEXT[offset + length] == 0
-        and ranges_equal(buffer, start, METHOD_TEXT, offset, length)
+        and PACKED_METHOD_NAMES[offset + length] == 0
+        and ranges_equal(buffer, start, PACKED_METHOD_NAMES, offset, length)
     ):
         return _METHODS[number]
     return data[start:end].decode("ascii")
@@ -195,7 +195,7 @@ def skip_header_name(data: bytes, start: int, end: int) -> int:
     Return -1 if the message must be normalised with `normalize_message`.
     """
     i = start
-    while TOKEN[data[i]]:
+    while TOKEN_CHARS[data[i]]:
         i += 1
     if data[i] != ord(":") or i == start:
         return _check_irregular_name(data, start, i, end)

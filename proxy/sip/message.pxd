@@ -4,9 +4,9 @@ cimport cython
 
 from proxy.sip.grammar cimport (
     slice_bytes,
-    TOKEN,
+    TOKEN_CHARS,
     Bytes,
-    PRINTABLE,
+    PRINTABLE_CHARS,
     header_id_at,
     contains_text,
     name_length,
@@ -35,10 +35,10 @@ cdef unsigned long long REQUIRED_HEADER_BITS
 cdef int _MAX_DATAGRAM_BYTES
 cdef int _MAX_HEADER_LINES
 cdef int _MAX_HEADER_LINE_BYTES
-cdef int _MAX_FORWARDS
+cdef int _MAX_FORWARDS_LIMIT
 cdef int _MAX_VIA_HOPS
 cdef int _MAX_METHOD_BYTES
-cdef unsigned long long _BRANCH_PREFIX
+cdef unsigned long long _BRANCH_PARAM_PREFIX
 cdef int CALL_ID
 cdef int CONTENT_LENGTH
 cdef int CSEQ
@@ -71,17 +71,17 @@ cdef class Message:
     cdef readonly int body_end
     cdef readonly int header_count
     cdef readonly int via_count
-    cdef Uri _uri
+    cdef Uri _parsed_request_uri
     cdef Via _via
-    cdef unsigned long long _header_bits
+    cdef unsigned long long _present_headers_mask
     # One entry per header line. Lines of the same header are chained by index + 1; 0 ends a chain.
     cdef unsigned char header_id[128]
     cdef unsigned short name_start[129]
     cdef unsigned short value_start[128]
     cdef unsigned short value_end[128]
-    cdef unsigned char _next_line_by_line[128]
-    cdef unsigned char _first_line_by_id[64]
-    cdef unsigned char _last_line_by_id[64]
+    cdef unsigned char _next_line_of_same_header[128]
+    cdef unsigned char _first_line_by_header_id[64]
+    cdef unsigned char _last_line_by_header_id[64]
     # Offsets from `scan_via` and `scan_name_addr`, whose docstrings list the indexes.
     cdef int via_offsets[24]
     cdef int from_offsets[24]

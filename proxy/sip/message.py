@@ -26,8 +26,8 @@ from proxy.sip.uri import Uri, parse_uri
 
 if not cython.compiled:
     from proxy.sip.grammar import (
-        PRINTABLE,
-        TOKEN,
+        PRINTABLE_CHARS,
+        TOKEN_CHARS,
         contains_text,
         equals_ignore_case,
         header_id_at,
@@ -50,13 +50,13 @@ if not cython.compiled:
     )
     from proxy.sip.values import scan_cseq, scan_from_and_to, scan_via
 
-_MAX_DATAGRAM_BYTES = bounds.DATAGRAM_BYTES
+_MAX_DATAGRAM_BYTES = bounds.MAX_DATAGRAM_BYTES
 _MAX_HEADER_LINES = bounds.MAX_HEADER_LINES
-_MAX_HEADER_LINE_BYTES = bounds.HEADER_LINE_BYTES
-_MAX_FORWARDS = bounds.MAX_FORWARDS
+_MAX_HEADER_LINE_BYTES = bounds.MAX_HEADER_LINE_BYTES
+_MAX_FORWARDS_LIMIT = bounds.MAX_FORWARDS
 _MAX_VIA_HOPS = bounds.MAX_VIA_HOPS
 _MAX_METHOD_BYTES = 64
-_BRANCH_PREFIX = int.from_bytes(b";branch=", "little")
+_BRANCH_PARAM_PREFIX = int.from_bytes(b";branch=", "little")
 # matches once per run of white space
 LINE_FOLD_PATTERN = re.compile(rb"(?<![ \t])[ \t]*(?:\r\n[ \t]+)+")
 
@@ -95,11 +95,11 @@ class Message:
     via_offsets: list[int]
     from_offsets: list[int]
     to_offsets: list[int]
-    _next_line_by_line: list[int]
-    _first_line_by_id: list[int]
-    _last_line_by_id: list[int]
-    _header_bits: int
-    _uri: Uri | None
+    _next_line_of_same_header: list[int]
+    _first_line_by_header_id: list[int]
+    _last_line_by_header_id: list[int]
+    _present_headers_mask: int
+    _parsed_request_uri: Uri | None
     _via: Via | None
 
     def _init_fields(self, data: bytes) -> int:
@@ -108,25 +108,25 @@ class Message:
         self.request_uri = self.branch = self.transaction_key = b""
         self.max_forwards = self.content_length = -1
         if not cython.compiled:
-            self._uri = self._via = None
-            self.status = self.cseq = self.header_count = self._header_bits = 0
+            self._parsed_request_uri = self._via = None
+            self.status = self.cseq = self.header_count = self._present_headers_mask = 0
             self.header_id, self.name_start, self.value_start = [0] * 128, [0] * 129, [0] * 128
-            self.value_end, self._next_line_by_line = [0] * 128, [0] * 128
-            self._first_line_by_id, self._last_line_by_id = [0] * 64, [0] * 64
+            self.value_end, self._next_line_of_same_header = [0] * 128, [0] * 128
+            self._first_line_by_header_id, self._last_line_by_header_id = [0] * 64, [0] * 64
             self.via_offsets, self.from_offsets, self.to_offsets = [0] * 24, [0] * 24, [0] * 24
         return 0
 
     def first_header_index(self, header_id: int) -> int:
         """Return the index of the first line with this header ID, or -1."""
-        return self._first_line_by_id[header_id] - 1 if 0 <= header_id < 64 else -1
+        return self._first_line_by_header_id[header_id] - 1 if 0 <= header_id < 64 else -1
 
     def next_header_index(self, index: int) -> int:
         """Return the index of the next line of the same header, or -1."""
-        return self._next_line_by_line[index] - 1 if 0 <= index < self.header_count else -1
+        return self._next_line_of_same_header[index] - 1 if 0 <= index < self.header_count else -1
 
     def has(self, header_id: int) -> bool:
         """Return True if the message has a header with this ID."""
-        return 0 <= header_id < 64 and self._first_line_by_id[header_id] != 0
+        return 0 <= header_id < 64 and self._first_line_by_header_id[header_id] != 0
 
     def value(self, index: int) -> bytes:
         """Return the trimmed and unfolded value of header line `index` (RFC 3261 §7.3.1)."""
@@ -158,7 +158,7 @@ class Message:
         index = self.first_header_index(header_id)
         while index >= 0:
             found.append(self.value(index))
-            index = self._next_line_by_line[index] - 1
+            index = self._next_line_of_same_header[index] - 1
         return found
 
     def values(self, header_id: int) -> list[bytes]:
@@ -173,16 +173,20 @@ class Message:
         """Return the index of each header line with this name, ignoring case."""
         known_id = header_id_at(name, 0, len(name), len(name)) if name else 0
         found = []
-        index = self._first_line_by_id[known_id] - 1 if known_id else -1
+        index = self._first_line_by_header_id[known_id] - 1 if known_id else -1
         while index >= 0:
             found.append(index)
-            index = self._next_line_by_line[index] - 1
+            index = self._next_line_of_same_header[index] - 1
         for index in range(0 if known_id else self.header_count):  # unknown headers share ID 0
             start = self.name_start[index]
             end = start + len(name)
-            if self.header_id[index] or end >= self.value_start[index] or TOKEN[self.data[end]]:
+            if (
+                self.header_id[index]
+                or end >= self.value_start[index]
+                or TOKEN_CHARS[self.data[end]]
+            ):
                 continue
-            if TOKEN[self.data[end - 1]] and equals_ignore_case(
+            if TOKEN_CHARS[self.data[end - 1]] and equals_ignore_case(
                 self.data, start, end, name.lower()
             ):
                 found.append(index)
@@ -219,7 +223,7 @@ class Message:
         """Return "sent-by;branch=..." of the topmost Via, for transaction matching (§17.2.3)."""
         offset = self.via_offsets[5]
         sent_by_end = self.via_offsets[12]
-        if offset == sent_by_end + 8 and word_at(self.data, sent_by_end) == _BRANCH_PREFIX:
+        if offset == sent_by_end + 8 and word_at(self.data, sent_by_end) == _BRANCH_PARAM_PREFIX:
             return slice_bytes(self.data, self.via_offsets[2], self.via_offsets[6])
         return self.sent_by() + b";branch=" + self.branch
 
@@ -239,9 +243,9 @@ class Message:
     @property
     def uri(self) -> Uri:
         """The Request-URI."""
-        if self._uri is None:
-            self._uri = parse_uri(self.request_uri)
-        return self._uri
+        if self._parsed_request_uri is None:
+            self._parsed_request_uri = parse_uri(self.request_uri)
+        return self._parsed_request_uri
 
     @property
     def from_uri(self) -> bytes:
@@ -256,12 +260,12 @@ class Message:
     @property
     def from_addr(self) -> NameAddr:
         """The From header."""
-        return parse_name_addr(self.value(self._first_line_by_id[FROM] - 1))
+        return parse_name_addr(self.value(self._first_line_by_header_id[FROM] - 1))
 
     @property
     def to_addr(self) -> NameAddr:
         """The To header."""
-        return parse_name_addr(self.value(self._first_line_by_id[TO] - 1))
+        return parse_name_addr(self.value(self._first_line_by_header_id[TO] - 1))
 
     def __repr__(self) -> str:
         line = slice_bytes(self.data, self.start, self.first_line_end - 2)
@@ -311,7 +315,7 @@ def _read_request_line(message: Message, data: bytes, start: int, end: int) -> i
     Return -1 if the message must first be rewritten by `normalize_message`.
     """
     i = start
-    while TOKEN[data[i]]:
+    while TOKEN_CHARS[data[i]]:
         i += 1
     if i == start or i - start > _MAX_METHOD_BYTES or data[i] != ord(" "):
         raise BadMessage("The first line has no method")
@@ -353,7 +357,7 @@ def _read_headers(message: Message, data: bytes, pos: int, end: int) -> int:
             pos += 1
         value = pos
         while True:
-            pos = span_printable(data, pos, end, PRINTABLE)
+            pos = span_printable(data, pos, end, PRINTABLE_CHARS)
             is_crlf = data[pos] == ord("\r") and data[pos + 1] == ord("\n")
             if is_crlf and data[pos + 2] != 32 and data[pos + 2] != 9:
                 break
@@ -375,17 +379,19 @@ def _read_headers(message: Message, data: bytes, pos: int, end: int) -> int:
             raise BadMessage("A header line is too long")
         count += 1
         if number:
-            if message._first_line_by_id[number]:
+            if message._first_line_by_header_id[number]:
                 if (SINGLE_VALUE_HEADER_BITS >> number) & 1:
                     return -1  # normalisation drops identical duplicates
-                message._next_line_by_line[message._last_line_by_id[number] - 1] = count
+                message._next_line_of_same_header[message._last_line_by_header_id[number] - 1] = (
+                    count
+                )
             else:
-                message._first_line_by_id[number] = count
+                message._first_line_by_header_id[number] = count
                 seen |= bit << number
-            message._last_line_by_id[number] = count
+            message._last_line_by_header_id[number] = count
     message.header_count = count
     message.name_start[count] = pos  # a line ends where the next one starts
-    message._header_bits = seen
+    message._present_headers_mask = seen
     if data[pos + 1] != ord("\n"):
         raise BadMessage("A CR without LF")
     return pos
@@ -393,17 +399,17 @@ def _read_headers(message: Message, data: bytes, pos: int, end: int) -> int:
 
 def _read_required_headers(message: Message, data: bytes) -> int:
     """Validate and parse Via, From, To, Call-ID and CSeq (RFC 3261 §8.1.1)."""
-    if message._header_bits & REQUIRED_HEADER_BITS != REQUIRED_HEADER_BITS:
+    if message._present_headers_mask & REQUIRED_HEADER_BITS != REQUIRED_HEADER_BITS:
         for number in REQUIRED_HEADERS:
-            if message._first_line_by_id[number] == 0:
+            if message._first_line_by_header_id[number] == 0:
                 raise BadMessage(f"{HEADER_NAMES[number].decode('ascii')} is missing")
     start, end = message.value_start, message.value_end
-    index = message._first_line_by_id[CALL_ID] - 1
+    index = message._first_line_by_header_id[CALL_ID] - 1
     message.call_id = slice_bytes(message.data, start[index], end[index])
     check_call_id(data, start[index], end[index])
     _read_vias(message, data)
-    offset = message._first_line_by_id[FROM] - 1
-    to = message._first_line_by_id[TO] - 1
+    offset = message._first_line_by_header_id[FROM] - 1
+    to = message._first_line_by_header_id[TO] - 1
     scan_from_and_to(
         data,
         start[offset],
@@ -425,7 +431,7 @@ def _read_vias(message: Message, data: bytes) -> int:
     """
     if not cython.compiled:
         out = [0] * 24
-    index = message._first_line_by_id[VIA] - 1
+    index = message._first_line_by_header_id[VIA] - 1
     end = message.value_end[index]
     i = scan_via(data, message.value_start[index], end, message.via_offsets)
     if message.via_offsets[5] >= 0:
@@ -435,7 +441,7 @@ def _read_vias(message: Message, data: bytes) -> int:
         while i < end:
             i = scan_via(data, i + 1, end, out)
             count += 1
-        index = message._next_line_by_line[index] - 1
+        index = message._next_line_of_same_header[index] - 1
         if index < 0:
             break
         end = message.value_end[index]
@@ -448,7 +454,7 @@ def _read_vias(message: Message, data: bytes) -> int:
 
 
 def _read_cseq(message: Message, data: bytes) -> int:
-    index = message._first_line_by_id[CSEQ] - 1
+    index = message._first_line_by_header_id[CSEQ] - 1
     if not cython.compiled:
         out = [0] * 24
     scan_cseq(data, message.value_start[index], message.value_end[index], out)
@@ -464,15 +470,15 @@ def _read_cseq(message: Message, data: bytes) -> int:
 
 
 def _read_numeric_headers(message: Message, data: bytes) -> int:
-    index = message._first_line_by_id[MAX_FORWARDS] - 1
+    index = message._first_line_by_header_id[MAX_FORWARDS] - 1
     if index >= 0:
         number = scan_number(
-            data, message.value_start[index], message.value_end[index], _MAX_FORWARDS
+            data, message.value_start[index], message.value_end[index], _MAX_FORWARDS_LIMIT
         )
         if number < 0:
             raise BadMessage("Max-Forwards: not 0 to 255")
         message.max_forwards = number
-    index = message._first_line_by_id[CONTENT_LENGTH] - 1
+    index = message._first_line_by_header_id[CONTENT_LENGTH] - 1
     if index >= 0:
         number = scan_number(
             data, message.value_start[index], message.value_end[index], _MAX_DATAGRAM_BYTES

@@ -20,9 +20,9 @@ _VIA_START_PATTERN = re.compile(
 )
 _HEADER_LINE_PATTERN = re.compile(rb"([A-Za-z0-9!%*_+`'~.-]{1,64})[ \t]*:[ \t]*(.*)", re.DOTALL)
 _CONTROL_CHARACTER_PATTERN = re.compile(rb"[\x00-\x08\x0a-\x1f\x7f]")
-_COPIED_HEADERS = {FROM: b"From", TO: b"To", CALL_ID: b"Call-ID", CSEQ: b"CSeq"}
+_HEADERS_COPIED_FROM_REQUEST = {FROM: b"From", TO: b"To", CALL_ID: b"Call-ID", CSEQ: b"CSeq"}
 _PARAM_NAME_END_PATTERN = re.compile(rb"[ \t=]")
-_SERVER_VIA_PARAMS = (b"received", b"rport")
+_SERVER_ADDED_VIA_PARAMS = (b"received", b"rport")
 _MAX_COPIED_HEADER_BYTES = 2048  # maximum size of a header copied from a malformed request
 
 
@@ -42,7 +42,7 @@ def _extract_headers(data: bytes, start: int) -> tuple[list[bytes], dict[int, by
         number = header_id(matched[1])
         if number == VIA:
             vias.append(matched[2].strip())
-        elif number in _COPIED_HEADERS and number not in others:
+        elif number in _HEADERS_COPIED_FROM_REQUEST and number not in others:
             others[number] = matched[2].strip()
     return vias, others
 
@@ -65,7 +65,7 @@ def _top_via_for_response(value: bytes, source: Address | None) -> bytes:
         kept_params = [
             part
             for part in parts
-            if _PARAM_NAME_END_PATTERN.split(part.lower())[0] not in _SERVER_VIA_PARAMS
+            if _PARAM_NAME_END_PATTERN.split(part.lower())[0] not in _SERVER_ADDED_VIA_PARAMS
         ]
         params = b"".join(b";" + part for part in kept_params)
         symmetric = via.rport >= 0 or via.host != source.host  # as in `top_via_with_received`
@@ -97,7 +97,7 @@ def build_parse_error_response(
     lines += [b"Via: " + value for value in vias]
     lines += [
         name + b": " + others[number]
-        for number, name in _COPIED_HEADERS.items()
+        for number, name in _HEADERS_COPIED_FROM_REQUEST.items()
         if number in others
     ]
     return b"\r\n".join([*lines, b"Content-Length: 0", b"", b""])

@@ -23,14 +23,14 @@ cdef int CALL_ID
 cdef int REASON
 cdef int ROUTE
 cdef int MAX_FORWARDS
-cdef list _DECIMAL_TEXTS
+cdef list _DECIMAL_TEXT_BY_NUMBER
 cdef bytes _EMPTY_BODY_TRAILER
-cdef BytesBuilder _message_buffer
-cdef MessageEdits _shared_edits
-cdef int _MAX_EDITS
-cdef unsigned long long _COPIED_HEADER_BITS
-cdef unsigned long long _RECORD_ROUTE_BIT
-cdef unsigned long long _TIMESTAMP_BIT
+cdef BytesBuilder _reusable_message_builder
+cdef MessageEdits _reusable_message_edits
+cdef int _MAX_EDITS_PER_MESSAGE
+cdef unsigned long long _HEADERS_COPIED_TO_RESPONSE_MASK
+cdef unsigned long long _RECORD_ROUTE_HEADER_BIT
+cdef unsigned long long _TIMESTAMP_HEADER_BIT
 
 @cython.locals(
     data=bytes, draft=BytesBuilder, copied_bits="unsigned long long", start=int, index=int,

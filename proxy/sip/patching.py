@@ -33,13 +33,13 @@ if not cython.compiled:
     )
     from proxy.sip.values import scan_name_addr
 
-_DECIMAL_TEXTS = [b"%d" % number for number in range(256)]
-_MAX_EDITS = 160  # more than the maximum number of header lines
+_DECIMAL_TEXT_BY_NUMBER = [b"%d" % number for number in range(256)]
+_MAX_EDITS_PER_MESSAGE = 160  # more than the maximum number of header lines
 _EMPTY_BODY_TRAILER = b"Content-Length: 0\r\n\r\n"
-_message_buffer = BytesBuilder()
-_COPIED_HEADER_BITS = 1 << VIA | 1 << FROM | 1 << TO | 1 << CALL_ID | 1 << CSEQ
-_RECORD_ROUTE_BIT = 1 << RECORD_ROUTE
-_TIMESTAMP_BIT = 1 << TIMESTAMP
+_reusable_message_builder = BytesBuilder()
+_HEADERS_COPIED_TO_RESPONSE_MASK = 1 << VIA | 1 << FROM | 1 << TO | 1 << CALL_ID | 1 << CSEQ
+_RECORD_ROUTE_HEADER_BIT = 1 << RECORD_ROUTE
+_TIMESTAMP_HEADER_BIT = 1 << TIMESTAMP
 
 
 def build_response(
@@ -64,7 +64,7 @@ def build_response(
     fills = source is not None and via_offsets[7] < 0 and has_empty_rport
     if source is not None and not fills:
         via_params = top_via_with_received(request, source)
-    draft = _message_buffer
+    draft = _reusable_message_builder
     draft.reset()
     draft.add(b"SIP/2.0 ")
     draft.add_number(status)
@@ -72,8 +72,10 @@ def build_response(
     draft.add(reason)
     draft.add(b"\r\n")
     # §12.1.1 for Record-Route, §8.2.6.1 for Timestamp.
-    copied_bits = _COPIED_HEADER_BITS | (_RECORD_ROUTE_BIT if record_route else 0)
-    copied_bits |= _TIMESTAMP_BIT if status == 100 else 0
+    copied_bits = _HEADERS_COPIED_TO_RESPONSE_MASK | (
+        _RECORD_ROUTE_HEADER_BIT if record_route else 0
+    )
+    copied_bits |= _TIMESTAMP_HEADER_BIT if status == 100 else 0
     start, first_via = -1, True  # `start` is that of the pending range to copy
     for index in range(request.header_count):
         number = request.header_id[index]
@@ -107,15 +109,15 @@ def build_response(
 @cython.cfunc  # type: ignore[untyped-decorator]
 def _finish_response(headers: bytes, body: bytes) -> bytes:
     """Append extra headers, Content-Length and the body to the response being built; return it."""
-    _message_buffer.add(headers)
+    _reusable_message_builder.add(headers)
     if body:
-        _message_buffer.add(b"Content-Length: ")
-        _message_buffer.add_number(len(body))
-        _message_buffer.add(b"\r\n\r\n")
-        _message_buffer.add(body)
+        _reusable_message_builder.add(b"Content-Length: ")
+        _reusable_message_builder.add_number(len(body))
+        _reusable_message_builder.add(b"\r\n\r\n")
+        _reusable_message_builder.add(body)
     else:
-        _message_buffer.add(_EMPTY_BODY_TRAILER)
-    return _message_buffer.to_bytes()
+        _reusable_message_builder.add(_EMPTY_BODY_TRAILER)
+    return _reusable_message_builder.to_bytes()
 
 
 def top_via_with_received(request: Message, source: Address) -> bytes:
@@ -132,7 +134,7 @@ def top_via_with_received(request: Message, source: Address) -> bytes:
     ):
         return _rewrite_top_via(data, via_offsets, source)
     if via_offsets[9] >= 0:
-        draft = _message_buffer
+        draft = _reusable_message_builder
         draft.reset()
         draft.add_slice(data, via_offsets[14], via_offsets[11])
         draft.add(source.via_rport_received_params)
@@ -223,8 +225,11 @@ class MessageEdits:
 
     def __init__(self) -> None:
         if not cython.compiled:
-            self.start_offsets, self.end_offsets = [0] * _MAX_EDITS, [0] * _MAX_EDITS
-        self.replacements: list[bytes] = [b""] * _MAX_EDITS
+            self.start_offsets, self.end_offsets = (
+                [0] * _MAX_EDITS_PER_MESSAGE,
+                [0] * _MAX_EDITS_PER_MESSAGE,
+            )
+        self.replacements: list[bytes] = [b""] * _MAX_EDITS_PER_MESSAGE
         self.count = 0
 
     def clear(self) -> int:
@@ -235,7 +240,7 @@ class MessageEdits:
     def add(self, start: int, end: int, text: bytes) -> int:
         """Add an edit that replaces the bytes from `start` to `end` with `text`."""
         position = self.count
-        if position == _MAX_EDITS:
+        if position == _MAX_EDITS_PER_MESSAGE:
             raise BadMessage("more edits than a message has lines")
         while position > 0 and self.start_offsets[position - 1] > start:
             self.start_offsets[position] = self.start_offsets[position - 1]
@@ -315,7 +320,7 @@ def build_forwarded_request(
     value. `edits` are pairs of header index and new value, where None removes the line. A negative
     `max_forwards` leaves that header unchanged.
     """
-    draft = _message_buffer
+    draft = _reusable_message_builder
     draft.reset()
     draft.add_slice(request.data, request.start, request.start + len(request.method) + 1)
     draft.add(request_uri)
@@ -325,12 +330,12 @@ def build_forwarded_request(
         draft.add(branch)
         draft.add(b"\r\n")
     draft.add(insert)
-    cuts = _shared_edits
+    cuts = _reusable_message_edits
     cuts.clear()
     cuts.add(request.via_offsets[14], request.via_offsets[13], top_via)
     if max_forwards >= 0:
         index = request.first_header_index(MAX_FORWARDS)
-        number = _DECIMAL_TEXTS[max_forwards]
+        number = _DECIMAL_TEXT_BY_NUMBER[max_forwards]
         if index < 0:
             draft.add(b"Max-Forwards: ")
             draft.add(number)
@@ -359,7 +364,7 @@ def build_forwarded_response(
     after = skip_lws(p, response.via_offsets[13], end)
     while after < end and p[after] == ord(";"):  # skip an extra ";", which is not part of the value
         after = skip_lws(p, after + 1, end)
-    cuts = _shared_edits
+    cuts = _reusable_message_edits
     cuts.clear()
     if after < end:  # another value follows a comma
         cuts.add(response.via_offsets[14], skip_lws(p, after + 1, end), b"")
@@ -369,14 +374,14 @@ def build_forwarded_response(
         cuts.add(response.name_start[index], response.name_start[index + 1], b"")
     if edits:
         cuts.add_header_edits(response, edits)
-    draft = _message_buffer
+    draft = _reusable_message_builder
     draft.reset()
     draft.add_slice(data, response.start, response.first_line_end)
     draft.add(insert)
     return cuts.apply(draft, response)
 
 
-_shared_edits = MessageEdits()
+_reusable_message_edits = MessageEdits()
 
 
 def _raw_header_lines(message: Message, header_id: int) -> bytes:

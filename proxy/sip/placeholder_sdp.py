@@ -13,7 +13,7 @@ from proxy.sip.sdp import parse_sdp
 
 DISCARD_PORT: Final = 9  # the discard port (RFC 863): nothing sends or listens there
 MEDIA_SECTION_PATTERN: Final = re.compile(rb"(?m)^(?=m=)")
-COPIED_ATTRIBUTES: Final = (b"a=rtpmap:", b"a=fmtp:", b"a=mid:")
+ATTRIBUTES_COPIED_FROM_OFFER: Final = (b"a=rtpmap:", b"a=fmtp:", b"a=mid:")
 DEFAULT_AUDIO_SECTION: Final = (
     b"m=audio 9 RTP/AVP 8 0 9 101\r\na=rtpmap:101 telephone-event/8000\r\na=fmtp:101 0-15\r\n"
 )
@@ -55,5 +55,7 @@ def _answer_media_section(section: bytes) -> bytes:
     if kind != b"m=audio" or port == b"0" or len(rest) < 2:
         return b" ".join([kind, b"0", *rest]) + b"\r\n"
     keys = [line for line in lines if line.startswith(b"a=crypto:")]
-    attributes = [line for line in lines if line.startswith(COPIED_ATTRIBUTES)] + keys[:1]
+    attributes = [line for line in lines if line.startswith(ATTRIBUTES_COPIED_FROM_OFFER)] + keys[
+        :1
+    ]
     return b"\r\n".join([b" ".join([kind, b"%d" % DISCARD_PORT, *rest]), *attributes, b""])

@@ -4,7 +4,7 @@ cimport cython
 
 from proxy.sip.grammar cimport (
     CALL_ID_CHARS,
-    LWS,
+    LWS_CHARS,
     Bytes,
     find_byte,
     equals_ignore_case,
@@ -15,7 +15,7 @@ from proxy.sip.grammar cimport (
 cdef unsigned int _FNV_OFFSET
 cdef unsigned int _FNV_PRIME
 cdef unsigned int _U32_MASK
-cdef unsigned long long _CALL_ID_CASE_BITS, _CALL_ID_PREFIX
+cdef unsigned long long _CALL_ID_LOWERCASE_BITS, _CALL_ID_HEADER_PREFIX
 
 @cython.locals(p=Bytes, end=int, i=int)
 cpdef int classify_datagram(bytes data) except -1

@@ -6,31 +6,32 @@ from typing import Final
 
 import cython
 
-from proxy.constants import FNV_OFFSET, FNV_PRIME
+from proxy.constants import FNV_OFFSET_BASIS, FNV_PRIME
 
 if not cython.compiled:
     from proxy.sip.grammar import (
         CALL_ID_CHARS,
-        LWS,
+        LWS_CHARS,
         equals_ignore_case,
         find_byte,
         span_call_id,
         word_at,
     )
 
-KEEPALIVE: Final = 0
-STUN: Final = 1
-SIP: Final = 2
-_FNV_OFFSET = FNV_OFFSET
+DATAGRAM_KIND_KEEPALIVE: Final = 0
+DATAGRAM_KIND_STUN: Final = 1
+DATAGRAM_KIND_SIP: Final = 2
+_FNV_OFFSET = FNV_OFFSET_BASIS
 _FNV_PRIME = FNV_PRIME
 _U32_MASK = 0xFFFFFFFF
 # bits that lower-case the letters of "Call-ID:"
-_CALL_ID_CASE_BITS = int.from_bytes(b"    \0  \0", "little")
-_CALL_ID_PREFIX = int.from_bytes(b"call-id:", "little")
+_CALL_ID_LOWERCASE_BITS = int.from_bytes(b"    \0  \0", "little")
+_CALL_ID_HEADER_PREFIX = int.from_bytes(b"call-id:", "little")
 
 
 def classify_datagram(data: bytes) -> int:
-    """Classify a received datagram before parsing, as `KEEPALIVE`, `STUN` or `SIP`.
+    """Classify a received datagram before parsing, as `DATAGRAM_KIND_KEEPALIVE`,
+    `DATAGRAM_KIND_STUN` or `DATAGRAM_KIND_SIP`.
 
     A keepalive consists only of CR, LF and NUL, or is a single byte. Anything else that is not STUN
     is assumed to be SIP.
@@ -38,7 +39,7 @@ def classify_datagram(data: bytes) -> int:
     p = data
     end = len(data)
     if end < 2:
-        return KEEPALIVE
+        return DATAGRAM_KIND_KEEPALIVE
     # RFC 5389 §6: two zero bits, a length in whole words, the magic cookie. SIP never starts like
     # this.
     if (
@@ -51,11 +52,11 @@ def classify_datagram(data: bytes) -> int:
         and p[2] * 256 + p[3] == end - 20
         and p[3] % 4 == 0
     ):
-        return STUN
+        return DATAGRAM_KIND_STUN
     i = 0
     while i < end and (p[i] == ord("\r") or p[i] == ord("\n") or p[i] == 0):
         i += 1
-    return KEEPALIVE if i == end else SIP
+    return DATAGRAM_KIND_KEEPALIVE if i == end else DATAGRAM_KIND_SIP
 
 
 def is_stateless_request(data: bytes) -> bool:
@@ -99,7 +100,7 @@ def find_call_id_offsets(data: bytes) -> int:
         if p[i] | 32 == ord("c"):
             if p[i + 1] | 32 != ord("a"):  # Contact, CSeq
                 continue
-            if i + 8 <= end and word_at(p, i) | _CALL_ID_CASE_BITS == _CALL_ID_PREFIX:
+            if i + 8 <= end and word_at(p, i) | _CALL_ID_LOWERCASE_BITS == _CALL_ID_HEADER_PREFIX:
                 return _call_id_value_span(p, i + 8, end)
             if not equals_ignore_case(p, i, min(i + 7, end), b"call-id"):
                 continue
@@ -118,7 +119,7 @@ def _call_id_value_span(data: bytes, start: int, end: int) -> int:
     """Return the offsets of a Call-ID value as `start << 16 | end`, or -1 if it is empty. White
     space and line folds before the value are skipped.
     """
-    while start < end and LWS[data[start]]:
+    while start < end and LWS_CHARS[data[start]]:
         start += 1
     offset = span_call_id(data, start, end, CALL_ID_CHARS)
     while data[offset] > 32:  # stops at the terminating NUL at the latest

@@ -9,7 +9,7 @@ from typing import Final
 from proxy.sip.sdp import STATIC_PAYLOAD_TYPES
 
 # Payload formats that accompany a codec; a stream with only these carries no media.
-AUXILIARY_FORMATS: Final = frozenset({"TELEPHONE-EVENT", "CN", "RTX", "RED", "ULPFEC"})
+NON_CODEC_PAYLOAD_FORMATS: Final = frozenset({"TELEPHONE-EVENT", "CN", "RTX", "RED", "ULPFEC"})
 _SECTION_START_PATTERN: Final = re.compile(r"(?m)^(?=m=)")
 _MEDIA_LINE_PATTERN: Final = re.compile(r"m=(\S+) +(\S+) +(\S+)([^\r\n]*)")
 _RTPMAP_PATTERN: Final = re.compile(r"(?m)^a=rtpmap:(\d+) +([^/\s]+)")
@@ -47,7 +47,7 @@ def _filter_section(
     if not removed:
         return section
     remaining = [item for item in formats if item not in removed]
-    if all(names.get(item) in AUXILIARY_FORMATS for item in remaining):
+    if all(names.get(item) in NON_CODEC_PAYLOAD_FORMATS for item in remaining):
         return None
     attributes = _FORMAT_ATTRIBUTE_PATTERN.sub(
         lambda attribute: "" if attribute[1] in removed else attribute[0], section[line.end() :]

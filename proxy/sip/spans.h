@@ -1,7 +1,7 @@
 /* The scanners' long loops. Sixteen bytes at a time with SSE2, which every x86-64 has; elsewhere one
    by one. Nothing outside of p[0:end] is read: the last sixteen bytes are read again for a rest.
 
-   What the tables of grammar.py say of a byte is said here once more; a test compares the two. */
+   The character classes repeat the tables of grammar.py; a test compares the two. */
 
 #ifndef SPANS_H
 #define SPANS_H
@@ -13,7 +13,7 @@
 #define SIXTEEN(p) _mm_loadu_si128((const __m128i *)(p))
 #define IS(x, byte) _mm_cmpeq_epi8((x), _mm_set1_epi8(byte))
 #define EITHER(a, b) _mm_or_si128((a), (b))
-/* Bytes are compared as -128 to 127: first becomes -128, and 126 comes where `first` decides. */
+/* Test a byte range. SSE2 compares signed bytes, so the range is shifted to start at -128. */
 #define NOT_WITHIN(x, first)                                                                       \
     _mm_cmpgt_epi8(                                                                                \
         _mm_sub_epi8((x), _mm_set1_epi8((char)((first) + 128))), _mm_set1_epi8(-2 - (first)))
@@ -21,7 +21,7 @@
 #define ENDS_PRINTABLE(x) NOT_WITHIN(x, 32)
 #define ENDS_URI(x) EITHER(EITHER(NOT_WITHIN(x, 33), IS(x, '"')), EITHER(IS(x, '<'), IS(x, '>')))
 #define ENDS_CALL_ID(x) EITHER(NOT_WITHIN(x, 33), EITHER(IS(x, ','), IS(x, ';')))
-/* Letters, '_', and what lies from '-' to '9' but for '/'. */
+/* Match letters, digits, '-', '.' and '_'. */
 #define BETWEEN(x, before, after)                                                                  \
     _mm_and_si128(                                                                                 \
         _mm_cmpgt_epi8((x), _mm_set1_epi8(before)), _mm_cmplt_epi8((x), _mm_set1_epi8(after)))
@@ -52,7 +52,7 @@
         return i;                                                                                  \
     }
 
-/* How long the name at p[i] is, if a colon ends it within sixteen bytes; else 0. */
+/* Return the length of the header name at p[i], or 0 if no colon follows within 16 bytes. */
 static inline int name_length(const unsigned char *p, int i, int end)
 {
     if (i + 16 <= end) {
@@ -83,14 +83,14 @@ static inline int name_length(const unsigned char *p, int i, int end)
 
 #endif
 
-/* The first index from i, end at most, of a byte that is not printable, or ends a URI, ... */
+/* Each function returns the first index from i whose byte is not in its class, or `end`. */
 SPAN(span_printable, ENDS_PRINTABLE)
 SPAN(span_uri, ENDS_URI)
 SPAN(span_call_id, ENDS_CALL_ID)
 SPAN(span_param, ENDS_PARAM)
 SPAN(span_host, ENDS_HOST)
 
-/* Whether p[i:i + length] is text[at:] in any case: `cases` has 32 where it has a letter. */
+/* Compare p[i:i + length] with text[at:], ignoring case. `cases` is 32 at each letter. */
 static inline int same_letters(
     const unsigned char *p, int i, int length, int end, const unsigned char *text,
     const unsigned char *cases, int at)

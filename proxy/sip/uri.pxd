@@ -7,9 +7,9 @@ from proxy.sip.grammar cimport (
     slice_bytes,
     find_byte,
     contains_text,
-    HEX,
-    LOWER,
-    URI,
+    HEX_CHARS,
+    TO_LOWERCASE,
+    URI_CHARS,
     Bytes,
     skip_scheme,
     parse_port,
@@ -24,7 +24,7 @@ cdef int _MAX_URI_BYTES
 cdef int _MAX_PARAMS
 cdef int _MAX_AOR_BYTES
 cdef dict _DEFAULT_PORTS
-cdef frozenset _ESCAPED_IN_USER
+cdef frozenset _CHARS_KEPT_ESCAPED_IN_USER
 cdef frozenset _RESERVED_CHARACTERS
 cdef BytesBuilder _uri_buffer
 

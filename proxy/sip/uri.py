@@ -12,9 +12,9 @@ from proxy.sip.bytes_builder import BytesBuilder
 
 if not cython.compiled:
     from proxy.sip.grammar import (
-        HEX,
-        LOWER,
-        URI,
+        HEX_CHARS,
+        TO_LOWERCASE,
+        URI_CHARS,
         contains_text,
         equals_ignore_case,
         find_byte,
@@ -27,15 +27,15 @@ if not cython.compiled:
         span_uri,
     )
 
-_MAX_URI_BYTES = bounds.URI_BYTES
-_MAX_PARAMS = bounds.MAX_PARAMS
-_MAX_AOR_BYTES = bounds.AOR_BYTES
+_MAX_URI_BYTES = bounds.MAX_SIP_URI_BYTES
+_MAX_PARAMS = bounds.MAX_HEADER_OR_URI_PARAMS
+_MAX_AOR_BYTES = bounds.MAX_AOR_BYTES
 _DEFAULT_PORTS = {b"sip": 5060, b"sips": 5061}
 # An escaped character equals its literal form (§19.1.4), with these exceptions. The first set would
 # move the end of the user part; the second has special meaning in parameters and headers (RFC 2396
 # §2.2).
-_ESCAPED_IN_USER = frozenset(b':@%"<>\\')
-_RESERVED_CHARACTERS = frozenset(b";/?&=+$,") | _ESCAPED_IN_USER
+_CHARS_KEPT_ESCAPED_IN_USER = frozenset(b':@%"<>\\')
+_RESERVED_CHARACTERS = frozenset(b";/?&=+$,") | _CHARS_KEPT_ESCAPED_IN_USER
 _UNESCAPED_USER_CHARS = frozenset(
     b"abcdefghijklmnopqrstuvwxyzABCDEFGHIJKLMNOPQRSTUVWXYZ0123456789-_.!~*'()&=+$,;?/"
 )
@@ -172,11 +172,11 @@ def uri_slice_has_host(data: bytes, start: int, end: int, host: bytes) -> bool:
 
 def _check_characters(data: bytes, end: int) -> int:
     """Validate a URI's characters and escapes; return the index of its '@', or -1."""
-    if span_uri(data, 0, end, URI) < end:
+    if span_uri(data, 0, end, URI_CHARS) < end:
         raise BadUri("A URI with a character that must be escaped")
     i = find_byte(data, 0, end, ord("%"))
     while i >= 0:
-        if i + 2 >= end or not HEX[data[i + 1]] or not HEX[data[i + 2]]:
+        if i + 2 >= end or not HEX_CHARS[data[i + 1]] or not HEX_CHARS[data[i + 2]]:
             raise BadUri("A URI with a bad escape")
         i = find_byte(data, i + 1, end, ord("%"))
     at_sign = find_byte(data, 0, end, ord("@"))
@@ -224,7 +224,7 @@ def _read_host_and_params(uri: Uri, data: bytes, start: int, end: int) -> int:
 
 def _lowercase_slice(raw: bytes, data: bytes, start: int, end: int) -> bytes:
     for i in range(start, end):
-        if LOWER[data[i]] != data[i]:
+        if TO_LOWERCASE[data[i]] != data[i]:
             return slice_bytes(raw, start, end).lower()
     return slice_bytes(raw, start, end)
 
@@ -281,7 +281,11 @@ def _check_repeated_param(earlier_value: bytes, value: bytes, name: str) -> byte
 
 def unescape_user(user: bytes) -> bytes:
     """Return the canonical form of a user part: %2B49 becomes +49 (RFC 3261 §10.3 step 5)."""
-    return _decode_percent_escapes(user, _ESCAPED_IN_USER) if contains_text(user, b"%") else user
+    return (
+        _decode_percent_escapes(user, _CHARS_KEPT_ESCAPED_IN_USER)
+        if contains_text(user, b"%")
+        else user
+    )
 
 
 def _decode_percent_escapes(text: bytes, keep_escaped: frozenset[int]) -> bytes:

@@ -3,12 +3,12 @@
 cimport cython
 
 from proxy.sip.grammar cimport (
-    DISPLAY,
-    HOST,
-    LWS,
-    PARAM,
-    TOKEN,
-    URI,
+    DISPLAY_NAME_CHARS,
+    HOST_CHARS,
+    LWS_CHARS,
+    PARAM_CHARS,
+    TOKEN_CHARS,
+    URI_CHARS,
     Bytes,
     skip_scheme,
     packed_name_at,
@@ -29,7 +29,8 @@ cdef unsigned long long _HIDING_TOKEN_PREFIX
 cdef unsigned long long _VIA_PROTOCOL_PREFIX
 cdef unsigned long long _BRANCH_PARAM, _RPORT_PARAM, _RECEIVED_PARAM, _MADDR_PARAM, _TTL_PARAM
 cdef unsigned long long _TAG_PARAM, _Q_PARAM, _EXPIRES_PARAM, _REG_ID_PARAM
-cdef unsigned long long _BRANCH_PREFIX, _RPORT_PREFIX, _RECEIVED_PREFIX, _TAG_PREFIX
+cdef unsigned long long _BRANCH_PARAM_PREFIX, _RPORT_PARAM_PREFIX, _RECEIVED_PARAM_PREFIX
+cdef unsigned long long _TAG_PARAM_PREFIX
 cdef unsigned long long _BRACKETED_SIP_PREFIX
 cdef unsigned long long _FIVE_BYTE_MASK
 

@@ -13,12 +13,12 @@ from proxy.limits import bounds
 
 if not cython.compiled:
     from proxy.sip.grammar import (
-        DISPLAY,
-        HOST,
-        LWS,
-        PARAM,
-        TOKEN,
-        URI,
+        DISPLAY_NAME_CHARS,
+        HOST_CHARS,
+        LWS_CHARS,
+        PARAM_CHARS,
+        TOKEN_CHARS,
+        URI_CHARS,
         equals_ignore_case,
         packed_name_at,
         scan_host,
@@ -33,7 +33,7 @@ if not cython.compiled:
     )
 
 _MAX_CSEQ = bounds.MAX_CSEQ
-_MAX_TAG_BYTES = bounds.TAG_BYTES
+_MAX_TAG_BYTES = bounds.MAX_FROM_TO_TAG_BYTES
 _VIA_PROTOCOL_PREFIX = int.from_bytes(b"SIP/2.0/", "little")
 _BRANCH_PARAM = int.from_bytes(b"branch", "little")
 _RPORT_PARAM = int.from_bytes(b"rport", "little")
@@ -45,18 +45,18 @@ _Q_PARAM = int.from_bytes(b"q", "little")
 _EXPIRES_PARAM = int.from_bytes(b"expires", "little")
 _REG_ID_PARAM = int.from_bytes(b"reg-id", "little")
 # Common spellings, including the preceding delimiter, to be compared as one 64-bit word.
-_BRANCH_PREFIX = int.from_bytes(b";branch=", "little")
+_BRANCH_PARAM_PREFIX = int.from_bytes(b";branch=", "little")
 _HIDING_TOKEN_PREFIX = int.from_bytes(b";th=", "little")
-_RPORT_PREFIX = int.from_bytes(b";rport", "little")
-_RECEIVED_PREFIX = int.from_bytes(b";receive", "little")
-_TAG_PREFIX = int.from_bytes(b";tag=", "little")
+_RPORT_PARAM_PREFIX = int.from_bytes(b";rport", "little")
+_RECEIVED_PARAM_PREFIX = int.from_bytes(b";receive", "little")
+_TAG_PARAM_PREFIX = int.from_bytes(b";tag=", "little")
 _BRACKETED_SIP_PREFIX = int.from_bytes(b"<sip:", "little")
 _FIVE_BYTE_MASK = 0xFFFFFFFFFF  # mask for five bytes of a word
 
 
 def _scan_protocol(data: bytes, pos: int, end: int) -> int:
     """Return the index after `SIP / 2.0 /` and white space (RFC 3261 §25.1 sent-protocol)."""
-    if pos + 8 < end and word_at(data, pos) == _VIA_PROTOCOL_PREFIX and TOKEN[data[pos + 8]]:
+    if pos + 8 < end and word_at(data, pos) == _VIA_PROTOCOL_PREFIX and TOKEN_CHARS[data[pos + 8]]:
         return pos + 8
     if not equals_ignore_case(data, pos, min(pos + 3, end), b"sip"):
         raise BadMessage("Via: the protocol is not SIP")
@@ -93,11 +93,11 @@ def scan_via(data: bytes, start: int, end: int, offsets: list[int]) -> int:
         return after
     i = _scan_protocol(data, i, end)
     offsets[0] = i
-    while i < end and TOKEN[data[i]]:
+    while i < end and TOKEN_CHARS[data[i]]:
         i += 1
     offsets[1] = i
     # LWS must separate the transport from sent-by (via-parm in §25.1).
-    if i == offsets[0] or i == end or not LWS[data[i]]:
+    if i == offsets[0] or i == end or not LWS_CHARS[data[i]]:
         raise BadMessage("Via: bad transport")
     i = skip_lws(data, i, end)
     offsets[2] = i
@@ -132,12 +132,14 @@ def _scan_via_fast(data: bytes, pos: int, end: int, offsets: list[int]) -> int:
     """Fast path of `scan_via` for a typical Via; return -1 if the full scan is needed."""
     if pos + 16 > end or word_at(data, pos) != _VIA_PROTOCOL_PREFIX or data[pos + 11] != ord(" "):
         return -1
-    if not (TOKEN[data[pos + 8]] and TOKEN[data[pos + 9]] and TOKEN[data[pos + 10]]):
+    if not (
+        TOKEN_CHARS[data[pos + 8]] and TOKEN_CHARS[data[pos + 9]] and TOKEN_CHARS[data[pos + 10]]
+    ):
         return -1
     offsets[0] = pos + 8
     offsets[1] = pos + 11
     offsets[2] = pos + 12
-    pos = span_host(data, pos + 12, end, HOST)
+    pos = span_host(data, pos + 12, end, HOST_CHARS)
     if pos == offsets[2]:
         return -1
     offsets[3] = pos
@@ -166,10 +168,10 @@ def _scan_via_param_fast(data: bytes, pos: int, end: int, offsets: list[int]) ->
     Return the index after the parameter. Return -1 if the full scan is needed, because the
     parameter has another name or spelling or is a repeat.
     """
-    if pos + 8 <= end and word_at(data, pos) == _BRANCH_PREFIX:
+    if pos + 8 <= end and word_at(data, pos) == _BRANCH_PARAM_PREFIX:
         slot = 5
         offset = pos + 8
-    elif pos + 6 <= end and word_at(data, pos - 2) >> 16 == _RPORT_PREFIX:
+    elif pos + 6 <= end and word_at(data, pos - 2) >> 16 == _RPORT_PARAM_PREFIX:
         slot = 9
         offset = pos + 6
         offsets[11] = offset
@@ -181,18 +183,22 @@ def _scan_via_param_fast(data: bytes, pos: int, end: int, offsets: list[int]) ->
         if data[offset] != ord("="):
             return -1
         offset += 1
-    elif pos + 10 <= end and word_at(data, pos) == _RECEIVED_PREFIX and data[pos + 8] == ord("d"):
+    elif (
+        pos + 10 <= end
+        and word_at(data, pos) == _RECEIVED_PARAM_PREFIX
+        and data[pos + 8] == ord("d")
+    ):
         if data[pos + 9] != ord("="):
             return -1
         slot = 7
         offsets[19] = pos + 1
         offset = pos + 10
     elif pos + 8 <= end and word_at(data, pos - 4) >> 32 == _HIDING_TOKEN_PREFIX:
-        after = span_param(data, pos + 4, end, PARAM)  # long, and needs no offsets
+        after = span_param(data, pos + 4, end, PARAM_CHARS)  # long, and needs no offsets
         return after if after > pos + 4 else -1
     else:
         return -1
-    after = span_param(data, offset, end, PARAM)
+    after = span_param(data, offset, end, PARAM_CHARS)
     if after == offset or offsets[slot] >= 0:
         return -1
     offsets[slot] = offset
@@ -245,7 +251,7 @@ def _scan_display_name(data: bytes, pos: int, end: int, offsets: list[int]) -> i
             raise BadMessage("No <URI> after a display name")
         return pos
     offset = pos
-    while offset < end and DISPLAY[data[offset]]:
+    while offset < end and DISPLAY_NAME_CHARS[data[offset]]:
         offset += 1
     if offset < end and data[offset] == ord("<"):
         offsets[1] = offset
@@ -275,14 +281,14 @@ def scan_name_addr(data: bytes, start: int, end: int, offsets: list[int]) -> int
         i += 1
     offsets[2] = i
     if offsets[8]:
-        i = span_uri(data, i, end, URI)
+        i = span_uri(data, i, end, URI_CHARS)
         offsets[3] = i
         if i >= end or data[i] != ord(">"):
             raise BadUri("Missing > after URI")
         i += 1
     else:
         # RFC 3261 §20: with a comma, question mark or semicolon in it, a URI must be in <>.
-        while i < end and URI[data[i]] and data[i] != ord(";") and data[i] != ord(","):
+        while i < end and URI_CHARS[data[i]] and data[i] != ord(";") and data[i] != ord(","):
             if data[i] == ord("?"):
                 raise BadUri("A URI with a question mark outside <>")
             i += 1
@@ -318,7 +324,7 @@ def _scan_name_addr_fast(data: bytes, pos: int, end: int, offsets: list[int]) ->
         return False
     offsets[8] = True
     offsets[2] = pos + 1
-    pos = span_uri(data, pos + 5, end, URI)
+    pos = span_uri(data, pos + 5, end, URI_CHARS)
     if pos == end or data[pos] != ord(">") or pos == offsets[2] + 4:
         return False
     offsets[3] = pos
@@ -327,10 +333,10 @@ def _scan_name_addr_fast(data: bytes, pos: int, end: int, offsets: list[int]) ->
     offsets[6] = offsets[7] = offsets[10] = offsets[12] = offsets[14] = offsets[16] = -1
     if pos == end:
         return True
-    if pos + 6 > end or word_at(data, pos - 3) >> 24 != _TAG_PREFIX:
+    if pos + 6 > end or word_at(data, pos - 3) >> 24 != _TAG_PARAM_PREFIX:
         return False
     offsets[6] = pos + 5
-    pos = span_param(data, pos + 5, end, PARAM)
+    pos = span_param(data, pos + 5, end, PARAM_CHARS)
     offsets[5] = offsets[7] = pos
     return pos == end
 
@@ -390,7 +396,7 @@ def scan_cseq(data: bytes, start: int, end: int, offsets: list[int]) -> int:
         number = number * 10 + (data[after] - 48)
         after += 1
     method = i = skip_lws(data, after, end)
-    while i < end and TOKEN[data[i]]:
+    while i < end and TOKEN_CHARS[data[i]]:
         i += 1
     if after == start or number > _MAX_CSEQ or method == after or i == method or i != end:
         raise BadMessage("CSeq: not a number below 2^31 and a method")

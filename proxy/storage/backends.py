@@ -13,9 +13,9 @@ class KeyValueBackend(NamedTuple):
     pip_extra: str  # the sipherd extra that installs the package
 
 
-_REDIS: Final = KeyValueBackend("workers.storage.redis_store", "redis", "redis")
+_REDIS_BACKEND: Final = KeyValueBackend("workers.storage.redis_store", "redis", "redis")
 
-KEY_VALUE_BACKENDS: Final = {"redis": _REDIS, "rediss": _REDIS}
+KEY_VALUE_BACKENDS: Final = {"redis": _REDIS_BACKEND, "rediss": _REDIS_BACKEND}
 
 
 def backend_for_url(url: str) -> KeyValueBackend | None:

@@ -10,9 +10,9 @@ WRITE_BACK: Final = "single-instance-sql-write-back"
 FULL_SHARING: Final = "full-sharing-cachedb-cluster"
 SQL_ONLY: Final = "sql-only"
 # written before the response to a REGISTER is sent
-SYNCHRONOUS_MODES: Final = frozenset({WRITE_THROUGH, FULL_SHARING})
+SYNCHRONOUS_WRITE_MODES: Final = frozenset({WRITE_THROUGH, FULL_SHARING})
 # the table is in memory and mirrored to a database
-MIRRORED_TO_DB_MODES: Final = SYNCHRONOUS_MODES | {WRITE_BACK}
+MIRRORED_TO_DB_MODES: Final = SYNCHRONOUS_WRITE_MODES | {WRITE_BACK}
 
 LocationMode = Literal[
     "single-instance-no-db",
@@ -29,4 +29,4 @@ DIALOG_MODE_SHUTDOWN: Final = "shutdown"
 DIALOG_MODE_NONE: Final = "none"
 
 DialogMode = Literal["none", "realtime", "delayed", "shutdown"]
-DatabaseSelection = Literal["failover", "parallel", "round-robin"]
+DatabaseSelectionMode = Literal["failover", "parallel", "round-robin"]

@@ -14,9 +14,9 @@ from collections.abc import Iterable, Iterator, Mapping, Sequence
 from hashlib import blake2b
 from typing import Any, Final, NamedTuple
 
-BUCKET_COUNT: Final = 4_096
+SYNC_BUCKET_COUNT: Final = 4_096
 MAX_BIGINT: Final = 2**63 - 1  # the largest integer that every supported database can store
-_BUCKET_SHIFT: Final = 51  # right shift from a record id to its bucket number
+_RECORD_ID_TO_BUCKET_SHIFT: Final = 51  # right shift from a record id to its bucket number
 _HASH_MULTIPLIER: Final = 0x9E3779B97F4A7C15
 NODE_BITS: Final = 16  # low bits of a version; the higher bits are milliseconds
 MAX_NODE_ID: Final = 2**NODE_BITS - 1
@@ -32,7 +32,7 @@ RECORD_KEY_COLUMNS: Final[dict[str, tuple[str, ...]]] = {
     "dr_groups": ("username", "domain"),
     "rtpengine": ("socket", "set_id"),
 }
-DEFAULT_SHARED_TABLES: Final = (
+DEFAULT_REPLICATED_TABLES: Final = (
     "subscriber",
     "uri",
     "dbaliases",
@@ -56,8 +56,10 @@ class ProvisionedRecordState(NamedTuple):
     """
 
     version: int  # when the writing node detected the change, and that node's id
-    origin_checksum: int  # checksum of the rows on the writing node; 0 if the record was deleted
-    local_checksum: int  # checksum in the local database, which may lack a column or truncate text
+    # checksum of the rows on the writing node; 0 if the record was deleted
+    origin_node_checksum: int
+    # checksum in the local database, which may lack a column or truncate text
+    local_database_checksum: int
 
 
 def record_id_for_key(table: str, key: Sequence[object]) -> int:
@@ -115,7 +117,7 @@ class ProvisionedRecordIndex:
 
     def __init__(self, tables: Sequence[str]) -> None:
         self.tables: dict[str, dict[int, ProvisionedRecordState]] = {table: {} for table in tables}
-        self.bucket_checksums = array("Q", bytes(8 * BUCKET_COUNT))
+        self.bucket_checksums = array("Q", bytes(8 * SYNC_BUCKET_COUNT))
 
     def set_record_state(self, table: str, record_id: int, state: ProvisionedRecordState) -> None:
         """Store a provisioned record's version and checksums, and update the checksum of its
@@ -123,8 +125,8 @@ class ProvisionedRecordIndex:
         """
         former = self.tables[table].get(record_id)
         if former is not None:
-            self._xor_into_bucket_checksum(record_id, former.origin_checksum)
-        self._xor_into_bucket_checksum(record_id, state.origin_checksum)
+            self._xor_into_bucket_checksum(record_id, former.origin_node_checksum)
+        self._xor_into_bucket_checksum(record_id, state.origin_node_checksum)
         self.tables[table][record_id] = state
 
     def _xor_into_bucket_checksum(self, record_id: int, checksum: int) -> None:
@@ -134,7 +136,7 @@ class ProvisionedRecordIndex:
         """
         if checksum:  # a deleted record counts as if it had never existed
             mixed = (record_id ^ checksum * _HASH_MULTIPLIER) & 0xFFFF_FFFF_FFFF_FFFF
-            self.bucket_checksums[record_id >> _BUCKET_SHIFT] ^= mixed
+            self.bucket_checksums[record_id >> _RECORD_ID_TO_BUCKET_SHIFT] ^= mixed
 
     @property
     def root_hash(self) -> int:
@@ -152,7 +154,7 @@ class ProvisionedRecordIndex:
         different contents.
         """
         state = self.tables[table].get(record_id)
-        return state is None or (checksum != state.origin_checksum and version > state.version)
+        return state is None or (checksum != state.origin_node_checksum and version > state.version)
 
     def differing_buckets(self, peer_checksums: Sequence[int], first_bucket: int) -> Iterator[int]:
         """Yield the indexes of the record buckets whose checksums differ from a peer's.
@@ -161,7 +163,7 @@ class ProvisionedRecordIndex:
         """
         return (
             n
-            for n in range(first_bucket, BUCKET_COUNT)
+            for n in range(first_bucket, SYNC_BUCKET_COUNT)
             if self.bucket_checksums[n] != peer_checksums[n]
         )
 
@@ -178,7 +180,7 @@ class ProvisionedRecordIndex:
             number
             for number in record_ids
             if checksums.get(number, 0)
-            != (states[number].local_checksum if number in states else 0)
+            != (states[number].local_database_checksum if number in states else 0)
         ]
 
 
@@ -194,9 +196,9 @@ def is_mass_deletion(deleted_count: int, remaining_count: int) -> bool:
 
 def record_bucket_index(record_id: int) -> int:
     """Return the index of the checksum bucket to which a provisioned record's ID belongs."""
-    return record_id >> _BUCKET_SHIFT
+    return record_id >> _RECORD_ID_TO_BUCKET_SHIFT
 
 
 def bucket_id_range(bucket: int) -> tuple[int, int]:
     """Return the lowest and the highest provisioned record ID that belong to a checksum bucket."""
-    return bucket << _BUCKET_SHIFT, (bucket + 1 << _BUCKET_SHIFT) - 1
+    return bucket << _RECORD_ID_TO_BUCKET_SHIFT, (bucket + 1 << _RECORD_ID_TO_BUCKET_SHIFT) - 1

@@ -1,5 +1,5 @@
 cimport cython
-from proxy.shm.packed cimport frozen_copy, get_u16, get_u32, put_u16, put_u32, zeroed_buffer
+from proxy.shm.packed cimport immutable_copy, get_u16, get_u32, put_u16, put_u32, zeroed_buffer
 from proxy.sip.bytes_builder cimport put_bytes
 
 cdef Py_ssize_t _NULL_FIELD_LENGTH, _MAX_FIELDS

@@ -17,16 +17,16 @@ import cython
 
 if not cython.compiled:
     from proxy.shm.little_endian import (
-        frozen_copy,
         get_u16,
         get_u32,
+        immutable_copy,
         put_u16,
         put_u32,
         zeroed_buffer,
     )
     from proxy.sip.bytes_builder import put_bytes
 
-Fields = list[bytes | None]
+FieldValues = list[bytes | None]
 
 _QUERY_HEADER_STRUCT: Final = struct.Struct("<BHI")
 _RESULT_HEADER_STRUCT: Final = struct.Struct("<IBB")
@@ -76,7 +76,7 @@ class StorageQuery(NamedTuple):
     kind: int
     sender_worker: int
     query_id: int
-    fields: Fields
+    fields: FieldValues
 
 
 class QueryResultPart(NamedTuple):
@@ -85,7 +85,7 @@ class QueryResultPart(NamedTuple):
     query_id: int
     status: int
     has_more: bool
-    rows: list[Fields]
+    rows: list[FieldValues]
 
 
 def encode_storage_query(query: StorageQuery) -> bytes:
@@ -114,7 +114,7 @@ def decode_result_part(data: bytes) -> QueryResultPart:
     """Parse one part of a query result. Raise ValueError if the message is truncated."""
     try:
         number, status, has_more = _RESULT_HEADER_STRUCT.unpack_from(data)
-        rows: list[Fields] = []
+        rows: list[FieldValues] = []
         offset = _RESULT_HEADER_STRUCT.size
         while offset < len(data):
             fields, offset = _decode_fields(data, offset)
@@ -124,7 +124,7 @@ def decode_result_part(data: bytes) -> QueryResultPart:
     return QueryResultPart(number, status, bool(has_more), rows)
 
 
-def _encode_rows(header: bytes, rows: list[Fields]) -> bytes:
+def _encode_rows(header: bytes, rows: list[FieldValues]) -> bytes:
     """Serialize the rows of a result, or the fields of a query as one row, after `header`."""
     size = len(header)
     for fields in rows:
@@ -143,10 +143,10 @@ def _encode_rows(header: bytes, rows: list[Fields]) -> bytes:
             if field is not None:
                 put_bytes(p, offset, field, 0, len(field))
                 offset += len(field)
-    return frozen_copy(buffer)
+    return immutable_copy(buffer)
 
 
-def encoded_fields_size(fields: Fields) -> int:
+def encoded_fields_size(fields: FieldValues) -> int:
     """Return the encoded size in bytes of a list of query fields, including their length
     prefixes.
     """
@@ -156,14 +156,14 @@ def encoded_fields_size(fields: Fields) -> int:
     return size
 
 
-def _decode_fields(data: bytes, offset: int) -> tuple[Fields, int]:
+def _decode_fields(data: bytes, offset: int) -> tuple[FieldValues, int]:
     """Return the fields that begin at `offset`, and the offset after them."""
     p, end = data, len(data)
     if offset + 2 > end:
         raise ValueError("truncated fields")
     count = get_u16(p, offset)
     offset += 2
-    fields: Fields = []
+    fields: FieldValues = []
     for _ in range(count):
         if offset + 4 > end:
             raise ValueError("truncated field")

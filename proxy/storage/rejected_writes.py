@@ -28,7 +28,7 @@ def aor_change_hash(aor: bytes, version: int) -> int:
     return int.from_bytes(digest, sys.byteorder)
 
 
-class RejectedWrites:
+class RejectedWritesCache:
     """A worker's cached copy of the list of registration writes that the database rejected.
 
     The storage process publishes the list in shared memory.
@@ -36,22 +36,22 @@ class RejectedWrites:
 
     def __init__(self, shared_list: SharedByteString) -> None:
         self.shared_list = shared_list
-        self.incomplete_before_position = 0
-        self.change_hashes: frozenset[int] = frozenset()
-        self._loaded_change_serial = 0
+        self.list_complete_after_position = 0
+        self.rejected_change_hashes: frozenset[int] = frozenset()
+        self._loaded_write_count = 0
 
     def reload_if_changed(self) -> bool:
         """Reload the list of rejected database writes from shared memory if it has changed.
 
         Return True if the storage process has ever published a rejected write.
         """
-        serial = self.shared_list.change_serial
-        if serial != self._loaded_change_serial:
-            self._loaded_change_serial = serial
-            self.incomplete_before_position, *change_hashes = array(
+        serial = self.shared_list.write_count
+        if serial != self._loaded_write_count:
+            self._loaded_write_count = serial
+            self.list_complete_after_position, *change_hashes = array(
                 "Q", self.shared_list.read() or bytes(8)
             )
-            self.change_hashes = frozenset(change_hashes)
+            self.rejected_change_hashes = frozenset(change_hashes)
         return serial != 0
 
 
@@ -63,8 +63,10 @@ class RejectedWriteLog:
 
     def __init__(self, shared_list: SharedByteString) -> None:
         self.shared_list = shared_list
-        self.incomplete_before_position, *change_hashes = array("Q", shared_list.read() or bytes(8))
-        self.change_hashes = deque(change_hashes, MAX_REJECTED_WRITES)
+        self.list_complete_after_position, *change_hashes = array(
+            "Q", shared_list.read() or bytes(8)
+        )
+        self.rejected_change_hashes = deque(change_hashes, MAX_REJECTED_WRITES)
 
     def add(self, change_hashes: Iterable[int], position: int) -> None:
         """Tell the workers, through shared memory, which registration writes the database rejected.
@@ -75,8 +77,10 @@ class RejectedWriteLog:
         new = list(change_hashes)
         if new:
             if len(new) > MAX_REJECTED_WRITES:
-                self.incomplete_before_position = position
-            self.change_hashes.extend(new)
+                self.list_complete_after_position = position
+            self.rejected_change_hashes.extend(new)
             self.shared_list.write(
-                array("Q", [self.incomplete_before_position, *self.change_hashes]).tobytes()
+                array(
+                    "Q", [self.list_complete_after_position, *self.rejected_change_hashes]
+                ).tobytes()
             )

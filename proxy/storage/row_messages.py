@@ -3,16 +3,16 @@
 The first byte is the message type. It is followed by a `u64` mark, a hash of the names of the
 shared tables. Nodes that share different tables do not synchronize.
 
-`ROOT_ANNOUNCEMENT` (1): `u64` root hash of all checksums. Sent every two seconds and after a
+`ROOT_HASH_ANNOUNCEMENT` (1): `u64` root hash of all checksums. Sent every two seconds and after a
 change.
 
-`SYNC_REQUEST` (2): `u16` first bucket, then the 4,096 `u64` bucket checksums. Sent to a node whose
-root hash differs.
+`ROW_SYNC_REQUEST` (2): `u16` first bucket, then the 4,096 `u64` bucket checksums. Sent to a node
+whose root hash differs.
 
-`SYNC_RESPONSE` (3): the response, in JSON. It holds the records of the differing buckets, starting
-at the requested bucket, each as [table, key, version, checksum, rows]. A record without rows was
-deleted. `next` is the bucket to continue with, or 0 at the end. `columns` lists the column names of
-each table.
+`ROW_SYNC_RESPONSE` (3): the response, in JSON. It holds the records of the differing buckets,
+starting at the requested bucket, each as [table, key, version, checksum, rows]. A record without
+rows was deleted. `next` is the bucket to continue with, or 0 at the end. `columns` lists the column
+names of each table.
 """
 
 from __future__ import annotations
@@ -26,11 +26,11 @@ from typing import Any, Final, NamedTuple
 
 import orjson
 
-from proxy.storage.provisioned import BUCKET_COUNT, MAX_BIGINT
+from proxy.storage.provisioned import MAX_BIGINT, SYNC_BUCKET_COUNT
 
-ROOT_ANNOUNCEMENT: Final = 1
-SYNC_REQUEST: Final = 2
-SYNC_RESPONSE: Final = 3
+ROOT_HASH_ANNOUNCEMENT: Final = 1
+ROW_SYNC_REQUEST: Final = 2
+ROW_SYNC_RESPONSE: Final = 3
 # record bytes after which a response is sent; a single record may exceed this
 SYNC_RESPONSE_TARGET_BYTES: Final = 65_536
 _MESSAGE_HEADER_STRUCT: Final = Struct("<BQ")
@@ -57,13 +57,13 @@ class ProvisionedRecord(NamedTuple):
 class RowSyncResponse(NamedTuple):
     """A node's response to a peer's request to synchronize provisioned database rows.
 
-    It holds the records of the buckets whose checksums differ between the two nodes. `next_bucket`
-    is where the next request should continue, or 0 at the end.
+    It holds the records of the buckets whose checksums differ between the two nodes.
+    `next_bucket_index` is where the next request should continue, or 0 at the end.
     """
 
     columns: dict[str, list[str]]
     records: list[ProvisionedRecord]
-    next_bucket: int
+    next_bucket_index: int
 
 
 def table_names_hash(tables: Sequence[str]) -> int:
@@ -72,14 +72,14 @@ def table_names_hash(tables: Sequence[str]) -> int:
     return int.from_bytes(digest, "little")
 
 
-def encode_root_announcement(tables_hash: int, root_hash: int) -> bytes:
+def encode_root_hash_announcement(tables_hash: int, root_hash: int) -> bytes:
     """Serialize the message that tells peers the checksum over all of this node's provisioned rows.
 
     A peer whose own checksum differs then requests the differing rows.
     """
-    return _MESSAGE_HEADER_STRUCT.pack(ROOT_ANNOUNCEMENT, tables_hash) + _ROOT_HASH_STRUCT.pack(
-        root_hash
-    )
+    return _MESSAGE_HEADER_STRUCT.pack(
+        ROOT_HASH_ANNOUNCEMENT, tables_hash
+    ) + _ROOT_HASH_STRUCT.pack(root_hash)
 
 
 def encode_sync_request(tables_hash: int, first_bucket: int, bucket_checksums: array[int]) -> bytes:
@@ -89,7 +89,7 @@ def encode_sync_request(tables_hash: int, first_bucket: int, bucket_checksums: a
     the bucket at which the peer starts comparing.
     """
     return (
-        _MESSAGE_HEADER_STRUCT.pack(SYNC_REQUEST, tables_hash)
+        _MESSAGE_HEADER_STRUCT.pack(ROW_SYNC_REQUEST, tables_hash)
         + _BUCKET_INDEX_STRUCT.pack(first_bucket)
         + _swap_if_big_endian(bucket_checksums).tobytes()
     )
@@ -98,8 +98,8 @@ def encode_sync_request(tables_hash: int, first_bucket: int, bucket_checksums: a
 def encode_sync_response(tables_hash: int, response: RowSyncResponse) -> bytes:
     """Serialize the response that sends a peer the provisioned rows in which it differs."""
     records = [tuple(record) for record in response.records]
-    document = {"columns": response.columns, "rows": records, "next": response.next_bucket}
-    return _MESSAGE_HEADER_STRUCT.pack(SYNC_RESPONSE, tables_hash) + _encode_json(document)
+    document = {"columns": response.columns, "rows": records, "next": response.next_bucket_index}
+    return _MESSAGE_HEADER_STRUCT.pack(ROW_SYNC_RESPONSE, tables_hash) + _encode_json(document)
 
 
 def encoded_record_size(record: ProvisionedRecord) -> int:
@@ -119,16 +119,16 @@ def decode(data: bytes) -> tuple[int, int, int | tuple[int, array[int]] | RowSyn
     """
     try:
         kind, mark = _MESSAGE_HEADER_STRUCT.unpack_from(data)
-        if kind == ROOT_ANNOUNCEMENT:
+        if kind == ROOT_HASH_ANNOUNCEMENT:
             return kind, mark, _ROOT_HASH_STRUCT.unpack_from(data, _MESSAGE_HEADER_STRUCT.size)[0]
-        if kind == SYNC_REQUEST:
+        if kind == ROW_SYNC_REQUEST:
             (first,) = _BUCKET_INDEX_STRUCT.unpack_from(data, _MESSAGE_HEADER_STRUCT.size)
             offset = _MESSAGE_HEADER_STRUCT.size + _BUCKET_INDEX_STRUCT.size
-            sums = array("Q", data[offset : offset + 8 * BUCKET_COUNT])
-            if len(sums) != BUCKET_COUNT:
+            sums = array("Q", data[offset : offset + 8 * SYNC_BUCKET_COUNT])
+            if len(sums) != SYNC_BUCKET_COUNT:
                 raise ValueError("truncated query")
             return kind, mark, (first, _swap_if_big_endian(sums))
-        if kind == SYNC_RESPONSE:
+        if kind == ROW_SYNC_RESPONSE:
             return (
                 kind,
                 mark,

@@ -251,7 +251,7 @@ load_balancer = _table(
     _text_column("description", 128),
     Index("dsturi_idx", "dst_uri"),
 )
-OPTIONAL_TABLE_INFO: Final = {"optional": True}  # the table may be missing from a database
+OPTIONAL_TABLE_MARKER: Final = {"optional": True}  # the table may be missing from a database
 dr_gateways = _table(
     "dr_gateways",
     _id_column(),
@@ -266,7 +266,7 @@ dr_gateways = _table(
     _nullable_text_column("socket", 128),
     _nullable_text_column("description", 128),
     UniqueConstraint("gwid", name="dr_gw_idx"),
-    info=OPTIONAL_TABLE_INFO,
+    info=OPTIONAL_TABLE_MARKER,
 )
 dr_rules = _table(
     "dr_rules",
@@ -281,7 +281,7 @@ dr_rules = _table(
     Column("sort_profile", UNSIGNED_INT, nullable=True),
     _nullable_text_column("attrs", 255),
     _nullable_text_column("description", 128),
-    info=OPTIONAL_TABLE_INFO,
+    info=OPTIONAL_TABLE_MARKER,
 )
 dr_carriers = _table(
     "dr_carriers",
@@ -294,7 +294,7 @@ dr_carriers = _table(
     _nullable_text_column("attrs", 255),
     _nullable_text_column("description", 128),
     UniqueConstraint("carrierid", name="dr_carrier_idx"),
-    info=OPTIONAL_TABLE_INFO,
+    info=OPTIONAL_TABLE_MARKER,
 )
 dr_groups = _table(
     "dr_groups",
@@ -303,7 +303,7 @@ dr_groups = _table(
     _nullable_text_column("domain", 128),
     _number_column("groupid", 0),
     _nullable_text_column("description", 128),
-    info=OPTIONAL_TABLE_INFO,
+    info=OPTIONAL_TABLE_MARKER,
 )
 registrant = _table(
     "registrant",
@@ -321,14 +321,14 @@ registrant = _table(
     _nullable_text_column("cluster_shtag", 64),
     _number_column("state", 0, Integer),
     UniqueConstraint("aor", BINDING_URI_COLUMN_NAME, "registrar", name="registrant_idx"),
-    info=OPTIONAL_TABLE_INFO,
+    info=OPTIONAL_TABLE_MARKER,
 )
 rtpengine = _table(
     "rtpengine",
     _id_column(),
     Column("socket", Text, nullable=False),
     _number_column("set_id", None),
-    info=OPTIONAL_TABLE_INFO,
+    info=OPTIONAL_TABLE_MARKER,
 )
 
 
@@ -345,7 +345,7 @@ dialplan = _table(
     _nullable_text_column("timerec", 255),
     _number_column("disabled", 0, Integer),
     _nullable_text_column("attrs", 255),
-    info=OPTIONAL_TABLE_INFO,
+    info=OPTIONAL_TABLE_MARKER,
 )
 
 

@@ -28,7 +28,7 @@ from sqlalchemy.dialects import mysql, postgresql, sqlite
 from sqlalchemy.sql import Select
 from sqlalchemy.sql.dml import Delete, Insert
 
-from proxy.dialog.rows import VARS_PREFIX
+from proxy.dialog.rows import VARS_COLUMN_PREFIX
 from proxy.registrar.rows import KV_STORE_PREFIX
 from proxy.storage import schema
 from proxy.storage.schema import POSTGRESQL
@@ -45,12 +45,12 @@ class VersionColumn(NamedTuple):
 
     table: Table
     column: str
-    marker: str | bytes
+    version_prefix: str | bytes
 
     @property
-    def marker_length(self) -> int:
+    def version_prefix_length(self) -> int:
         """The length of the prefix that marks a column value as a sipherd row version."""
-        return len(self.marker)
+        return len(self.version_prefix)
 
     def sql_literal(self, text: str, dialect: str, with_marker: bool = False) -> str:
         """Return an SQL literal for the hex digits of a row version.
@@ -58,10 +58,10 @@ class VersionColumn(NamedTuple):
         If `with_marker` is True, the literal starts with the prefix that marks a column value as a
         sipherd version.
         """
-        if isinstance(self.marker, bytes):
-            digits = ((self.marker if with_marker else b"") + text.encode()).hex()
+        if isinstance(self.version_prefix, bytes):
+            digits = ((self.version_prefix if with_marker else b"") + text.encode()).hex()
             return f"'\\x{digits}'::bytea" if dialect == POSTGRESQL else f"X'{digits}'"
-        return f"'{self.marker if with_marker else ''}{text}'"
+        return f"'{self.version_prefix if with_marker else ''}{text}'"
 
     def invalid_version_sql(self, dialect: str, row: str = "") -> str:
         """Return an SQL condition that is true if a row's version column holds no valid version."""
@@ -72,14 +72,14 @@ class VersionColumn(NamedTuple):
 
         The result compares by character code rather than by locale.
         """
-        found = f"substr({row}{self.column}, {self.marker_length + 1}, 16)"
-        if dialect == POSTGRESQL and isinstance(self.marker, str):
+        found = f"substr({row}{self.column}, {self.version_prefix_length + 1}, 16)"
+        if dialect == POSTGRESQL and isinstance(self.version_prefix, str):
             return f'{found} COLLATE "C"'
         return found
 
 
 LOCATION_VERSION_COLUMN: Final = VersionColumn(schema.location, "kv_store", KV_STORE_PREFIX)
-DIALOG_VERSION_COLUMN: Final = VersionColumn(schema.dialog, "vars", VARS_PREFIX)
+DIALOG_VERSION_COLUMN: Final = VersionColumn(schema.dialog, "vars", VARS_COLUMN_PREFIX)
 ROWS_PER_PAGE: Final = 10_000
 # Dialects that support INSERT ... ON CONFLICT DO UPDATE.
 UPSERT_INSERT_BY_DIALECT: Final[dict[str, Callable[[Table], sqlite.Insert | postgresql.Insert]]] = {
@@ -93,7 +93,7 @@ def upsert_unless_older(version_column: VersionColumn, dialect: str) -> Insert:
     table, column, begins = (
         version_column.table,
         version_column.column,
-        version_column.marker_length,
+        version_column.version_prefix_length,
     )
     (key,) = table.primary_key.columns
     names = [item.name for item in table.columns if item is not key]
@@ -138,7 +138,7 @@ def update_refreshed_contact(dialect: str) -> TextClause:
     each updated row as two and each missing row as one; if a row was missing, the transaction must
     not be committed. The other dialects count each row as one.
     """
-    end = LOCATION_VERSION_COLUMN.marker_length + 16
+    end = LOCATION_VERSION_COLUMN.version_prefix_length + 16
     if dialect in UPSERT_INSERT_BY_DIALECT:
         return text(
             "UPDATE location SET expires = :expires, cseq = :cseq, last_modified = :modified, "
@@ -168,10 +168,10 @@ def delete_unless_newer(version_column: VersionColumn, dialect: str) -> Delete:
     """
     (key,) = version_column.table.primary_key.columns
     known: BindParameter[Any] = bindparam("known")
-    ours: BindParameter[Any] = bindparam("ours", version_column.marker)
+    ours: BindParameter[Any] = bindparam("ours", version_column.version_prefix)
     condition = (
         f"({version_column.column} IS NULL "
-        f"OR substr({version_column.column}, 1, {version_column.marker_length}) <> :ours "
+        f"OR substr({version_column.column}, 1, {version_column.version_prefix_length}) <> :ours "
         f"OR {version_column.version_sql(dialect)} <= :known "
         f"OR {version_column.invalid_version_sql(dialect)})"
     )

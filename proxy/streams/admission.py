@@ -18,7 +18,7 @@ class StreamLimits:
     max_pending_request_bytes: int  # total size of requests awaiting a response
     max_unsent_bytes: int  # send queue limit per connection
     registered_idle_timeout_s: float  # idle timeout of a connection with a registration
-    ringing_idle_timeout_s: float  # idle timeout of a connection with a ringing call
+    ringing_call_idle_timeout_s: float  # idle timeout of a connection with a ringing call
     idle_timeout_s: float = 120.0  # idle timeout of any other connection that has been used
 
 

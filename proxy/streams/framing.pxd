@@ -12,8 +12,8 @@ cdef bytes HEADERS_END
 cdef class SipStreamFramer:
     cdef readonly bytearray partial_message
     cdef Py_ssize_t expected_size
-    cdef Py_ssize_t search_offset
-    cdef int crlf_count
+    cdef Py_ssize_t header_end_search_offset
+    cdef int keepalive_crlf_count
     cdef readonly object error
     @cython.locals(p=Bytes, end=int, size=int, message=bytes)
     cpdef bytes extract_complete_message(self, bytes data, int offset)

@@ -11,7 +11,7 @@ from typing import Final
 import cython
 
 from proxy.errors import BadMessage
-from proxy.limits.bounds import DATAGRAM_BYTES
+from proxy.limits.bounds import MAX_DATAGRAM_BYTES
 from proxy.streams.header_scan import (
     CONTENT_LENGTH_INVALID,
     CONTENT_LENGTH_MISSING,
@@ -25,7 +25,7 @@ if not cython.compiled:
 
 KEEPALIVE_PING: Final = b"\r\n\r\n"  # the CRLF keepalive ping, returned like a message
 STUN_HEADER_BYTES = 20  # not included in the STUN length field
-MAX_MESSAGE_BYTES = DATAGRAM_BYTES
+MAX_MESSAGE_BYTES = MAX_DATAGRAM_BYTES
 _CONTENT_LENGTH_MISSING = CONTENT_LENGTH_MISSING
 _CONTENT_LENGTH_INVALID = CONTENT_LENGTH_INVALID
 _CONTENT_LENGTH_TOO_LARGE = CONTENT_LENGTH_TOO_LARGE
@@ -42,8 +42,8 @@ class SipStreamFramer:
     def __init__(self) -> None:
         self.partial_message: bytearray | None = None  # an incomplete message
         self.expected_size = 0  # its total size, once its headers are complete
-        self.search_offset = 0  # offset searched so far for the end of the headers
-        self.crlf_count = 0  # consecutive CRLFs between messages
+        self.header_end_search_offset = 0  # offset searched so far for the end of the headers
+        self.keepalive_crlf_count = 0  # consecutive CRLFs between messages
         self.error: BadMessage | None = None
 
     def extract_complete_message(self, data: bytes, offset: int) -> bytes | None:
@@ -58,7 +58,7 @@ class SipStreamFramer:
         size = message_size(data, offset, end)
         if size <= 0 or size > end - offset or size > MAX_MESSAGE_BYTES:
             return None
-        self.crlf_count = 0
+        self.keepalive_crlf_count = 0
         message = data if size == end else slice_bytes(data, offset, offset + size)
         cache_last_scan(message, offset)
         return message
@@ -80,8 +80,8 @@ class SipStreamFramer:
         """Return True if the buffered bytes may now hold a complete message or an error."""
         if self.expected_size > 0:
             return len(buffered) >= self.expected_size
-        offset = buffered.find(HEADERS_END, self.search_offset)
-        self.search_offset = max(len(buffered) - 3, 0)
+        offset = buffered.find(HEADERS_END, self.header_end_search_offset)
+        self.header_end_search_offset = max(len(buffered) - 3, 0)
         return offset >= 0 or len(buffered) > MAX_MESSAGE_BYTES or buffered[0] < 32
 
     def _split_messages(self, data: bytes) -> list[bytes]:
@@ -93,16 +93,16 @@ class SipStreamFramer:
         while i < end and self.error is None:
             if p[i] == ord("\r") and i + 1 < end and p[i + 1] == ord("\n"):
                 i += 2
-                self.crlf_count += 1
-                if self.crlf_count == 2:
-                    self.crlf_count = 0
+                self.keepalive_crlf_count += 1
+                if self.keepalive_crlf_count == 2:
+                    self.keepalive_crlf_count = 0
                     found.append(KEEPALIVE_PING)
                 continue
             size = self._message_size_at(data, i, end)
             if size == 0 or size > end - i:
                 self._buffer_partial(data, i, end, size)
                 return found
-            self.crlf_count = 0
+            self.keepalive_crlf_count = 0
             if size == end:
                 found.append(data)
                 return found
@@ -149,7 +149,7 @@ class SipStreamFramer:
         """
         self.partial_message = bytearray(slice_bytes(data, start, end))
         self.expected_size = size
-        self.search_offset = max(end - start - 3, 0)
+        self.header_end_search_offset = max(end - start - 3, 0)
 
     @property
     def buffered_bytes(self) -> int:

@@ -1,8 +1,8 @@
 cimport cython
 
 from proxy.sip.grammar cimport (
-    PARAM,
-    TOKEN,
+    PARAM_CHARS,
+    TOKEN_CHARS,
     Bytes,
     find_byte,
     equals_ignore_case,
@@ -15,9 +15,9 @@ from proxy.sip.scanner cimport hash_call_id_in_header
 
 cdef int _MAX_MESSAGE_BYTES, _CONTENT_LENGTH_MISSING, _CONTENT_LENGTH_INVALID
 cdef int _CONTENT_LENGTH_TOO_LARGE
-cdef unsigned long long _BRANCH_PREFIX, _CALL_ID_PREFIX, _CONTENT_LENGTH_PREFIX
-cdef unsigned long long _CONTENT_LENGTH_SUFFIX
-cdef unsigned long long _CSEQ_PREFIX, _VIA_PREFIX
+cdef unsigned long long _BRANCH_PARAM_PREFIX, _CALL_ID_HEADER_PREFIX, _CONTENT_LENGTH_PREFIX
+cdef unsigned long long _CONTENT_LENGTH_NAME_SUFFIX
+cdef unsigned long long _CSEQ_HEADER_PREFIX, _VIA_HEADER_PREFIX
 cdef unsigned long long _FIVE_BYTE_MASK, _SIX_BYTE_MASK
 cdef bytes _ZERO_CONTENT_LENGTH_LINE
 
@@ -40,7 +40,7 @@ cdef class HeaderScan:
     cdef int _find_branch(self, Bytes data, int position, int end) noexcept
 
 
-cdef HeaderScan _last_scan
+cdef HeaderScan _cached_header_scan
 
 cpdef int message_size(bytes data, int start, int end) except? -1
 cpdef cache_last_scan(bytes message, int start)

@@ -10,12 +10,12 @@ from typing import Final
 
 import cython
 
-from proxy.limits.bounds import DATAGRAM_BYTES
+from proxy.limits.bounds import MAX_DATAGRAM_BYTES
 
 if not cython.compiled:
     from proxy.sip.grammar import (
-        PARAM,
-        TOKEN,
+        PARAM_CHARS,
+        TOKEN_CHARS,
         equals_ignore_case,
         find_byte,
         scan_number,
@@ -28,17 +28,17 @@ if not cython.compiled:
 CONTENT_LENGTH_MISSING: Final = -1  # error codes returned in place of a size
 CONTENT_LENGTH_INVALID: Final = -2
 CONTENT_LENGTH_TOO_LARGE: Final = -3
-_MAX_MESSAGE_BYTES = DATAGRAM_BYTES
+_MAX_MESSAGE_BYTES = MAX_DATAGRAM_BYTES
 _CONTENT_LENGTH_MISSING = CONTENT_LENGTH_MISSING
 _CONTENT_LENGTH_INVALID = CONTENT_LENGTH_INVALID
 _CONTENT_LENGTH_TOO_LARGE = CONTENT_LENGTH_TOO_LARGE
 # Common spellings of header names, with the space after the colon if it fits in the word.
-_BRANCH_PREFIX = int.from_bytes(b";branch=", "little")
-_CALL_ID_PREFIX = int.from_bytes(b"Call-ID:", "little")
+_BRANCH_PARAM_PREFIX = int.from_bytes(b";branch=", "little")
+_CALL_ID_HEADER_PREFIX = int.from_bytes(b"Call-ID:", "little")
 _CONTENT_LENGTH_PREFIX = int.from_bytes(b"Content-", "little")
-_CONTENT_LENGTH_SUFFIX = int.from_bytes(b"-Length:", "little")
-_CSEQ_PREFIX = int.from_bytes(b"CSeq: ", "little")
-_VIA_PREFIX = int.from_bytes(b"Via: ", "little")
+_CONTENT_LENGTH_NAME_SUFFIX = int.from_bytes(b"-Length:", "little")
+_CSEQ_HEADER_PREFIX = int.from_bytes(b"CSeq: ", "little")
+_VIA_HEADER_PREFIX = int.from_bytes(b"Via: ", "little")
 _ZERO_CONTENT_LENGTH_LINE = b"Content-Length: 0\r\n\r\n"
 _FIVE_BYTE_MASK = 0xFFFFFFFFFF  # mask for five bytes of a word
 _SIX_BYTE_MASK = 0xFFFFFFFFFFFF
@@ -88,11 +88,11 @@ class HeaderScan:
                     return i + 2 - start + length if length >= 0 else length
             elif first == ord("c"):
                 if i + 16 <= end and word_at(p, i) == _CONTENT_LENGTH_PREFIX:
-                    if word_at(p, i + 7) == _CONTENT_LENGTH_SUFFIX:
+                    if word_at(p, i + 7) == _CONTENT_LENGTH_NAME_SUFFIX:
                         offset = i + 15
                     elif p[i + 8] | 32 == ord("l"):
                         offset = _skip_header_name(p, i, end, b"content-length")
-                elif i + 8 <= end and word_at(p, i) == _CALL_ID_PREFIX:
+                elif i + 8 <= end and word_at(p, i) == _CALL_ID_HEADER_PREFIX:
                     if not knows_call:
                         self.call_id_hash = hash_call_id_in_header(p, i + 8, end)
                         knows_call = True
@@ -154,7 +154,7 @@ class HeaderScan:
         """If the line at `position` is the CSeq, set `method_kind` from its method and return
         True.
         """
-        if position + 8 <= end and word_at(data, position) & _SIX_BYTE_MASK == _CSEQ_PREFIX:
+        if position + 8 <= end and word_at(data, position) & _SIX_BYTE_MASK == _CSEQ_HEADER_PREFIX:
             position += 6
         else:
             position = _skip_header_name(data, position, end, b"cseq")
@@ -167,7 +167,7 @@ class HeaderScan:
 
     def _find_branch(self, data: bytes, position: int, end: int) -> int:
         """If the line at `position` is a Via, store the offsets of its first value's branch."""
-        if position + 8 <= end and word_at(data, position) & _FIVE_BYTE_MASK == _VIA_PREFIX:
+        if position + 8 <= end and word_at(data, position) & _FIVE_BYTE_MASK == _VIA_HEADER_PREFIX:
             offset = position + 5
         else:
             offset = _skip_header_name(data, position, end, b"via")
@@ -179,11 +179,11 @@ class HeaderScan:
         offset = _find_branch_value(data, offset, stop)
         if offset > 0:
             self.branch_start = offset
-            self.branch_end = span_param(data, offset, stop, PARAM)
+            self.branch_end = span_param(data, offset, stop, PARAM_CHARS)
         return 0
 
 
-_last_scan = HeaderScan()
+_cached_header_scan = HeaderScan()
 
 
 def message_size(data: bytes, start: int, end: int) -> int:
@@ -191,7 +191,7 @@ def message_size(data: bytes, start: int, end: int) -> int:
 
     An unusable Content-Length gives one of the error codes of `HeaderScan.scan_message`.
     """
-    return _last_scan.scan_message(data, start, end)
+    return _cached_header_scan.scan_message(data, start, end)
 
 
 def cache_last_scan(message: bytes, start: int) -> None:
@@ -200,17 +200,17 @@ def cache_last_scan(message: bytes, start: int) -> None:
     Call this after `message_size`. `start` is the offset at which the message began in the scanned
     data.
     """
-    _last_scan.data = message
-    if _last_scan.branch_start > 0:
-        _last_scan.branch_start -= start
-        _last_scan.branch_end -= start
+    _cached_header_scan.data = message
+    if _cached_header_scan.branch_start > 0:
+        _cached_header_scan.branch_start -= start
+        _cached_header_scan.branch_end -= start
 
 
 def scan_headers(message: bytes) -> HeaderScan:
     """Return the header scan of a complete message; valid until the next scan."""
-    if _last_scan.data is not message:
-        _last_scan.scan_message(message, 0, len(message))
-    return _last_scan
+    if _cached_header_scan.data is not message:
+        _cached_header_scan.scan_message(message, 0, len(message))
+    return _cached_header_scan
 
 
 def scan_branch_and_method(message: bytes, with_method: bool) -> HeaderScan:
@@ -219,9 +219,9 @@ def scan_branch_and_method(message: bytes, with_method: bool) -> HeaderScan:
     The method of a response is in its CSeq header and is read only if `with_method` is True. The
     returned object is reused, so it is valid only until the next scan.
     """
-    _last_scan.data = b""
-    _last_scan.scan_transaction_id(message, with_method)
-    return _last_scan
+    _cached_header_scan.data = b""
+    _cached_header_scan.scan_transaction_id(message, with_method)
+    return _cached_header_scan
 
 
 def ensure_content_length(message: bytes) -> bytes:
@@ -236,7 +236,7 @@ def ensure_content_length(message: bytes) -> bytes:
     if (
         offset > 0
         and word_at(p, offset) == _CONTENT_LENGTH_PREFIX
-        and word_at(p, offset + 7) == _CONTENT_LENGTH_SUFFIX
+        and word_at(p, offset + 7) == _CONTENT_LENGTH_NAME_SUFFIX
     ):
         return message
     i = find_byte(p, 0, end, 10) + 1
@@ -305,10 +305,10 @@ def _find_branch_value(data: bytes, position: int, end: int) -> int:
         end = comma
     position = find_byte(data, position, end, ord(";"))
     while position >= 0:
-        if position + 8 <= end and word_at(data, position) == _BRANCH_PREFIX:
+        if position + 8 <= end and word_at(data, position) == _BRANCH_PARAM_PREFIX:
             return position + 8
         start = position = skip_lws(data, position + 1, end)
-        while position < end and TOKEN[data[position]]:
+        while position < end and TOKEN_CHARS[data[position]]:
             position += 1
         if equals_ignore_case(data, start, position, b"branch"):
             position = skip_lws(data, position, end)

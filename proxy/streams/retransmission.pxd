@@ -4,8 +4,8 @@ from proxy.sip.grammar cimport Bytes, ranges_equal, word_at
 from proxy.streams.header_scan cimport HeaderScan
 from proxy.transaction.timers cimport TimerQueue, TimerOwner, Timers
 
-cdef double FIRST_INTERVAL_S, MAX_INTERVAL_S, _GIVE_UP_AFTER_S
-cdef int CANCEL_METHOD_KIND, HASH_BUCKET_COUNT, MAX_POOLED_REQUESTS
+cdef double FIRST_RETRANSMIT_INTERVAL_S, MAX_RETRANSMIT_INTERVAL_S, _RETRANSMIT_TIMEOUT_S
+cdef int CANCEL_METHOD_KIND, HASH_BUCKET_COUNT, MAX_REUSABLE_REQUEST_OBJECTS
 cdef unsigned long long _BUCKET_INDEX_MASK, _HASH_MULTIPLIER, _MASK64, _BRANCH_HASH_SEED
 
 
@@ -14,13 +14,13 @@ cdef class PendingStreamRequest(TimerOwner):
     cdef StreamRetransmitter retransmitter
     cdef object connection
     cdef bytes data
-    cdef int branch_start
-    cdef int branch_size
+    cdef int via_branch_offset
+    cdef int via_branch_length
     cdef int method_kind
-    cdef unsigned long long branch_hash
+    cdef unsigned long long via_branch_hash
     cdef PendingStreamRequest next_in_bucket
     cdef double retransmit_interval_s
-    cdef double waited_s
+    cdef double total_wait_s
     cdef init_request(self, StreamRetransmitter retransmitter, object connection,
         HeaderScan header_scan, bytes data,
                unsigned long long branch_hash)
@@ -29,14 +29,14 @@ cdef class PendingStreamRequest(TimerOwner):
 @cython.final
 cdef class StreamRetransmitter:
     cdef readonly Timers timers
-    cdef readonly double first_interval_s
-    cdef TimerQueue first_timer_queue
-    cdef readonly Py_ssize_t max_bytes
-    cdef readonly object resend
+    cdef readonly double first_retransmit_interval_s
+    cdef TimerQueue first_retransmit_timer_queue
+    cdef readonly Py_ssize_t max_pending_bytes
+    cdef readonly object resend_request
     cdef list hash_buckets
-    cdef list reusable_requests
+    cdef list request_object_pool
     cdef readonly Py_ssize_t pending_count
-    cdef readonly Py_ssize_t cancel_count
+    cdef readonly Py_ssize_t pending_cancel_count
     cdef readonly Py_ssize_t pending_bytes
     cdef readonly unsigned long long retransmission_count
     @cython.locals(branch_hash="unsigned long long", request=PendingStreamRequest)

@@ -18,13 +18,13 @@ from proxy.transaction.timers import TimerOwner, Timers
 if not cython.compiled:
     from proxy.sip.grammar import ranges_equal, word_at
 
-FIRST_INTERVAL_S: Final = 0.5
-MAX_INTERVAL_S: Final = 4.0
-GIVE_UP_AFTER_S: Final = 32.0  # 64*T1: the sender has timed out by then
+FIRST_RETRANSMIT_INTERVAL_S: Final = 0.5
+MAX_RETRANSMIT_INTERVAL_S: Final = 4.0
+RETRANSMIT_TIMEOUT_S: Final = 32.0  # 64*T1: the sender has timed out by then
 CANCEL_METHOD_KIND: Final = ord("C")  # the `HeaderScan.method_kind` of a CANCEL
 HASH_BUCKET_COUNT: Final = 4_096
-MAX_POOLED_REQUESTS: Final = 65_536  # maximum size of the pool of reusable objects
-_GIVE_UP_AFTER_S = GIVE_UP_AFTER_S
+MAX_REUSABLE_REQUEST_OBJECTS: Final = 65_536  # maximum size of the pool of reusable objects
+_RETRANSMIT_TIMEOUT_S = RETRANSMIT_TIMEOUT_S
 _BUCKET_INDEX_MASK = HASH_BUCKET_COUNT - 1
 _HASH_MULTIPLIER = 0x9E3779B97F4A7C15
 _MASK64 = 0xFFFFFFFFFFFFFFFF
@@ -55,12 +55,12 @@ class PendingStreamRequest(TimerOwner):
         self.retransmitter = retransmitter
         self.connection = connection
         self.data = data
-        self.branch_start = header_scan.branch_start
-        self.branch_size = header_scan.branch_end - header_scan.branch_start
+        self.via_branch_offset = header_scan.branch_start
+        self.via_branch_length = header_scan.branch_end - header_scan.branch_start
         self.method_kind = header_scan.method_kind
-        self.branch_hash = branch_hash
-        self.retransmit_interval_s = retransmitter.first_interval_s
-        self.waited_s = 0.0
+        self.via_branch_hash = branch_hash
+        self.retransmit_interval_s = retransmitter.first_retransmit_interval_s
+        self.total_wait_s = 0.0
 
     def on_timer(self, timer: int, now: float) -> None:
         """Retransmit the request when its timer fires, unless it has had a response."""
@@ -71,28 +71,30 @@ class StreamRetransmitter:
     """Retransmitter that repeats TCP, TLS and WebSocket requests until a worker responds.
 
     Phones do not retransmit over these transports, so a request would otherwise be lost if its
-    worker crashed. Stored requests occupy at most `max_bytes` bytes. `resend` retransmits a request
-    and returns whether its connection is still open. Retransmission starts after `first_interval_s`
-    and stops at `GIVE_UP_AFTER_S`.
+    worker crashed. Stored requests occupy at most `max_pending_bytes` bytes. `resend_request`
+    retransmits a request and returns whether its connection is still open. Retransmission starts
+    after `first_retransmit_interval_s` and stops at `RETRANSMIT_TIMEOUT_S`.
     """
 
     def __init__(
         self,
         timers: Timers,
-        max_bytes: int,
-        resend: Callable[[Any, bytes], bool],
-        first_interval_s: float = FIRST_INTERVAL_S,
+        max_pending_bytes: int,
+        resend_request: Callable[[Any, bytes], bool],
+        first_retransmit_interval_s: float = FIRST_RETRANSMIT_INTERVAL_S,
     ) -> None:
         self.timers = timers
-        self.first_interval_s = first_interval_s
-        self.first_timer_queue = timers.get_queue_for_duration(first_interval_s)
-        self.max_bytes = max_bytes
-        self.resend = resend
+        self.first_retransmit_interval_s = first_retransmit_interval_s
+        self.first_retransmit_timer_queue = timers.get_queue_for_duration(
+            first_retransmit_interval_s
+        )
+        self.max_pending_bytes = max_pending_bytes
+        self.resend_request = resend_request
         # hash chains, keyed by branch
         self.hash_buckets: list[PendingStreamRequest | None] = [None] * HASH_BUCKET_COUNT
-        self.reusable_requests: list[PendingStreamRequest] = []
+        self.request_object_pool: list[PendingStreamRequest] = []
         self.pending_count = 0
-        self.cancel_count = 0  # while there are none, the branch alone identifies a request
+        self.pending_cancel_count = 0  # while there are none, the branch alone identifies a request
         self.pending_bytes = 0
         self.retransmission_count = 0
 
@@ -109,20 +111,20 @@ class StreamRetransmitter:
             if request.connection is connection:
                 return
             self.stop_tracking_request(request)  # the sender has resent it on another connection
-        if self.pending_bytes + len(data) > self.max_bytes:
+        if self.pending_bytes + len(data) > self.max_pending_bytes:
             return
         request = (
-            self.reusable_requests.pop()
-            if self.reusable_requests
+            self.request_object_pool.pop()
+            if self.request_object_pool
             else PendingStreamRequest.__new__(PendingStreamRequest)
         )
         request.init_request(self, connection, header_scan, data, branch_hash)
         request.next_in_bucket = self.hash_buckets[branch_hash & _BUCKET_INDEX_MASK]
         self.hash_buckets[branch_hash & _BUCKET_INDEX_MASK] = request
         self.pending_count += 1
-        self.cancel_count += header_scan.method_kind == CANCEL_METHOD_KIND
+        self.pending_cancel_count += header_scan.method_kind == CANCEL_METHOD_KIND
         self.pending_bytes += len(data)
-        self.first_timer_queue.start(now + self.first_interval_s, request, 0)
+        self.first_retransmit_timer_queue.start(now + self.first_retransmit_interval_s, request, 0)
 
     def on_response(self, connection: Any, header_scan: HeaderScan, data: bytes) -> None:
         """Stop retransmitting the request that this response matches."""
@@ -143,11 +145,11 @@ class StreamRetransmitter:
         request = self.hash_buckets[branch_hash & _BUCKET_INDEX_MASK]
         while request is not None:
             if (
-                request.branch_hash == branch_hash
-                and request.branch_size == size
+                request.via_branch_hash == branch_hash
+                and request.via_branch_length == size
                 and (request.method_kind == header_scan.method_kind or header_scan.method_kind == 0)
                 and ranges_equal(
-                    request.data, request.branch_start, data, header_scan.branch_start, size
+                    request.data, request.via_branch_offset, data, header_scan.branch_start, size
                 )
             ):
                 return request
@@ -156,7 +158,7 @@ class StreamRetransmitter:
 
     def stop_tracking_request(self, request: PendingStreamRequest) -> None:
         """Remove a request that has had a response or has been abandoned."""
-        bucket_index = request.branch_hash & _BUCKET_INDEX_MASK
+        bucket_index = request.via_branch_hash & _BUCKET_INDEX_MASK
         other = self.hash_buckets[bucket_index]
         if other is request:
             self.hash_buckets[bucket_index] = request.next_in_bucket
@@ -166,7 +168,7 @@ class StreamRetransmitter:
             if other is not None:
                 other.next_in_bucket = request.next_in_bucket
         self.pending_count -= 1
-        self.cancel_count -= request.method_kind == CANCEL_METHOD_KIND
+        self.pending_cancel_count -= request.method_kind == CANCEL_METHOD_KIND
         self.pending_bytes -= len(request.data)
         request.data = b""
         request.connection = request.next_in_bucket = None
@@ -178,19 +180,19 @@ class StreamRetransmitter:
         returned to the pool instead.
         """
         if request.data:
-            request.waited_s += request.retransmit_interval_s
-            if request.waited_s < _GIVE_UP_AFTER_S and self.resend(
+            request.total_wait_s += request.retransmit_interval_s
+            if request.total_wait_s < _RETRANSMIT_TIMEOUT_S and self.resend_request(
                 request.connection, request.data
             ):
                 self.retransmission_count += 1
                 request.retransmit_interval_s = min(
-                    2 * request.retransmit_interval_s, MAX_INTERVAL_S
+                    2 * request.retransmit_interval_s, MAX_RETRANSMIT_INTERVAL_S
                 )
                 self.timers.start(now, request.retransmit_interval_s, request, 0)
                 return
             self.stop_tracking_request(request)
-        if len(self.reusable_requests) < MAX_POOLED_REQUESTS:
-            self.reusable_requests.append(request)
+        if len(self.request_object_pool) < MAX_REUSABLE_REQUEST_OBJECTS:
+            self.request_object_pool.append(request)
 
     def has_pending_request(self, connection: Any) -> bool:
         """Return True if a request from this connection awaits a response."""

@@ -13,7 +13,7 @@ cpdef bytes _unmask_payload(bytes payload, bytes mask)
 @cython.final
 cdef class WebSocketFrameReader:
     cdef bytearray partial_frame
-    cdef Py_ssize_t needed_bytes
+    cdef Py_ssize_t min_bytes_for_next_parse
     cdef int opcode
     cdef list fragments
     cdef Py_ssize_t fragment_bytes

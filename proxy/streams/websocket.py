@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from typing import Final
 
-from proxy.limits.bounds import DATAGRAM_BYTES
+from proxy.limits.bounds import MAX_DATAGRAM_BYTES
 
 OPCODE_TEXT: Final = 1
 OPCODE_BINARY: Final = 2
@@ -18,11 +18,11 @@ OPCODE_PONG: Final = 10
 _FIN_BIT = 128
 _MASKED_BIT = 128
 _CONTROL_OPCODE_BIT = 8  # opcode bit of control frames, which may interrupt a message
-MAX_MESSAGE_BYTES = DATAGRAM_BYTES
-NORMAL_CLOSURE: Final = 1000  # close codes (RFC 6455 §7.4.1)
-GOING_AWAY: Final = 1001
-PROTOCOL_ERROR: Final = 1002
-MESSAGE_TOO_BIG: Final = 1009
+MAX_MESSAGE_BYTES = MAX_DATAGRAM_BYTES
+CLOSE_NORMAL: Final = 1000  # close codes (RFC 6455 §7.4.1)
+CLOSE_GOING_AWAY: Final = 1001
+CLOSE_PROTOCOL_ERROR: Final = 1002
+CLOSE_MESSAGE_TOO_BIG: Final = 1009
 
 
 def build_frame(opcode: int, payload: bytes) -> bytes:
@@ -66,7 +66,7 @@ class WebSocketFrameReader:
 
     def __init__(self) -> None:
         self.partial_frame = bytearray()
-        self.needed_bytes = 2  # buffered bytes needed before parsing again
+        self.min_bytes_for_next_parse = 2  # buffered bytes needed before parsing again
         self.opcode = 0  # opcode of the fragmented message in progress
         self.fragments: list[bytes] = []
         self.fragment_bytes = 0  # total size of the fragments
@@ -77,7 +77,7 @@ class WebSocketFrameReader:
         found: list[tuple[int, bytes]] = []
         if self.partial_frame:
             self.partial_frame += data
-            if len(self.partial_frame) < self.needed_bytes:
+            if len(self.partial_frame) < self.min_bytes_for_next_parse:
                 return found
             data = bytes(self.partial_frame)
             self.partial_frame.clear()
@@ -99,7 +99,7 @@ class WebSocketFrameReader:
         """
         p = data
         left = end - start
-        self.needed_bytes = 2
+        self.min_bytes_for_next_parse = 2
         if left < 2:
             return 0
         size = p[start + 1] & 127
@@ -110,20 +110,20 @@ class WebSocketFrameReader:
             head = 14
         # Reserved bits need an extension, and none was negotiated (§5.2). Clients must mask (§5.1).
         if p[start] & 0x70 or not p[start + 1] & _MASKED_BIT:
-            return self._fail(PROTOCOL_ERROR)
+            return self._fail(CLOSE_PROTOCOL_ERROR)
         if left < head:
-            self.needed_bytes = head
+            self.min_bytes_for_next_parse = head
             return 0
         if size == 126:
             size = p[start + 2] << 8 | p[start + 3]
         elif size == 127:
             if p[start + 2] or p[start + 3] or p[start + 4] or p[start + 5] or p[start + 6]:
-                return self._fail(MESSAGE_TOO_BIG)
+                return self._fail(CLOSE_MESSAGE_TOO_BIG)
             size = p[start + 7] << 16 | p[start + 8] << 8 | p[start + 9]
         if size > MAX_MESSAGE_BYTES:
-            return self._fail(MESSAGE_TOO_BIG)
+            return self._fail(CLOSE_MESSAGE_TOO_BIG)
         if left < head + size:
-            self.needed_bytes = head + size
+            self.min_bytes_for_next_parse = head + size
             return 0
         payload = _unmask_payload(
             data[start + head : start + head + size], data[start + head - 4 : start + head]
@@ -142,14 +142,14 @@ class WebSocketFrameReader:
                 or opcode > OPCODE_PONG
                 or ((opcode == OPCODE_CLOSE) and len(payload) == 1)
             ):
-                self._fail(PROTOCOL_ERROR)
+                self._fail(CLOSE_PROTOCOL_ERROR)
                 return
             if opcode == OPCODE_CLOSE:
-                self._fail(NORMAL_CLOSURE)
+                self._fail(CLOSE_NORMAL)
             results.append((opcode, payload))
             return
         if opcode > OPCODE_BINARY or (opcode == 0) != (self.opcode != 0):
-            self._fail(PROTOCOL_ERROR)
+            self._fail(CLOSE_PROTOCOL_ERROR)
             return
         if is_final and opcode:
             results.append((opcode, payload))
@@ -158,7 +158,7 @@ class WebSocketFrameReader:
         self.fragments.append(payload)
         self.fragment_bytes += len(payload)
         if self.fragment_bytes > MAX_MESSAGE_BYTES or len(self.fragments) > MAX_MESSAGE_BYTES:
-            self._fail(MESSAGE_TOO_BIG)
+            self._fail(CLOSE_MESSAGE_TOO_BIG)
         elif is_final:
             results.append((self.opcode, b"".join(self.fragments)))
             self.opcode = self.fragment_bytes = 0

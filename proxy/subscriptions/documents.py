@@ -13,13 +13,13 @@ from xml.sax.saxutils import escape, quoteattr
 from proxy.errors import BadMessage
 from proxy.registrar.lookup import Target
 from proxy.sip.uri import parse_uri
-from proxy.subscriptions.user_calls import CallRole
+from proxy.subscriptions.user_calls import UserRoleInCall
 
 DIALOG_INFO_TEMPLATE: Final = (
     '<?xml version="1.0"?>\n<dialog-info xmlns="urn:ietf:params:xml:ns:dialog-info" '
     'version="{}" state="full" entity={}>\n{}</dialog-info>\n'
 )
-IDLE_DIALOG: Final = '<dialog id="0"><state>terminated</state></dialog>\n'
+IDLE_DIALOG_XML: Final = '<dialog id="0"><state>terminated</state></dialog>\n'
 PIDF_TEMPLATE: Final = (
     '<?xml version="1.0"?>\n<presence xmlns="urn:ietf:params:xml:ns:pidf" '
     'xmlns:dm="urn:ietf:params:xml:ns:pidf:data-model" '
@@ -36,14 +36,16 @@ def dialog_info_document(watched: bytes, version: int, dialog: str) -> bytes:
     return DIALOG_INFO_TEMPLATE.format(version, xml_attribute(watched), dialog).encode()
 
 
-def dialog_element(call_role: CallRole | None, user: bytes, shows_callers: bool = False) -> str:
+def dialog_element(
+    call_role: UserRoleInCall | None, user: bytes, shows_callers: bool = False
+) -> str:
     """Return the `<dialog>` element for a user's call, or a terminated one if `call_role` is None.
 
     A caller's dialog has no remote tag, so that the answer does not change the document. The remote
     party and the identifiers needed for call pickup are included only with `shows_callers`.
     """
     if call_role is None:
-        return IDLE_DIALOG
+        return IDLE_DIALOG_XML
     call, leg = call_role
     state = "early" if call_role.is_ringing else "confirmed"
     if not shows_callers:
@@ -70,7 +72,7 @@ def presence_document(watched: bytes, state: str) -> bytes:
     return PIDF_TEMPLATE.format(xml_attribute(watched), state).encode()
 
 
-def presence_state(phones: list[Target], calls: list[CallRole]) -> str:
+def presence_state(phones: list[Target], calls: list[UserRoleInCall]) -> str:
     """Return the PIDF content for a user's presence: open, closed, or "on the phone" if the user is
     in an answered call.
     """

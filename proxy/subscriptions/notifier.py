@@ -33,16 +33,16 @@ from proxy.subscriptions.subscriptions import (
     Subscriptions,
     subscription_event_package,
 )
-from proxy.subscriptions.user_calls import UserCalls
+from proxy.subscriptions.user_calls import UserCallIndex
 
 MIN_NOTIFY_INTERVAL_S: Final = 1.0  # minimum interval between NOTIFYs to one watcher
-FULL_CHECK_INTERVAL_S: Final = 60.0  # every watched user is checked at least this often
-USERS_PER_TICK: Final = 2_000  # users checked per tick
+WATCHED_USER_RECHECK_INTERVAL_S: Final = 60.0  # every watched user is checked at least this often
+MAX_USERS_CHECKED_PER_TICK: Final = 2_000  # users checked per tick
 # a NOTIFY may wait 32 s for its predecessor, then be retransmitted for 32 s
 MAX_NOTIFY_DELIVERY_S: Final = 64.0
-RETRY_DELAY_S: Final = 0.1  # retry delay when a worker's inbox is full
-FLOW_CHECK_INTERVAL_S: Final = 2.0  # interval between checks for lost connections
-CALL_PROBES_PER_TICK: Final = 200  # calls probed per tick
+NOTIFY_RETRY_DELAY_S: Final = 0.1  # retry delay when a worker's inbox is full
+LOST_CONNECTION_CHECK_INTERVAL_S: Final = 2.0  # interval between checks for lost connections
+MAX_CALL_PROBES_PER_TICK: Final = 200  # calls probed per tick
 
 
 class NotifiedState(NamedTuple):
@@ -89,7 +89,7 @@ class Notifier:
     def __init__(
         self,
         subscriptions: Subscriptions,
-        user_calls: UserCalls,
+        user_calls: UserCallIndex,
         is_responsible: Callable[[Binding], bool],
         send: Callable[[Notification], bool],
         probe_call: Callable[[bytes], bool],
@@ -99,36 +99,36 @@ class Notifier:
     ) -> None:
         self.user_calls = user_calls
         self._subscriptions = subscriptions
-        self._is_responsible = is_responsible
-        self._send = send
-        self._probe_call = probe_call
+        self._is_node_responsible_for_watcher = is_responsible
+        self._send_notification = send
+        self._probe_call_liveness = probe_call
         self._get_expiry_cutoffs = cutoffs
-        self._shows_callers = shows_callers
-        self._is_connected = is_connected
+        self._shows_caller_identity = shows_callers
+        self._is_phone_connected = is_connected
         # For users with presence watchers and a phone on a connection: the contacts, and whether
         # any was connected at the last check. A lost connection changes no table.
         self._connected_phones_by_aor: dict[bytes, tuple[list[Target], bool]] = {}
-        self._flow_check_at = 0.0
+        self._next_connection_check_at = 0.0
         self._watched_users: dict[bytes, WatchedUser] = {}
         self._aor_by_phone_id: dict[bytes, bytes] = {}  # AoR by phone ID
         # number of subscriptions per watcher
-        self._subscription_counts: Counter[bytes | None] = Counter()
-        self._check_queue: list[tuple[float, bytes]] = []
-        self._next_check_by_aor: dict[bytes, float] = {}
-        self._calls_to_probe: list[bytes] = []  # calls that may have ended
+        self._subscription_count_by_watcher: Counter[bytes | None] = Counter()
+        self._due_user_check_heap: list[tuple[float, bytes]] = []
+        self._next_check_time_by_aor: dict[bytes, float] = {}
+        self._possibly_ended_call_keys: list[bytes] = []  # calls that may have ended
 
-    def on_user_scanned(self, aor: bytes, now: float, wall_s: int) -> None:
+    def on_watched_user_found_by_scan(self, aor: bytes, now: float, wall_s: int) -> None:
         """Schedule a BLF update for a watched user that a full scan of the subscriptions has found.
 
         Unless a subscription is recent, the watchers were notified before, so these updates are
-        spread over `FULL_CHECK_INTERVAL_S`.
+        spread over `WATCHED_USER_RECHECK_INTERVAL_S`.
         """
         is_new = any(
             subscription.modified >= wall_s - MAX_NOTIFY_DELIVERY_S
             for subscription in self._subscriptions.list_subscriptions(aor)
         )
         spread = 0 if is_new or aor in self._watched_users else crc32(aor) % 1_000 / 1_000
-        self.on_subscription_change(aor, now + spread * FULL_CHECK_INTERVAL_S)
+        self.on_subscription_change(aor, now + spread * WATCHED_USER_RECHECK_INTERVAL_S)
 
     def on_subscription_change(self, aor: bytes, now: float) -> None:
         """Schedule NOTIFYs as needed for a user whose watchers have subscribed or unsubscribed."""
@@ -158,11 +158,11 @@ class Notifier:
             if aor in self._watched_users:
                 self._schedule_check(aor, now)
 
-    def watchers_at_limit(self) -> list[bytes]:
+    def watchers_at_subscription_limit(self) -> list[bytes]:
         """Return the watchers that have reached the limit of subscriptions."""
         return [
             watcher
-            for watcher, count in self._subscription_counts.items()
+            for watcher, count in self._subscription_count_by_watcher.items()
             if watcher and count >= bounds.MAX_WATCHED_USERS
         ]
 
@@ -195,7 +195,7 @@ class Notifier:
                 self._aor_by_phone_id.get(party, party) in self._watched_users for party in parties
             )
         )
-        self._calls_to_probe = list(watched)
+        self._possibly_ended_call_keys = list(watched)
 
     def tick(self, now: float, wall_ms: int) -> None:
         """Send the BLF and presence NOTIFYs that are due, and run the periodic call and connection
@@ -204,27 +204,27 @@ class Notifier:
         Workers are asked to verify the queued calls that may have ended. NOTIFYs are sent as needed
         for the watched users whose scheduled update time has come.
         """
-        for _ in range(min(CALL_PROBES_PER_TICK, len(self._calls_to_probe))):
-            if not self._probe_call(self._calls_to_probe[-1]):
+        for _ in range(min(MAX_CALL_PROBES_PER_TICK, len(self._possibly_ended_call_keys))):
+            if not self._probe_call_liveness(self._possibly_ended_call_keys[-1]):
                 break
-            self._calls_to_probe.pop()
-        if now >= self._flow_check_at:
-            self._flow_check_at = now + FLOW_CHECK_INTERVAL_S
+            self._possibly_ended_call_keys.pop()
+        if now >= self._next_connection_check_at:
+            self._next_connection_check_at = now + LOST_CONNECTION_CHECK_INTERVAL_S
             for aor, (phones, was_connected) in self._connected_phones_by_aor.items():
-                if any(map(self._is_connected, phones)) != was_connected:
+                if any(map(self._is_phone_connected, phones)) != was_connected:
                     self._schedule_check(aor, now)
-        for _ in range(USERS_PER_TICK):
-            if not self._check_queue or self._check_queue[0][0] > now:
+        for _ in range(MAX_USERS_CHECKED_PER_TICK):
+            if not self._due_user_check_heap or self._due_user_check_heap[0][0] > now:
                 return
-            due_at, aor = heapq.heappop(self._check_queue)
-            if self._next_check_by_aor.get(aor) == due_at:
-                del self._next_check_by_aor[aor]
+            due_at, aor = heapq.heappop(self._due_user_check_heap)
+            if self._next_check_time_by_aor.get(aor) == due_at:
+                del self._next_check_time_by_aor[aor]
                 self._notify_watchers(aor, now, wall_ms)
 
     def _schedule_check(self, aor: bytes, due_at: float) -> None:
-        if due_at < self._next_check_by_aor.get(aor, float("inf")):
-            self._next_check_by_aor[aor] = due_at
-            heapq.heappush(self._check_queue, (due_at, aor))
+        if due_at < self._next_check_time_by_aor.get(aor, float("inf")):
+            self._next_check_time_by_aor[aor] = due_at
+            heapq.heappush(self._due_user_check_heap, (due_at, aor))
 
     def _notify_watchers(self, aor: bytes, now: float, wall_ms: int) -> None:
         """Send a NOTIFY to each of a user's watchers whose state is out of date."""
@@ -235,7 +235,7 @@ class Notifier:
         self._connected_phones_by_aor.pop(aor, None)
         if not watchers:
             return
-        self._schedule_check(aor, now + FULL_CHECK_INTERVAL_S)
+        self._schedule_check(aor, now + WATCHED_USER_RECHECK_INTERVAL_S)
         packages = [subscription_event_package(watcher) for watcher in watchers]
         state_by_package = self._state_by_event_package(
             aor, phones_by_id, PRESENCE_PACKAGE in packages
@@ -253,7 +253,7 @@ class Notifier:
                 elif self._send_notify(aor, watcher, state_xml, wall_ms):
                     notified, retry_at = notified_state, 0.0
                 else:
-                    retry_at = now + RETRY_DELAY_S
+                    retry_at = now + NOTIFY_RETRY_DELAY_S
                 if retry_at:
                     settled = False
                     self._schedule_check(aor, retry_at)
@@ -285,11 +285,11 @@ class Notifier:
                     del self._aor_by_phone_id[phone]
             self._aor_by_phone_id.update(dict.fromkeys(phones, aor))
         if new.watchers != old.watchers:
-            self._subscription_counts.update(new.watchers)
-            self._subscription_counts.subtract(old.watchers)
+            self._subscription_count_by_watcher.update(new.watchers)
+            self._subscription_count_by_watcher.subtract(old.watchers)
             for watcher in old.watchers:
-                if not self._subscription_counts[watcher]:
-                    del self._subscription_counts[watcher]
+                if not self._subscription_count_by_watcher[watcher]:
+                    del self._subscription_count_by_watcher[watcher]
         if watchers:
             self._watched_users[aor] = new
         return old.notified_states
@@ -301,12 +301,14 @@ class Notifier:
         calls = self.user_calls.find_calls_of_user(aor, phones_by_id)
         first = calls[0] if calls else None
         phones = [
-            phone for phone in phones_by_id.values() if with_presence and self._is_connected(phone)
+            phone
+            for phone in phones_by_id.values()
+            if with_presence and self._is_phone_connected(phone)
         ]
         if with_presence and any(b";flow=" in phone.received for phone in phones_by_id.values()):
             self._connected_phones_by_aor[aor] = [*phones_by_id.values()], bool(phones)
         return {
-            DIALOG_PACKAGE: dialog_element(first, b"sip:" + aor, self._shows_callers),
+            DIALOG_PACKAGE: dialog_element(first, b"sip:" + aor, self._shows_caller_identity),
             PRESENCE_PACKAGE: presence_state(phones, calls) if with_presence else "",
         }
 
@@ -315,7 +317,7 @@ class Notifier:
 
         Return False if the NOTIFY could not be passed on and must be retried.
         """
-        if not self._is_responsible(watcher):
+        if not self._is_node_responsible_for_watcher(watcher):
             return True
         cseq = max(wall_ms // 100 - 10 * watcher.methods, 0) + 1
         watched = watcher.extensions.get(WATCHED_URI_FIELD, b"")
@@ -324,4 +326,4 @@ class Notifier:
         else:
             body = dialog_info_document(watched, cseq, state_xml)
         expires_s = max(watcher.expires - wall_ms // 1_000, 0)
-        return self._send(Notification(aor, watcher, cseq, expires_s, body))
+        return self._send_notification(Notification(aor, watcher, cseq, expires_s, body))

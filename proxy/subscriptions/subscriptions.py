@@ -18,7 +18,7 @@ from collections.abc import Iterator
 from typing import Final
 
 from proxy.errors import CorruptRecord, LockTimeout
-from proxy.limits.bounds import MAX_WATCHERS, WATCHERS_PER_RECORD
+from proxy.limits.bounds import MAX_BLF_WATCHERS_PER_RECORD, MAX_BLF_WATCHERS_PER_USER
 from proxy.registrar.binding import Binding, decode, encode
 from proxy.registrar.commit import commit_bindings
 from proxy.registrar.expire import BindingExpiryCutoffs, expire_bindings
@@ -103,7 +103,7 @@ class Subscriptions:
         self.node = node
         self.sharing_tag = sharing_tag  # sharing tag; its active node sends the NOTIFYs (R13)
         # watchers that have reached the subscription limit
-        self.watchers_at_limit: frozenset[bytes] = frozenset()
+        self.watchers_at_subscription_limit: frozenset[bytes] = frozenset()
 
     def list_subscriptions(self, aor: bytes) -> list[Binding]:
         """Return all subscriptions to a user, including expired ones."""
@@ -180,9 +180,13 @@ class Subscriptions:
             count = 0 if payload is None else max(binding_count(payload), 0)
             if payload is not None:
                 watching += count_live_bindings(payload, count, now)
-            if found is None and count < WATCHERS_PER_RECORD and len(payload or b"") <= size:
+            if (
+                found is None
+                and count < MAX_BLF_WATCHERS_PER_RECORD
+                and len(payload or b"") <= size
+            ):
                 found = key, payload, commit_stamp
-        return found if watching < MAX_WATCHERS else None
+        return found if watching < MAX_BLF_WATCHERS_PER_USER else None
 
     def terminate_silently(self, aor: bytes, subscription_id: bytes, now_ms: int) -> None:
         """Terminate a subscription without a NOTIFY, because the watcher no longer knows it."""

@@ -26,7 +26,7 @@ from proxy.shm.named_values import decode_pairs
 from proxy.shm.table import SharedHashTable
 from proxy.sip.uri import parse_uri
 
-NO_PARTIES: Final[frozenset[bytes]] = frozenset()
+NO_CALL_PARTIES: Final[frozenset[bytes]] = frozenset()
 CALLER_ADDRESS_FIELDS: Final = (
     at.CALLER_CONTACT_INDEX,
     at.CALLER_REAL_ADDRESS_INDEX,
@@ -89,7 +89,7 @@ def _first_route_address(routes: bytes) -> bytes:
     return normalize_contact(routes.partition(b">")[0])
 
 
-class CallRole(NamedTuple):
+class UserRoleInCall(NamedTuple):
     """A user's role in a call: the callee of `leg`, or the caller if `leg` is None."""
 
     call: DialogRecord
@@ -101,7 +101,7 @@ class CallRole(NamedTuple):
         return self.leg is not None and not self.leg.is_confirmed
 
 
-class UserCalls:
+class UserCallIndex:
     """An index from users and their phones to their ongoing calls, for BLF and call pickup.
 
     `update_call` must be invoked whenever a dialog record changes.
@@ -111,51 +111,55 @@ class UserCalls:
         self._dialog_table = calls
         self._location_table = phones
         self._domains = domains
-        self._parties_by_call: dict[bytes, frozenset[bytes]] = {}  # parties by call key
-        self._calls_by_party: defaultdict[bytes, set[bytes]] = defaultdict(
+        self._parties_by_call_key: dict[bytes, frozenset[bytes]] = {}  # parties by call key
+        self._call_keys_by_party: defaultdict[bytes, set[bytes]] = defaultdict(
             set
         )  # call keys by party
 
     def clear(self) -> None:
         """Empty the index."""
-        self._parties_by_call.clear()
-        self._calls_by_party.clear()
+        self._parties_by_call_key.clear()
+        self._call_keys_by_party.clear()
 
     def update_call(self, key: bytes, payload: bytes | None) -> frozenset[bytes]:
         """Update the index from a call's current dialog record. Return the users and phones whose
         BLF state may have changed.
         """
         is_known = payload is not None and is_record_well_formed(payload)
-        now = frozenset(self._parties_of(payload)) if is_known and payload else NO_PARTIES
+        now = frozenset(self._parties_of(payload)) if is_known and payload else NO_CALL_PARTIES
         is_live = (
             is_known and payload is not None and payload[at.STATE_OFFSET] != DialogState.DELETED
         )
-        before = self._parties_by_call.pop(key, NO_PARTIES)
+        before = self._parties_by_call_key.pop(key, NO_CALL_PARTIES)
         for party in before - now if is_live else before:
-            self._calls_by_party[party].discard(key)
-            if not self._calls_by_party[party]:
-                del self._calls_by_party[party]
+            self._call_keys_by_party[party].discard(key)
+            if not self._call_keys_by_party[party]:
+                del self._call_keys_by_party[party]
         if is_live:
-            self._parties_by_call[key] = now
+            self._parties_by_call_key[key] = now
             for party in now - before:
-                self._calls_by_party[party].add(key)
+                self._call_keys_by_party[party].add(key)
         return before | now
 
     def live_calls(self) -> Iterator[tuple[bytes, frozenset[bytes]]]:
         """Yield the key and the parties of each live call."""
-        yield from self._parties_by_call.items()
+        yield from self._parties_by_call_key.items()
 
     def registered_phones(self, aor: bytes, now: int) -> dict[bytes, Target]:
         """Return a user's registered contacts by phone ID."""
         return {phone_id(phone): phone for phone in lookup(self._location_table, aor, "", now)}
 
-    def find_calls_of_user(self, aor: bytes, phones_by_id: dict[bytes, Target]) -> list[CallRole]:
+    def find_calls_of_user(
+        self, aor: bytes, phones_by_id: dict[bytes, Target]
+    ) -> list[UserRoleInCall]:
         """Return the calls in which a user takes part, ringing ones first and then oldest first.
 
         `phones_by_id` holds the user's registered contacts by phone ID.
         """
-        keys = set().union(*(self._calls_by_party.get(party, ()) for party in (aor, *phones_by_id)))
-        found: list[CallRole] = []
+        keys = set().union(
+            *(self._call_keys_by_party.get(party, ()) for party in (aor, *phones_by_id))
+        )
+        found: list[UserRoleInCall] = []
         for key in keys:
             payload = self._dialog_table.read(key)
             if payload is not None and is_record_well_formed(payload):
@@ -172,14 +176,14 @@ class UserCalls:
     def _parties_of(self, payload: bytes) -> Iterator[bytes]:
         yield self._aor_for_uri(read_dialog_string(payload, at.FROM_URI_INDEX))
         yield self._aor_for_uri(read_dialog_string(payload, at.TO_URI_INDEX))
-        yield dict(decode_pairs(read_dialog_string(payload, at.EXTENSIONS_INDEX))).get(
+        yield dict(decode_pairs(read_dialog_string(payload, at.EXTENSION_FIELDS_INDEX))).get(
             b"account", b""
         )
         yield from possible_phone_ids(
             *(read_dialog_string(payload, field) for field in CALLER_ADDRESS_FIELDS)
         )
         for leg in range(payload[at.LEG_COUNT_OFFSET]):
-            leg_offset = at.HEADER_BYTES + leg * at.LEG_BYTES
+            leg_offset = at.RECORD_HEADER_BYTES + leg * at.LEG_HEADER_BYTES
             yield from possible_phone_ids(
                 *(read_leg_string(payload, leg_offset, field) for field in CALLEE_ADDRESS_FIELDS)
             )
@@ -192,7 +196,7 @@ class UserCalls:
 
     def _roles_in_call(
         self, call: DialogRecord, aor: bytes, phones_by_id: dict[bytes, Target]
-    ) -> Iterator[CallRole]:
+    ) -> Iterator[UserRoleInCall]:
         """Yield a user's roles in a call, as the caller or as one of the callees."""
         if call.state == DialogState.DELETED:
             return
@@ -202,7 +206,7 @@ class UserCalls:
         )
         is_theirs = aor in (self._aor_for_uri(call.from_uri), call.caller_account)
         if (is_theirs or not phones.isdisjoint(phones_by_id)) and is_party_present(call, True):
-            yield CallRole(call, None)
+            yield UserRoleInCall(call, None)
         if not is_party_present(call, False):
             return
         is_called, is_up = (
@@ -218,7 +222,7 @@ class UserCalls:
             )
             rings = leg.state == DialogState.EARLY and not is_up
             if is_theirs and (leg.is_confirmed or rings):
-                yield CallRole(call, leg)
+                yield UserRoleInCall(call, leg)
 
 
 def is_leg_to_own_phone(leg: Leg, phones_by_id: dict[bytes, Target]) -> bool:
@@ -228,7 +232,7 @@ def is_leg_to_own_phone(leg: Leg, phones_by_id: dict[bytes, Target]) -> bool:
     group, or the registration may have been lost.
     """
     if not phones_by_id:
-        return not leg.flags & at.LEG_NOT_REGISTERED
+        return not leg.flags & at.LEG_FLAG_NOT_REGISTERED_PHONE
     where = leg.destination.removesuffix(b":5060")
     return any(
         where

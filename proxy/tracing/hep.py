@@ -10,7 +10,7 @@ import re
 import struct
 from typing import Final
 
-from proxy.limits.bounds import CALL_ID_BYTES
+from proxy.limits.bounds import MAX_CALL_ID_BYTES
 from proxy.sip.scanner import find_call_id_offsets
 
 MAX_PACKET_BYTES: Final = 65_507  # maximum UDP payload
@@ -29,12 +29,12 @@ _IPV4_FAMILY_CHUNK: Final = _chunk_header(1, 1) + b"\x02"
 _IPV6_FAMILY_CHUNK: Final = _chunk_header(1, 1) + b"\x0a"
 _UDP_PROTOCOL_CHUNK: Final = _chunk_header(2, 1) + b"\x11"
 _TCP_PROTOCOL_CHUNK: Final = _chunk_header(2, 1) + b"\x06"
-_SOURCE_IPV4_HEADER, _DEST_IPV4_HEADER = _chunk_header(3, 4), _chunk_header(4, 4)
-_SOURCE_IPV6_HEADER, _DEST_IPV6_HEADER = _chunk_header(5, 16), _chunk_header(6, 16)
-_SOURCE_PORT_HEADER, _DEST_PORT_HEADER = _chunk_header(7, 2), _chunk_header(8, 2)
-_TIMESTAMP_S_HEADER, _TIMESTAMP_US_HEADER = _chunk_header(9, 4), _chunk_header(10, 4)
+_SOURCE_IPV4_CHUNK_HEADER, _DEST_IPV4_CHUNK_HEADER = _chunk_header(3, 4), _chunk_header(4, 4)
+_SOURCE_IPV6_CHUNK_HEADER, _DEST_IPV6_CHUNK_HEADER = _chunk_header(5, 16), _chunk_header(6, 16)
+_SOURCE_PORT_CHUNK_HEADER, _DEST_PORT_CHUNK_HEADER = _chunk_header(7, 2), _chunk_header(8, 2)
+_TIMESTAMP_S_CHUNK_HEADER, _TIMESTAMP_US_CHUNK_HEADER = _chunk_header(9, 4), _chunk_header(10, 4)
 _SIP_PROTOCOL_CHUNK: Final = _chunk_header(11, 1) + b"\x01"
-_CAPTURE_AGENT_ID_HEADER: Final = _chunk_header(12, 4)
+_CAPTURE_AGENT_ID_CHUNK_HEADER: Final = _chunk_header(12, 4)
 _PAYLOAD_CHUNK_TYPE: Final = 15
 _CORRELATION_ID_CHUNK_TYPE: Final = 17
 
@@ -67,40 +67,40 @@ def encode_hep(
     if source[0] == _AF_INET6:
         sides = (
             _IPV6_FAMILY_CHUNK,
-            _SOURCE_IPV6_HEADER,
+            _SOURCE_IPV6_CHUNK_HEADER,
             source[8:24],
-            _DEST_IPV6_HEADER,
+            _DEST_IPV6_CHUNK_HEADER,
             destination[8:24],
         )
     else:
         sides = (
             _IPV4_FAMILY_CHUNK,
-            _SOURCE_IPV4_HEADER,
+            _SOURCE_IPV4_CHUNK_HEADER,
             source[4:8],
-            _DEST_IPV4_HEADER,
+            _DEST_IPV4_CHUNK_HEADER,
             destination[4:8],
         )
     found = find_call_id_offsets(message)
-    call_id = message[found >> 16 : found & 0xFFFF][:CALL_ID_BYTES] if found > 0 else b""
+    call_id = message[found >> 16 : found & 0xFFFF][:MAX_CALL_ID_BYTES] if found > 0 else b""
     chunks = b"".join(
         (
             *sides,
             *(
                 _TCP_PROTOCOL_CHUNK if is_stream else _UDP_PROTOCOL_CHUNK,
-                _SOURCE_PORT_HEADER,
+                _SOURCE_PORT_CHUNK_HEADER,
                 source[2:4],
-                _DEST_PORT_HEADER,
+                _DEST_PORT_CHUNK_HEADER,
                 destination[2:4],
             ),
             *(
-                _TIMESTAMP_S_HEADER,
+                _TIMESTAMP_S_CHUNK_HEADER,
                 _U32_STRUCT.pack(seconds),
-                _TIMESTAMP_US_HEADER,
+                _TIMESTAMP_US_CHUNK_HEADER,
                 _U32_STRUCT.pack(ns // 1_000),
             ),
             *(
                 _SIP_PROTOCOL_CHUNK,
-                _CAPTURE_AGENT_ID_HEADER,
+                _CAPTURE_AGENT_ID_CHUNK_HEADER,
                 _U32_STRUCT.pack(node),
                 _chunk_header(_CORRELATION_ID_CHUNK_TYPE, len(call_id)),
                 call_id,

@@ -12,7 +12,7 @@ from proxy.shm.event_file import EventFile, split_text_fields
 from proxy.shm.event_ring import bucket_for_name, normalize_search_name
 from proxy.sip.message import Message, parse
 
-RECORD_STRUCT: Final = Struct("<QBBHI")
+MESSAGE_RECORD_HEADER_STRUCT: Final = Struct("<QBBHI")
 MAX_CALL_ID_BYTES: Final = 255
 MAX_MESSAGE_BYTES: Final = 8_192  # longer messages are truncated
 MAX_ENTRIES_SEARCHED: Final = 10_000  # maximum entries searched per bucket
@@ -35,15 +35,17 @@ class TracedMessage(NamedTuple):
             self.call_id[:MAX_CALL_ID_BYTES],
             self.data[:MAX_MESSAGE_BYTES],
         )
-        return b"".join((RECORD_STRUCT.pack(self.timestamp_us, *map(len, texts)), *texts))
+        return b"".join(
+            (MESSAGE_RECORD_HEADER_STRUCT.pack(self.timestamp_us, *map(len, texts)), *texts)
+        )
 
     @classmethod
     def decode(cls, body: bytes) -> Self:
         """Parse a stored message; raise ShmError if it is truncated."""
-        if len(body) < RECORD_STRUCT.size:
+        if len(body) < MESSAGE_RECORD_HEADER_STRUCT.size:
             raise ShmError("truncated message")
-        at_us, *sizes = RECORD_STRUCT.unpack_from(body)
-        return cls(at_us, *split_text_fields(body, RECORD_STRUCT.size, sizes))
+        at_us, *sizes = MESSAGE_RECORD_HEADER_STRUCT.unpack_from(body)
+        return cls(at_us, *split_text_fields(body, MESSAGE_RECORD_HEADER_STRUCT.size, sizes))
 
 
 class TracedMessageStore(EventFile):
@@ -86,6 +88,6 @@ class TracedMessageStore(EventFile):
 
     def delete_older_than(self, before_us: int, max_messages: int) -> None:
         """Delete up to `max_messages` messages that are older than `before_us`."""
-        self.drop_oldest(
+        self.delete_oldest_events(
             lambda body: TracedMessage.decode(body).timestamp_us < before_us, max_messages
         )

@@ -8,7 +8,7 @@ from proxy.sip.message cimport Message, parse
 from proxy.sip.scanner cimport datagram_call_id_hash
 from proxy.sip.uri cimport Uri, parse_uri
 
-cdef Py_ssize_t MAX_FOLLOWED_CALLS
+cdef Py_ssize_t MAX_CALLS_BEING_TRACED
 
 @cython.final
 cdef class TraceParty:
@@ -30,11 +30,11 @@ cdef class TraceFilter:
 
 @cython.final
 cdef class TraceSelector:
-    cdef readonly int unfiltered_trace_mask
+    cdef readonly int mask_of_unfiltered_traces
     cdef readonly list filters
     cdef readonly dict trace_mask_by_call_id_hash
     @cython.locals(found=int, known=int, message=Message, trace_filter=TraceFilter)
     cpdef int matching_trace_mask(self, bytes data, bytes sockaddr) except -1
-    cpdef _follow_call(self, unsigned int call_id_hash, int trace_mask)
+    cpdef _trace_rest_of_call(self, unsigned int call_id_hash, int trace_mask)
     @cython.locals(trace_filter=TraceFilter, bits=int, trace_mask=int)
-    cpdef inherit_followed_calls(self, TraceSelector old_selector)
+    cpdef inherit_traced_calls(self, TraceSelector old_selector)

@@ -25,7 +25,7 @@ from proxy.tracing.traces import Trace
 if not cython.compiled:
     from proxy.sip.grammar import contains_text
 
-MAX_FOLLOWED_CALLS = bounds.MAX_TRACED_CALLS
+MAX_CALLS_BEING_TRACED = bounds.MAX_TRACED_CALLS
 
 
 class TraceParty:
@@ -105,19 +105,19 @@ class TraceSelector:
     """
 
     def __init__(self, traces: Iterable[Trace]) -> None:
-        self.unfiltered_trace_mask = 0  # mask of the traces without a filter
+        self.mask_of_unfiltered_traces = 0  # mask of the traces without a filter
         self.filters: list[TraceFilter] = []
         self.trace_mask_by_call_id_hash: dict[int, int] = {}  # trace mask by Call-ID hash
         for trace in traces:
             if trace.caller or trace.callee or trace.ip:
                 self.filters.append(TraceFilter(trace))
             else:
-                self.unfiltered_trace_mask |= 1 << trace.number
+                self.mask_of_unfiltered_traces |= 1 << trace.number
 
     def matching_trace_mask(self, data: bytes, sockaddr: bytes) -> int:
         """Return the mask of the traces that match a message from or to `sockaddr`."""
         if not self.filters:
-            return self.unfiltered_trace_mask
+            return self.mask_of_unfiltered_traces
         known = (
             self.trace_mask_by_call_id_hash.get(datagram_call_id_hash(data), 0)
             if self.trace_mask_by_call_id_hash
@@ -138,20 +138,20 @@ class TraceSelector:
             if trace_filter.matches(message):
                 found |= trace_filter.trace_mask_bit
         if message is not None and found != known and message.cseq_method != "OPTIONS":
-            self._follow_call(datagram_call_id_hash(data), found)
-        return self.unfiltered_trace_mask | found
+            self._trace_rest_of_call(datagram_call_id_hash(data), found)
+        return self.mask_of_unfiltered_traces | found
 
-    def _follow_call(self, call_id_hash: int, trace_mask: int) -> None:
+    def _trace_rest_of_call(self, call_id_hash: int, trace_mask: int) -> None:
         """Capture all further messages of a call for the traces in the bit mask `trace_mask`.
 
         `call_id_hash` is the hash of the Call-ID. If too many calls are being traced, the oldest is
         dropped.
         """
-        if len(self.trace_mask_by_call_id_hash) >= MAX_FOLLOWED_CALLS:
+        if len(self.trace_mask_by_call_id_hash) >= MAX_CALLS_BEING_TRACED:
             del self.trace_mask_by_call_id_hash[next(iter(self.trace_mask_by_call_id_hash))]
         self.trace_mask_by_call_id_hash[call_id_hash] = trace_mask
 
-    def inherit_followed_calls(self, old_selector: TraceSelector) -> None:
+    def inherit_traced_calls(self, old_selector: TraceSelector) -> None:
         """Keep tracing the calls that were being traced before the list of traces changed.
 
         `old_selector` is the selector that this one replaces. Only traces that still exist are

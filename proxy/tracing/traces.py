@@ -7,9 +7,9 @@ from typing import Final
 
 import orjson
 
-CONFIGURED_TRACE_NAME: Final = "hep"  # name of the trace configured by [trace] hep
+CONFIG_FILE_TRACE_NAME: Final = "hep"  # name of the trace configured by [trace] hep
 STATUS_PAGE_COLLECTOR: Final = "page"  # collector value for a trace shown only on the status page
-OUTGOING_FLAG: Final = 1 << 15  # flag in the trace mask: the message is outgoing
+OUTGOING_MESSAGE_FLAG: Final = 1 << 15  # flag in the trace mask: the message is outgoing
 
 
 @dataclass(frozen=True, slots=True)

@@ -10,23 +10,25 @@ from proxy.transaction.matching cimport (
 )
 from proxy.transaction.timers cimport TimerQueue, TimerOwner, Timers
 
-cdef int ABSORBED, NEW_REQUEST, RESPONSE_AFTER_FINAL, STRAY_ACK, STRAY_RESPONSE
-cdef int COMPLETED, ACCEPTED, TERMINATED
-cdef int REQUEST, ACK, SEND_PROVISIONAL, SEND_SUCCESS, SEND_FAILURE
-cdef int PROVISIONAL, SUCCESS, FAILURE, TRANSPORT_ERROR, RETRANSMIT, TIMEOUT, LINGER, STIMULUS_COUNT
-cdef int SEND_RESPONSE, RESEND_RESPONSE, SEND_REQUEST, SEND_ACK, PASS
-cdef int REPORT_TIMEOUT, REPORT_TRANSPORT_ERROR, START_RETRANSMIT, START_RETRANSMIT_T2
-cdef int START_TIMEOUT, START_LINGER, START_LINGER_T4
+cdef int ABSORBED_BY_TRANSACTION, NEW_REQUEST, RESPONSE_AFTER_FINAL, STRAY_ACK, STRAY_RESPONSE
+cdef int STATE_COMPLETED, STATE_ACCEPTED, STATE_TERMINATED
+cdef int REQUEST_RECEIVED_AGAIN, ACK_RECEIVED, TU_SENDS_1XX, TU_SENDS_2XX, TU_SENDS_300_699
+cdef int RECEIVED_1XX, RECEIVED_2XX, RECEIVED_300_699, TRANSPORT_ERROR, RETRANSMIT_TIMER_FIRED
+cdef int TIMEOUT_TIMER_FIRED, CLEANUP_TIMER_FIRED, STIMULUS_COUNT
+cdef int SEND_RESPONSE, RESEND_RESPONSE, SEND_REQUEST, SEND_ACK, PASS_TO_TU
+cdef int REPORT_TIMEOUT, REPORT_TRANSPORT_ERROR, START_RETRANSMIT_TIMER, START_RETRANSMIT_TIMER_T2
+cdef int START_TIMEOUT_TIMER, START_CLEANUP_TIMER, START_CLEANUP_TIMER_T4
 cdef int CLIENT_INVITE, CLIENT_NON_INVITE, SERVER_INVITE, SERVER_NON_INVITE
-cdef int STAT_COMPLETED_BY_CLASS, STAT_RESENT_T1, STAT_RESENT_T2, STAT_RESPONSE_RESENT, STAT_COUNT
-cdef int STAT_UNANSWERED
-cdef int STATE_COUNT, STIMULUS_IGNORED, NO_ACTION, MAX_ACTIONS_PER_STEP
+cdef int STAT_SENT_BY_STATUS_CLASS, STAT_REQUESTS_RESENT_AFTER_T1, STAT_REQUESTS_RESENT_AFTER_T2
+cdef int STAT_RESPONSE_RESENT, STAT_COLUMN_COUNT
+cdef int STAT_CLIENT_TIMEOUTS
+cdef int STATE_COUNT, STIMULUS_IGNORED, NO_ACTION, MAX_ACTIONS_PER_TRANSITION
 cdef int NEXT_STATE[336]
 cdef int ACTIONS[1008]
-cdef tuple INITIAL_STATES
-cdef tuple INITIAL_ACTIONS
+cdef tuple INITIAL_STATE_BY_MACHINE
+cdef tuple INITIAL_ACTIONS_BY_MACHINE
 cdef Py_ssize_t BYTES_PER_TRANSACTION_SLOT
-cdef int LOCAL_LISTENER
+cdef int LOCAL_REQUEST_LISTENER_ID
 
 cdef class TransactionUser(TimerOwner):
     cpdef on_response_received(self, Transaction client, Message response, double now)
@@ -46,7 +48,7 @@ cdef class Transaction(TransactionEntry):
     cdef public int state
     cdef public double retransmit_interval_s
     cdef public bytes datagram
-    cdef public Py_ssize_t slots_used
+    cdef public Py_ssize_t capacity_slots_used
     cdef initialize(
         self, TransactionLayer layer, int machine, TransactionUser transaction_user,
         Address address,
@@ -60,13 +62,13 @@ cdef class Transaction(TransactionEntry):
 cdef class TransactionLayer:
     cdef readonly double t1, t2, t4, transaction_timeout
     cdef public Py_ssize_t capacity
-    cdef readonly Py_ssize_t slots_used
+    cdef readonly Py_ssize_t capacity_slots_used
     cdef readonly Timers timers
-    cdef TimerQueue t1_timers, t4_timers, timeout_timers
+    cdef TimerQueue t1_timer_queue, t4_timer_queue, timeout_timer_queue
     cdef readonly TransactionTable server_transactions
     cdef readonly TransactionTable client_transactions
     cdef public list outbox
-    cdef public object on_local_response
+    cdef public object on_response_to_local_request
     # indexed by `TransactionStat`, including the offsets added to it
     cdef unsigned long long stats[13]
     @cython.locals(column=int)

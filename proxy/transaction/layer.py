@@ -11,7 +11,7 @@ from collections.abc import Callable
 
 import cython
 
-from proxy.constants import LOCAL_LISTENER
+from proxy.constants import LOCAL_REQUEST_LISTENER_ID
 from proxy.errors import BadMessage
 from proxy.limits.bounds import BYTES_PER_TRANSACTION_SLOT
 from proxy.sip.address import Address
@@ -36,27 +36,27 @@ from proxy.transaction.states import (
 )
 from proxy.transaction.timers import TimerConfig, TimerOwner, Timers
 
-ABSORBED = int(MatchResult.ABSORBED)
+ABSORBED_BY_TRANSACTION = int(MatchResult.ABSORBED_BY_TRANSACTION)
 NEW_REQUEST = int(MatchResult.NEW_REQUEST)
 STRAY_ACK = int(MatchResult.STRAY_ACK)
 STRAY_RESPONSE = int(MatchResult.STRAY_RESPONSE)
 RESPONSE_AFTER_FINAL = int(MatchResult.RESPONSE_AFTER_FINAL)
 
-COMPLETED = int(TransactionState.COMPLETED)
-ACCEPTED = int(TransactionState.ACCEPTED)
-TERMINATED = int(TransactionState.TERMINATED)
-REQUEST = int(Stimulus.REQUEST)
-ACK = int(Stimulus.ACK)
-SEND_PROVISIONAL = int(Stimulus.SEND_PROVISIONAL)
-SEND_SUCCESS = int(Stimulus.SEND_SUCCESS)
-SEND_FAILURE = int(Stimulus.SEND_FAILURE)
-PROVISIONAL = int(Stimulus.PROVISIONAL)
-SUCCESS = int(Stimulus.SUCCESS)
-FAILURE = int(Stimulus.FAILURE)
+STATE_COMPLETED = int(TransactionState.COMPLETED)
+STATE_ACCEPTED = int(TransactionState.ACCEPTED)
+STATE_TERMINATED = int(TransactionState.TERMINATED)
+REQUEST_RECEIVED_AGAIN = int(Stimulus.REQUEST_RECEIVED_AGAIN)
+ACK_RECEIVED = int(Stimulus.ACK_RECEIVED)
+TU_SENDS_1XX = int(Stimulus.TU_SENDS_1XX)
+TU_SENDS_2XX = int(Stimulus.TU_SENDS_2XX)
+TU_SENDS_300_699 = int(Stimulus.TU_SENDS_300_699)
+RECEIVED_1XX = int(Stimulus.RECEIVED_1XX)
+RECEIVED_2XX = int(Stimulus.RECEIVED_2XX)
+RECEIVED_300_699 = int(Stimulus.RECEIVED_300_699)
 TRANSPORT_ERROR = int(Stimulus.TRANSPORT_ERROR)
-RETRANSMIT = int(Stimulus.RETRANSMIT)
-TIMEOUT = int(Stimulus.TIMEOUT)
-LINGER = int(Stimulus.LINGER)
+RETRANSMIT_TIMER_FIRED = int(Stimulus.RETRANSMIT_TIMER_FIRED)
+TIMEOUT_TIMER_FIRED = int(Stimulus.TIMEOUT_TIMER_FIRED)
+CLEANUP_TIMER_FIRED = int(Stimulus.CLEANUP_TIMER_FIRED)
 STIMULUS_COUNT = len(Stimulus)
 STATE_COUNT = len(TransactionState)
 STIMULUS_IGNORED = -1  # next-state value for an ignored stimulus
@@ -65,45 +65,47 @@ SEND_RESPONSE = int(TransactionAction.SEND_RESPONSE)
 RESEND_RESPONSE = int(TransactionAction.RESEND_RESPONSE)
 SEND_REQUEST = int(TransactionAction.SEND_REQUEST)
 SEND_ACK = int(TransactionAction.SEND_ACK)
-PASS = int(TransactionAction.PASS)
+PASS_TO_TU = int(TransactionAction.PASS_TO_TU)
 REPORT_TIMEOUT = int(TransactionAction.REPORT_TIMEOUT)
 REPORT_TRANSPORT_ERROR = int(TransactionAction.REPORT_TRANSPORT_ERROR)
-START_RETRANSMIT = int(TransactionAction.START_RETRANSMIT)
-START_RETRANSMIT_T2 = int(TransactionAction.START_RETRANSMIT_T2)
-START_TIMEOUT = int(TransactionAction.START_TIMEOUT)
-START_LINGER = int(TransactionAction.START_LINGER)
-START_LINGER_T4 = int(TransactionAction.START_LINGER_T4)
+START_RETRANSMIT_TIMER = int(TransactionAction.START_RETRANSMIT_TIMER)
+START_RETRANSMIT_TIMER_T2 = int(TransactionAction.START_RETRANSMIT_TIMER_T2)
+START_TIMEOUT_TIMER = int(TransactionAction.START_TIMEOUT_TIMER)
+START_CLEANUP_TIMER = int(TransactionAction.START_CLEANUP_TIMER)
+START_CLEANUP_TIMER_T4 = int(TransactionAction.START_CLEANUP_TIMER_T4)
 
 CLIENT_INVITE = int(TransactionMachine.CLIENT_INVITE)
 CLIENT_NON_INVITE = int(TransactionMachine.CLIENT_NON_INVITE)
 SERVER_INVITE = int(TransactionMachine.SERVER_INVITE)
 SERVER_NON_INVITE = int(TransactionMachine.SERVER_NON_INVITE)
-MAX_ACTIONS_PER_STEP = 3
+MAX_ACTIONS_PER_TRANSITION = 3
 if not cython.compiled:
     NEXT_STATE, ACTIONS = (
         [0] * (4 * STATE_COUNT * STIMULUS_COUNT),
-        [0] * (4 * STATE_COUNT * STIMULUS_COUNT * MAX_ACTIONS_PER_STEP),
+        [0] * (4 * STATE_COUNT * STIMULUS_COUNT * MAX_ACTIONS_PER_TRANSITION),
     )
 for row, entry in enumerate(
     step for machine in TransactionMachine for step in flatten_transition_table(machine)
 ):
     NEXT_STATE[row] = STIMULUS_IGNORED if entry is None else entry[0]
-    for column in range(MAX_ACTIONS_PER_STEP):
+    for column in range(MAX_ACTIONS_PER_TRANSITION):
         done = () if entry is None else entry[1]
-        ACTIONS[row * MAX_ACTIONS_PER_STEP + column] = (
+        ACTIONS[row * MAX_ACTIONS_PER_TRANSITION + column] = (
             done[column] if column < len(done) else NO_ACTION
         )
-INITIAL_STATES = tuple(int(INITIAL_TRANSITIONS[machine][0]) for machine in TransactionMachine)
-INITIAL_ACTIONS = tuple(
+INITIAL_STATE_BY_MACHINE = tuple(
+    int(INITIAL_TRANSITIONS[machine][0]) for machine in TransactionMachine
+)
+INITIAL_ACTIONS_BY_MACHINE = tuple(
     tuple(int(action) for action in INITIAL_TRANSITIONS[machine][1])
     for machine in TransactionMachine
 )
-STAT_COMPLETED_BY_CLASS = int(TransactionStat.COMPLETED_BY_CLASS)
-STAT_RESENT_T1 = int(TransactionStat.RESENT_T1)
-STAT_RESENT_T2 = int(TransactionStat.RESENT_T2)
+STAT_SENT_BY_STATUS_CLASS = int(TransactionStat.SENT_BY_STATUS_CLASS)
+STAT_REQUESTS_RESENT_AFTER_T1 = int(TransactionStat.REQUESTS_RESENT_AFTER_T1)
+STAT_REQUESTS_RESENT_AFTER_T2 = int(TransactionStat.REQUESTS_RESENT_AFTER_T2)
 STAT_RESPONSE_RESENT = int(TransactionStat.RESPONSE_RESENT)
-STAT_UNANSWERED = int(TransactionStat.UNANSWERED)
-STAT_COUNT = 1 + max(TransactionStat)
+STAT_CLIENT_TIMEOUTS = int(TransactionStat.CLIENT_TIMEOUTS)
+STAT_COLUMN_COUNT = 1 + max(TransactionStat)
 
 
 class TransactionUser(TimerOwner):
@@ -153,10 +155,10 @@ class Transaction(TransactionEntry):
         self.transaction_user: TransactionUser | None = transaction_user
         self.address = address
         self.listener = listener
-        self.state: int = INITIAL_STATES[machine]
+        self.state: int = INITIAL_STATE_BY_MACHINE[machine]
         self.retransmit_interval_s = 0.0
         self.datagram = b""
-        self.slots_used = 0  # share of the layer's capacity
+        self.capacity_slots_used = 0  # share of the layer's capacity
 
     def on_timer(self, timer: int, now: float) -> None:
         """Handle an expired timer of the transaction's state machine, or of its transaction
@@ -165,9 +167,9 @@ class Transaction(TransactionEntry):
         if timer >= STIMULUS_COUNT:
             if self.transaction_user is not None:
                 self.transaction_user.on_timer(timer - STIMULUS_COUNT, now)
-        elif self.state != TERMINATED:
+        elif self.state != STATE_TERMINATED:
             driven = self.layer.run_transition(self, timer, None, now)
-            if driven and timer == RETRANSMIT and self.machine >= SERVER_INVITE:
+            if driven and timer == RETRANSMIT_TIMER_FIRED and self.machine >= SERVER_INVITE:
                 self.layer.stats[STAT_RESPONSE_RESENT] += 1
 
     def start_user_timer(self, now: float, duration: float, timer: int) -> None:
@@ -180,11 +182,11 @@ class Transaction(TransactionEntry):
 
     def send_response(self, status: int, datagram: bytes, now: float) -> bool:
         """Send the transaction user's response; return False if the state does not allow it."""
-        stimulus = SEND_FAILURE
+        stimulus = TU_SENDS_300_699
         if status < 200:
-            stimulus = SEND_PROVISIONAL
+            stimulus = TU_SENDS_1XX
         elif status < 300:
-            stimulus = SEND_SUCCESS
+            stimulus = TU_SENDS_2XX
         if (
             NEXT_STATE[(self.machine * STATE_COUNT + self.state) * STIMULUS_COUNT + stimulus]
             == STIMULUS_IGNORED
@@ -192,8 +194,8 @@ class Transaction(TransactionEntry):
             return False
         self.datagram = datagram
         self.layer.reserve_capacity(self, len(datagram))
-        if 200 <= status < 700 and self.state < COMPLETED:
-            self.layer.stats[STAT_COMPLETED_BY_CLASS + status // 100] += 1
+        if 200 <= status < 700 and self.state < STATE_COMPLETED:
+            self.layer.stats[STAT_SENT_BY_STATUS_CLASS + status // 100] += 1
         return self.layer.run_transition(self, stimulus, None, now)
 
 
@@ -211,32 +213,32 @@ class TransactionLayer:
         self.t4 = config.t4
         self.transaction_timeout = 64 * config.t1
         self.capacity = capacity
-        self.slots_used = 0  # capacity slots in use
+        self.capacity_slots_used = 0  # capacity slots in use
         self.timers = Timers()
-        self.t1_timers = self.timers.get_queue_for_duration(self.t1)
-        self.t4_timers = self.timers.get_queue_for_duration(self.t4)
-        self.timeout_timers = self.timers.get_queue_for_duration(self.transaction_timeout)
+        self.t1_timer_queue = self.timers.get_queue_for_duration(self.t1)
+        self.t4_timer_queue = self.timers.get_queue_for_duration(self.t4)
+        self.timeout_timer_queue = self.timers.get_queue_for_duration(self.transaction_timeout)
         self.server_transactions = TransactionTable(capacity)
-        self.client_transactions = TransactionTable(capacity, keys_are_own_via_branches=True)
+        self.client_transactions = TransactionTable(capacity, is_keyed_by_own_via_branch=True)
         self.outbox: list[OutboxEntry] = []
         # receives responses to locally generated requests
-        self.on_local_response: Callable[[bytes], None] | None = None
+        self.on_response_to_local_request: Callable[[bytes], None] | None = None
         if not cython.compiled:
-            self.stats = [0] * STAT_COUNT
+            self.stats = [0] * STAT_COLUMN_COUNT
 
     def get_stats(self) -> list[int]:
         """Return the cumulative transaction statistics, indexed by `TransactionStat`."""
-        return [self.stats[column] for column in range(STAT_COUNT)]
+        return [self.stats[column] for column in range(STAT_COLUMN_COUNT)]
 
     def is_full(self) -> bool:
         """Return True if one more transaction would exceed the capacity."""
-        return self.slots_used >= self.capacity
+        return self.capacity_slots_used >= self.capacity
 
     def is_nearly_full(self) -> bool:
         """Return True if there is no room for both a server transaction and one client
         transaction.
         """
-        return self.slots_used + 1 >= self.capacity
+        return self.capacity_slots_used + 1 >= self.capacity
 
     def reserve_capacity(self, transaction: Transaction, size: int) -> None:
         """Count a stored message of `size` bytes against the transaction layer's capacity.
@@ -244,9 +246,9 @@ class TransactionLayer:
         A large message makes its transaction occupy several slots.
         """
         slots = 1 + size // BYTES_PER_TRANSACTION_SLOT
-        if slots > transaction.slots_used:
-            self.slots_used += slots - transaction.slots_used
-            transaction.slots_used = slots
+        if slots > transaction.capacity_slots_used:
+            self.capacity_slots_used += slots - transaction.capacity_slots_used
+            transaction.capacity_slots_used = slots
 
     def prefetch(self, message: Message) -> None:
         """Load the hash bucket of a message's transaction into the CPU cache, ahead of the
@@ -267,16 +269,16 @@ class TransactionLayer:
         server = self.find_server_transaction(message, method)
         if server is None:
             return NEW_REQUEST
-        self.run_transition(server, REQUEST, message, now)
-        return ABSORBED
+        self.run_transition(server, REQUEST_RECEIVED_AGAIN, message, now)
+        return ABSORBED_BY_TRANSACTION
 
     def _receive_ack(self, ack: Message, now: float) -> int:
         """Match an ACK: absorb it for a non-2xx response, and pass it on for a 2xx (RFC 6026)."""
         server = self.find_server_transaction(ack, "INVITE")
         if server is None:
             return STRAY_ACK
-        self.run_transition(server, ACK, ack, now)
-        return STRAY_ACK if server.state == ACCEPTED else ABSORBED
+        self.run_transition(server, ACK_RECEIVED, ack, now)
+        return STRAY_ACK if server.state == STATE_ACCEPTED else ABSORBED_BY_TRANSACTION
 
     def _receive_response(self, response: Message, now: float) -> int:
         """Pass a response to its client transaction (§17.1.3) and return a `MatchResult` value."""
@@ -284,13 +286,13 @@ class TransactionLayer:
         if client is None:
             return STRAY_RESPONSE
         self.reserve_capacity(client, len(response.data))
-        stimulus = FAILURE
+        stimulus = RECEIVED_300_699
         if response.status < 200:
-            stimulus = PROVISIONAL
+            stimulus = RECEIVED_1XX
         elif response.status < 300:
-            stimulus = SUCCESS
+            stimulus = RECEIVED_2XX
         if self.run_transition(client, stimulus, response, now) or client.machine == CLIENT_INVITE:
-            return ABSORBED
+            return ABSORBED_BY_TRANSACTION
         return RESPONSE_AFTER_FINAL
 
     def find_cancelled_invite(self, cancel: Message) -> Transaction | None:
@@ -333,7 +335,7 @@ class TransactionLayer:
 
     def count_pending_transactions(self) -> int:
         """Return the number of transactions without a final response."""
-        return sum(transaction.state < COMPLETED for transaction in self.all_transactions())
+        return sum(transaction.state < STATE_COMPLETED for transaction in self.all_transactions())
 
     def create_server_transaction(
         self, request: Message, address: Address, listener: int, user: TransactionUser
@@ -366,7 +368,7 @@ class TransactionLayer:
         client.datagram = datagram
         self.client_transactions.add(method, branch, client)
         self.reserve_capacity(client, len(datagram))
-        for action in INITIAL_ACTIONS[machine]:
+        for action in INITIAL_ACTIONS_BY_MACHINE[machine]:
             self._perform_action(client, action, None, now)
         return client
 
@@ -392,17 +394,17 @@ class TransactionLayer:
 
     def send_stateless(self, datagram: bytes, address: Address, listener: int) -> None:
         """Send a datagram statelessly, without a transaction."""
-        if listener == LOCAL_LISTENER:
+        if listener == LOCAL_REQUEST_LISTENER_ID:
             self._deliver_locally(datagram)
         else:
             self.outbox.append((datagram, address, listener, None))
 
     def _deliver_locally(self, datagram: bytes) -> None:
-        """Pass a response to `on_local_response`, because this worker itself originated the
-        request.
+        """Pass a response to `on_response_to_local_request`, because this worker itself originated
+        the request.
         """
-        if datagram and self.on_local_response is not None:
-            self.on_local_response(datagram)
+        if datagram and self.on_response_to_local_request is not None:
+            self.on_response_to_local_request(datagram)
 
     def run_transition(
         self, transaction: Transaction, stimulus: int, message: Message | None, now: float
@@ -414,12 +416,13 @@ class TransactionLayer:
             return False
         transaction.state = state
         for column in range(
-            row * MAX_ACTIONS_PER_STEP, row * MAX_ACTIONS_PER_STEP + MAX_ACTIONS_PER_STEP
+            row * MAX_ACTIONS_PER_TRANSITION,
+            row * MAX_ACTIONS_PER_TRANSITION + MAX_ACTIONS_PER_TRANSITION,
         ):
             if ACTIONS[column] == NO_ACTION:
                 break
             self._perform_action(transaction, ACTIONS[column], message, now)
-        if state >= COMPLETED:
+        if state >= STATE_COMPLETED:
             self._clean_up(transaction)
         return True
 
@@ -427,23 +430,27 @@ class TransactionLayer:
         self, transaction: Transaction, action: int, message: Message | None, now: float
     ) -> None:
         """Perform one `TransactionAction` of a state machine transition."""
-        if action == PASS:
+        if action == PASS_TO_TU:
             self._pass_to_transaction_user(transaction, message, now)
         elif action == SEND_RESPONSE:
             self._queue_datagram(transaction)
-        elif action == START_LINGER:
-            self.timeout_timers.start(now + self.transaction_timeout, transaction, LINGER)
-        elif action == START_LINGER_T4:
-            self.t4_timers.start(now + self.t4, transaction, LINGER)
-        elif action == START_RETRANSMIT:
+        elif action == START_CLEANUP_TIMER:
+            self.timeout_timer_queue.start(
+                now + self.transaction_timeout, transaction, CLEANUP_TIMER_FIRED
+            )
+        elif action == START_CLEANUP_TIMER_T4:
+            self.t4_timer_queue.start(now + self.t4, transaction, CLEANUP_TIMER_FIRED)
+        elif action == START_RETRANSMIT_TIMER:
             self._start_retransmit(transaction, now)
-        elif action == START_RETRANSMIT_T2:
+        elif action == START_RETRANSMIT_TIMER_T2:
             if transaction.retransmit_interval_s >= self.t2:
                 self._report_slow_response(transaction, now)
             transaction.retransmit_interval_s = self.t2
-            self.timers.start(now, self.t2, transaction, RETRANSMIT)
-        elif action == START_TIMEOUT:
-            self.timeout_timers.start(now + self.transaction_timeout, transaction, TIMEOUT)
+            self.timers.start(now, self.t2, transaction, RETRANSMIT_TIMER_FIRED)
+        elif action == START_TIMEOUT_TIMER:
+            self.timeout_timer_queue.start(
+                now + self.transaction_timeout, transaction, TIMEOUT_TIMER_FIRED
+            )
         elif action == RESEND_RESPONSE:
             self._queue_datagram(transaction)
         elif action == SEND_REQUEST:
@@ -452,7 +459,7 @@ class TransactionLayer:
                     return
                 if transaction.machine == CLIENT_INVITE:
                     self._report_slow_response(transaction, now)
-                    if transaction.state == TERMINATED:
+                    if transaction.state == STATE_TERMINATED:
                         return
                 self.stats[self._retransmit_stat_index(transaction.retransmit_interval_s)] += 1
             self._queue_datagram(transaction)
@@ -463,7 +470,7 @@ class TransactionLayer:
 
     def _queue_datagram(self, transaction: Transaction) -> None:
         """Queue the transaction's stored datagram for sending, if it has one."""
-        if transaction.listener == LOCAL_LISTENER:
+        if transaction.listener == LOCAL_REQUEST_LISTENER_ID:
             self._deliver_locally(transaction.datagram)
         elif transaction.datagram:
             self.outbox.append(
@@ -476,7 +483,7 @@ class TransactionLayer:
             return  # reliable transport; timer E still runs, to detect slow responses
         if not transaction.retransmit_interval_s:
             transaction.retransmit_interval_s = self.t1
-            self.t1_timers.start(now + self.t1, transaction, RETRANSMIT)
+            self.t1_timer_queue.start(now + self.t1, transaction, RETRANSMIT_TIMER_FIRED)
             return
         interval = transaction.retransmit_interval_s * 2
         if interval >= self.t2 and transaction.machine != CLIENT_INVITE:
@@ -484,15 +491,15 @@ class TransactionLayer:
             if transaction.machine == CLIENT_NON_INVITE:
                 self._report_slow_response(transaction, now)
         transaction.retransmit_interval_s = interval
-        self.timers.start(now, interval, transaction, RETRANSMIT)
+        self.timers.start(now, interval, transaction, RETRANSMIT_TIMER_FIRED)
 
     def _retransmit_stat_index(self, interval: float) -> int:
         """Return the index of the counter for requests that are retransmitted after `interval`
         seconds.
         """
         if interval >= 8 * self.t1:
-            return STAT_RESENT_T2
-        return STAT_RESENT_T1 + (interval >= 2 * self.t1) + (interval >= 4 * self.t1)
+            return STAT_REQUESTS_RESENT_AFTER_T2
+        return STAT_REQUESTS_RESENT_AFTER_T1 + (interval >= 2 * self.t1) + (interval >= 4 * self.t1)
 
     def _send_ack(self, client: Transaction, response: Message | None) -> None:
         """Send the ACK for a non-2xx final response, and store it for retransmission in place of
@@ -527,7 +534,7 @@ class TransactionLayer:
         """Report a timeout or transport error to the transaction user."""
         user = transaction.transaction_user
         if action == REPORT_TIMEOUT and transaction.machine < SERVER_INVITE:
-            self.stats[STAT_UNANSWERED] += 1
+            self.stats[STAT_CLIENT_TIMEOUTS] += 1
         if user is None:
             return
         if action == REPORT_TIMEOUT:
@@ -537,22 +544,22 @@ class TransactionLayer:
 
     def abandon_transaction(self, transaction: Transaction) -> None:
         """Terminate a transaction that will get no response (RFC 4320 §4.2, RFC 3261 §9.1)."""
-        transaction.state = TERMINATED
+        transaction.state = STATE_TERMINATED
         self._clean_up(transaction)
 
     def _clean_up(self, transaction: Transaction) -> None:
         """Free what a completed transaction no longer needs, and remove a terminated one."""
         machine = transaction.machine
-        if transaction.state == TERMINATED:
+        if transaction.state == STATE_TERMINATED:
             matching = (
                 self.client_transactions if machine < SERVER_INVITE else self.server_transactions
             )
             matching.remove(transaction)
-            self.slots_used -= transaction.slots_used
-            transaction.slots_used = 0
+            self.capacity_slots_used -= transaction.capacity_slots_used
+            transaction.capacity_slots_used = 0
             self._detach_transaction_user(transaction)
             transaction.datagram = b""
-        elif transaction.state == ACCEPTED:
+        elif transaction.state == STATE_ACCEPTED:
             transaction.datagram = b""  # no more retransmissions
             if machine == SERVER_INVITE:
                 self._detach_transaction_user(transaction)

@@ -6,7 +6,7 @@ from proxy.sip.grammar cimport slice_equals, word_at
 from proxy.sip.message cimport Message
 from proxy.transaction.timers cimport TimerOwner
 
-cdef bytes BRANCH_COOKIE
+cdef bytes VIA_BRANCH_MAGIC_COOKIE
 
 cdef extern from "Python.h":
     ctypedef struct PyListObject:
@@ -19,7 +19,7 @@ cdef inline void prefetch_bucket(list places, Py_ssize_t offset) noexcept:
     """Prefetch a hash bucket into the CPU cache."""
     __builtin_prefetch(&(<PyListObject *>places).ob_item[offset])
 
-cdef int BRANCH_BYTES, MAGIC_COOKIE_BYTES
+cdef int OWN_VIA_BRANCH_BYTES, MAGIC_COOKIE_BYTES
 cdef unsigned long long HASH_MULTIPLIER
 
 cdef inline Py_hash_t hash_random_bytes(const unsigned char *key, int offset) noexcept:
@@ -40,7 +40,7 @@ cdef class TransactionTable:
     cdef list buckets
     cdef Py_hash_t bucket_mask
     cdef readonly Py_ssize_t count
-    cdef bint keys_are_own_via_branches
+    cdef bint is_keyed_by_own_via_branch
     cpdef Py_hash_t hash_key(self, bytes key) except? -1
     cpdef prefetch(self, bytes key)
     @cython.locals(mark=Py_hash_t, entry=TransactionEntry)

@@ -2,12 +2,12 @@
 
 Rule 1: every state change is decided in this file.
 
-Rule 2: every (state, stimulus) pair is listed. Impossible or irrelevant pairs are IGNORE.
+Rule 2: every (state, stimulus) pair is listed. Irrelevant pairs are NO_TRANSITION.
 
 Rule 3: timers are never cancelled. A timer that fires in a state that no longer needs it is
 ignored, and the transaction is freed after its last timer.
 
-Rule 4: PASS and the reports are the last actions. They run the transaction user's code, so the
+Rule 4: PASS_TO_TU and the reports come last. They run the transaction user's code, so the
 timer that ends the transaction must already be running.
 
 The tables assume an unreliable transport: over UDP, timers D, I, J and K are not zero (§17.1.1.2).
@@ -33,18 +33,18 @@ class TransactionState(IntEnum):
 class Stimulus(IntEnum):
     """An input to a transaction: a message, a response from the transaction user, or a timer."""
 
-    REQUEST = 0  # a retransmitted request (server)
-    ACK = 1  # (server)
-    SEND_PROVISIONAL = 2  # the transaction user's response (server)
-    SEND_SUCCESS = 3
-    SEND_FAILURE = 4
-    PROVISIONAL = 5  # a response from the network (client)
-    SUCCESS = 6
-    FAILURE = 7
+    REQUEST_RECEIVED_AGAIN = 0  # a retransmitted request (server)
+    ACK_RECEIVED = 1  # (server)
+    TU_SENDS_1XX = 2  # the transaction user's response (server)
+    TU_SENDS_2XX = 3
+    TU_SENDS_300_699 = 4
+    RECEIVED_1XX = 5  # a response from the network (client)
+    RECEIVED_2XX = 6
+    RECEIVED_300_699 = 7
     TRANSPORT_ERROR = 8
-    RETRANSMIT = 9  # timer A, E or G
-    TIMEOUT = 10  # timer B, F or H
-    LINGER = 11  # timer D, I, J, K, L or M: the wait for late messages is over
+    RETRANSMIT_TIMER_FIRED = 9  # timer A, E or G
+    TIMEOUT_TIMER_FIRED = 10  # timer B, F or H
+    CLEANUP_TIMER_FIRED = 11  # timer D, I, J, K, L or M: the wait for late messages is over
 
 
 class TransactionAction(IntEnum):
@@ -54,20 +54,20 @@ class TransactionAction(IntEnum):
     RESEND_RESPONSE = 1  # retransmit the stored response
     SEND_REQUEST = 2
     SEND_ACK = 3  # to a non-2xx final response, hop by hop (§17.1.1.3)
-    PASS = 4  # pass the message to the transaction user
+    PASS_TO_TU = 4  # pass the message to the transaction user
     REPORT_TIMEOUT = 5
     REPORT_TRANSPORT_ERROR = 6
-    START_RETRANSMIT = 7  # A, E, G: T1 first, then doubled (E and G: at most T2)
-    START_RETRANSMIT_T2 = 8  # E in PROCEEDING: T2 at once (§17.1.2.2)
-    START_TIMEOUT = 9  # B, F, H: 64*T1
-    START_LINGER = 10  # D, J, L, M: 64*T1 (D: at least 32 s)
-    START_LINGER_T4 = 11  # I, K: T4
+    START_RETRANSMIT_TIMER = 7  # A, E, G: T1 first, then doubled (E and G: at most T2)
+    START_RETRANSMIT_TIMER_T2 = 8  # E in PROCEEDING: T2 at once (§17.1.2.2)
+    START_TIMEOUT_TIMER = 9  # B, F, H: 64*T1
+    START_CLEANUP_TIMER = 10  # D, J, L, M: 64*T1 (D: at least 32 s)
+    START_CLEANUP_TIMER_T4 = 11  # I, K: T4
 
 
 class MatchResult(IntEnum):
     """The result of matching a received message to a transaction."""
 
-    ABSORBED = 0  # handled by a transaction, or a retransmission
+    ABSORBED_BY_TRANSACTION = 0  # handled by a transaction, or a retransmission
     NEW_REQUEST = 1
     STRAY_ACK = 2  # ACK for a 2xx, or its transaction was lost with a worker
     STRAY_RESPONSE = 3
@@ -77,11 +77,13 @@ class MatchResult(IntEnum):
 class TransactionStat(IntEnum):
     """The statistics of the transaction layer, as indexes into `TransactionLayer.get_stats`."""
 
-    COMPLETED_BY_CLASS = 0  # + class (2 to 6) of the final response that a server transaction sent
-    RESENT_T1 = 7  # request retransmitted after T1; the next two columns: 2*T1 and 4*T1
-    RESENT_T2 = 10  # any later retransmission
+    # + class (2 to 6) of the final response that a server transaction sent
+    SENT_BY_STATUS_CLASS = 0
+    # request retransmitted after T1; the next two columns: 2*T1 and 4*T1
+    REQUESTS_RESENT_AFTER_T1 = 7
+    REQUESTS_RESENT_AFTER_T2 = 10  # any later retransmission
     RESPONSE_RESENT = 11  # final response retransmitted by timer G
-    UNANSWERED = 12  # client transaction ended by timer B or F
+    CLIENT_TIMEOUTS = 12  # client transaction ended by timer B or F
 
 
 class TransactionMachine(IntEnum):
@@ -93,175 +95,225 @@ class TransactionMachine(IntEnum):
     SERVER_NON_INVITE = 3
 
 
-TransitionRow = dict[Stimulus, tuple[TransactionState, tuple[TransactionAction, ...]] | None]
-IGNORE = None
+TransitionsByStimulus = dict[
+    Stimulus, tuple[TransactionState, tuple[TransactionAction, ...]] | None
+]
+NO_TRANSITION = None
 
 _State, _Input, _Action = TransactionState, Stimulus, TransactionAction
 
 # RFC 3261 figure 5, RFC 6026 §7.2 (ACCEPTED, timer M)
-CLIENT_INVITE: dict[TransactionState, TransitionRow] = {
+CLIENT_INVITE_TRANSITIONS: dict[TransactionState, TransitionsByStimulus] = {
     _State.CALLING: {
-        _Input.RETRANSMIT: (_State.CALLING, (_Action.SEND_REQUEST, _Action.START_RETRANSMIT)),
-        _Input.TIMEOUT: (_State.TERMINATED, (_Action.REPORT_TIMEOUT,)),
+        _Input.RETRANSMIT_TIMER_FIRED: (
+            _State.CALLING,
+            (_Action.SEND_REQUEST, _Action.START_RETRANSMIT_TIMER),
+        ),
+        _Input.TIMEOUT_TIMER_FIRED: (_State.TERMINATED, (_Action.REPORT_TIMEOUT,)),
         _Input.TRANSPORT_ERROR: (_State.TERMINATED, (_Action.REPORT_TRANSPORT_ERROR,)),
-        _Input.PROVISIONAL: (_State.PROCEEDING, (_Action.PASS,)),
-        _Input.SUCCESS: (_State.ACCEPTED, (_Action.START_LINGER, _Action.PASS)),
-        _Input.FAILURE: (_State.COMPLETED, (_Action.SEND_ACK, _Action.START_LINGER, _Action.PASS)),
-        _Input.LINGER: IGNORE,
+        _Input.RECEIVED_1XX: (_State.PROCEEDING, (_Action.PASS_TO_TU,)),
+        _Input.RECEIVED_2XX: (_State.ACCEPTED, (_Action.START_CLEANUP_TIMER, _Action.PASS_TO_TU)),
+        _Input.RECEIVED_300_699: (
+            _State.COMPLETED,
+            (_Action.SEND_ACK, _Action.START_CLEANUP_TIMER, _Action.PASS_TO_TU),
+        ),
+        _Input.CLEANUP_TIMER_FIRED: NO_TRANSITION,
     },
     _State.PROCEEDING: {
-        _Input.RETRANSMIT: IGNORE,
-        _Input.TIMEOUT: IGNORE,  # from here on, the proxy's timer C applies (§16.6 step 11)
-        _Input.TRANSPORT_ERROR: IGNORE,
-        _Input.PROVISIONAL: (_State.PROCEEDING, (_Action.PASS,)),
-        _Input.SUCCESS: (_State.ACCEPTED, (_Action.START_LINGER, _Action.PASS)),
-        _Input.FAILURE: (_State.COMPLETED, (_Action.SEND_ACK, _Action.START_LINGER, _Action.PASS)),
-        _Input.LINGER: IGNORE,
+        _Input.RETRANSMIT_TIMER_FIRED: NO_TRANSITION,
+        # from here on, the proxy's timer C applies (§16.6 step 11)
+        _Input.TIMEOUT_TIMER_FIRED: NO_TRANSITION,
+        _Input.TRANSPORT_ERROR: NO_TRANSITION,
+        _Input.RECEIVED_1XX: (_State.PROCEEDING, (_Action.PASS_TO_TU,)),
+        _Input.RECEIVED_2XX: (_State.ACCEPTED, (_Action.START_CLEANUP_TIMER, _Action.PASS_TO_TU)),
+        _Input.RECEIVED_300_699: (
+            _State.COMPLETED,
+            (_Action.SEND_ACK, _Action.START_CLEANUP_TIMER, _Action.PASS_TO_TU),
+        ),
+        _Input.CLEANUP_TIMER_FIRED: NO_TRANSITION,
     },
     _State.COMPLETED: {
-        _Input.RETRANSMIT: IGNORE,
-        _Input.TIMEOUT: IGNORE,
+        _Input.RETRANSMIT_TIMER_FIRED: NO_TRANSITION,
+        _Input.TIMEOUT_TIMER_FIRED: NO_TRANSITION,
         _Input.TRANSPORT_ERROR: (_State.TERMINATED, (_Action.REPORT_TRANSPORT_ERROR,)),
-        _Input.PROVISIONAL: IGNORE,
-        _Input.SUCCESS: IGNORE,
-        _Input.FAILURE: (_State.COMPLETED, (_Action.SEND_ACK,)),
-        _Input.LINGER: (_State.TERMINATED, ()),
+        _Input.RECEIVED_1XX: NO_TRANSITION,
+        _Input.RECEIVED_2XX: NO_TRANSITION,
+        _Input.RECEIVED_300_699: (_State.COMPLETED, (_Action.SEND_ACK,)),
+        _Input.CLEANUP_TIMER_FIRED: (_State.TERMINATED, ()),
     },
     _State.ACCEPTED: {
-        _Input.RETRANSMIT: IGNORE,
-        _Input.TIMEOUT: IGNORE,
-        _Input.TRANSPORT_ERROR: IGNORE,
-        _Input.PROVISIONAL: IGNORE,
-        _Input.SUCCESS: (_State.ACCEPTED, (_Action.PASS,)),  # every 2xx of every fork is passed up
-        _Input.FAILURE: IGNORE,
-        _Input.LINGER: (_State.TERMINATED, ()),
+        _Input.RETRANSMIT_TIMER_FIRED: NO_TRANSITION,
+        _Input.TIMEOUT_TIMER_FIRED: NO_TRANSITION,
+        _Input.TRANSPORT_ERROR: NO_TRANSITION,
+        _Input.RECEIVED_1XX: NO_TRANSITION,
+        # every 2xx of every fork is passed up
+        _Input.RECEIVED_2XX: (_State.ACCEPTED, (_Action.PASS_TO_TU,)),
+        _Input.RECEIVED_300_699: NO_TRANSITION,
+        _Input.CLEANUP_TIMER_FIRED: (_State.TERMINATED, ()),
     },
 }
 
 # RFC 3261 figure 6
-CLIENT_NON_INVITE: dict[TransactionState, TransitionRow] = {
+CLIENT_NON_INVITE_TRANSITIONS: dict[TransactionState, TransitionsByStimulus] = {
     _State.TRYING: {
-        _Input.RETRANSMIT: (_State.TRYING, (_Action.SEND_REQUEST, _Action.START_RETRANSMIT)),
-        _Input.TIMEOUT: (_State.TERMINATED, (_Action.REPORT_TIMEOUT,)),
+        _Input.RETRANSMIT_TIMER_FIRED: (
+            _State.TRYING,
+            (_Action.SEND_REQUEST, _Action.START_RETRANSMIT_TIMER),
+        ),
+        _Input.TIMEOUT_TIMER_FIRED: (_State.TERMINATED, (_Action.REPORT_TIMEOUT,)),
         _Input.TRANSPORT_ERROR: (_State.TERMINATED, (_Action.REPORT_TRANSPORT_ERROR,)),
-        _Input.PROVISIONAL: (_State.PROCEEDING, (_Action.PASS,)),
-        _Input.SUCCESS: (_State.COMPLETED, (_Action.START_LINGER_T4, _Action.PASS)),
-        _Input.FAILURE: (_State.COMPLETED, (_Action.START_LINGER_T4, _Action.PASS)),
-        _Input.LINGER: IGNORE,
+        _Input.RECEIVED_1XX: (_State.PROCEEDING, (_Action.PASS_TO_TU,)),
+        _Input.RECEIVED_2XX: (
+            _State.COMPLETED,
+            (_Action.START_CLEANUP_TIMER_T4, _Action.PASS_TO_TU),
+        ),
+        _Input.RECEIVED_300_699: (
+            _State.COMPLETED,
+            (_Action.START_CLEANUP_TIMER_T4, _Action.PASS_TO_TU),
+        ),
+        _Input.CLEANUP_TIMER_FIRED: NO_TRANSITION,
     },
     _State.PROCEEDING: {
-        _Input.RETRANSMIT: (_State.PROCEEDING, (_Action.SEND_REQUEST, _Action.START_RETRANSMIT_T2)),
-        _Input.TIMEOUT: (_State.TERMINATED, (_Action.REPORT_TIMEOUT,)),
+        _Input.RETRANSMIT_TIMER_FIRED: (
+            _State.PROCEEDING,
+            (_Action.SEND_REQUEST, _Action.START_RETRANSMIT_TIMER_T2),
+        ),
+        _Input.TIMEOUT_TIMER_FIRED: (_State.TERMINATED, (_Action.REPORT_TIMEOUT,)),
         _Input.TRANSPORT_ERROR: (_State.TERMINATED, (_Action.REPORT_TRANSPORT_ERROR,)),
-        _Input.PROVISIONAL: (_State.PROCEEDING, (_Action.PASS,)),
-        _Input.SUCCESS: (_State.COMPLETED, (_Action.START_LINGER_T4, _Action.PASS)),
-        _Input.FAILURE: (_State.COMPLETED, (_Action.START_LINGER_T4, _Action.PASS)),
-        _Input.LINGER: IGNORE,
+        _Input.RECEIVED_1XX: (_State.PROCEEDING, (_Action.PASS_TO_TU,)),
+        _Input.RECEIVED_2XX: (
+            _State.COMPLETED,
+            (_Action.START_CLEANUP_TIMER_T4, _Action.PASS_TO_TU),
+        ),
+        _Input.RECEIVED_300_699: (
+            _State.COMPLETED,
+            (_Action.START_CLEANUP_TIMER_T4, _Action.PASS_TO_TU),
+        ),
+        _Input.CLEANUP_TIMER_FIRED: NO_TRANSITION,
     },
     _State.COMPLETED: {
-        _Input.RETRANSMIT: IGNORE,
-        _Input.TIMEOUT: IGNORE,
-        _Input.TRANSPORT_ERROR: IGNORE,
-        _Input.PROVISIONAL: IGNORE,
-        _Input.SUCCESS: IGNORE,
-        _Input.FAILURE: IGNORE,
-        _Input.LINGER: (_State.TERMINATED, ()),
+        _Input.RETRANSMIT_TIMER_FIRED: NO_TRANSITION,
+        _Input.TIMEOUT_TIMER_FIRED: NO_TRANSITION,
+        _Input.TRANSPORT_ERROR: NO_TRANSITION,
+        _Input.RECEIVED_1XX: NO_TRANSITION,
+        _Input.RECEIVED_2XX: NO_TRANSITION,
+        _Input.RECEIVED_300_699: NO_TRANSITION,
+        _Input.CLEANUP_TIMER_FIRED: (_State.TERMINATED, ()),
     },
 }
 
 # RFC 3261 figure 7, RFC 6026 §7.1 (ACCEPTED, timer L; a transport error does not change the state)
-SERVER_INVITE: dict[TransactionState, TransitionRow] = {
+SERVER_INVITE_TRANSITIONS: dict[TransactionState, TransitionsByStimulus] = {
     _State.PROCEEDING: {
-        _Input.REQUEST: (_State.PROCEEDING, (_Action.RESEND_RESPONSE,)),
-        _Input.ACK: IGNORE,
-        _Input.SEND_PROVISIONAL: (_State.PROCEEDING, (_Action.SEND_RESPONSE,)),
-        _Input.SEND_SUCCESS: (_State.ACCEPTED, (_Action.SEND_RESPONSE, _Action.START_LINGER)),
-        _Input.SEND_FAILURE: (
+        _Input.REQUEST_RECEIVED_AGAIN: (_State.PROCEEDING, (_Action.RESEND_RESPONSE,)),
+        _Input.ACK_RECEIVED: NO_TRANSITION,
+        _Input.TU_SENDS_1XX: (_State.PROCEEDING, (_Action.SEND_RESPONSE,)),
+        _Input.TU_SENDS_2XX: (
+            _State.ACCEPTED,
+            (_Action.SEND_RESPONSE, _Action.START_CLEANUP_TIMER),
+        ),
+        _Input.TU_SENDS_300_699: (
             _State.COMPLETED,
-            (_Action.SEND_RESPONSE, _Action.START_RETRANSMIT, _Action.START_TIMEOUT),
+            (_Action.SEND_RESPONSE, _Action.START_RETRANSMIT_TIMER, _Action.START_TIMEOUT_TIMER),
         ),
         _Input.TRANSPORT_ERROR: (_State.PROCEEDING, (_Action.REPORT_TRANSPORT_ERROR,)),
-        _Input.RETRANSMIT: IGNORE,
-        _Input.TIMEOUT: IGNORE,
-        _Input.LINGER: IGNORE,
+        _Input.RETRANSMIT_TIMER_FIRED: NO_TRANSITION,
+        _Input.TIMEOUT_TIMER_FIRED: NO_TRANSITION,
+        _Input.CLEANUP_TIMER_FIRED: NO_TRANSITION,
     },
     _State.COMPLETED: {
-        _Input.REQUEST: (_State.COMPLETED, (_Action.RESEND_RESPONSE,)),
-        _Input.ACK: (_State.CONFIRMED, (_Action.START_LINGER_T4,)),
-        _Input.SEND_PROVISIONAL: IGNORE,
-        _Input.SEND_SUCCESS: IGNORE,
-        _Input.SEND_FAILURE: IGNORE,
+        _Input.REQUEST_RECEIVED_AGAIN: (_State.COMPLETED, (_Action.RESEND_RESPONSE,)),
+        _Input.ACK_RECEIVED: (_State.CONFIRMED, (_Action.START_CLEANUP_TIMER_T4,)),
+        _Input.TU_SENDS_1XX: NO_TRANSITION,
+        _Input.TU_SENDS_2XX: NO_TRANSITION,
+        _Input.TU_SENDS_300_699: NO_TRANSITION,
         _Input.TRANSPORT_ERROR: (_State.COMPLETED, (_Action.REPORT_TRANSPORT_ERROR,)),
-        _Input.RETRANSMIT: (_State.COMPLETED, (_Action.RESEND_RESPONSE, _Action.START_RETRANSMIT)),
-        _Input.TIMEOUT: (_State.TERMINATED, (_Action.REPORT_TIMEOUT,)),
-        _Input.LINGER: IGNORE,
+        _Input.RETRANSMIT_TIMER_FIRED: (
+            _State.COMPLETED,
+            (_Action.RESEND_RESPONSE, _Action.START_RETRANSMIT_TIMER),
+        ),
+        _Input.TIMEOUT_TIMER_FIRED: (_State.TERMINATED, (_Action.REPORT_TIMEOUT,)),
+        _Input.CLEANUP_TIMER_FIRED: NO_TRANSITION,
     },
     _State.CONFIRMED: {
-        _Input.REQUEST: IGNORE,
-        _Input.ACK: IGNORE,
-        _Input.SEND_PROVISIONAL: IGNORE,
-        _Input.SEND_SUCCESS: IGNORE,
-        _Input.SEND_FAILURE: IGNORE,
-        _Input.TRANSPORT_ERROR: IGNORE,
-        _Input.RETRANSMIT: IGNORE,
-        _Input.TIMEOUT: IGNORE,
-        _Input.LINGER: (_State.TERMINATED, ()),
+        _Input.REQUEST_RECEIVED_AGAIN: NO_TRANSITION,
+        _Input.ACK_RECEIVED: NO_TRANSITION,
+        _Input.TU_SENDS_1XX: NO_TRANSITION,
+        _Input.TU_SENDS_2XX: NO_TRANSITION,
+        _Input.TU_SENDS_300_699: NO_TRANSITION,
+        _Input.TRANSPORT_ERROR: NO_TRANSITION,
+        _Input.RETRANSMIT_TIMER_FIRED: NO_TRANSITION,
+        _Input.TIMEOUT_TIMER_FIRED: NO_TRANSITION,
+        _Input.CLEANUP_TIMER_FIRED: (_State.TERMINATED, ()),
     },
     _State.ACCEPTED: {
-        _Input.REQUEST: IGNORE,  # absorbed: the callee retransmits its 2xx itself
-        _Input.ACK: (_State.ACCEPTED, (_Action.PASS,)),
-        _Input.SEND_PROVISIONAL: IGNORE,
-        _Input.SEND_SUCCESS: (_State.ACCEPTED, (_Action.SEND_RESPONSE,)),
-        _Input.SEND_FAILURE: IGNORE,
+        # absorbed: the callee retransmits its 2xx itself
+        _Input.REQUEST_RECEIVED_AGAIN: NO_TRANSITION,
+        _Input.ACK_RECEIVED: (_State.ACCEPTED, (_Action.PASS_TO_TU,)),
+        _Input.TU_SENDS_1XX: NO_TRANSITION,
+        _Input.TU_SENDS_2XX: (_State.ACCEPTED, (_Action.SEND_RESPONSE,)),
+        _Input.TU_SENDS_300_699: NO_TRANSITION,
         _Input.TRANSPORT_ERROR: (_State.ACCEPTED, (_Action.REPORT_TRANSPORT_ERROR,)),
-        _Input.RETRANSMIT: IGNORE,
-        _Input.TIMEOUT: IGNORE,
-        _Input.LINGER: (_State.TERMINATED, ()),
+        _Input.RETRANSMIT_TIMER_FIRED: NO_TRANSITION,
+        _Input.TIMEOUT_TIMER_FIRED: NO_TRANSITION,
+        _Input.CLEANUP_TIMER_FIRED: (_State.TERMINATED, ()),
     },
 }
 
 # RFC 3261 figure 8
-SERVER_NON_INVITE: dict[TransactionState, TransitionRow] = {
+SERVER_NON_INVITE_TRANSITIONS: dict[TransactionState, TransitionsByStimulus] = {
     _State.TRYING: {
-        _Input.REQUEST: IGNORE,
-        _Input.ACK: IGNORE,
-        _Input.SEND_PROVISIONAL: (_State.PROCEEDING, (_Action.SEND_RESPONSE,)),
-        _Input.SEND_SUCCESS: (_State.COMPLETED, (_Action.SEND_RESPONSE, _Action.START_LINGER)),
-        _Input.SEND_FAILURE: (_State.COMPLETED, (_Action.SEND_RESPONSE, _Action.START_LINGER)),
-        _Input.TRANSPORT_ERROR: IGNORE,
-        _Input.RETRANSMIT: IGNORE,
-        _Input.TIMEOUT: IGNORE,
-        _Input.LINGER: IGNORE,
+        _Input.REQUEST_RECEIVED_AGAIN: NO_TRANSITION,
+        _Input.ACK_RECEIVED: NO_TRANSITION,
+        _Input.TU_SENDS_1XX: (_State.PROCEEDING, (_Action.SEND_RESPONSE,)),
+        _Input.TU_SENDS_2XX: (
+            _State.COMPLETED,
+            (_Action.SEND_RESPONSE, _Action.START_CLEANUP_TIMER),
+        ),
+        _Input.TU_SENDS_300_699: (
+            _State.COMPLETED,
+            (_Action.SEND_RESPONSE, _Action.START_CLEANUP_TIMER),
+        ),
+        _Input.TRANSPORT_ERROR: NO_TRANSITION,
+        _Input.RETRANSMIT_TIMER_FIRED: NO_TRANSITION,
+        _Input.TIMEOUT_TIMER_FIRED: NO_TRANSITION,
+        _Input.CLEANUP_TIMER_FIRED: NO_TRANSITION,
     },
     _State.PROCEEDING: {
-        _Input.REQUEST: (_State.PROCEEDING, (_Action.RESEND_RESPONSE,)),
-        _Input.ACK: IGNORE,
-        _Input.SEND_PROVISIONAL: (_State.PROCEEDING, (_Action.SEND_RESPONSE,)),
-        _Input.SEND_SUCCESS: (_State.COMPLETED, (_Action.SEND_RESPONSE, _Action.START_LINGER)),
-        _Input.SEND_FAILURE: (_State.COMPLETED, (_Action.SEND_RESPONSE, _Action.START_LINGER)),
+        _Input.REQUEST_RECEIVED_AGAIN: (_State.PROCEEDING, (_Action.RESEND_RESPONSE,)),
+        _Input.ACK_RECEIVED: NO_TRANSITION,
+        _Input.TU_SENDS_1XX: (_State.PROCEEDING, (_Action.SEND_RESPONSE,)),
+        _Input.TU_SENDS_2XX: (
+            _State.COMPLETED,
+            (_Action.SEND_RESPONSE, _Action.START_CLEANUP_TIMER),
+        ),
+        _Input.TU_SENDS_300_699: (
+            _State.COMPLETED,
+            (_Action.SEND_RESPONSE, _Action.START_CLEANUP_TIMER),
+        ),
         _Input.TRANSPORT_ERROR: (_State.TERMINATED, (_Action.REPORT_TRANSPORT_ERROR,)),
-        _Input.RETRANSMIT: IGNORE,
-        _Input.TIMEOUT: IGNORE,
-        _Input.LINGER: IGNORE,
+        _Input.RETRANSMIT_TIMER_FIRED: NO_TRANSITION,
+        _Input.TIMEOUT_TIMER_FIRED: NO_TRANSITION,
+        _Input.CLEANUP_TIMER_FIRED: NO_TRANSITION,
     },
     _State.COMPLETED: {
-        _Input.REQUEST: (_State.COMPLETED, (_Action.RESEND_RESPONSE,)),
-        _Input.ACK: IGNORE,
-        _Input.SEND_PROVISIONAL: IGNORE,
-        _Input.SEND_SUCCESS: IGNORE,
-        _Input.SEND_FAILURE: IGNORE,
+        _Input.REQUEST_RECEIVED_AGAIN: (_State.COMPLETED, (_Action.RESEND_RESPONSE,)),
+        _Input.ACK_RECEIVED: NO_TRANSITION,
+        _Input.TU_SENDS_1XX: NO_TRANSITION,
+        _Input.TU_SENDS_2XX: NO_TRANSITION,
+        _Input.TU_SENDS_300_699: NO_TRANSITION,
         _Input.TRANSPORT_ERROR: (_State.TERMINATED, (_Action.REPORT_TRANSPORT_ERROR,)),
-        _Input.RETRANSMIT: IGNORE,
-        _Input.TIMEOUT: IGNORE,
-        _Input.LINGER: (_State.TERMINATED, ()),
+        _Input.RETRANSMIT_TIMER_FIRED: NO_TRANSITION,
+        _Input.TIMEOUT_TIMER_FIRED: NO_TRANSITION,
+        _Input.CLEANUP_TIMER_FIRED: (_State.TERMINATED, ()),
     },
 }
 
-TRANSITION_TABLES: dict[TransactionMachine, dict[TransactionState, TransitionRow]] = {
-    TransactionMachine.CLIENT_INVITE: CLIENT_INVITE,
-    TransactionMachine.CLIENT_NON_INVITE: CLIENT_NON_INVITE,
-    TransactionMachine.SERVER_INVITE: SERVER_INVITE,
-    TransactionMachine.SERVER_NON_INVITE: SERVER_NON_INVITE,
+TRANSITION_TABLES: dict[TransactionMachine, dict[TransactionState, TransitionsByStimulus]] = {
+    TransactionMachine.CLIENT_INVITE: CLIENT_INVITE_TRANSITIONS,
+    TransactionMachine.CLIENT_NON_INVITE: CLIENT_NON_INVITE_TRANSITIONS,
+    TransactionMachine.SERVER_INVITE: SERVER_INVITE_TRANSITIONS,
+    TransactionMachine.SERVER_NON_INVITE: SERVER_NON_INVITE_TRANSITIONS,
 }
 # The initial state and actions. A server transaction waits for its user's response.
 INITIAL_TRANSITIONS: dict[
@@ -269,11 +321,11 @@ INITIAL_TRANSITIONS: dict[
 ] = {
     TransactionMachine.CLIENT_INVITE: (
         _State.CALLING,
-        (_Action.SEND_REQUEST, _Action.START_RETRANSMIT, _Action.START_TIMEOUT),
+        (_Action.SEND_REQUEST, _Action.START_RETRANSMIT_TIMER, _Action.START_TIMEOUT_TIMER),
     ),
     TransactionMachine.CLIENT_NON_INVITE: (
         _State.TRYING,
-        (_Action.SEND_REQUEST, _Action.START_RETRANSMIT, _Action.START_TIMEOUT),
+        (_Action.SEND_REQUEST, _Action.START_RETRANSMIT_TIMER, _Action.START_TIMEOUT_TIMER),
     ),
     TransactionMachine.SERVER_INVITE: (_State.PROCEEDING, ()),
     TransactionMachine.SERVER_NON_INVITE: (_State.TRYING, ()),

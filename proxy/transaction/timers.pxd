@@ -4,7 +4,7 @@ from cpython.list cimport PyList_GET_ITEM
 cdef extern from *:
     void __builtin_prefetch(const void *) noexcept
 
-cdef double NEVER
+cdef double NO_DEADLINE
 cdef int TIMERS_PER_BLOCK, PREFETCH_DISTANCE
 
 cdef inline void prefetch_item(list items, Py_ssize_t index) noexcept:
@@ -16,7 +16,7 @@ cdef class TimerOwner:
     cpdef on_timer(self, int timer, double now)
 
 @cython.final
-cdef class TimerBlock:
+cdef class TimerStorageBlock:
     cdef list owners
     cdef int first_pending_index, next_free_index
     cdef double deadlines[128]
@@ -25,13 +25,13 @@ cdef class TimerBlock:
 @cython.final
 cdef class TimerQueue:
     cdef double duration, first_deadline, last_fired_at, batching_delay_s
-    cdef TimerBlock oldest_block, newest_block
-    cdef object later_blocks
-    @cython.locals(block=TimerBlock)
+    cdef TimerStorageBlock oldest_block, newest_block
+    cdef object blocks_after_oldest
+    @cython.locals(block=TimerStorageBlock)
     cdef int start(self, double deadline, TimerOwner owner, int timer) except -1
-    @cython.locals(fired=int, block=TimerBlock, index=int, owner=TimerOwner, timer=int)
+    @cython.locals(fired=int, block=TimerStorageBlock, index=int, owner=TimerOwner, timer=int)
     cdef int fire_due(self, double now) except -1
-    @cython.locals(block=TimerBlock)
+    @cython.locals(block=TimerStorageBlock)
     cdef _remove_first(self)
 
 @cython.final

@@ -18,10 +18,10 @@ if not cython.compiled:
 
 
 PREFETCH_DISTANCE = 4  # in timers; an owner has usually left the CPU cache when its timer fires
-NEVER = float("inf")
+NO_DEADLINE = float("inf")
 TIMERS_PER_BLOCK = 128
 # A queue that has just fired may wait this share of its duration, to fire its next timers together.
-BATCHING_DELAY_FRACTION = 0.02
+TIMER_BATCHING_DELAY_FRACTION = 0.02
 MAX_BATCHING_DELAY_S = 0.2
 
 
@@ -42,7 +42,7 @@ class TimerOwner:
         """Handle the expiry of the timer with ID `timer`."""
 
 
-class TimerBlock:
+class TimerStorageBlock:
     """Storage for consecutive timers of one queue, so that starting a timer allocates nothing."""
 
     def __init__(self) -> None:
@@ -58,24 +58,24 @@ class TimerQueue:
 
     def __init__(self, duration: float) -> None:
         self.duration = duration
-        self.oldest_block = self.newest_block = TimerBlock()
-        self.later_blocks: deque[TimerBlock] = deque()  # those after `oldest_block`
-        self.first_deadline = NEVER
-        self.batching_delay_s = min(duration * BATCHING_DELAY_FRACTION, MAX_BATCHING_DELAY_S)
-        self.last_fired_at = -NEVER
+        self.oldest_block = self.newest_block = TimerStorageBlock()
+        self.blocks_after_oldest: deque[TimerStorageBlock] = deque()  # those after `oldest_block`
+        self.first_deadline = NO_DEADLINE
+        self.batching_delay_s = min(duration * TIMER_BATCHING_DELAY_FRACTION, MAX_BATCHING_DELAY_S)
+        self.last_fired_at = -NO_DEADLINE
 
     def start(self, deadline: float, owner: TimerOwner, timer: int) -> int:
         """Schedule `owner.on_timer(timer, now)` for `deadline`."""
         block = self.newest_block
         if block.next_free_index == TIMERS_PER_BLOCK:
-            block = TimerBlock()
-            self.later_blocks.append(block)
+            block = TimerStorageBlock()
+            self.blocks_after_oldest.append(block)
             self.newest_block = block
         block.owners[block.next_free_index] = owner
         block.deadlines[block.next_free_index] = deadline
         block.timer_ids[block.next_free_index] = timer
         block.next_free_index += 1
-        if self.first_deadline == NEVER:
+        if self.first_deadline == NO_DEADLINE:
             self.first_deadline = deadline
         return 0
 
@@ -105,14 +105,14 @@ class TimerQueue:
         if block.first_pending_index == block.next_free_index:
             if block is self.newest_block:
                 block.first_pending_index = block.next_free_index = 0
-                self.first_deadline = NEVER
+                self.first_deadline = NO_DEADLINE
                 return
-            block = self.oldest_block = self.later_blocks.popleft()
+            block = self.oldest_block = self.blocks_after_oldest.popleft()
         self.first_deadline = block.deadlines[block.first_pending_index]
 
     def __len__(self) -> int:
         return (
-            len(self.later_blocks) * TIMERS_PER_BLOCK
+            len(self.blocks_after_oldest) * TIMERS_PER_BLOCK
             + self.newest_block.next_free_index
             - self.oldest_block.first_pending_index
         )
@@ -139,10 +139,10 @@ class Timers:
 
     def next_deadline(self) -> float | None:
         """Return the earliest deadline of all timers, or None if there are none."""
-        earliest = NEVER
+        earliest = NO_DEADLINE
         for queue in self._queues:
             earliest = min(earliest, queue.first_deadline)
-        return None if earliest == NEVER else earliest
+        return None if earliest == NO_DEADLINE else earliest
 
     def next_wakeup_time(self) -> float:
         """Return the time at which the event loop should next call `fire_due`; infinity without
@@ -151,7 +151,7 @@ class Timers:
         That is the earliest deadline, delayed by the slack of a queue that has just fired. So a
         dense series of timers costs few wake-ups, and a single timer is on time.
         """
-        earliest = NEVER
+        earliest = NO_DEADLINE
         for queue in self._queues:
             earliest = min(
                 earliest, max(queue.first_deadline, queue.last_fired_at + queue.batching_delay_s)

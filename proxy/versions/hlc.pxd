@@ -1,14 +1,14 @@
 cimport cython
 
-cdef int COUNTER_BITS
-cdef unsigned long long COUNTER_MASK
+cdef int LOGICAL_COUNTER_BITS
+cdef unsigned long long LOGICAL_COUNTER_MASK
 cdef unsigned long long MILLISECONDS_MASK
 cdef unsigned long long MAX_VERSION
 
 
 @cython.final
 cdef class HybridClock:
-    cdef readonly unsigned long long max_clock_lead_ms
+    cdef readonly unsigned long long max_peer_clock_lead_ms
     cdef readonly unsigned long long last_version
 
     @cython.locals(wall="unsigned long long", last="unsigned long long")

@@ -7,10 +7,10 @@ or goes back.
 
 from __future__ import annotations
 
-from proxy.errors import ClockExhausted
+from proxy.errors import VersionClockExhausted
 
-COUNTER_BITS = 16
-COUNTER_MASK = 0xFFFF
+LOGICAL_COUNTER_BITS = 16
+LOGICAL_COUNTER_MASK = 0xFFFF
 MILLISECONDS_MASK = 0xFFFF_FFFF_FFFF
 MAX_VERSION = 0xFFFF_FFFF_FFFF_FFFF
 
@@ -18,26 +18,26 @@ MAX_VERSION = 0xFFFF_FFFF_FFFF_FFFF
 class HybridClock:
     """A hybrid logical clock that gives each change to a replicated record an increasing version.
 
-    Each process has its own. `max_clock_lead_ms` limits how far ahead of the local time a peer's
-    version may be.
+    Each process has its own. `max_peer_clock_lead_ms` limits how far ahead of the local time a
+    peer's version may be.
     """
 
-    def __init__(self, max_clock_lead_ms: int = 60_000) -> None:
-        if max_clock_lead_ms < 0:
+    def __init__(self, max_peer_clock_lead_ms: int = 60_000) -> None:
+        if max_peer_clock_lead_ms < 0:
             raise ValueError("a peer's clock lead cannot be negative")
-        self.max_clock_lead_ms = max_clock_lead_ms
+        self.max_peer_clock_lead_ms = max_peer_clock_lead_ms
         self.last_version = 0
 
     def next_version(self, now_ms: int, previous_version: int = 0) -> int:
         """Return a new version that is higher than `previous_version` and than any issued or
         received so far.
         """
-        wall = (now_ms & MILLISECONDS_MASK) << COUNTER_BITS
+        wall = (now_ms & MILLISECONDS_MASK) << LOGICAL_COUNTER_BITS
         last = self.last_version if self.last_version > previous_version else previous_version
         if wall > last:
             self.last_version = wall
         elif last == MAX_VERSION:
-            raise ClockExhausted("the hybrid clock has reached its last version")
+            raise VersionClockExhausted("the hybrid clock has reached its last version")
         else:
             # A counter overflow carries into the milliseconds, so the version still increases.
             self.last_version = last + 1
@@ -45,7 +45,9 @@ class HybridClock:
 
     def observe_peer_version(self, version: int, now_ms: int) -> bool:
         """Advance the clock to a peer's version; return False if it is too far in the future."""
-        if (version >> COUNTER_BITS) > (now_ms & MILLISECONDS_MASK) + self.max_clock_lead_ms:
+        if (version >> LOGICAL_COUNTER_BITS) > (
+            now_ms & MILLISECONDS_MASK
+        ) + self.max_peer_clock_lead_ms:
             return False
         if version > self.last_version:
             self.last_version = version
@@ -54,9 +56,9 @@ class HybridClock:
 
 def version_milliseconds(version: int) -> int:
     """Return the wall clock part of a version, in milliseconds."""
-    return version >> COUNTER_BITS
+    return version >> LOGICAL_COUNTER_BITS
 
 
 def version_counter(version: int) -> int:
     """Return the logical counter part of a version."""
-    return version & COUNTER_MASK
+    return version & LOGICAL_COUNTER_MASK

@@ -2,8 +2,8 @@ cimport cython
 
 
 cdef class RecordCodec:
-    cdef public unsigned long long live_fingerprint, tombstone_fingerprint
-    cdef public bint last_merge_combined_both
+    cdef public unsigned long long live_data_fingerprint, tombstone_fingerprint
+    cdef public bint last_merge_used_both_records
 
     cpdef bint is_valid_key(self, bytes key) except -1
     cpdef bint is_valid_body(self, bytes body) except -1

@@ -2,17 +2,17 @@
 
 from __future__ import annotations
 
-from proxy.errors import DeltaBaseMissing
+from proxy.errors import ReplicationDeltaBaseMissing
 
 
 class RecordCodec:
     """Base class for the per-table record operations that replication needs."""
 
     def __init__(self) -> None:
-        self.live_fingerprint = 0  # results of `RecordCodec.compute_fingerprints`
+        self.live_data_fingerprint = 0  # results of `RecordCodec.compute_fingerprints`
         self.tombstone_fingerprint = 0
         # the last result of `merge_peer_record` has parts of both records
-        self.last_merge_combined_both = False
+        self.last_merge_used_both_records = False
 
     def is_valid_key(self, key: bytes) -> bool:
         """Return True if `key` is a valid record key. Called for every record from a peer."""
@@ -29,8 +29,8 @@ class RecordCodec:
     def compute_fingerprints(self, body: bytes) -> int:
         """Compute the two 64-bit hashes by which nodes compare their copies of a record.
 
-        The hash of the record's live data is stored in `RecordCodec.live_fingerprint`, and that of
-        its tombstones (deletion markers) in `RecordCodec.tombstone_fingerprint`.
+        The hash of the record's live data is stored in `RecordCodec.live_data_fingerprint`, and
+        that of its tombstones (deletion markers) in `RecordCodec.tombstone_fingerprint`.
         """
         raise NotImplementedError
 
@@ -41,7 +41,7 @@ class RecordCodec:
         Each is 0 if the record has no such part.
         """
         self.compute_fingerprints(body)
-        return self.live_fingerprint, self.tombstone_fingerprint
+        return self.live_data_fingerprint, self.tombstone_fingerprint
 
     def hash_static_part(self, body: bytes) -> int:
         """Return a hash of the part of a record that rarely changes, for delta replication. Return
@@ -90,18 +90,20 @@ def merge_peer_record(
 ) -> bytes | None:
     """Merge a peer's record into the local one; return the result, or None if unchanged.
 
-    An expired record is not added, but it still replaces an older one. Raise `DeltaBaseMissing` for
-    a delta record whose static part is not available.
+    An expired record is not added, but it still replaces an older one. Raise
+    `ReplicationDeltaBaseMissing` for a delta record whose static part is not available.
     """
     whole = codec.expand_delta(remote, local)
     if whole is None:
-        raise DeltaBaseMissing("a peer sent a partial update of a record that is missing here")
-    codec.last_merge_combined_both = False
+        raise ReplicationDeltaBaseMissing(
+            "a peer sent a partial update of a record that is missing here"
+        )
+    codec.last_merge_used_both_records = False
     if local is None:
         local_node_id, now_s, grace_s, tombstone_cutoff = cutoffs
         return codec.remove_expired_parts(whole, local_node_id, now_s, grace_s, tombstone_cutoff)
     merged = codec.merge(local, whole)
     if merged is local:
         return None
-    codec.last_merge_combined_both = merged is not whole
+    codec.last_merge_used_both_records = merged is not whole
     return merged

@@ -67,7 +67,7 @@ def run_server(directory: Path, **options: object) -> Iterator[Server]:
     kind = Kamailio if USE_KAMAILIO else Sipherd
     server = kind(directory, ipv6=True, **options)  # type: ignore[arg-type]
     if isinstance(server, Kamailio):
-        server.defines = ("STRIP_ROUTE",)
+        server.preprocessor_defines = ("STRIP_ROUTE",)
     server.start()
     try:
         yield server

@@ -630,7 +630,9 @@ def test_browser_and_desk_phone_have_two_way_audio(ears, tmp_path):
             f'[routing]\nscript = "policy.py"\n[media]\nrtpengine = ["{engine.address}"]\n'
         )
         wss = {"wss": [f"127.0.0.1:{port}"]}
-        server = stack.enter_context(Sipherd(tmp_path, settings=settings, streams=wss))
+        server = stack.enter_context(
+            Sipherd(tmp_path, settings=settings, stream_listen_addresses=wss)
+        )
         browser = Browser(tmp_path, "browser", f"wss://127.0.0.1:{port}")
         stack.callback(browser.stop)
         desk = stack.enter_context(Phone("desk", (server.host, server.port)))

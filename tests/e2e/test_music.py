@@ -158,7 +158,8 @@ def test_music_on_hold_survives_worker_crash_at_each_step(sipherd, party, who, m
     for phone in (bob, carol):
         phone.register()
     ours, his = caller.establish_call_with_party(bob)
-    carol.before_response = lambda got: media.expect("INVITE")  # or there is no time for music
+    # or there is no time for music
+    carol.before_response_callback = lambda got: media.expect("INVITE")
     death = WorkerCrash(sipherd, parties[who], moment, what)
     target, music = f"{carol.user}@example.com", f"sip:{media.user}@{media.address}"
     if number % 2:

@@ -10,7 +10,7 @@ from proxy.dialog import decoded
 from proxy.dialog.ended_call import call_history_event
 from proxy.features.gateways.failover import Gateways
 from proxy.registrar.binding import Binding, decode
-from proxy.shm.gateway_table import CALLS_ATTEMPTED
+from proxy.shm.gateway_table import CALLS_ATTEMPTED_COUNTER
 from tests.support.calls.transcript import EXAMPLES
 from workers.testing.fake_worker import Sent
 from workers.testing.policy_kit import PolicyKit
@@ -245,7 +245,7 @@ def test_challenge_is_neither_a_failure_nor_a_call(profiles, status):
     gateways = kit.world.worker.features[Gateways]
     for member in gateways.sets["pbx"].members:
         assert gateways.table.failures_by_code(member.row) == {}
-        assert gateways.table.read_counter(member.row, CALLS_ATTEMPTED) == 0
+        assert gateways.table.read_counter(member.row, CALLS_ATTEMPTED_COUNTER) == 0
     assert kit.count("sipherd:refusals_gateway") == 0
     assert kit.world.log.history_events == []
 

@@ -26,7 +26,7 @@ def history_texts(kit: PolicyKit, about: bytes) -> list[str]:
     history = History.create(None, MIN_FILE_BYTES)
     for event in kit.world.log.history_events:
         history.add(event)
-    for key, payload in kit.world.worker.dialogs.store.table.scan(0, 100)[0]:
+    for key, payload in kit.world.worker.dialog_tracker.store.table.scan(0, 100)[0]:
         history.add(call_history_event(decode(key, payload)))
     return [describe_history_event(history, event, about) for event in history.search(about, 9)]
 

@@ -32,7 +32,7 @@ def test_prepaid_call_is_limited_to_the_credit():
     answer = kit.answer(invite, 200)[-1]
     kit.follow_up(answer, "ACK")
     worker = kit.world.worker
-    record = worker.dialogs.get_dialog(
+    record = worker.dialog_tracker.get_dialog(
         invite.message.call_id + b"\0" + invite.message.from_tag
     ).record()
     assert record.timeout_at - worker.wall == 300

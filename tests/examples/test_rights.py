@@ -135,7 +135,7 @@ def end(harness: Harness) -> bool:
     kit, invite = harness.kit, harness.call_of_others()
     answer = kit.answer(invite, 200)[-1].message
     if harness.who == "Operators":  # dlg_end_dlg makes the call's worker do this
-        tracker = kit.world.worker.dialogs
+        tracker = kit.world.worker.dialog_tracker
         ((key, _),) = tracker.store.table.scan(0, 100)[0]
         own_requests = InDialogSender(kit.world.worker, tracker)
         own_requests.end_call(tracker.get_dialog(key), EndReason.MI_TERMINATION)

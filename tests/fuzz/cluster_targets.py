@@ -11,19 +11,19 @@ from proxy.cluster.settings import ClusterProtocolSettings
 from proxy.dialog.call_detail import build_cdr
 from proxy.dialog.deadlines import (
     DialogTimerSettings,
+    due_end_reason,
     next_check_time,
     pings_due,
-    reason_to_end_now,
 )
 from proxy.dialog.decoded import decode, encode
 from proxy.dialog.local_requests import build_in_dialog_request, routing_to_party
 from proxy.dialog.replica import DialogCodec
 from proxy.dialog.states import EndReason
-from proxy.errors import BadFrame, BadMessage
+from proxy.errors import BadClusterFrame, BadMessage
 from proxy.features.uac.dialog_requests import mark_byes_pending
 from proxy.registrar.binding import Binding
 from proxy.registrar.binding import encode as encode_bindings
-from proxy.registrar.layout import DELTA_FORMAT
+from proxy.registrar.layout import DELTA_RECORD_FORMAT_VERSION
 from proxy.registrar.replica import BindingsCodec
 from proxy.versions.hlc import HybridClock
 from tests.fuzz.frames import BODIES, WALL, make_frame
@@ -32,7 +32,8 @@ from tests.support.cluster.simulated_store import MemoryStore
 KNOWN = encode_bindings([Binding(b"sip:a@192.0.2.1", b"c", 1)])
 # BEAT, HELLO and WELCOME bring the link up, so that changes are accepted.
 HANDSHAKE_FRAMES = [
-    make_frame(kind, BODIES[kind]) for kind in (FrameKind.BEAT, FrameKind.HELLO, FrameKind.WELCOME)
+    make_frame(kind, BODIES[kind])
+    for kind in (FrameKind.HEARTBEAT, FrameKind.HELLO, FrameKind.WELCOME)
 ]
 
 
@@ -40,13 +41,13 @@ def frame(data: bytes) -> None:
     """Check that a frame is rejected or survives an encode/decode round trip."""
     try:
         read = frames.decode(data)
-    except BadFrame:
+    except BadClusterFrame:
         return
     again = frames.decode(frames.encode(read))
     assert (again.kind, again.sequence, again.body) == (read.kind, read.sequence, read.body)
     try:
         records = frames.decode_records(read.body, 8)
-    except BadFrame:
+    except BadClusterFrame:
         return
     assert frames.decode_records(frames.encode_records(read.body[:8], records), 8) == records
 
@@ -56,7 +57,7 @@ def location_records(data: bytes) -> None:
     form = BindingsCodec()
     if not form.is_valid_body(data):
         return
-    if data[0] == DELTA_FORMAT:
+    if data[0] == DELTA_RECORD_FORMAT_VERSION:
         assert form.highest_version(data) > 0
         assert form.expand_delta(data, KNOWN) is None
         return
@@ -76,7 +77,7 @@ def dialog_records(data: bytes) -> None:
     record = decode(b"call\0tag", data)
     json.dumps(build_cdr(record, record.variables))
     for now in (0, record.next_check_at, 2**32 - 1):
-        reason_to_end_now(record, now, DialogTimerSettings())
+        due_end_reason(record, now, DialogTimerSettings())
         pings_due(record, now, DialogTimerSettings())
         record.next_check_at = min(next_check_time(record, now, DialogTimerSettings()), 2**32 - 1)
     mark_byes_pending(record, EndReason.LIFETIME_TIMEOUT, 0)
@@ -125,12 +126,12 @@ def check(cluster: Cluster) -> None:
     assert isinstance(store, MemoryStore)
     for (table, _), body in store.records.items():
         assert store.codecs[table].is_valid_body(body)
-    assert cluster.replication.backlog.head_position == 0, (
+    assert cluster.replication.backlog.next_change_position == 0, (
         "changes received from a peer are never forwarded"
     )
-    assert not cluster.tags.is_active("vip")
-    assert not cluster.anti_entropy.has_baseline
-    assert set(cluster.links) == {2}
+    assert not cluster.sharing_tags.is_active("vip")
+    assert not cluster.anti_entropy.has_complete_copy
+    assert set(cluster.link_by_peer) == {2}
 
 
 TARGETS = {

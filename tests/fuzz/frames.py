@@ -8,21 +8,25 @@ from proxy.cluster.digests import AntiEntropyDigests
 from proxy.cluster.frames import Frame, encode, encode_records
 from proxy.cluster.merge import encode_live_record, encode_tombstone
 from proxy.cluster.messages import (
-    DATA_HEADER_STRUCT,
+    CHANGE_BATCH_HEADER_STRUCT,
     SNAPSHOT_HEADER_STRUCT,
     ClusterHeartbeat,
     CountsReport,
     FrameKind,
     Hello,
     ReplicationAck,
+    SnapshotAck,
     SnapshotEnd,
-    SyncAck,
-    SyncRequest,
+    SnapshotRequest,
     Welcome,
 )
 from proxy.dialog.decoded import DialogRecord, Leg
 from proxy.dialog.decoded import encode as encode_dialog
-from proxy.dialog.layout import END_REQUESTED, PING_CALLEE, REINVITE_PING_CALLER
+from proxy.dialog.layout import (
+    FLAG_END_REQUESTED,
+    FLAG_OPTIONS_PING_CALLEE,
+    FLAG_REINVITE_PING_CALLER,
+)
 from proxy.dialog.states import DialogState, EndReason
 from proxy.registrar.binding import Binding
 from proxy.registrar.binding import encode as encode_bindings
@@ -51,7 +55,7 @@ def dialog() -> bytes:
             created_ms=WALL,
             answered_ms=WALL + 1,
             timeout_at=WALL // 1000 + 99,
-            flags=REINVITE_PING_CALLER | PING_CALLEE | END_REQUESTED,
+            flags=FLAG_REINVITE_PING_CALLER | FLAG_OPTIONS_PING_CALLEE | FLAG_END_REQUESTED,
             end_reason=EndReason.MI_TERMINATION,
             variables={b"account": b"4711"},
             profiles=[(b"caller", b"alice")],
@@ -78,14 +82,14 @@ RECORDS = [
 BODIES = {
     FrameKind.HELLO: Hello(1, 0, 0, WALL, (1, 2, 3)).encode(),
     FrameKind.WELCOME: Welcome(1, 0, False).encode(),
-    FrameKind.DATA: encode_records(DATA_HEADER_STRUCT.pack(0), RECORDS),
+    FrameKind.DATA: encode_records(CHANGE_BATCH_HEADER_STRUCT.pack(0), RECORDS),
     FrameKind.ACK: ReplicationAck(1, 32, False, True).encode(),
-    FrameKind.SYNC_ASK: SyncRequest(1, AntiEntropyDigests().bucket_checksums).encode(),
-    FrameKind.SYNC_LATER: SNAPSHOT_HEADER_STRUCT.pack(1),
+    FrameKind.SNAPSHOT_REQUEST: SnapshotRequest(1, AntiEntropyDigests().bucket_checksums).encode(),
+    FrameKind.SNAPSHOT_DEFERRED: SNAPSHOT_HEADER_STRUCT.pack(1),
     FrameKind.SNAPSHOT: encode_records(SNAPSHOT_HEADER_STRUCT.pack(1), RECORDS),
     FrameKind.SNAPSHOT_END: SnapshotEnd(1, 3, 0).encode(),
-    FrameKind.SYNC_ACK: SyncAck(1, False).encode(),
-    FrameKind.BEAT: ClusterHeartbeat(
+    FrameKind.SNAPSHOT_ACK: SnapshotAck(1, False).encode(),
+    FrameKind.HEARTBEAT: ClusterHeartbeat(
         WALL, 0, 0, 1, True, False, 0, True, ((1, True),), (("vip", WALL << 16 | 2, 2),)
     ).encode(),
     FrameKind.COUNTS: CountsReport(((1, b"trunk", 3),)).encode(),

@@ -205,7 +205,7 @@ VIA = [
     "raw",
 ]
 ADDRESS = ["raw", "uri", "params", "tag", "bracketed", "display"]
-CONTACT = [*ADDRESS, "star", "q", "expires", "instance", "reg_id"]
+CONTACT = [*ADDRESS, "is_wildcard", "q", "expires", "instance", "reg_id"]
 CREDENTIALS = [
     "username",
     "realm",

@@ -47,7 +47,12 @@ def test_output_is_table_on_terminal_and_json_in_pipe(server):
         *_, alice = at_terminal(*words[:2], method, directory=server.directory).splitlines()
         assert (alice[: len(row)], len(alice) <= 80) == (row, True)
     refused = at_terminal(
-        "-c", str(server.config_path), "ul_show_contact", "location", "x@y", directory=server.directory
+        "-c",
+        str(server.config_path),
+        "ul_show_contact",
+        "location",
+        "x@y",
+        directory=server.directory,
     )
     assert refused.startswith("sipherd: AOR not found.")
 

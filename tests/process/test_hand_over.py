@@ -139,7 +139,7 @@ def test_sigterm_finishes_call_setup_and_rejects_new_calls(exchange):
     exchange.ring(1)
     new = alice.invite("bob")
     server.signal(signal.SIGTERM)
-    wait_for_worker_command(server, WorkerCommand.REJECT_NEW)
+    wait_for_worker_command(server, WorkerCommand.REJECT_NEW_REQUESTS)
     alice.send(new)
     alice.expect(503, "INVITE")
     exchange.finish()

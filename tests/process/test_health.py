@@ -44,10 +44,10 @@ def test_any_frozen_process_makes_server_unhealthy(make_server, monkeypatch):
         began = time.monotonic()
         with pytest.raises(ServerNotResponding, match="the server is frozen") as refused:
             send_command(server.runtime_dir, "ps", {})
-        assert refused.value.exit_status is ExitStatus.NO_ANSWER
+        assert refused.value.exit_status is ExitStatus.SERVER_UNRESPONSIVE
         assert time.monotonic() - began < WAIT_TIMEOUT_S
     wait_for_health(server, HealthStatus.SERVING, "serving")
-    monkeypatch.setattr(health, "SUPERVISOR_HUNG_MS", 2_000)
+    monkeypatch.setattr(health, "SUPERVISOR_HUNG_AFTER_MS", 2_000)
     with frozen(server.pid):
         wait_for_health(server, HealthStatus.NOT_SERVING, "the supervisor is frozen")
     wait_for_health(server, HealthStatus.SERVING, "serving")

@@ -48,7 +48,7 @@ class Forger:
 
     def say(self, kind: int, body: bytes, epoch: int = 1_000, sequence: int = 1) -> bytes:
         data = encode(Frame(kind, 1, 3, 1, epoch, sequence, body))
-        self.send(data, HEARTBEAT_CHANNEL if kind == FrameKind.BEAT else DATA_CHANNEL)
+        self.send(data, HEARTBEAT_CHANNEL if kind == FrameKind.HEARTBEAT else DATA_CHANNEL)
         return data
 
 
@@ -64,7 +64,7 @@ def test_malicious_peer_changes_no_state(pair):
     beat = ClusterHeartbeat(
         0, 0, 0, 0, True, False, 0, True, ((1, True),), (("vip", 1 << 60, 3),)
     ).encode()
-    good = forger.say(FrameKind.BEAT, beat)
+    good = forger.say(FrameKind.HEARTBEAT, beat)
     hello = Hello(1, 0, 0, 0, (1, 3)).encode()
     seen = [good, forger.say(FrameKind.HELLO, hello)]
     for kind in range(256):
@@ -77,8 +77,8 @@ def test_malicious_peer_changes_no_state(pair):
     for length in (2**32 - 1, 2**31, 65_536):
         forger.say(FrameKind.DATA, struct.pack("<QI", 0, length))  # claims this many records
         forger.say(FrameKind.DATA, struct.pack("<QIIBBHI", 0, 1, length, 1, 0, 65_535, length))
-        forger.say(FrameKind.SYNC_ASK, struct.pack("<QH", 1, 4_096) + bytes(8))
-    forger.say(FrameKind.BEAT, beat, epoch=2_000)
+        forger.say(FrameKind.SNAPSHOT_REQUEST, struct.pack("<QH", 1, 4_096) + bytes(8))
+    forger.say(FrameKind.HEARTBEAT, beat, epoch=2_000)
 
     def are_found_out() -> bool:
         # replay of an epoch that ends once the heartbeat has arrived on its own channel

@@ -38,7 +38,7 @@ def workers(server: Server) -> list[int]:
 def test_started_child_returns_to_normal_priority(server):
     usual = priority.current_nice()
     wait_for(lambda: min(nice_of(pid) for pid in server.children().values()) == usual)
-    assert nice_of(server.pid) in {usual, max(-20, usual - priority.PRIORITY_BOOST)}
+    assert nice_of(server.pid) in {usual, max(-20, usual - priority.NICE_VALUE_DECREMENT)}
 
 
 # -- Kernel scheduling policy ---------------------------------------------------------------------

@@ -23,7 +23,9 @@ SETTINGS = '[tls]\ncertificate = "server.crt"\nkey = "server.key"\n'
 def test_tls_session_ticket_survives_streams_crash(tmp_path: Path) -> None:
     generate_certificate(tmp_path)
     port = free_port()
-    with Sipherd(tmp_path, settings=SETTINGS, streams={"tls": [f"127.0.0.1:{port}"]}) as server:
+    with Sipherd(
+        tmp_path, settings=SETTINGS, stream_listen_addresses={"tls": [f"127.0.0.1:{port}"]}
+    ) as server:
         phone = Phone(port, insecure_tls_context())
         resume_tls_sessions([phone])
         assert phone.sock.session_reused

@@ -62,8 +62,8 @@ def test_scenario_matches_recorded_output(path, tmp_path, request):
         assert not [event for event in flow.world.log.events if event[0] == "error"]
     if flow.world.worker.features.get(CallTracker) is not None:
         assert (
-            not flow.world.bridge_manager.offer_requests
-            | flow.world.bridge_manager.local_callee.retransmissions
+            not flow.world.bridge_manager.target_offer_reinvites
+            | flow.world.bridge_manager.local_uas.unacked_2xx_responses
         )
     flow.world.layer.outbox.clear()
     assert leaked_cycle_types() == []

@@ -12,7 +12,7 @@ from pathlib import Path
 import pytest
 
 from proxy.dialog.decoded import decode
-from proxy.dialog.layout import HAS_SESSION_TIMER
+from proxy.dialog.layout import FLAG_HAS_SESSION_TIMER
 from proxy.features.topology_hiding.filter import TopologyHiding
 from proxy.sip.header_ids import (
     CONTACT,
@@ -408,7 +408,7 @@ def test_session_refresh_is_handled_locally(tmp_path: Path) -> None:
     assert call.flow.phones["alice"].received[-1].has(CONTACT)
     call.expect(("dialog alice INVITE", "bob <- INVITE"), ("reply bob 200", "alice <- 200"))
     ((key, payload),) = call.flow.world.dialog_table.scan(0, 9)[0]
-    assert not decode(key, payload).flags & HAS_SESSION_TIMER
+    assert not decode(key, payload).flags & FLAG_HAS_SESSION_TIMER
     # no session timer now
     call.expect(("ack alice", "bob <- ACK"), ("wait 900", ""), ("sweep", ""))
     call.run(f'dialog alice UPDATE headers="{SESSION}600;refresher=uac"')

@@ -8,7 +8,12 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from proxy.errors import ShmError
-from proxy.shm.change_reader import PUBLISH_TIMEOUT_MS, ChangeReader, TableChange, make_table_change
+from proxy.shm.change_reader import (
+    STALLED_WRITER_TIMEOUT_MS,
+    ChangeReader,
+    TableChange,
+    make_table_change,
+)
 from proxy.shm.changes import ENTRY_OVERWRITTEN, MAX_KEY_BYTES, ChangeRing
 from proxy.shm.repair import reclaim_leaked_slots
 from tests.support.shm.processes import child_processes, crash_points, killed_at, run, spawn
@@ -31,12 +36,12 @@ def test_reader_skips_its_own_change_only_if_it_is_next():
     for size, units in ((1, 1), (48, 1), (49, 2), (104, 2), (105, 3), (MAX_KEY_BYTES, 18)):
         key, other, ends = b"k" * size, ChangeReader(ring), ring.head_position + units
         assert reader.skip_own_change(key, ring.append_change(1, key))
-        assert [(change.key, change.end_position) for change in other.read_changes(9, 0)] == [
+        assert [(change.key, change.ring_end_position) for change in other.read_changes(9, 0)] == [
             (key, ends)
         ]
         assert reader.position == ring.last_appended_position == ends
     ends = ring.append_stripe_change(1, 1_023)
-    assert [(change.stripe, change.end_position) for change in reader.read_changes(9, 0)] == [
+    assert [(change.stripe, change.ring_end_position) for change in reader.read_changes(9, 0)] == [
         (1_023, ends)
     ]
     ring.append_change(1, b"another's")
@@ -50,16 +55,16 @@ def test_each_commit_is_logged_with_its_ring_position(make_table, ring):
     table.commit(b"before", 0, b"x", 0, 1)
     table.enable_change_log(ring, TABLE)
     table.commit(b"alice", 0, b"new", 0, 1)
-    inserted_at = table.last_change_position
+    inserted_at = table.last_change_ring_position
     assert not table.commit(b"alice", 0, b"y", 0, 1), "a failed commit changes nothing"
     assert table.commit(b"nobody", 0, None, 0, 0), "deleting a missing key changes nothing"
     table.commit(b"alice", table.read_with_commit_stamp(b"alice")[1], b"newer", 0, 1)
     table.commit(b"alice", table.read_with_commit_stamp(b"alice")[1], None, 0, 0)
     assert everything(reader) == [make_table_change(TABLE, b"alice")] * 3
     assert (
-        ring.unit_count
+        ring.ring_slot_count
         < inserted_at
-        < table.last_change_position
+        < table.last_change_ring_position
         == reader.position
         == ring.head_position
     )
@@ -73,7 +78,7 @@ def test_keys_of_every_length_round_trip(keys):
     for key in keys:
         ring.append_change(TABLE, key)
     assert [change.key for change in everything(reader)] == keys
-    assert not reader.overrun
+    assert not reader.has_missed_changes
 
 
 def test_reader_follows_the_ring_across_many_wraps(ring):
@@ -97,7 +102,7 @@ def test_overrun_reader_is_flagged_and_can_resume(ring):
     for number in range(65):
         ring.append_change(TABLE, b"%d" % number)
     assert everything(reader) == []
-    assert reader.overrun
+    assert reader.has_missed_changes
     reader.skip_to_ring_head()
     ring.append_change(TABLE, b"next")
     assert everything(reader) == [make_table_change(TABLE, b"next")]
@@ -107,9 +112,9 @@ def test_oversized_key_forces_readers_to_resynchronize(ring):
     reader = ChangeReader(ring)
     assert ring.append_change(TABLE, bytes(MAX_KEY_BYTES + 1)) == ring.head_position
     everything(reader)
-    assert reader.overrun
+    assert reader.has_missed_changes
     reader.skip_to_ring_head()
-    assert not reader.overrun
+    assert not reader.has_missed_changes
     later = ChangeReader(ring)
     ring.append_change(TABLE, b"alice")
     assert everything(reader) == everything(later) == [make_table_change(TABLE, b"alice")]
@@ -121,7 +126,7 @@ def test_corrupt_entry_is_reported_as_overrun(ring):
     at = 8192 + (reader.position % 64) * 64
     ring.arena.put(at + 20, b"\xff")
     assert everything(reader) == []
-    assert reader.overrun
+    assert reader.has_missed_changes
 
 
 def test_an_unpublished_claim_is_waited_for_then_skipped(ring):
@@ -129,14 +134,16 @@ def test_an_unpublished_claim_is_waited_for_then_skipped(ring):
     for now in (0, 1_000, 2_000):  # each claim has its own timeout
         assert killed_at(2, lambda: ring.append_change(TABLE, b"dying"))
         ring.append_change(TABLE, b"after")
-        assert everything(reader, now) == everything(reader, now + PUBLISH_TIMEOUT_MS - 1) == []
+        assert (
+            everything(reader, now) == everything(reader, now + STALLED_WRITER_TIMEOUT_MS - 1) == []
+        )
         if now == 1_000:
             reader.skip_to_ring_head()
         else:
-            assert everything(reader, now + PUBLISH_TIMEOUT_MS) == [
+            assert everything(reader, now + STALLED_WRITER_TIMEOUT_MS) == [
                 make_table_change(TABLE, b"after")
             ]
-    assert not reader.overrun
+    assert not reader.has_missed_changes
 
 
 def test_only_unpublished_claims_can_be_skipped(ring):
@@ -167,14 +174,14 @@ def test_crash_at_any_store_of_a_commit_is_visible_to_readers(make_table):
             if table_changes:  # a notified reader must find the change in the table
                 assert table.read_with_commit_stamp(key)[0] == after
             reclaim_leaked_slots(table, 1)
-            table_changes += [*everything(reader), *everything(reader, PUBLISH_TIMEOUT_MS)]
+            table_changes += [*everything(reader), *everything(reader, STALLED_WRITER_TIMEOUT_MS)]
             table_changes += [
                 change
                 for now in range(2, 12)
-                for change in reader.read_changes(9, now * PUBLISH_TIMEOUT_MS)
+                for change in reader.read_changes(9, now * STALLED_WRITER_TIMEOUT_MS)
             ]
-            assert not reader.overrun
-            stripe = table.hash_key(key) & table.stripe_mask
+            assert not reader.has_missed_changes
+            stripe = table.hash_key(key) & table.lock_stripe_mask
             if table.read_with_commit_stamp(key)[0] != known:
                 assert any(
                     table_change.key == key or table_change.stripe == stripe
@@ -200,7 +207,7 @@ def test_concurrent_writers_lose_no_changes():
         pids = [pid for pid in pids if os.waitpid(pid, os.WNOHANG) == (0, 0)]
     for mine, reader in zip(told, readers, strict=True):
         mine += everything(reader)
-        assert not reader.overrun
+        assert not reader.has_missed_changes
         for writer in range(4):
             keys = [change.key for change in mine if change.table == writer]
             assert keys == [b"%d" % number * (1 + number % 15) for number in range(3_000)]
@@ -218,7 +225,7 @@ def test_stopped_writers_and_fast_wraps_never_yield_corrupt_entries(ring):
             os.kill(pids[turn % 2], signal.SIGSTOP)
             for _ in range(50):
                 assert all(change.key == b"x" * 90 for change in reader.read_changes(64, turn))
-                if reader.overrun:
+                if reader.has_missed_changes:
                     reader.skip_to_ring_head()
             os.kill(pids[turn % 2], signal.SIGCONT)
 

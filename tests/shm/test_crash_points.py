@@ -71,8 +71,8 @@ def verify_after(
     assert check_table_file(str(copy)).errors == []
     restarted = LocationTable.open_and_recover(str(copy))
     assert contents(restarted) == whole
-    assert restarted.recovery_result is not None
-    assert (restarted.recovery_result.dropped, check_table(restarted).leaked_slots) == (0, 0)
+    assert restarted.crash_recovery_result is not None
+    assert (restarted.crash_recovery_result.dropped, check_table(restarted).leaked_slots) == (0, 0)
     assert check_table(restarted).ok
     restarted.close()
 
@@ -242,8 +242,8 @@ def test_consumer_crash_leaves_remaining_messages_to_its_successor():
 def test_crash_while_claiming_a_gateway_row_blocks_no_other_gateway():
     for kill in crash_points(5):
         table = GatewayTable.create(None, 2)
-        kill(table.claim_row, b"north", 9)
-        rows = [table.claim_row(name, 9) for name in (b"north", b"south")]
+        kill(table.find_or_allocate_row, b"north", 9)
+        rows = [table.find_or_allocate_row(name, 9) for name in (b"north", b"south")]
         assert [table.gateway_name(row) for row in rows] == [b"north", b"south"]
 
 

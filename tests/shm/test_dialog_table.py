@@ -23,7 +23,7 @@ def test_dialog_ids_are_unique_and_hashed_as_in_opensips(tmp_path):
     assert table.to_opensips_id(dids[0], b"c1@x") == shared_dialog_id(dids[0], 7) == dids[0], (
         "the same IDs as in 0.1.0"
     )
-    table.set_hash_size(4_096)
+    table.set_opensips_hash_size(4_096)
     made = [table.to_opensips_id(did, b"c1@x") for did in dids]
     numbers, entries = zip(*map(struct.Struct("<II").unpack_from, made), strict=True)
     assert (len({*numbers}), max(numbers) >> 31) == (len(dids), 0)

@@ -2,7 +2,13 @@
 
 from __future__ import annotations
 
-from proxy.shm.flows import PROCESS_ACCEPTING, PROCESS_STOPPED, Flow, FlowTable, FlowTables
+from proxy.shm.flows import (
+    STREAMS_PROCESS_ACCEPTING,
+    STREAMS_PROCESS_STOPPED,
+    Flow,
+    FlowTable,
+    FlowTables,
+)
 
 SENDER = b"203.0.113.9"
 
@@ -41,16 +47,16 @@ def test_connection_lifecycle():
 def test_restarted_process_has_no_connections():
     table = FlowTable.create(0, 7)
     flows = FlowTables([table])
-    assert table.state == PROCESS_STOPPED
+    assert table.state == STREAMS_PROCESS_STOPPED
     table.reset()
-    assert table.state == PROCESS_ACCEPTING
+    assert table.state == STREAMS_PROCESS_ACCEPTING
     numbers = [table.add_connection(slot, 0, 0, False, 0, SENDER) for slot in range(3)]
     table.mark_half_closed(2)
     assert [flows.accepts_responses(number) for number in numbers] == [True] * 3
     for made_up in (0, 1 << 17 << 32 | 8, 1 << 56 | 8):  # slot or process index out of range
         assert (flows.is_open(made_up), flows.accepts_responses(made_up)) == (False, False)
     for begins in (False, True):
-        table.reset() if begins else table.set_process_state(PROCESS_STOPPED)
+        table.reset() if begins else table.set_process_state(STREAMS_PROCESS_STOPPED)
         assert [flows.is_open(number) for number in numbers] == [False] * 3
         assert [flows.accepts_responses(number) for number in numbers] == [False] * 3
         assert table.list_open_flows() == []

@@ -135,7 +135,9 @@ def test_repeated_event_is_counted_in_the_first_entry():
         assert history.add(again) == (number in (0, 480))
         history.add(call(number, ALICE, b"%d@x" % number) if number % 99 == 0 else again)
     match = history.search(ALICE, 99)
-    assert [each.last_ms for each in match] == sorted((e.last_ms for e in match), reverse=True)
+    assert [each.last_occurrence_ms for each in match] == sorted(
+        (e.last_occurrence_ms for e in match), reverse=True
+    )
     first = min(match, key=lambda event: event.at_ms)
     assert (first.at_ms, first.repeat_span_s) == (NOON, 30 * 479)
     assert first.occurrences >= 480
@@ -277,10 +279,16 @@ def test_event_is_found_by_account_and_by_transferor():
 
 
 def test_rejections_by_local_limits_are_failures():
-    for source in (rejection_sources.LIMIT, rejection_sources.RATE_LIMIT):
+    for source in (
+        rejection_sources.REJECTED_BY_CALL_LIMIT,
+        rejection_sources.REJECTED_BY_RATE_LIMIT,
+    ):
         event = call(1, ALICE, BOB)._replace(code=486, rejected_by=source + b"x")
         assert event.category == EventCategory.FAILURES
-        assert event._replace(rejected_by=rejection_sources.PHONE).category == EventCategory.NONE
+        assert (
+            event._replace(rejected_by=rejection_sources.REJECTED_BY_PHONE).category
+            == EventCategory.NONE
+        )
 
 
 def test_duplicate_event_is_not_added():
@@ -328,7 +336,7 @@ def test_recently_repeated_event_is_not_purged():
     wrong = HistoryEvent(EventKind.REFUSED, NOON, ALICE, code=403)
     history.add(wrong), history.add(wrong._replace(at_ms=NOON + 3_600_000))
     history.delete_older_than(NOON + 3_600_000, 9)
-    assert [event.last_ms for event in history.search(ALICE, 9)] == [NOON + 3_600_000]
+    assert [event.last_occurrence_ms for event in history.search(ALICE, 9)] == [NOON + 3_600_000]
     assert history.oldest_event_ms() == NOON
     history.delete_older_than(NOON + 3_600_001, 9)
     assert history.search(ALICE, 9) == []

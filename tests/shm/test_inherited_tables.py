@@ -12,9 +12,9 @@ import pytest
 from proxy.errors import LockTimeout, ShmError
 from proxy.shm.arena import Arena
 from proxy.shm.changes import ChangeRing
-from proxy.shm.destination_table import DestinationTable
+from proxy.shm.destination_table import DestinationHealthTable
 from proxy.shm.dialog_table import DialogTable
-from proxy.shm.draining_calls import DrainingCalls
+from proxy.shm.draining_calls import DrainingWorkerCalls
 from proxy.shm.flood_sources import FloodSourceTable
 from proxy.shm.gateway_table import GatewayTable
 from proxy.shm.inbox import Inbox
@@ -40,11 +40,14 @@ KINDS: dict[str, tuple[Callable[[str], Any], Callable[[Arena], Any]]] = {
         lambda path: SharedClusterState.create(path, 1, ("vip",)),
         lambda arena: SharedClusterState.from_arena(arena, 1, ("vip",)),
     ),
-    "destinations": (lambda path: DestinationTable.create(path, 64), DestinationTable.from_arena),
+    "destinations": (
+        lambda path: DestinationHealthTable.create(path, 64),
+        DestinationHealthTable.from_arena,
+    ),
     "dialogs": (lambda path: DialogTable.create(path, 64), DialogTable.from_arena),
     "gateways": (lambda path: GatewayTable.create(path, 8), GatewayTable.from_arena),
     "inbox": (lambda path: Inbox.create(path, 4_096), Inbox.from_arena),
-    "kept": (DrainingCalls.create, DrainingCalls.from_arena),
+    "kept": (DrainingWorkerCalls.create, DrainingWorkerCalls.from_arena),
     "location": (lambda path: LocationTable.create(path, 64), LocationTable.from_arena),
     "nonces": (lambda path: NonceTable.create(path, 100, 300_000, 1), NonceTable.from_arena),
     "page": (SharedByteString.create, SharedByteString.from_arena),

@@ -11,16 +11,26 @@ from pathlib import Path
 
 import pytest
 
-from proxy.limits.algorithms import FEEDBACK, RED, SBT, TAILDROP
+from proxy.limits.algorithms import (
+    ALGORITHM_CPU_FEEDBACK,
+    ALGORITHM_RED,
+    ALGORITHM_SLOT_BASED_TAILDROP,
+    ALGORITHM_TAILDROP,
+)
 from proxy.limits.source import parse_source_key
 from proxy.shm import pipe_view
-from proxy.shm.flood_sources import ALLOWED, BANNED, OVER_LIMIT, FloodSourceTable
+from proxy.shm.flood_sources import (
+    SOURCE_ALLOWED,
+    SOURCE_BANNED,
+    SOURCE_OVER_LIMIT,
+    FloodSourceTable,
+)
 from proxy.shm.pipe_layout import PipeTiming
 from proxy.shm.pipes import ADMITTED, PIPE_TABLE_FULL, RateLimitTable
 from tests.support.shm.processes import crash_points, killed_at, spawn, sum_in_parallel, wait
 
 TIMING = PipeTiming(
-    timer_interval=1_000, window_size=1_000, slot_period=100, limit_per_interval=True
+    timer_interval_ms=1_000, window_size_ms=1_000, slot_period_ms=100, is_limit_per_interval=True
 )
 NOW = 1_000_000
 
@@ -43,7 +53,10 @@ def is_sound(pipes: RateLimitTable) -> bool:
     return True
 
 
-@pytest.mark.parametrize("algorithm", [TAILDROP, RED, SBT, FEEDBACK])
+@pytest.mark.parametrize(
+    "algorithm",
+    [ALGORITHM_TAILDROP, ALGORITHM_RED, ALGORITHM_SLOT_BASED_TAILDROP, ALGORITHM_CPU_FEEDBACK],
+)
 @pytest.mark.parametrize("taken", [0, 4])
 def test_crash_in_a_check_costs_at_most_one_count(algorithm, taken):
     for kill in crash_points(1 if taken else 10):
@@ -53,7 +66,7 @@ def test_crash_in_a_check_costs_at_most_one_count(algorithm, taken):
             pipes.check_request(b"p", 5, algorithm, NOW)
         kill(pipes.check_request, b"p", 5, algorithm, NOW + 1)
         left = passing(pipes, b"p", 5, algorithm, NOW + 1)
-        if algorithm == FEEDBACK:
+        if algorithm == ALGORITHM_CPU_FEEDBACK:
             assert left == 10
         else:
             assert 5 - taken - 1 <= left <= 5 - taken
@@ -66,11 +79,13 @@ def test_crash_while_replacing_a_pipe_leaves_a_consistent_table():
     for kill in crash_points(15):
         pipes = make()
         for number in range(4):
-            pipes.check_request(b"p%d" % number, 5, SBT, NOW)
+            pipes.check_request(b"p%d" % number, 5, ALGORITHM_SLOT_BASED_TAILDROP, NOW)
         later = NOW + 9_000
-        kill(pipes.check_request, b"new", 5, SBT, later)
+        kill(pipes.check_request, b"new", 5, ALGORITHM_SLOT_BASED_TAILDROP, later)
         fresh = [b"a", b"b", b"c", b"d", b"new"]
-        verdicts = [pipes.check_request(name, 5, SBT, later) for name in fresh]
+        verdicts = [
+            pipes.check_request(name, 5, ALGORITHM_SLOT_BASED_TAILDROP, later) for name in fresh
+        ]
         assert verdicts.count(ADMITTED) == 4
         assert verdicts.count(PIPE_TABLE_FULL) == 1
         assert is_sound(pipes)
@@ -83,11 +98,21 @@ def test_crash_during_pipe_expiry_and_again_during_repair():
             second += 3
             pipes = make()
             for number in range(4):
-                pipes.check_request(b"p%d" % number, 5, SBT, NOW)
+                pipes.check_request(b"p%d" % number, 5, ALGORITHM_SLOT_BASED_TAILDROP, NOW)
             killed_at(first, pipes.remove_idle_pipes, NOW + 4_000_000)
-            survived = not killed_at(second, pipes.check_request, b"new", 5, SBT, NOW + 4_000_000)
+            survived = not killed_at(
+                second,
+                pipes.check_request,
+                b"new",
+                5,
+                ALGORITHM_SLOT_BASED_TAILDROP,
+                NOW + 4_000_000,
+            )
             pipes.remove_idle_pipes(NOW + 8_000_000)
-            assert pipes.check_request(b"last", 5, SBT, NOW + 8_000_000) == ADMITTED
+            assert (
+                pipes.check_request(b"last", 5, ALGORITHM_SLOT_BASED_TAILDROP, NOW + 8_000_000)
+                == ADMITTED
+            )
             assert is_sound(pipes)
             assert pipes.pipe_count == 1
 
@@ -95,7 +120,7 @@ def test_crash_during_pipe_expiry_and_again_during_repair():
 def test_crash_while_storing_a_peer_count_leaves_a_reported_value():
     for kill in crash_points(3):
         pipes = make()
-        pipes.find_or_create_pipe(b"p", 10, SBT, NOW)
+        pipes.find_or_create_pipe(b"p", 10, ALGORITHM_SLOT_BASED_TAILDROP, NOW)
         told: list[Callable[[], object]] = [
             lambda pipes=pipes: pipe_view.store_peer_count(pipes, b"p", 2, 1, 3, NOW),
             lambda pipes=pipes: pipe_view.store_peer_count(pipes, b"p", 2, 2, 7, NOW),
@@ -106,7 +131,7 @@ def test_crash_while_storing_a_peer_count_leaves_a_reported_value():
         assert dump is not None
         assert dump.counts_by_peer.get(2, 0) in (0, 3, 7)
         told[1]()
-        assert passing(pipes, b"p", 10, SBT, NOW) == 3
+        assert passing(pipes, b"p", 10, ALGORITHM_SLOT_BASED_TAILDROP, NOW) == 3
 
 
 def test_crash_in_flood_detection_bans_no_other_source():
@@ -122,11 +147,11 @@ def test_crash_in_flood_detection_bans_no_other_source():
             sources.ban(flooder, NOW + 5_000)
 
         kill(flood)
-        assert sources.count_datagram(other, NOW) == ALLOWED
-        assert sources.count_datagram(flooder, NOW + 5_000) == ALLOWED
+        assert sources.count_datagram(other, NOW) == SOURCE_ALLOWED
+        assert sources.count_datagram(flooder, NOW + 5_000) == SOURCE_ALLOWED
         flood()
-        assert sources.count_datagram(flooder, NOW) == BANNED
-        assert sources.count_datagram(other, NOW) == ALLOWED
+        assert sources.count_datagram(flooder, NOW) == SOURCE_BANNED
+        assert sources.count_datagram(other, NOW) == SOURCE_ALLOWED
 
 
 # -- Limits apply across real processes, even when one is killed ----------------------------------
@@ -137,7 +162,7 @@ LIMIT = 100
 WINDOW_MS = 300
 SLOT_MS = 20
 RUN_MS = 4 * WINDOW_MS
-QUICK = PipeTiming(WINDOW_MS, WINDOW_MS, SLOT_MS, limit_per_interval=True)
+QUICK = PipeTiming(WINDOW_MS, WINDOW_MS, SLOT_MS, is_limit_per_interval=True)
 
 
 BEGIN = 1_000 * WINDOW_MS
@@ -161,7 +186,11 @@ def offer(
 
 
 @pytest.mark.parametrize("load", [1, 2, 10])
-@pytest.mark.parametrize("algorithm", [TAILDROP, RED, SBT], ids=["TAILDROP", "RED", "SBT"])
+@pytest.mark.parametrize(
+    "algorithm",
+    [ALGORITHM_TAILDROP, ALGORITHM_RED, ALGORITHM_SLOT_BASED_TAILDROP],
+    ids=["TAILDROP", "RED", "SBT"],
+)
 def test_limit_applies_across_all_workers(algorithm, load, tmp_path):
     """Four workers run for half of the time; then one is killed and the others continue.
 
@@ -193,7 +222,7 @@ def test_limit_applies_across_all_workers(algorithm, load, tmp_path):
     admitted = [
         moment for file in files for (moment,) in struct.iter_unpack("=Q", file.read_bytes())
     ]
-    step = SLOT_MS if algorithm == SBT else WINDOW_MS
+    step = SLOT_MS if algorithm == ALGORITHM_SLOT_BASED_TAILDROP else WINDOW_MS
     counts = Counter(moment // step for moment in admitted)
     steps = WINDOW_MS // step
     for first in range(-steps, RUN_MS // step + 1):
@@ -211,7 +240,8 @@ def test_flooding_source_is_reported_once_across_all_workers():
     sent = [BEGIN] * 5_000
     assert (
         sum_in_parallel(
-            WORKERS, lambda _: sum(sources.count_datagram(source, at) == OVER_LIMIT for at in sent)
+            WORKERS,
+            lambda _: sum(sources.count_datagram(source, at) == SOURCE_OVER_LIMIT for at in sent),
         )
         == 1
     )

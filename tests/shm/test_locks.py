@@ -58,7 +58,7 @@ def test_stopped_writer_blocks_only_writers_of_its_stripe(table):
     table.arena.lock_wait_ns = 2_000_000
     assert table.commit(b"alice", 0, b"one", 1, 1)
     stamp = table.read_with_commit_stamp(b"alice")[1]
-    stripe = table.hash_key(b"alice") & table.stripe_mask
+    stripe = table.hash_key(b"alice") & table.lock_stripe_mask
     pid = spawn_stopped(lambda: table.lock_stripe(stripe))
     try:
         with pytest.raises(LockTimeout, match="held for too long"):
@@ -67,7 +67,7 @@ def test_stopped_writer_blocks_only_writers_of_its_stripe(table):
         assert table.scan(0, 1000)[0] == [(b"alice", b"one")]
         for number in range(20):
             key = b"k%d" % number
-            if table.hash_key(key) & table.stripe_mask != stripe:
+            if table.hash_key(key) & table.lock_stripe_mask != stripe:
                 assert table.commit(key, 0, b"v", 1, 1)
         assert reclaim_leaked_slots(table) == 0
     finally:
@@ -92,7 +92,7 @@ def test_locks_of_dead_processes_are_recovered_and_counted(table):
 
 
 def test_first_and_last_lock_are_repaired_while_others_are_held(table):
-    slabs, last = table.slabs, (len(layout.SLOT_SIZES) - 1, layout.FREE_LISTS_PER_CLASS - 1)
+    slabs, last = table.slabs, (len(layout.SLOT_SIZES) - 1, layout.FREE_LISTS_PER_SIZE_CLASS - 1)
 
     def hold(stripes: list[int], lists: list[tuple[int, int]]) -> None:
         for stripe in stripes:
@@ -103,7 +103,7 @@ def test_first_and_last_lock_are_repaired_while_others_are_held(table):
             table.arena.put_u32(slabs.free_list_lock_offset(*each) + layout.LOCK_BYTES, 0)
 
     assert table.commit(*colliding_keys(table, 1, 4), 0, b"v", 1, 1)  # gives list 0 a page
-    assert run(lambda: hold([0, table.stripe_mask], [(0, 0), last])) == 0
+    assert run(lambda: hold([0, table.lock_stripe_mask], [(0, 0), last])) == 0
     pid = spawn_stopped(lambda: hold([1], [(0, 1)]))
     try:
         assert (recover_abandoned_locks(table), recover_abandoned_locks(table)) == (4, 0)

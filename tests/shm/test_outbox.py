@@ -28,9 +28,9 @@ def test_events_stay_queued_in_order_until_accepted():
         (1, 55),
         (2, 68),
     ]
-    outbox.last_accepted_sequence = 2
+    outbox.last_delivered_sequence = 2
     assert numbers(outbox) == [3]
-    outbox.last_accepted_sequence = 3
+    outbox.last_delivered_sequence = 3
     assert numbers(outbox) == []
     add(outbox, 10, b'{"a":1}')
     assert outbox.pending_events(9)[0].text == b'{"a":1}'
@@ -44,7 +44,7 @@ def test_unread_events_are_limited_by_the_file_size(tmp_path):
         add(writer, number, b"x" * (number % 300))
         if number == 50:
             assert numbers(reader) == list(range(1, 52))
-            reader.last_accepted_sequence = 51
+            reader.last_delivered_sequence = 51
             assert numbers(reader) == []
     kept = numbers(reader)
     assert kept == list(range(9_001 - len(kept), 9_001))
@@ -53,7 +53,7 @@ def test_unread_events_are_limited_by_the_file_size(tmp_path):
     assert os.stat(path).st_size == MIN_FILE_BYTES
     larger = EventOutbox.create(None, 2 * MIN_FILE_BYTES)
     larger.copy_from(writer)
-    assert (larger.newest_sequence_number, larger.last_accepted_sequence, numbers(larger)) == (
+    assert (larger.newest_sequence_number, larger.last_delivered_sequence, numbers(larger)) == (
         9_000,
         51,
         kept,
@@ -65,7 +65,7 @@ def test_larger_outbox_continues_from_the_old_one(tmp_path, accepted, is_found_a
     before, path = EventOutbox.create(None, MIN_FILE_BYTES), str(tmp_path / "outbox")
     for number in range(1, 4):
         add(before, number)
-    before.last_accepted_sequence, before.processed_until_ms = accepted, 77
+    before.last_delivered_sequence, before.processed_until_ms = accepted, 77
     EventOutbox.create(path, 2 * MIN_FILE_BYTES).close()
     larger = EventOutbox.open_exclusive(path)
     larger.copy_from(before)
@@ -73,7 +73,7 @@ def test_larger_outbox_continues_from_the_old_one(tmp_path, accepted, is_found_a
         if is_found_again:
             larger.close()
             larger = EventOutbox.open_exclusive(path)
-        assert (larger.last_accepted_sequence, larger.processed_until_ms) == (accepted, 77)
+        assert (larger.last_delivered_sequence, larger.processed_until_ms) == (accepted, 77)
         assert add(larger, number)
         assert numbers(larger) == [*range(accepted + 1, number + 1)]
         assert larger.pending_event_count == number - accepted

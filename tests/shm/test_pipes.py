@@ -12,12 +12,12 @@ from hypothesis import strategies as st
 from proxy.errors import ShmError
 from proxy.limits import bounds
 from proxy.limits.algorithms import (
-    FEEDBACK,
-    NETWORK,
-    RED,
-    SBT,
-    SECOND,
-    TAILDROP,
+    ALGORITHM_CPU_FEEDBACK,
+    ALGORITHM_NETWORK_LOAD,
+    ALGORITHM_RED,
+    ALGORITHM_SLIDING_SECOND,
+    ALGORITHM_SLOT_BASED_TAILDROP,
+    ALGORITHM_TAILDROP,
     rate_limit_algorithm_id,
 )
 from proxy.limits.feedback import PidGains
@@ -27,7 +27,7 @@ from proxy.shm.pipe_layout import PipeTiming
 from proxy.shm.pipes import ADMITTED, PIPE_TABLE_FULL, REJECTED, RateLimitTable
 
 TIMING = PipeTiming(
-    timer_interval=1_000, window_size=1_000, slot_period=100, limit_per_interval=True
+    timer_interval_ms=1_000, window_size_ms=1_000, slot_period_ms=100, is_limit_per_interval=True
 )
 START = 1_000_000
 STEPS = st.lists(st.integers(0, 400), min_size=1, max_size=150)  # ms between two checks
@@ -52,7 +52,9 @@ def test_sbt_matches_a_sliding_window_of_slots(steps, limit):
     for now in times(steps):
         slot = now // 100
         allowed = sum(slots[index] for index in range(slot - 9, slot + 1)) < limit
-        assert pipes.check_request(b"p", limit, SBT, now) == (ADMITTED if allowed else REJECTED)
+        assert pipes.check_request(b"p", limit, ALGORITHM_SLOT_BASED_TAILDROP, now) == (
+            ADMITTED if allowed else REJECTED
+        )
         slots[slot] += allowed
 
 
@@ -64,13 +66,17 @@ def test_taildrop_slides_from_one_interval_to_the_next(steps, limit):
         interval, passed = divmod(now, 1_000)
         left = -(-counts[interval - 1] * (1_000 - passed) // 1_000)  # rounded up
         allowed = counts[interval] + max(left - 1, 0) < limit
-        assert pipes.check_request(b"p", limit, TAILDROP, now) == (
+        assert pipes.check_request(b"p", limit, ALGORITHM_TAILDROP, now) == (
             ADMITTED if allowed else REJECTED
         )
         counts[interval] += allowed
 
 
-@given(STEPS, st.integers(1, 12), st.sampled_from([TAILDROP, RED, SECOND]))
+@given(
+    STEPS,
+    st.integers(1, 12),
+    st.sampled_from([ALGORITHM_TAILDROP, ALGORITHM_RED, ALGORITHM_SLIDING_SECOND]),
+)
 def test_no_burst_at_the_edge_of_an_interval(steps, limit, algorithm):
     """Any time span admits at most the limit, plus the allowance for its length, plus one."""
     pipes = make()
@@ -83,7 +89,9 @@ def test_no_burst_at_the_edge_of_an_interval(steps, limit, algorithm):
             assert last - first + 1 <= limit * (1 + stretch) + 1
 
 
-@pytest.mark.parametrize("algorithm", [TAILDROP, RED, SBT])
+@pytest.mark.parametrize(
+    "algorithm", [ALGORITHM_TAILDROP, ALGORITHM_RED, ALGORITHM_SLOT_BASED_TAILDROP]
+)
 @pytest.mark.parametrize("times_the_limit", [1, 2, 10])
 def test_rejected_requests_do_not_count_against_the_limit(algorithm, times_the_limit):
     """With even load at n times the limit, each of 60 intervals admits about the limit."""
@@ -96,7 +104,7 @@ def test_rejected_requests_do_not_count_against_the_limit(algorithm, times_the_l
     assert max(per_interval.values()) <= limit
     settled = [per_interval[START // 1_000 + interval] for interval in range(2, 60)]
     assert min(settled) >= limit * 0.9
-    if times_the_limit == 1 and algorithm != RED:
+    if times_the_limit == 1 and algorithm != ALGORITHM_RED:
         assert set(settled) == {limit}
 
 
@@ -106,26 +114,32 @@ def test_red_spreads_admitted_requests_evenly():
     admitted = []
     for number in range(8_000):
         now = START + number * 5 // 2
-        if pipes.check_request(b"p", 100, RED, now) == ADMITTED and number >= 1_000:
+        if pipes.check_request(b"p", 100, ALGORITHM_RED, now) == ADMITTED and number >= 1_000:
             admitted.append(number)
     gaps = [late - early for early, late in pairwise(admitted)]
     assert max(gaps) <= 10
     assert min(gaps) >= 2
-    burst = [pipes.check_request(b"p", 100, RED, now + 500) for _ in range(30)]
+    burst = [pipes.check_request(b"p", 100, ALGORITHM_RED, now + 500) for _ in range(30)]
     assert 10 <= sum(burst) <= 18, "also after a pause, when the limit would admit all"
 
 
 def test_limit_is_per_second_by_default():
     pipes = make(timing=PipeTiming())
-    for algorithm, admitted in ((TAILDROP, 30), (RED, 30), (SBT, 3)):
+    for algorithm, admitted in (
+        (ALGORITHM_TAILDROP, 30),
+        (ALGORITHM_RED, 30),
+        (ALGORITHM_SLOT_BASED_TAILDROP, 3),
+    ):
         name = b"%d" % algorithm
         assert sum(pipes.check_request(name, 3, algorithm, START) for _ in range(40)) == admitted
-    assert pipes.limit_for_interval(bounds.MAX_PIPE_LIMIT) == 2**32 - 1, (
+    assert pipes.limit_for_interval(bounds.MAX_RATE_LIMIT) == 2**32 - 1, (
         "capped at the largest counter value"
     )
 
 
-@pytest.mark.parametrize("algorithm", [TAILDROP, RED, SBT])
+@pytest.mark.parametrize(
+    "algorithm", [ALGORITHM_TAILDROP, ALGORITHM_RED, ALGORITHM_SLOT_BASED_TAILDROP]
+)
 def test_limit_of_zero_admits_nothing(algorithm):
     pipes = make()
     assert {pipes.check_request(b"p", 0, algorithm, START + n * 100) for n in range(50)} == {
@@ -135,39 +149,48 @@ def test_limit_of_zero_admits_nothing(algorithm):
 
 def test_network_algorithm_limits_by_socket_queue_size():
     pipes = make()
-    assert pipes.check_request(b"p", 0, NETWORK, START) == ADMITTED  # no sample has been taken yet
+    # no sample has been taken yet
+    assert pipes.check_request(b"p", 0, ALGORITHM_NETWORK_LOAD, START) == ADMITTED
     pipe_view.store_load_sample(pipes, 0.0, 4_096, START)
-    assert pipes.check_request(b"p", 4_096, NETWORK, START) == ADMITTED
-    assert pipes.check_request(b"p", 4_095, NETWORK, START) == REJECTED
-    assert pipe_view.list_pipes(pipes, START) == [(b"p", NETWORK, 4_095, 2, 0, False)]
+    assert pipes.check_request(b"p", 4_096, ALGORITHM_NETWORK_LOAD, START) == ADMITTED
+    assert pipes.check_request(b"p", 4_095, ALGORITHM_NETWORK_LOAD, START) == REJECTED
+    assert pipe_view.list_pipes(pipes, START) == [
+        (b"p", ALGORITHM_NETWORK_LOAD, 4_095, 2, 0, False)
+    ]
     # the sample is stale
-    assert pipes.check_request(b"p", 4_095, NETWORK, START + 5_000) == ADMITTED
+    assert pipes.check_request(b"p", 4_095, ALGORITHM_NETWORK_LOAD, START + 5_000) == ADMITTED
 
 
 def test_feedback_algorithm_rejects_at_the_given_drop_rate():
     pipes = make()
     pipe_view.store_load_sample(pipes, 0.9, 0, START)
-    pipes.check_request(b"p", 50, FEEDBACK, START)
+    pipes.check_request(b"p", 50, ALGORITHM_CPU_FEEDBACK, START)
     pipe_view.set_drop_rate(pipes, b"p", 2_500)
-    passed = sum(pipes.check_request(b"p", 50, FEEDBACK, START + n // 2) for n in range(1_000))
+    passed = sum(
+        pipes.check_request(b"p", 50, ALGORITHM_CPU_FEEDBACK, START + n // 2) for n in range(1_000)
+    )
     assert 740 <= passed <= 760
-    assert pipes.check_request(b"p", 50, FEEDBACK, START + 9_000) == ADMITTED
+    assert pipes.check_request(b"p", 50, ALGORITHM_CPU_FEEDBACK, START + 9_000) == ADMITTED
     pipe_view.set_drop_rate(pipes, b"unknown", 2_500)
     assert pipes.pipe_count == 1
 
 
 def test_limit_and_algorithm_may_change_between_two_checks():
     pipes = make()
-    assert [pipes.check_request(b"p", 2, SBT, START) for _ in range(3)] == [
+    assert [
+        pipes.check_request(b"p", 2, ALGORITHM_SLOT_BASED_TAILDROP, START) for _ in range(3)
+    ] == [
         ADMITTED,
         ADMITTED,
         REJECTED,
     ]
-    assert pipes.check_request(b"p", 3, SBT, START) == ADMITTED
-    assert pipes.check_request(b"p", 3, TAILDROP, START) == ADMITTED
-    assert pipe_view.list_pipes(pipes, START) == [(b"p", TAILDROP, 3, 1, 0, False)]
-    assert pipes.check_request(b"p", 1, SBT, START) == REJECTED
-    assert pipe_view.list_pipes(pipes, START) == [(b"p", SBT, 1, 3, 0, False)]
+    assert pipes.check_request(b"p", 3, ALGORITHM_SLOT_BASED_TAILDROP, START) == ADMITTED
+    assert pipes.check_request(b"p", 3, ALGORITHM_TAILDROP, START) == ADMITTED
+    assert pipe_view.list_pipes(pipes, START) == [(b"p", ALGORITHM_TAILDROP, 3, 1, 0, False)]
+    assert pipes.check_request(b"p", 1, ALGORITHM_SLOT_BASED_TAILDROP, START) == REJECTED
+    assert pipe_view.list_pipes(pipes, START) == [
+        (b"p", ALGORITHM_SLOT_BASED_TAILDROP, 1, 3, 0, False)
+    ]
 
 
 # -- the table ------------------------------------------------------------------------------------
@@ -175,37 +198,62 @@ def test_limit_and_algorithm_may_change_between_two_checks():
 
 def test_idle_pipe_is_evicted_without_losing_counts():
     pipes = make(capacity=8)
-    assert pipe_view.declare_pipe(pipes, b"declared", 5, SBT, 0)
+    assert pipe_view.declare_pipe(pipes, b"declared", 5, ALGORITHM_SLOT_BASED_TAILDROP, 0)
     for number in range(7):
-        pipes.check_request(b"p%d" % number, 1, SBT, START)
+        pipes.check_request(b"p%d" % number, 1, ALGORITHM_SLOT_BASED_TAILDROP, START)
         pipe_view.set_drop_rate(pipes, b"p%d" % number, 2_500)
-    assert pipes.check_request(b"too early", 1, SBT, START + 2_900) == PIPE_TABLE_FULL
+    assert (
+        pipes.check_request(b"too early", 1, ALGORITHM_SLOT_BASED_TAILDROP, START + 2_900)
+        == PIPE_TABLE_FULL
+    )
     assert pipes.pipe_count == 8
     later = START + 4_000
-    pipes.check_request(b"p3", 1, SBT, later)
+    pipes.check_request(b"p3", 1, ALGORITHM_SLOT_BASED_TAILDROP, later)
     for number in range(6):
-        assert pipes.check_request(b"new%d" % number, 1, SBT, later) == ADMITTED
-    assert pipes.check_request(b"one more", 1, SBT, later) == PIPE_TABLE_FULL
+        assert (
+            pipes.check_request(b"new%d" % number, 1, ALGORITHM_SLOT_BASED_TAILDROP, later)
+            == ADMITTED
+        )
+    assert (
+        pipes.check_request(b"one more", 1, ALGORITHM_SLOT_BASED_TAILDROP, later) == PIPE_TABLE_FULL
+    )
     rates = {pipe.name: pipe.drop_rate for pipe in pipe_view.list_pipes(pipes, later)}
     kept = {b"declared": 0, b"p3": 2_500}
     assert rates == kept | {b"new%d" % number: 0 for number in range(6)}
     for number in range(1, 999):  # the tags of evicted pipes are reused as well
-        assert pipes.check_request(b"%d" % number, 1, SBT, later + 4_000 * number) == ADMITTED
+        assert (
+            pipes.check_request(
+                b"%d" % number, 1, ALGORITHM_SLOT_BASED_TAILDROP, later + 4_000 * number
+            )
+            == ADMITTED
+        )
 
 
 def test_large_table_is_searched_for_a_free_slot_incrementally():
     pipes = make(capacity=129)
     for number in range(128):
-        assert pipe_view.declare_pipe(pipes, b"%d" % number, 5, SBT, 0)
-    assert pipes.check_request(b"old", 1, SBT, START) == ADMITTED
-    asked = [pipes.check_request(b"new", 1, SBT, START + 9_000) for _ in range(3)]
+        assert pipe_view.declare_pipe(pipes, b"%d" % number, 5, ALGORITHM_SLOT_BASED_TAILDROP, 0)
+    assert pipes.check_request(b"old", 1, ALGORITHM_SLOT_BASED_TAILDROP, START) == ADMITTED
+    asked = [
+        pipes.check_request(b"new", 1, ALGORITHM_SLOT_BASED_TAILDROP, START + 9_000)
+        for _ in range(3)
+    ]
     assert asked == [PIPE_TABLE_FULL, PIPE_TABLE_FULL, ADMITTED]
-    assert not pipe_view.declare_pipe(pipes, b"one more", 5, SBT, START + 9_000)
+    assert not pipe_view.declare_pipe(
+        pipes, b"one more", 5, ALGORITHM_SLOT_BASED_TAILDROP, START + 9_000
+    )
     pipe_view.set_drop_rate(pipes, b"one more", 2_500)
     assert RateLimitTable.from_arena(pipes.arena).pipe_count == 129
 
 
-@pytest.mark.parametrize(("algorithm", "later"), [(SBT, 300), (SECOND, 300), (TAILDROP, 2_000)])
+@pytest.mark.parametrize(
+    ("algorithm", "later"),
+    [
+        (ALGORITHM_SLOT_BASED_TAILDROP, 300),
+        (ALGORITHM_SLIDING_SECOND, 300),
+        (ALGORITHM_TAILDROP, 2_000),
+    ],
+)
 def test_admissions_with_a_later_timestamp_still_count(algorithm, later):
     pipes = make()
     asked = [pipes.check_request(b"p", 2, algorithm, START + ms) for ms in (later, 0, 0, later)]
@@ -214,14 +262,16 @@ def test_admissions_with_a_later_timestamp_still_count(algorithm, later):
 
 def test_unused_pipes_expire():
     pipes = make()
-    pipe_view.declare_pipe(pipes, b"declared", 5, SBT, 0)
+    pipe_view.declare_pipe(pipes, b"declared", 5, ALGORITHM_SLOT_BASED_TAILDROP, 0)
     for number in range(6):
-        pipes.check_request(b"p%d" % number, 1, SBT, START)
-    pipes.check_request(b"p0", 1, SBT, START + 3_000_000)
+        pipes.check_request(b"p%d" % number, 1, ALGORITHM_SLOT_BASED_TAILDROP, START)
+    pipes.check_request(b"p0", 1, ALGORITHM_SLOT_BASED_TAILDROP, START + 3_000_000)
     assert pipes.remove_idle_pipes(START + 3_600_000) == 0
     assert pipes.remove_idle_pipes(START + 3_602_000) == 5
     assert [pipe.name for pipe in pipe_view.list_pipes(pipes, START)] == [b"declared", b"p0"]
-    assert pipes.check_request(b"p5", 1, SBT, START + 3_602_000) == ADMITTED
+    assert (
+        pipes.check_request(b"p5", 1, ALGORITHM_SLOT_BASED_TAILDROP, START + 3_602_000) == ADMITTED
+    )
 
 
 @settings(max_examples=60)
@@ -232,7 +282,7 @@ def test_pipe_table_behaves_like_a_dict(steps):
     now, used = START, {}
     for name, wait in steps:
         now += wait
-        verdict = pipes.check_request(name, 2**31 - 1, SBT, now)
+        verdict = pipes.check_request(name, 2**31 - 1, ALGORITHM_SLOT_BASED_TAILDROP, now)
         fresh = sum(now - at < 2_000 for at in used.values())
         if name in used and now - used[name] < 2_000:
             assert verdict == ADMITTED
@@ -248,22 +298,26 @@ def test_pipe_table_behaves_like_a_dict(steps):
 
 def test_long_name_is_stored_as_prefix_and_hash():
     pipes = make()
-    longest = b"n" * bounds.PIPE_NAME_BYTES
+    longest = b"n" * bounds.MAX_RATE_LIMIT_NAME_BYTES
     for name in (longest, longest + b"a", longest + b"b"):
-        assert pipes.check_request(name, 1, SBT, START) == ADMITTED
-        assert pipes.check_request(name, 1, SBT, START) == REJECTED
+        assert pipes.check_request(name, 1, ALGORITHM_SLOT_BASED_TAILDROP, START) == ADMITTED
+        assert pipes.check_request(name, 1, ALGORITHM_SLOT_BASED_TAILDROP, START) == REJECTED
     names = sorted(pipe.name for pipe in pipe_view.list_pipes(pipes, START))
     assert names[0] == longest
-    assert [len(name) for name in names] == [bounds.PIPE_NAME_BYTES] * 3
+    assert [len(name) for name in names] == [bounds.MAX_RATE_LIMIT_NAME_BYTES] * 3
 
 
-@pytest.mark.parametrize("algorithm", [SBT, TAILDROP, RED])
+@pytest.mark.parametrize(
+    "algorithm", [ALGORITHM_SLOT_BASED_TAILDROP, ALGORITHM_TAILDROP, ALGORITHM_RED]
+)
 def test_counts_with_an_impossible_timestamp_are_ignored(algorithm):
     """Corrupt counts must not block a pipe."""
     pipes = make()
     pipes.check_request(b"p", 1, algorithm, START)
     entry = pipes.find_pipe_offset(b"p")
-    for at in range(entry + pipe_layout.OFFERED_COUNTS_OFFSET, entry + pipes.entry_bytes, 8):
+    for at in range(
+        entry + pipe_layout.OFFERED_REQUEST_COUNTS_OFFSET, entry + pipes.entry_bytes, 8
+    ):
         pipes.arena.put_u64(at, 0x7FFFFFFF_FFFFFFFF)
     assert pipes.check_request(b"p", 1, algorithm, START) == ADMITTED
     assert pipes.check_request(b"p", 1, algorithm, START) == REJECTED
@@ -272,12 +326,14 @@ def test_counts_with_an_impossible_timestamp_are_ignored(algorithm):
 def test_corrupt_pipe_count_does_not_underflow():
     pipes = make(capacity=2)
     for name in (b"p", b"q"):
-        assert pipes.check_request(name, 1, SBT, START) == ADMITTED
+        assert pipes.check_request(name, 1, ALGORITHM_SLOT_BASED_TAILDROP, START) == ADMITTED
     pipes.arena.put_u32(pipe_layout.PIPE_COUNT_OFFSET, 0)
     later = START + 9_000_000
     assert pipes.remove_idle_pipes(later) == 2
     assert pipes.pipe_count == 0
-    assert [pipes.check_request(name, 1, SBT, later) for name in (b"r", b"s")] == [ADMITTED] * 2
+    assert [
+        pipes.check_request(name, 1, ALGORITHM_SLOT_BASED_TAILDROP, later) for name in (b"r", b"s")
+    ] == [ADMITTED] * 2
 
 
 def test_file_layout_matches_released_versions():
@@ -296,37 +352,49 @@ def test_file_layout_matches_released_versions():
 def test_pipes_survive_reopening_the_file(tmp_path):
     path, timing = str(tmp_path / "limits.table"), PipeTiming(2_000, 1_000, 100, False, 90_000)
     pipes = RateLimitTable.create(path, 8, timing, seed=7)
-    pipes.check_request(b"p", 1, SBT, START)
+    pipes.check_request(b"p", 1, ALGORITHM_SLOT_BASED_TAILDROP, START)
     pipes.arena.close()
     again = RateLimitTable.from_arena(Arena.open_exclusive(path))
     assert again.timing == timing
-    assert again.check_request(b"p", 1, SBT, START) == REJECTED
+    assert again.check_request(b"p", 1, ALGORITHM_SLOT_BASED_TAILDROP, START) == REJECTED
 
 
 def test_per_second_allowance_returns_gradually_within_a_slot():
     pipes = make()
     passed = [
-        sum(pipes.check_request(b"p", 5, SECOND, START + ms) == ADMITTED for _ in range(9))
+        sum(
+            pipes.check_request(b"p", 5, ALGORITHM_SLIDING_SECOND, START + ms) == ADMITTED
+            for _ in range(9)
+        )
         for ms in (0, 999, 1_000, 1_050, 1_099)
     ]
     assert passed == [5, 0, 0, 2, 2]
-    odd = make(timing=PipeTiming(window_size=3_000, slot_period=150))
-    assert sum(odd.check_request(b"p", 9, SECOND, 3_000 + ms) for ms in [0] * 9 + [999]) == 9
+    odd = make(timing=PipeTiming(window_size_ms=3_000, slot_period_ms=150))
+    assert (
+        sum(
+            odd.check_request(b"p", 9, ALGORITHM_SLIDING_SECOND, 3_000 + ms)
+            for ms in [0] * 9 + [999]
+        )
+        == 9
+    )
 
 
 def test_redeclared_pipe_uses_the_latest_parameters():
     pipes = make()
-    for limit, algorithm in ((5, SBT), (7, RED)):
+    for limit, algorithm in ((5, ALGORITHM_SLOT_BASED_TAILDROP), (7, ALGORITHM_RED)):
         assert pipe_view.declare_pipe(pipes, b"p", limit, algorithm, START)
         assert pipe_view.list_pipes(pipes, START) == [(b"p", algorithm, limit, 0, 0, True)]
-        assert pipe_view.list_pipes(pipes, START, TAILDROP) == []
+        assert pipe_view.list_pipes(pipes, START, ALGORITHM_TAILDROP) == []
 
 
 def test_dump_lists_the_window_slot_by_slot():
     pipes = make()
     for ago, count in ((2_900, 5), (1_000, 1), (900, 2), (100, 3), (0, 4)):
         for _ in range(count):
-            assert pipes.check_request(b"p", 99, SBT, START - ago) == ADMITTED
+            assert (
+                pipes.check_request(b"p", 99, ALGORITHM_SLOT_BASED_TAILDROP, START - ago)
+                == ADMITTED
+            )
     dump = pipe_view.dump_pipe(pipes, b"p", START)
     assert dump is not None
     assert dump.window_slot_counts == [2, *[0] * 7, 3, 4]
@@ -335,16 +403,24 @@ def test_dump_lists_the_window_slot_by_slot():
 def test_invalid_table_parameters_are_rejected():
     with pytest.raises(ShmError):
         make(capacity=0)
-    for slots in (1, bounds.MAX_PIPE_SLOTS):
-        make(timing=PipeTiming(window_size=slots, slot_period=1))
-    for timing in (PipeTiming(1, 0, 1), PipeTiming(1, bounds.MAX_PIPE_SLOTS + 1, 1), PipeTiming(0)):
+    for slots in (1, bounds.MAX_RATE_LIMIT_WINDOW_SLOTS):
+        make(timing=PipeTiming(window_size_ms=slots, slot_period_ms=1))
+    for timing in (
+        PipeTiming(1, 0, 1),
+        PipeTiming(1, bounds.MAX_RATE_LIMIT_WINDOW_SLOTS + 1, 1),
+        PipeTiming(0),
+    ):
         with pytest.raises(ShmError):
             make(timing=timing)
 
 
 def test_reset_clears_the_count_of_a_pipe():
     pipes = make()
-    for name, algorithm in ((b"p", SBT), (b"q", TAILDROP), (b"r", RED)):
+    for name, algorithm in (
+        (b"p", ALGORITHM_SLOT_BASED_TAILDROP),
+        (b"q", ALGORITHM_TAILDROP),
+        (b"r", ALGORITHM_RED),
+    ):
         assert pipes.check_request(name, 1, algorithm, START) == ADMITTED
         assert pipes.check_request(name, 1, algorithm, START) == REJECTED
         assert pipe_view.reset_pipe(pipes, name)
@@ -359,7 +435,11 @@ def test_gains_keep_their_sign_and_fraction():
 
 
 def test_algorithms_are_looked_up_by_name():
-    assert rate_limit_algorithm_id("history") == rate_limit_algorithm_id("SBT") == SBT
+    assert (
+        rate_limit_algorithm_id("history")
+        == rate_limit_algorithm_id("SBT")
+        == ALGORITHM_SLOT_BASED_TAILDROP
+    )
     with pytest.raises(ValueError, match="unknown algorithm LEAKY"):
         rate_limit_algorithm_id("LEAKY")
 
@@ -368,11 +448,13 @@ def test_algorithms_are_looked_up_by_name():
 
 
 def accept(pipes: RateLimitTable, node: int, count: int, now: int, incarnation: int = 1) -> bool:
-    pipes.find_or_create_pipe(b"p", 10, SBT, now)
+    pipes.find_or_create_pipe(b"p", 10, ALGORITHM_SLOT_BASED_TAILDROP, now)
     return pipe_view.store_peer_count(pipes, b"p", node, incarnation, count, now)
 
 
-@pytest.mark.parametrize("algorithm", [SBT, TAILDROP, RED])
+@pytest.mark.parametrize(
+    "algorithm", [ALGORITHM_SLOT_BASED_TAILDROP, ALGORITHM_TAILDROP, ALGORITHM_RED]
+)
 def test_peer_counts_count_against_the_limit(algorithm):
     pipes = make()
     assert accept(pipes, 2, 4, START)
@@ -382,8 +464,10 @@ def test_peer_counts_count_against_the_limit(algorithm):
     assert pipes.check_request(b"p", 10, algorithm, START) == REJECTED
     dump = pipe_view.dump_pipe(pipes, b"p", START)
     assert dump is not None
-    assert (dump.pipe.admitted_count, dump.counts_by_peer) == (5, {2: 5, 3: 1})
-    assert dump.window_slot_counts == ([*[0] * 9, 5] if algorithm == SBT else [])
+    assert (dump.snapshot.admitted_count, dump.counts_by_peer) == (5, {2: 5, 3: 1})
+    assert dump.window_slot_counts == (
+        [*[0] * 9, 5] if algorithm == ALGORITHM_SLOT_BASED_TAILDROP else []
+    )
     # above the total limit, and with a later timestamp
     assert accept(pipes, 2, 1 << 16, START + 300)
     assert pipes.check_request(b"p", 60_000, algorithm, START) == REJECTED
@@ -392,8 +476,8 @@ def test_peer_counts_count_against_the_limit(algorithm):
 def test_a_silent_node_is_forgotten_after_ten_seconds():
     pipes = make()
     accept(pipes, 2, 10, START)
-    assert pipes.check_request(b"p", 10, SBT, START + 10_000) == REJECTED
-    assert pipes.check_request(b"p", 10, SBT, START + 10_100) == ADMITTED
+    assert pipes.check_request(b"p", 10, ALGORITHM_SLOT_BASED_TAILDROP, START + 10_000) == REJECTED
+    assert pipes.check_request(b"p", 10, ALGORITHM_SLOT_BASED_TAILDROP, START + 10_100) == ADMITTED
     dump = pipe_view.dump_pipe(pipes, b"p", START + 10_100)
     assert dump is not None
     assert dump.counts_by_peer == {}
@@ -404,7 +488,10 @@ def test_counts_from_before_a_peer_restart_are_ignored():
     assert accept(pipes, 2, 9, START, incarnation=5)
     assert accept(pipes, 2, 1, START, incarnation=6)
     assert not accept(pipes, 2, 9, START, incarnation=5)
-    assert sum(pipes.check_request(b"p", 10, SBT, START) for _ in range(20)) == 9
+    assert (
+        sum(pipes.check_request(b"p", 10, ALGORITHM_SLOT_BASED_TAILDROP, START) for _ in range(20))
+        == 9
+    )
 
 
 def test_pipe_used_only_by_peers_does_not_expire():
@@ -434,12 +521,12 @@ def test_own_counts_are_absolute_and_exclude_peers():
     pipes = make()
     accept(pipes, 2, 4, START)
     for _ in range(3):
-        pipes.check_request(b"p", 10, SBT, START)
-        pipes.check_request(b"t", 10, TAILDROP, START)
+        pipes.check_request(b"p", 10, ALGORITHM_SLOT_BASED_TAILDROP, START)
+        pipes.check_request(b"t", 10, ALGORITHM_TAILDROP, START)
     assert sorted(pipe_view.local_pipe_counts(pipes, START)) == [(b"p", 3), (b"t", 3)]
     assert pipe_view.local_pipe_counts(pipes, START + 2_500) == []
-    pipes = make(timing=TIMING._replace(window_size=9_000))
-    pipes.check_request(b"p", 10, SBT, START)
+    pipes = make(timing=TIMING._replace(window_size_ms=9_000))
+    pipes.check_request(b"p", 10, ALGORITHM_SLOT_BASED_TAILDROP, START)
     assert pipe_view.local_pipe_counts(pipes, START + 8_900) == [(b"p", 1)], (
         "the count is kept for the longer window"
     )
@@ -447,8 +534,8 @@ def test_own_counts_are_absolute_and_exclude_peers():
 
 def test_idle_pipe_is_not_listed_as_busy():
     pipes = make()
-    pipe_view.declare_pipe(pipes, b"quiet", 5, SBT, 0)
-    pipes.check_request(b"busy", 5, SBT, START)
+    pipe_view.declare_pipe(pipes, b"quiet", 5, ALGORITHM_SLOT_BASED_TAILDROP, 0)
+    pipes.check_request(b"busy", 5, ALGORITHM_SLOT_BASED_TAILDROP, START)
     assert pipes.active_pipe_offsets(START) == [pipes.find_pipe_offset(b"busy")]
     assert pipes.active_pipe_offsets(START + 60_000) == []
 
@@ -457,12 +544,12 @@ def test_long_name_is_shortened_identically_on_every_node():
     one, other = (RateLimitTable.create(None, 8, TIMING, seed=seed) for seed in (1, 2))
     name = b"caller:" + b"x" * 200
     for pipes in (one, other):
-        pipes.check_request(name, 5, SBT, START)
+        pipes.check_request(name, 5, ALGORITHM_SLOT_BASED_TAILDROP, START)
     assert pipe_view.local_pipe_counts(one, START) == pipe_view.local_pipe_counts(other, START)
     [(told, _)] = pipe_view.local_pipe_counts(one, START)
     assert told == name[:47] + b"~7a5f6d06de678ce3", "released versions shorten it the same way"
     assert pipe_view.store_peer_count(other, told, 2, 1, 4, START)
-    assert other.check_request(name, 5, SBT, START) == REJECTED
+    assert other.check_request(name, 5, ALGORITHM_SLOT_BASED_TAILDROP, START) == REJECTED
 
 
 def test_peer_count_does_not_create_a_pipe():

@@ -6,12 +6,16 @@ from itertools import permutations
 import pytest
 
 from proxy.errors import ShmError
-from proxy.limits.bounds import MAX_CLUSTERS, MAX_SHARING_TAGS
+from proxy.limits.bounds import MAX_CLUSTERS_PER_NODE, MAX_SHARING_TAGS
 from proxy.shm import layout
 from proxy.shm.arena import Arena
-from proxy.shm.gateway_table import CALLS_ATTEMPTED, REGISTRATION_HASH, GatewayTable
+from proxy.shm.gateway_table import (
+    CALLS_ATTEMPTED_COUNTER,
+    REGISTRATION_ACCOUNT_HASH_FIELD,
+    GatewayTable,
+)
 from proxy.shm.named_integers import NamedSharedIntegers
-from proxy.shm.periodic_task_runs import PeriodicTaskRuns
+from proxy.shm.periodic_task_runs import PeriodicTaskCoordinator
 from proxy.shm.process_table import ProcessRow, ProcessTable
 from proxy.shm.shards import ShardTable
 from proxy.shm.shared_cluster_state import SharedClusterState
@@ -71,9 +75,9 @@ def test_reused_worker_slot_has_no_state_of_the_previous_worker():
     assert (workers.phase(3), workers.active_calls(3)) == (WorkerPhase.DRAINING, 90_000)
     workers.set_retained_listeners(3, 1 << 63 | 1)
     assert workers.retained_listeners(3) == 1 << 63 | 1
-    assert [version := workers.announce_change() for _ in range(300)] == [*range(1, 301)]
-    workers.init_slot(3, 2, WorkerCommand.PREPARE)
-    assert (workers.generation(3), workers.get_command(3)) == (2, WorkerCommand.PREPARE)
+    assert [version := workers.increment_version() for _ in range(300)] == [*range(1, 301)]
+    workers.init_slot(3, 2, WorkerCommand.INITIALIZE)
+    assert (workers.generation(3), workers.get_command(3)) == (2, WorkerCommand.INITIALIZE)
     assert (workers.phase(3), workers.acknowledged_version(3)) == (WorkerPhase.BEGINNING, version)
     assert (workers.active_calls(3), workers.retained_listeners(3)) == (0, 0)
 
@@ -82,21 +86,21 @@ def test_serving_and_draining_workers_are_listed():
     workers = WorkerTable.create()
     for place, order in enumerate(WorkerCommand):
         workers.init_slot(place, 1, order)
-    workers.announce_change()
+    workers.increment_version()
     serving = [
         WorkerCommand.SERVE,
         WorkerCommand.DRAIN,
-        WorkerCommand.CLOSE,
-        WorkerCommand.REJECT_NEW,
+        WorkerCommand.DRAIN_WITHOUT_NEW_MESSAGES,
+        WorkerCommand.REJECT_NEW_REQUESTS,
     ]
     assert workers.active_slots() == serving
     assert workers.draining_slots() == [WorkerCommand.DRAIN]
     workers.set_command(WorkerCommand.DRAIN, WorkerCommand.NO_WORKER)
-    workers.announce_change()
+    workers.increment_version()
     assert (len(workers.active_slots()), workers.draining_slots()) == (3, [])
     workers.arena.put_u32(layout.HEADER_BYTES, 0xFFFF_FFFF)  # the version
     workers.init_slot(MAX_WORKER_SLOTS - 1, 1, WorkerCommand.DRAIN)
-    assert (workers.announce_change(), workers.draining_slots()) == (0, [MAX_WORKER_SLOTS - 1])
+    assert (workers.increment_version(), workers.draining_slots()) == (0, [MAX_WORKER_SLOTS - 1])
     for place in (-1, MAX_WORKER_SLOTS):
         with pytest.raises(ShmError, match="no place"):
             workers.set_command(place, WorkerCommand.SERVE)
@@ -151,7 +155,7 @@ def test_row_or_counter_out_of_range_raises():
 def test_counters_continue_in_an_extension_file():
     slots, further = ProcessTable.create(None, 4, 2), ProcessTable.create(None, 4, 3)
     before = slots.counters(1)
-    slots.extension = further
+    slots.overflow_table = further
     counters = slots.counters(2)
     for column in range(5):
         counters.add(column, column + 1)
@@ -166,12 +170,12 @@ def test_counters_continue_in_an_extension_file():
     assert (slots.counter_totals(), slots.column_count) == ([1, 3, 0, 0, 9], 5)
     with pytest.raises(ShmError):
         counters.add(5)
-    further.extension = ProcessTable.create(None, 4, 1)  # after one more upgrade
+    further.overflow_table = ProcessTable.create(None, 4, 1)  # after one more upgrade
     assert slots.counter_totals() == [1, 3, 0, 0, 9, 0]
 
 
 def test_first_timed_run_is_due_regardless_of_uptime():
-    runs = PeriodicTaskRuns(NamedSharedIntegers.create(None, 4), 3)
+    runs = PeriodicTaskCoordinator(NamedSharedIntegers.create(None, 4), 3)
     began = []
     for now_ms in (5_000, 64_999, 65_000):
         began.append(runs.try_begin_run(b"work", 60_000, now_ms, lambda row: True))
@@ -182,30 +186,33 @@ def test_first_timed_run_is_due_regardless_of_uptime():
 def test_least_recently_used_gateway_row_is_reused():
     for names in permutations((b"a", b"b", b"c")):
         table = GatewayTable.create(None, 3)
-        rows = [table.claim_row(name, now_s) for now_s, name in enumerate(names, 1)]
-        assert [table.claim_row(name, 9) for name in (b"new", b"newer")] == rows[:2]
+        rows = [table.find_or_allocate_row(name, now_s) for now_s, name in enumerate(names, 1)]
+        assert [table.find_or_allocate_row(name, 9) for name in (b"new", b"newer")] == rows[:2]
 
 
 def test_crash_while_reassigning_a_gateway_row_leaves_no_stale_state():
     for kill in crash_points(4):
         table = GatewayTable.create(None, 1)
         (
-            table.claim_row(b"old", 1),
+            table.find_or_allocate_row(b"old", 1),
             table.count_failure(0, 503),
-            table.write_u64(0, REGISTRATION_HASH, 7),
+            table.write_u64(0, REGISTRATION_ACCOUNT_HASH_FIELD, 7),
         )
-        kill(table.claim_row, b"new", 9)
-        assert [table.claim_row(b"new", 9), table.claim_row(b"new", 9)] == [0, 0]
+        kill(table.find_or_allocate_row, b"new", 9)
+        assert [table.find_or_allocate_row(b"new", 9), table.find_or_allocate_row(b"new", 9)] == [
+            0,
+            0,
+        ]
         assert (
             table.gateway_name(0),
             table.failures_by_code(0),
-            table.read_u64(0, REGISTRATION_HASH),
+            table.read_u64(0, REGISTRATION_ACCOUNT_HASH_FIELD),
         ) == (b"new", {}, 0)
-        assert table.claim_row(b"newer", 10) == 0
+        assert table.find_or_allocate_row(b"newer", 10) == 0
     table.set_down_reason(0, b"r" * 99)
-    assert (table.down_reason(0), table.read_counter(0, CALLS_ATTEMPTED)) == (b"r" * 48, 0)
+    assert (table.down_reason(0), table.read_counter(0, CALLS_ATTEMPTED_COUNTER)) == (b"r" * 48, 0)
     for wrong, words in (
-        (lambda: table.claim_row(b"", 99), "1 to"),
+        (lambda: table.find_or_allocate_row(b"", 99), "1 to"),
         (lambda: table.read_u32(1, 0), "row"),
     ):
         with pytest.raises(ShmError, match=words):
@@ -260,7 +267,7 @@ def tag_state(page: SharedClusterState, tag: bytes) -> tuple[object, ...]:
         page.is_responsible_for(tag, 3),
         page.is_responsible_for(tag, 1),
     )
-    return page.has_tag(tag), page.tag_epoch(tag), acts, page.expiry_cutoffs(tag)
+    return page.has_sharing_tag(tag), page.sharing_tag_epoch(tag), acts, page.expiry_cutoffs(tag)
 
 
 def test_sharing_tag_is_active_or_backup_per_epoch():
@@ -273,7 +280,7 @@ def test_sharing_tag_is_active_or_backup_per_epoch():
     for epoch, active in ((0, False), (HIGHEST, True), (7, False)):
         if epoch:
             page.set_sharing_tag_state(b"vip", epoch, active)
-        changes.add(page.tag_change_count())
+        changes.add(page.sharing_tag_change_count())
         found.append(tag_state(page, b"vip"))
         assert tag_state(page, b"trunks") == found[0]
         for none in (b"", b"gone"):
@@ -312,21 +319,25 @@ def test_sync_state_is_per_cluster():
 
 def test_number_of_tags_and_clusters_is_limited():
     tags = [f"tag{number}" for number in range(MAX_SHARING_TAGS)]
-    clusters = range(1, MAX_CLUSTERS + 1)
+    clusters = range(1, MAX_CLUSTERS_PER_NODE + 1)
     page = SharedClusterState.create(None, 1, tags, clusters)
     for number, tag in enumerate(tags):
         page.set_sharing_tag_state(tag.encode(), number + 1, active=number % 2 == 0)
     for number in clusters:
         page.set_synced(number, number % 2 == 0)
-    assert [page.tag_epoch(tag.encode()) for tag in tags] == list(range(1, MAX_SHARING_TAGS + 1))
+    assert [page.sharing_tag_epoch(tag.encode()) for tag in tags] == list(
+        range(1, MAX_SHARING_TAGS + 1)
+    )
     assert [page.is_active_for_tag(tag.encode()) for tag in tags] == [True, False] * (
         MAX_SHARING_TAGS // 2
     )
-    assert [page.is_synced(number) for number in clusters] == [False, True] * (MAX_CLUSTERS // 2)
+    assert [page.is_synced(number) for number in clusters] == [False, True] * (
+        MAX_CLUSTERS_PER_NODE // 2
+    )
     with pytest.raises(ShmError, match="at most"):
         SharedClusterState.create(None, 1, [*tags, "more"])
     with pytest.raises(ShmError, match="at most"):
-        SharedClusterState.create(None, 1, (), range(MAX_CLUSTERS + 1))
+        SharedClusterState.create(None, 1, (), range(MAX_CLUSTERS_PER_NODE + 1))
 
 
 def test_crash_in_set_tag_leaves_the_old_or_the_new_state():
@@ -335,5 +346,8 @@ def test_crash_in_set_tag_leaves_the_old_or_the_new_state():
     for kill in crash_points(1):
         page.set_sharing_tag_state(b"vip", 5, active=True)
         kill(page.set_sharing_tag_state, b"vip", 6, False)
-        assert (page.tag_epoch(b"vip"), page.is_active_for_tag(b"vip")) in {(5, True), (6, False)}
-    assert (page.tag_epoch(b"vip"), page.is_active_for_tag(b"vip")) == (6, False)
+        assert (page.sharing_tag_epoch(b"vip"), page.is_active_for_tag(b"vip")) in {
+            (5, True),
+            (6, False),
+        }
+    assert (page.sharing_tag_epoch(b"vip"), page.is_active_for_tag(b"vip")) == (6, False)

@@ -13,7 +13,7 @@ from proxy.errors import LockTimeout, ShmError, TableFull
 from proxy.shm.arena import hash64
 from proxy.shm.batch_scan import iter_batches
 from proxy.shm.group_counts import ProfileCountTracker
-from proxy.shm.profile_table import DIALOG_COUNT_OFFSET, GROUP_BYTES, ProfileTable
+from proxy.shm.profile_table import DIALOG_COUNT_OFFSET, PROFILE_ENTRY_BYTES, ProfileTable
 from tests.support.shm.processes import crash_points, killed_at, sum_in_parallel
 
 KEY = b"caller\0alice25"  # hashes to the last stripe and the last of 256 groups
@@ -52,7 +52,7 @@ def run_sweep(table: ProfileTable) -> list[bytes]:
                 keys.append(key)
             else:
                 table.free_abandoned_slot(member)
-    table.free_empty_groups(0, table.group_capacity, NOW)
+    table.free_empty_entries(0, table.profile_entry_capacity, NOW)
     return keys
 
 
@@ -88,7 +88,11 @@ def test_corrupt_count_does_not_underflow():
     table = ProfileTable.create(None, 10, 10)
     for number in range(2):
         assert table.join(KEY, did(number), 7, 2, NOW)
-    counts = range(table.groups_offset + DIALOG_COUNT_OFFSET, table.members_offset, GROUP_BYTES)
+    counts = range(
+        table.profile_entries_offset + DIALOG_COUNT_OFFSET,
+        table.member_slots_offset,
+        PROFILE_ENTRY_BYTES,
+    )
     (at,) = [at for at in counts if table.arena.u32(at)]
     table.arena.put_u32(at, 0)
     for number in range(2):
@@ -150,7 +154,7 @@ def test_counts_of_other_nodes():
     assert table.store_peer_count(KEY, 10, 1, 1, NOW + 11, NOW + 10), (
         "the other peers' counts have expired"
     )
-    table.free_empty_groups(0, table.group_capacity, NOW + 11)
+    table.free_empty_entries(0, table.profile_entry_capacity, NOW + 11)
     assert groups(table) == []
 
 
@@ -168,9 +172,9 @@ def test_full_table_rejects_additions_and_keeps_its_contents():
 
 def test_colliding_keys_are_distinct_and_keys_have_1_to_128_bytes():
     table = ProfileTable.create(None, 256, 128, seed=7)
-    assert (table.group_capacity, table.member_capacity) == (256, 128)
+    assert (table.profile_entry_capacity, table.member_slot_count) == (256, 128)
     keys = [b"p\x00026765", b"p\x00047747", b"x" * 128]
-    assert table.hash_group_key(keys[0]) == table.hash_group_key(keys[1])
+    assert table.hash_profile_key(keys[0]) == table.hash_profile_key(keys[1])
     for key in keys:
         assert table.join(key, did(1), 0, 1, NOW)
     taken_over = ProfileTable.from_arena(table.arena)
@@ -192,20 +196,24 @@ def by_place(names: Iterable[bytes], hash_of: Callable[[bytes], int], places: in
 
 def test_every_group_slot_is_usable_and_swept():
     table = ProfileTable.create(None, 10, 512)
-    keys = by_place((b"p\0%d" % number for number in range(4_000)), table.hash_group_key, 256)
+    keys = by_place((b"p\0%d" % number for number in range(4_000)), table.hash_profile_key, 256)
     for key in keys:
         assert table.join(key, did(1), 0, 0, NOW)
         assert table.store_peer_count(key, 2, 1, 2, NOW + 1, NOW)
     assert run_sweep(table).count(keys[-1]) == 1
     for key in keys[0], keys[-1]:
-        assert (table.has_group(key), table.member_count(key, NOW), table.list_members(key)) == (
+        assert (
+            table.has_profile_entry(key),
+            table.member_count(key, NOW),
+            table.list_members(key),
+        ) == (
             1,
             3,
             [did(1)],
         )
     assert all(table.remove_member(key, did(1), NOW) for key in keys)
     swept = [
-        (table.free_empty_groups(at, 100, NOW + 1), len(groups(table))) for at in (0, 100, 200)
+        (table.free_empty_entries(at, 100, NOW + 1), len(groups(table))) for at in (0, 100, 200)
     ]
     assert swept == [(100, 156), (200, 56), (0, 0)]
 
@@ -278,9 +286,11 @@ def test_crash_at_any_store_leaves_members_and_counts_consistent(operation, swep
         sizes.append(len(table.list_members(KEY)))
         for member in table.list_members(KEY):
             assert table.remove_member(KEY, member, NOW)
-        table.free_empty_groups(0, table.group_capacity, NOW + 100)
+        table.free_empty_entries(0, table.profile_entry_capacity, NOW + 100)
         assert groups(table) == []
-        owners = range(table.members_offset, table.members_offset + 32 * table.member_capacity, 32)
+        owners = range(
+            table.member_slots_offset, table.member_slots_offset + 32 * table.member_slot_count, 32
+        )
         assert not any(map(table.arena.u32, owners)), "a member slot leaked"
     assert sizes[0] == before
     assert sizes in (sorted(sizes), sorted(sizes, reverse=True)), "a change was undone"
@@ -328,20 +338,22 @@ def test_only_changed_counts_are_reported():
     table = ProfileTable.create(None, 256, 256)
     counts = ProfileCountTracker(table)
     table.store_peer_count(b"p\0c", 2, 1, 7, BEGAN + 10, BEGAN)
-    assert (counts.changed_counts(), counts.groups_in_use) == ({}, 1), (
+    assert (counts.changed_counts(), counts.used_profile_group_count) == ({}, 1), (
         "a peer's members are not counted as local"
     )
     table.join(b"p\0a", numbered(1), 1, 0, BEGAN)
     table.join(b"p\0a", numbered(2), 1, 0, BEGAN)
     table.join(b"p\0b", numbered(3), 1, 0, BEGAN)
     assert counts.changed_counts() == {b"p\0a": 2, b"p\0b": 1}
-    assert (counts.changed_counts(), counts.groups_in_use) == ({}, 3)
+    assert (counts.changed_counts(), counts.used_profile_group_count) == ({}, 3)
     table.remove_member(b"p\0a", numbered(1), BEGAN)
     table.remove_member(b"p\0b", numbered(3), BEGAN)
     assert counts.changed_counts() == {b"p\0a": 1, b"p\0b": 0}
-    assert counts.groups_in_use == 2
-    place = table.hash_group_key(b"p\0a") & 255
-    alike = next(key for n in range(9_999) if table.hash_group_key(key := b"%d" % n) & 255 == place)
+    assert counts.used_profile_group_count == 2
+    place = table.hash_profile_key(b"p\0a") & 255
+    alike = next(
+        key for n in range(9_999) if table.hash_profile_key(key := b"%d" % n) & 255 == place
+    )
     table.remove_member(b"p\0a", numbered(2), BEGAN)
     table.join(alike, numbered(2), 1, 0, BEGAN)
     assert counts.changed_counts() == {b"p\0a": 0, alike: 1}, (
@@ -351,12 +363,12 @@ def test_only_changed_counts_are_reported():
 
 def test_changes_in_first_and_last_group_slot_are_reported():
     table, keys = ProfileTable.create(None, 16, 256), [b"p\0%d" % n for n in range(4_000)]
-    by_place = {table.hash_group_key(key) % table.group_capacity: key for key in keys}
-    for place in (0, table.group_capacity - 1):
+    by_place = {table.hash_profile_key(key) % table.profile_entry_capacity: key for key in keys}
+    for place in (0, table.profile_entry_capacity - 1):
         assert table.join(by_place[place], numbered(place), 1, 0, BEGAN)
     assert ProfileCountTracker(table).changed_counts() == {
         by_place[0]: 1,
-        by_place[table.group_capacity - 1]: 1,
+        by_place[table.profile_entry_capacity - 1]: 1,
     }
 
 

@@ -9,7 +9,7 @@ import pytest
 from proxy.errors import ShmError, TableFull
 from proxy.shm import layout
 from proxy.shm.attach import FileTable
-from proxy.shm.destination_table import DestinationTable
+from proxy.shm.destination_table import DestinationHealthTable
 from proxy.shm.dialog_table import DialogTable
 from proxy.shm.location_table import LocationTable
 from proxy.shm.query_cache_table import QueryCacheTable
@@ -25,7 +25,14 @@ LARGEST = len(layout.SLOT_SIZES) - 1  # the class of slots that take a whole pag
 
 @pytest.mark.parametrize(
     "kind",
-    [QueryCacheTable, DestinationTable, DialogTable, FileTable, LocationTable, ScriptRecordStore],
+    [
+        QueryCacheTable,
+        DestinationHealthTable,
+        DialogTable,
+        FileTable,
+        LocationTable,
+        ScriptRecordStore,
+    ],
 )
 def test_every_kind_of_table_can_be_checked(tmp_path, kind):
     table = kind.create(str(tmp_path / "table"), 64)
@@ -126,7 +133,7 @@ def test_scan_unlinks_a_record_longer_than_its_slot(make_table):
 def test_scavenger_corrects_a_cached_record_count_that_is_too_low(make_table):
     table = make_table(3)
     put(table, b"alice", b"record")
-    table.arena.put_u64(layout.CUSTOM_HEADER_OFFSET + 8, 0)
+    table.arena.put_u64(layout.KIND_SPECIFIC_HEADER_OFFSET + 8, 0)
     reclaim_leaked_slots(table, 1_000_000)
     assert fill(table, b"record") == 2
 

@@ -90,8 +90,11 @@ class TableModel(RuleBasedStateMachine):
     def restart(self, clean: bool) -> None:
         self.table.close(clean)
         self.table = LocationTable.open_and_recover(self.path)
-        assert self.table.recovery_result is not None
-        assert (self.table.recovery_result.records, self.table.recovery_result.dropped) == (
+        assert self.table.crash_recovery_result is not None
+        assert (
+            self.table.crash_recovery_result.records,
+            self.table.crash_recovery_result.dropped,
+        ) == (
             len(self.model),
             0,
         )

@@ -146,7 +146,7 @@ def test_slots_of_a_reassigned_page_do_not_reuse_stamps(make_table):
 def test_running_out_of_pages_keeps_existing_records(make_table):
     table = make_table(1000, bytes_per_record=1)
     stored = fill(table, bytes(30_000))
-    assert stored >= 64 - layout.FREE_LISTS_PER_CLASS
+    assert stored >= 64 - layout.FREE_LISTS_PER_SIZE_CLASS
     assert table.used_bytes == table.file_bytes, "every page has been used"
     for number in range(stored):
         assert table.read_with_commit_stamp(b"%d" % number)[0] == bytes(30_000)
@@ -185,7 +185,7 @@ def test_every_kind_of_scan_visits_each_record_once(make_table, limit):
     for bucket, key in keys.items():
         assert table.commit(key, 0, b"%d" % bucket, last - bucket, 1)
     expected = sorted((key, b"%d" % bucket) for bucket, key in keys.items())
-    stripes = map(table.scan_stripe, range(table.stripe_mask + 1))
+    stripes = map(table.scan_stripe, range(table.lock_stripe_mask + 1))
     assert sorted(chain(*iter_batches(table.scan, limit))) == sorted(chain(*stripes)) == expected
     assert min(iter_batches(partial(earliest_expiry, table), limit)) == 0
     for now in (99, last):
@@ -210,13 +210,13 @@ def test_scan_step_is_short_even_over_empty_buckets(make_table):
 
 def test_each_kind_of_commit_reports_its_change_ring_position(table):
     table.enable_change_log(ChangeRing.create(), 5)
-    noted = [table.last_change_position]
+    noted = [table.last_change_ring_position]
     for payload in (b"one", b"two", None):
         put(table, b"alice", payload)
-        noted.append(table.last_change_position)
+        noted.append(table.last_change_ring_position)
     assert noted == sorted({*noted})
     table.set_legacy_timestamp(1 << 40)
-    assert table.arena.u64(layout.CUSTOM_HEADER_OFFSET + 32) == 1 << 40, (
+    assert table.arena.u64(layout.KIND_SPECIFIC_HEADER_OFFSET + 32) == 1 << 40, (
         "the offset that earlier versions read"
     )
 
@@ -243,13 +243,13 @@ def test_table_survives_close_and_attach(tmp_path):
         (BOOT, False, False),
     ):
         again = LocationTable.open_and_recover(path, boot_id=boot)
-        assert again.recovery_result == layout.RecoveryResult(
+        assert again.crash_recovery_result == layout.RecoveryResult(
             500, 0, 0, was_clean=clean, same_boot=same
         )
         assert (again.count, again.gauge_total) == (500, 1000)
         assert again.read_with_commit_stamp(b"k77")[0] == b"v77"
         assert again.expires_at(b"k77") == 177
-        header = layout.read_header(again.arena, again.FILE_KIND, layout.TABLE_LAYOUT)
+        header = layout.read_header(again.arena, again.FILE_KIND, layout.TABLE_LAYOUT_DESCRIPTION)
         assert header[1:5] == (3, 5, boot, False)
         again.close()
     assert header.open_count == 5, "counts how often the table was opened"
@@ -268,7 +268,7 @@ def test_attach_after_power_failure_frees_locks_and_recounts_stripes(make_table,
     locks = [
         *stripes,
         table.slabs.free_list_lock_offset(
-            len(layout.SLOT_SIZES) - 1, layout.FREE_LISTS_PER_CLASS - 1
+            len(layout.SLOT_SIZES) - 1, layout.FREE_LISTS_PER_SIZE_CLASS - 1
         ),
     ]
     for at in locks:
@@ -278,7 +278,10 @@ def test_attach_after_power_failure_frees_locks_and_recounts_stripes(make_table,
         table.arena.unlock(at)
         assert not again.arena.lock(at)
         again.arena.unlock(at)
-    assert (again.recovery_result[:3], again.count_aors_and_bindings()) == ((9, 0, 0), (9, 2_700))
+    assert (again.crash_recovery_result[:3], again.count_aors_and_bindings()) == (
+        (9, 0, 0),
+        (9, 2_700),
+    )
     assert check_table(again).ok
     again.close()
 
@@ -290,9 +293,9 @@ def test_attach_reclaims_slots_left_unlinked_by_a_dead_writer(make_table):
         put(table, key, bytes(65_000))
     for key in (b"alice", b"bob"):
         table.arena.put_u32(table.bucket_head_offset(table.hash_key(key)), 0)
-    table.arena.put_u64(layout.CUSTOM_HEADER_OFFSET + 8, 0)  # the cached record count
+    table.arena.put_u64(layout.KIND_SPECIFIC_HEADER_OFFSET + 8, 0)  # the cached record count
     again = restarted(table)
-    assert again.recovery_result[:3] == (1, 0, 2)
+    assert again.crash_recovery_result[:3] == (1, 0, 2)
     assert (fill(again, b"x"), check_table(again).ok, check_table(again).leaked_slots) == (
         2,
         True,
@@ -347,10 +350,22 @@ def test_file_of_another_kind_or_layout_is_rejected(tmp_path):
     odd = (*sizes[:3], 1, *sizes[4:])  # a geometry that `compute_table_geometry` never produces
     larger, _ = layout.compute_table_geometry(64, 99_000)
     for name, kind, text, geometry, sentence in (
-        ("size", b"location", layout.TABLE_LAYOUT, larger, "has an inconsistent header"),
-        ("kind", b"dialog", layout.TABLE_LAYOUT, sizes, "is not a location"),
+        (
+            "size",
+            b"location",
+            layout.TABLE_LAYOUT_DESCRIPTION,
+            larger,
+            "has an inconsistent header",
+        ),
+        ("kind", b"dialog", layout.TABLE_LAYOUT_DESCRIPTION, sizes, "is not a location"),
         ("layout", b"location", "another", sizes, "another record layout"),
-        ("geometry", b"location", layout.TABLE_LAYOUT, odd, "has an inconsistent header"),
+        (
+            "geometry",
+            b"location",
+            layout.TABLE_LAYOUT_DESCRIPTION,
+            odd,
+            "has an inconsistent header",
+        ),
     ):
         arena = Arena.create(str(tmp_path / name), size)
         layout.write_header(arena, kind, text, geometry)
@@ -401,7 +416,7 @@ def test_check_terminates_on_a_cyclic_chain_or_free_list(table):
     live = table.slabs.follow_link(table.bucket_head_offset(table.hash_key(key)))
     free = live + layout.SLOT_SIZES[0]
     for at in (live, free):
-        table.arena.put_u32(at + layout.SLOT_NEXT_OFFSET, at >> layout.SLOT_REFERENCE_SHIFT)
+        table.arena.put_u32(at + layout.SLOT_NEXT_OFFSET, at >> layout.SLOT_REF_TO_OFFSET_SHIFT)
     ends = {"bucket 5: its chain has a loop", f"the slot at {free} is free twice"}
     assert ends <= {*check_table(table).errors}
 
@@ -411,7 +426,8 @@ def test_free_list_pointing_to_a_live_record_does_not_reuse_its_slot(table):
     put(table, keys[0], b"old")
     slot = table.arena.u32(table.bucket_head_offset(table.hash_key(keys[0])))
     table.arena.put_u32(
-        table.slabs.free_list_lock_offset(0, 5 % layout.FREE_LISTS_PER_CLASS) + layout.LOCK_BYTES,
+        table.slabs.free_list_lock_offset(0, 5 % layout.FREE_LISTS_PER_SIZE_CLASS)
+        + layout.LOCK_BYTES,
         slot,
     )
     assert "which is not free" in check_table(table).errors[0]
@@ -454,7 +470,9 @@ def test_corruption_loses_only_the_corrupt_record(tmp_path, broken, loaded):
     path.write_bytes(data)
     assert "damaged" in check_table_file(str(path)).errors[0]
     again = LocationTable.open_and_recover(str(path))
-    assert again.recovery_result == layout.RecoveryResult(*loaded, was_clean=False, same_boot=True)
+    assert again.crash_recovery_result == layout.RecoveryResult(
+        *loaded, was_clean=False, same_boot=True
+    )
     assert {key: again.read_with_commit_stamp(key)[0] for key in values} == values
     assert check_table(again).ok
     again.close()
@@ -469,7 +487,7 @@ def test_every_damaged_record_is_counted(table, word):
         put(table, key, b"record")
     for at in [slot_of(table, key) for key in keys[1:]]:
         table.arena.put_u32(at + word, 0x7FFF_FFF0)
-    assert restarted(table).recovery_result[:3] == (1, 3, 3)
+    assert restarted(table).crash_recovery_result[:3] == (1, 3, 3)
 
 
 def test_link_into_another_bucket_does_not_duplicate_the_record(table):
@@ -484,7 +502,7 @@ def test_recovered_records_do_not_offset_the_count_of_lost_ones(table):
         put(table, key, b"record")
     table.arena.put_u32(table.bucket_head_offset(5), 0xFFFFFFF0)
     table.arena.put(slot_of(table, b"alice") + layout.SLOT_CHECKSUM_OFFSET, b"junk")
-    assert restarted(table).recovery_result[:3] == (5, 1, 1)
+    assert restarted(table).crash_recovery_result[:3] == (5, 1, 1)
 
 
 def test_only_one_version_of_a_record_is_recovered(tmp_path):
@@ -496,7 +514,7 @@ def test_only_one_version_of_a_record_is_recovered(tmp_path):
     bucket_at, old = table.bucket_head_offset(5), slot_of(table, alice)
     for key in (*others, alice):
         put(table, key, b"new")
-    table.arena.put_u32(old + layout.SLOT_STATE_OFFSET, layout.SLOT_LIVE)
+    table.arena.put_u32(old + layout.SLOT_STATE_OFFSET, layout.SLOT_STATE_LIVE)
     table.arena.put_u32(bucket_at, 0xFFFFFFF0)
     table.close()
     again = LocationTable.open_and_recover(str(path))
@@ -535,14 +553,14 @@ def test_link_corrupted_at_run_time_is_cut(make_table, reads, leads, left):
         put(table, key, b"old")
     last = table.slabs.follow_link(table.bucket_head_offset(table.hash_key(keys[0])))
     table.arena.put_u32(
-        last + layout.SLOT_NEXT_OFFSET, (last + leads) >> layout.SLOT_REFERENCE_SHIFT
+        last + layout.SLOT_NEXT_OFFSET, (last + leads) >> layout.SLOT_REF_TO_OFFSET_SHIFT
     )
     ring = ChangeRing.create()
     table.enable_change_log(ring, 5)
     reader = ChangeReader(ring)
     assert not reads(table, keys[0])
     assert reader.read_changes(9, 0) == [
-        make_table_change(5, b"", table.hash_key(keys[0]) & table.stripe_mask)
+        make_table_change(5, b"", table.hash_key(keys[0]) & table.lock_stripe_mask)
     ]
     assert [table.read_with_commit_stamp(key)[0] for key in keys] == [None, None, left]
     assert check_table(table).ok
@@ -592,7 +610,7 @@ def test_page_returns_each_of_many_writes():
     page = SharedByteString.create()
     for number in range(1, 600):
         page.write(b"%d" % number)
-        assert (page.change_serial, page.read()) == (number, b"%d" % number)
+        assert (page.write_count, page.read()) == (number, b"%d" % number)
 
 
 def test_page_returns_the_last_text_written():

@@ -210,34 +210,45 @@ class Invariants:
     def check_node(self, node: Node) -> None:
         """Check I10 (one active node per tag epoch) and I11 (bounded backlog and window)."""
         cluster = node.cluster
-        self.reached[node.number].update(p for p, link in cluster.links.items() if link.next_hop)
+        self.reached[node.number].update(
+            p for p, link in cluster.link_by_peer.items() if link.next_hop_node_id
+        )
         for name in ("vip", "vip2"):
             place = (node.number, node.incarnation, name)
-            tag = cluster.tags.get(name)
+            tag = cluster.sharing_tags.get(name)
             known = self.tags.get(place)
             if tag is not known:
-                self._tag_changed(node, place, tag, known.epoch if known is not None else 0)
+                self._tag_changed(
+                    node, place, tag, known.activation_epoch if known is not None else 0
+                )
         backlog = cluster.replication.backlog
-        if backlog.head_position - backlog.oldest_position > cluster.settings.backlog_capacity:
+        if (
+            backlog.next_change_position - backlog.oldest_change_position
+            > cluster.settings.backlog_capacity
+        ):
             raise Violation("I11 the backlog is longer than it may be")
-        for link in cluster.links.values():
+        for link in cluster.link_by_peer.values():
             if link.sender.frames_in_flight > cluster.settings.send_window_frames:
                 raise Violation("I11 more frames are under way than the window allows")
 
     def _tag_changed(
         self, node: Node, place: tuple[int, int, str], tag: SharingTagState, known: int
     ) -> None:
-        if tag.epoch < known:
-            raise Violation(f"I10 node {node.number} went back to epoch {tag.epoch} of {place[2]}")
+        if tag.activation_epoch < known:
+            raise Violation(
+                f"I10 node {node.number} went back to epoch {tag.activation_epoch} of {place[2]}"
+            )
         self.tags[place] = tag
         if tag.active_node == node.number:
-            actor = self.tag_actors.setdefault(tag.epoch, node.number)
+            actor = self.tag_actors.setdefault(tag.activation_epoch, node.number)
             if actor != node.number:
-                raise Violation(f"I10 nodes {actor} and {node.number} act under epoch {tag.epoch}")
+                raise Violation(
+                    f"I10 nodes {actor} and {node.number} act under epoch {tag.activation_epoch}"
+                )
 
     def on_call_routed(self, node: Node, name: bytes) -> None:
         """Check I14, unless a node that has not yet reached all its peers has routed a call."""
-        if not self.reached[node.number].issuperset(node.cluster.links):
+        if not self.reached[node.number].issuperset(node.cluster.link_by_peer):
             self.exempt_carriers.add(name)
         if name in self.exempt_carriers:
             return

@@ -14,7 +14,7 @@ from proxy.cluster.replication import Replication
 from proxy.cluster.sync import IncomingSnapshot
 from proxy.cluster.tags import SharingTags
 from proxy.dialog.replica import is_dialog_tombstone
-from proxy.errors import DeltaBaseMissing
+from proxy.errors import ReplicationDeltaBaseMissing
 from proxy.registrar.binding import Binding, encode
 from proxy.registrar.layout import TOMBSTONE_FLAG
 from tests.simulation.node import Node
@@ -42,8 +42,8 @@ def _any_order(self: LinkReceiver, after: int, upto: int) -> int:
 
 
 def _any_epoch(self: Cluster, link: PeerLink, frame: Frame) -> bool:
-    if frame.epoch > link.receiver.peer_epoch:
-        self._on_peer_restart(link, frame.epoch)
+    if frame.sender_start_epoch > link.receiver.peer_start_epoch:
+        self._on_peer_restart(link, frame.sender_start_epoch)
     return True
 
 
@@ -56,10 +56,10 @@ def _last_arrival(
 ) -> bytes | None:
     form, ours = self.codecs[table], self.records.get((table, key))
     whole = form.expand_delta(body, ours)
-    form.last_merge_combined_both = False
+    form.last_merge_used_both_records = False
     self.body_before_merge = ours
     if whole is None:
-        raise DeltaBaseMissing("a brief record")
+        raise ReplicationDeltaBaseMissing("a brief record")
     if ours == whole:
         return None
     self.commit(table, key, whole, "applied")
@@ -84,8 +84,8 @@ MUTATIONS: dict[str, list[Patch]] = {
         (Node, "write_call", _forget_call),
         (Node, "write_destination", _forget_destination),
     ],
-    "sequence": [(LinkReceiver, "classify_batch", _any_order)],
-    "epochs": [(Cluster, "_check_epoch", _any_epoch)],
+    "sequence": [(LinkReceiver, "check_batch_order", _any_order)],
+    "epochs": [(Cluster, "_check_peer_epoch", _any_epoch)],
     "tag-epochs": [(SharingTags, "is_newer_epoch", _any_tag)],
     "versions": [(MemoryStore, "merge_peer_record", _last_arrival)],
     "comparison": [(AntiEntropy, "_request_snapshot", _never_ask)],

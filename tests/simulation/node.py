@@ -52,7 +52,7 @@ class Node:
 
     def boot(self, now: int, keep: bool) -> None:
         """Start the node with its old tables if `keep` is true, otherwise with empty ones."""
-        synced = keep and self.incarnation > 0 and self.cluster.anti_entropy.has_baseline
+        synced = keep and self.incarnation > 0 and self.cluster.anti_entropy.has_complete_copy
         if not keep:
             self.store = MemoryStore(RING)
             self.quotas = SimulatedQuotas()
@@ -147,7 +147,7 @@ class Node:
         """Remove expired records and unneeded tombstones, as the timekeeper does."""
         replication = self.cluster.replication
         horizon = replication.compute_expiry_cutoffs(self.wall(now))
-        settled = horizon._replace(tombstone_cutoff=replication.fully_replicated_version())
+        settled = horizon._replace(tombstone_cutoff_version=replication.fully_replicated_version())
         for (table, key), body in list(self.store.records.items()):
             kept = FORMS[table].remove_expired_parts(
                 body, *(settled if table == DIALOGS else horizon)

@@ -9,7 +9,7 @@ from proxy.cluster.merge import RECORD_HEADER_STRUCT, TOMBSTONE_FLAG
 from proxy.dialog.layout import CREATED_MS_OFFSET, OWNER_NODE_OFFSET, VERSION_OFFSET
 from proxy.dialog.outcome import answer_certainty_rank, end_certainty_rank
 from proxy.dialog.record import read_dialog_id
-from proxy.dialog.replica import cdr_progress_rank, is_dialog_tombstone
+from proxy.dialog.replica import cdr_write_progress, is_dialog_tombstone
 from proxy.registrar.binding import Binding, decode
 from proxy.registrar.layout import TOMBSTONE_FLAG as BINDING_TOMBSTONE_FLAG
 from proxy.registrar.layout import WILDCARD_CONTACT
@@ -64,7 +64,7 @@ def _dialog(body: bytes) -> State:
         answer_certainty_rank(body),
         # an answered call ends leg by leg
         0 if answer_certainty_rank(body) else end_certainty_rank(body),
-        cdr_progress_rank(body),
+        cdr_write_progress(body),
         version,
         owner,
     )

@@ -166,16 +166,20 @@ class Simulation:
         comparison = node.cluster.anti_entropy
 
         def call(link: PeerLink, frame: Frame, now: int, wall: int) -> None:
-            checks.on_peer_frame(node, frame.sender, frame.epoch)
+            checks.on_peer_frame(node, frame.sender_node_id, frame.sender_start_epoch)
             handler(link, frame, now, wall)
 
         def call_data(link: PeerLink, frame: Frame, now: int, wall: int) -> None:
             following = link.receiver
-            before = following.position
+            before = following.applied_change_position
             call(link, frame, now, wall)
-            if following.position > before:
+            if following.applied_change_position > before:
                 checks.on_position_advanced(
-                    node, link.peer, following.peer_epoch, before, following.position
+                    node,
+                    link.peer_node_id,
+                    following.peer_start_epoch,
+                    before,
+                    following.applied_change_position,
                 )
 
         def call_end(link: PeerLink, frame: Frame, now: int, wall: int) -> None:
@@ -383,24 +387,31 @@ class Simulation:
 
     def _check_tags(self) -> str:
         for name in ("vip", "vip2"):
-            known = {node.cluster.tags.get(name) for node in self.nodes.values()}
+            known = {node.cluster.sharing_tags.get(name) for node in self.nodes.values()}
             if len(known) > 1:
                 return f"I10 the nodes disagree about {name}: {known}"
-            acting = [n.number for n in self.nodes.values() if n.cluster.tags.is_active(name)]
+            acting = [
+                n.number for n in self.nodes.values() if n.cluster.sharing_tags.is_active(name)
+            ]
             if len(acting) > 1:
                 return f"I10 nodes {acting} act for {name}"
         return ""
 
     def _check_counts(self) -> str:
         names = sorted(
-            {n for node in self.nodes.values() for n in node.cluster.counts.local_counts}
+            {
+                n
+                for node in self.nodes.values()
+                for n in node.cluster.cluster_wide_counts.local_counts
+            }
         )
         for kind, name in names:
             due = sum(
-                n.cluster.counts.local_counts.get((kind, name), 0) for n in self.nodes.values()
+                n.cluster.cluster_wide_counts.local_counts.get((kind, name), 0)
+                for n in self.nodes.values()
             )
             for node in self.nodes.values():
-                total = node.cluster.counts.cluster_total(kind, name, self.now)
+                total = node.cluster.cluster_wide_counts.cluster_total(kind, name, self.now)
                 if total != due:
                     return f"I9 node {node.number} counts {total} of {name!r}, there are {due}"
         return ""

@@ -14,8 +14,8 @@ import pytest
 
 from proxy.api.request import Policy, Request
 from proxy.dialog.decoded import decode
-from proxy.dialog.layout import NEXT_CHECK_OFFSET, STATE_OFFSET
-from proxy.dialog.record import dialog_gauge_weight
+from proxy.dialog.layout import NEXT_CHECK_TIME_OFFSET, STATE_OFFSET
+from proxy.dialog.record import dialog_gauge_increment
 from proxy.dialog.replica import DialogCodec
 from proxy.dialog.rules import DialogTrackingSettings
 from proxy.dialog.states import DialogState
@@ -46,12 +46,12 @@ class Node:
         self.world.node = number
         self.world.trying_delay_s = 3.0
         self.world.start_worker()
-        assert self.world.worker.dialogs is not None
-        self.store = self.world.worker.dialogs.store
+        assert self.world.worker.dialog_tracker is not None
+        self.store = self.world.worker.dialog_tracker.store
         self.store.rules = DialogTrackingSettings(node=number, replicated=True, anycast=True)
         self.table = self.world.dialog_table
-        self.table.begin_id_epoch(number)
-        self.table.set_hash_size(4_096)
+        self.table.begin_dialog_id_epoch(number)
+        self.table.set_opensips_hash_size(4_096)
         self.replicated: dict[bytes, bytes] = {}
         self.form = DialogCodec()
         for user, at in (("alice", ALICE), ("bob", BOB)):
@@ -72,8 +72,8 @@ class Node:
             body = merge_peer_record(self.form, ours, theirs, (self.world.node, 0, 0, 0))
             if body is not None:
                 due, units = (
-                    get_u32(body, NEXT_CHECK_OFFSET),
-                    dialog_gauge_weight(body[STATE_OFFSET]),
+                    get_u32(body, NEXT_CHECK_TIME_OFFSET),
+                    dialog_gauge_increment(body[STATE_OFFSET]),
                 )
                 assert self.table.commit(key, stamp, body, due, units)
 
@@ -300,7 +300,7 @@ def test_rejected_call_gets_no_408_from_either_node(tmp_path):
     call = TwoPhones(tmp_path)
     assert call.answer(call.one, call.desk, 603) == set()
     key, _ = call.two.table.scan(0, 500)[0][0]
-    assert call.two.world.worker.dialogs.get_dialog(key).on_failure(603)
+    assert call.two.world.worker.dialog_tracker.get_dialog(key).on_failure(603)
     assert final_statuses(call.two.world.wait(60)) == set()
 
 
@@ -337,6 +337,6 @@ def test_node_that_takes_over_continues_after_ring_timeout(tmp_path):
     bob.received.append(node.world.deliver(invite, ALICE)[0].message)
     node.world.deliver(bob.reply(180, "INVITE"), BOB)
     two.merge_records(node.changed_records())
-    two.world.worker.features[CallTracker].adopt_invite(parse(invite))
+    two.world.worker.features[CallTracker].take_over_invite(parse(invite))
     two.world.deliver(invite, ALICE)
     assert VOICEMAIL in {datagram.to for datagram in two.world.wait(10.5)}

@@ -5,9 +5,9 @@ from __future__ import annotations
 from collections import deque
 from zlib import crc32
 
-from proxy.cluster.frames import HEADER_BYTES, decode
+from proxy.cluster.frames import FRAME_HEADER_BYTES, decode
 from proxy.cluster.messages import FrameKind
-from proxy.errors import BadFrame
+from proxy.errors import BadClusterFrame
 
 KEPT = 400
 
@@ -25,7 +25,7 @@ class Trace:
 
     def frame(self, now: int, source: int, target: int, data: bytes) -> None:
         """Record a delivered frame. Its header includes the body's checksum."""
-        self._sum = crc32(data[:HEADER_BYTES], self._sum ^ now << 8 ^ source << 4 ^ target)
+        self._sum = crc32(data[:FRAME_HEADER_BYTES], self._sum ^ now << 8 ^ source << 4 ^ target)
         self._last.append((now, "", (source, target, data)))
 
     @property
@@ -43,14 +43,14 @@ class Trace:
 
 
 def _is_beat(data: object) -> bool:
-    return isinstance(data, bytes) and data[3:4] == bytes([FrameKind.BEAT])
+    return isinstance(data, bytes) and data[3:4] == bytes([FrameKind.HEARTBEAT])
 
 
 def _frame(source: int, target: int, data: bytes) -> str:
     try:
         frame = decode(data)
-    except BadFrame as bad:
+    except BadClusterFrame as bad:
         return f"{source}>{target} {bad}"
     known = frame.kind in FrameKind.__members__.values()
     name = FrameKind(frame.kind).name if known else f"kind {frame.kind}"
-    return f"{source}>{target} {name} {frame.epoch}.{frame.sequence}"
+    return f"{source}>{target} {name} {frame.sender_start_epoch}.{frame.sequence}"

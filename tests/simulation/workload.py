@@ -5,7 +5,7 @@ from __future__ import annotations
 from random import Random
 from typing import TYPE_CHECKING
 
-from proxy.cluster.counts import PROFILE_COUNT, RATE_LIMIT_COUNT
+from proxy.cluster.counts import COUNT_KIND_DIALOG_PROFILE, COUNT_KIND_RATE_LIMIT
 from tests.simulation.node import Node
 from tests.support.cluster.simulated_store import CONTACTS, LOCATION
 from tests.support.cluster.simulated_trunk import LIMITS, SimulatedQuotas
@@ -129,16 +129,18 @@ class Workload:
                 self._register(node)
 
     def _count(self, node: Node) -> None:
-        kind = self.chance.choice((PROFILE_COUNT, RATE_LIMIT_COUNT))
+        kind = self.chance.choice((COUNT_KIND_DIALOG_PROFILE, COUNT_KIND_RATE_LIMIT))
         count = self.chance.randint(0, 5)
-        node.cluster.counts.set_local_count(kind, self.chance.choice((b"trunk", b"alice")), count)
+        node.cluster.cluster_wide_counts.set_local_count(
+            kind, self.chance.choice((b"trunk", b"alice")), count
+        )
 
     def _move_tag(self, node: Node) -> None:
         simulation = self.simulation
         wall = node.wall(simulation.now)
         name = self.chance.choice(("vip", "vip2"))
         if self.chance.random() < 0.3:
-            epoch = node.cluster.deactivate_tag(name, simulation.now, wall)
+            epoch = node.cluster.deactivate_sharing_tag(name, simulation.now, wall)
         else:
-            epoch = node.cluster.activate_tag(name, simulation.now, wall)
+            epoch = node.cluster.activate_sharing_tag(name, simulation.now, wall)
         simulation.log_event("tag {} at {}: {:x}", name, node.number, epoch)

@@ -9,7 +9,7 @@ import orjson
 from sqlalchemy import Engine
 
 from tests.storage.conftest import Rows
-from workers.storage.cdr_index import RETENTION_S
+from workers.storage.cdr_index import CDR_INDEX_RETENTION_S
 from workers.storage.cdr_reader import CdrFileReader
 from workers.storage.cdr_tables import CdrTableWriter
 
@@ -31,7 +31,9 @@ def test_superseding_cdr_replaces_the_row(engine: Engine, rows: Rows, tmp_path: 
         with cdr_file.open("ab") as file:
             file.writelines(orjson.dumps(each) + b"\n" for each in cdrs)
         with engine.begin() as connection:
-            assert CdrTableWriter(child, [])._copy_batch(CdrFileReader(cdr_file), connection)
+            assert CdrTableWriter(child, [])._copy_cdr_batch_to_tables(
+                CdrFileReader(cdr_file), connection
+            )
         return (
             [row["duration"] for row in rows("SELECT duration FROM acc ORDER BY id")],
             [row["sip_code"] for row in rows("SELECT sip_code FROM missed_calls ORDER BY id")],
@@ -41,5 +43,5 @@ def test_superseding_cdr_replaces_the_row(engine: Engine, rows: Rows, tmp_path: 
     assert write(1, cdr(1, 408, 30), cdr(2, 408, 30), guess, guess) == ([899], ["408", "408"])
     assert write(2, cdr(2, 408, 30), cdr(1, 200, 61), cdr(3, 200, 11)) == ([60, 10], ["408"])
     assert write(1, guess, cdr(1, 487, 5), cdr(1, 200, 61)) == ([60, 10], ["408"])
-    write(1, cdr(4, 486, RETENTION_S + 40))
+    write(1, cdr(4, 486, CDR_INDEX_RETENTION_S + 40))
     assert len(rows("SELECT id FROM sipherd_cdr_index")) == 2

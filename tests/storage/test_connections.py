@@ -101,7 +101,7 @@ def test_temporary_errors_are_retried(make_database, proxy, log, code):
     database = make_database()
     proxy.injected_errors = [InjectedSqlError("^SELECT 1$", code, max_injections=2)]
     assert database.fetch_rows(ONE) == [(1,)]
-    assert database.retry_count == 2
+    assert database.conflict_retry_count == 2
     assert log.events == []
 
 
@@ -202,11 +202,11 @@ def test_registrations_and_calls_continue_during_database_outage(mariadb, tmp_pa
         run.measure_traffic_latency("dead", 2)
         run.check_unknown_user("dead")
         mariadb.start()
-        assert run.wait_for_drain()
+        assert run.wait_for_queued_writes()
         mariadb.signal(signal.SIGSTOP)
         run.measure_traffic_latency("hung", 2)
         mariadb.signal(signal.SIGCONT)
-        assert run.wait_for_drain()
+        assert run.wait_for_queued_writes()
     assert run.failures == []
     assert run.results["registered"] == 60
 

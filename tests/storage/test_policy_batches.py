@@ -13,16 +13,16 @@ from typing import Any
 import pytest
 
 from proxy.features.lookups.sql_query import encode_sql_query, encode_sql_write
-from proxy.limits.bounds import SQL_RESULT_BYTES
+from proxy.limits.bounds import MAX_SQL_RESULT_BYTES
 from proxy.limits.counters import SQL_SLOW_QUERIES, SQL_TOTAL_QUERIES
-from proxy.limits.measures import TOTAL_COLUMNS
+from proxy.limits.measures import METRIC_COLUMN_COUNT
 from proxy.shm.process_table import ProcessTable
 from proxy.storage.queries import QueryKind, QueryStatus, StorageQuery
 from workers.storage import database, driver_statements, policy_sql_pool
 from workers.storage.policy_sql import PolicySqlSession
 from workers.storage.policy_sql_pool import (
+    MAX_BATCHABLE_QUERY_DURATION_S,
     MAX_JOBS_PER_BATCH,
-    SLOW_BATCH_S,
     PolicySqlJob,
     PolicySqlPool,
 )
@@ -32,7 +32,7 @@ FAILED = QueryStatus.FAILED
 
 
 def make_pool(readers: list[PolicySqlSession]) -> PolicySqlPool:
-    slots = ProcessTable.create(None, 1, TOTAL_COLUMNS)
+    slots = ProcessTable.create(None, 1, METRIC_COLUMN_COUNT)
     child: Any = SimpleNamespace(
         log=RecordingLog(), process_row=0, tables=SimpleNamespace(process_table=slots)
     )
@@ -78,7 +78,7 @@ def test_a_failing_execution_does_not_fail_the_others(url, run_batch):
 
 
 def test_a_result_that_is_too_large_does_not_reach_the_next_execution(url, run_batch):
-    sizes = [1, SQL_RESULT_BYTES + 1, 2, 3, SQL_RESULT_BYTES + 1]
+    sizes = [1, MAX_SQL_RESULT_BYTES + 1, 2, 3, MAX_SQL_RESULT_BYTES + 1]
     large = QueryStatus.TOO_LARGE
     for _ in range(2):
         found = run_batch([url], "SELECT repeat(chr(120), :v) AS v", sizes)
@@ -108,7 +108,7 @@ def test_each_execution_of_a_batch_is_counted(mariadb, monkeypatch):
     monkeypatch.setattr(database, "SLOW_QUERY_S", -1.0)
     log: Any = RecordingLog()
     for url in (mariadb.url("batches"), "sqlite://"):
-        counters = ProcessTable.create(None, 1, TOTAL_COLUMNS).counters(0)
+        counters = ProcessTable.create(None, 1, METRIC_COLUMN_COUNT).counters(0)
         session = PolicySqlSession(url, log, True, partial(database.count_statement, counters))
         session.query("SELECT :v", [{"v": 1}] * 3, 30.0, False, [])
         with pytest.raises(database.SqlStatementRejected):
@@ -142,7 +142,7 @@ def test_only_queries_that_are_known_to_be_fast_are_batched(monkeypatch):
     assert batch_sizes(*query, MAX_JOBS_PER_BATCH + 2) == [MAX_JOBS_PER_BATCH, 2]
     assert batch_sizes(*query, 1) == [1], "a batch is closed once a thread has taken it"
     assert batch_sizes(QueryKind.CHANGE, encode_sql_write(delete, {}, 1.0), 2) == [1, 1]
-    pool._record_duration(select, time.monotonic() - 2 * SLOW_BATCH_S)
+    pool._record_duration(select, time.monotonic() - 2 * MAX_BATCHABLE_QUERY_DURATION_S)
     assert batch_sizes(*query, 2) == [1, 1]
 
 

@@ -8,7 +8,7 @@ from typing import Any
 import pytest
 from sqlalchemy import text
 
-from proxy.storage.provisioned import DEFAULT_SHARED_TABLES
+from proxy.storage.provisioned import DEFAULT_REPLICATED_TABLES
 from proxy.storage.row_messages import decode, encode_sync_response
 from tests.storage.conftest import only_on
 from tests.storage.templates import Templates
@@ -29,7 +29,7 @@ class Node:
     clock = 1_000_000
 
     def __init__(
-        self, number: int, url: str, tables: Sequence[str] = DEFAULT_SHARED_TABLES
+        self, number: int, url: str, tables: Sequence[str] = DEFAULT_REPLICATED_TABLES
     ) -> None:
         self.number, self.url, self.tables = number, url, tables
         self.start()
@@ -62,7 +62,7 @@ class Node:
             )
             answer: Any = decode(told)[2]
             self.rows.apply_sync_response(answer)
-            first = answer.next_bucket
+            first = answer.next_bucket_index
             if not first:
                 return
 

@@ -16,7 +16,8 @@ def test_reconnected_server_loads_bindings_written_by_other(shared_store, make_n
     url = shared_store.prepare_empty_database("cut")
     cable = shared_store.make_proxy()
     by_cable = (
-        url.replace(f":{shared_store.port}/", f":{cable.port}/") + shared_store.short_timeout_query
+        url.replace(f":{shared_store.port}/", f":{cable.port}/")
+        + shared_store.short_timeout_url_suffix
     )
     with run_proxy_in_thread(cable):
         nodes = []

@@ -9,7 +9,7 @@ from sqlalchemy import Engine, text
 from loadtests.machine.ports import free_port
 from loadtests.nodes.servers import wait_for
 from loadtests.nodes.stored_node import StorageNode
-from proxy.dialog.rows import OPENSIPS_REQUIRED_FLAGS, VARS_PREFIX
+from proxy.dialog.rows import OPENSIPS_REQUIRED_FLAGS, VARS_COLUMN_PREFIX
 from tests.storage.calling import POLICY, SETTINGS, Call
 from tests.storage.conftest import MakeNode, only_on
 from tests.support.storage.opensips_dialogs import opensips_row
@@ -141,7 +141,7 @@ def test_dialogs_are_loaded_from_opensips_database(url, engine, rows, make_node,
     assert stored[1]["dlg_id"] == (77 << 32) + 1, (
         "the ID is kept, because the caller's Route contains it"
     )
-    assert bytes(stored[1]["vars"]).startswith(VARS_PREFIX), (
+    assert bytes(stored[1]["vars"]).startswith(VARS_COLUMN_PREFIX), (
         "the row has been rewritten in sipherd's format"
     )  # type: ignore[arg-type]
     assert stored[4]["dlg_id"] == (77 << 32) + 4, "an invalid row is left unchanged"

@@ -16,15 +16,20 @@ from typing import BinaryIO, Final, TextIO
 
 import orjson
 
-from proxy.dialog.supersession import call_identity_of_cdr, cdr_rank
+from proxy.dialog.supersession import call_key_of_cdr, cdr_precedence
 from proxy.errors import SipherdError
-from workers.cli.cdr_reader import PROBLEM_DAMAGED_DATA, PROBLEM_NON_CDR_TEXT, CdrReader, Problem
+from workers.cli.cdr_reader import (
+    PROBLEM_DAMAGED_DATA,
+    PROBLEM_NON_CDR_TEXT,
+    CdrReader,
+    SkippedInput,
+)
 from workers.system.terminal_json import terminal_safe_json
 
 MAX_PROBLEMS_SHOWN: Final = 20  # per file
 STANDARD_INPUT: Final = "-"
 # Of equal ranks the longer line wins, because it has more fields filled in.
-SELECT_BEST_CDRS_SQL: Final = """
+SELECT_DEDUPLICATED_CDRS_SQL: Final = """
     SELECT line, versions FROM (
         SELECT line, ended, call, count(*) OVER (PARTITION BY call) AS versions, row_number()
             OVER (PARTITION BY call ORDER BY rank DESC, length(line) DESC, line) AS place
@@ -52,7 +57,7 @@ class CdrMerger:
             for name in files:
                 database.executemany("INSERT INTO cdrs VALUES (?, ?, ?, ?)", self._read_rows(name))
             calls = superseded = 0
-            for line, versions in database.execute(SELECT_BEST_CDRS_SQL):
+            for line, versions in database.execute(SELECT_DEDUPLICATED_CDRS_SQL):
                 output.write(line + b"\n")
                 calls += 1
                 superseded += versions - 1
@@ -71,17 +76,28 @@ class CdrMerger:
                         line = terminal_safe_json(orjson.dumps(cdr))
                     except orjson.JSONEncodeError as error:
                         report(
-                            Problem(0, f"invalid CDR {cdr['did']!a}: {error}", PROBLEM_DAMAGED_DATA)
+                            SkippedInput(
+                                0, f"invalid CDR {cdr['did']!a}: {error}", PROBLEM_DAMAGED_DATA
+                            )
                         )
                         continue
                     self._cdrs_read += 1
-                    yield call_identity_of_cdr(cdr), cdr_rank(cdr), float(cdr.get("end") or 0), line
+                    yield (
+                        call_key_of_cdr(cdr),
+                        cdr_precedence(cdr),
+                        float(cdr.get("end") or 0),
+                        line,
+                    )
         except OSError as error:
             raise SipherdError(f"{name}: {error.strerror}") from None
         if self._cdrs_read == before and self._has_non_cdr_text:
-            report(Problem(0, "no CDR found; each CDR must be a JSON object", PROBLEM_DAMAGED_DATA))
+            report(
+                SkippedInput(
+                    0, "no CDR found; each CDR must be a JSON object", PROBLEM_DAMAGED_DATA
+                )
+            )
 
-    def _report_problem(self, name: str, problem: Problem) -> None:
+    def _report_problem(self, name: str, problem: SkippedInput) -> None:
         self.has_read_all_cdrs &= problem.kind != PROBLEM_DAMAGED_DATA
         self._has_non_cdr_text |= problem.kind == PROBLEM_NON_CDR_TEXT
         self._problem_count += 1

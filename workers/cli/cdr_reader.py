@@ -40,7 +40,7 @@ PROBLEM_TRUNCATED_LINE: Final = 1
 PROBLEM_NON_CDR_TEXT: Final = 2
 
 
-class Problem(NamedTuple):
+class SkippedInput(NamedTuple):
     """A part of a file that was skipped."""
 
     line: int
@@ -60,14 +60,14 @@ class CdrReader:
     """Yields the CDRs of one file, and reports whatever else it contains."""
 
     def __init__(
-        self, file: io.BufferedReader, encoding: str | None, report: Callable[[Problem], None]
+        self, file: io.BufferedReader, encoding: str | None, report: Callable[[SkippedInput], None]
     ) -> None:
         self._chunks = self._read_text(file, encoding)
         self._report_problem = report
         self._buffered_text = ""
         self._read_position = 0
         self._buffer_first_line = 1  # of the start of `_buffered_text`
-        self._is_at_end = False
+        self._is_at_end_of_file = False
 
     def __iter__(self) -> Iterator[CdrFields]:
         skipped, skipped_line = "", 0
@@ -90,7 +90,7 @@ class CdrReader:
                 yield cdr
             else:
                 self._report_problem(
-                    Problem(
+                    SkippedInput(
                         self._line_number_at(start),
                         "not UTF-8; use --encoding",
                         PROBLEM_DAMAGED_DATA,
@@ -104,15 +104,15 @@ class CdrReader:
         if is_last and text.startswith("{") and "\n" not in text and not _is_json(text):
             # The server writes that CDR again, and removes the line unless the file was rotated.
             self._report_problem(
-                Problem(line, "incomplete last line skipped", PROBLEM_TRUNCATED_LINE)
+                SkippedInput(line, "incomplete last line skipped", PROBLEM_TRUNCATED_LINE)
             )
         elif '"' in text or "{" in text:
             reason = "no did, or an end that is no number" if _is_json(text) else "invalid JSON"
             self._report_problem(
-                Problem(line, f"not a CDR ({reason}): {shown}", PROBLEM_DAMAGED_DATA)
+                SkippedInput(line, f"not a CDR ({reason}): {shown}", PROBLEM_DAMAGED_DATA)
             )
         else:
-            self._report_problem(Problem(line, f"text skipped: {shown}", PROBLEM_NON_CDR_TEXT))
+            self._report_problem(SkippedInput(line, f"text skipped: {shown}", PROBLEM_NON_CDR_TEXT))
 
     def _decode_object(self) -> CdrFields | None:
         """Return the CDR at the read position and advance past it; None if there is none."""
@@ -131,7 +131,7 @@ class CdrReader:
         """
         while True:
             while (
-                not self._is_at_end
+                not self._is_at_end_of_file
                 and len(self._buffered_text) - self._read_position < MAX_CDR_CHARS
             ):
                 chunk = next(self._chunks, None)
@@ -140,7 +140,7 @@ class CdrReader:
                     self._buffered_text[self._read_position :] + (chunk or ""),
                     0,
                 )
-                self._is_at_end = chunk is None
+                self._is_at_end_of_file = chunk is None
             match = _CDR_SEPARATOR_PATTERN.match(self._buffered_text, self._read_position)
             if match is None or match.end() == self._read_position:
                 return self._read_position < len(self._buffered_text)
@@ -162,7 +162,7 @@ class CdrReader:
         except (OSError, EOFError, UnicodeError, zlib.error, lzma.LZMAError) as error:
             reason = getattr(error, "strerror", None) or error
             self._report_problem(
-                Problem(
+                SkippedInput(
                     self._line_number_at(len(self._buffered_text)),
                     f"unreadable from here: {reason}",
                     PROBLEM_DAMAGED_DATA,
@@ -183,7 +183,7 @@ class CdrReader:
         )
         if name or head.startswith(b"ustar", TAR_MAGIC_OFFSET):
             self._report_problem(
-                Problem(1, f"a {name or 'tar'} file; unpack it first", PROBLEM_DAMAGED_DATA)
+                SkippedInput(1, f"a {name or 'tar'} file; unpack it first", PROBLEM_DAMAGED_DATA)
             )
             return None
         return stream

@@ -23,7 +23,7 @@ from workers.settings.toml_file import runtime_dir
 if TYPE_CHECKING:
     from workers.settings.sections import Config
 
-CommandFunction = TypeVar("CommandFunction", bound=Callable[..., int | None])
+CommandFunctionT = TypeVar("CommandFunctionT", bound=Callable[..., int | None])
 EXIT_USAGE: Final = 2  # same exit status as argparse
 MAX_PER_USER_INVALIDATIONS: Final = 20  # an import of more users clears the whole credential cache
 HELP_WIDTH: Final = 78  # help width; querying the terminal needs a module that is slow to import
@@ -55,10 +55,10 @@ COMMANDS: Final[list[Subcommand]] = []
 
 def command(
     name: str, *arguments: SubcommandArgument, free_args_usage: str = ""
-) -> Callable[[CommandFunction], CommandFunction]:
+) -> Callable[[CommandFunctionT], CommandFunctionT]:
     """Register the decorated function as a subcommand; its docstring is the help text."""
 
-    def taken(work: CommandFunction) -> CommandFunction:
+    def taken(work: CommandFunctionT) -> CommandFunctionT:
         COMMANDS.append(Subcommand(name, work, arguments, free_args_usage))
         return work
 
@@ -552,11 +552,11 @@ def db_diff(file: Path | None, config: Path) -> None:
 
 def _list_provisioned_rows(config: Config) -> list[str]:
     """List the provisioned rows that nodes replicate, or would replicate by default."""
-    from proxy.storage.provisioned import DEFAULT_SHARED_TABLES
+    from proxy.storage.provisioned import DEFAULT_REPLICATED_TABLES
     from workers.storage import setup
 
     url = _first_sql_url(config)
-    return setup.list_record_checksums(url, config.cluster.provisioned or DEFAULT_SHARED_TABLES)
+    return setup.list_record_checksums(url, config.cluster.provisioned or DEFAULT_REPLICATED_TABLES)
 
 
 def _writable_urls(config: Config) -> Iterator[str]:

@@ -13,7 +13,7 @@ from typing import Any, Final, NoReturn
 
 from proxy.errors import ConfigError, ExitStatus
 from workers.settings.toml_file import parse_config_toml, read_config_text, runtime_dir
-from workers.supervisor.upgrade_environment import HANDOVER_ENV_VAR
+from workers.supervisor.upgrade_environment import UPGRADE_STATE_FD_ENV_VAR
 from workers.system.priority import raise_priority
 from workers.system.terminal_json import terminal_safe_json
 
@@ -25,7 +25,7 @@ DEFAULT_CONFIG_PATH: Final = next(
 
 def run(config: Path) -> NoReturn:
     """Run the server in the foreground; the process ends with it."""
-    if HANDOVER_ENV_VAR not in os.environ:
+    if UPGRADE_STATE_FD_ENV_VAR not in os.environ:
         _check_toml_syntax(config.absolute())
         raise_priority()  # also during imports, because phones are waiting
     gc.disable()  # everything allocated before the first fork is permanent
@@ -198,12 +198,12 @@ def _is_stdout_utf8() -> bool:
     return sys.stdout.encoding == "utf-8"
 
 
-_KEY_VALUE_PARAM = re.compile(r"([A-Za-z_][A-Za-z0-9_]*)=(.*)", re.DOTALL)
+_KEY_VALUE_PARAM_PATTERN = re.compile(r"([A-Za-z_][A-Za-z0-9_]*)=(.*)", re.DOTALL)
 
 
 def parse_params(arguments: list[str]) -> list[Any] | dict[str, Any]:
     """Parse command parameters: `key=value` words into a dict, positional values into a list."""
-    matches = [_KEY_VALUE_PARAM.fullmatch(word) for word in arguments]
+    matches = [_KEY_VALUE_PARAM_PATTERN.fullmatch(word) for word in arguments]
     if not all(matches):
         return [_parse_param_value(word) for word in arguments]
     params: dict[str, Any] = {}
@@ -231,10 +231,10 @@ def _parse_param_value(text: str) -> Any:
 UL_DUMP_COMMANDS: Final = ("ul_dump", "usrloc:dump")
 DEFAULT_TERMINAL_WIDTH: Final = 80  # fallback if the terminal reports no width
 ELLIPSIS: Final = ".."
-Rows = list[dict[str, Any]]
+TableRows = list[dict[str, Any]]
 
 
-def flatten_ul_dump(dump: dict[str, Any]) -> Rows:
+def flatten_ul_dump(dump: dict[str, Any]) -> TableRows:
     """Flatten a `ul_dump` result into one row per contact; `ul_show_contact` has the details."""
     return [
         {
@@ -254,7 +254,7 @@ def flatten_ul_dump(dump: dict[str, Any]) -> Rows:
     ]
 
 
-def fit_rows_to_width(rows: Rows, width: int) -> Rows:
+def fit_rows_to_width(rows: TableRows, width: int) -> TableRows:
     """Truncate the widest columns of `rows` until a line fits into `width`."""
     names = list(rows[0]) if rows else []
     sizes = {

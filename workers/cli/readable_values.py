@@ -8,9 +8,9 @@ from typing import Any, Final
 from proxy.dialog.states import DialogState
 from proxy.registrar.methods import ALL_METHODS, METHOD_BITS, OTHER_METHOD_BIT
 
-_TIME_FIELDS: Final = frozenset({"Started", "lifetime", "opened", "since", "until"})
+_UNIX_TIME_FIELD_NAMES: Final = frozenset({"Started", "lifetime", "opened", "since", "until"})
 # The result already has these as local time too.
-_REDUNDANT_TIME_FIELDS: Final = {
+_DATE_FIELD_BY_UNIX_TIME_FIELD: Final = {
     "timestart": "datestart",
     "timeout": "dateout",
     "Timestamp": "Date",
@@ -35,12 +35,12 @@ def make_readable(value: Any) -> Any:
     return {
         name: _readable_number(name, item, value) if type(item) is int else make_readable(item)
         for name, item in value.items()
-        if _REDUNDANT_TIME_FIELDS.get(name) not in value
+        if _DATE_FIELD_BY_UNIX_TIME_FIELD.get(name) not in value
     }
 
 
 def _readable_number(name: str, number: int, fields: dict[str, Any]) -> Any:
-    if name in _TIME_FIELDS:
+    if name in _UNIX_TIME_FIELD_NAMES:
         return time.strftime("%Y-%m-%d %H:%M:%S", time.localtime(number)) if number else None
     if name == "Methods":
         return _format_method_mask(number)

@@ -8,9 +8,9 @@ from workers.settings.sections import Config
 from workers.system.stream_listeners import stream_endpoints
 from workers.tables.streams import STREAMS_ROLE
 
-STORAGE_GRACE_S = 10.0  # the last changes have to be written
+STORAGE_SHUTDOWN_GRACE_S = 10.0  # the last changes have to be written
 
-CLUSTERER_GRACE_S = 4.0  # the last changes must be replicated to other nodes
+CLUSTERER_SHUTDOWN_GRACE_S = 4.0  # the last changes must be replicated to other nodes
 
 MAX_COMMAND_DURATION_S = 30.0  # ds_reload waits for a read that began after it
 
@@ -25,7 +25,7 @@ def build_child_specs(config: Config) -> list[ChildSpec]:
     if config.needs_lookup_process:
         optional.append(ChildSpec("lookups", "workers.lookups.process", shutdown_grace_s=grace_s))
     if config.needs_storage_process:
-        patience_s = grace_s + STORAGE_GRACE_S
+        patience_s = grace_s + STORAGE_SHUTDOWN_GRACE_S
         optional.append(
             ChildSpec(
                 "storage", storage.run, shutdown_grace_s=patience_s, starts_before_workers=True
@@ -35,7 +35,9 @@ def build_child_specs(config: Config) -> list[ChildSpec]:
         optional.append(ChildSpec("notifier", "workers.notifier.process", shutdown_grace_s=grace_s))
     if config.cluster.is_clustering_enabled:
         optional.append(
-            ChildSpec("clusterer", clusterer.run, shutdown_grace_s=grace_s + CLUSTERER_GRACE_S)
+            ChildSpec(
+                "clusterer", clusterer.run, shutdown_grace_s=grace_s + CLUSTERER_SHUTDOWN_GRACE_S
+            )
         )
     if stream_endpoints(config):
         optional.append(
@@ -60,7 +62,7 @@ def build_child_specs(config: Config) -> list[ChildSpec]:
             "udp worker",
             "workers.udp.process",
             count=config.workers.udp,
-            reads_sockets=True,
+            reads_sip_udp_sockets=True,
             shutdown_grace_s=grace_s,
         ),
     ]

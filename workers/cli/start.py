@@ -26,7 +26,7 @@ from workers.supervisor.slots import ChildProcesses
 from workers.supervisor.system import RealSystemCalls
 from workers.supervisor.systemd import SystemdNotifier, take_systemd_fds
 from workers.supervisor.upgrade import report_dry_run_success
-from workers.supervisor.upgrade_environment import DRY_RUN_ENV_VAR, HANDOVER_ENV_VAR
+from workers.supervisor.upgrade_environment import DRY_RUN_ENV_VAR, UPGRADE_STATE_FD_ENV_VAR
 from workers.supervisor.upgrade_restore import (
     adopt_inherited_children,
     adopt_inherited_resources,
@@ -59,7 +59,7 @@ def serve(config: Config, specs: list[ChildSpec]) -> int:
     set_process_title("supervisor", config.path)
     signals.block_signals()
     manager = SystemdNotifier.from_environment(os.environ)
-    if HANDOVER_ENV_VAR not in os.environ:
+    if UPGRADE_STATE_FD_ENV_VAR not in os.environ:
         return _supervise(
             _open_resources(config, manager), create_initial_slots(specs, config.listen.udp)
         )
@@ -134,7 +134,7 @@ def _dry_run_upgrade(config: Config, specs: list[ChildSpec], state: UpgradeState
 
 def _config_before_rollback() -> Config | None:
     """Return the configuration in use before a rolled-back upgrade, or None if there is none."""
-    if HANDOVER_ENV_VAR not in os.environ:
+    if UPGRADE_STATE_FD_ENV_VAR not in os.environ:
         return None
     own = upgrade_state.read_upgrade_state(os.environ).restored_program
     return None if own is None else decode_saved_config_revision(own).config
@@ -145,7 +145,7 @@ def roll_back_upgrade(reason: str, environment: Mapping[str, str] = {}) -> NoRet
     state = upgrade_state.read_upgrade_state(os.environ)
     if state.rollback_target is None:
         raise SipherdError(f"no previous version to roll back to: {reason}")
-    os.close(int(os.environ[HANDOVER_ENV_VAR]))
+    os.close(int(os.environ[UPGRADE_STATE_FD_ENV_VAR]))
     back = upgrade_state.build_rollback_state(state, state, f"version {VERSION}: {reason}")
     upgrade_state.exec_with_state(state.rollback_target.command, back, environment)
 

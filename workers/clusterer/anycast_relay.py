@@ -5,12 +5,16 @@ from __future__ import annotations
 from typing import TYPE_CHECKING
 
 from proxy.cluster.messages import FrameKind
-from proxy.constants import INTERNAL_LISTENER
+from proxy.constants import INTERNAL_MESSAGE_LISTENER_ID
 from proxy.limits.counters import INBOX_FULL
 from proxy.sip.scanner import datagram_call_id_hash
 from workers.clusterer.nodes import reachable_links
-from workers.runtime.anycast_messages import ANYCAST_COPY, ANYCAST_DATAGRAM, AnycastDatagram
-from workers.runtime.internal_messages import find_call_owner, get_worker_inbox
+from workers.runtime.anycast_messages import (
+    ANYCAST_COPY_MESSAGE_TYPE,
+    ANYCAST_DATAGRAM_MESSAGE_TYPE,
+    AnycastDatagram,
+)
+from workers.runtime.internal_messages import get_worker_inbox, worker_index_for_call
 from workers.system.wakeups import wake_inbox_owner
 
 if TYPE_CHECKING:
@@ -30,35 +34,39 @@ class AnycastRelay:
 
     def register_frame_handlers(self, cluster: Cluster) -> None:
         """Register the handlers for the SIP messages that a cluster's peers relay."""
-        cluster.register_frame_handler(FrameKind.STRAY, self._on_relayed_frame)
-        cluster.register_frame_handler(FrameKind.COPY, self._on_copy_frame)
+        cluster.register_frame_handler(FrameKind.ANYCAST_HANDOVER, self._on_relayed_frame)
+        cluster.register_frame_handler(FrameKind.ANYCAST_DATAGRAM_COPY, self._on_copy_frame)
 
     def _on_relayed_frame(self, _link: PeerLink, frame: Frame, _now: int, _wall: int) -> None:
         self._deliver_to_local_worker(AnycastDatagram.decode(frame.body))
 
     def _on_copy_frame(self, link: PeerLink, frame: Frame, _now: int, _wall: int) -> None:
-        message = bytes((ANYCAST_COPY,)) + link.peer.to_bytes(2, "little") + frame.body
+        message = (
+            bytes((ANYCAST_COPY_MESSAGE_TYPE,))
+            + link.peer_node_id.to_bytes(2, "little")
+            + frame.body
+        )
         # any worker may receive its CANCEL or a retransmission
         if frame.body.startswith(b"INVITE "):
             worker_indexes = self._child.tables.worker_table.active_slots()
         else:
             worker_indexes = [self._find_owning_worker(frame.body)]
         for worker_index in worker_indexes:
-            self._push_to_worker(worker_index, INTERNAL_LISTENER, b"", message)
+            self._push_to_worker(worker_index, INTERNAL_MESSAGE_LISTENER_ID, b"", message)
 
     def send(self, message: bytes) -> None:
         """Relay a worker's message to a peer, or deliver it locally if that peer is unreachable."""
-        if message[0] == ANYCAST_COPY:
+        if message[0] == ANYCAST_COPY_MESSAGE_TYPE:
             for cluster, link in reachable_links(self._clusters.values()):
-                cluster.outbox.send_frame(link, FrameKind.COPY, 0, message[1:])
-        elif message[0] == ANYCAST_DATAGRAM:
+                cluster.outbox.send_frame(link, FrameKind.ANYCAST_DATAGRAM_COPY, 0, message[1:])
+        elif message[0] == ANYCAST_DATAGRAM_MESSAGE_TYPE:
             self._send_to_node(int.from_bytes(message[1:3], "little"), message[3:])
 
     def _send_to_node(self, node: int, body: bytes) -> None:
         for cluster in self._clusters.values():
-            link = cluster.links.get(node)
-            if link is not None and link.next_hop:
-                cluster.outbox.send_frame(link, FrameKind.STRAY, 0, body)
+            link = cluster.link_by_peer.get(node)
+            if link is not None and link.next_hop_node_id:
+                cluster.outbox.send_frame(link, FrameKind.ANYCAST_HANDOVER, 0, body)
                 return
         self._deliver_to_local_worker(AnycastDatagram.decode(body))
 
@@ -68,7 +76,7 @@ class AnycastRelay:
             self._push_to_worker(self._find_owning_worker(datagram.data), *datagram)
 
     def _find_owning_worker(self, data: bytes) -> int:
-        return find_call_owner(self._child, datagram_call_id_hash(data))
+        return worker_index_for_call(self._child, datagram_call_id_hash(data))
 
     def _push_to_worker(
         self, worker_index: int, listener: int, sockaddr: bytes, data: bytes

@@ -15,14 +15,15 @@ import zmq
 from zmq.utils import z85
 
 from proxy.cluster.cluster_outbox import DATA_CHANNEL, HEARTBEAT_CHANNEL
-from proxy.cluster.frames import HEADER_BYTES
+from proxy.cluster.frames import FRAME_HEADER_BYTES
 from proxy.errors import SipherdError
 from proxy.limits import bounds
 from workers.clusterer.keys import derive_public_key
 from workers.clusterer.poller import ZmqEpollPoller, has_message
 from workers.settings.value_types import Endpoint
 
-CHANNELS: Final = (HEARTBEAT_CHANNEL, DATA_CHANNEL)  # in the order in which they are read
+# in the order in which they are read
+CHANNELS_IN_READ_ORDER: Final = (HEARTBEAT_CHANNEL, DATA_CHANNEL)
 # Queue sizes per peer. The data queue holds a full send window plus a busy second of history
 # events, because a lost change delays all later ones. A queued heartbeat is obsolete once the next
 # one is due.
@@ -37,16 +38,16 @@ HANDSHAKE_TIMEOUT_MS: Final = 3_000  # a connection that has not authenticated b
 TCP_KEEPALIVE_OPTIONS: Final = (10, 3, 3)  # idle seconds, probe interval in seconds, probe count
 LISTEN_BACKLOG: Final = 128
 CLOSE_LINGER_MS: Final = 200
-MAX_LOGGED_REJECTIONS: Final = 16
-REOPEN_AFTER_MS: Final = 2_000
-FAILURE_TIME_UNSET: Final = -1
-MONITORED_EVENTS: Final = (
+MAX_LOGGED_REJECTED_ADDRESSES: Final = 16
+REOPEN_FAILED_CONNECTION_AFTER_MS: Final = 2_000
+SEND_FAILURE_TIME_UNSET: Final = -1
+MONITORED_SOCKET_EVENTS: Final = (
     zmq.EVENT_HANDSHAKE_FAILED_NO_DETAIL
     | zmq.EVENT_HANDSHAKE_FAILED_PROTOCOL
     | zmq.EVENT_HANDSHAKE_FAILED_AUTH
 )
 
-Socket = zmq.Socket[bytes]
+ZmqSocket = zmq.Socket[bytes]
 
 
 ZAP_ENDPOINT: Final = "inproc://zeromq.zap.01"
@@ -145,7 +146,7 @@ class ClusterBus:
         self._secret_key = secret_key
         self._public_key = derive_public_key(secret_key) if secret_key is not None else ""
         self._peers: dict[int, PeerAddress] = {}
-        self._dealer_sockets: dict[tuple[int, int], Socket] = {}
+        self._dealer_sockets: dict[tuple[int, int], ZmqSocket] = {}
         # time at which `ClusterBus.reopen_failed_connections` first saw the failure
         self._send_failing_since: dict[tuple[int, int], int] = {}
         self._authenticator = ZapAuthenticator(secret_key is not None)
@@ -155,14 +156,14 @@ class ClusterBus:
         self._zap_socket.linger = 0
         self._zap_socket.bind(ZAP_ENDPOINT)
         self.poller.register(self._zap_socket)
-        self._router_sockets: dict[int, Socket] = {}
-        self._socket_monitors: list[Socket] = []
+        self._router_sockets: dict[int, ZmqSocket] = {}
+        self._socket_monitors: list[ZmqSocket] = []
         # monitors that report which peer rejected our authentication
-        self._auth_monitors: dict[Socket, int] = {}
-        self._rejecting_peers: set[int] = set()
-        self._monitor_serial = 0
+        self._auth_monitors: dict[ZmqSocket, int] = {}
+        self._peers_rejecting_our_auth: set[int] = set()
+        self._socket_monitor_serial = 0
         try:
-            for channel in CHANNELS:
+            for channel in CHANNELS_IN_READ_ORDER:
                 self._open_router(channel)
         except zmq.ZMQError as error:
             self._context.destroy(linger=0)
@@ -186,13 +187,13 @@ class ClusterBus:
         if self._secret_key is not None:
             socket.curve_server = True
             socket.curve_secretkey = self._secret_key.encode()
-        monitor = socket.get_monitor_socket(MONITORED_EVENTS)
+        monitor = socket.get_monitor_socket(MONITORED_SOCKET_EVENTS)
         self._socket_monitors.append(monitor)
         self.poller.register(monitor)
         socket.bind(channel_url(self.bind_endpoint, channel))
         self.poller.register(socket)
 
-    def _open_dealer(self, peer: PeerAddress, channel: int) -> Socket:
+    def _open_dealer(self, peer: PeerAddress, channel: int) -> ZmqSocket:
         socket = self._context.socket(zmq.DEALER)
         _set_common_options(
             socket, receive_queue_size=1, send_queue_size=QUEUE_SIZE_BY_CHANNEL[channel]
@@ -206,10 +207,10 @@ class ClusterBus:
             socket.curve_serverkey = peer.public_key.encode()
             socket.curve_publickey = self._public_key.encode()
             socket.curve_secretkey = self._secret_key.encode()
-        self._monitor_serial += (
+        self._socket_monitor_serial += (
             1  # a unique name, because that of a just closed monitor is still in use
         )
-        name = f"inproc://door-{self._monitor_serial}"
+        name = f"inproc://door-{self._socket_monitor_serial}"
         monitor = socket.get_monitor_socket(zmq.EVENT_HANDSHAKE_FAILED_AUTH, name)
         self._auth_monitors[monitor] = peer.node
         self.poller.register(monitor)
@@ -235,11 +236,11 @@ class ClusterBus:
         }
         self._authenticator.set_peers(urls, keys)
         for node in [n for n, peer in self._peers.items() if peers.get(n) != peer]:
-            for channel in CHANNELS:
+            for channel in CHANNELS_IN_READ_ORDER:
                 self._close_dealer((node, channel), 0)
         for node, peer in peers.items():
             if self._peers.get(node) != peer:
-                for channel in CHANNELS:
+                for channel in CHANNELS_IN_READ_ORDER:
                     self._dealer_sockets[node, channel] = self._open_dealer(peer, channel)
         self._peers = peers
 
@@ -258,9 +259,9 @@ class ClusterBus:
             node, channel = node_and_channel
             if node not in self._peers:
                 del self._send_failing_since[node_and_channel]
-            elif since == FAILURE_TIME_UNSET:
+            elif since == SEND_FAILURE_TIME_UNSET:
                 self._send_failing_since[node_and_channel] = now
-            elif now - since >= REOPEN_AFTER_MS:
+            elif now - since >= REOPEN_FAILED_CONNECTION_AFTER_MS:
                 del self._send_failing_since[node_and_channel]
                 self._close_dealer(node_and_channel, 0)
                 self._dealer_sockets[node_and_channel] = self._open_dealer(
@@ -294,7 +295,7 @@ class ClusterBus:
             self.counters[
                 "dropped_beats" if channel == HEARTBEAT_CHANNEL else "dropped_frames"
             ] += 1
-            self._send_failing_since.setdefault(node_and_channel, FAILURE_TIME_UNSET)
+            self._send_failing_since.setdefault(node_and_channel, SEND_FAILURE_TIME_UNSET)
             return False
         if self._send_failing_since:
             self._send_failing_since.pop(node_and_channel, None)
@@ -307,7 +308,7 @@ class ClusterBus:
         socket. Heartbeats come first.
         """
         found: list[bytes] = []
-        for channel in CHANNELS:
+        for channel in CHANNELS_IN_READ_ORDER:
             socket = self._router_sockets[channel]
             if socket not in ready_sockets:
                 continue
@@ -325,7 +326,7 @@ class ClusterBus:
         frame = parts[-1].bytes
         self.counters["received"] += 1
         self.counters["received_bytes"] += len(frame)
-        if len(parts) != 2 or len(frame) < HEADER_BYTES:
+        if len(parts) != 2 or len(frame) < FRAME_HEADER_BYTES:
             self.counters["bad_frames"] += 1
             return
         speaks_for = self._authenticator.node_ids_for_user(_zap_user_id(parts[-1]))
@@ -347,7 +348,7 @@ class ClusterBus:
             reply, refused = self._authenticator.handle_zap_request(request)
             if reply:
                 self._zap_socket.send_multipart(reply, zmq.NOBLOCK)
-            if refused and len(self._rejected_addresses) < MAX_LOGGED_REJECTIONS:
+            if refused and len(self._rejected_addresses) < MAX_LOGGED_REJECTED_ADDRESSES:
                 self._rejected_addresses.append(refused)
         for monitor in self._socket_monitors:
             while monitor in ready_sockets and _receive_nowait(monitor):
@@ -355,11 +356,11 @@ class ClusterBus:
 
         for monitor, node in self._auth_monitors.items():
             while monitor in ready_sockets and _receive_nowait(monitor):
-                self._rejecting_peers.add(node)
+                self._peers_rejecting_our_auth.add(node)
 
-    def drain_rejecting_peers(self) -> set[int]:
+    def drain_peers_rejecting_our_auth(self) -> set[int]:
         """Return and clear the IDs of the peers that have rejected this node's authentication."""
-        closed, self._rejecting_peers = self._rejecting_peers, set()
+        closed, self._peers_rejecting_our_auth = self._peers_rejecting_our_auth, set()
         return closed
 
     def drain_rejected_addresses(self) -> list[str]:
@@ -368,7 +369,7 @@ class ClusterBus:
         return refused
 
 
-def _receive_nowait(socket: Socket) -> list[bytes]:
+def _receive_nowait(socket: ZmqSocket) -> list[bytes]:
     """Return a socket's next message, or [] if there is none."""
     try:
         return socket.recv_multipart(zmq.NOBLOCK)
@@ -382,7 +383,7 @@ def _zap_user_id(message_part: zmq.Frame) -> bytes:
     return user.encode() if isinstance(user, str) else b""
 
 
-def _set_common_options(socket: Socket, receive_queue_size: int, send_queue_size: int) -> None:
+def _set_common_options(socket: ZmqSocket, receive_queue_size: int, send_queue_size: int) -> None:
     """Set the socket options common to all cluster sockets."""
     idle, between, count = TCP_KEEPALIVE_OPTIONS
     for option, value in (

@@ -12,7 +12,7 @@ from workers.runtime.child import ChildProcessContext
 from workers.system.clocks import wall_ms
 
 
-class MergedContactLimit:
+class MaxContactsEnforcer:
     """Enforces `max_contacts` on an AoR after a peer's bindings were merged into it.
 
     Excess bindings are removed as a local change, which replicates like any other.
@@ -35,7 +35,7 @@ class MergedContactLimit:
         ):
             return
         try:
-            removed = self._location_editor.trim_after_merge(
+            removed = self._location_editor.remove_excess_merged_bindings(
                 aor, limit, (local_record, peer_record), wall_ms()
             )
         except ShmError:  # the peer applies the same limit

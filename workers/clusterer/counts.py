@@ -11,9 +11,9 @@ from collections.abc import Mapping
 from typing import Final
 
 from proxy.cluster.cluster import Cluster
-from proxy.cluster.counts import PROFILE_COUNT, RATE_LIMIT_COUNT
+from proxy.cluster.counts import COUNT_KIND_DIALOG_PROFILE, COUNT_KIND_RATE_LIMIT
 from proxy.dialog.layout import OWNER_NODE_OFFSET, SHARING_TAG_INDEX
-from proxy.dialog.profiles import BUILTIN_PROFILES, QUOTA_KEY_PREFIX
+from proxy.dialog.profiles import BUILTIN_PROFILES, GATEWAY_QUOTA_KEY_PREFIX
 from proxy.dialog.record import is_record_well_formed, read_dialog_id, read_dialog_string
 from proxy.errors import ShmError
 from proxy.limits.counters import CLUSTER_COUNTS_REFUSED
@@ -25,12 +25,12 @@ from proxy.shm.profile_table import ProfileTable
 from proxy.shm.shared_cluster_state import SharedClusterState
 from workers.runtime.child import ChildProcessContext
 from workers.settings.cluster_rules import clusters_sharing_profile_counts
-from workers.settings.contents import DIALOGS, LIMITS
+from workers.settings.contents import DIALOGS_DATA_NAME, RATE_LIMITS_DATA_NAME
 
-UPDATE_BATCH_SIZE: Final = 500  # peer counts applied per iteration, about 2 ms of work
-PROFILE_MEMBERS_PER_SCAN: Final = 2_000
+PEER_COUNT_UPDATE_BATCH_SIZE: Final = 500  # peer counts applied per iteration, about 2 ms of work
+PROFILE_MEMBERS_PER_SCAN_BATCH: Final = 2_000
 # fraction of the groups available to peers; the rest is for local calls
-PEER_PROFILE_TABLE_FRACTION: Final = 0.7
+MAX_PROFILE_TABLE_SHARE_FOR_PEERS: Final = 0.7
 FIXED_PEER_EPOCH: Final = 1  # constant epoch for the tables; the cluster handles peer restarts
 
 
@@ -48,11 +48,13 @@ class ClusterCountExchange:
         self._rate_limit_table = tables.pipes
         self._counters = tables.process_table.counters(child.process_row)
         self._rate_limit_cluster_ids = [
-            number for number, item in contents.items() if LIMITS in item
+            number for number, item in contents.items() if RATE_LIMITS_DATA_NAME in item
         ]
-        self._dialog_cluster_ids = [number for number, item in contents.items() if DIALOGS in item]
+        self._dialog_cluster_ids = [
+            number for number, item in contents.items() if DIALOGS_DATA_NAME in item
+        ]
         self._profile_cluster_ids = clusters_sharing_profile_counts(config)
-        self._nonzero_pipes: set[bytes] = set()  # pipes that had a nonzero count
+        self._pipes_with_nonzero_count: set[bytes] = set()  # pipes that had a nonzero count
         self._publish_state_by_cluster: dict[int, tuple[Cluster, bool]] = {}
         self._local_profile_counts: LocalProfileCounts | None = None
         if self._profile_cluster_ids and tables.profiles is not None and tables.dialogs is not None:
@@ -81,8 +83,10 @@ class ClusterCountExchange:
         """
         has_more = False
         for cluster in self._clusters.values():
-            updates = cluster.counts.drain_peer_updates(UPDATE_BATCH_SIZE, now)
-            has_more |= len(updates) == UPDATE_BATCH_SIZE
+            updates = cluster.cluster_wide_counts.drain_peer_count_updates(
+                PEER_COUNT_UPDATE_BATCH_SIZE, now
+            )
+            has_more |= len(updates) == PEER_COUNT_UPDATE_BATCH_SIZE
             if updates:
                 self._apply_updates(cluster, updates, now, wall)
         return has_more
@@ -91,14 +95,14 @@ class ClusterCountExchange:
         self, cluster: Cluster, updates: list[tuple[int, int, bytes, int]], now: int, wall: int
     ) -> None:
         dialog_peers = self._dialog_peers()
-        expires_at = (wall + cluster.counts.peer_count_ttl_ms) // 1000
+        expires_at = (wall + cluster.cluster_wide_counts.peer_count_ttl_ms) // 1000
         for node, kind, name, count in updates:
-            if kind == RATE_LIMIT_COUNT:
+            if kind == COUNT_KIND_RATE_LIMIT:
                 pipe_view.store_peer_count(
                     self._rate_limit_table, name, node, FIXED_PEER_EPOCH, count, now
                 )
             elif (
-                kind == PROFILE_COUNT
+                kind == COUNT_KIND_DIALOG_PROFILE
                 and self._local_profile_counts is not None
                 and node not in dialog_peers
             ):
@@ -113,20 +117,22 @@ class ClusterCountExchange:
             if cluster is None:
                 continue
             for name, count in counts.items():
-                cluster.counts.set_local_count(RATE_LIMIT_COUNT, name, count)
-                if name not in self._nonzero_pipes:
+                cluster.cluster_wide_counts.set_local_count(COUNT_KIND_RATE_LIMIT, name, count)
+                if name not in self._pipes_with_nonzero_count:
                     self._load_peer_pipe_counts(cluster, name, now)
-            for name in self._nonzero_pipes - counts.keys():
-                cluster.counts.set_local_count(RATE_LIMIT_COUNT, name, 0)
-        self._nonzero_pipes = set(counts)
+            for name in self._pipes_with_nonzero_count - counts.keys():
+                cluster.cluster_wide_counts.set_local_count(COUNT_KIND_RATE_LIMIT, name, 0)
+        self._pipes_with_nonzero_count = set(counts)
 
     def _load_peer_pipe_counts(self, cluster: Cluster, name: bytes, now: int) -> None:
         """Store the request counts already received from peers in the local rate limit pipe `name`.
 
         The pipe may have been created on this node after those counts arrived.
         """
-        for node in cluster.links:
-            if count := cluster.counts.peer_count(node, RATE_LIMIT_COUNT, name, now):
+        for node in cluster.link_by_peer:
+            if count := cluster.cluster_wide_counts.count_from_peer(
+                node, COUNT_KIND_RATE_LIMIT, name, now
+            ):
                 pipe_view.store_peer_count(
                     self._rate_limit_table, name, node, FIXED_PEER_EPOCH, count, now
                 )
@@ -137,13 +143,16 @@ class ClusterCountExchange:
             cluster = self._clusters.get(number)
             if cluster is None:
                 continue
-            listener = (cluster, PROFILE_COUNT in cluster.counts.disabled_kinds)
+            listener = (
+                cluster,
+                COUNT_KIND_DIALOG_PROFILE in cluster.cluster_wide_counts.disabled_count_kinds,
+            )
             is_published = self._publish_state_by_cluster.get(number) == listener
             self._publish_state_by_cluster[number] = listener
             for key, count in (
                 changed if is_published else profile_counts.published_counts
             ).items():
-                cluster.counts.set_local_count(PROFILE_COUNT, key, count)
+                cluster.cluster_wide_counts.set_local_count(COUNT_KIND_DIALOG_PROFILE, key, count)
 
     def _dialog_peers(self) -> set[int]:
         """Return the IDs of the peers that replicate their dialogs to this node.
@@ -154,7 +163,7 @@ class ClusterCountExchange:
         found: set[int] = set()
         for number in self._dialog_cluster_ids:
             if number in self._clusters:
-                found.update(self._clusters[number].links)
+                found.update(self._clusters[number].link_by_peer)
         return found
 
     def _store_profile_count(
@@ -191,9 +200,9 @@ class LocalProfileCounts:
         self.published_counts: dict[bytes, int] = {}
         self._active_call_counter = active_call_counter  # None if all calls in the table are local
         self._count_tracker = ProfileCountTracker(table)
-        self._table_counts: dict[bytes, int] = {}
-        self._new_peer_group_count = 0  # groups created for peers since the last count
-        self._has_published_all_calls = (
+        self._dialog_count_by_profile_key: dict[bytes, int] = {}
+        self._new_peer_entry_count = 0  # groups created for peers since the last count
+        self._last_publish_covered_all_calls = (
             active_call_counter is None
         )  # the published counts covered all calls at the last poll
 
@@ -202,37 +211,39 @@ class LocalProfileCounts:
 
         Part of the table is reserved for local calls.
         """
-        if self.table.has_group(key):
+        if self.table.has_profile_entry(key):
             return True
         if (
-            self._count_tracker.groups_in_use + self._new_peer_group_count
-            >= PEER_PROFILE_TABLE_FRACTION * self.table.group_capacity
+            self._count_tracker.used_profile_group_count + self._new_peer_entry_count
+            >= MAX_PROFILE_TABLE_SHARE_FOR_PEERS * self.table.profile_entry_capacity
         ):
             return False
-        self._new_peer_group_count += 1
+        self._new_peer_entry_count += 1
         return True
 
     def poll_changed_counts(self) -> dict[bytes, int]:
         """Return the dialog profile counts that have changed since the previous poll."""
         changed = self._count_tracker.changed_counts()
         updates = {
-            key: count for key, count in changed.items() if not key.startswith(QUOTA_KEY_PREFIX)
+            key: count
+            for key, count in changed.items()
+            if not key.startswith(GATEWAY_QUOTA_KEY_PREFIX)
         }
-        self._new_peer_group_count = 0
-        _apply_count_changes(self._table_counts, updates)
+        self._new_peer_entry_count = 0
+        _apply_count_changes(self._dialog_count_by_profile_key, updates)
         for_all = (
             True
             if self._active_call_counter is None
-            else self._active_call_counter.is_active_for_all_calls()
+            else self._active_call_counter.is_active_node_for_all_calls()
         )
-        if for_all and self._has_published_all_calls:
+        if for_all and self._last_publish_covered_all_calls:
             _apply_count_changes(self.published_counts, updates)
             return updates
-        self._has_published_all_calls = bool(for_all)
+        self._last_publish_covered_all_calls = bool(for_all)
         if for_all is None and self._active_call_counter is not None:
             counted = self._active_call_counter.count_next_batch(self.table)
             return {} if counted is None else self._replace_counts(counted)
-        return self._replace_counts(dict(self._table_counts) if for_all else {})
+        return self._replace_counts(dict(self._dialog_count_by_profile_key) if for_all else {})
 
     def _replace_counts(self, counts: dict[bytes, int]) -> dict[bytes, int]:
         updates = {
@@ -253,17 +264,17 @@ class ActiveCallCounter:
     def __init__(self, page: SharedClusterState, dialogs: DialogTable, all_have_tags: bool) -> None:
         self._cluster_state = page
         self._dialogs = dialogs
-        self._all_calls_have_tags = all_have_tags
+        self._all_calls_have_sharing_tags = all_have_tags
         self._scan_cursor = 0
-        self._partial_counts: Counter[bytes] = Counter()
+        self._counts_of_scan_in_progress: Counter[bytes] = Counter()
 
-    def is_active_for_all_calls(self) -> bool | None:
+    def is_active_node_for_all_calls(self) -> bool | None:
         """Return whether this node is the active node, by sharing tag, for every replicated call.
 
         True means that it is active for all calls, and False that it is active for none. None means
         that each call must be checked individually.
         """
-        if not self._all_calls_have_tags:
+        if not self._all_calls_have_sharing_tags:
             return None
         acts = {
             self._cluster_state.is_active_for_tag(tag.encode()) for tag in self._cluster_state.tags
@@ -276,20 +287,22 @@ class ActiveCallCounter:
         Each step scans one batch of the profile table. Return the counts by profile key when the
         scan is complete, and None before that.
         """
-        rows, self._scan_cursor = table.scan_members(self._scan_cursor, PROFILE_MEMBERS_PER_SCAN)
+        rows, self._scan_cursor = table.scan_members(
+            self._scan_cursor, PROFILE_MEMBERS_PER_SCAN_BATCH
+        )
         for _, key, did, dialog_hash, _ in rows:
             if (
                 key
-                and not key.startswith(QUOTA_KEY_PREFIX)
-                and self._is_active_for_call(did, dialog_hash)
+                and not key.startswith(GATEWAY_QUOTA_KEY_PREFIX)
+                and self._is_active_node_for_call(did, dialog_hash)
             ):
-                self._partial_counts[key] += 1
+                self._counts_of_scan_in_progress[key] += 1
         if self._scan_cursor:
             return None
-        counted, self._partial_counts = self._partial_counts, Counter()
+        counted, self._counts_of_scan_in_progress = self._counts_of_scan_in_progress, Counter()
         return dict(counted)
 
-    def _is_active_for_call(self, did: bytes, dialog_hash: int) -> bool:
+    def _is_active_node_for_call(self, did: bytes, dialog_hash: int) -> bool:
         for _, payload, _ in self._dialogs.bucket_records(dialog_hash):
             if is_record_well_formed(payload) and read_dialog_id(payload) == did:
                 tag = read_dialog_string(payload, SHARING_TAG_INDEX)

@@ -15,15 +15,15 @@ from proxy.cluster.cluster import Cluster
 from proxy.cluster.frames import Frame
 from proxy.cluster.link import PeerLink
 from proxy.cluster.messages import FrameKind
-from proxy.errors import BadFrame
-from proxy.limits.bounds import AOR_BYTES
+from proxy.errors import BadClusterFrame
+from proxy.limits.bounds import MAX_AOR_BYTES
 from workers.clusterer.nodes import reachable_links
 from workers.clusterer.topology import ClusterTopology
 from workers.runtime.internal_messages import InternalMessage
 from workers.runtime.user_cache import CredentialInvalidation, apply_credential_invalidation
 from workers.system.clocks import monotonic_ms
 
-_AUTH_DROP_PREFIX: Final = bytes((InternalMessage.AUTH_DROP,))
+_INVALIDATION_MESSAGE_PREFIX: Final = bytes((InternalMessage.INVALIDATE_CREDENTIALS,))
 _MAX_PENDING_INVALIDATIONS: Final = 10_000
 # per retransmission round: the bus drops what its queue cannot hold
 _RETRANSMIT_BATCH_SIZE: Final = 100
@@ -46,29 +46,29 @@ class CredentialCacheInvalidator:
     def __init__(self, topology: ClusterTopology) -> None:
         self._topology = topology
         self._pending_invalidations: dict[bytes, _PendingInvalidation] = {}
-        self._recently_applied: deque[bytes] = deque(
+        self._recently_applied_invalidations: deque[bytes] = deque(
             maxlen=_RETRANSMIT_BATCH_SIZE
         )  # to recognise retransmissions
-        topology.on_cluster_created.append(self._register_handlers)
+        topology.cluster_created_callbacks.append(self._register_handlers)
 
     def _register_handlers(self, cluster: Cluster) -> None:
-        cluster.register_frame_handler(FrameKind.AUTH_DROP, self._on_auth_drop_frame)
-        cluster.register_frame_handler(FrameKind.AUTH_DROP_ACK, self._on_ack)
+        cluster.register_frame_handler(FrameKind.DROP_CREDENTIALS, self._on_invalidation_frame)
+        cluster.register_frame_handler(FrameKind.DROP_CREDENTIALS_ACK, self._on_ack)
 
     def send(self, message: bytes) -> bool:
         """Send a cache invalidation from the control process to all peers.
 
         Return False if `message` is of another kind.
         """
-        if message[:1] != _AUTH_DROP_PREFIX:
+        if message[:1] != _INVALIDATION_MESSAGE_PREFIX:
             return False
         body, topology = message[1:], self._topology
-        peers = {peer for cluster in topology.clusters.values() for peer in cluster.links}
+        peers = {peer for cluster in topology.clusters.values() for peer in cluster.link_by_peer}
         if len(self._pending_invalidations) >= _MAX_PENDING_INVALIDATIONS:
             del self._pending_invalidations[next(iter(self._pending_invalidations))]
         expires_ms = monotonic_ms() + 1_000 * topology.child.config.auth.cache_ttl
         self._pending_invalidations[body] = _PendingInvalidation(peers, expires_ms)
-        self._transmit(FrameKind.AUTH_DROP, body, peers)
+        self._transmit(FrameKind.DROP_CREDENTIALS, body, peers)
         return True
 
     def retransmit_unacknowledged(self, now_ms: int) -> None:
@@ -78,7 +78,7 @@ class CredentialCacheInvalidator:
             if not pending.peers or now_ms >= pending.expires_at_ms:
                 del self._pending_invalidations[body]
             elif sent < _RETRANSMIT_BATCH_SIZE:
-                sent += self._transmit(FrameKind.AUTH_DROP, body, pending.peers)
+                sent += self._transmit(FrameKind.DROP_CREDENTIALS, body, pending.peers)
 
     def _transmit(self, kind: FrameKind, body: bytes, peers: set[int]) -> int:
         """Send a cluster frame to each reachable node in `peers`, and return how many were
@@ -87,21 +87,21 @@ class CredentialCacheInvalidator:
         routes = [
             item
             for item in reachable_links(self._topology.clusters.values())
-            if item[1].peer in peers
+            if item[1].peer_node_id in peers
         ]
         for cluster, link in routes:
             cluster.outbox.send_frame(link, kind, 0, body)
         return len(routes)
 
-    def _on_auth_drop_frame(self, link: PeerLink, frame: Frame, _now: int, _wall: int) -> None:
-        if frame.body not in self._recently_applied:
+    def _on_invalidation_frame(self, link: PeerLink, frame: Frame, _now: int, _wall: int) -> None:
+        if frame.body not in self._recently_applied_invalidations:
             apply_credential_invalidation(self._topology.child, _decode_invalidation(frame.body))
-            self._recently_applied.append(frame.body)
-        self._transmit(FrameKind.AUTH_DROP_ACK, frame.body, {link.peer})
+            self._recently_applied_invalidations.append(frame.body)
+        self._transmit(FrameKind.DROP_CREDENTIALS_ACK, frame.body, {link.peer_node_id})
 
     def _on_ack(self, link: PeerLink, frame: Frame, _now: int, _wall: int) -> None:
         if pending := self._pending_invalidations.get(frame.body):
-            pending.peers.discard(link.peer)
+            pending.peers.discard(link.peer_node_id)
 
 
 def _decode_invalidation(body: bytes) -> CredentialInvalidation:
@@ -112,8 +112,8 @@ def _decode_invalidation(body: bytes) -> CredentialInvalidation:
         fields = None
     match fields:
         case [str(user), str(realm), bool(is_removed), int(issued_ms), *rest] if (
-            0 <= issued_ms < 1_000 << 31 and len(user) + len(realm) <= AOR_BYTES
+            0 <= issued_ms < 1_000 << 31 and len(user) + len(realm) <= MAX_AOR_BYTES
         ):
             table = rest[0] if rest and isinstance(rest[0], str) else ""
             return CredentialInvalidation(user, realm, is_removed, issued_ms, table)
-    raise BadFrame("malformed AUTH_DROP frame")
+    raise BadClusterFrame("malformed AUTH_DROP frame")

@@ -5,7 +5,7 @@ from __future__ import annotations
 from typing import Final
 
 from proxy.storage.queries import (
-    Fields,
+    FieldValues,
     QueryKind,
     QueryStatus,
     StorageQuery,
@@ -15,7 +15,7 @@ from proxy.storage.queries import (
 from workers.clusterer.nodes import parse_node_rows
 from workers.clusterer.operator_commands import ClusterCommandExecutor
 from workers.clusterer.topology import ClusterTopology
-from workers.runtime.internal_messages import CLUSTERER_RECIPIENT, InternalMessage
+from workers.runtime.internal_messages import CLUSTERER_PSEUDO_WORKER_INDEX, InternalMessage
 from workers.runtime.storage_client import storage_mailbox
 
 QUERY_TIMEOUT_MS: Final = 2_000  # query timeout before a retry
@@ -33,31 +33,31 @@ class NodeListLoader:
         self._query_id = 0
         self._query_sent_at = 0
         self._next_poll_at = 0
-        self._needs_query = self._uses_database
-        self._received_rows: list[Fields] = []
+        self._needs_database_query = self._uses_database
+        self._received_node_rows: list[FieldValues] = []
         # the rows last applied by this process
-        self._applied_rows: list[list[str | None]] | None = None
-        self._waiting_command_ids: list[int] = []  # commands that wait for the query result
-        self._has_replayed_commands = False
+        self._applied_node_rows: list[list[str | None]] | None = None
+        self._waiting_reload_command_ids: list[int] = []  # commands that wait for the query result
+        self._has_replayed_saved_commands = False
 
     def tick(self, now: int) -> None:
         """Query the `clusterer` database table for the node list when a poll or a retry is due."""
         if not self._uses_database:
             return
-        if not self._has_replayed_commands:
-            self._has_replayed_commands = True
+        if not self._has_replayed_saved_commands:
+            self._has_replayed_saved_commands = True
             remembered = self._topology.saved_state.node_rows
             if remembered is not None:
                 self._topology.set_nodes(parse_node_rows(remembered)[0])
                 self._command_executor.replay_saved_commands()
         if now >= self._next_poll_at:
             self._next_poll_at = now + POLL_INTERVAL_MS
-            self._needs_query = True
-        if self._needs_query and now >= self._query_sent_at + QUERY_TIMEOUT_MS:
+            self._needs_database_query = True
+        if self._needs_database_query and now >= self._query_sent_at + QUERY_TIMEOUT_MS:
             self._query_sent_at = now
             self._query_id = self._query_id + 1 & QUERY_ID_MASK
-            self._received_rows = []
-            query = StorageQuery(QueryKind.NODES, CLUSTERER_RECIPIENT, self._query_id, [])
+            self._received_node_rows = []
+            query = StorageQuery(QueryKind.NODES, CLUSTERER_PSEUDO_WORKER_INDEX, self._query_id, [])
             storage_mailbox(self._topology.child).put(encode_storage_query(query))
 
     def reload(self, command_id: int) -> None:
@@ -68,8 +68,8 @@ class NodeListLoader:
             words = "The nodes are defined in the configuration file: use `sipherd reload`"
             self._command_executor.publish_command_result(command_id, words)
             return
-        self._waiting_command_ids.append(command_id)
-        self._needs_query = True
+        self._waiting_reload_command_ids.append(command_id)
+        self._needs_database_query = True
         # ignore the result of any earlier query
         self._query_id = self._query_id + 1 & QUERY_ID_MASK
         self._query_sent_at = -QUERY_TIMEOUT_MS
@@ -86,9 +86,9 @@ class NodeListLoader:
             part = decode_result_part(message[1:])
         except ValueError:
             return True
-        if part.query_id != self._query_id or not self._needs_query:
+        if part.query_id != self._query_id or not self._needs_database_query:
             return True
-        self._received_rows += part.rows
+        self._received_node_rows += part.rows
         if part.status != QueryStatus.ANSWERED:
             self._complete_waiting_commands(
                 "The database is not responding: the node list is unchanged"
@@ -101,21 +101,21 @@ class NodeListLoader:
         topology = self._topology
         rows = [
             [None if item is None else item.decode("utf-8", "replace") for item in row]
-            for row in self._received_rows
+            for row in self._received_node_rows
         ]
-        self._needs_query = False
-        if not self._waiting_command_ids and (
-            rows == self._applied_rows or (not rows and topology.saved_state.node_rows)
+        self._needs_database_query = False
+        if not self._waiting_reload_command_ids and (
+            rows == self._applied_node_rows or (not rows and topology.saved_state.node_rows)
         ):
             return  # unchanged, or empty because the table may be in the middle of a reload
-        self._applied_rows = rows
+        self._applied_node_rows = rows
         nodes, wrong = parse_node_rows(rows)
         for sentence in wrong:
             topology.child.log.error("invalid node row", reason=sentence)
         if topology.saved_state.node_rows != rows:
             topology.saved_state.node_rows = rows
             topology.saved_state.write()
-        if self._waiting_command_ids:  # an operator's reload, not the startup
+        if self._waiting_reload_command_ids:  # an operator's reload, not the startup
             self._command_executor.clear_node_removals()
         topology.set_nodes(nodes)
         self._command_executor.replay_saved_commands()
@@ -128,8 +128,8 @@ class NodeListLoader:
         self._complete_waiting_commands("")
 
     def _complete_waiting_commands(self, failure: str) -> None:
-        for command_id in self._waiting_command_ids:
+        for command_id in self._waiting_reload_command_ids:
             self._command_executor.publish_command_result(command_id, failure)
-        if self._waiting_command_ids and failure:
-            self._needs_query = self._topology.saved_state.node_rows is None
-        self._waiting_command_ids = []
+        if self._waiting_reload_command_ids and failure:
+            self._needs_database_query = self._topology.saved_state.node_rows is None
+        self._waiting_reload_command_ids = []

@@ -3,16 +3,17 @@ cimport cython
 from proxy.dialog.fields cimport list_profile_keys
 from proxy.dialog.profiles cimport DialogProfiles
 from proxy.dialog.record cimport (
-    dialog_gauge_weight, is_record_well_formed, read_dialog_id, read_dialog_string,
+    dialog_gauge_increment, is_record_well_formed, read_dialog_id, read_dialog_string,
 )
 from proxy.shm.packed cimport get_u32, get_u64, put_u16, put_u64
 from proxy.sip.grammar cimport find_byte
 from workers.clusterer.adapter cimport ReplicationAdapter
 
-cdef int CREATED_MS_OFFSET, NEXT_CHECK_OFFSET, FLAGS_OFFSET, OWNER_NODE_OFFSET, PROFILE_COUNT_OFFSET
+cdef int CREATED_MS_OFFSET, NEXT_CHECK_TIME_OFFSET, FLAGS_OFFSET, OWNER_NODE_OFFSET
+cdef int PROFILE_COUNT_OFFSET
 cdef int STATE_OFFSET, VERSION_OFFSET
 cdef int STATE_DELETED, PROFILES_INDEX
-cdef unsigned int MIN_STALE_CALL_AGE_MS, IS_OBSERVATION_RECORD
+cdef unsigned int MIN_STALE_CALL_AGE_MS, FLAG_UNMATCHED_MESSAGE_RECORD
 cdef bytes EMPTY_RECORD
 
 

@@ -9,9 +9,9 @@ import cython
 from proxy.dialog.fields import list_profile_keys
 from proxy.dialog.layout import (
     CREATED_MS_OFFSET,
+    FLAG_UNMATCHED_MESSAGE_RECORD,
     FLAGS_OFFSET,
-    IS_OBSERVATION_RECORD,
-    NEXT_CHECK_OFFSET,
+    NEXT_CHECK_TIME_OFFSET,
     NO_DEADLINE,
     OWNER_NODE_OFFSET,
     PROFILE_COUNT_OFFSET,
@@ -22,7 +22,7 @@ from proxy.dialog.layout import (
 from proxy.dialog.peer_sync import is_stale_peer_call, make_stale_call_tombstone
 from proxy.dialog.profiles import DialogProfiles
 from proxy.dialog.record import (
-    dialog_gauge_weight,
+    dialog_gauge_increment,
     is_record_well_formed,
     read_dialog_id,
     read_dialog_string,
@@ -82,8 +82,11 @@ class DialogAdapter(ReplicationAdapter):
         crash in between thus leaves an extra member, which the sweep removes, and never a missing
         one.
         """
-        due, units = get_u32(body, NEXT_CHECK_OFFSET), dialog_gauge_weight(body[STATE_OFFSET])
-        if payload is None and get_u32(body, FLAGS_OFFSET) & IS_OBSERVATION_RECORD:
+        due, units = (
+            get_u32(body, NEXT_CHECK_TIME_OFFSET),
+            dialog_gauge_increment(body[STATE_OFFSET]),
+        )
+        if payload is None and get_u32(body, FLAGS_OFFSET) & FLAG_UNMATCHED_MESSAGE_RECORD:
             due = 0  # the timekeeper applies it
         elif payload is None and self._is_stale_call(key, body):
             self._end_stale_call(key, body)
@@ -123,7 +126,7 @@ class DialogAdapter(ReplicationAdapter):
             for profile in list_profile_keys(payload):
                 p = profile
                 name_end = find_byte(p, 0, len(profile), 0)
-                if self._profiles.takes_value_by_name.get(p[:name_end]) == (
+                if self._profiles.has_value_by_profile.get(p[:name_end]) == (
                     name_end + 1 < len(profile)
                 ):
                     found.append((profile, read_dialog_id(payload)))

@@ -8,7 +8,7 @@ from __future__ import annotations
 from typing import Final
 
 from proxy.cluster.cluster import Cluster
-from proxy.cluster.peer_watch import PeerWatch
+from proxy.cluster.peer_watch import PeerDialogSyncTracker
 from proxy.dialog.clock_steps import SteadyClock
 from proxy.dialog.peer_sync import PeerSyncTimes
 from proxy.limits.counters import RCV_REPLIES, RCV_REQUESTS
@@ -19,7 +19,7 @@ from workers.clusterer.dialog_adapter import DialogAdapter
 from workers.clusterer.store import ReplicatedTableStore
 from workers.clusterer.topology import ClusterTopology
 
-UPDATE_INTERVAL_MS: Final = 500
+PEER_STATE_PUBLISH_INTERVAL_MS: Final = 500
 HEARTBEAT_CHECK_INTERVAL_MS: Final = 50
 
 
@@ -28,18 +28,18 @@ class DialogPeerPublisher:
 
     def __init__(self, topology: ClusterTopology) -> None:
         self._child = topology.child
-        self._peer_watches: list[PeerWatch] = []
-        self._next_update_at = self._next_heartbeat_check_at = 0
-        topology.on_cluster_created.append(self._watch_cluster)
+        self._peer_watches: list[PeerDialogSyncTracker] = []
+        self._next_publish_at = self._next_heartbeat_check_at = 0
+        topology.cluster_created_callbacks.append(self._watch_cluster)
 
     def _watch_cluster(self, cluster: Cluster) -> None:
         store = cluster.replication.store
         adapter = store.adapters.get(DIALOGS) if isinstance(store, ReplicatedTableStore) else None
         if isinstance(adapter, DialogAdapter):
             wait_ms = self._child.config.cluster.peer_wait_seconds * 1_000
-            self._peer_watches.append(PeerWatch(cluster, wait_ms))
+            self._peer_watches.append(PeerDialogSyncTracker(cluster, wait_ms))
             adapter.get_stale_call_cutoff_ms = self._stale_call_cutoff_ms
-            self._next_update_at = self._next_heartbeat_check_at = 0
+            self._next_publish_at = self._next_heartbeat_check_at = 0
 
     def tick(self, now: int, wall: int) -> None:
         """Publish whether the peers' dialogs are in sync, at most twice a second.
@@ -51,18 +51,18 @@ class DialogPeerPublisher:
             return
         self._next_heartbeat_check_at = now + HEARTBEAT_CHECK_INTERVAL_MS
         assert tables.cluster is not None
-        before = tables.cluster.peer_state()
+        before = tables.cluster.peer_sync_state()
         is_late = any(watch.is_heartbeat_late(now) for watch in self._peer_watches)
-        if now < self._next_update_at and not (is_late and before == PEERS_IN_SYNC):
+        if now < self._next_publish_at and not (is_late and before == PEERS_IN_SYNC):
             return
         assert tables.dialogs is not None
-        self._next_update_at = now + UPDATE_INTERVAL_MS
+        self._next_publish_at = now + PEER_STATE_PUBLISH_INTERVAL_MS
         messages = sum(map(tables.process_table.counter_total, (RCV_REQUESTS, RCV_REPLIES)))
         state = max(watch.update(now, messages) for watch in self._peer_watches)
         if (state == PEERS_IN_SYNC) != (before in (PEERS_IN_SYNC, PEERS_HEARTBEAT_LATE)):
             is_over = state == PEERS_IN_SYNC
             self._child.log.info("wait for peers over" if is_over else "waiting for peers")
-        tables.cluster.set_peer_state(
+        tables.cluster.set_peer_sync_state(
             PEERS_HEARTBEAT_LATE if is_late and state == PEERS_IN_SYNC else state
         )
         if all(watch.has_all_peer_changes for watch in self._peer_watches):
@@ -75,11 +75,11 @@ class DialogPeerPublisher:
             self._peer_watches[0].steady_clock_lag_ms(self._child.config.dialog.sharing_tag, now)
         )
         for watch in self._peer_watches:
-            watch.cluster.steady_clock_base_ms = clock.base_ms
+            watch.cluster.steady_clock_base_ms = clock.offset_from_monotonic_ms
 
     @property
     def _peers_hash(self) -> int:
-        return sum(watch.peers_hash for watch in self._peer_watches)
+        return sum(watch.peer_ids_hash for watch in self._peer_watches)
 
     @staticmethod
     def _replicated_until_ms(cluster: Cluster, wall: int) -> int:

@@ -12,23 +12,29 @@ from collections import Counter
 from typing import Final
 
 from proxy.cluster.quota_leader import GatewayUsage
-from proxy.dialog.profiles import GATEWAY_PROFILE, QUOTA_BASE, QUOTA_KEY_PREFIX, gateway_quota_key
+from proxy.dialog.profiles import (
+    GATEWAY_CALLS_PROFILE,
+    GATEWAY_QUOTA_KEY_PREFIX,
+    QUOTA_ENCODING_BASE,
+    gateway_quota_key,
+)
 from proxy.errors import ShmError
 from proxy.limits.counters import LOCK_TIMEOUTS
-from proxy.shm.gateway_table import CALL_LIMIT_OVERRIDE, OVER_CALL_LIMIT, GatewayTable
+from proxy.shm.gateway_table import CALL_LIMIT_OVERRIDE_FIELD, OVER_CALL_LIMIT_COUNTER, GatewayTable
 from proxy.shm.little_endian import get_u16
 from proxy.shm.profile_table import ProfileTable
 from workers.runtime.child import ChildProcessContext
 from workers.runtime.gateways import GatewayDefinitionSource, unique_gateway_entries
 
-OTHER_NODES_PSEUDO_ID: Final = 1  # pseudo node ID that holds all channels outside our quota
+# pseudo node ID that holds all channels outside our quota
+OTHER_NODES_PLACEHOLDER_NODE_ID: Final = 1
 NEVER_EXPIRES: Final = 0xFFFF_FFFF
-UNLIMITED_QUOTA: Final = QUOTA_BASE - 1
-GATEWAY_KEY_PREFIX: Final = GATEWAY_PROFILE + b"\0"
-DIALOG_ID_NODE_OFFSET: Final = 12
+UNLIMITED_QUOTA: Final = QUOTA_ENCODING_BASE - 1
+GATEWAY_KEY_PREFIX: Final = GATEWAY_CALLS_PROFILE + b"\0"
+NODE_ID_OFFSET_IN_DIALOG_ID: Final = 12
 
 
-class SharedChannelCounters:
+class GatewayChannelCounters:
     """Access to this node's gateway channel quotas and usage in shared memory.
 
     The cluster's quota protocol uses it, as its `ChannelCounters`, to read the calls per gateway
@@ -42,54 +48,65 @@ class SharedChannelCounters:
         self._gateway_definitions = GatewayDefinitionSource(
             child.config.node.runtime_dir, self._gateway_table
         )
-        self._configured_limits: dict[bytes, int] = {}  # call limit of each gateway; 0 = unlimited
-        self._last_rejection_counts: dict[bytes, int] = {}
-        self._quotas: dict[bytes, int] = {}  # quotas as stored for the workers
-        self._pending_quotas: dict[bytes, int] = {}  # quotas that could not be stored yet
+        # call limit of each gateway; 0 = unlimited
+        self._call_limit_by_gateway: dict[bytes, int] = {}
+        self._last_rejection_count_by_gateway: dict[bytes, int] = {}
+        self._quota_by_gateway: dict[bytes, int] = {}  # quotas as stored for the workers
+        # quotas that could not be stored yet
+        self._unstored_quota_by_gateway: dict[bytes, int] = {}
         self._call_scan = GatewayCallScan(profile_table, child.config.node.id)
 
     def gateway_usage(self, departed_nodes: frozenset[int]) -> dict[bytes, GatewayUsage] | None:
         """Return the usage of each gateway with a call limit, or None while it is unknown."""
         if self._gateway_definitions.reload_if_changed(self._child.config.gateways):
             gateway_entries = list(unique_gateway_entries(self._gateway_definitions.gateway_sets))
-            self._configured_limits = {item.name.encode(): item.calls for item in gateway_entries}
+            self._call_limit_by_gateway = {
+                item.name.encode(): item.calls for item in gateway_entries
+            }
             for item in gateway_entries:
-                self._configured_limits |= item.resource_limits
+                self._call_limit_by_gateway |= item.resource_limits
         limits = {
             name: self._cluster_call_limit(name)
-            for name in self._configured_limits.keys() | self._quotas.keys()
+            for name in self._call_limit_by_gateway.keys() | self._quota_by_gateway.keys()
         }
         limits = {
-            n: limit for n, limit in limits.items() if limit < UNLIMITED_QUOTA or n in self._quotas
+            n: limit
+            for n, limit in limits.items()
+            if limit < UNLIMITED_QUOTA or n in self._quota_by_gateway
         }
         if not self._call_scan.tick(frozenset(limits), departed_nodes, time.monotonic()):
             return None
-        for name, share in list(self._pending_quotas.items()):
+        for name, share in list(self._unstored_quota_by_gateway.items()):
             self.set_quota(name, share)
         return {
             name: GatewayUsage(
                 limit,
                 self._channels_in_use(name),
-                self._new_rejections(name),
-                self._call_scan.orphaned_calls[name],
+                self._rejections_since_last_read(name),
+                self._call_scan.orphaned_call_count_by_gateway[name],
             )
             for name, limit in limits.items()
         }
 
     def set_quota(self, name: bytes, quota: int) -> int:
         """Set this node's quota for a gateway and return the number of channels in use."""
-        others = QUOTA_BASE - min(quota, UNLIMITED_QUOTA)
+        others = QUOTA_ENCODING_BASE - min(quota, UNLIMITED_QUOTA)
         now = int(time.time())
         try:
             self._profile_table.store_peer_count(
-                gateway_quota_key(name), OTHER_NODES_PSEUDO_ID, 1, others, NEVER_EXPIRES, now
+                gateway_quota_key(name),
+                OTHER_NODES_PLACEHOLDER_NODE_ID,
+                1,
+                others,
+                NEVER_EXPIRES,
+                now,
             )
         except ShmError:
             self._child.tables.process_table.counters(self._child.process_row).add(LOCK_TIMEOUTS)
-            self._pending_quotas[name] = quota
+            self._unstored_quota_by_gateway[name] = quota
         else:
-            self._pending_quotas.pop(name, None)
-            self._quotas[name] = min(quota, UNLIMITED_QUOTA)
+            self._unstored_quota_by_gateway.pop(name, None)
+            self._quota_by_gateway[name] = min(quota, UNLIMITED_QUOTA)
         return self._channels_in_use(name)
 
     def _channels_in_use(self, name: bytes) -> int:
@@ -97,26 +114,26 @@ class SharedChannelCounters:
 
         While a new quota could not be stored yet, the whole of the old quota is reported as in use.
         """
-        share = self._quotas.get(name, 0)
-        if name in self._pending_quotas:
+        share = self._quota_by_gateway.get(name, 0)
+        if name in self._unstored_quota_by_gateway:
             return share
         size = self._profile_table.member_count(gateway_quota_key(name), int(time.time()))
-        return max(0, size - (QUOTA_BASE - share))
+        return max(0, size - (QUOTA_ENCODING_BASE - share))
 
     def _cluster_call_limit(self, name: bytes) -> int:
         """Return a gateway's cluster-wide call limit."""
         row = self._gateway_table.find_row(name)
-        resized = self._gateway_table.read_u32(row, CALL_LIMIT_OVERRIDE) if row >= 0 else 0
-        return resized - 1 if resized else self._configured_limits.get(name) or UNLIMITED_QUOTA
+        resized = self._gateway_table.read_u32(row, CALL_LIMIT_OVERRIDE_FIELD) if row >= 0 else 0
+        return resized - 1 if resized else self._call_limit_by_gateway.get(name) or UNLIMITED_QUOTA
 
-    def _new_rejections(self, name: bytes) -> int:
+    def _rejections_since_last_read(self, name: bytes) -> int:
         """Return the number of calls rejected because a gateway was full, since the previous
         check.
         """
         row = self._gateway_table.find_row(name)
-        refused = self._gateway_table.read_counter(row, OVER_CALL_LIMIT) if row >= 0 else 0
-        before, self._last_rejection_counts[name] = (
-            self._last_rejection_counts.get(name, refused),
+        refused = self._gateway_table.read_counter(row, OVER_CALL_LIMIT_COUNTER) if row >= 0 else 0
+        before, self._last_rejection_count_by_gateway[name] = (
+            self._last_rejection_count_by_gateway.get(name, refused),
             refused,
         )
         return max(0, refused - before)
@@ -136,18 +153,18 @@ class GatewayCallScan:
     UPGRADE_WINDOW_S: Final = 60.0
 
     def __init__(self, members: ProfileTable, node: int) -> None:
-        self.orphaned_calls: Counter[bytes] = Counter()
+        self.orphaned_call_count_by_gateway: Counter[bytes] = Counter()
         self._profile_table = members
         self._node = node
-        self._gateways_and_dead_nodes: tuple[frozenset[bytes], frozenset[int]] = (
+        self._scanned_gateways_and_dead_nodes: tuple[frozenset[bytes], frozenset[int]] = (
             frozenset(),
             frozenset(),
         )
         self._first_scan_at = -1.0
         self._next_scan_at = 0.0
         self._cursor = 0
-        self._partial_orphan_counts: Counter[bytes] = Counter()
-        self._has_complete_scan = False
+        self._orphan_counts_of_current_scan: Counter[bytes] = Counter()
+        self._has_completed_a_scan = False
         self._needs_rescan = False  # a call could not be assigned a channel in this scan
 
     def tick(self, gateway_names: frozenset[bytes], dead_nodes: frozenset[int], now: float) -> bool:
@@ -158,15 +175,15 @@ class GatewayCallScan:
         """
         if self._first_scan_at < 0:
             self._first_scan_at = now
-        if (gateway_names, dead_nodes) != self._gateways_and_dead_nodes:
-            self._gateways_and_dead_nodes = (gateway_names, dead_nodes)
-            self._has_complete_scan = False
+        if (gateway_names, dead_nodes) != self._scanned_gateways_and_dead_nodes:
+            self._scanned_gateways_and_dead_nodes = (gateway_names, dead_nodes)
+            self._has_completed_a_scan = False
             self._next_scan_at = self._cursor = 0
-            self._partial_orphan_counts.clear()
+            self._orphan_counts_of_current_scan.clear()
         if not gateway_names:
             return True
         if self._cursor == 0 and now < self._next_scan_at:
-            return self._has_complete_scan
+            return self._has_completed_a_scan
         rows, self._cursor = self._profile_table.scan_members(self._cursor, self.MEMBERS_PER_BATCH)
         for _, key, did, dialog_hash, _ in rows:
             if (
@@ -175,11 +192,11 @@ class GatewayCallScan:
             ):
                 self._claim_channel_or_count_orphan(key, did, dialog_hash)
         if self._cursor == 0:
-            self.orphaned_calls, self._partial_orphan_counts = (
-                self._partial_orphan_counts,
+            self.orphaned_call_count_by_gateway, self._orphan_counts_of_current_scan = (
+                self._orphan_counts_of_current_scan,
                 Counter(),
             )
-            self._has_complete_scan = True
+            self._has_completed_a_scan = True
             is_needed = (
                 dead_nodes
                 or self._needs_rescan
@@ -187,16 +204,16 @@ class GatewayCallScan:
             )
             self._needs_rescan = False
             self._next_scan_at = now + self.RESCAN_INTERVAL_S if is_needed else float("inf")
-        return self._has_complete_scan
+        return self._has_completed_a_scan
 
     def _claim_channel_or_count_orphan(self, key: bytes, did: bytes, dialog_hash: int) -> None:
-        node = get_u16(did, DIALOG_ID_NODE_OFFSET)
+        node = get_u16(did, NODE_ID_OFFSET_IN_DIALOG_ID)
         if node == self._node:
             try:
                 self._profile_table.join(
-                    QUOTA_KEY_PREFIX + key, did, dialog_hash, 0, int(time.time()), True
+                    GATEWAY_QUOTA_KEY_PREFIX + key, did, dialog_hash, 0, int(time.time()), True
                 )
             except ShmError:  # the table is full or locked
                 self._needs_rescan = True
-        elif node in self._gateways_and_dead_nodes[1]:
-            self._partial_orphan_counts[key[len(GATEWAY_KEY_PREFIX) :]] += 1
+        elif node in self._scanned_gateways_and_dead_nodes[1]:
+            self._orphan_counts_of_current_scan[key[len(GATEWAY_KEY_PREFIX) :]] += 1

@@ -17,15 +17,15 @@ from proxy.cluster.link import PeerLink
 from proxy.cluster.messages import FrameKind
 from workers.clusterer.topology import ClusterTopology
 from workers.runtime.child import ChildProcessContext
-from workers.runtime.impairments import Severity, list_impairments, worst_severity
+from workers.runtime.impairments import NodeImpairmentSeverity, list_impairments, worst_severity
 
-HANDOVER_DELAY_MS: Final = 3_000  # time for a peer to notice a fault that both nodes have
-TAKEOVER_WAIT_MS: Final = 10_000  # time for a peer to take the virtual IP
-SEVERITY_LIFETIME_MS: Final = 3_000  # an impaired node repeats its severity every second
-HANDOVER_RETRY_MS: Final = 600_000  # delay after a handover that no peer accepted
+FAILOVER_DELAY_MS: Final = 3_000  # time for a peer to notice a fault that both nodes have
+PEER_TAKEOVER_TIMEOUT_MS: Final = 10_000  # time for a peer to take the virtual IP
+PEER_SEVERITY_TTL_MS: Final = 3_000  # an impaired node repeats its severity every second
+FAILOVER_RETRY_DELAY_MS: Final = 600_000  # delay after a handover that no peer accepted
 
 
-def local_severity(child: ChildProcessContext) -> Severity:
+def local_impairment_severity(child: ChildProcessContext) -> NodeImpairmentSeverity:
     """Return the severity of this node's worst fault, which is compared with the peers' to decide
     on a failover.
     """
@@ -34,20 +34,20 @@ def local_severity(child: ChildProcessContext) -> Severity:
         orjson.loads(tables.storage_status.read() or b"{}") if config.needs_storage_process else {}
     )
     if tables.worker_table.is_stopping:
-        return Severity.STOPPING
+        return NodeImpairmentSeverity.STOPPING
     if storage.get("away") and config.auth.enabled:  # only cached credentials still work
-        return Severity.TOTAL
+        return NodeImpairmentSeverity.TOTAL
     return worst_severity(list_impairments(storage, tables.periodic_task_runs))
 
 
-class HandoverDecision:
+class FailoverDecider:
     """Decides when this impaired node should fail over to a healthier peer. The decision is
     withdrawn if no peer takes over.
     """
 
     def __init__(self) -> None:
-        self._handover_start_at: int | None = None  # None while no peer is healthier
-        self._takeover_deadline = 0
+        self._failover_due_at: int | None = None  # None while no peer is healthier
+        self._peer_takeover_deadline = 0
 
     def update(
         self,
@@ -59,7 +59,7 @@ class HandoverDecision:
         """Decide on a failover: return the ID of the peer that should take over, or 0 for none.
 
         Args:
-            local_severity_level: This node's `Severity`.
+            local_severity_level: This node's `NodeImpairmentSeverity`.
             peers: The severities of the reachable, synchronised peers, by node ID.
             is_peer_active: Whether a peer has the virtual IP; None if no sharing tag follows one.
             now: Monotonic time in milliseconds.
@@ -68,21 +68,26 @@ class HandoverDecision:
             ((item, node) for node, item in severity_by_peer.items()),
             default=(local_severity_level, 0),
         )
-        if severity >= local_severity_level or local_severity_level == Severity.STOPPING:
-            self._handover_start_at = None
+        if (
+            severity >= local_severity_level
+            or local_severity_level == NodeImpairmentSeverity.STOPPING
+        ):
+            self._failover_due_at = None
             return 0
-        if self._handover_start_at is None:
-            self._handover_start_at = now + HANDOVER_DELAY_MS
+        if self._failover_due_at is None:
+            self._failover_due_at = now + FAILOVER_DELAY_MS
         if is_peer_active is not False:
-            self._handover_start_at = min(self._handover_start_at, now + HANDOVER_DELAY_MS)
-        if is_peer_active is not False or now < self._handover_start_at:
-            self._takeover_deadline = max(now, self._handover_start_at) + TAKEOVER_WAIT_MS
-        if now >= self._takeover_deadline:  # the peer's keepalived may be stopped
-            self._handover_start_at = now + HANDOVER_RETRY_MS
-        return best if now >= self._handover_start_at else 0
+            self._failover_due_at = min(self._failover_due_at, now + FAILOVER_DELAY_MS)
+        if is_peer_active is not False or now < self._failover_due_at:
+            self._peer_takeover_deadline = (
+                max(now, self._failover_due_at) + PEER_TAKEOVER_TIMEOUT_MS
+            )
+        if now >= self._peer_takeover_deadline:  # the peer's keepalived may be stopped
+            self._failover_due_at = now + FAILOVER_RETRY_DELAY_MS
+        return best if now >= self._failover_due_at else 0
 
 
-class HealthExchange:
+class NodeHealthExchange:
     """Exchanges the severity of local faults with the peer nodes, to decide whether to fail over.
 
     Only an impaired node sends HEALTH frames, so a peer that sends none, such as one of an earlier
@@ -92,19 +97,22 @@ class HealthExchange:
 
     def __init__(self, topology: ClusterTopology) -> None:
         self._child, self._clusters = topology.child, topology.clusters
-        self._decision = HandoverDecision()
+        self._failover_decider = FailoverDecider()
         self._takeover_node_id = 0
-        self._peer_severities: dict[
+        self._severity_and_expiry_by_peer: dict[
             int, tuple[int, int]
         ] = {}  # by node ID: severity and its expiry
-        topology.on_cluster_created.append(self._register_handler)
+        topology.cluster_created_callbacks.append(self._register_handler)
 
     def _register_handler(self, cluster: Cluster) -> None:
         cluster.register_frame_handler(FrameKind.HEALTH, self._on_health_frame)
 
     def _on_health_frame(self, link: PeerLink, frame: Frame, now: int, _wall: int) -> None:
         if frame.body:
-            self._peer_severities[link.peer] = frame.body[0], now + SEVERITY_LIFETIME_MS
+            self._severity_and_expiry_by_peer[link.peer_node_id] = (
+                frame.body[0],
+                now + PEER_SEVERITY_TTL_MS,
+            )
 
     def tick(self, now: int) -> int:
         """Return the ID of the peer that should take over, or 0 if this node keeps serving."""
@@ -112,17 +120,19 @@ class HealthExchange:
         cluster = self._clusters.get(settings.id)
         if cluster is None:
             return 0
-        local_severity_level, peers = local_severity(self._child), {}
-        for node, link in cluster.links.items():
+        local_severity_level, peers = local_impairment_severity(self._child), {}
+        for node, link in cluster.link_by_peer.items():
             if local_severity_level:
                 cluster.outbox.send_frame(link, FrameKind.HEALTH, 0, bytes((local_severity_level,)))
             heartbeat = cluster.membership.peers[node].last_heartbeat
-            if link.next_hop and heartbeat is not None and heartbeat.has_baseline:
-                severity, expires_at = self._peer_severities.get(node, (0, 0))
-                peers[node] = severity if now < expires_at else Severity.NONE
+            if link.next_hop_node_id and heartbeat is not None and heartbeat.has_complete_copy:
+                severity, expires_at = self._severity_and_expiry_by_peer.get(node, (0, 0))
+                peers[node] = severity if now < expires_at else NodeImpairmentSeverity.NONE
         floating = [name for name, tag in settings.tags.items() if tag.address is not None]
-        is_peer_active = all(cluster.tags.get(name).active_node in peers for name in floating)
-        successor = self._decision.update(
+        is_peer_active = all(
+            cluster.sharing_tags.get(name).active_node in peers for name in floating
+        )
+        successor = self._failover_decider.update(
             local_severity_level, peers, is_peer_active if floating else None, now
         )
         if successor and not self._takeover_node_id:

@@ -14,13 +14,13 @@ from proxy.shm.history_codec import split_events
 from proxy.storage.queries import QueryKind, StorageQuery, encode_storage_query
 from workers.clusterer.nodes import reachable_links
 from workers.clusterer.topology import ClusterTopology
-from workers.runtime.internal_messages import CLUSTERER_RECIPIENT, InternalMessage
+from workers.runtime.internal_messages import CLUSTERER_PSEUDO_WORKER_INDEX, InternalMessage
 from workers.runtime.storage_client import storage_mailbox
 
-PROVISIONED_ROWS_PREFIX: Final = bytes((InternalMessage.PROVISIONED_ROWS,))
-ALL_NODES: Final = 0
-SINGLE_EVENT_PREFIX: Final = bytes((InternalMessage.HISTORY_EVENT,))
-EVENT_BATCH_PREFIX: Final = bytes((InternalMessage.HISTORY_EVENTS,))
+PROVISIONED_ROWS_MESSAGE_PREFIX: Final = bytes((InternalMessage.PROVISIONED_ROWS,))
+BROADCAST_NODE_ID: Final = 0
+SINGLE_EVENT_MESSAGE_PREFIX: Final = bytes((InternalMessage.HISTORY_EVENT,))
+EVENT_BATCH_MESSAGE_PREFIX: Final = bytes((InternalMessage.HISTORY_EVENTS,))
 MAX_QUEUED_EVENTS: Final = 10_000
 EVENT_BATCH_SIZE: Final = 100  # events sent per call, because a socket drops what exceeds its queue
 
@@ -34,17 +34,19 @@ class ProvisioningSyncRelay:
     def __init__(self, topology: ClusterTopology) -> None:
         self._topology = topology
         self._is_enabled = bool(topology.child.config.cluster.provisioned)
-        topology.on_cluster_created.append(self._register_handler)
+        topology.cluster_created_callbacks.append(self._register_handler)
 
     def _register_handler(self, cluster: Cluster) -> None:
         if self._is_enabled:
-            cluster.register_frame_handler(FrameKind.ROWS, self._on_rows_frame)
+            cluster.register_frame_handler(FrameKind.PROVISIONED_ROWS, self._on_rows_frame)
 
     def _on_rows_frame(self, link: PeerLink, frame: Frame, _now: int, _wall: int) -> None:
         """Pass a peer's provisioning replication message (a ROWS frame) to the storage process. A
         message that is dropped here is requested again later.
         """
-        query = StorageQuery(QueryKind.ROWS, CLUSTERER_RECIPIENT, link.peer, [frame.body])
+        query = StorageQuery(
+            QueryKind.ROWS, CLUSTERER_PSEUDO_WORKER_INDEX, link.peer_node_id, [frame.body]
+        )
         storage_mailbox(self._topology.child).put(encode_storage_query(query))
 
     def send(self, message: bytes) -> bool:
@@ -52,12 +54,12 @@ class ProvisioningSyncRelay:
 
         Return False if `message` is of another kind.
         """
-        if message[:1] != PROVISIONED_ROWS_PREFIX:
+        if message[:1] != PROVISIONED_ROWS_MESSAGE_PREFIX:
             return False
         node, body = int.from_bytes(message[1:3], "little"), message[3:]
         for cluster, link in reachable_links(self._topology.clusters.values()):
-            if node in (ALL_NODES, link.peer):
-                cluster.outbox.send_frame(link, FrameKind.ROWS, 0, body)
+            if node in (BROADCAST_NODE_ID, link.peer_node_id):
+                cluster.outbox.send_frame(link, FrameKind.PROVISIONED_ROWS, 0, body)
         return True
 
 
@@ -73,11 +75,11 @@ class HistoryEventRelay:
         self._queued_events: deque[bytes] = deque(maxlen=MAX_QUEUED_EVENTS)
         self.has_backlog = False  # more events are ready than were sent
         self._counters = topology.child.tables.process_table.counters(topology.child.process_row)
-        topology.on_cluster_created.append(self._register_handler)
+        topology.cluster_created_callbacks.append(self._register_handler)
 
     def _register_handler(self, cluster: Cluster) -> None:
-        cluster.register_frame_handler(FrameKind.EVENT, self._on_event_frame)
-        cluster.register_frame_handler(FrameKind.EVENTS, self._on_event_batch_frame)
+        cluster.register_frame_handler(FrameKind.HISTORY_EVENT, self._on_event_frame)
+        cluster.register_frame_handler(FrameKind.HISTORY_EVENT_BATCH, self._on_event_batch_frame)
 
     def _on_event_frame(self, _link: PeerLink, frame: Frame, _now: int, _wall: int) -> None:
         self._queue_for_history([frame.body])
@@ -95,9 +97,9 @@ class HistoryEventRelay:
 
     def send(self, message: bytes) -> bool:
         """Queue history events for all peers; return False if the message is of another kind."""
-        if message[:1] == SINGLE_EVENT_PREFIX:
+        if message[:1] == SINGLE_EVENT_MESSAGE_PREFIX:
             self._queue_for_peers([message[1:]])
-        elif message[:1] != EVENT_BATCH_PREFIX:
+        elif message[:1] != EVENT_BATCH_MESSAGE_PREFIX:
             return False
         elif not self._send_batch(message[1:]):
             self._queue_for_peers(split_events(message[1:]))
@@ -109,13 +111,15 @@ class HistoryEventRelay:
         Return False if no peer is reachable, or if a peer runs a version without batch frames.
         """
         links = reachable_links(self._topology.clusters.values())
-        heartbeats = [cluster.membership.peers[link.peer].last_heartbeat for cluster, link in links]
+        heartbeats = [
+            cluster.membership.peers[link.peer_node_id].last_heartbeat for cluster, link in links
+        ]
         if not heartbeats or not all(
             heartbeat is not None and heartbeat.steady_clock_ms for heartbeat in heartbeats
         ):
             return False
         for cluster, link in links:
-            cluster.outbox.send_frame(link, FrameKind.EVENTS, 0, batch)
+            cluster.outbox.send_frame(link, FrameKind.HISTORY_EVENT_BATCH, 0, batch)
         return True
 
     def _queue_for_peers(self, bodies: list[bytes]) -> None:
@@ -133,4 +137,4 @@ class HistoryEventRelay:
         for _ in range(min(limit, len(self._queued_events)) if links else 0):
             body = self._queued_events.popleft()
             for cluster, link in links:
-                cluster.outbox.send_frame(link, FrameKind.EVENT, 0, body)
+                cluster.outbox.send_frame(link, FrameKind.HISTORY_EVENT, 0, body)

@@ -15,7 +15,7 @@ from workers.settings.value_types import Endpoint
 
 DEFAULT_PING_RETRIES: Final = 3  # the default, as in OpenSIPS' table
 NO_DATABASE_ID: Final = -1
-SEED_FLAG: Final = "seed"
+SEED_NODE_FLAG: Final = "seed"
 CLUSTERER_COLUMN_COUNT: Final = 10
 
 
@@ -65,8 +65,8 @@ def reachable_links(clusters: Iterable[Cluster]) -> Collection[tuple[Cluster, Pe
     found = {
         peer: (cluster, link)
         for cluster in clusters
-        for peer, link in cluster.links.items()
-        if link.next_hop
+        for peer, link in cluster.link_by_peer.items()
+        if link.next_hop_node_id
     }
     return found.values()
 
@@ -88,7 +88,7 @@ def _node_from_row(row: list[str | None]) -> ClusterNode:
         no_ping_retries=retries,
         priority=priority,
         sip_addr=row[7] or "",
-        is_seed_node=SEED_FLAG in (row[8] or "").replace(",", " ").split(),
+        is_seed_node=SEED_NODE_FLAG in (row[8] or "").replace(",", " ").split(),
         description=row[9] or "",
         db_id=db_id,
     )

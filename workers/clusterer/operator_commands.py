@@ -11,15 +11,15 @@ import orjson
 from proxy.cluster.cluster import Cluster
 from workers.clusterer.topology import ClusterTopology
 from workers.runtime.internal_messages import InternalMessage
-from workers.settings.contents import COUNTER_CAPABILITIES, TABLE_CAPABILITIES
+from workers.settings.contents import OPENSIPS_CAPABILITY_BY_COUNTER, OPENSIPS_CAPABILITY_BY_TABLE
 
 MAX_COMMAND_RESULTS: Final = 32
-NO_FAILURE: Final = ""
+NO_FAILURE_TEXT: Final = ""
 REMOVE_NODE_COMMAND: Final = "remove_node"
 # Commands that persist until the server stops, even across clusterer restarts. A later command
-# replaces an earlier one whose arguments are equal apart from `STATUS_ARGUMENT`.
-PERSISTENT_COMMANDS: Final = {"set_status", "set_cap_status", REMOVE_NODE_COMMAND}
-STATUS_ARGUMENT: Final = "status"
+# replaces an earlier one whose arguments are equal apart from `STATUS_ARGUMENT_NAME`.
+COMMANDS_REPLAYED_AFTER_RESTART: Final = {"set_status", "set_cap_status", REMOVE_NODE_COMMAND}
+STATUS_ARGUMENT_NAME: Final = "status"
 
 
 class ClusterCommandError(Exception):
@@ -39,12 +39,12 @@ class ClusterCommandExecutor:
         report_soon: Callable[[], None],
     ) -> None:
         self._topology = topology
-        self._activate_tag = activate
+        self._activate_tag_in_cluster = activate
         self._request_status_report = report_soon
         # reloads the nodes; takes the request number
         self.reload_nodes: Callable[[int], None] = self.publish_command_result
         self.results: dict[str, str] = {}  # the latest results; "" means success
-        self._handlers: dict[str, Callable[..., None]] = {
+        self._handler_by_command_name: dict[str, Callable[..., None]] = {
             "set_status": self._set_status,
             "set_cap_status": self._set_capability_status,
             REMOVE_NODE_COMMAND: self._remove_node,
@@ -63,7 +63,7 @@ class ClusterCommandExecutor:
             self.reload_nodes(number)
             return
         try:
-            self._handlers[order["name"]](**order["arguments"])
+            self._handler_by_command_name[order["name"]](**order["arguments"])
         except ClusterCommandError as refusal:
             self.publish_command_result(number, str(refusal))
         else:
@@ -71,7 +71,7 @@ class ClusterCommandExecutor:
             self.publish_command_result(number)
 
     def _save_if_persistent(self, name: str, arguments: dict[str, Any]) -> None:
-        if name not in PERSISTENT_COMMANDS:
+        if name not in COMMANDS_REPLAYED_AFTER_RESTART:
             return
         saved_state = self._topology.saved_state
         others = [
@@ -89,9 +89,9 @@ class ClusterCommandExecutor:
         This covers commands with a lasting effect, such as disabling or removing a node.
         """
         for name, arguments in self._topology.saved_state.persistent_commands:
-            if name in PERSISTENT_COMMANDS:
+            if name in COMMANDS_REPLAYED_AFTER_RESTART:
                 with suppress(ClusterCommandError, TypeError):
-                    self._handlers[name](**arguments)
+                    self._handler_by_command_name[name](**arguments)
 
     def clear_node_removals(self) -> None:
         """Discard the saved `clusterer_remove_node` commands after the node list has been reloaded,
@@ -107,7 +107,7 @@ class ClusterCommandExecutor:
             saved_state.persistent_commands = left
             saved_state.write()
 
-    def publish_command_result(self, command_id: int, failure: str = NO_FAILURE) -> None:
+    def publish_command_result(self, command_id: int, failure: str = NO_FAILURE_TEXT) -> None:
         """Publish a command's result: success, or the reason for its failure."""
         self.results[str(command_id)] = failure
         while len(self.results) > MAX_COMMAND_RESULTS:
@@ -134,12 +134,12 @@ class ClusterCommandExecutor:
     def _set_capability_status(self, cluster: int, capability: str, status: bool) -> None:
         found = self._get_cluster(cluster)
         for table in found.settings.all_tables:
-            if TABLE_CAPABILITIES[table] == capability:
+            if OPENSIPS_CAPABILITY_BY_TABLE[table] == capability:
                 found.set_table_replication(table, status, self._topology.last_tick_at)
                 return
         for kind in self._topology.shared_count_kinds(cluster):
-            if COUNTER_CAPABILITIES[kind] == capability:
-                found.counts.set_enabled(kind, status)
+            if OPENSIPS_CAPABILITY_BY_COUNTER[kind] == capability:
+                found.cluster_wide_counts.set_enabled(kind, status)
                 return
         raise ClusterCommandError("Capability not found")
 
@@ -162,11 +162,11 @@ class ClusterCommandExecutor:
         clusters = [
             item
             for number, item in self._topology.clusters.items()
-            if name in item.tags.names and cluster in {"", str(number)}
+            if name in item.sharing_tags.names and cluster in {"", str(number)}
         ]
         if not clusters:
             raise ClusterCommandError("Sharing tag not found")
-        self._activate_tag(clusters[0], name)
+        self._activate_tag_in_cluster(clusters[0], name)
 
     def _resync_table(self, table: int) -> None:
         clusters = [b for b in self._topology.clusters.values() if table in b.settings.all_tables]
@@ -180,4 +180,4 @@ class ClusterCommandExecutor:
 
 
 def _command_without_status(name: str, arguments: dict[str, Any]) -> tuple[str, dict[str, Any]]:
-    return name, {key: value for key, value in arguments.items() if key != STATUS_ARGUMENT}
+    return name, {key: value for key, value in arguments.items() if key != STATUS_ARGUMENT_NAME}

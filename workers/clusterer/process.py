@@ -12,7 +12,7 @@ from collections.abc import Container
 from typing import Any, Final
 
 from proxy.cluster.cluster import Cluster
-from proxy.shm.table_ids import READER_CLUSTER
+from proxy.shm.table_ids import CLUSTER_CHANGE_READER
 from workers.clusterer import saved_state
 from workers.clusterer.bus import ClusterBus
 from workers.clusterer.counts import ClusterCountExchange
@@ -26,36 +26,38 @@ from workers.clusterer.poller import ZmqEpollPoller
 from workers.clusterer.report import ClusterStatusReporter
 from workers.clusterer.tag_watch import SharingTagManager
 from workers.clusterer.topology import ClusterTopology
-from workers.runtime.child import ChildProcessContext, CommitReload
+from workers.runtime.child import ChildProcessContext, ReloadCommitCallback
 from workers.settings.cluster import DEFAULT_CLUSTER_TIMERS, read_cluster_secret_key
 from workers.system.clocks import monotonic_ms, wall_ms
 from workers.system.priority import yield_cpu
 
-FRAME_BATCH_SIZE: Final = 8  # frames received between two clock checks
-MAX_RECEIVE_TIME_MS: Final = 20  # maximum time spent receiving before heartbeats and timers run
+FRAME_RECEIVE_BATCH_SIZE: Final = 8  # frames received between two clock checks
+# maximum time spent receiving before heartbeats and timers run
+MAX_RECEIVE_MS_PER_ITERATION: Final = 20
 IDLE_TICK_INTERVAL_MS: Final = 250
-MESSAGE_BATCH_SIZE: Final = 64
+MAILBOX_BATCH_SIZE: Final = 64
 STATUS_REPORT_INTERVAL_MS: Final = 250  # status report interval while there is activity
-IDLE_CHECK_INTERVAL_MS: Final = 1_000  # interval of the periodic checks while idle
+IDLE_PERIODIC_CHECK_INTERVAL_MS: Final = 1_000  # interval of the periodic checks while idle
 # interval between checks of sharing tags that may need a takeover
 SHARING_TAG_CHECK_INTERVAL_MS: Final = 200
-SHUTDOWN_DRAIN_S: Final = 2.0  # at shutdown, how long to keep replicating the workers' changes
+# at shutdown, how long to keep replicating the workers' changes
+SHUTDOWN_REPLICATION_TIMEOUT_S: Final = 2.0
 SHUTDOWN_ACK_WAIT_S: Final = 1.0  # at shutdown, how long to wait for the peers' ACKs
 
 
 MIN_TICK_INTERVAL_MS: Final = 1  # minimum average interval between ticks
 # ticks that can be saved up, so that a change after an idle period is sent at once
-TICK_BURST_MS: Final = 4
+TICK_BURST_ALLOWANCE_MS: Final = 4
 # Under load the loop sleeps between iterations to batch changes. It sleeps this many times the CPU
 # time of the last iteration, which caps its CPU share, but never longer than a peer may lag.
-SLEEP_TO_CPU_RATIO: Final = 10
+BATCH_SLEEP_TO_CPU_TIME_RATIO: Final = 10
 MAX_BATCH_SLEEP_MS: Final = 25
 MIN_BATCH_SLEEP_MS: Final = 5
-BUSY_THRESHOLD_RECORDS: Final = 8  # records per iteration that count as load
+MIN_RECORDS_FOR_BATCH_SLEEP: Final = 8  # records per iteration that count as load
 YIELD_AFTER_CPU_NS: Final = 300_000  # CPU time after which the process yields
 
 
-class TickPacer:
+class ReplicationLoopPacer:
     """Pacing for the clusterer's main loop, so that record changes are replicated in batches.
 
     It limits how often a replication step (tick) runs and computes how long to sleep under load.
@@ -66,8 +68,9 @@ class TickPacer:
         self.next_tick_at = 0  # earliest time of the next tick
         self._sent_record_count = 0  # records sent up to the last iteration
         self._applied_record_count = 0
-        self._cpu_time_ns = 0
-        self.last_iteration_was_long = False  # the last iteration exceeded `YIELD_AFTER_CPU_NS`
+        self._last_cpu_time_ns = 0
+        # the last iteration exceeded `YIELD_AFTER_CPU_NS`
+        self.last_iteration_exceeded_cpu_limit = False
 
     def on_tick(self, now: int) -> None:
         """Record that a replication step starts now, and compute when the next one may start.
@@ -75,7 +78,7 @@ class TickPacer:
         A step may start before its scheduled time if work was left over.
         """
         self.next_tick_at = (
-            min(max(self.next_tick_at, now - TICK_BURST_MS), now) + MIN_TICK_INTERVAL_MS
+            min(max(self.next_tick_at, now - TICK_BURST_ALLOWANCE_MS), now) + MIN_TICK_INTERVAL_MS
         )
 
     def batch_sleep_ms(self, sent_records: int, applied_records: int, cpu_time_ns: int) -> int:
@@ -84,17 +87,17 @@ class TickPacer:
         The result is 0 unless the last loop iteration was busy. The arguments are running totals of
         records sent, records applied and CPU time.
         """
-        turn_ns, self._cpu_time_ns = cpu_time_ns - self._cpu_time_ns, cpu_time_ns
-        self.last_iteration_was_long = turn_ns >= YIELD_AFTER_CPU_NS
+        turn_ns, self._last_cpu_time_ns = cpu_time_ns - self._last_cpu_time_ns, cpu_time_ns
+        self.last_iteration_exceeded_cpu_limit = turn_ns >= YIELD_AFTER_CPU_NS
         new_records, self._sent_record_count = sent_records - self._sent_record_count, sent_records
         others, self._applied_record_count = (
             applied_records - self._applied_record_count,
             applied_records,
         )
-        if new_records >= BUSY_THRESHOLD_RECORDS:
-            sleep_ms = SLEEP_TO_CPU_RATIO * turn_ns // 1_000_000
+        if new_records >= MIN_RECORDS_FOR_BATCH_SLEEP:
+            sleep_ms = BATCH_SLEEP_TO_CPU_TIME_RATIO * turn_ns // 1_000_000
             return min(max(sleep_ms, MIN_BATCH_SLEEP_MS), MAX_BATCH_SLEEP_MS)
-        return MIN_BATCH_SLEEP_MS if others >= BUSY_THRESHOLD_RECORDS else 0
+        return MIN_BATCH_SLEEP_MS if others >= MIN_RECORDS_FOR_BATCH_SLEEP else 0
 
 
 class ClustererProcess:
@@ -107,7 +110,7 @@ class ClustererProcess:
         self.child = child
         self.mailbox = child.clusterer_mailbox
         self.change_ring = child.tables.changes
-        self.wake_fd = child.reader_eventfds[READER_CLUSTER]
+        self.change_ring_eventfd = child.change_reader_eventfds[CLUSTER_CHANGE_READER]
         self.saved_state = saved_state.load_saved_state(child, wall_ms())
         key = config.cluster.key_file
         secret = None if config.cluster.insecure or key is None else read_cluster_secret_key(key)
@@ -128,21 +131,21 @@ class ClustererProcess:
         self.status_reporter = ClusterStatusReporter(self.topology, self.command_executor.results)
         self.sharing_tag_manager = SharingTagManager(child, self.clusters)
         self.count_exchange = ClusterCountExchange(child, self.clusters)
-        self.tick_pacer = TickPacer()
+        self.tick_pacer = ReplicationLoopPacer()
         self.should_yield_cpu = False  # busy enough that the CPU should be yielded
-        self.next_tick_at = self.next_report_at = self.next_tag_check_at = (
+        self.next_tick_at = self.next_status_report_at = self.next_sharing_tag_check_at = (
             self.next_count_exchange_at
         ) = 0
         self.last_status_report_at = 0
-        self.are_tags_settled = False  # as of the last check
+        self.are_sharing_tags_settled = False  # as of the last check
         self.timer_slack_ms = 0  # how long a report or tag check may be delayed to share a wake-up
         # records sent and applied: now, and at the last report
-        self.replicated_record_count = self.reported_record_count = 0
+        self.replicated_record_count = self.record_count_at_last_report = 0
         self.batch_sleep_poller = ZmqEpollPoller()  # the events that interrupt a batching sleep
-        for fd in (child.stop_fd, child.parent_fd):
+        for fd in (child.stop_fd, child.supervisor_liveness_fd):
             self.batch_sleep_poller.register(fd)
             self.bus.poller.register(fd)
-        for fd in (self.wake_fd, self.mailbox.eventfd, child.wakeup_fd):
+        for fd in (self.change_ring_eventfd, self.mailbox.eventfd, child.wakeup_fd):
             # edge-triggered, because they are never read
             self.bus.poller.register(fd, select.EPOLLIN | select.EPOLLET)
         if self.sharing_tag_manager.address_watch_fd >= 0:
@@ -154,7 +157,7 @@ class ClustererProcess:
             self.command_executor.replay_saved_commands()
         child.prepare_reload = self.prepare_reload
 
-    def prepare_reload(self, child: ChildProcessContext) -> CommitReload:
+    def prepare_reload(self, child: ChildProcessContext) -> ReloadCommitCallback:
         """Prepare to reload the cluster's node list and keys. Return the function that applies the
         new settings.
         """
@@ -174,7 +177,7 @@ class ClustererProcess:
     def serve(self) -> int:
         """Run the loop until asked to stop, then replicate the last changes."""
         child = self.child
-        ended = {child.stop_fd, child.parent_fd}
+        ended = {child.stop_fd, child.supervisor_liveness_fd}
         self.status_reporter.tick(monotonic_ms(), wall_ms())
         self.run_iteration(frozenset())
         while True:
@@ -205,7 +208,7 @@ class ClustererProcess:
         self.replicated_record_count = sent + applied
         sleep_ms = self.tick_pacer.batch_sleep_ms(sent, applied, time.thread_time_ns())
         waited_for = any(cluster.anti_entropy.is_transferring_snapshot for cluster in clusters)
-        self.should_yield_cpu = waited_for or self.tick_pacer.last_iteration_was_long
+        self.should_yield_cpu = waited_for or self.tick_pacer.last_iteration_exceeded_cpu_limit
         return 0 if waited_for else sleep_ms  # the peer is waiting for snapshot frames
 
     def prepare_poll_timeout_ms(self) -> int:
@@ -217,8 +220,10 @@ class ClustererProcess:
         now = monotonic_ms()
         if not self.mailbox.prepare_to_sleep():
             return 0
-        others = min(self.next_report_at, self.next_tag_check_at) + self.timer_slack_ms
-        wait = max(0, min(self.next_tick_at, others, now + IDLE_CHECK_INTERVAL_MS) - now)
+        others = (
+            min(self.next_status_report_at, self.next_sharing_tag_check_at) + self.timer_slack_ms
+        )
+        wait = max(0, min(self.next_tick_at, others, now + IDLE_PERIODIC_CHECK_INTERVAL_MS) - now)
         if wait > MIN_TICK_INTERVAL_MS and not self._request_wakeup_on_change():
             self.next_tick_at = self.tick_pacer.next_tick_at
             wait = max(0, self.next_tick_at - now)
@@ -230,47 +235,53 @@ class ClustererProcess:
         if not all(store.has_read_all_changes for store in self.table_stores):
             return False
         return self.change_ring.request_reader_wakeup(
-            READER_CLUSTER, self.table_stores[0].change_ring_position
+            CLUSTER_CHANGE_READER, self.table_stores[0].change_ring_position
         )
 
     def run_iteration(self, ready_sockets: Container[object]) -> None:
         """Run one loop iteration: handle messages and frames, run the timers, and send."""
         self.child.heartbeat()
-        self.change_ring.cancel_reader_wakeup(READER_CLUSTER)
+        self.change_ring.cancel_reader_wakeup(CLUSTER_CHANGE_READER)
         now = monotonic_ms()
-        if self.wake_fd in ready_sockets:
+        if self.change_ring_eventfd in ready_sockets:
             self.next_tick_at = min(self.next_tick_at, max(now, self.tick_pacer.next_tick_at))
         if (
             self.sharing_tag_manager.address_watch_fd in ready_sockets
-            or now >= self.next_tag_check_at
+            or now >= self.next_sharing_tag_check_at
         ):
             self._check_sharing_tags(now)
-        for message in self.mailbox.pop_messages(MESSAGE_BATCH_SIZE):
+        for message in self.mailbox.pop_messages(MAILBOX_BATCH_SIZE):
             self._on_message(message)
         self.bus.authenticate_peers(ready_sockets)
         if self.receive_frames(now, ready_sockets):
             deadline = min(cluster.next_deadline() for cluster in self.clusters.values())
             self.next_tick_at = min(self.next_tick_at, max(deadline, self.tick_pacer.next_tick_at))
             self.sharing_tag_manager.publish_tag_states()
-            self.are_tags_settled = self.sharing_tag_manager.are_tags_settled
-            if not self.are_tags_settled:
-                self.next_tag_check_at = min(
-                    self.next_tag_check_at, now + SHARING_TAG_CHECK_INTERVAL_MS
+            self.are_sharing_tags_settled = self.sharing_tag_manager.are_sharing_tags_settled
+            if not self.are_sharing_tags_settled:
+                self.next_sharing_tag_check_at = min(
+                    self.next_sharing_tag_check_at, now + SHARING_TAG_CHECK_INTERVAL_MS
                 )
         now = monotonic_ms()
         if now >= self.next_tick_at:
             self.tick(now)
         self.send_frames()
-        self.child.change_ring_readers.wake()  # wake the readers of changes received from peers
+        # wake the readers of changes received from peers
+        self.child.change_ring_reader_waker.wake()
         is_calm = self.is_idle
-        self.timer_slack_ms = IDLE_TICK_INTERVAL_MS if is_calm and self.are_tags_settled else 0
+        self.timer_slack_ms = (
+            IDLE_TICK_INTERVAL_MS if is_calm and self.are_sharing_tags_settled else 0
+        )
         if not is_calm:
-            self.next_report_at = min(
-                self.next_report_at, self.last_status_report_at + STATUS_REPORT_INTERVAL_MS
+            self.next_status_report_at = min(
+                self.next_status_report_at, self.last_status_report_at + STATUS_REPORT_INTERVAL_MS
             )
-        if now >= self.next_report_at:
-            self.last_status_report_at, self.next_report_at = now, now + IDLE_CHECK_INTERVAL_MS
-            self.reported_record_count = self.replicated_record_count
+        if now >= self.next_status_report_at:
+            self.last_status_report_at, self.next_status_report_at = (
+                now,
+                now + IDLE_PERIODIC_CHECK_INTERVAL_MS,
+            )
+            self.record_count_at_last_report = self.replicated_record_count
             self.node_list_loader.tick(now)
             self.dialog_peer_publisher.tick(now, wall_ms())
             self.history_event_relay.tick()
@@ -284,7 +295,7 @@ class ClustererProcess:
         postponed.
         """
         return (
-            self.replicated_record_count == self.reported_record_count
+            self.replicated_record_count == self.record_count_at_last_report
             and not self.child.config.cluster.from_database
             and not self.bus.has_failed_send
             and not self.history_event_relay.has_backlog
@@ -297,9 +308,9 @@ class ClustererProcess:
     def receive_frames(self, now: int, ready_sockets: Container[object]) -> bool:
         """Pass the received frames to their clusters; return True if there were any."""
         has_frames = False
-        until = now + MAX_RECEIVE_TIME_MS
+        until = now + MAX_RECEIVE_MS_PER_ITERATION
         while True:
-            frames = self.bus.receive(FRAME_BATCH_SIZE, ready_sockets)
+            frames = self.bus.receive(FRAME_RECEIVE_BATCH_SIZE, ready_sockets)
             wall = wall_ms()
             for frame in frames:
                 cluster = self.clusters.get(frame[6] | frame[7] << 8)
@@ -311,7 +322,7 @@ class ClustererProcess:
                         yield_cpu()
             has_frames |= bool(frames)
             now = monotonic_ms()
-            if len(frames) < FRAME_BATCH_SIZE or now >= until:
+            if len(frames) < FRAME_RECEIVE_BATCH_SIZE or now >= until:
                 return has_frames
 
     def tick(self, now: int) -> None:
@@ -322,7 +333,7 @@ class ClustererProcess:
         self.tick_pacer.on_tick(now)
         wall = wall_ms()
         if now >= self.next_count_exchange_at:  # before the clusters' tick, which sends them
-            self.next_count_exchange_at = now + DEFAULT_CLUSTER_TIMERS.counts_interval_ms
+            self.next_count_exchange_at = now + DEFAULT_CLUSTER_TIMERS.counts_report_interval_ms
             self.count_exchange.publish_local_counts(now)
         has_more = self.count_exchange.apply_peer_counts(now, wall)
         due = min(
@@ -344,17 +355,17 @@ class ClustererProcess:
         A newly created cluster then knows the state of its sharing tags before it handles its first
         frame.
         """
-        self.next_tick_at = self.next_tag_check_at = 0
+        self.next_tick_at = self.next_sharing_tag_check_at = 0
 
     def _request_status_report(self) -> None:
         """Schedule an immediate status report, because a command waits for its result."""
-        self.next_report_at = -IDLE_TICK_INTERVAL_MS
+        self.next_status_report_at = -IDLE_TICK_INTERVAL_MS
         # so that the counts reflect every command, even one that is soon undone
         self.next_tick_at = self.next_count_exchange_at = 0
 
     def activate_tag(self, cluster: Cluster, tag: str) -> None:
         """Make this node active for a sharing tag."""
-        cluster.activate_tag(tag, monotonic_ms(), wall_ms())
+        cluster.activate_sharing_tag(tag, monotonic_ms(), wall_ms())
         self.sharing_tag_manager.publish_tag_states()
         self.next_tick_at = 0
 
@@ -365,9 +376,11 @@ class ClustererProcess:
         self.dialog_peer_publisher.tick(now, wall_ms())
         if self.sharing_tag_manager.tick(now, wall_ms()):
             self.next_tick_at = 0
-        self.are_tags_settled = self.sharing_tag_manager.are_tags_settled
-        self.next_tag_check_at = now + (
-            IDLE_CHECK_INTERVAL_MS if self.are_tags_settled else SHARING_TAG_CHECK_INTERVAL_MS
+        self.are_sharing_tags_settled = self.sharing_tag_manager.are_sharing_tags_settled
+        self.next_sharing_tag_check_at = now + (
+            IDLE_PERIODIC_CHECK_INTERVAL_MS
+            if self.are_sharing_tags_settled
+            else SHARING_TAG_CHECK_INTERVAL_MS
         )
 
     def _on_message(self, message: bytes) -> None:
@@ -387,9 +400,9 @@ class ClustererProcess:
         """Send the workers' last table changes to the peers, wait for their acknowledgement, and
         announce this node's shutdown.
         """
-        for fd in (self.child.stop_fd, self.child.parent_fd):
+        for fd in (self.child.stop_fd, self.child.supervisor_liveness_fd):
             self.bus.poller.unregister(fd)
-        until = time.monotonic() + SHUTDOWN_DRAIN_S
+        until = time.monotonic() + SHUTDOWN_REPLICATION_TIMEOUT_S
         while time.monotonic() < until:
             self._shutdown_iteration()
             if not self._has_workers():
@@ -398,7 +411,7 @@ class ClustererProcess:
         while time.monotonic() < until and any(map(_has_unacked_changes, self.clusters.values())):
             self._shutdown_iteration()
         for cluster in self.clusters.values():
-            cluster.announce_shutdown(idle=not self._has_workers())
+            cluster.announce_shutdown(accepts_no_calls=not self._has_workers())
         self.send_frames()
         self.status_reporter.tick(monotonic_ms(), wall_ms())
         self.bus.close()
@@ -415,10 +428,12 @@ class ClustererProcess:
 
 def _has_unacked_changes(cluster: Cluster) -> bool:
     """Return True if a reachable peer has not yet acknowledged all local changes."""
-    head = cluster.replication.backlog.head_position
-    links = cluster.links.values()
+    head = cluster.replication.backlog.next_change_position
+    links = cluster.link_by_peer.values()
     return any(
-        link.next_hop and link.sender.is_started and link.sender.acked_position < head
+        link.next_hop_node_id
+        and link.sender.is_sending_changes
+        and link.sender.acked_backlog_position < head
         for link in links
     )
 

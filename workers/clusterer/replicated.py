@@ -7,7 +7,7 @@ from collections.abc import Callable, Collection
 from typing import Final
 
 from proxy.cluster.destinations import commit_state_record
-from proxy.cluster.merge import WholeRecordCodec
+from proxy.cluster.merge import LastWriterWinsCodec
 from proxy.dialog.profiles import DialogProfiles
 from proxy.limits.source import TrustedNetworks
 from proxy.registrar.commit import commit_location_record
@@ -16,12 +16,12 @@ from proxy.script_tables.bans import apply_ban_record
 from proxy.script_tables.codec import ScriptRecordCodec
 from proxy.script_tables.table import commit_with_eviction as commit_script
 from proxy.shm import table_ids
-from proxy.shm.destination_table import DestinationTable
+from proxy.shm.destination_table import DestinationHealthTable
 from proxy.shm.location_table import LocationTable
 from proxy.shm.script_records import ScriptRecordStore
 from proxy.shm.table_ids import GATEWAY_STATES, LOCATION
 from workers.clusterer.adapter import ReplicationAdapter
-from workers.clusterer.contact_limit import MergedContactLimit
+from workers.clusterer.contact_limit import MaxContactsEnforcer
 from workers.clusterer.dialog_adapter import DialogAdapter
 from workers.clusterer.store import ReplicatedTableStore
 from workers.runtime.child import ChildProcessContext
@@ -29,7 +29,7 @@ from workers.settings.cluster_rules import gateway_quota_cluster_id
 from workers.settings.contents import REPLICATED_DATA_KINDS
 
 # above any table's bucket count, so that a cursor can also encode the table
-CURSOR_TABLE_STRIDE: Final = 1 << 32
+SCAN_CURSOR_STRIDE_PER_TABLE: Final = 1 << 32
 
 
 class LocationAdapter(ReplicationAdapter):
@@ -55,7 +55,7 @@ class RegistrationAdapter(LocationAdapter):
 
     def __init__(self, child: ChildProcessContext) -> None:
         super().__init__(child.tables.location)
-        self._contact_limit = MergedContactLimit(child)
+        self._contact_limit = MaxContactsEnforcer(child)
 
     def on_records_merged(self, key: bytes, local: bytes, remote: bytes) -> None:
         """Remove an AoR's bindings in excess of `max_contacts` after a peer's bindings were merged
@@ -67,8 +67,8 @@ class RegistrationAdapter(LocationAdapter):
 class GatewayStateAdapter(ReplicationAdapter):
     """Replication adapter for the gateway state table."""
 
-    def __init__(self, table: DestinationTable) -> None:
-        super().__init__(GATEWAY_STATES, table, WholeRecordCodec())
+    def __init__(self, table: DestinationHealthTable) -> None:
+        super().__init__(GATEWAY_STATES, table, LastWriterWinsCodec())
         self._gateway_state_table = table
 
     def commit(self, key: bytes, commit_stamp: int, payload: bytes | None, body: bytes) -> bool:
@@ -98,11 +98,11 @@ class ScriptTableAdapter(ReplicationAdapter):
         """Return the next batch of records in a scan of all script tables, and the cursor at which
         to continue.
         """
-        number, bucket = divmod(cursor, CURSOR_TABLE_STRIDE)
+        number, bucket = divmod(cursor, SCAN_CURSOR_STRIDE_PER_TABLE)
         rows, next_bucket = self._tables[number].scan(bucket, limit)
         if next_bucket:
-            return rows, number * CURSOR_TABLE_STRIDE + next_bucket
-        return rows, (number + 1) % len(self._tables) * CURSOR_TABLE_STRIDE
+            return rows, number * SCAN_CURSOR_STRIDE_PER_TABLE + next_bucket
+        return rows, (number + 1) % len(self._tables) * SCAN_CURSOR_STRIDE_PER_TABLE
 
     def body_to_replicate(self, key: bytes, payload: bytes) -> bytes | None:
         """Return the script table record to send to peers, or None if the record is invalid.
@@ -159,7 +159,7 @@ ADAPTER_FACTORY_BY_TABLE: Final[
     table_ids.DIALOGS: create_dialog_adapter,
     table_ids.SUBSCRIPTIONS: _create_subscription_adapter,
     table_ids.STORED_REQUESTS: lambda child: LocationAdapter(
-        child.tables.waking, table_ids.STORED_REQUESTS
+        child.tables.stored_requests, table_ids.STORED_REQUESTS
     ),
     table_ids.SCRIPT_TABLES: create_script_table_adapter,
     table_ids.GATEWAY_STATES: lambda child: GatewayStateAdapter(child.tables.destinations),

@@ -12,14 +12,14 @@ from proxy.cluster.cluster import Cluster
 from proxy.errors import ShmError
 from proxy.limits import counters as ids
 from proxy.shm.history import EventKind, HistoryEvent
-from workers.clusterer.handover import HealthExchange
+from workers.clusterer.handover import NodeHealthExchange
 from workers.clusterer.saved_state import WRITE_RETRY_MS
 from workers.clusterer.topology import ClusterTopology
-from workers.runtime.impairments import HANDOVER_NODE_KEY
-from workers.settings.contents import COUNTER_CAPABILITIES
+from workers.runtime.impairments import FAILOVER_TARGET_STATUS_KEY
+from workers.settings.contents import OPENSIPS_CAPABILITY_BY_COUNTER
 
 # Mapping from the bus's and the clusters' counter names to statistics counters.
-BUS_COUNTERS: Final = {
+STAT_ID_BY_BUS_COUNTER: Final = {
     "sent": ids.CLUSTER_FRAMES_SENT,
     "sent_bytes": ids.CLUSTER_BYTES_SENT,
     "received": ids.CLUSTER_FRAMES_RECEIVED,
@@ -30,7 +30,7 @@ BUS_COUNTERS: Final = {
     "impostors": ids.CLUSTER_IMPOSTORS,
     "refused_connections": ids.CLUSTER_CONNECTIONS_REFUSED,
 }
-CLUSTER_COUNTERS: Final = {
+STAT_ID_BY_CLUSTER_COUNTER: Final = {
     "bad_frames": ids.CLUSTER_BAD_FRAMES,
     "stale_frames": ids.CLUSTER_STALE_FRAMES,
     "unknown_frames": ids.CLUSTER_UNKNOWN_FRAMES,
@@ -49,11 +49,11 @@ CLUSTER_COUNTERS: Final = {
     "repaired": ids.CLUSTER_RECORDS_REPAIRED,
 }
 # Events by log level: error, warning and notice. All others are logged as info.
-ERROR_EVENTS: Final = {"node rejected"}
-WARNING_EVENTS: Final = {"node down", "clock leads", "changes lost", "bad frame"}
-NOTICE_EVENTS: Final = {"node up", "node removed", "synced", "sharing tag changed"}
-WARNING_INTERVAL_MS: Final = 60_000
-STARTUP_GRACE_MS: Final = 5_000  # time after startup for peers to be seen
+EVENTS_LOGGED_AS_ERROR: Final = {"node rejected"}
+EVENTS_LOGGED_AS_WARNING: Final = {"node down", "clock leads", "changes lost", "bad frame"}
+EVENTS_LOGGED_AS_NOTICE: Final = {"node up", "node removed", "synced", "sharing tag changed"}
+REPEATED_WARNING_INTERVAL_MS: Final = 60_000
+PEER_DISCOVERY_GRACE_MS: Final = 5_000  # time after startup for peers to be seen
 
 
 class ClusterStatusReporter:
@@ -63,8 +63,8 @@ class ClusterStatusReporter:
         self._topology = topology
         self._command_results = command_results  # results of control commands
         self._counters = topology.child.tables.process_table.counters(topology.child.process_row)
-        self._reported_counts: dict[int, Counter[str]] = {}
-        self._health_exchange = HealthExchange(topology)
+        self._last_reported_counter_values: dict[int, Counter[str]] = {}
+        self._health_exchange = NodeHealthExchange(topology)
         self._next_save_retry_at = 0
         self._startup_grace_ends_at = -1
         self._has_never_seen_peer = False  # this node has never seen a peer
@@ -73,13 +73,13 @@ class ClusterStatusReporter:
     def tick(self, now: int, wall: int) -> None:
         """Update the counters, the log, the saved state and the status page."""
         topology = self._topology
-        self._update_counters(0, topology.bus.counters, BUS_COUNTERS)
+        self._update_counters(0, topology.bus.counters, STAT_ID_BY_BUS_COUNTER)
         for number, cluster in topology.clusters.items():
-            self._update_counters(number, cluster.outbox.counters, CLUSTER_COUNTERS)
+            self._update_counters(number, cluster.outbox.counters, STAT_ID_BY_CLUSTER_COUNTER)
             self._log_cluster_events(number, cluster)
         for address in topology.bus.drain_rejected_addresses():
             self._warn_rate_limited(now, "cluster connection rejected", source=address)
-        for node in topology.bus.drain_rejecting_peers():
+        for node in topology.bus.drain_peers_rejecting_our_auth():
             self._warn_rate_limited(now, "this node is refused", by=node)
         self._save_sync_state(now)
         self._log_peer_changes(now, wall)
@@ -88,14 +88,16 @@ class ClusterStatusReporter:
     def _warn_rate_limited(self, now: int, event: str, **fields: object) -> None:
         """Log a warning at most once a minute, because a rejected peer retries every 2 seconds."""
         self._last_warned_at = {
-            item: at for item, at in self._last_warned_at.items() if now - at < WARNING_INTERVAL_MS
+            item: at
+            for item, at in self._last_warned_at.items()
+            if now - at < REPEATED_WARNING_INTERVAL_MS
         }
         if (event, *fields.values()) not in self._last_warned_at:
             self._last_warned_at[event, *fields.values()] = now
             self._topology.child.log.warning(event, **fields)
 
     def _update_counters(self, source: int, counts: Counter[str], columns: dict[str, int]) -> None:
-        reported = self._reported_counts.setdefault(source, Counter())
+        reported = self._last_reported_counter_values.setdefault(source, Counter())
         for name, column in columns.items():
             if counts[name] != reported[name]:
                 self._counters.add(column, counts[name] - reported[name])
@@ -104,11 +106,11 @@ class ClusterStatusReporter:
     def _log_cluster_events(self, cluster_id: int, cluster: Cluster) -> None:
         log = self._topology.child.log
         for event, detail in cluster.drain_log_events():
-            if event in ERROR_EVENTS:
+            if event in EVENTS_LOGGED_AS_ERROR:
                 log.error(event, cluster=cluster_id, what=detail)
-            elif event in WARNING_EVENTS:
+            elif event in EVENTS_LOGGED_AS_WARNING:
                 log.warning(event, cluster=cluster_id, what=detail)
-            elif event in NOTICE_EVENTS:
+            elif event in EVENTS_LOGGED_AS_NOTICE:
                 log.notice(event, cluster=cluster_id, what=detail)
             else:
                 log.info(event, cluster=cluster_id, what=detail)
@@ -119,7 +121,7 @@ class ClusterStatusReporter:
             self._next_save_retry_at = now + WRITE_RETRY_MS
             saved_state.write()
         synced = sorted(
-            number for number, cluster in clusters.items() if cluster.anti_entropy.has_baseline
+            number for number, cluster in clusters.items() if cluster.anti_entropy.has_complete_copy
         )
         if clusters and synced != saved_state.synced_clusters:
             saved_state.synced_clusters = synced
@@ -131,11 +133,13 @@ class ClusterStatusReporter:
         """
         saved_state = self._topology.saved_state
         links = [
-            link for cluster in self._topology.clusters.values() for link in cluster.links.values()
+            link
+            for cluster in self._topology.clusters.values()
+            for link in cluster.link_by_peer.values()
         ]
-        reached = {link.peer for link in links if link.next_hop}
+        reached = {link.peer_node_id for link in links if link.next_hop_node_id}
         if self._startup_grace_ends_at < 0:
-            self._startup_grace_ends_at = now + STARTUP_GRACE_MS
+            self._startup_grace_ends_at = now + PEER_DISCOVERY_GRACE_MS
             self._has_never_seen_peer = saved_state.reachable_peers is None
         before = {*(saved_state.reachable_peers or ())}
         if now < self._startup_grace_ends_at:
@@ -143,7 +147,7 @@ class ClusterStatusReporter:
                 saved_state.reachable_peers = sorted(reached | before)
                 saved_state.write()
             return
-        lost = before & {link.peer for link in links} - reached
+        lost = before & {link.peer_node_id for link in links} - reached
         # log before saving, so that a crash repeats the event rather than losing it
         for node in sorted(lost | reached - before):
             kind = EventKind.NODE_LOST if node in lost else EventKind.NODE_BACK
@@ -160,7 +164,7 @@ class ClusterStatusReporter:
             "at": wall,
             "epoch": topology.saved_state.epoch,
             "answers": self._command_results,
-            HANDOVER_NODE_KEY: self._health_exchange.tick(now),
+            FAILOVER_TARGET_STATUS_KEY: self._health_exchange.tick(now),
             "clusters": [
                 self._format_cluster_status(cluster, now) for cluster in topology.clusters.values()
             ],
@@ -210,11 +214,11 @@ class ClusterStatusReporter:
     def _format_capabilities(self, cluster: Cluster) -> dict[str, Any]:
         shown: dict[str, Any] = status.clusterer_list_cap(cluster)
         for kind in self._topology.shared_count_kinds(cluster.settings.cluster):
-            off = kind in cluster.counts.disabled_kinds
+            off = kind in cluster.cluster_wide_counts.disabled_count_kinds
             # Counts are refreshed continuously, so they never need a sync.
             shown["Capabilities"].append(
                 {
-                    "name": COUNTER_CAPABILITIES[kind],
+                    "name": OPENSIPS_CAPABILITY_BY_COUNTER[kind],
                     "state": "Ok",
                     "enabled": "no" if off else "yes",
                 }

@@ -16,11 +16,11 @@ from typing import Any, Final
 import orjson
 
 from workers.runtime.child import ChildProcessContext
-from workers.settings.contents import REPLICATED_DATA_KINDS, TABLES
+from workers.settings.contents import REPLICATED_DATA_KINDS, SCRIPT_TABLES_DATA_NAME
 
 STATE_FILE_NAME: Final = "cluster.json"
 
-MAX_EPOCH: Final = 1 << 62  # upper limit, so that an epoch always fits into a frame
+MAX_START_EPOCH: Final = 1 << 62  # upper limit, so that an epoch always fits into a frame
 WRITE_RETRY_MS: Final = 5_000  # retry interval after a failed write
 
 NodeRows = list[list[str | None]]
@@ -87,7 +87,7 @@ def load_saved_state(child: ChildProcessContext, wall: int) -> ClustererSavedSta
     file = child.config.node.runtime_dir / STATE_FILE_NAME
     before = _read_state_file(file)
     epoch, page = before.get("epoch"), child.tables.cluster
-    known = epoch if isinstance(epoch, int) and epoch < MAX_EPOCH else 0
+    known = epoch if isinstance(epoch, int) and epoch < MAX_START_EPOCH else 0
     last = 0 if page is None else page.clusterer_start_epoch()
     memory = ClustererSavedState(child, file, max(known + 1, last + 1, wall))
     if last:  # only the clusterer has restarted, not the server
@@ -116,8 +116,11 @@ def read_table_hash_seeds(child: ChildProcessContext) -> list[int]:
         for kind in REPLICATED_DATA_KINDS
         if kind.table_id and child.config.is_content_replicated(kind.name)
     ]
-    scripts = child.tables.script_tables.values() if TABLES in shared else ()
-    tables = [*(getattr(child.tables, name) for name in shared if name != TABLES), *scripts]
+    scripts = child.tables.script_tables.values() if SCRIPT_TABLES_DATA_NAME in shared else ()
+    tables = [
+        *(getattr(child.tables, name) for name in shared if name != SCRIPT_TABLES_DATA_NAME),
+        *scripts,
+    ]
     return [0 if table is None else table.seed for table in tables]
 
 

@@ -8,9 +8,10 @@ from proxy.shm.changes cimport ChangeRing
 from proxy.shm.table cimport SharedHashTable
 from workers.clusterer.adapter cimport ReplicationAdapter
 
-cdef int MAX_COMMIT_ATTEMPTS, PREFETCH_BATCH_SIZE, CURSOR_BITS, _CHANGES_LOST, _RING_OVERRUN
-cdef int _RING_STRIPE_CHANGED, _RING_NO_ENTRY_YET
-cdef long long CURSOR_MASK
+cdef int MAX_COMMIT_ATTEMPTS, PREFETCH_BATCH_SIZE, SCAN_CURSOR_POSITION_BITS, _CHANGES_LOST
+cdef int _RING_ENTRY_OVERWRITTEN
+cdef int _RING_ENTRY_STRIPE_CHANGED, _RING_NO_ENTRY_YET
+cdef long long SCAN_CURSOR_POSITION_MASK
 
 
 @cython.final
@@ -20,7 +21,7 @@ cdef class ReplicatedTableStore:
     cdef list _all_adapters
     cdef readonly bytes body_before_merge
     cdef ChangeReader _change_reader
-    cdef set _own_change_positions
+    cdef set _own_write_ring_positions
 
     @cython.locals(reader=ChangeReader, ring=ChangeRing, keys=list, state=int, table=int,
                    adapter=ReplicationAdapter, taken=Py_ssize_t)

@@ -6,22 +6,27 @@ Changes that the store has applied itself are not reported back to the cluster.
 from __future__ import annotations
 
 from proxy.cluster.change_encoder import ChangeEncoder
-from proxy.cluster.frames import Record
-from proxy.cluster.store import CHANGES_LOST, ExpiryCutoffs
+from proxy.cluster.frames import ReplicatedRecord
+from proxy.cluster.store import RESULT_CHANGES_LOST, ExpiryCutoffs
 from proxy.errors import LockTimeout
 from proxy.shm.change_reader import ChangeReader
-from proxy.shm.changes import ENTRY_OVERWRITTEN, ENTRY_STRIPE_CHANGED, NO_ENTRY_YET, ChangeRing
+from proxy.shm.changes import (
+    ENTRY_LOCK_STRIPE_CHANGED,
+    ENTRY_NOT_YET_WRITTEN,
+    ENTRY_OVERWRITTEN,
+    ChangeRing,
+)
 from proxy.versions.record_codec import RecordCodec, merge_peer_record
 from workers.clusterer.adapter import ReplicationAdapter
 
 MAX_COMMIT_ATTEMPTS = 64  # high, so that a peer's change wins against a busy phone
 PREFETCH_BATCH_SIZE = 32  # records prefetched together
-CURSOR_BITS = 40  # the bits above these hold the table index
-CURSOR_MASK = 0xFF_FFFF_FFFF  # 1 << 40 would be computed as a C int
-_CHANGES_LOST = CHANGES_LOST
-_RING_OVERRUN = ENTRY_OVERWRITTEN
-_RING_STRIPE_CHANGED = ENTRY_STRIPE_CHANGED
-_RING_NO_ENTRY_YET = NO_ENTRY_YET
+SCAN_CURSOR_POSITION_BITS = 40  # the bits above these hold the table index
+SCAN_CURSOR_POSITION_MASK = 0xFF_FFFF_FFFF  # 1 << 40 would be computed as a C int
+_CHANGES_LOST = RESULT_CHANGES_LOST
+_RING_ENTRY_OVERWRITTEN = ENTRY_OVERWRITTEN
+_RING_ENTRY_STRIPE_CHANGED = ENTRY_LOCK_STRIPE_CHANGED
+_RING_NO_ENTRY_YET = ENTRY_NOT_YET_WRITTEN
 
 
 class ReplicatedTableStore:
@@ -41,7 +46,7 @@ class ReplicatedTableStore:
         self.body_before_merge: bytes | None = None
         self._change_reader = ChangeReader(changes)
         # end positions of the ring entries for changes applied here
-        self._own_change_positions: set[int] = set()
+        self._own_write_ring_positions: set[int] = set()
 
     def exclude_tables(self, tables: set[int]) -> None:
         """Set the tables that are not replicated because a peer does not support them.
@@ -67,8 +72,8 @@ class ReplicatedTableStore:
     def read_changes(self, limit: int, now: int, encoder: ChangeEncoder) -> int:
         """Pass the records that other processes have changed to `encoder`; return their number.
 
-        Return `CHANGES_LOST` if a full rescan is needed: the change ring has overflowed, or a
-        writer has died and may have removed a record without a ring entry.
+        Return `RESULT_CHANGES_LOST` if a full rescan is needed: the change ring has overflowed, or
+        a writer has died and may have removed a record without a ring entry.
         """
         reader = self._change_reader
         ring = reader.ring
@@ -80,14 +85,19 @@ class ReplicatedTableStore:
             if state == _RING_NO_ENTRY_YET:
                 break
             table = ring.table
-            if state == _RING_OVERRUN or (state == _RING_STRIPE_CHANGED and table in self.adapters):
+            if state == _RING_ENTRY_OVERWRITTEN or (
+                state == _RING_ENTRY_STRIPE_CHANGED and table in self.adapters
+            ):
                 self._skip_to_ring_head()
                 return _CHANGES_LOST
             if adapter is None or adapter.table_id != table or len(keys) == PREFETCH_BATCH_SIZE:
                 self._encode_records(adapter, keys, encoder)
                 adapter = self.adapters.get(table)
-            if self._own_change_positions and ring.next_position in self._own_change_positions:
-                self._own_change_positions.discard(ring.next_position)
+            if (
+                self._own_write_ring_positions
+                and ring.next_position in self._own_write_ring_positions
+            ):
+                self._own_write_ring_positions.discard(ring.next_position)
             elif adapter is not None:
                 keys.append(ring.key)
                 taken += 1
@@ -104,10 +114,10 @@ class ReplicatedTableStore:
             return 0
         adapter.table.prefetch(keys)
         for key in keys:
-            encoder.select_record(adapter.table_id, key)
+            encoder.set_current_record(adapter.table_id, key)
             table = adapter.table_for_key(key)
             payload = None if table is None else table.read(key)
-            encoder.add_record_state(
+            encoder.add_record_if_changed(
                 None if payload is None else adapter.body_to_replicate(key, payload)
             )
         keys.clear()
@@ -115,7 +125,7 @@ class ReplicatedTableStore:
 
     def _skip_to_ring_head(self) -> None:
         self._change_reader.skip_to_ring_head()
-        self._own_change_positions.clear()
+        self._own_write_ring_positions.clear()
 
     def read_record(self, table: int, key: bytes) -> bytes | None:
         """Return a record's current body, or None if it does not exist."""
@@ -124,7 +134,7 @@ class ReplicatedTableStore:
         payload = None if records is None else records.read(key)
         return None if payload is None else adapter.body_to_replicate(key, payload)
 
-    def prefetch(self, records: list[Record]) -> int:
+    def prefetch(self, records: list[ReplicatedRecord]) -> int:
         """Load the memory of these records into the CPU cache before they are merged, for speed."""
         keys: list[bytes] = []
         adapter: ReplicationAdapter | None = None
@@ -156,31 +166,32 @@ class ReplicatedTableStore:
             if merged is None:
                 return None
             if adapter.commit(key, commit_stamp, payload, merged):
-                if not self._change_reader.skip_own_change(key, records.last_change_position):
-                    self._own_change_positions.add(records.last_change_position)
-                if local is not None and adapter.codec.last_merge_combined_both:
+                if not self._change_reader.skip_own_change(key, records.last_change_ring_position):
+                    self._own_write_ring_positions.add(records.last_change_ring_position)
+                if local is not None and adapter.codec.last_merge_used_both_records:
                     adapter.on_records_merged(key, local, body)
                 return merged
         raise LockTimeout(
             f"too many concurrent changes to the record of {key!r} to merge a peer's update"
         )
 
-    def scan_records(self, cursor: int, limit: int) -> tuple[list[Record], int]:
+    def scan_records(self, cursor: int, limit: int) -> tuple[list[ReplicatedRecord], int]:
         """Return the next batch of about `limit` records in a scan of all replicated tables, and
         the cursor at which to continue.
 
-        Cursor 0 marks both the start and the end. The bits above `CURSOR_BITS` select the table.
+        Cursor 0 marks both the start and the end. The bits above `SCAN_CURSOR_POSITION_BITS` select
+        the table.
         """
-        number = cursor >> CURSOR_BITS
+        number = cursor >> SCAN_CURSOR_POSITION_BITS
         if number >= len(self.tables):  # tables have been excluded since the scan began
             return [], 0
         adapter = self.adapters[self.tables[number]]
-        rows, following = adapter.scan(cursor & CURSOR_MASK, limit)
-        found: list[Record] = []
+        rows, following = adapter.scan(cursor & SCAN_CURSOR_POSITION_MASK, limit)
+        found: list[ReplicatedRecord] = []
         for key, payload in rows:
             body = adapter.body_to_replicate(key, payload)
             if body is not None:
                 found.append((adapter.table_id, key, body))
         if following == 0:
             number = (number + 1) % len(self.tables)
-        return found, number << CURSOR_BITS | following
+        return found, number << SCAN_CURSOR_POSITION_BITS | following

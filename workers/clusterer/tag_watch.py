@@ -12,15 +12,15 @@ from collections.abc import Mapping
 from typing import Final
 
 from proxy.cluster.cluster import Cluster
-from proxy.cluster.membership import NEVER_SEEN
-from proxy.cluster.tags import NODE_ID_MASK, SharingTagState
+from proxy.cluster.membership import NEVER_SEEN_TIMESTAMP
+from proxy.cluster.tags import EPOCH_NODE_ID_MASK, SharingTagState
 from proxy.registrar.tombstone_collection import has_excess_tombstones
 from proxy.shm.shared_cluster_state import SharedClusterState
 from workers.runtime.child import ChildProcessContext
 from workers.system.kernel_addresses import Address, NetlinkAddressWatcher
 from workers.tables.dialogs import opensips_hash_size
 
-EXPIRY_CUTOFF_INTERVAL_MS: Final = 1_000  # interval for publishing the expiry cutoffs
+EXPIRY_CUTOFF_PUBLISH_INTERVAL_MS: Final = 1_000  # interval for publishing the expiry cutoffs
 
 
 class SharingTagManager:
@@ -44,12 +44,12 @@ class SharingTagManager:
             if tag.address is not None
         }
         # whether each tag's address was local at the last check
-        self._was_ip_local_by_tag: dict[str, bool] = {}
+        self._had_virtual_ip_by_tag: dict[str, bool] = {}
         # the peer that is active for a tag whose address is also local
-        self._conflicting_active_node: dict[str, int] = {}
+        self._split_brain_peer_by_tag: dict[str, int] = {}
         # clusters whose tags have been restored after a restart
-        self._restored_clusters: set[int] = set()
-        self._next_cutoff_publish_at = 0
+        self._clusters_with_restored_tags: set[int] = set()
+        self._next_expiry_cutoff_publish_at = 0
         self._address_watcher = self._open_address_watcher() if self._virtual_ip_by_tag else None
 
     def _open_address_watcher(self) -> NetlinkAddressWatcher | None:
@@ -73,8 +73,8 @@ class SharingTagManager:
         Return True if a tag has changed, which must be announced to the peers at once.
         """
         for number, cluster in self._clusters.items():
-            if number not in self._restored_clusters:
-                self._restored_clusters.add(number)
+            if number not in self._clusters_with_restored_tags:
+                self._clusters_with_restored_tags.add(number)
                 self._restore_tag_states(cluster)
         if self._address_watcher is not None:
             self._address_watcher.read_pending_messages()
@@ -82,31 +82,31 @@ class SharingTagManager:
                 self._sync_tags_with_virtual_ips(self._address_watcher, now, wall)
         self._take_over_tags(now, wall)
         changed = self.publish_tag_states()
-        if now >= self._next_cutoff_publish_at:
-            self._next_cutoff_publish_at = now + EXPIRY_CUTOFF_INTERVAL_MS
+        if now >= self._next_expiry_cutoff_publish_at:
+            self._next_expiry_cutoff_publish_at = now + EXPIRY_CUTOFF_PUBLISH_INTERVAL_MS
             self._publish_expiry_cutoffs(wall)
         return changed
 
     @property
-    def are_tags_settled(self) -> bool:
+    def are_sharing_tags_settled(self) -> bool:
         """True if no sharing tag is held by a node that is unreachable or has left the cluster.
 
         Otherwise this node may have to take a tag over, so the tags are checked more often.
         """
-        if self._clusters.keys() - self._restored_clusters:
+        if self._clusters.keys() - self._clusters_with_restored_tags:
             return False
         for cluster in self._clusters.values():
             peers = cluster.membership.peers  # a node that sends BYE is marked down there at once
             there = {
                 node
-                for node, link in cluster.links.items()
-                if link.next_hop and peers[node].last_seen_at != NEVER_SEEN
+                for node, link in cluster.link_by_peer.items()
+                if link.next_hop_node_id and peers[node].last_seen_at != NEVER_SEEN_TIMESTAMP
             }
-            for name in cluster.tags.names:
-                active_node = cluster.tags.get(name).active_node
+            for name in cluster.sharing_tags.names:
+                active_node = cluster.sharing_tags.get(name).active_node
                 if active_node not in {0, cluster.settings.node, *there}:
                     return False
-                if active_node == 0 and self._was_ip_local_by_tag.get(name):
+                if active_node == 0 and self._had_virtual_ip_by_tag.get(name):
                     return False
         return True
 
@@ -115,14 +115,14 @@ class SharingTagManager:
 
         The previous process left the states in shared memory.
         """
-        for name in cluster.tags.names:
+        for name in cluster.sharing_tags.names:
             tag = name.encode()
-            epoch = self._cluster_state.tag_epoch(tag)
+            epoch = self._cluster_state.sharing_tag_epoch(tag)
             if epoch:
-                cluster.tags.restore_saved_state(
+                cluster.sharing_tags.restore_saved_state(
                     name, epoch, _previously_active_node(self._cluster_state, tag)
                 )
-        self._cluster_state.set_clusterer_start_epoch(cluster.outbox.epoch)
+        self._cluster_state.set_clusterer_start_epoch(cluster.outbox.node_start_epoch)
 
     def _sync_tags_with_virtual_ips(
         self, address_watcher: NetlinkAddressWatcher, now: int, wall: int
@@ -130,24 +130,26 @@ class SharingTagManager:
         for name, address in self._virtual_ip_by_tag.items():
             is_ip_local, was_ip_local = (
                 address_watcher.table.has_address(address),
-                self._was_ip_local_by_tag.get(name),
+                self._had_virtual_ip_by_tag.get(name),
             )
-            cluster = next((b for b in self._clusters.values() if name in b.tags.names), None)
+            cluster = next(
+                (b for b in self._clusters.values() if name in b.sharing_tags.names), None
+            )
             if cluster is None:  # the cluster's nodes have not been loaded from the database yet
                 self._release_tag_if_ip_lost(name, is_ip_local)
                 continue
-            self._was_ip_local_by_tag[name] = is_ip_local
-            tag = cluster.tags.get(name)
+            self._had_virtual_ip_by_tag[name] = is_ip_local
+            tag = cluster.sharing_tags.get(name)
             decision = decide_tag_state(tag, cluster.settings.node, is_ip_local, was_ip_local)
             self._warn_on_split_brain(
                 name, address, tag.active_node if is_ip_local and decision is None else 0, cluster
             )
             if decision:
                 self._log.notice("virtual IP acquired", address=address, tag=name)
-                cluster.activate_tag(name, now, wall)
+                cluster.activate_sharing_tag(name, now, wall)
             elif decision is not None:
                 self._log.warning("virtual IP lost", address=address, tag=name)
-                cluster.deactivate_tag(name, now, wall)
+                cluster.deactivate_sharing_tag(name, now, wall)
 
     def _warn_on_split_brain(
         self, name: str, address: Address, active_node: int, cluster: Cluster
@@ -158,9 +160,9 @@ class SharingTagManager:
         `name`, or 0 if there is no conflict.
         """
         other = active_node if active_node != cluster.settings.node else 0
-        if other and self._conflicting_active_node.get(name, 0) != other:
+        if other and self._split_brain_peer_by_tag.get(name, 0) != other:
             self._log.warning("address is on two nodes", address=address, tag=name, node=other)
-        self._conflicting_active_node[name] = other
+        self._split_brain_peer_by_tag[name] = other
 
     def _take_over_tags(self, now: int, wall: int) -> None:
         """Become active for the sharing tags of a peer that has shut down cleanly.
@@ -169,20 +171,20 @@ class SharingTagManager:
         the peer's successor.
         """
         for cluster in self._clusters.values():
-            for name in cluster.tags.names:
-                active_node = cluster.tags.get(name).active_node
+            for name in cluster.sharing_tags.names:
+                active_node = cluster.sharing_tags.get(name).active_node
                 if name not in self._virtual_ip_by_tag and is_successor_node(
                     cluster, active_node, now
                 ):
                     self._log.notice("sharing tag taken over", tag=name, node=active_node)
-                    cluster.activate_tag(name, now, wall)
+                    cluster.activate_sharing_tag(name, now, wall)
 
     def _release_tag_if_ip_lost(self, name: str, is_ip_local: bool) -> None:
         tag = name.encode()
         if not is_ip_local and self._cluster_state.is_active_for_tag(tag):
             self._log.warning("virtual IP lost", address=self._virtual_ip_by_tag[name], tag=name)
             self._cluster_state.set_sharing_tag_state(
-                tag, self._cluster_state.tag_epoch(tag), False
+                tag, self._cluster_state.sharing_tag_epoch(tag), False
             )
 
     def publish_tag_states(self) -> bool:
@@ -192,14 +194,14 @@ class SharingTagManager:
         """
         cluster_state, changed = self._cluster_state, False
         for number, cluster in self._clusters.items():
-            for name in cluster.tags.names:
-                tag, known = name.encode(), cluster.tags.get(name)
-                is_active = cluster.tags.is_active(name)
-                if (cluster_state.tag_epoch(tag), cluster_state.is_active_for_tag(tag)) != (
-                    known.epoch,
+            for name in cluster.sharing_tags.names:
+                tag, known = name.encode(), cluster.sharing_tags.get(name)
+                is_active = cluster.sharing_tags.is_active(name)
+                if (cluster_state.sharing_tag_epoch(tag), cluster_state.is_active_for_tag(tag)) != (
+                    known.activation_epoch,
                     is_active,
                 ):
-                    cluster_state.set_sharing_tag_state(tag, known.epoch, is_active)
+                    cluster_state.set_sharing_tag_state(tag, known.activation_epoch, is_active)
                     changed = True
             synced = cluster.anti_entropy.is_synced()
             if cluster_state.is_synced(number) != synced:
@@ -213,19 +215,25 @@ class SharingTagManager:
         updated, because OpenSIPS-style IDs can be used only while all reachable peers support them.
         """
         if self._dialog_table is not None:
-            links = [link for cluster in self._clusters.values() for link in cluster.links.values()]
-            unaware = any(link.next_hop and not link.supports_opensips_dids for link in links)
+            links = [
+                link
+                for cluster in self._clusters.values()
+                for link in cluster.link_by_peer.values()
+            ]
+            unaware = any(
+                link.next_hop_node_id and not link.supports_opensips_dialog_ids for link in links
+            )
             size = 0 if unaware else opensips_hash_size(self._config.dialog)
-            if size != self._dialog_table.hash_size:
-                self._dialog_table.set_hash_size(size)
+            if size != self._dialog_table.opensips_hash_size:
+                self._dialog_table.set_opensips_hash_size(size)
         of_tables = [cluster for cluster in self._clusters.values() if cluster.settings.all_tables]
         if of_tables:
             crowded = has_excess_tombstones(self._location_table)
             for cluster in of_tables:
-                cluster.replication.is_low_on_space = crowded
+                cluster.replication.is_low_on_table_space = crowded
             horizons = [cluster.replication.compute_expiry_cutoffs(wall) for cluster in of_tables]
             self._cluster_state.set_expiry_cutoffs(
-                min(horizon.tombstone_cutoff for horizon in horizons),
+                min(horizon.tombstone_cutoff_version for horizon in horizons),
                 min(cluster.replication.fully_replicated_version() for cluster in of_tables),
                 max(horizon.replica_expiry_grace_s for horizon in horizons),
             )
@@ -258,7 +266,7 @@ def is_successor_node(cluster: Cluster, departed_node: int, now: int) -> bool:
     if (
         known is None
         or known.last_heartbeat is None
-        or known.last_seen_at != NEVER_SEEN
+        or known.last_seen_at != NEVER_SEEN_TIMESTAMP
         or not cluster.enabled
     ):
         return False
@@ -275,5 +283,5 @@ def _previously_active_node(cluster_state: SharedClusterState, tag: bytes) -> in
     """
     if cluster_state.is_active_for_tag(tag):
         return cluster_state.node
-    claimed_by = cluster_state.tag_epoch(tag) & NODE_ID_MASK
+    claimed_by = cluster_state.sharing_tag_epoch(tag) & EPOCH_NODE_ID_MASK
     return 0 if claimed_by == cluster_state.node else claimed_by

@@ -10,7 +10,7 @@ from proxy.cluster.settings import make_secret_fingerprint
 from proxy.versions.hlc import HybridClock
 from workers.clusterer.anycast_relay import AnycastRelay
 from workers.clusterer.bus import ClusterBus
-from workers.clusterer.gateway_quotas import SharedChannelCounters
+from workers.clusterer.gateway_quotas import GatewayChannelCounters
 from workers.clusterer.nodes import ClusterNode, node_failure_timeout_ms
 from workers.clusterer.replicated import open_replicated_table_store
 from workers.clusterer.saved_state import ClustererSavedState
@@ -19,9 +19,9 @@ from workers.runtime.child import ChildProcessContext
 from workers.settings.cluster import ClusterMembershipSettings
 from workers.settings.cluster_rules import build_cluster_protocol_settings, gateway_quota_cluster_id
 from workers.settings.contents import (
+    OPENSIPS_CAPABILITY_BY_TABLE,
     REPLICATED_DATA_KINDS,
-    TABLE_CAPABILITIES,
-    TABLES_ADDED_AFTER_0_1,
+    TABLE_IDS_UNKNOWN_TO_V0_1,
 )
 from workers.settings.value_types import Endpoint
 
@@ -42,7 +42,8 @@ class ClusterTopology:
         self.wake_main_loop = wake  # wakes the main loop
         self.version_clock = HybridClock(child.config.cluster.max_clock_lead_seconds * 1_000)
         self.clusters: dict[int, Cluster] = {}
-        self.on_cluster_created: list[Callable[[Cluster], None]] = []  # called for each new cluster
+        # called for each new cluster
+        self.cluster_created_callbacks: list[Callable[[Cluster], None]] = []
         self.table_stores: list[ReplicatedTableStore] = []
         self.nodes: list[ClusterNode] = []
         self.peer_public_keys = dict(child.config.cluster.peer_keys)
@@ -50,7 +51,7 @@ class ClusterTopology:
         self.disabled_nodes: set[tuple[int, int]] = set()
         self.anycast_relay = AnycastRelay(child, self.clusters)
         if child.config.cluster.anycast:
-            self.on_cluster_created.append(self.anycast_relay.register_frame_handlers)
+            self.cluster_created_callbacks.append(self.anycast_relay.register_frame_handlers)
         self.last_tick_at = 0  # time of the clusters' last tick
 
     def set_nodes(self, nodes: list[ClusterNode]) -> None:
@@ -125,20 +126,20 @@ class ClusterTopology:
         )
         settings = replace(
             build_cluster_protocol_settings(config, cluster_settings, peers),
-            tables=tuple(sorted(store.codecs.keys() - TABLES_ADDED_AFTER_0_1)),
-            optional_tables=tuple(sorted(store.codecs.keys() & TABLES_ADDED_AFTER_0_1)),
+            tables=tuple(sorted(store.codecs.keys() - TABLE_IDS_UNKNOWN_TO_V0_1)),
+            optional_tables=tuple(sorted(store.codecs.keys() & TABLE_IDS_UNKNOWN_TO_V0_1)),
             secret_fingerprint=make_secret_fingerprint(self.child.secret, cluster_settings.id),
-            table_names=TABLE_CAPABILITIES,
+            table_names=OPENSIPS_CAPABILITY_BY_TABLE,
         )
         synced = cluster_settings.id in self.saved_state.synced_clusters
         members = self.child.tables.profiles
         channel_counters = None
         if members is not None and cluster_settings.id == gateway_quota_cluster_id(config):
-            channel_counters = SharedChannelCounters(self.child, members)
+            channel_counters = GatewayChannelCounters(self.child, members)
         cluster = Cluster(
             settings, store, self.version_clock, self.saved_state.epoch, synced, channel_counters
         )
-        for listen in self.on_cluster_created:
+        for listen in self.cluster_created_callbacks:
             listen(cluster)
         self.table_stores.append(store)
         self.clusters[cluster_settings.id] = cluster

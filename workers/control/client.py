@@ -21,8 +21,8 @@ COMMAND_TIMEOUT_S: Final = 60.0
 # interval between liveness checks while waiting for a response
 LIVENESS_CHECK_INTERVAL_S: Final = 0.5
 # time allowed from the start of SIP service, or an upgrade, until commands are accepted
-STARTUP_GRACE_S: Final = 10.0
-CONNECT_RETRY_S: Final = 0.02
+SERVER_STARTUP_GRACE_S: Final = 10.0
+CONNECT_RETRY_DELAY_S: Final = 0.02
 READ_CHUNK_BYTES: Final = 1 << 20
 
 ResultT = TypeVar("ResultT")
@@ -37,13 +37,13 @@ class ServerNotRunning(SipherdError):
 class ControlAccessDenied(SipherdError):
     """Access to the control socket was denied because the server runs as another user."""
 
-    exit_status = ExitStatus.NOT_ALLOWED
+    exit_status = ExitStatus.PERMISSION_DENIED
 
 
 class ServerNotResponding(SipherdError):
     """The server is running but did not respond in time."""
 
-    exit_status = ExitStatus.NO_ANSWER
+    exit_status = ExitStatus.SERVER_UNRESPONSIVE
 
 
 def send_command(
@@ -85,7 +85,7 @@ def _connect_and_send(directory: Path, request: bytes, deadline: float) -> socke
     it has received the request.
     """
     while True:
-        server = _connect(directory, min(deadline, time.monotonic() + STARTUP_GRACE_S))
+        server = _connect(directory, min(deadline, time.monotonic() + SERVER_STARTUP_GRACE_S))
         try:
             _send_request(server, request, directory, deadline)
             return server
@@ -149,7 +149,7 @@ def _connect(directory: Path, deadline: float) -> socket.socket:
         except (FileNotFoundError, ConnectionRefusedError):
             if time.monotonic() >= deadline or not is_runtime_dir_in_use(directory):
                 raise
-        time.sleep(CONNECT_RETRY_S)
+        time.sleep(CONNECT_RETRY_DELAY_S)
 
 
 def _connect_once(directory: Path) -> socket.socket:

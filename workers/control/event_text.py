@@ -8,26 +8,26 @@ from __future__ import annotations
 import time
 from typing import Final
 
-from proxy.dialog.profiles import PARKED_PROFILE
+from proxy.dialog.profiles import PARKED_CALLS_PROFILE
 from proxy.dialog.rejection_sources import (
-    DATABASE,
-    FORBIDDEN_REFER,
-    FORBIDDEN_TARGET,
-    GATEWAY,
-    INTERNAL_ERROR,
-    LIMIT,
-    MEDIA,
-    NO_ANSWER,
-    NO_GATEWAY,
-    NO_PHONE,
-    OTHER_USER,
-    OVERLOAD,
-    PASSWORD,
-    PHONE,
-    POLICY,
-    RATE_LIMIT,
-    REQUEST,
-    SERVER,
+    REJECTED_AS_WRONG_USER,
+    REJECTED_BAD_REQUEST,
+    REJECTED_BY_AUTHENTICATION,
+    REJECTED_BY_CALL_LIMIT,
+    REJECTED_BY_GATEWAY,
+    REJECTED_BY_OVERLOAD_CONTROL,
+    REJECTED_BY_PHONE,
+    REJECTED_BY_POLICY,
+    REJECTED_BY_RATE_LIMIT,
+    REJECTED_BY_REMOTE_SERVER,
+    REJECTED_DATABASE_FAILURE,
+    REJECTED_FORBIDDEN_REFER,
+    REJECTED_FORBIDDEN_TARGET,
+    REJECTED_INTERNAL_ERROR,
+    REJECTED_MEDIA_RELAY_FAILURE,
+    REJECTED_NO_ANSWER,
+    REJECTED_NO_GATEWAY,
+    REJECTED_NO_REGISTERED_PHONE,
 )
 from proxy.shm.event_ring import normalize_search_name
 from proxy.shm.history import EventKind, HistoryEvent
@@ -36,30 +36,30 @@ from workers.control.commands.command import decode_for_json
 REQUEST_TERMINATED_STATUS: Final = 487
 # prefix of the commands that originate calls; a user would have a domain
 B2B_COMMAND_PREFIX: Final = b"b2b_"
-REJECTION_TEXTS: Final = {
-    PHONE: "the callee responded {said}",
-    NO_ANSWER: "no answer",
-    NO_PHONE: "not reached: no phone is registered",
-    NO_GATEWAY: "rejected locally: no gateway was up with free capacity",
-    PASSWORD: "rejected locally: wrong password",
-    OTHER_USER: "rejected locally: the address belongs to another user",
-    DATABASE: "rejected locally: no database was available for authentication",
-    OVERLOAD: "rejected locally: the server was overloaded",
-    MEDIA: "rejected locally: no media relay accepted the call",
-    REQUEST: "rejected locally as an invalid request: {said}",
-    INTERNAL_ERROR: "rejected locally: error in the policy, see the log",
-    FORBIDDEN_TARGET: "rejected locally: forbidden target, {said}",
-    FORBIDDEN_REFER: "REFER rejected locally: {said}",
-    POLICY: "rejected locally: {said}",
-    LIMIT + PARKED_PROFILE: "rejected locally: the parking slot is occupied",
+TEMPLATE_BY_REJECTING_PARTY: Final = {
+    REJECTED_BY_PHONE: "the callee responded {said}",
+    REJECTED_NO_ANSWER: "no answer",
+    REJECTED_NO_REGISTERED_PHONE: "not reached: no phone is registered",
+    REJECTED_NO_GATEWAY: "rejected locally: no gateway was up with free capacity",
+    REJECTED_BY_AUTHENTICATION: "rejected locally: wrong password",
+    REJECTED_AS_WRONG_USER: "rejected locally: the address belongs to another user",
+    REJECTED_DATABASE_FAILURE: "rejected locally: no database was available for authentication",
+    REJECTED_BY_OVERLOAD_CONTROL: "rejected locally: the server was overloaded",
+    REJECTED_MEDIA_RELAY_FAILURE: "rejected locally: no media relay accepted the call",
+    REJECTED_BAD_REQUEST: "rejected locally as an invalid request: {said}",
+    REJECTED_INTERNAL_ERROR: "rejected locally: error in the policy, see the log",
+    REJECTED_FORBIDDEN_TARGET: "rejected locally: forbidden target, {said}",
+    REJECTED_FORBIDDEN_REFER: "REFER rejected locally: {said}",
+    REJECTED_BY_POLICY: "rejected locally: {said}",
+    REJECTED_BY_CALL_LIMIT + PARKED_CALLS_PROFILE: "rejected locally: the parking slot is occupied",
 }
-NAMED_REJECTION_TEXTS: Final = {
-    GATEWAY: "rejected by gateway {name}: {said}",
-    SERVER: "rejected by {name}: {said}",
-    LIMIT: 'rejected locally: the limit "{name}" was reached',
-    RATE_LIMIT: 'rejected locally: the rate limit of pipe "{name}" was exceeded',
+TEMPLATE_BY_NAMED_REJECTING_PARTY: Final = {
+    REJECTED_BY_GATEWAY: "rejected by gateway {name}: {said}",
+    REJECTED_BY_REMOTE_SERVER: "rejected by {name}: {said}",
+    REJECTED_BY_CALL_LIMIT: 'rejected locally: the limit "{name}" was reached',
+    REJECTED_BY_RATE_LIMIT: 'rejected locally: the rate limit of pipe "{name}" was exceeded',
 }
-EVENT_TEXTS: Final = {
+TEMPLATE_BY_EVENT_KIND: Final = {
     EventKind.REGISTERED: "registered from {source}{agent}",
     EventKind.MOVED: "moved to {source}{agent}",
     EventKind.UNREGISTERED: "unregistered from {source}{agent}",
@@ -91,11 +91,11 @@ class HistoryEventFormatter:
         return self.format_text(source)
 
 
-PLAIN_FORMATTER: Final = HistoryEventFormatter()
+PLAIN_TEXT_FORMATTER: Final = HistoryEventFormatter()
 
 
 def format_event_sentence(
-    event: HistoryEvent, search_term: bytes, formatter: HistoryEventFormatter = PLAIN_FORMATTER
+    event: HistoryEvent, search_term: bytes, formatter: HistoryEventFormatter = PLAIN_TEXT_FORMATTER
 ) -> str:
     """Describe a history event in one English sentence.
 
@@ -107,9 +107,9 @@ def format_event_sentence(
         sentence = _describe_call(event, search_term, formatter)
     elif event.kind == EventKind.REFUSED:
         sentence = f"registration {format_rejection_sentence(event, formatter)}, from {source}"
-    elif event.kind in EVENT_TEXTS:
+    elif event.kind in TEMPLATE_BY_EVENT_KIND:
         agent = f" ({formatter.format_text(event.phrase)})" if event.phrase else ""
-        sentence = EVENT_TEXTS[EventKind(event.kind)].format(
+        sentence = TEMPLATE_BY_EVENT_KIND[EventKind(event.kind)].format(
             source=source, agent=agent, lasting=format_duration(event.seconds), node=event.node
         )
     else:  # an event type from a newer version
@@ -155,7 +155,7 @@ def _describe_call(
 
 
 def format_rejection_sentence(
-    event: HistoryEvent, formatter: HistoryEventFormatter = PLAIN_FORMATTER
+    event: HistoryEvent, formatter: HistoryEventFormatter = PLAIN_TEXT_FORMATTER
 ) -> str:
     """Describe which party or check rejected a request, and with what response."""
     said = (
@@ -169,12 +169,16 @@ def format_rejection_sentence(
             if event.code == REQUEST_TERMINATED_STATUS
             else f"ended with {said}"
         )
-    if event.rejected_by in REJECTION_TEXTS:
-        return REJECTION_TEXTS[event.rejected_by].format(said=said)
-    for kind, template in NAMED_REJECTION_TEXTS.items():
+    if event.rejected_by in TEMPLATE_BY_REJECTING_PARTY:
+        return TEMPLATE_BY_REJECTING_PARTY[event.rejected_by].format(said=said)
+    for kind, template in TEMPLATE_BY_NAMED_REJECTING_PARTY.items():
         if event.rejected_by.startswith(kind):
             name = event.rejected_by[len(kind) :]
-            shown = formatter.format_name(name) if kind == GATEWAY else formatter.format_text(name)
+            shown = (
+                formatter.format_name(name)
+                if kind == REJECTED_BY_GATEWAY
+                else formatter.format_text(name)
+            )
             return template.format(name=shown, said=said)
     return f"rejected ({formatter.format_text(event.rejected_by)}): {said}"
 

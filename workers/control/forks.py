@@ -15,7 +15,7 @@ from workers.runtime.child import ChildProcessContext
 
 MAX_FORKS: Final = 4  # further commands wait for a free slot
 FORK_TIMEOUT_S: Final = 60.0
-NICENESS: Final = 5  # gives `/health` priority over the forks
+FORK_NICENESS: Final = 5  # gives `/health` priority over the forks
 
 ResponseBody = bytes | mmap  # an mmap lets a large result be paged in as it is sent
 
@@ -51,7 +51,7 @@ class ForkRunner:
         """Run `function` in the forked child, write its output to the memfd and exit."""
         status = 1
         try:
-            os.nice(NICENESS)
+            os.nice(FORK_NICENESS)
             self._child.disable_heartbeat()
             for inherited_server in self.servers_to_close_in_fork:
                 inherited_server.close_in_child()

@@ -20,7 +20,7 @@ from proxy.shm.named_integers import NamedSharedIntegers
 from proxy.shm.process_table import ProcessRow, ProcessTable
 from proxy.shm.shared_byte_string import SharedByteString
 from proxy.shm.worker_table import MAX_WORKER_SLOTS, WorkerCommand, WorkerPhase, WorkerTable
-from workers.runtime.impairments import HANDOVER_NODE_KEY, Impairment, list_impairments
+from workers.runtime.impairments import FAILOVER_TARGET_STATUS_KEY, Impairment, list_impairments
 from workers.system.clocks import monotonic_ms, wall_ms
 from workers.tables.runtime_dir import is_runtime_dir_in_use
 
@@ -28,21 +28,22 @@ if TYPE_CHECKING:
     from workers.tables.shared_files import SharedTables
 
 FIRST_WORKER_ROW: Final = 16  # of the process table, as in workers/runtime/log_levels.py
-WORKERS_FROZEN_MS: Final = 1_000  # time without a heartbeat from any worker
+ALL_WORKERS_FROZEN_AFTER_MS: Final = 1_000  # time without a heartbeat from any worker
 # shorter limit if the supervisor is silent too; all beat twice a second
-ALL_PROCESSES_FROZEN_MS: Final = 700
-WORKER_HUNG_MS: Final = 2_000  # time without a heartbeat from one worker while others are alive
+ALL_PROCESSES_FROZEN_AFTER_MS: Final = 700
+# time without a heartbeat from one worker while others are alive
+WORKER_HUNG_AFTER_MS: Final = 2_000
 # time without a supervisor heartbeat; an upgrade takes seconds to load
-SUPERVISOR_HUNG_MS: Final = 10_000
+SUPERVISOR_HUNG_AFTER_MS: Final = 10_000
 CLUSTER_STATUS_STALE_MS: Final = 5_000  # time without a status update from the clusterer
 # a heartbeat age this large means that the peer left cleanly
-DEPARTED_PEER_HEARTBEAT_AGE_MS: Final = 10**11
+PEER_LEFT_HEARTBEAT_AGE_SENTINEL_MS: Final = 10**11
 # A process that is being replaced or was suspended must reappear within this many checks. The
 # checks take longer on a machine that is too busy to schedule this process in time.
 MAX_CHECK_ATTEMPTS: Final = 15
-CHECK_RETRY_S: Final = 0.02
+CHECK_RETRY_DELAY_S: Final = 0.02
 CHECK_TIMEOUT_S: Final = 1.0
-WATCH_INTERVAL_S: Final = 0.05  # polling interval when watching for a status change
+HEALTH_POLL_INTERVAL_S: Final = 0.05  # polling interval when watching for a status change
 STARTING_REASON: Final = "the server is starting"
 PROCESS_STATE_RUNNABLE: Final = b"R"  # states of a process, as in proc(5)
 PROCESS_STATE_STOPPED: Final = b"T"
@@ -116,12 +117,14 @@ def evaluate_health(sources: HealthSources, now_ms: int, wall_ms: int) -> Health
     reasons = "; ".join(impairment.reason for impairment in impairments)
     if (
         cluster
-        and cluster.get(HANDOVER_NODE_KEY)
+        and cluster.get(FAILOVER_TARGET_STATUS_KEY)
         and not _is_cluster_status_stale(cluster, wall_ms)
     ):
         reasons = reasons or _not_synced_reason(storage, cluster, wall_ms)
         if reasons:  # otherwise the fault has just ended
-            reason = f"impaired, handing over to node {cluster[HANDOVER_NODE_KEY]}: {reasons}"
+            reason = (
+                f"impaired, handing over to node {cluster[FAILOVER_TARGET_STATUS_KEY]}: {reasons}"
+            )
             return HealthCheckResult(HealthStatus.HANDING_OVER, reason, impairments)
     if reasons:
         return HealthCheckResult(HealthStatus.NOT_SYNCED, f"impaired: {reasons}", impairments)
@@ -151,7 +154,7 @@ def check_health(directory: Path) -> HealthCheckResult:
             found = _check_health_once(directory)
             if found.status is not HealthStatus.NOT_SERVING or time.monotonic() >= until:
                 break
-            time.sleep(CHECK_RETRY_S)
+            time.sleep(CHECK_RETRY_DELAY_S)
         return found
     except PermissionError:
         reason = (
@@ -168,7 +171,11 @@ def watch_health(directory: Path) -> Iterator[HealthCheckResult]:
         if found.status is not known:
             known = found.status
             yield found
-        time.sleep(CHECK_RETRY_S if found.status is HealthStatus.NOT_SERVING else WATCH_INTERVAL_S)
+        time.sleep(
+            CHECK_RETRY_DELAY_S
+            if found.status is HealthStatus.NOT_SERVING
+            else HEALTH_POLL_INTERVAL_S
+        )
 
 
 def _check_health_once(directory: Path) -> HealthCheckResult:
@@ -196,7 +203,8 @@ def is_server_frozen(directory: Path) -> bool:
         return False
     state = _process_state(supervisor.pid)
     is_alone = (
-        _has_heartbeat(supervisor) and now_ms - supervisor.last_heartbeat_at >= SUPERVISOR_HUNG_MS
+        _has_heartbeat(supervisor)
+        and now_ms - supervisor.last_heartbeat_at >= SUPERVISOR_HUNG_AFTER_MS
     )
     return state == PROCESS_STATE_STOPPED or (is_alone and state != PROCESS_STATE_RUNNABLE)
 
@@ -245,11 +253,14 @@ def _not_serving_reason(sources: HealthSources, now_ms: int) -> str:
     if frozen_ms := _workers_frozen_for_ms(sources, now_ms):
         return f"no heartbeat from any process for {frozen_ms / 1_000:.1f} s"
     worker_slot, longest = max(silences.items(), key=lambda item: item[1])
-    if longest >= WORKER_HUNG_MS:
+    if longest >= WORKER_HUNG_AFTER_MS:
         role = sources.process_table.read_row(FIRST_WORKER_ROW + worker_slot).role
         return f"no heartbeat from {role} for {longest / 1_000:.1f} s"
     supervisor = sources.process_table.read_row(0)
-    if _has_heartbeat(supervisor) and now_ms - supervisor.last_heartbeat_at >= SUPERVISOR_HUNG_MS:
+    if (
+        _has_heartbeat(supervisor)
+        and now_ms - supervisor.last_heartbeat_at >= SUPERVISOR_HUNG_AFTER_MS
+    ):
         return "the supervisor is frozen, so crashed processes are not restarted"
     return database_not_loaded_reason(sources)
 
@@ -280,11 +291,12 @@ def _workers_frozen_for_ms(sources: HealthSources, now_ms: int) -> int:
     supervisor = sources.process_table.read_row(0)
     is_quiet = (
         _has_heartbeat(supervisor)
-        and now_ms - supervisor.last_heartbeat_at >= ALL_PROCESSES_FROZEN_MS
+        and now_ms - supervisor.last_heartbeat_at >= ALL_PROCESSES_FROZEN_AFTER_MS
     )
     return (
         workers_ms
-        if workers_ms >= (ALL_PROCESSES_FROZEN_MS if is_quiet else WORKERS_FROZEN_MS)
+        if workers_ms
+        >= (ALL_PROCESSES_FROZEN_AFTER_MS if is_quiet else ALL_WORKERS_FROZEN_AFTER_MS)
         else 0
     )
 
@@ -347,7 +359,7 @@ def _cluster_unsynced_reason(cluster: dict[str, Any], tags: Iterable[dict[str, A
     for peer in cluster["peers"]:
         last_heard_ms = peer["heard_ms_ago"]
         if not peer["next_hop"] and (
-            last_heard_ms is None or last_heard_ms < DEPARTED_PEER_HEARTBEAT_AGE_MS
+            last_heard_ms is None or last_heard_ms < PEER_LEFT_HEARTBEAT_AGE_SENTINEL_MS
         ):
             since = "" if last_heard_ms is None else f" for {last_heard_ms / 1_000:.0f} s"
             ours = ", ".join(tag["Tag"] for tag in tags if tag["State"] == "active")

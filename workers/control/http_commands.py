@@ -44,11 +44,13 @@ MI_PATHS: Final = {b"/mi", b"/mi/"}
 STATUS_PAGE_PATH: Final = b"/"
 JSON_CONTENT_TYPE: Final = "application/json"
 HTML_CONTENT_TYPE: Final = "text/html; charset=utf-8"
-_STYLE_HASH: Final = base64.b64encode(hashlib.sha256(STYLESHEET.encode()).digest()).decode()
+_STYLESHEET_CSP_HASH: Final = base64.b64encode(
+    hashlib.sha256(STYLESHEET.encode()).digest()
+).decode()
 SECURITY_HEADERS: Final = (
     (
         "Content-Security-Policy",
-        f"default-src 'none'; style-src 'sha256-{_STYLE_HASH}'; form-action 'self'; "
+        f"default-src 'none'; style-src 'sha256-{_STYLESHEET_CSP_HASH}'; form-action 'self'; "
         "frame-ancestors 'none'; base-uri 'none'",
     ),
     ("X-Frame-Options", "DENY"),
@@ -63,7 +65,10 @@ MAX_FORM_FIELDS: Final = 20
 class HttpCommandEndpoint(HttpEndpoint):
     """The HTTP endpoint for management commands and the status page."""
 
-    listen_log_messages = ("management interface listening", "management interface cannot listen")
+    listen_success_and_failure_logs = (
+        "management interface listening",
+        "management interface cannot listen",
+    )
     max_connections = 64
     response_timeout_s = 60.0
 

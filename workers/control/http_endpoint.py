@@ -27,7 +27,7 @@ from workers.settings.value_types import Endpoint
 
 MAX_HEADER_BYTES: Final = 16_384
 MAX_BODY_BYTES: Final = 1 << 20
-REQUEST_TIMEOUT_S: Final = 5.0  # time allowed for receiving a request
+REQUEST_READ_TIMEOUT_S: Final = 5.0  # time allowed for receiving a request
 DISCARD_BODY_TIMEOUT_S: Final = 2.0  # time allowed for sending the rest of a rejected request
 TEXT_PLAIN: Final = "text/plain; charset=utf-8"
 STATUS_CONTINUE: Final = HTTPStatus.CONTINUE
@@ -35,14 +35,14 @@ READ_METHODS: Final = (b"GET", b"HEAD")
 END_OF_HEADERS: Final = re.compile(rb"\n\r?\n")
 HOST_HEADER_PATTERN: Final = re.compile(rb"\nhost:", re.IGNORECASE)
 MAX_BODY_CHUNKS: Final = 2_048  # chunks in one request body
-YIELD_AFTER_CHUNKS: Final = 32  # yield to the event loop after this many chunks
+BODY_CHUNKS_PER_LOOP_YIELD: Final = 32  # yield to the event loop after this many chunks
 BASIC_CHALLENGE: Final = 'Basic realm="sipherd"'
 AUTH_FAILURE_DELAY_S: Final = 1.0  # delay after a wrong password
 # concurrent delays per source; at this limit its passwords are not checked
 MAX_AUTH_DELAYS_PER_SOURCE: Final = 8
 
-BIND_RETRY_S: Final = 5.0  # delay before retrying a failed bind
-ACCEPT_RETRY_S: Final = 1.0  # delay before accepting again after accept() has failed
+BIND_RETRY_DELAY_S: Final = 5.0  # delay before retrying a failed bind
+ACCEPT_RETRY_DELAY_S: Final = 1.0  # delay before accepting again after accept() has failed
 LISTEN_BACKLOG: Final = 128
 
 
@@ -66,7 +66,7 @@ async def _keep_listening(
             reason = getattr(error, "strerror", None) or repr(error)
             if last_error != (last_error := reason):
                 log.error(not_served, address=str(address), reason=last_error)
-        await asyncio.sleep(BIND_RETRY_S if listener is None else ACCEPT_RETRY_S)
+        await asyncio.sleep(BIND_RETRY_DELAY_S if listener is None else ACCEPT_RETRY_DELAY_S)
 
 
 def _listen(address: Endpoint) -> socket.socket:
@@ -86,7 +86,7 @@ class HttpResponse(NamedTuple):
     content_type: str = TEXT_PLAIN
     headers: tuple[tuple[str, str], ...] = ()
     # the client may still be sending a body, which is discarded
-    discards_request_body: bool = False
+    must_discard_request_body: bool = False
 
 
 class HttpRejection(Exception):
@@ -133,7 +133,7 @@ class HttpEndpoint(ABC):
     """Base class for the control process's HTTP listeners. Subclasses handle the requests."""
 
     # log messages for listening and for failing to listen
-    listen_log_messages: ClassVar[tuple[str, str]]
+    listen_success_and_failure_logs: ClassVar[tuple[str, str]]
     max_connections: ClassVar[int]
     response_timeout_s: ClassVar[float]  # time allowed for the client to read the response
 
@@ -166,14 +166,16 @@ class HttpEndpoint(ABC):
 
     async def serve(self) -> None:
         """Accept connections for the lifetime of the process."""
-        await _keep_listening(self._address, self.connections, self.listen_log_messages, self._log)
+        await _keep_listening(
+            self._address, self.connections, self.listen_success_and_failure_logs, self._log
+        )
 
     async def handle_connection(self, stream: BufferedSocketStream) -> None:
         """Read one HTTP request from a connection and send the response."""
         http = h11.Connection(h11.SERVER, max_incomplete_event_size=MAX_HEADER_BYTES)
         has_body, request = True, None
         try:
-            async with asyncio.timeout(REQUEST_TIMEOUT_S):
+            async with asyncio.timeout(REQUEST_READ_TIMEOUT_S):
                 request = await _read_request(stream, http)
                 has_body = request.method != b"HEAD"
                 self._throttle_and_check(request, stream)
@@ -189,7 +191,7 @@ class HttpEndpoint(ABC):
         async with asyncio.timeout(self.response_timeout_s):
             for part in _serialize_response(http, answer, has_body):
                 await stream.send(part)
-        if answer.discards_request_body and http.their_state is h11.SEND_BODY:
+        if answer.must_discard_request_body and http.their_state is h11.SEND_BODY:
             await _discard_rest_of_request(stream)
 
     def _throttle_and_check(self, request: h11.Request, stream: BufferedSocketStream) -> None:
@@ -270,7 +272,7 @@ async def _read_body(stream: BufferedSocketStream, http: h11.Connection) -> byte
             pieces += 1
             if len(body) > MAX_BODY_BYTES or pieces > MAX_BODY_CHUNKS:
                 raise HttpRejection(HTTPStatus.REQUEST_ENTITY_TOO_LARGE)
-            if pieces % YIELD_AFTER_CHUNKS == 0:
+            if pieces % BODY_CHUNKS_PER_LOOP_YIELD == 0:
                 await asyncio.sleep(0)  # let other connections run
         elif event is h11.NEED_DATA:
             if http.they_are_waiting_for_100_continue:

@@ -12,7 +12,7 @@ from proxy.shm.event_ring import strip_port
 from proxy.tracing.message_store import TracedMessage
 from workers.control.commands.command import decode_for_json
 from workers.control.event_text import HistoryEventFormatter
-from workers.runtime.day_samples import DAY_S, SAMPLE_INTERVAL_S, MetricSample
+from workers.runtime.day_samples import DAY_S, METRIC_SAMPLE_INTERVAL_S, MetricSample
 
 STYLESHEET: Final = """
 :root{color-scheme:light dark;--ink:#1d2733;--dim:#5c6b7a;--line:#dde3e9;--paper:#fff;
@@ -60,7 +60,7 @@ pre{text-align:left;font-size:.8rem;white-space:pre-wrap;margin:.4rem 0;color:va
 HtmlTableRow = Sequence[str]  # each cell is HTML
 CHART_WIDTH, CHART_HEIGHT = 288, 40
 # a longer interval between samples is drawn as a gap
-MAX_SAMPLE_GAP_S: Final = 3 * SAMPLE_INTERVAL_S
+MAX_CHART_SAMPLE_GAP_S: Final = 3 * METRIC_SAMPLE_INTERVAL_S
 CHART_SERIES: Final = (("Calls", 1, ""), ("Phones", 2, ""), ("Failures", 3, " class=bad"))
 FAILURE_STATUS_FIRST_DIGITS: Final = b"456"  # first digits of failure status codes
 
@@ -169,7 +169,7 @@ def render_svg_path(points: list[tuple[int, int]], maximum: int) -> str:
     for second, value in points:
         x = second * CHART_WIDTH / DAY_S
         y = CHART_HEIGHT - 1 - value * (CHART_HEIGHT - 3) / max(maximum, 1)
-        if second - before > MAX_SAMPLE_GAP_S:
+        if second - before > MAX_CHART_SAMPLE_GAP_S:
             steps.append(f"M{max(0, x - 1):.1f} {y:.1f}")
         steps.append(f"L{x:.1f} {y:.1f}")
         before = second

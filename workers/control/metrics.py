@@ -26,19 +26,19 @@ from prometheus_client.metrics_core import (
 )
 from prometheus_client.registry import Collector
 
-from proxy.dialog.profiles import GATEWAY_PROFILE
+from proxy.dialog.profiles import GATEWAY_CALLS_PROFILE
 from proxy.limits import measures
 from proxy.shm.gateway_table import (
-    CALL_LIMIT_OVERRIDE,
-    CALLS_ANSWERED,
-    CALLS_ATTEMPTED,
-    CALLS_RINGING,
+    CALL_LIMIT_OVERRIDE_FIELD,
+    CALLS_ANSWERED_COUNTER,
+    CALLS_ATTEMPTED_COUNTER,
+    CALLS_RUNG_COUNTER,
     IS_DOWN_FIELD,
-    OTHER_STATUS_FAILURES,
-    OVER_CALL_LIMIT,
-    OVER_CPS_LIMIT,
-    POST_DIAL_DELAY_MS,
-    RESPONSE_TIMEOUTS,
+    OTHER_STATUS_FAILURES_COUNTER,
+    OVER_CALL_LIMIT_COUNTER,
+    OVER_CPS_LIMIT_COUNTER,
+    POST_DIAL_DELAY_MS_COUNTER,
+    RESPONSE_TIMEOUTS_COUNTER,
 )
 from proxy.shm.process_table import ProcessTable
 from workers.control.forks import ForkRunner
@@ -68,12 +68,12 @@ from workers.system.kernel_sockets import (
 )
 from workers.system.version import VERSION
 
-SampleValue = float | bool | None  # None: no sample at the moment
+MetricSampleValue = float | bool | None  # None: no sample at the moment
 StatusRow = dict[str, Any]
-GaugeDefinition = tuple[str, str, Callable[[StatusRow], SampleValue]]
+GaugeDefinition = tuple[str, str, Callable[[StatusRow], MetricSampleValue]]
 
 METRIC_NAME_PREFIX: Final = "sipherd"
-INVALID_NAME_CHARS: Final = re.compile(r"[^a-zA-Z0-9_]")
+INVALID_METRIC_NAME_CHARS: Final = re.compile(r"[^a-zA-Z0-9_]")
 
 # Metrics for one database of `db_status`, one cluster of `cluster_status` and one peer.
 DATABASE_METRICS: Final[tuple[GaugeDefinition, ...]] = (
@@ -123,20 +123,23 @@ PEER_METRICS: Final[tuple[GaugeDefinition, ...]] = (
 
 RowPredicate = Callable[[int], bool]
 
-GATEWAY_COUNTERS: Final = {
-    "attempts": (CALLS_ATTEMPTED, "Calls sent to the gateway."),
+GATEWAY_COUNTER_DEFINITIONS: Final = {
+    "attempts": (CALLS_ATTEMPTED_COUNTER, "Calls sent to the gateway."),
     "answered": (
-        CALLS_ANSWERED,
+        CALLS_ANSWERED_COUNTER,
         "Calls that the gateway answered. Divide by attempts for the answer-seizure ratio (ASR).",
     ),
-    "rang": (CALLS_RINGING, "Calls to the gateway that rang or were answered."),
-    "unheard": (RESPONSE_TIMEOUTS, "Requests to the gateway that timed out without any response."),
+    "rang": (CALLS_RUNG_COUNTER, "Calls to the gateway that rang or were answered."),
+    "unheard": (
+        RESPONSE_TIMEOUTS_COUNTER,
+        "Requests to the gateway that timed out without any response.",
+    ),
     "refused_full": (
-        OVER_CALL_LIMIT,
+        OVER_CALL_LIMIT_COUNTER,
         "Calls that skipped the gateway because it was at its concurrent call limit.",
     ),
     "refused_too_fast": (
-        OVER_CPS_LIMIT,
+        OVER_CPS_LIMIT_COUNTER,
         "Calls that skipped the gateway because it was at its CPS limit.",
     ),
 }
@@ -173,13 +176,13 @@ class GatewayMetricsCollector:
         )
         profiles = self._child.tables.profiles
         for name in rows:
-            key = GATEWAY_PROFILE + b"\0" + name.encode()
+            key = GATEWAY_CALLS_PROFILE + b"\0" + name.encode()
             calls.add_metric(
                 [name], 0 if profiles is None else profiles.member_count(key, _unix_time_s())
             )
         yield calls
         yield self._call_limit_metric(rows)
-        for title, (count, about) in GATEWAY_COUNTERS.items():
+        for title, (count, about) in GATEWAY_COUNTER_DEFINITIONS.items():
             family = CounterMetricFamily(f"sipherd_gateway_{title}", about, labels=["gateway"])
             for name, row in rows.items():
                 family.add_metric([name], self._state_table.read_counter(row, count))
@@ -208,7 +211,7 @@ class GatewayMetricsCollector:
         )
         for entry in unique_gateway_entries(self._gateway_definitions.gateway_sets):
             if entry.calls and entry.name in rows:
-                resized = self._state_table.read_u32(rows[entry.name], CALL_LIMIT_OVERRIDE)
+                resized = self._state_table.read_u32(rows[entry.name], CALL_LIMIT_OVERRIDE_FIELD)
                 family.add_metric([entry.name], resized - 1 if resized else entry.calls)
         return family
 
@@ -221,7 +224,7 @@ class GatewayMetricsCollector:
         )
         for name, row in rows.items():
             family.add_metric(
-                [name], self._state_table.read_counter(row, POST_DIAL_DELAY_MS) / 1_000
+                [name], self._state_table.read_counter(row, POST_DIAL_DELAY_MS_COUNTER) / 1_000
             )
         return family
 
@@ -234,7 +237,7 @@ class GatewayMetricsCollector:
         for name, row in rows.items():
             for code, count in sorted(self._state_table.failures_by_code(row).items()):
                 family.add_metric([name, str(code)], count)
-            if others := self._state_table.read_counter(row, OTHER_STATUS_FAILURES):
+            if others := self._state_table.read_counter(row, OTHER_STATUS_FAILURES_COUNTER):
                 family.add_metric([name, "other"], others)
         return family
 
@@ -257,7 +260,7 @@ def _message_counters(process_table: ProcessTable) -> Iterator[Metric]:
             f"Requests {direction}, by method, including retransmissions.",
             labels=["method"],
         )
-        for index, method in enumerate(measures.METHODS):
+        for index, method in enumerate(measures.COUNTED_SIP_METHODS):
             requests.add_metric([method], process_table.counter_total(by_method + index))
         yield requests
         responses = CounterMetricFamily(
@@ -285,12 +288,12 @@ def _latency_histograms(process_table: ProcessTable) -> Iterator[Metric]:
         "Time from the kernel receiving a message to the worker sending the resulting messages.",
         labels=["kind"],
     )
-    for class_index, kind in enumerate(measures.MESSAGE_CLASSES):
+    for class_index, kind in enumerate(measures.HISTOGRAM_MESSAGE_CLASSES):
         taken.add_metric(
             [kind],
             *_read_histogram(
                 process_table,
-                measures.PROCESSING_TIME_COLUMN + class_index * measures.HISTOGRAM_COLUMNS,
+                measures.PROCESSING_TIME_COLUMN + class_index * measures.COLUMNS_PER_HISTOGRAM,
             ),
         )
     yield taken
@@ -303,12 +306,18 @@ def _read_histogram(
     buckets: list[tuple[str, float]] = []
     total = 0
     for step, end in enumerate(
-        (*(bound_us / MICROSECONDS_PER_SECOND for bound_us in measures.BUCKET_BOUNDS_US), "+Inf")
+        (
+            *(
+                bound_us / MICROSECONDS_PER_SECOND
+                for bound_us in measures.HISTOGRAM_BUCKET_BOUNDS_US
+            ),
+            "+Inf",
+        )
     ):
         total += process_table.counter_total(first_counter + step)
         buckets.append((str(end), total))
     return buckets, process_table.counter_total(
-        first_counter + measures.BUCKET_COUNT
+        first_counter + measures.HISTOGRAM_BUCKET_COUNT
     ) / MICROSECONDS_PER_SECOND
 
 
@@ -348,7 +357,7 @@ def to_prometheus_name(statistic: str) -> str:
         if group == METRIC_NAME_PREFIX
         else (METRIC_NAME_PREFIX, group, name)
     )
-    return INVALID_NAME_CHARS.sub("_", "_".join(words))
+    return INVALID_METRIC_NAME_CHARS.sub("_", "_".join(words))
 
 
 class NodePrometheusCollector(Collector):
@@ -419,7 +428,7 @@ class NodePrometheusCollector(Collector):
         )
 
     def _process_metrics(self) -> Iterator[Metric]:
-        board = self._child.revision_board
+        board = self._child.config_reload_state
         rows = [
             ({"process": row.role}, row) for row in self._child.tables.process_table.occupied_rows()
         ]
@@ -533,7 +542,7 @@ def _build_gauge_families(
 
 
 def _build_gauge(
-    name: str, help_text: str, samples: Iterable[tuple[dict[str, str], SampleValue]]
+    name: str, help_text: str, samples: Iterable[tuple[dict[str, str], MetricSampleValue]]
 ) -> Metric:
     family = Metric(f"{METRIC_NAME_PREFIX}_{name}", help_text, "gauge")
     for labels, value in samples:
@@ -546,7 +555,7 @@ def _ms_to_seconds(milliseconds: float | None) -> float | None:
     return None if milliseconds is None else milliseconds / 1_000
 
 
-METRICS_CACHE_S: Final = 1.0
+METRICS_CACHE_TTL_S: Final = 1.0
 METRICS_PATH: Final = b"/metrics"
 HEALTH_PATH: Final = b"/health"
 LIVENESS_PATH: Final = b"/live"  # fails only if a restart could help
@@ -566,7 +575,10 @@ class MetricsEndpoint(HttpEndpoint):
     metrics are cached for one second, measured by `clock`, so frequent scrapes are cheap.
     """
 
-    listen_log_messages = ("metrics endpoint listening", "metrics endpoint cannot listen")
+    listen_success_and_failure_logs = (
+        "metrics endpoint listening",
+        "metrics endpoint cannot listen",
+    )
     max_connections = 16
     response_timeout_s = 5.0
 
@@ -607,7 +619,7 @@ class MetricsEndpoint(HttpEndpoint):
             status = HTTPStatus.OK if is_ok else HTTPStatus.SERVICE_UNAVAILABLE
             return HttpResponse(status, f"{health.reason}\n".encode())
         now = self._clock()
-        if now - self._rendered_at >= METRICS_CACHE_S:
+        if now - self._rendered_at >= METRICS_CACHE_TTL_S:
             try:
                 self._cached_metrics = bytes(await self._run_in_fork(self._collector.render_text))
             except (OSError, TimeoutError) as error:

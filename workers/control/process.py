@@ -27,7 +27,7 @@ from workers.control.connections import (
 )
 from workers.control.forks import ForkRunner, ResponseBody
 from workers.runtime.child import ChildProcessContext
-from workers.system.wakeups import WakeupListener
+from workers.system.wakeups import EventfdWakeupListener
 from workers.tables.runtime_dir import CONTROL_SOCKET
 
 if TYPE_CHECKING:
@@ -37,10 +37,10 @@ MAX_LINE_BYTES: Final = 1 << 20
 MAX_CONNECTIONS: Final = 64
 LISTEN_BACKLOG: Final = 100
 MAX_BATCH_REQUESTS: Final = 100  # requests in one JSON-RPC batch
-MAX_UNFORKED_REQUEST_BYTES: Final = 4_096  # longer request lines are parsed in a fork
-LOGGED_REQUEST_BYTES: Final = 80
+MAX_REQUEST_BYTES_WITHOUT_FORK: Final = 4_096  # longer request lines are parsed in a fork
+MAX_LOGGED_REQUEST_BYTES: Final = 80
 MAX_RESPONSE_BYTES: Final = 64 << 20  # a batch is aborted once its responses exceed this size
-IDLE_TIMEOUT_S: Final = 300.0
+CONNECTION_IDLE_TIMEOUT_S: Final = 300.0
 SHUTDOWN_GRACE_S: Final = 2.0  # time to finish pending requests at shutdown
 PARSE_ERROR: Final = -32_700
 INVALID_REQUEST: Final = -32_600
@@ -59,10 +59,10 @@ async def _serve(child: ChildProcessContext) -> None:
     endpoint = JsonRpcServer(child)
     loop.set_exception_handler(endpoint.on_callback_error)
     loop.add_reader(child.stop_fd, stop.set)
-    loop.add_reader(child.parent_fd, stop.set)
+    loop.add_reader(child.supervisor_liveness_fd, stop.set)
     with _listen(child.config.node.runtime_dir) as listener:
         serving = _serve_http(child, endpoint)
-        bell = WakeupListener(child.wakeup_fd)
+        bell = EventfdWakeupListener(child.wakeup_fd)
 
         def look() -> None:
             """Handle a wake-up, which may signal a new configuration revision."""
@@ -173,7 +173,7 @@ class JsonRpcServer:
         while line.endswith(b"\n"):  # a final line without a newline is handled too
             await asyncio.sleep(0)  # let other connections run between pipelined requests
             try:
-                async with asyncio.timeout(IDLE_TIMEOUT_S):
+                async with asyncio.timeout(CONNECTION_IDLE_TIMEOUT_S):
                     line = await stream.read_until(b"\n", MAX_LINE_BYTES)
             except ReadLimitExceeded:
                 await stream.send(
@@ -182,7 +182,7 @@ class JsonRpcServer:
                 return
             self.connections.mark_recently_used(stream)
             if answer := await self.handle_request_line(line):
-                async with asyncio.timeout(IDLE_TIMEOUT_S):
+                async with asyncio.timeout(CONNECTION_IDLE_TIMEOUT_S):
                     await stream.send(answer)
 
     async def handle_request_line(self, line: bytes) -> ResponseBody:
@@ -193,14 +193,14 @@ class JsonRpcServer:
             return await self.fork_runner.run_in_fork(partial(self._execute_line, line))
         except (OSError, TimeoutError) as error:
             reason = str(error) or "timed out"
-            self._log.error("command failed", asked=line[:LOGGED_REQUEST_BYTES], error=reason)
+            self._log.error("command failed", asked=line[:MAX_LOGGED_REQUEST_BYTES], error=reason)
             return _encode_line(
                 _error_response(_request_id(line), INTERNAL_ERROR, f"Internal error: {reason}")
             )
 
     def _can_run_without_fork(self, line: bytes) -> bool:
         """Return True if a request is cheap enough to handle without forking."""
-        if len(line) > MAX_UNFORKED_REQUEST_BYTES:
+        if len(line) > MAX_REQUEST_BYTES_WITHOUT_FORK:
             return False
         try:
             request = orjson.loads(line)
@@ -261,7 +261,7 @@ class JsonRpcServer:
             answer = _encode_line(
                 _error_response(number, INTERNAL_ERROR, f"Internal error: {error!r}")
             )
-        self._child.change_ring_readers.wake()
+        self._child.change_ring_reader_waker.wake()
         return answer if "id" in request else b""
 
 

@@ -20,15 +20,15 @@ from workers.runtime.child import ChildProcessContext
 from workers.runtime.internal_messages import get_worker_inbox
 from workers.system.kernel_sockets import read_proc_file
 
-INCREMENTAL: Final = "incremental"
-NON_INCREMENTAL: Final = "non-incremental"
-ALL_SELECTOR: Final = "all"
+STAT_TYPE_INCREMENTAL: Final = "incremental"
+STAT_TYPE_NON_INCREMENTAL: Final = "non-incremental"
+ALL_STATISTICS_SELECTOR: Final = "all"
 PKMEM_GROUP_PREFIX: Final = "pkmem:"
-POLICY_PREFIX: Final = "policy:"  # prefix of the counters that the policy defines
+POLICY_COUNTER_PREFIX: Final = "policy:"  # prefix of the counters that the policy defines
 KIB: Final = 1_024
 
 # Statistics computed on demand from tables and settings, with their descriptions.
-DERIVED_STATISTICS: Final = {
+COMPUTED_STATISTICS: Final = {
     "core:timestamp": "Seconds since the server started.",
     "core:slow_messages": "Messages that took more than 100 ms from arrival until the resulting "
     "messages were sent.",
@@ -60,13 +60,13 @@ DERIVED_STATISTICS: Final = {
     "pkmem:N-used_size": "Private memory that process N has written to (resident or swapped).",
     "pkmem:N-fragments": "Always 0, because there is no memory pool that could fragment.",
 }
-DERIVED_COUNTERS: Final = {"core:slow_messages", "dns:dns_total_queries"}
+COMPUTED_COUNTER_NAMES: Final = {"core:slow_messages", "dns:dns_total_queries"}
 
 
 @cache
 def statistic_descriptions() -> dict[str, str]:
     """Return the description of every statistic, by name."""
-    return {**dict(_counter_descriptions()), **DERIVED_STATISTICS}
+    return {**dict(_counter_descriptions()), **COMPUTED_STATISTICS}
 
 
 def _counter_descriptions() -> Iterator[tuple[str, str]]:
@@ -95,7 +95,7 @@ class NodeStatistics:
     def select_statistic_types(self, selectors: list[str]) -> dict[str, str]:
         """Return "incremental" or "non-incremental" for each matching statistic."""
         return {
-            name: INCREMENTAL if is_monotonic_counter(name) else NON_INCREMENTAL
+            name: STAT_TYPE_INCREMENTAL if is_monotonic_counter(name) else STAT_TYPE_NON_INCREMENTAL
             for name in self.select_values(selectors)
         }
 
@@ -111,7 +111,7 @@ class NodeStatistics:
                 self._process_table.reset_counter(column)
         policy_counters = self._policy_counters()
         for name in policy_counters.values():
-            if _matches_selector(f"{POLICY_PREFIX}{name}", selectors):
+            if _matches_selector(f"{POLICY_COUNTER_PREFIX}{name}", selectors):
                 policy_counters.reset(name)
         return bool(found or self.select_values(selectors))
 
@@ -122,10 +122,10 @@ class NodeStatistics:
             for name, at in counters.COLUMN_BY_NAME.items()
         }
         own = {
-            f"{POLICY_PREFIX}{name}": value
+            f"{POLICY_COUNTER_PREFIX}{name}": value
             for name, value in self._policy_counters().values().items()
         }
-        values = {**counted, **self._derived_values(), **own}
+        values = {**counted, **self._computed_statistic_values(), **own}
         order = list(dict.fromkeys(name.partition(":")[0] for name in values))
         return dict(sorted(values.items(), key=lambda item: order.index(item[0].partition(":")[0])))
 
@@ -135,12 +135,12 @@ class NodeStatistics:
             self._child.tables.policy_counters, self._child.config.metrics.counters
         )
 
-    def _derived_values(self) -> dict[str, int]:
+    def _computed_statistic_values(self) -> dict[str, int]:
         location, registrar = self._child.tables.location, self._child.config.registrar
         users, contacts = location.count_aors_and_bindings()
         return {
             "core:timestamp": int(time.time()) - self._process_table.read_row(0).started_at,
-            "core:slow_messages": self._slow_messages(),
+            "core:slow_messages": self._slow_message_count(),
             "dns:dns_total_queries": self._process_table.counter_total(counters.DNS_QUERIES),
             "usrloc:registered_users": users,
             "usrloc:location-users": users,
@@ -155,22 +155,22 @@ class NodeStatistics:
             "load:processes_number": len(self._process_table.occupied_rows()),
             "sipherd:location_capacity": location.capacity,
             **self._dialog_gauges(),
-            **self._peer_counts(),
+            **self._peer_node_counts(),
             "sipherd:inbox_used_bytes": self._inbox_bytes(),
         }
 
-    def _slow_messages(self) -> int:
+    def _slow_message_count(self) -> int:
         """Return the number of SIP messages that took more than 100 ms to process.
 
         It is the sum of the latency histogram buckets above that threshold.
         """
-        first = measures.BUCKET_BOUNDS_US.index(measures.SLOW_THRESHOLD_US) + 1
+        first = measures.HISTOGRAM_BUCKET_BOUNDS_US.index(measures.SLOW_OPERATION_THRESHOLD_US) + 1
         return sum(
             self._process_table.counter_total(
-                measures.PROCESSING_TIME_COLUMN + kind * measures.HISTOGRAM_COLUMNS + step
+                measures.PROCESSING_TIME_COLUMN + kind * measures.COLUMNS_PER_HISTOGRAM + step
             )
             for kind in range(measures.MESSAGE_CLASS_COUNT)
-            for step in range(first, measures.BUCKET_COUNT)
+            for step in range(first, measures.HISTOGRAM_BUCKET_COUNT)
         )
 
     def _private_memory(self, selectors: list[str]) -> dict[str, int]:
@@ -179,7 +179,7 @@ class NodeStatistics:
         Return {} without reading them if none of the requested statistic names in `selectors` could
         match.
         """
-        prefixes = (ALL_SELECTOR, PKMEM_GROUP_PREFIX, *"0123456789")
+        prefixes = (ALL_STATISTICS_SELECTOR, PKMEM_GROUP_PREFIX, *"0123456789")
         if not any(selector.startswith(prefixes) for selector in selectors):
             return {}
         return {
@@ -211,7 +211,7 @@ class NodeStatistics:
             "sipherd:subscriptions": watchers.count_aors_and_bindings()[1],
         }
 
-    def _peer_counts(self) -> dict[str, int]:
+    def _peer_node_counts(self) -> dict[str, int]:
         """Count the peer nodes of all clusters: total, up and down."""
         page = self._child.tables.cluster_status
         if page is None:
@@ -228,14 +228,16 @@ class NodeStatistics:
 
 def _matches_selector(name: str, selectors: list[str]) -> bool:
     group, _, rest = name.partition(":")
-    return any(selector in {ALL_SELECTOR, f"{group}:", name, rest} for selector in selectors)
+    return any(
+        selector in {ALL_STATISTICS_SELECTOR, f"{group}:", name, rest} for selector in selectors
+    )
 
 
 def is_monotonic_counter(name: str) -> bool:
     """Return True if a statistic is a monotonic counter rather than a gauge."""
     column = counters.COLUMN_BY_NAME.get(name)
     if column is None:
-        return name in DERIVED_COUNTERS or name.startswith(POLICY_PREFIX)
+        return name in COMPUTED_COUNTER_NAMES or name.startswith(POLICY_COUNTER_PREFIX)
     return column not in counters.GAUGES
 
 

@@ -16,7 +16,7 @@ from urllib.parse import urlencode
 
 from proxy.cluster.peer_status import UP_TO_DATE_TEXT
 from proxy.dialog.ended_call import user_at_host
-from proxy.dialog.rejection_sources import GATEWAY
+from proxy.dialog.rejection_sources import REJECTED_BY_GATEWAY
 from proxy.errors import ShmError
 from proxy.shm.history import EventCategory, EventKind, History, HistoryEvent
 from proxy.tracing.message_store import TracedMessage, TracedMessageStore
@@ -24,10 +24,10 @@ from workers.control import markup
 from workers.control.commands import CommandRegistry
 from workers.control.commands.command import CommandError, decode_for_json
 from workers.control.commands.history import (
+    PHONE_STATE_OFFLINE,
     PHONE_STATE_ORDER,
-    STATE_OFFLINE,
-    STATE_PUSH_ONLY,
-    STATE_REACHABLE,
+    PHONE_STATE_PUSH_ONLY,
+    PHONE_STATE_REACHABLE,
     HistoryCommands,
     describe_history_event,
 )
@@ -57,11 +57,15 @@ MAX_TRACED_CALLS_SHOWN: Final = 20
 MAX_PHONES_SHOWN: Final = 500
 MAX_GATEWAYS_SHOWN: Final = 100
 # CSS class by phone state; any other state is "bad"
-STATE_CSS_CLASSES: Final = {STATE_REACHABLE: "good", STATE_PUSH_ONLY: "wait", STATE_OFFLINE: "dim"}
+STATE_CSS_CLASSES: Final = {
+    PHONE_STATE_REACHABLE: "good",
+    PHONE_STATE_PUSH_ONLY: "wait",
+    PHONE_STATE_OFFLINE: "dim",
+}
 PHONE_STATE_LABELS: Final = {
-    STATE_REACHABLE: "online",
-    STATE_PUSH_ONLY: "reachable by push",
-    STATE_OFFLINE: "offline",
+    PHONE_STATE_REACHABLE: "online",
+    PHONE_STATE_PUSH_ONLY: "reachable by push",
+    PHONE_STATE_OFFLINE: "offline",
 }
 
 
@@ -74,17 +78,20 @@ class StatusPage:
         self._child = child
         self._commands = commands
         self._health = health
-        self._allows_changes = child.config.control.changes  # whether action buttons are shown
+        # whether action buttons are shown
+        self._shows_action_buttons = child.config.control.changes
         self._history_commands = HistoryCommands(child)
         self._history = self._history_commands.open_history_or_empty()
-        self._now = int(time.time())
-        self._rejecting_gateways = _find_rejecting_gateways(self._history, self._now * 1_000)
+        self._now_unix_s = int(time.time())
+        self._gateways_rejecting_calls = _find_gateways_rejecting_calls(
+            self._history, self._now_unix_s * 1_000
+        )
 
     def render(self, fields: Mapping[str, str]) -> bytes:
         """Render the page: a confirmation, search results, the phone list or the overview."""
         query = fields.get("q", "").strip()
         gateways = self._run_command("gateway_list").get("Gateways", [])
-        if self._allows_changes and ("end" in fields or "gateway" in fields):
+        if self._shows_action_buttons and ("end" in fields or "gateway" in fields):
             body = _render_confirmation(fields)
         elif query:
             body = self._render_search_results(query, gateways)
@@ -120,7 +127,7 @@ class StatusPage:
             "<nav><a href=/>Overview</a> <a href='/?phones='>Phones</a> "
             f"<span>node {self._child.config.node.id}</span> "
             f"<span>sipherd {escape_html(VERSION)}</span> "
-            f"<span>up {format_duration(self._now - since)}</span></nav>"
+            f"<span>up {format_duration(self._now_unix_s - since)}</span></nav>"
         )
 
     # -- Headline ---------------------------------------------------------------------------------
@@ -132,8 +139,8 @@ class StatusPage:
             if item["enabled"] and not item["up"]:
                 since = f" since {format_clock_time(item['since'])}" if item["since"] else ""
                 troubles.append(f"gateway {name} is down{since}: {item['reason']}")
-            elif item["enabled"] and name in self._rejecting_gateways:
-                troubles.append(f"gateway {name} {self._rejecting_gateways[name]}")
+            elif item["enabled"] and name in self._gateways_rejecting_calls:
+                troubles.append(f"gateway {name} {self._gateways_rejecting_calls[name]}")
         if not troubles:
             return "<h1>No problems detected.</h1>"
         first, *others = (escape_html(item[:1].upper() + item[1:]) for item in troubles)
@@ -148,7 +155,7 @@ class StatusPage:
             (
                 markup.render_events("Recent failures", self._recent_failure_rows()),
                 self._render_traced_calls(b""),
-                markup.render_charts(samples, self._now),
+                markup.render_charts(samples, self._now_unix_s),
                 self._render_gateways(gateways),
                 self._render_profiles(),
                 self._render_nodes(),
@@ -163,9 +170,11 @@ class StatusPage:
                 self._history.newest_events_in_category(EventCategory.FAILURES), MAX_EVENTS_SCANNED
             )
         )
-        found = [item for item in found if item.last_ms > (self._now - DAY_S) * 1_000]
+        found = [
+            item for item in found if item.last_occurrence_ms > (self._now_unix_s - DAY_S) * 1_000
+        ]
         causes: dict[object, list[HistoryEvent]] = {}
-        for event in sorted(found, key=lambda item: item.last_ms, reverse=True):
+        for event in sorted(found, key=lambda item: item.last_occurrence_ms, reverse=True):
             who = b"" if event.kind == EventKind.CALL and event.rejected_by else event.user
             cause = (event.kind, event.code, event.rejected_by, event.phrase, who)
             causes.setdefault(cause, []).append(event)
@@ -183,7 +192,7 @@ class StatusPage:
 
         If the event belongs to a call, the time is a link to that call's details.
         """
-        moment = format_clock_time(event.last_ms // 1_000)
+        moment = format_clock_time(event.last_occurrence_ms // 1_000)
         if event.call_id and event.call_id != search_term:
             moment = render_search_link(decode_for_json(event.call_id), moment)
         description = describe_history_event(self._history, event, search_term, HTML_FORMATTER)
@@ -198,7 +207,7 @@ class StatusPage:
             calls = f"{item['calls']} of {item['most_calls'] or 'unlimited'}"
             ratio = f"{100 * item['answered'] // item['tried']} %" if item["tried"] else ""
             button = ""
-            if self._allows_changes:
+            if self._shows_action_buttons:
                 label, to = ("Disable", "0") if item["enabled"] else ("Enable", "1")
                 # disabling asks for confirmation first
                 method = "get" if item["enabled"] else "post"
@@ -221,7 +230,7 @@ class StatusPage:
             return "disabled"
         if not gateway["up"]:
             return "down"
-        return "rejecting" if gateway["name"] in self._rejecting_gateways else "up"
+        return "rejecting" if gateway["name"] in self._gateways_rejecting_calls else "up"
 
     def _render_profiles(self) -> str:
         rows: list[HtmlTableRow] = []
@@ -369,7 +378,7 @@ class StatusPage:
         ]
         # remove duplicates but keep the order of simultaneous events
         found = dict.fromkeys((*state_events, *calls))
-        return sorted(found, key=lambda item: -item.last_ms)[:MAX_EVENTS_SHOWN]
+        return sorted(found, key=lambda item: -item.last_occurrence_ms)[:MAX_EVENTS_SHOWN]
 
     def _render_contact(self, contact: dict[str, Any]) -> str:
         address = str(contact.get("Received") or contact["Contact"]).partition(":")[2]
@@ -385,7 +394,7 @@ class StatusPage:
     def _call_row(self, call: dict[str, Any], query: str) -> HtmlTableRow:
         started = call["timestart"]
         since = (
-            f"{format_clock_time(started)}, {format_duration(self._now - started)}"
+            f"{format_clock_time(started)}, {format_duration(self._now_unix_s - started)}"
             if started
             else "ringing"
         )
@@ -393,7 +402,7 @@ class StatusPage:
         parties = (str(call["account"]) or caller, callee)
         button = (
             markup.render_button_form("End", "get", q=query, end=call["ID"])
-            if self._allows_changes
+            if self._shows_action_buttons
             else ""
         )
         return (
@@ -403,7 +412,7 @@ class StatusPage:
         )
 
 
-def _find_rejecting_gateways(history: History, now_ms: int) -> dict[str, str]:
+def _find_gateways_rejecting_calls(history: History, now_ms: int) -> dict[str, str]:
     """Return the gateways that have rejected all their recent calls, each with a description."""
     carried = list(
         islice(history.newest_events_in_category(EventCategory.GATEWAY_CALLS), MAX_EVENTS_SCANNED)
@@ -421,7 +430,7 @@ def _find_rejecting_gateways(history: History, now_ms: int) -> dict[str, str]:
         *islice(history.newest_events_in_category(EventCategory.FAILURES), MAX_EVENTS_SCANNED),
     ):
         for name in _gateways_that_rejected(event):
-            if event.last_ms > max(since, worked.get(name, 0)):
+            if event.last_occurrence_ms > max(since, worked.get(name, 0)):
                 refused[name] += event.occurrences
                 if event.category == EventCategory.FAILURES:
                     last.setdefault(name, event)
@@ -438,7 +447,7 @@ def _gateways_that_rejected(event: HistoryEvent) -> list[bytes]:
         return []
     if event.category == EventCategory.GATEWAY_CALLS:
         return event.gateways.split()[:-1]
-    return event.gateways.split() if event.rejected_by.startswith(GATEWAY) else []
+    return event.gateways.split() if event.rejected_by.startswith(REJECTED_BY_GATEWAY) else []
 
 
 def format_status_suffix(event: HistoryEvent | None) -> str:

@@ -16,13 +16,13 @@ from workers.convert.grammar import (
     format_expression,
 )
 from workers.convert.mappings import SEVERITY_ROUTING, SEVERITY_SECURITY
-from workers.convert.scope import REPLY_CONTEXT, TranslationScope
-from workers.convert.tokens import NUMBER, unquote_string_literal
-from workers.convert.tokens import TEXT as QUOTED
+from workers.convert.scope import REPLY_ROUTE_CONTEXT, TranslationScope
+from workers.convert.tokens import NUMBER_TOKEN, unquote_string_literal
+from workers.convert.tokens import STRING_TOKEN as QUOTED
 from workers.convert.variables import translate_format_string
 
-Handler = Callable[[TranslationScope, Call], PythonExpression]
-ANY_VALUE: Final = "*"
+CallTranslator = Callable[[TranslationScope, Call], PythonExpression]
+ANY_ARGUMENT_PATTERN: Final = "*"
 
 
 def check_arguments(
@@ -38,7 +38,7 @@ def check_arguments(
     for at in range(len(call.arguments)):
         pattern = supported_patterns[at] if at < len(supported_patterns) else ""
         text = argument_text(scope, call, at)
-        if "..." in supported_patterns[: at + 1] or pattern == ANY_VALUE or not text:
+        if "..." in supported_patterns[: at + 1] or pattern == ANY_ARGUMENT_PATTERN or not text:
             continue
         if not re.fullmatch(pattern, text, re.I):
             reason = f"argument {at + 1} is not converted"
@@ -97,7 +97,7 @@ def _flatten_concatenation(scope: TranslationScope, value: Expression) -> str | 
     if isinstance(value, Variable):
         return re.sub(r"^\$([\w.]+)$", r"$(\1)", value.text)
     if isinstance(value, Literal):
-        return None if value.kind == NUMBER else literal_text(scope, value)
+        return None if value.kind == NUMBER_TOKEN else literal_text(scope, value)
     if not isinstance(value, BinaryOperation) or value.operator != "+":
         return None
     left = _flatten_concatenation(scope, value.left)
@@ -115,4 +115,4 @@ def message_object_name(scope: TranslationScope) -> str:
 
     It is "reply" in a route that handles responses and "request" in any other.
     """
-    return "reply" if scope.context == REPLY_CONTEXT else "request"
+    return "reply" if scope.context == REPLY_ROUTE_CONTEXT else "request"

@@ -10,9 +10,9 @@ from collections.abc import Callable
 from typing import Final
 
 from workers.convert.code import (
-    BOOL,
+    BOOL_TYPE,
     NULLABLE_TYPES,
-    TRUE,
+    TRUE_LITERAL,
     PythonExpression,
     as_int,
     as_str,
@@ -64,7 +64,7 @@ def translate_assignment(scope: TranslationScope, statement: AssignStatement) ->
         scope.variable_assigners[setting](scope, variable, code)
     elif setting:
         scope.add_report_note(f"{target}: its effect through {setting} is not converted")
-    if (is_valid := _build_operand_not_null_test(scope, value)) == TRUE:
+    if (is_valid := _build_operand_not_null_test(scope, value)) == TRUE_LITERAL:
         emit_variable_assignment(scope, target, code)
     else:
         emit_conditional_assignments(scope, is_valid, {target: code})
@@ -78,12 +78,12 @@ def _build_operand_not_null_test(scope: TranslationScope, value: Expression) -> 
     while isinstance(value, BinaryOperation) and isinstance(value.left, BinaryOperation):
         value = value.left
     if scope.is_kamailio or not isinstance(value, BinaryOperation):
-        return TRUE
+        return TRUE_LITERAL
     is_sum = value.operator == "+" and isinstance(script_constant_value(scope, value.right), int)
     if not isinstance(value.left, Variable) or not (is_sum or value.operator in "-*/%&|^"):
-        return TRUE
+        return TRUE_LITERAL
     left = scope.translate_as_value(value.left)
-    return negate_expression(build_null_test(left)) if left.kind in NULLABLE_TYPES else TRUE
+    return negate_expression(build_null_test(left)) if left.kind in NULLABLE_TYPES else TRUE_LITERAL
 
 
 def emit_variable_assignment(scope: TranslationScope, target: str, code: PythonExpression) -> None:
@@ -93,7 +93,7 @@ def emit_variable_assignment(scope: TranslationScope, target: str, code: PythonE
         None
         if variable.subscript
         else scope.variable_assigners.get(variable.variable_class)
-        or _ASSIGNERS.get(variable.variable_class)
+        or _ASSIGNER_BY_VARIABLE_CLASS.get(variable.variable_class)
     )
     is_variable = target.startswith("$") and not variable.transformations
     if is_variable and variable.variable_class in SCRIPT_VARIABLE_CLASSES:
@@ -116,7 +116,7 @@ def emit_lookup_with_outputs(
     """
     scope.emit_line(f"found = {lookup_code}")
     emit_conditional_assignments(scope, PythonExpression("found"), outputs)
-    return PythonExpression("found", BOOL)
+    return PythonExpression("found", BOOL_TYPE)
 
 
 def emit_conditional_assignments(
@@ -149,8 +149,8 @@ def _assign_dialog_variable(
     scope.emit_line(f"set_dialog_variable(request, {name.text}, {code.text}{option})")
 
 
-_Assigner = Callable[[TranslationScope, ParsedVariable, PythonExpression], None]
-_ASSIGNERS: Final[dict[str, _Assigner]] = {
+_VariableAssigner = Callable[[TranslationScope, ParsedVariable, PythonExpression], None]
+_ASSIGNER_BY_VARIABLE_CLASS: Final[dict[str, _VariableAssigner]] = {
     **dict.fromkeys(("sht", "shtex", "shv"), write_table_entry),
     **dict.fromkeys(("dlg_var", "dlg_val"), _assign_dialog_variable),
 }

@@ -6,22 +6,27 @@ import re
 from itertools import product
 from typing import Final
 
-from workers.convert.arguments import Handler, argument_text, reject_call, translate_argument
+from workers.convert.arguments import CallTranslator, argument_text, reject_call, translate_argument
 from workers.convert.code import (
-    ANY,
-    BOOL,
+    ADDITION_PRECEDENCE,
+    ANY_TYPE,
+    BOOL_TYPE,
     COMPARISON_PRECEDENCE,
-    FALSE,
-    INT,
-    SUM_PRECEDENCE,
-    TRUE,
+    FALSE_LITERAL,
+    INT_TYPE,
+    TRUE_LITERAL,
     PythonExpression,
     as_int,
 )
 from workers.convert.flow_state import FlowState
 from workers.convert.grammar import Call, format_expression
 from workers.convert.layout import IfNode, JumpNode
-from workers.convert.scope import REPLY_CONTEXT, SUBROUTE_TYPES, RouteSummary, TranslationScope
+from workers.convert.scope import (
+    REPLY_ROUTE_CONTEXT,
+    SUBROUTE_TYPES,
+    TranslatedRouteSummary,
+    TranslationScope,
+)
 from workers.convert.variables import ParsedVariable
 
 
@@ -45,13 +50,13 @@ def translate_route_call(
         )
     key = scope.mark_route_reachable(kind, name)
     scope.record_route_entry(key, scope.flow_state)
-    summary = scope.previous_pass_routes.get(key) or RouteSummary()
+    summary = scope.previous_pass_route_summaries.get(key) or TranslatedRouteSummary()
     function = scope.function_name_by_route[kind, name]
-    text = f"{function}(request{', reply' * (scope.context == REPLY_CONTEXT)})"
-    scope.return_code, scope.inexact_rc_function, code = None, "", TRUE
+    text = f"{function}(request{', reply' * (scope.context == REPLY_ROUTE_CONTEXT)})"
+    scope.return_code, scope.function_with_unknown_error_code, code = None, "", TRUE_LITERAL
     if result_type:
         kinds = scope.current_function.return_type_by_route
-        kinds[key] = INT if INT in (result_type, kinds.get(key)) else result_type
+        kinds[key] = INT_TYPE if INT_TYPE in (result_type, kinds.get(key)) else result_type
         code = _emit_call_with_result(scope, PythonExpression(text, result_type), summary)
     else:
         _emit_route_call(scope, text, summary)
@@ -64,62 +69,66 @@ def read_route_parameter(scope: TranslationScope, variable: ParsedVariable) -> P
     route = scope.function_name_by_route.get(
         ("route", scope.current_function.name.partition("[")[2][:-1]), "route"
     )
-    return scope.read_variable(f"{route}_param_{variable.argument}", ANY)
+    return scope.read_variable(f"{route}_param_{variable.argument}", ANY_TYPE)
 
 
-def _emit_route_call(scope: TranslationScope, text: str, summary: RouteSummary) -> None:
+def _emit_route_call(scope: TranslationScope, text: str, summary: TranslatedRouteSummary) -> None:
     """Emit a call of a route whose return code is ignored. If that route executes `exit`, the
     generated caller exits too.
     """
-    if "exit" not in summary.jump_kinds:
+    if "exit" not in summary.jump_keywords:
         scope.skip_statement("the route does nothing that sipherd needs")
-        if summary.has_effect:
+        if summary.has_side_effect:
             scope.emit_line(text)
-    elif "return" not in summary.jump_kinds:
+    elif "return" not in summary.jump_keywords:
         scope.emit_line(text)
         scope.emitted_nodes.append(JumpNode("exit"))
     else:
-        has_exited = PythonExpression(text, BOOL)
+        has_exited = PythonExpression(text, BOOL_TYPE)
         if summary.return_type:
-            has_exited = PythonExpression(f"{text} is None", BOOL, COMPARISON_PRECEDENCE)
+            has_exited = PythonExpression(f"{text} is None", BOOL_TYPE, COMPARISON_PRECEDENCE)
         scope.emitted_nodes.append(IfNode(has_exited, [JumpNode("exit")], []))
 
 
 def _emit_call_with_result(
-    scope: TranslationScope, code: PythonExpression, summary: RouteSummary
+    scope: TranslationScope, code: PythonExpression, summary: TranslatedRouteSummary
 ) -> PythonExpression:
     """Emit a call of a route, and return the Python expression for its return code. At run time,
     None means that the route has executed `exit`.
     """
-    if "exit" in summary.jump_kinds:
+    if "exit" in summary.jump_keywords:
         scope.emit_line(f"result = {code.text}")
-        has_exited = PythonExpression("result is None", BOOL, COMPARISON_PRECEDENCE)
+        has_exited = PythonExpression("result is None", BOOL_TYPE, COMPARISON_PRECEDENCE)
         scope.emitted_nodes.append(IfNode(has_exited, [JumpNode("exit")], []))
         code = code._replace(text="result")
-    if code.kind == BOOL and summary.return_type == INT:
-        return PythonExpression(f"{code.text} > 0", BOOL, COMPARISON_PRECEDENCE)
+    if code.kind == BOOL_TYPE and summary.return_type == INT_TYPE:
+        return PythonExpression(f"{code.text} > 0", BOOL_TYPE, COMPARISON_PRECEDENCE)
     return code
 
 
-def _update_facts_after_call(scope: TranslationScope, summary: RouteSummary) -> None:
+def _update_facts_after_call(scope: TranslationScope, summary: TranslatedRouteSummary) -> None:
     """Update the flow analysis state after a `route(X)` call.
 
     The called route's effects are applied, and the kinds of request for which it exits are removed.
     """
-    entered, left = summary.entry_state, summary.exit_state
+    entered, left = summary.flow_state_at_entry, summary.flow_state_after_return
     if entered is None or left is None:
         return
-    scope.current_function.added_facts |= summary.added_facts
+    scope.current_function.added_request_facts |= summary.added_request_facts
     groups = [
-        *scope.flow_state.restricted_to(~entered.request_kinds_mask).request_kinds_by_facts.items()
+        *scope.flow_state.restricted_to(
+            ~entered.reachable_request_types_mask
+        ).request_type_mask_by_facts.items()
     ]
     for (before, ours), (given, theirs), (after, returning) in product(
-        scope.flow_state.request_kinds_by_facts.items(),
-        entered.request_kinds_by_facts.items(),
-        left.request_kinds_by_facts.items(),
+        scope.flow_state.request_type_mask_by_facts.items(),
+        entered.request_type_mask_by_facts.items(),
+        left.request_type_mask_by_facts.items(),
     ):
         if kinds := ours & theirs & returning:  # facts from the route's other callers do not count
-            groups.append((after & (before | summary.added_facts) | (before - given), kinds))
+            groups.append(
+                (after & (before | summary.added_request_facts) | (before - given), kinds)
+            )
     scope.flow_state = FlowState(groups)
 
 
@@ -129,10 +138,12 @@ def _convert_route_exists(scope: TranslationScope, call: Call) -> PythonExpressi
         return reject_call(scope, call, "the route name must be a constant")
     if ("route", argument_text(scope, call)) not in scope.route_blocks:
         scope.skip_statement("there is no such route")
-        return FALSE
+        return FALSE_LITERAL
     if call.name != "route_if_exists":
-        return TRUE
-    return translate_route_call(scope, call, "" if call is scope.call_with_ignored_result else BOOL)
+        return TRUE_LITERAL
+    return translate_route_call(
+        scope, call, "" if call is scope.call_with_ignored_result else BOOL_TYPE
+    )
 
 
 def _convert_async(scope: TranslationScope, call: Call) -> PythonExpression:
@@ -143,19 +154,21 @@ def _convert_async(scope: TranslationScope, call: Call) -> PythonExpression:
     if len(call.arguments) > 1:
         translate_route_call(scope, Call("route", call.arguments[1:2]))
         scope.translate_exit()
-    return TRUE
+    return TRUE_LITERAL
 
 
 def _convert_sleep(scope: TranslationScope, call: Call) -> PythonExpression:
     time = as_int(translate_argument(scope, call.arguments[0]))
     seconds = (
-        f"{time.as_operand(SUM_PRECEDENCE + 1)} / 1_000_000" if call.name == "usleep" else time.text
+        f"{time.as_parenthesized_operand(ADDITION_PRECEDENCE + 1)} / 1_000_000"
+        if call.name == "usleep"
+        else time.text
     )
     scope.emit_line(f"await request.sleep({seconds})")
-    return TRUE
+    return TRUE_LITERAL
 
 
-HANDLERS: Final[dict[str, Handler]] = {
+HANDLERS: Final[dict[str, CallTranslator]] = {
     "route_exists": _convert_route_exists,
     "async": _convert_async,
     "sleep": _convert_sleep,

@@ -15,12 +15,12 @@ from workers.convert import (
     relays,
     responses,
 )
-from workers.convert.arguments import Handler, check_arguments, reject_call
+from workers.convert.arguments import CallTranslator, check_arguments, reject_call
 from workers.convert.code import (
     ATOM_PRECEDENCE,
-    BOOL,
+    BOOL_TYPE,
     COMPARISON_PRECEDENCE,
-    TRUE,
+    TRUE_LITERAL,
     PythonExpression,
 )
 from workers.convert.flow_state import Fact
@@ -29,7 +29,7 @@ from workers.convert.mappings import FUNCTION_MAP, SEVERITY_SECURITY, NameMappin
 from workers.convert.scope import TranslationScope
 from workers.convert.value_functions import VALUE_FUNCTIONS
 
-_HANDLER_MODULES: Final = (
+_CALL_TRANSLATOR_MODULES: Final = (
     called_routes,
     destinations,
     dialogs,
@@ -40,8 +40,8 @@ _HANDLER_MODULES: Final = (
     relays,
     responses,
 )
-HANDLERS: Final[dict[str, Handler]] = {
-    mode: handler for topic in _HANDLER_MODULES for mode, handler in topic.HANDLERS.items()
+HANDLERS: Final[dict[str, CallTranslator]] = {
+    mode: handler for topic in _CALL_TRANSLATOR_MODULES for mode, handler in topic.HANDLERS.items()
 }
 
 
@@ -50,7 +50,7 @@ def translate_call(scope: TranslationScope, call: Call) -> PythonExpression:
     row = FUNCTION_MAP.get(call.name)
     if call.name == "msg_apply_changes":
         added_headers = scope.flow_state.facts_with_prefix(messages.ADDED_HEADER_FACT_PREFIX)
-        scope.add_facts(Fact.CHANGES_APPLIED, removed=added_headers)
+        scope.add_facts(Fact.MSG_APPLY_CHANGES_CALLED, removed=added_headers)
     outer, scope.return_code_before_call, scope.return_code = (
         scope.return_code_before_call,
         scope.return_code,
@@ -66,7 +66,9 @@ def translate_call(scope: TranslationScope, call: Call) -> PythonExpression:
         return reject_call(scope, call, "an argument is missing", SEVERITY_SECURITY)
     finally:
         scope.return_code_before_call = outer
-        scope.inexact_rc_function = call.name if row and row.has_error_codes else ""
+        scope.function_with_unknown_error_code = (
+            call.name if row and row.has_multiple_error_codes else ""
+        )
 
 
 def _translate_by_mapping(
@@ -77,7 +79,7 @@ def _translate_by_mapping(
         return reject_call(scope, call, text, mapping.severity)
     if mode == "remark":
         scope.add_report_note(f"{format_expression(call)}: {text}", mapping.severity)
-        return TRUE
+        return TRUE_LITERAL
     if "await " in text and mode != "arm" and not scope.can_await:
         return reject_call(scope, call, "an on_reply handler cannot wait", mapping.severity)
     if rejection := check_arguments(scope, call, mapping.arguments, mapping.severity):
@@ -86,9 +88,9 @@ def _translate_by_mapping(
         return scope.skip_statement(text)
     if mode == "bool":
         return PythonExpression(
-            text, BOOL, COMPARISON_PRECEDENCE if " " in text else ATOM_PRECEDENCE
+            text, BOOL_TYPE, COMPARISON_PRECEDENCE if " " in text else ATOM_PRECEDENCE
         )
     if mode == "act":
         scope.emit_line(text)
-        return TRUE
+        return TRUE_LITERAL
     return HANDLERS[mode](scope, call)

@@ -11,14 +11,19 @@ from workers.convert import value_runtime
 from workers.convert.mappings import split_words
 from workers.convert.value_runtime import number_of
 
-# Value types. BOOL is any expression that is only tested for truth.
-STR, INT, BOOL, NONE = "str", "int", "bool", "none"
-OPTIONAL_STR, OPTIONAL_INT, STR_OR_INT, ANY = "str | None", "int | None", "str | int", "any"
-NULLABLE_TYPES: Final = (OPTIONAL_STR, OPTIONAL_INT, ANY, NONE)
+# Value types. BOOL_TYPE is any expression that is only tested for truth.
+STR_TYPE, INT_TYPE, BOOL_TYPE, NONE_TYPE = "str", "int", "bool", "none"
+OPTIONAL_STR_TYPE, OPTIONAL_INT_TYPE, STR_OR_INT_TYPE, ANY_TYPE = (
+    "str | None",
+    "int | None",
+    "str | int",
+    "any",
+)
+NULLABLE_TYPES: Final = (OPTIONAL_STR_TYPE, OPTIONAL_INT_TYPE, ANY_TYPE, NONE_TYPE)
 # Operator precedence levels, from tightest to loosest.
 (
     ATOM_PRECEDENCE,
-    SUM_PRECEDENCE,
+    ADDITION_PRECEDENCE,
     COMPARISON_PRECEDENCE,
     NOT_PRECEDENCE,
     AND_PRECEDENCE,
@@ -31,20 +36,22 @@ class PythonExpression(NamedTuple):
     """A generated Python expression with its value type and operator precedence."""
 
     text: str
-    kind: str = ANY
+    kind: str = ANY_TYPE
     precedence: int = ATOM_PRECEDENCE
 
-    def as_operand(self, min_precedence: int) -> str:
+    def as_parenthesized_operand(self, min_precedence: int) -> str:
         """Return the text, in parentheses if its precedence is lower than `min_precedence`."""
         return self.text if self.precedence >= min_precedence else f"({self.text})"
 
 
-TRUE: Final = PythonExpression("True", BOOL)
-FALSE: Final = PythonExpression("False", BOOL)
-NONE_LITERAL: Final = PythonExpression("None", NONE)
+TRUE_LITERAL: Final = PythonExpression("True", BOOL_TYPE)
+FALSE_LITERAL: Final = PythonExpression("False", BOOL_TYPE)
+NONE_LITERAL: Final = PythonExpression("None", NONE_TYPE)
 # return code of a failed lookup()
-LOOKUP_FAILURE_CODE: Final = PythonExpression("(-2 if request.is_method_unsupported else -1)", INT)
-AUTH_FAILURE_CODE: Final = PythonExpression("auth_error(request)", INT)
+LOOKUP_FAILURE_RETURN_CODE: Final = PythonExpression(
+    "(-2 if request.is_method_unsupported else -1)", INT_TYPE
+)
+AUTH_FAILURE_RETURN_CODE: Final = PythonExpression("auth_error(request)", INT_TYPE)
 RETURN_CODE_PATTERN: Final = re.compile(r"\((-?\d+) if ([\w.]+) else (-?\d+|\(.+\))\)")
 _NEGATED_OPERATORS: Final = {
     "==": "!=",
@@ -62,8 +69,10 @@ _LITERAL_REGEX: Final = r'(?:"[\w.-]*"|-?\d+|None)'
 _EQUALITY_TEST_PATTERN: Final = re.compile(
     rf"(.+)(?<! not) (?:==|in) ({_LITERAL_REGEX}|\({_LITERAL_REGEX}(?:, {_LITERAL_REGEX})+\))"
 )
-STRING_REGEX: Final = r""""(?:\\.|[^"\\\n])*"|'(?:\\.|[^'\\\n])*\'"""
-_EFFECT_OR_CALL_PATTERN: Final = re.compile(rf"{STRING_REGEX}|(await |:=|\.?\w+(?=\())")
+STRING_LITERAL_REGEX: Final = r""""(?:\\.|[^"\\\n])*"|'(?:\\.|[^'\\\n])*\'"""
+_SIDE_EFFECT_OR_CALL_PATTERN: Final = re.compile(
+    rf"{STRING_LITERAL_REGEX}|(await |:=|\.?\w+(?=\())"
+)
 # Functions and methods that only compute a value. Code that calls any other is never dropped.
 _SIDE_EFFECT_FREE_CALLS: Final = frozenset(
     [
@@ -88,41 +97,45 @@ _COMPARISON_PATTERN: Final = re.compile(r" not in | in | is not None$| is None$|
 
 def logical_and(left: PythonExpression, right: PythonExpression) -> PythonExpression:
     """Build `left and right`, simplifying constants and repeated terms."""
-    if FALSE in (left, right):
+    if FALSE_LITERAL in (left, right):
         return (
-            FALSE
+            FALSE_LITERAL
             if is_side_effect_free(left)
             else PythonExpression(
-                f"{left.as_operand(AND_PRECEDENCE)} and False", BOOL, AND_PRECEDENCE
+                f"{left.as_parenthesized_operand(AND_PRECEDENCE)} and False",
+                BOOL_TYPE,
+                AND_PRECEDENCE,
             )
         )
-    if left == TRUE:
+    if left == TRUE_LITERAL:
         return right
-    if right == TRUE or (left.text == right.text and is_side_effect_free(left)):
+    if right == TRUE_LITERAL or (left.text == right.text and is_side_effect_free(left)):
         return left
     if none := _merge_into_membership(negate_expression(left), negate_expression(right)):
         return negate_expression(none)
     return PythonExpression(
-        f"{left.as_operand(AND_PRECEDENCE)} and {right.as_operand(AND_PRECEDENCE)}",
-        BOOL,
+        f"{left.as_parenthesized_operand(AND_PRECEDENCE)} and "
+        f"{right.as_parenthesized_operand(AND_PRECEDENCE)}",
+        BOOL_TYPE,
         AND_PRECEDENCE,
     )
 
 
 def logical_or(left: PythonExpression, right: PythonExpression) -> PythonExpression:
     """Build `left or right`, simplifying constants and repeated terms."""
-    if left == TRUE or (right == TRUE and is_side_effect_free(left)):
-        return TRUE
-    if left == FALSE:
+    if left == TRUE_LITERAL or (right == TRUE_LITERAL and is_side_effect_free(left)):
+        return TRUE_LITERAL
+    if left == FALSE_LITERAL:
         return right
-    if right == FALSE or (
+    if right == FALSE_LITERAL or (
         is_side_effect_free(left)
-        and right.text in _split_operands(left.as_operand(OR_PRECEDENCE), " or ")
+        and right.text in _split_operands(left.as_parenthesized_operand(OR_PRECEDENCE), " or ")
     ):
         return left
     return _merge_into_membership(left, right) or PythonExpression(
-        f"{left.as_operand(OR_PRECEDENCE)} or {right.as_operand(OR_PRECEDENCE)}",
-        BOOL,
+        f"{left.as_parenthesized_operand(OR_PRECEDENCE)} or "
+        f"{right.as_parenthesized_operand(OR_PRECEDENCE)}",
+        BOOL_TYPE,
         OR_PRECEDENCE,
     )
 
@@ -170,16 +183,16 @@ def _merge_into_membership(
         return None
     values = f"{match[2].strip('()')}, {other[2].strip('()')}".split(", ")
     return PythonExpression(
-        f"{match[1]} in ({', '.join(dict.fromkeys(values))})", BOOL, COMPARISON_PRECEDENCE
+        f"{match[1]} in ({', '.join(dict.fromkeys(values))})", BOOL_TYPE, COMPARISON_PRECEDENCE
     )
 
 
 def negate_expression(value: PythonExpression) -> PythonExpression:
     """Negate an expression, inverting its comparison operator where possible."""
-    if value in (TRUE, FALSE):
-        return FALSE if value == TRUE else TRUE
+    if value in (TRUE_LITERAL, FALSE_LITERAL):
+        return FALSE_LITERAL if value == TRUE_LITERAL else TRUE_LITERAL
     if value.text.startswith("not ") and value.precedence == NOT_PRECEDENCE:
-        return PythonExpression(value.text[4:], ANY)
+        return PythonExpression(value.text[4:], ANY_TYPE)
     if value.precedence == COMPARISON_PRECEDENCE:
         operators = _COMPARISON_PATTERN.findall(value.text)
         is_last = len(operators) == 1 and operators[0].endswith("None")
@@ -187,8 +200,10 @@ def negate_expression(value: PythonExpression) -> PythonExpression:
             len(operators) == 1 and value.text.partition(operators[0])[0].count('"') % 2 == 0
         ):
             negated = _NEGATED_OPERATORS[operators[0]].join(value.text.rsplit(operators[0], 1))
-            return PythonExpression(negated, BOOL, COMPARISON_PRECEDENCE)
-    return PythonExpression(f"not {value.as_operand(COMPARISON_PRECEDENCE)}", BOOL, NOT_PRECEDENCE)
+            return PythonExpression(negated, BOOL_TYPE, COMPARISON_PRECEDENCE)
+    return PythonExpression(
+        f"not {value.as_parenthesized_operand(COMPARISON_PRECEDENCE)}", BOOL_TYPE, NOT_PRECEDENCE
+    )
 
 
 def simplify_return_code(
@@ -201,13 +216,13 @@ def simplify_return_code(
     match = RETURN_CODE_PATTERN.fullmatch(return_code.text)
     if not match or match[2] not in (condition.text, negate_expression(condition).text):
         return return_code
-    return PythonExpression(match[1] if match[2] == condition.text else match[3], INT)
+    return PythonExpression(match[1] if match[2] == condition.text else match[3], INT_TYPE)
 
 
 def is_side_effect_free(value: PythonExpression) -> bool:
     """Return True if evaluating the expression has no side effects."""
     return _SIDE_EFFECT_FREE_CALLS.issuperset(
-        filter(None, _EFFECT_OR_CALL_PATTERN.findall(value.text))
+        filter(None, _SIDE_EFFECT_OR_CALL_PATTERN.findall(value.text))
     )
 
 
@@ -219,7 +234,7 @@ def quote_python_string(text: str) -> str:
 
 def str_literal(text: str) -> PythonExpression:
     """Return a script string as a Python literal."""
-    return PythonExpression(quote_python_string(text), STR)
+    return PythonExpression(quote_python_string(text), STR_TYPE)
 
 
 def regex_literal(pattern: str) -> str:
@@ -248,7 +263,7 @@ def constant_number(value: PythonExpression) -> int | None:
 
 def is_unsupported(value: PythonExpression) -> bool:
     """Return True if generated code is only the placeholder for an unsupported script construct."""
-    return bool(re.fullmatch(rf"missing\((?:{STRING_REGEX})\)", value.text))
+    return bool(re.fullmatch(rf"missing\((?:{STRING_LITERAL_REGEX})\)", value.text))
 
 
 def strip_or_none_suffix(value: PythonExpression) -> PythonExpression:
@@ -257,22 +272,25 @@ def strip_or_none_suffix(value: PythonExpression) -> PythonExpression:
     That suffix is added where an empty part of a SIP message must read as null in the script.
     """
     plain = value.text.removesuffix(" or None")
-    if plain == value.text or value.kind not in (OPTIONAL_STR, OPTIONAL_INT):
+    if plain == value.text or value.kind not in (OPTIONAL_STR_TYPE, OPTIONAL_INT_TYPE):
         return value
     if plain.startswith(("name_addr(", "param_value(", "uri_p")):  # None for malformed text
-        return PythonExpression(f'{plain} or ""', STR, OR_PRECEDENCE)
+        return PythonExpression(f'{plain} or ""', STR_TYPE, OR_PRECEDENCE)
     level = ATOM_PRECEDENCE if len(split_outside_brackets(plain, (" ",))) == 1 else OR_PRECEDENCE
-    return PythonExpression(plain, STR if value.kind == OPTIONAL_STR else INT, level)
+    return PythonExpression(plain, STR_TYPE if value.kind == OPTIONAL_STR_TYPE else INT_TYPE, level)
 
 
 def with_default(value: PythonExpression, default: PythonExpression) -> PythonExpression:
     """Return an expression that yields the constant `default` where `value` yields None."""
     if value.kind not in NULLABLE_TYPES or is_unsupported(value):
         return value
-    if value.kind == NONE:
+    if value.kind == NONE_TYPE:
         return default
-    is_same = (value.kind, default.kind) in ((OPTIONAL_STR, STR), (OPTIONAL_INT, INT))
-    kind, plain = default.kind if is_same else STR_OR_INT, strip_or_none_suffix(value)
+    is_same = (value.kind, default.kind) in (
+        (OPTIONAL_STR_TYPE, STR_TYPE),
+        (OPTIONAL_INT_TYPE, INT_TYPE),
+    )
+    kind, plain = default.kind if is_same else STR_OR_INT_TYPE, strip_or_none_suffix(value)
     is_empty = is_same and default.text in ('""', "0")
     if plain != value:
         return (
@@ -291,46 +309,51 @@ def with_default(value: PythonExpression, default: PythonExpression) -> PythonEx
         return PythonExpression(f"{value.text[:-1]}, {default.text})", kind)
     if is_empty:
         return PythonExpression(
-            f"{value.as_operand(OR_PRECEDENCE)} or {default.text}", kind, OR_PRECEDENCE
+            f"{value.as_parenthesized_operand(OR_PRECEDENCE)} or {default.text}",
+            kind,
+            OR_PRECEDENCE,
         )
     return PythonExpression(f"if_null({value.text}, {default.text})", kind)
 
 
 def as_str(value: PythonExpression) -> PythonExpression:
     """Convert an expression to one that yields a str; null becomes ""."""
-    if value.kind == STR or is_unsupported(value):
+    if value.kind == STR_TYPE or is_unsupported(value):
         return value
-    if value.kind in (OPTIONAL_STR, NONE):
+    if value.kind in (OPTIONAL_STR_TYPE, NONE_TYPE):
         return with_default(value, str_literal(""))
-    if value.kind in (INT, BOOL, STR_OR_INT):
-        text = (value if value.kind == STR_OR_INT else as_int(value)).text
+    if value.kind in (INT_TYPE, BOOL_TYPE, STR_OR_INT_TYPE):
+        text = (value if value.kind == STR_OR_INT_TYPE else as_int(value)).text
         is_constant = re.fullmatch(r"-?\d+", text)
-        return str_literal(text) if is_constant else PythonExpression(f"str({text})", STR)
-    return PythonExpression(f"text_of({value.text})", STR)
+        return str_literal(text) if is_constant else PythonExpression(f"str({text})", STR_TYPE)
+    return PythonExpression(f"text_of({value.text})", STR_TYPE)
 
 
 def as_bool(test: PythonExpression) -> PythonExpression:
     """Convert a condition to a real bool, wrapping it in `bool()` if necessary."""
-    is_plain = test in (TRUE, FALSE) or test.precedence in (COMPARISON_PRECEDENCE, NOT_PRECEDENCE)
+    is_plain = test in (TRUE_LITERAL, FALSE_LITERAL) or test.precedence in (
+        COMPARISON_PRECEDENCE,
+        NOT_PRECEDENCE,
+    )
     is_plain |= test.precedence == ATOM_PRECEDENCE and test.text.startswith("bool(")
-    if is_unsupported(test) or (is_plain and test.kind == BOOL):
+    if is_unsupported(test) or (is_plain and test.kind == BOOL_TYPE):
         return test
-    return PythonExpression(f"bool({test.text})", BOOL)
+    return PythonExpression(f"bool({test.text})", BOOL_TYPE)
 
 
 def as_int(value: PythonExpression) -> PythonExpression:
     """Convert an expression to one that yields an int; null and other text become 0."""
-    if value.kind == INT or is_unsupported(value):
+    if value.kind == INT_TYPE or is_unsupported(value):
         return value
-    if value in (TRUE, FALSE):
-        return PythonExpression(str(int(value == TRUE)), INT)
-    if value.kind in (BOOL, "list"):
-        return PythonExpression(f"int({as_bool(value).text})", INT)
-    if value.kind in (OPTIONAL_INT, NONE):
-        return with_default(value, PythonExpression("0", INT))
+    if value in (TRUE_LITERAL, FALSE_LITERAL):
+        return PythonExpression(str(int(value == TRUE_LITERAL)), INT_TYPE)
+    if value.kind in (BOOL_TYPE, "list"):
+        return PythonExpression(f"int({as_bool(value).text})", INT_TYPE)
+    if value.kind in (OPTIONAL_INT_TYPE, NONE_TYPE):
+        return with_default(value, PythonExpression("0", INT_TYPE))
     if (found := constant_value(value)) is not None:
-        return PythonExpression(str(number_of(found)), INT)
-    return PythonExpression(f"number_of({strip_or_none_suffix(value).text})", INT)
+        return PythonExpression(str(number_of(found)), INT_TYPE)
+    return PythonExpression(f"number_of({strip_or_none_suffix(value).text})", INT_TYPE)
 
 
 def concatenate(parts: list[PythonExpression]) -> PythonExpression:
@@ -345,7 +368,9 @@ def concatenate(parts: list[PythonExpression]) -> PythonExpression:
     if len(joined) < 2:
         return joined[0] if joined else str_literal("")
     return PythonExpression(
-        " + ".join(expression.as_operand(SUM_PRECEDENCE) for expression in joined),
-        STR,
-        SUM_PRECEDENCE,
+        " + ".join(
+            expression.as_parenthesized_operand(ADDITION_PRECEDENCE) for expression in joined
+        ),
+        STR_TYPE,
+        ADDITION_PRECEDENCE,
     )

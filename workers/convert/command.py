@@ -14,7 +14,9 @@ from workers.convert.generated_tests import generate_policy_tests
 from workers.convert.reading import read_script_text
 from workers.convert.report import VERDICT_NEEDS_DECISION
 
-_KEMI_PATTERN: Final = re.compile(r"\s*(?:cfgengine|loadmodule\s+\"app_(?:lua|python|ruby|jsdt))")
+_KEMI_SCRIPT_PATTERN: Final = re.compile(
+    r"\s*(?:cfgengine|loadmodule\s+\"app_(?:lua|python|ruby|jsdt))"
+)
 
 
 def run(script: Path, directory: Path, names: list[str], program: str | None = None) -> int:
@@ -56,7 +58,7 @@ def read_interface_addresses() -> dict[str, list[str]]:
 def _explain_missing_routes(script: Path) -> str:
     """Return the error message that explains why a script has no routes to convert."""
     for number, line in enumerate(read_script_text(script).split("\n"), 1):
-        if _KEMI_PATTERN.match(line):
+        if _KEMI_SCRIPT_PATTERN.match(line):
             location = (
                 f"{script}:{number}: the routing logic is in an external script: {line.strip()}."
             )

@@ -22,11 +22,11 @@ from workers.convert.isolated_network import SocketNetwork, run_isolated, runnin
 from workers.convert.preprocessor import Preprocessor
 from workers.convert.reading import SourceLine, read_script_text
 from workers.convert.scenarios import (
-    PASSWORD,
-    PORT,
+    SIP_PORT,
+    TEST_USER_PASSWORD,
     Scenario,
     ScenarioPlayer,
-    Step,
+    ScenarioStep,
     standard_scenarios,
 )
 from workers.convert.settings import format_toml
@@ -35,12 +35,12 @@ SERVER_COMMAND_ARGUMENTS: Final = {
     "kamailio": "-f {file} -DD -E -M 8 -m 64 -Y {folder} -P {folder}/pid -w {folder}",
     "opensips": "-f {file} -F -M 8 -m 64 -P {folder}/pid -w {folder}",
 }
-DBTEXT_TABLES: Final = "/usr/share/{0}/dbtext/{0}"
+DBTEXT_DIRECTORY_TEMPLATE: Final = "/usr/share/{0}/dbtext/{0}"
 TEST_USERS: Final = ("alice", "bob")
 TIMER_B_WAIT_S: Final = 35.0  # for a timeout; longer than timer B
 COMPARISON_TIMEOUT_S: Final = 900
 # Lines that the old server does not get: its own addresses, logs, TLS and control sockets.
-_OMITTED_SETTING_PATTERN: Final = re.compile(
+_SETTINGS_OMITTED_FOR_TEST_PATTERN: Final = re.compile(
     r"\s*(?:listen|socket|port|children|udp_workers|workers|fork|log_\w+|debug|enable_tls|tls_\w+"
     r"|mpath|stderror_enabled|syslog_enabled|advertised_\w+|user|group|mhomed|enable_sctp|disable_tcp|auto_bind_ipv6)\s*="
     r"|\s*(?:loadmodule|modparam)\W[^,#]*\b(?:tls|\w+_tls|tls_\w+|ctl|mi_\w+|sipdump)\b"
@@ -53,15 +53,15 @@ _IPV4_ADDRESS_PATTERN: Final = re.compile(
     r"(?<![\d.])(\d{1,3}(?:\.\d{1,3}){3})(?::(\d{4,5}))?(?![\d./])"
 )
 MAX_PEER_ADDRESSES: Final = 200
-MAX_MISSING_MODULES: Final = 20
+MAX_MISSING_MODULE_RETRIES: Final = 20
 _DIALED_NUMBER_TEST_PATTERN: Final = re.compile(r"\$rU\s*(==|=~)\s*[\"']([^\"'$]+)[\"']")
-_PARSE_ERRORS: Final = {
+_PARSE_ERROR_REGEX_BY_SERVER: Final = {
     "kamailio": r"\(\): (?P<reason>.*)\n.*parse error in config file .*, line (?P<line>\d+),",
     "opensips": r"parse error in .*?:(?P<line>\d+):[\d-]+: (?P<reason>.*)",
 }
 
 
-class ComparisonPlan(NamedTuple):
+class ServerComparisonPlan(NamedTuple):
     """Test set-up for comparing the original server with sipherd.
 
     It holds the address at which each server listens in turn, the SIP domain, the addresses of the
@@ -113,15 +113,17 @@ def compare_servers(script: Path, defines: dict[str, str], program: str) -> bool
 def find_peer_addresses(text: str) -> list[tuple[str, int]]:
     """Return the IPv4 addresses in a text, with the ports written after them and port 5060."""
     found = {
-        (host, int(port or PORT)): None
+        (host, int(port or SIP_PORT)): None
         for host, written_port in _IPV4_ADDRESS_PATTERN.findall(f"192.0.2.50 192.0.2.51 {text}")
         for port in ("", written_port)
-        if _is_unicast_address(host) and int(port or PORT) < 65_536
+        if _is_unicast_address(host) and int(port or SIP_PORT) < 65_536
     }
     return list(found)[:MAX_PEER_ADDRESSES]
 
 
-def build_comparison_plan(conversion: ConversionResult, lines: list[SourceLine]) -> ComparisonPlan:
+def build_comparison_plan(
+    conversion: ConversionResult, lines: list[SourceLine]
+) -> ServerComparisonPlan:
     """Return the test set-up for `--compare`, with call scenarios for the phone numbers, methods
     and addresses that the script and its referenced files mention.
     """
@@ -140,7 +142,7 @@ def build_comparison_plan(conversion: ConversionResult, lines: list[SourceLine])
         " ".join([*map(read_script_text, conversion.referenced_files.values()), text])
     )
     scenarios = standard_scenarios(conversion.domain, numbers, methods, TIMER_B_WAIT_S)
-    return ComparisonPlan((host, int(port or PORT)), conversion.domain, peers, scenarios)
+    return ServerComparisonPlan((host, int(port or SIP_PORT)), conversion.domain, peers, scenarios)
 
 
 def _is_unicast_address(host: str) -> bool:
@@ -171,22 +173,27 @@ def prepare_original_script(
     directory: Path,
     preprocessor: Preprocessor,
     conversion: ConversionResult,
-    plan: ComparisonPlan,
+    plan: ServerComparisonPlan,
     program: str,
 ) -> list[SourceLine]:
     """Return the original script, changed to use the test's listeners, db_text tables and copies of
     referenced files.
     """
     tables = directory / "tables"
-    if Path(DBTEXT_TABLES.format(program)).is_dir():
-        shutil.copytree(DBTEXT_TABLES.format(program), tables)
+    if Path(DBTEXT_DIRECTORY_TEMPLATE.format(program)).is_dir():
+        shutil.copytree(DBTEXT_DIRECTORY_TEMPLATE.format(program), tables)
         columns = re.findall(r"(\w+)\(", (tables / "subscriber").read_text())
         with (tables / "subscriber").open("a") as file:
             for number, user in enumerate(TEST_USERS):
                 ha1 = hashlib.md5(
-                    f"{user}:{plan.domain}:{PASSWORD}".encode(), usedforsecurity=False
+                    f"{user}:{plan.domain}:{TEST_USER_PASSWORD}".encode(), usedforsecurity=False
                 )
-                row = {"id": number, "username": user, "domain": plan.domain, "password": PASSWORD}
+                row = {
+                    "id": number,
+                    "username": user,
+                    "domain": plan.domain,
+                    "password": TEST_USER_PASSWORD,
+                }
                 print(*(row.get(column, ha1.hexdigest()) for column in columns), sep=":", file=file)
     copies = {
         name: directory / f"side-file-{n}" for n, name in enumerate(conversion.referenced_files)
@@ -210,7 +217,9 @@ def prepare_original_script(
         for name, copy in copies.items():
             text = text.replace(f'"{name}"', f'"{copy}"')
         lines.append(
-            line._replace(text="" if line.number and _OMITTED_SETTING_PATTERN.match(text) else text)
+            line._replace(
+                text="" if line.number and _SETTINGS_OMITTED_FOR_TEST_PATTERN.match(text) else text
+            )
         )
     return lines
 
@@ -229,7 +238,7 @@ def write_loadable_script(lines: list[SourceLine], program: str, file: Path) -> 
     """
     text = "\n".join(line.text for line in lines) + "\n"
     missing: list[str] = []
-    for _ in range(MAX_MISSING_MODULES):
+    for _ in range(MAX_MISSING_MODULE_RETRIES):
         file.write_text(text)
         ran = subprocess.run([program, "-c", "-f", file], capture_output=True, check=False)
         stderr = ran.stderr.decode("utf-8", "replace")
@@ -239,15 +248,15 @@ def write_loadable_script(lines: list[SourceLine], program: str, file: Path) -> 
         missing.append(match[1])
         pattern = rf"^[ \t]*(?:loadmodule[^\n]*\b{match[1]}\b|modparam\(\s*\"{match[1]}\")[^\n]*"
         text = re.sub(pattern, "", text, flags=re.MULTILINE)
-    if wrong := re.search(_PARSE_ERRORS[program], stderr):
+    if wrong := re.search(_PARSE_ERROR_REGEX_BY_SERVER[program], stderr):
         location = lines[int(wrong["line"]) - 1].location
         missing_note = f"; missing modules: {', '.join(missing)}" if missing else ""
         raise SipherdError(f"{program} rejects {location}: {wrong['reason']}{missing_note}")
 
 
 def _run_on_original_server(
-    lines: list[SourceLine], program: str, directory: Path, plan: ComparisonPlan
-) -> list[list[Step]]:
+    lines: list[SourceLine], program: str, directory: Path, plan: ServerComparisonPlan
+) -> list[list[ScenarioStep]]:
     file = directory / f"{program}.cfg"
     write_loadable_script(lines, program, file)  # resolves host names, so it must be isolated too
     words = SERVER_COMMAND_ARGUMENTS[program].format(file=file, folder=directory).split()
@@ -255,8 +264,8 @@ def _run_on_original_server(
 
 
 def _run_on_sipherd(
-    files: dict[str, str], directory: Path, plan: ComparisonPlan
-) -> list[list[Step]]:
+    files: dict[str, str], directory: Path, plan: ServerComparisonPlan
+) -> list[list[ScenarioStep]]:
     """Run the converted policy with the test's listeners and users, and without a media relay."""
     settings = tomllib.loads(files["sipherd.toml"])
     for section in ("media", "tls", "trace", "push", "log"):
@@ -270,15 +279,17 @@ def _run_on_sipherd(
     command, config = [sys.executable, "-m", "workers"], ["-c", str(directory / "sipherd.toml")]
     for words in ("create", *(f"add-user {user}@{plan.domain}" for user in TEST_USERS)):
         whole = [*command, "db", *words.split(), *config]
-        ran = subprocess.run(whole, input=PASSWORD, capture_output=True, text=True, check=False)
+        ran = subprocess.run(
+            whole, input=TEST_USER_PASSWORD, capture_output=True, text=True, check=False
+        )
         if ran.returncode:
             raise SipherdError(f"sipherd db {words} failed: {ran.stderr.strip()}")
     return _run_scenarios_on_server([*command, "run", *config], directory / "sipherd.log", plan)
 
 
 def _run_scenarios_on_server(
-    command: list[str], log: Path, plan: ComparisonPlan
-) -> list[list[Step]]:
+    command: list[str], log: Path, plan: ServerComparisonPlan
+) -> list[list[ScenarioStep]]:
     """Start a server, wait until it reacts to an OPTIONS request, and play the scenarios."""
     # The probes have their own source, because flood protection may ban it.
     probe = Scenario("probe", "OPTIONS", f"sip:{plan.domain}", "probe")
@@ -288,7 +299,7 @@ def _run_scenarios_on_server(
         )
         try:
             with running_server(command, log, lambda: bool(prober.play(probe)[0][1])):
-                player.past_call_ids = {
+                player.earlier_scenario_call_ids = {
                     b"probe-%d" % (n + 1) for n in range(prober.scenario_number)
                 }
                 return [player.play(item) for item in plan.scenarios]

@@ -12,19 +12,19 @@ import re
 from typing import Final
 
 from workers.convert.code import (
+    ADDITION_PRECEDENCE,
     ATOM_PRECEDENCE,
-    BOOL,
+    BOOL_TYPE,
     COMPARISON_PRECEDENCE,
-    FALSE,
-    INT,
-    NONE,
+    FALSE_LITERAL,
+    INT_TYPE,
+    NONE_TYPE,
     NULLABLE_TYPES,
-    OPTIONAL_INT,
-    OPTIONAL_STR,
+    OPTIONAL_INT_TYPE,
+    OPTIONAL_STR_TYPE,
     RETURN_CODE_PATTERN,
-    STR,
-    SUM_PRECEDENCE,
-    TRUE,
+    STR_TYPE,
+    TRUE_LITERAL,
     PythonExpression,
     as_int,
     as_str,
@@ -49,8 +49,8 @@ from workers.convert.grammar import (
 from workers.convert.mappings import SEVERITY_SECURITY
 from workers.convert.matching import build_method_test, translate_pattern, translate_regex_match
 from workers.convert.scope import TranslationScope
-from workers.convert.switches import CaseTest
-from workers.convert.tokens import ADDRESS, WORD
+from workers.convert.switches import CaseLabelComparison
+from workers.convert.tokens import ADDRESS_TOKEN, WORD_TOKEN
 from workers.convert.variables import script_constant_value, translate_variable
 
 _NEGATED_OPERATORS: Final = {"!=": "==", "!~": "=~", "ne": "eq", "ine": "ieq"}
@@ -89,7 +89,9 @@ def translate_comparison(scope: TranslationScope, value: BinaryOperation) -> Pyt
 
 
 def _keyword_name(scope: TranslationScope, value: Expression) -> str:
-    is_word = isinstance(value, Literal) and value.kind == WORD and value.text not in scope.defines
+    is_word = (
+        isinstance(value, Literal) and value.kind == WORD_TOKEN and value.text not in scope.defines
+    )
     return format_expression(value).lower() if is_word else ""
 
 
@@ -109,12 +111,16 @@ def _translate_keyword_test(
     if left == "af" and right in ("inet", "inet6"):
         among = "in" if right == "inet6" else "not in"
         return PythonExpression(
-            f'":" {among} {translate_variable(scope, "$si").text}', BOOL, COMPARISON_PRECEDENCE
+            f'":" {among} {translate_variable(scope, "$si").text}', BOOL_TYPE, COMPARISON_PRECEDENCE
         )
     if not isinstance(value.right, Literal):
         return None
     text = scope.defines.get(value.right.text, value.right.text).strip()
-    if left in ("src_ip", "dst_ip") or value.right.kind == ADDRESS or re.match(r"\d+\.\d", text):
+    if (
+        left in ("src_ip", "dst_ip")
+        or value.right.kind == ADDRESS_TOKEN
+        or re.match(r"\d+\.\d", text)
+    ):
         return _translate_address_test(scope, value, re.sub(r"[][\"']", "", text))
     return None
 
@@ -131,7 +137,7 @@ def _translate_address_test(
     address = as_str(scope.translate_as_value(value.left))
     if network.num_addresses == 1:
         return _build_python_comparison("==", address, str_literal(str(network.network_address)))
-    return PythonExpression(f'is_within({address.text}, "{network}")', BOOL)
+    return PythonExpression(f'is_within({address.text}, "{network}")', BOOL_TYPE)
 
 
 def _compare_operands(
@@ -139,11 +145,12 @@ def _compare_operands(
 ) -> PythonExpression:
     """Translate a comparison of two ordinary expressions with the operator `comparator`."""
     constant = script_constant_value(scope, value.right)
-    if isinstance(value, CaseTest) and comparator == "=~":  # unlike the operator, it observes case
+    # unlike the operator, it observes case
+    if isinstance(value, CaseLabelComparison) and comparator == "=~":
         pattern = translate_pattern(scope, scope.translate_as_value(value.right))
         text = as_str(scope.translate_as_value(value.left))
-        return PythonExpression(f"re.search({pattern.text}, {text.text})", BOOL)
-    if isinstance(value, CaseTest) and scope.is_kamailio:  # the label's type decides
+        return PythonExpression(f"re.search({pattern.text}, {text.text})", BOOL_TYPE)
+    if isinstance(value, CaseLabelComparison) and scope.is_kamailio:  # the label's type decides
         comparator = "ieq" if isinstance(constant, int) else "eq"
     if isinstance(value.left, Call) and value.left.name not in FUNCTION_LIKE_OPERATORS:
         return _compare_call_result(scope, value, comparator)
@@ -154,7 +161,7 @@ def _compare_operands(
     is_null = format_expression(value.right).lower() in ("$null", "null")
     if scope.is_kamailio and constant == "" and value.operator == "==":  # but `!= ""` is numeric
         comparator = "eq"
-    is_numeric |= scope.is_kamailio and (comparator, left.kind) == ("==", INT)
+    is_numeric |= scope.is_kamailio and (comparator, left.kind) == ("==", INT_TYPE)
     right = (translate_number if is_numeric and not is_null else _translate_operand)(
         scope, value.right
     )
@@ -162,9 +169,13 @@ def _compare_operands(
         return build_null_test(left)
     if not scope.is_kamailio or _keyword_name(scope, value.left):
         comparator = comparator if comparator in _OPERATOR_FUNCTIONS else "=="
-        if isinstance(constant, int) and left.kind in (STR, OPTIONAL_STR):
+        if isinstance(constant, int) and left.kind in (STR_TYPE, OPTIONAL_STR_TYPE):
             report_mixed_operand_types(scope, value)  # the test is then false, also for `!=`
-            return negate_expression(build_null_test(left)) if value.operator == "!=" else FALSE
+            return (
+                negate_expression(build_null_test(left))
+                if value.operator == "!="
+                else FALSE_LITERAL
+            )
         return _compare_as_opensips(comparator, left, right)
     if comparator == "eq":
         return _build_python_comparison("==", as_str(left), as_str(right))
@@ -177,7 +188,7 @@ def _compare_operands(
 
 def _translate_operand(scope: TranslationScope, value: Expression) -> PythonExpression:
     code = scope.translate_as_value(value)
-    return as_int(code) if code.kind in (BOOL, "list") else code
+    return as_int(code) if code.kind in (BOOL_TYPE, "list") else code
 
 
 def translate_number(scope: TranslationScope, value: Expression) -> PythonExpression:
@@ -186,7 +197,7 @@ def translate_number(scope: TranslationScope, value: Expression) -> PythonExpres
     """
     if not scope.is_kamailio:
         code = scope.translate_as_value(value)
-        if code.kind in (STR, OPTIONAL_STR):
+        if code.kind in (STR_TYPE, OPTIONAL_STR_TYPE):
             report_mixed_operand_types(scope, value)
         return as_int(code)
     if not isinstance(value, BinaryOperation) or value.operator != "+":
@@ -198,9 +209,10 @@ def translate_number(scope: TranslationScope, value: Expression) -> PythonExpres
         return as_int(scope.translate_as_value(value))
     left, right = translate_number(scope, value.left), translate_number(scope, value.right)
     return PythonExpression(
-        f"{left.as_operand(SUM_PRECEDENCE)} + {right.as_operand(SUM_PRECEDENCE)}",
-        INT,
-        SUM_PRECEDENCE,
+        f"{left.as_parenthesized_operand(ADDITION_PRECEDENCE)} + "
+        f"{right.as_parenthesized_operand(ADDITION_PRECEDENCE)}",
+        INT_TYPE,
+        ADDITION_PRECEDENCE,
     )
 
 
@@ -214,12 +226,14 @@ def report_mixed_operand_types(scope: TranslationScope, value: Expression) -> No
 
 def build_null_test(code: PythonExpression) -> PythonExpression:
     """Return the condition `code == $null`."""
-    if code.kind == NONE or (code.kind not in NULLABLE_TYPES and is_side_effect_free(code)):
-        return TRUE if code.kind == NONE else FALSE
+    if code.kind == NONE_TYPE or (code.kind not in NULLABLE_TYPES and is_side_effect_free(code)):
+        return TRUE_LITERAL if code.kind == NONE_TYPE else FALSE_LITERAL
     if (plain := strip_or_none_suffix(code)) != code:
         return negate_expression(plain)
     return PythonExpression(
-        f"{code.as_operand(SUM_PRECEDENCE)} is None", BOOL, COMPARISON_PRECEDENCE
+        f"{code.as_parenthesized_operand(ADDITION_PRECEDENCE)} is None",
+        BOOL_TYPE,
+        COMPARISON_PRECEDENCE,
     )
 
 
@@ -227,15 +241,15 @@ def _build_kamailio_equality(left: PythonExpression, right: PythonExpression) ->
     """Return the Python code for Kamailio's `left == right`. The run-time helper `equals()` is used
     only if the operand types are unknown.
     """
-    if left.kind in (OPTIONAL_INT, NONE) and right.kind in (INT, OPTIONAL_INT):
+    if left.kind in (OPTIONAL_INT_TYPE, NONE_TYPE) and right.kind in (INT_TYPE, OPTIONAL_INT_TYPE):
         return build_integer_comparison("==", as_int(left), as_int(right))
-    if left.kind == OPTIONAL_STR and (constant_value(right) or constant_number(right)):
+    if left.kind == OPTIONAL_STR_TYPE and (constant_value(right) or constant_number(right)):
         return _build_python_comparison("==", strip_or_none_suffix(left), as_str(right))
-    if left.kind == STR or (
-        left.kind in (OPTIONAL_STR, NONE) and right.kind in (STR, OPTIONAL_STR)
+    if left.kind == STR_TYPE or (
+        left.kind in (OPTIONAL_STR_TYPE, NONE_TYPE) and right.kind in (STR_TYPE, OPTIONAL_STR_TYPE)
     ):
         return _build_python_comparison("==", as_str(left), as_str(right))
-    return PythonExpression(f"equals({left.text}, {right.text})", BOOL)
+    return PythonExpression(f"equals({left.text}, {right.text})", BOOL_TYPE)
 
 
 def _compare_as_opensips(
@@ -245,25 +259,27 @@ def _compare_as_opensips(
     is used only if the operand types are unknown.
     """
     text = constant_value(right)
-    if left.kind == right.kind == INT:
+    if left.kind == right.kind == INT_TYPE:
         return build_integer_comparison(comparator, left, right)
-    if constant_number(right) is not None and left.kind == NONE:
-        return FALSE
+    if constant_number(right) is not None and left.kind == NONE_TYPE:
+        return FALSE_LITERAL
     if constant_number(right) is not None and comparator != "==":
-        is_number = PythonExpression(f"isinstance({left.text}, int)", BOOL)
+        is_number = PythonExpression(f"isinstance({left.text}, int)", BOOL_TYPE)
         return logical_and(is_number, _build_python_comparison(comparator, left, right))
     if comparator == "==" and (constant_number(right) is not None or text == ""):
         return _build_python_comparison(comparator, left, right)
     if comparator == "==" and text:
         left = (
             strip_or_none_suffix(left)
-            if left.kind == OPTIONAL_STR and text.isdigit()
+            if left.kind == OPTIONAL_STR_TYPE and text.isdigit()
             else as_str(left)
         )
         if text.lower() != text.upper() and not left.text.endswith((".host", ".transport")):
-            left = PythonExpression(f"{left.as_operand(ATOM_PRECEDENCE)}.lower()", STR)
+            left = PythonExpression(
+                f"{left.as_parenthesized_operand(ATOM_PRECEDENCE)}.lower()", STR_TYPE
+            )
         return _build_python_comparison(comparator, left, str_literal(text.lower()))
-    return PythonExpression(f'compare({left.text}, "{comparator}", {right.text})', BOOL)
+    return PythonExpression(f'compare({left.text}, "{comparator}", {right.text})', BOOL_TYPE)
 
 
 def _build_python_comparison(
@@ -272,11 +288,16 @@ def _build_python_comparison(
     """Return the Python comparison of two expressions of the same type."""
     left_constant, other = constant_value(left), constant_value(right)
     if left_constant is not None and other is not None:
-        return TRUE if _OPERATOR_FUNCTIONS[comparator](left_constant, other) else FALSE
+        return (
+            TRUE_LITERAL if _OPERATOR_FUNCTIONS[comparator](left_constant, other) else FALSE_LITERAL
+        )
     if left.text.endswith("uri.host") and other and re.fullmatch(r"[a-zA-Z0-9.-]+", other):
         right = str_literal(other.lower())  # the policy API gives hosts in lower case
-    text = f"{left.as_operand(SUM_PRECEDENCE)} {comparator} {right.as_operand(SUM_PRECEDENCE)}"
-    return PythonExpression(text, BOOL, COMPARISON_PRECEDENCE)
+    text = (
+        f"{left.as_parenthesized_operand(ADDITION_PRECEDENCE)} {comparator} "
+        f"{right.as_parenthesized_operand(ADDITION_PRECEDENCE)}"
+    )
+    return PythonExpression(text, BOOL_TYPE, COMPARISON_PRECEDENCE)
 
 
 def build_integer_comparison(
@@ -289,12 +310,14 @@ def build_integer_comparison(
         constant_number(right),
     )
     if left_number is not None and other is not None:
-        return TRUE if _OPERATOR_FUNCTIONS[comparator](left_number, other) else FALSE
+        return (
+            TRUE_LITERAL if _OPERATOR_FUNCTIONS[comparator](left_number, other) else FALSE_LITERAL
+        )
     match = RETURN_CODE_PATTERN.fullmatch(left.text)
     if not match or other is None:
         return _build_python_comparison(comparator, left, right)
     yes, no = (
-        build_integer_comparison(comparator, PythonExpression(match[at], INT), right)
+        build_integer_comparison(comparator, PythonExpression(match[at], INT_TYPE), right)
         for at in (1, 3)
     )
     expression = PythonExpression(match[2])
@@ -302,7 +325,7 @@ def build_integer_comparison(
         return yes
     return (
         logical_or(expression, no)
-        if yes == TRUE
+        if yes == TRUE_LITERAL
         else logical_and(negate_expression(expression), no)
     )
 
@@ -320,10 +343,11 @@ def _compare_call_result(
     if comparator not in _OPERATOR_FUNCTIONS or constant_number(right) is None:
         return scope.report_unsupported(format_expression(value), "compare a call with a number")
     yes, no = (
-        build_integer_comparison(comparator, PythonExpression(item, INT), right) for item in "10"
+        build_integer_comparison(comparator, PythonExpression(item, INT_TYPE), right)
+        for item in "10"
     )
     if yes != no:
-        return expression if yes == TRUE else negate_expression(expression)
+        return expression if yes == TRUE_LITERAL else negate_expression(expression)
     reason = "its result never changed, because a function yields only 1 or 0 here"
     scope.add_report_note(f"{format_expression(value)}: {reason}", SEVERITY_SECURITY)
     scope.emit_side_effects(expression)

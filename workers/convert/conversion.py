@@ -21,9 +21,9 @@ from workers.convert.report import (
     VERDICT_CONVERTED,
     VERDICT_NEEDS_DECISION,
     VERDICT_NOTHING_TO_DO,
-    LineReport,
     ReportCollector,
     ReportEntry,
+    SourceLineVerdict,
     format_report,
     summarize_verdicts,
 )
@@ -39,7 +39,7 @@ class ConversionResult(NamedTuple):
     """Result of a conversion: the generated files, the per-line verdicts and a summary."""
 
     files: dict[str, str]
-    line_reports: list[LineReport]
+    line_reports: list[SourceLineVerdict]
     summary: str
     general_notes: list[str]  # general notes that belong to no line
     domain: str
@@ -50,7 +50,9 @@ class ConversionResult(NamedTuple):
 
 def _report_unconverted_lines(parsed: ParsedScript, report: ReportCollector) -> None:
     """Report the lines that could not be parsed, and the route blocks that were not translated."""
-    translated = {first for first, _, _ in (*report.verdict_ranges, *report.overriding_verdicts)}
+    translated = {
+        first for first, _, _ in (*report.verdicts_with_line_ranges, *report.overriding_verdicts)
+    }
     routes = {(each.route_type, each.name): each for each in parsed.blocks}
     for first, last in parsed.unparsed_lines:
         report.record_verdict(first, last, VERDICT_NEEDS_DECISION, "unrecognised syntax")
@@ -58,7 +60,7 @@ def _report_unconverted_lines(parsed: ParsedScript, report: ReportCollector) -> 
         if block.first_line in translated:
             continue
         lines, title = (block.first_line, block.last_line), f"{block.route_type}[{block.name}]"
-        if block.name and block.route_type in CALLED_ROUTE_TYPES:
+        if block.name and block.route_type in ROUTE_TYPES_RUN_BY_REFERENCE:
             report.record_verdict(*lines, VERDICT_NOTHING_TO_DO, f"no converted route uses {title}")
         elif block.body or block.syntax_error:
             severity = severity_of_unconverted_route(block, routes)
@@ -70,23 +72,25 @@ def _report_unconverted_lines(parsed: ParsedScript, report: ReportCollector) -> 
 
 def _list_general_problems(settings: SettingsBuilder, policy: str) -> list[str]:
     """Return report notes on problems of the whole conversion, which belong to no script line."""
-    gaps = [NOTE_UNSUPPORTED] if "NotImplementedError(" in policy else []
+    gaps = [NOTE_UNCONVERTED_STATEMENTS] if "NotImplementedError(" in policy else []
     if kinds := " and ".join(settings.pending_tls_listeners):
         gaps.append(f"Uncomment {kinds} in [listen] once [tls] has a certificate.")
     if "anchor_media(" in policy and not settings.get_setting("media", "rtpengine"):
         gaps.append(NOTE_NO_MEDIA_RELAY)
-    names_database = any(re.search("db_.*url|sqlcon", name) for name in settings.original_values)
+    names_database = any(
+        re.search("db_.*url|sqlcon", name) for name in settings.script_setting_values
+    )
     if _DATABASE_USE_PATTERN.search(policy) and not names_database:
         gaps.append(NOTE_NO_DATABASE)
     if (
-        settings.original_values.keys() & {"topoh.so", "topos.so"}
+        settings.script_setting_values.keys() & {"topoh.so", "topos.so"}
         and "hide_topology(" not in policy
     ):
         gaps.append("Call request.hide_topology() in routing.py: the original hides every call.")
     if settings.get_setting("dialog", "cdr_file") and not _DIALOG_TRACKING_CALL_PATTERN.search(
         policy
     ):
-        gaps.append(NOTE_NO_TRACKED_CALLS)
+        gaps.append(NOTE_DIALOGS_NOT_TRACKED)
     return gaps
 
 
@@ -130,7 +134,7 @@ def _convert(
     translator, route_report = translate_routes(
         parsed.blocks, preprocessor.lines, preprocessor.defines, settings.constants
     )
-    report.verdict_ranges += route_report.verdict_ranges
+    report.verdicts_with_line_ranges += route_report.verdicts_with_line_ranges
     report.overriding_verdicts += route_report.overriding_verdicts
     title = f"Generated from {script.name} by `sipherd convert`. See convert.txt for open items."
     found = find_periodic_routes(parsed.blocks, parsed.settings)
@@ -142,7 +146,7 @@ def _convert(
     _report_unconverted_lines(parsed, report)
     remarks = [NOTE_PRELOADED_ROUTE] if policy_builder.rejects_preloaded_route else []
     remarks += [NOTE_SQL_LIMITS] * (".sql_query(" in policy)
-    if ".save(" in policy and not {"alias", "domain.so"} & settings.original_values.keys():
+    if ".save(" in policy and not {"alias", "domain.so"} & settings.script_setting_values.keys():
         remarks.append("Put the domains that phones register with into [node] domains.")
     if "listen" not in settings.sections:
         remarks.append(NOTE_NO_LISTEN_ADDRESS)
@@ -150,7 +154,7 @@ def _convert(
     line_reports = _collect_line_reports(preprocessor, report, source)
     gaps = _list_general_problems(settings, policy)
     remarks += gaps
-    if preprocessor.ran_m4:
+    if preprocessor.is_m4_expanded:
         remarks.append(f"{script.name} was preprocessed with m4.")
     if names := unmet_ifdef_conditions(preprocessor.notes):
         reasons = ", ".join(names)
@@ -179,7 +183,7 @@ NOTE_SQL_LIMITS: Final = (
     " nothing. Test `answer.ok` in routing.py where that would let a request pass."
 )
 
-NOTE_UNSUPPORTED: Final = (
+NOTE_UNCONVERTED_STATEMENTS: Final = (
     "Requests that reach an unconverted statement get a 500 response until you rewrite it."
 )
 
@@ -195,7 +199,7 @@ NOTE_NO_MEDIA_RELAY: Final = (
 NOTE_NO_DATABASE: Final = (
     "Set [storage] urls in sipherd.toml: the script relies on the old server's default database."
 )
-NOTE_NO_TRACKED_CALLS: Final = (
+NOTE_DIALOGS_NOT_TRACKED: Final = (
     "Call request.record_route() in routing.py: only the calls that sipherd tracks get a CDR."
 )
 _DATABASE_USE_PATTERN: Final = re.compile(
@@ -206,12 +210,12 @@ _DIALOG_TRACKING_CALL_PATTERN: Final = re.compile(
     r"\.(?:record_route|create_dialog|hide_top|b2bua|anchor_)"
 )
 # Route types that run only if another route names them.
-CALLED_ROUTE_TYPES: Final = ("route", "failure_route", "branch_route", "onreply_route")
+ROUTE_TYPES_RUN_BY_REFERENCE: Final = ("route", "failure_route", "branch_route", "onreply_route")
 
 
 def _collect_line_reports(
     preprocessor: Preprocessor, report: ReportCollector, source: TokenizedSource
-) -> list[LineReport]:
+) -> list[SourceLineVerdict]:
     """Return the conversion report's entry for each script line that contains code."""
     code_lines = {
         row for token in source.tokens for row in range(token.first_line, token.last_line + 1)
@@ -223,7 +227,7 @@ def _collect_line_reports(
             report_entries = entries or [ReportEntry(VERDICT_CONTINUATION_LINE, "")]
             verdicts.setdefault(preprocessor.lines[row].location, []).extend(report_entries)
     for remark in preprocessor.notes:
-        verdict = VERDICT_NEEDS_DECISION if remark.needs_decision else VERDICT_NOTHING_TO_DO
+        verdict = VERDICT_NEEDS_DECISION if remark.needs_manual_review else VERDICT_NOTHING_TO_DO
         verdicts.setdefault(remark.line.location, []).append(ReportEntry(verdict, remark.text))
     lines = {
         all_line.location: all_line
@@ -231,7 +235,7 @@ def _collect_line_reports(
         if all_line.location in verdicts
     }
     return [
-        LineReport(line, _merge_verdicts(verdicts[line_index]))
+        SourceLineVerdict(line, _merge_verdicts(verdicts[line_index]))
         for line_index, line in lines.items()
     ]
 

@@ -7,7 +7,7 @@ from collections.abc import Callable
 from typing import Final
 
 from workers.convert.arguments import (
-    Handler,
+    CallTranslator,
     argument_text,
     reject_call,
     text_argument,
@@ -15,19 +15,19 @@ from workers.convert.arguments import (
 )
 from workers.convert.assignments import emit_lookup_with_outputs
 from workers.convert.code import (
+    ADDITION_PRECEDENCE,
     ATOM_PRECEDENCE,
-    BOOL,
-    FALSE,
-    INT,
-    LOOKUP_FAILURE_CODE,
-    NONE,
+    BOOL_TYPE,
+    FALSE_LITERAL,
+    INT_TYPE,
+    LOOKUP_FAILURE_RETURN_CODE,
     NONE_LITERAL,
+    NONE_TYPE,
     NULLABLE_TYPES,
-    OPTIONAL_STR,
+    OPTIONAL_STR_TYPE,
     OR_PRECEDENCE,
-    STR,
-    SUM_PRECEDENCE,
-    TRUE,
+    STR_TYPE,
+    TRUE_LITERAL,
     PythonExpression,
     as_int,
     as_str,
@@ -39,20 +39,26 @@ from workers.convert.flow_state import Fact
 from workers.convert.grammar import Call, format_expression
 from workers.convert.layout import IfNode
 from workers.convert.mappings import FUNCTION_MAP, SEVERITY_MINOR
-from workers.convert.scope import REPLY_CONTEXT, REQUEST_CONTEXT, TranslationScope
+from workers.convert.scope import REPLY_ROUTE_CONTEXT, REQUEST_ROUTE_CONTEXT, TranslationScope
 from workers.convert.transformations import build_substitution
 from workers.convert.value_runtime import number_of
-from workers.convert.variable_reads import APPLY_CHANGES_USAGE_KEY
+from workers.convert.variable_reads import MSG_APPLY_CHANGES_CALLS_KEY
 from workers.convert.variables import ParsedVariable, translate_format_string, translate_variable
 
-GATEWAY_FACTS: Final = (Fact.GATEWAY_SELECTED, Fact.GATEWAY_IN_URI, Fact.DYNAMIC_ROUTING)
-_DESTINATION_IS_GATEWAY: Final = PythonExpression(
-    'isinstance(request.values.get("destination"), sipherd.Gateway)', BOOL
+GATEWAY_SELECTION_FACTS: Final = (
+    Fact.GATEWAY_SELECTED,
+    Fact.GATEWAY_IN_REQUEST_URI,
+    Fact.GATEWAY_FROM_DR_RULES,
 )
-NOTE_ACK_DESTINATION: Final = "an ACK does not get this destination: it follows its dialog's Route"
+_DESTINATION_IS_GATEWAY_EXPRESSION: Final = PythonExpression(
+    'isinstance(request.values.get("destination"), sipherd.Gateway)', BOOL_TYPE
+)
+NOTE_ACK_IGNORES_DESTINATION: Final = (
+    "an ACK does not get this destination: it follows its dialog's Route"
+)
 SET_DESTINATION_TEMPLATE: Final = 'request.values["destination"] = {}'
-_CLEAR_DESTINATION_CODE: Final = SET_DESTINATION_TEMPLATE.format("None")
-_RURI_USER_CODE: Final = "request.uri.user"
+_CLEAR_DESTINATION_STATEMENT: Final = SET_DESTINATION_TEMPLATE.format("None")
+_RURI_USER_EXPRESSION: Final = "request.uri.user"
 
 
 # -- the Request-URI ------------------------------------------------------------------------------
@@ -60,52 +66,54 @@ _RURI_USER_CODE: Final = "request.uri.user"
 
 def _read_uri(scope: TranslationScope, variable: ParsedVariable) -> PythonExpression:
     """Translate `$ru` and its parts, which are null in a reply route."""
-    if scope.context == REPLY_CONTEXT:
+    if scope.context == REPLY_ROUTE_CONTEXT:
         return NONE_LITERAL
-    _report_late_gateway_rewrite(scope)
+    _report_uri_rewrite_at_relay(scope)
     is_kamailio = scope.is_kamailio
-    port = PythonExpression("request.uri.port or 5060", INT, OR_PRECEDENCE)
+    port = PythonExpression("request.uri.port or 5060", INT_TYPE, OR_PRECEDENCE)
     transport = f'request.uri.params.get("transport", "{"UDP" if is_kamailio else "udp"}")'
     return {
-        "rU": PythonExpression(f"{_RURI_USER_CODE} or None", OPTIONAL_STR, OR_PRECEDENCE),
-        "rd": PythonExpression("request.uri.host", STR),
+        "rU": PythonExpression(
+            f"{_RURI_USER_EXPRESSION} or None", OPTIONAL_STR_TYPE, OR_PRECEDENCE
+        ),
+        "rd": PythonExpression("request.uri.host", STR_TYPE),
         "rp": as_str(port) if is_kamailio else port,
-        "rP": PythonExpression(transport, STR),
-    }.get(variable.variable_class, PythonExpression("str(request.uri)", STR))
+        "rP": PythonExpression(transport, STR_TYPE),
+    }.get(variable.variable_class, PythonExpression("str(request.uri)", STR_TYPE))
 
 
-def _report_late_gateway_rewrite(scope: TranslationScope) -> None:
-    if scope.may_have_fact(Fact.DYNAMIC_ROUTING):
+def _report_uri_rewrite_at_relay(scope: TranslationScope) -> None:
+    if scope.may_have_fact(Fact.GATEWAY_FROM_DR_RULES):
         text = (
             "relay_to() puts the gateway's host, strip and prefix into the Request-URI only later"
         )
         scope.add_report_note(text)
 
 
-def report_ack_destination(scope: TranslationScope) -> None:
+def report_ack_ignores_destination(scope: TranslationScope) -> None:
     """Report a destination change that the original server would also apply to the ACK for a 2xx,
     whereas sipherd does not.
     """
-    if scope.context == REQUEST_CONTEXT and scope.may_have_fact(Fact.ACK_FOLLOWS):
-        scope.add_report_note(NOTE_ACK_DESTINATION)
+    if scope.context == REQUEST_ROUTE_CONTEXT and scope.may_have_fact(Fact.ACK_TAKES_SAME_PATH):
+        scope.add_report_note(NOTE_ACK_IGNORES_DESTINATION)
 
 
 def _emit_uri_change(scope: TranslationScope, text: str, changes_host: bool) -> PythonExpression:
     """Emit a change of the Request-URI; `changes_host` is True if it changes the host or the
     port.
     """
-    if scope.context == REPLY_CONTEXT:
+    if scope.context == REPLY_ROUTE_CONTEXT:
         return scope.skip_statement("a response has no Request-URI")
     scope.emit_line(text)
-    scope.add_facts(Fact.TARGET_CHANGED)
+    scope.add_facts(Fact.URI_OR_NEXT_HOP_CHANGED)
     if not changes_host:
-        _report_late_gateway_rewrite(scope)
-        return TRUE
-    report_ack_destination(scope)
-    if scope.may_have_fact(Fact.GATEWAY_IN_URI):  # the new URI replaces that gateway
-        scope.emit_guarded(_DESTINATION_IS_GATEWAY, _CLEAR_DESTINATION_CODE)
-        scope.add_facts(removed=GATEWAY_FACTS[1:])
-    return TRUE
+        _report_uri_rewrite_at_relay(scope)
+        return TRUE_LITERAL
+    report_ack_ignores_destination(scope)
+    if scope.may_have_fact(Fact.GATEWAY_IN_REQUEST_URI):  # the new URI replaces that gateway
+        scope.emit_guarded(_DESTINATION_IS_GATEWAY_EXPRESSION, _CLEAR_DESTINATION_STATEMENT)
+        scope.add_facts(removed=GATEWAY_SELECTION_FACTS[1:])
+    return TRUE_LITERAL
 
 
 def _assign_uri(scope: TranslationScope, variable: ParsedVariable, code: PythonExpression) -> None:
@@ -116,7 +124,7 @@ def _assign_uri(scope: TranslationScope, variable: ParsedVariable, code: PythonE
     elif variable.variable_class == "rp":
         _emit_uri_change(scope, f"request.change_uri(port={as_int(code).text})", True)
     else:
-        uri = code.text if code.kind == OPTIONAL_STR else as_str(code).text
+        uri = code.text if code.kind == OPTIONAL_STR_TYPE else as_str(code).text
         uri += " or request.uri" * (code.kind in NULLABLE_TYPES)  # null leaves the URI as it is
         _emit_uri_change(scope, f"request.uri = {uri}", True)
 
@@ -136,16 +144,19 @@ def _convert_change_user(scope: TranslationScope, call: Call) -> PythonExpressio
     """Translate `strip(2)`, `strip_tail(2)`, `prefix("+")` and `rewriteuser("100")`."""
     value = translate_argument(scope, call.arguments[0])
     if call.name == "strip":
-        user = f"{_RURI_USER_CODE}[{as_int(value).text}:]"
+        user = f"{_RURI_USER_EXPRESSION}[{as_int(value).text}:]"
     elif call.name == "strip_tail":
-        size = as_int(value).as_operand(ATOM_PRECEDENCE)
+        size = as_int(value).as_parenthesized_operand(ATOM_PRECEDENCE)
         user = (
-            f"{_RURI_USER_CODE}[:-{size}]"
+            f"{_RURI_USER_EXPRESSION}[:-{size}]"
             if re.match("[1-9]", size)
-            else f"{_RURI_USER_CODE}[: -{size} or None]"
+            else f"{_RURI_USER_EXPRESSION}[: -{size} or None]"
         )
     elif call.name == "prefix":
-        user = f"{as_str(value).as_operand(SUM_PRECEDENCE)} + {_RURI_USER_CODE}"
+        user = (
+            f"{as_str(value).as_parenthesized_operand(ADDITION_PRECEDENCE)} "
+            f"+ {_RURI_USER_EXPRESSION}"
+        )
     else:
         user = as_str(value).text
     return _emit_uri_change(scope, f"request.change_uri(user={user})", False)
@@ -158,13 +169,13 @@ def _convert_change_host(scope: TranslationScope, call: Call) -> PythonExpressio
         return _emit_uri_change(scope, f"request.change_uri(port={port})", True)
     port = "" if "port" in call.name else "request.uri.port"
     _emit_host_change(scope, text_argument(scope, call), port)
-    return TRUE
+    return TRUE_LITERAL
 
 
 def _convert_set_uri(scope: TranslationScope, call: Call) -> PythonExpression:
     """Translate `seturi("sip:...")` and `revert_uri()`."""
     is_revert = call.name == "revert_uri"
-    if is_revert and scope.is_variable_assigned(APPLY_CHANGES_USAGE_KEY):
+    if is_revert and scope.is_variable_assigned(MSG_APPLY_CHANGES_CALLS_KEY):
         reason = "revert_uri() restores the received URI, even after msg_apply_changes()"
         scope.add_report_note(reason)
     uri = "request.original_uri" if is_revert else text_argument(scope, call).text
@@ -174,13 +185,13 @@ def _convert_set_uri(scope: TranslationScope, call: Call) -> PythonExpression:
 def _convert_substitute_uri(scope: TranslationScope, call: Call) -> PythonExpression:
     """Translate `subst_uri("/old/new/")` and `subst_user()`, if the script ignores the result."""
     is_user = call.name == "subst_user"
-    old = PythonExpression(_RURI_USER_CODE if is_user else "str(request.uri)", STR)
+    old = PythonExpression(_RURI_USER_EXPRESSION if is_user else "str(request.uri)", STR_TYPE)
     new = build_substitution(scope, old, argument_text(scope, call))
     if new is None:
         return reject_call(scope, call, "use re.sub() on request.uri")
     if call is not scope.call_with_ignored_result:
         return reject_call(scope, call, "use re.subn() on request.uri to see whether it matches")
-    text = f"{new.as_operand(OR_PRECEDENCE)} or {old.text}"
+    text = f"{new.as_parenthesized_operand(OR_PRECEDENCE)} or {old.text}"
     change = f"request.change_uri(user={text})" if is_user else f"request.uri = {text}"
     return _emit_uri_change(scope, change, not is_user)
 
@@ -191,8 +202,8 @@ def _convert_alias_lookup(scope: TranslationScope, call: Call) -> PythonExpressi
             f"alias_lookup() reads the table dbaliases, not {table}: create a view with that name"
         )
         scope.add_report_note(text)
-    scope.add_facts(Fact.TARGET_CHANGED)
-    return PythonExpression("await request.alias_lookup()", BOOL)
+    scope.add_facts(Fact.URI_OR_NEXT_HOP_CHANGED)
+    return PythonExpression("await request.alias_lookup()", BOOL_TYPE)
 
 
 def _convert_speed_dial(scope: TranslationScope, call: Call) -> PythonExpression:
@@ -208,7 +219,7 @@ def _convert_speed_dial(scope: TranslationScope, call: Call) -> PythonExpression
     uri = 'found if re.match("sips?:", found, re.I) else "sip:" + found'
     _emit_uri_change(scope, f"request.uri = {uri}", True)
     scope.emitted_nodes.append(IfNode(PythonExpression("found"), [scope.emitted_nodes.pop()], []))
-    return PythonExpression("found", BOOL)
+    return PythonExpression("found", BOOL_TYPE)
 
 
 def _convert_dialplan(scope: TranslationScope, call: Call) -> PythonExpression:
@@ -218,7 +229,7 @@ def _convert_dialplan(scope: TranslationScope, call: Call) -> PythonExpression:
     if match := re.fullmatch(r"(\$.*?)/(\$.*)", first or "$rU/$rU"):
         first, outputs = match[1], [match[2], outputs[0]]
     outputs[1] = outputs[1] or scope.modparam("dialplan.attrs_pvar")
-    values = (PythonExpression(f"found.{item}", STR) for item in ("number", "attrs"))
+    values = (PythonExpression(f"found.{item}", STR_TYPE) for item in ("number", "attrs"))
     assigned = {name: value for name, value in zip(outputs, values, strict=True) if name}
     number = as_str(translate_format_string(scope, first)).text
     plan_argument = "" if plan == "1" else f", plan={plan}"
@@ -230,21 +241,23 @@ def _convert_dialplan(scope: TranslationScope, call: Call) -> PythonExpression:
 
 def _convert_lookup(scope: TranslationScope, call: Call) -> PythonExpression:
     """Translate Kamailio's `lookup(table, uri)` and OpenSIPS' `lookup(table, flags, uri)`."""
-    if _is_other_table(scope, call):
-        return FALSE
+    if _uses_unsaved_location_table(scope, call):
+        return FALSE_LITERAL
     at = 1 if scope.is_kamailio else 2
     uri_argument = (
         f", {text_argument(scope, call, at).text}" if argument_text(scope, call, at) else ""
     )
-    _stop_following_route(scope)
-    scope.return_code = PythonExpression("-1", INT) if uri_argument else LOOKUP_FAILURE_CODE
+    _emit_clear_loose_route_next_hop(scope)
+    scope.return_code = (
+        PythonExpression("-1", INT_TYPE) if uri_argument else LOOKUP_FAILURE_RETURN_CODE
+    )
     if scope.modparam("registrar.append_branches") == "0":
         uri_argument += ", limit=1"
-    scope.add_facts(Fact.NEXT_HOP_SET, Fact.TARGET_CHANGED, Fact.MULTIPLE_BRANCHES)
-    return PythonExpression(f"lookup(request{uri_argument})", BOOL)
+    scope.add_facts(Fact.NEXT_HOP_SET, Fact.URI_OR_NEXT_HOP_CHANGED, Fact.MULTIPLE_BRANCHES)
+    return PythonExpression(f"lookup(request{uri_argument})", BOOL_TYPE)
 
 
-def _is_other_table(scope: TranslationScope, call: Call) -> bool:
+def _uses_unsaved_location_table(scope: TranslationScope, call: Call) -> bool:
     """Return True, and add a report note, if a call reads a location table that the script never
     fills.
 
@@ -260,18 +273,18 @@ def _is_other_table(scope: TranslationScope, call: Call) -> bool:
 
 def _convert_registered(scope: TranslationScope, call: Call) -> PythonExpression:
     """Translate `registered()`, which does not change the destination."""
-    if _is_other_table(scope, call):
-        return FALSE
+    if _uses_unsaved_location_table(scope, call):
+        return FALSE_LITERAL
     if call.name == "reg_fetch_contacts" and "ulc(" in scope.script_text:
         return reject_call(scope, call, "read the contacts from request.lookup(uri)")
     if argument_text(scope, call, 1):
         uri = text_argument(scope, call, 1).text
     elif scope.is_kamailio:
         text = "bool(find_contacts(request, request.uri)) or request.is_method_unsupported"
-        return PythonExpression(text, BOOL, OR_PRECEDENCE)
+        return PythonExpression(text, BOOL_TYPE, OR_PRECEDENCE)
     else:
         uri = 'request.to_uri if request.method == "REGISTER" else request.from_uri'
-    return PythonExpression(f"bool(find_contacts(request, {uri}))", BOOL)
+    return PythonExpression(f"bool(find_contacts(request, {uri}))", BOOL_TYPE)
 
 
 def _convert_append_branch(scope: TranslationScope, call: Call) -> PythonExpression:
@@ -283,7 +296,7 @@ def _convert_append_branch(scope: TranslationScope, call: Call) -> PythonExpress
     else:
         scope.emit_line(f"append_branch(request{uri})")
     scope.add_facts(Fact.NEXT_HOP_SET, Fact.MULTIPLE_BRANCHES)
-    return TRUE
+    return TRUE_LITERAL
 
 
 # -- the next hop ---------------------------------------------------------------------------------
@@ -295,60 +308,71 @@ def emit_next_hop(
     """Emit the code for the assignment `$du = code`. The value replaces any selected contact or
     gateway, and null clears the next hop.
     """
-    is_null = code.kind == NONE or constant_value(code) == ""
+    is_null = code.kind == NONE_TYPE or constant_value(code) == ""
     if is_null:
-        _stop_following_route(scope)
+        _emit_clear_loose_route_next_hop(scope)
     if is_null and not scope.may_have_fact(Fact.NEXT_HOP_SET):
         scope.skip_statement("no next hop is set here")
-    elif is_null and scope.may_have_fact(Fact.GATEWAY_IN_URI):
+    elif is_null and scope.may_have_fact(Fact.GATEWAY_IN_REQUEST_URI):
         scope.emit_guarded(
-            negate_expression(_DESTINATION_IS_GATEWAY), _CLEAR_DESTINATION_CODE
+            negate_expression(_DESTINATION_IS_GATEWAY_EXPRESSION), _CLEAR_DESTINATION_STATEMENT
         )  # that gateway is not in $du
     else:
-        value = "None" if is_null else code.text if code.kind == OPTIONAL_STR else as_str(code).text
+        value = (
+            "None"
+            if is_null
+            else code.text
+            if code.kind == OPTIONAL_STR_TYPE
+            else as_str(code).text
+        )
         scope.emit_line(template.format(value))
-        report_ack_destination(scope)
-        if scope.may_have_fact(Fact.DYNAMIC_ROUTING):
+        report_ack_ignores_destination(scope)
+        if scope.may_have_fact(Fact.GATEWAY_FROM_DR_RULES):
             scope.add_report_note("the next hop replaces the gateway and its Request-URI")
-        scope.add_facts(Fact.NEXT_HOP_SET, Fact.TARGET_CHANGED, removed=GATEWAY_FACTS)
+        scope.add_facts(
+            Fact.NEXT_HOP_SET, Fact.URI_OR_NEXT_HOP_CHANGED, removed=GATEWAY_SELECTION_FACTS
+        )
 
 
-def _stop_following_route(scope: TranslationScope) -> None:
+def _emit_clear_loose_route_next_hop(scope: TranslationScope) -> None:
     """Emit code that removes the Route headers, if `loose_route()` may have made one the next
     hop.
     """
-    if scope.may_have_fact(Fact.ROUTE_FOLLOWED) and scope.context != REPLY_CONTEXT:
+    if scope.may_have_fact(Fact.NEXT_HOP_FROM_LOOSE_ROUTE) and scope.context != REPLY_ROUTE_CONTEXT:
         scope.emit_line("request.remove_routes()")
         scope.add_report_note("further Route headers are removed, not only ignored", SEVERITY_MINOR)
-        scope.add_facts(removed=[Fact.ROUTE_FOLLOWED])
+        scope.add_facts(removed=[Fact.NEXT_HOP_FROM_LOOSE_ROUTE])
 
 
 def _read_next_hop(scope: TranslationScope, variable: ParsedVariable) -> PythonExpression:
     """Translate `$du` and its parts."""
-    if scope.context == REPLY_CONTEXT:
+    if scope.context == REPLY_ROUTE_CONTEXT:
         return NONE_LITERAL
-    if scope.may_have_fact(Fact.GATEWAY_IN_URI):
+    if scope.may_have_fact(Fact.GATEWAY_IN_REQUEST_URI):
         scope.add_report_note(f"${variable.variable_class} is the gateway's here, but was null")
     if variable.variable_class == "du":
-        return PythonExpression("destination_uri(request)", OPTIONAL_STR)
+        return PythonExpression("destination_uri(request)", OPTIONAL_STR_TYPE)
     part = {"dd": "host", "dp": "port", "dP": "transport"}[variable.variable_class]
     code = translate_variable(scope, f"$(du{{uri.{part}}})")
     default = {"dp": "5060", "dP": "UDP" if scope.is_kamailio else "udp"}.get(
         variable.variable_class
     )
-    text = f'destination_uri(request) and ({as_str(code).as_operand(OR_PRECEDENCE)} or "{default}")'
-    return PythonExpression(f"({text})", OPTIONAL_STR) if default else code
+    text = (
+        f"destination_uri(request) and ({as_str(code).as_parenthesized_operand(OR_PRECEDENCE)} "
+        f'or "{default}")'
+    )
+    return PythonExpression(f"({text})", OPTIONAL_STR_TYPE) if default else code
 
 
 def _convert_set_next_hop(scope: TranslationScope, call: Call) -> PythonExpression:
     """Translate `setdsturi("sip:10.0.0.1")` and `resetdsturi()`."""
     emit_next_hop(scope, NONE_LITERAL if call.name == "resetdsturi" else text_argument(scope, call))
-    return TRUE
+    return TRUE_LITERAL
 
 
 def emit_relay_option(scope: TranslationScope, name: str, value: str) -> None:
     """Emit policy code that sets an option, such as `timeout`, for later `relay()` calls."""
-    if scope.context == REPLY_CONTEXT:
+    if scope.context == REPLY_ROUTE_CONTEXT:
         scope.add_report_note(f"{name} cannot be changed once the request is relayed")
         return
     scope.emit_line(f'set_relay_option(request, "{name}", {value})')
@@ -357,7 +381,7 @@ def emit_relay_option(scope: TranslationScope, name: str, value: str) -> None:
 
 def _emit_set_send_socket(scope: TranslationScope, socket: PythonExpression) -> None:
     """Emit `$fs = socket`, where the socket is "udp:192.0.2.1:5060"."""
-    if scope.context == REPLY_CONTEXT:
+    if scope.context == REPLY_ROUTE_CONTEXT:
         scope.skip_statement("a response leaves by the socket on which its request arrived")
         return
     if re.search(r"(?:^|:)[^\W\d][\w.-]*(?::\d+)?$", constant_value(socket) or ""):
@@ -370,7 +394,7 @@ def _emit_set_send_socket(scope: TranslationScope, socket: PythonExpression) -> 
 
 def _convert_send_socket(scope: TranslationScope, call: Call) -> PythonExpression:
     _emit_set_send_socket(scope, translate_format_string(scope, argument_text(scope, call)))
-    return TRUE
+    return TRUE_LITERAL
 
 
 def _convert_ruri_alias(scope: TranslationScope, call: Call) -> PythonExpression:
@@ -385,7 +409,7 @@ def _convert_ruri_alias(scope: TranslationScope, call: Call) -> PythonExpression
     return scope.skip_statement(FUNCTION_MAP[call.name].sipherd_equivalent)
 
 
-HANDLERS: Final[dict[str, Handler]] = {
+HANDLERS: Final[dict[str, CallTranslator]] = {
     "ruri_alias": _convert_ruri_alias,
     "change_user": _convert_change_user,
     "change_host": _convert_change_host,
@@ -398,7 +422,9 @@ HANDLERS: Final[dict[str, Handler]] = {
     "registered": _convert_registered,
     "append_branch": _convert_append_branch,
     "set_next_hop": _convert_set_next_hop,
-    "is_next_hop_set": lambda scope, call: PythonExpression("bool(destination_uri(request))", BOOL),
+    "is_next_hop_set": lambda scope, call: PythonExpression(
+        "bool(destination_uri(request))", BOOL_TYPE
+    ),
     "send_socket": _convert_send_socket,
 }
 VARIABLE_READERS: Final[dict[str, Callable[..., PythonExpression]]] = {

@@ -7,7 +7,7 @@ from collections.abc import Callable
 from typing import Final
 
 from workers.convert.arguments import (
-    Handler,
+    CallTranslator,
     argument_text,
     reject_call,
     text_argument,
@@ -15,12 +15,12 @@ from workers.convert.arguments import (
 )
 from workers.convert.assignments import emit_variable_assignment
 from workers.convert.code import (
-    BOOL,
+    BOOL_TYPE,
     COMPARISON_PRECEDENCE,
-    FALSE,
-    INT,
+    FALSE_LITERAL,
+    INT_TYPE,
     OR_PRECEDENCE,
-    TRUE,
+    TRUE_LITERAL,
     PythonExpression,
     as_int,
     as_str,
@@ -33,19 +33,19 @@ from workers.convert.code import (
 )
 from workers.convert.flow_state import Fact
 from workers.convert.grammar import BinaryOperation, Call, Literal, Variable, format_expression
-from workers.convert.layout import IfNode, LineNode, Nodes
+from workers.convert.layout import CodeNodes, IfNode, SimpleStatementNode
 from workers.convert.mappings import SEVERITY_MINOR, SEVERITY_RECORDS
 from workers.convert.matching import build_method_test
 from workers.convert.messages import build_initial_request_test
 from workers.convert.report import VERDICT_CONVERTED
 from workers.convert.scope import (
-    BRANCH_CONTEXT,
-    CDR_FIELDS_KEY,
-    CHECKS_PRELOADED_ROUTE_KEY,
-    DEFAULT_REPLY_ROUTE,
-    REPLY_CONTEXT,
-    REQUEST_CONTEXT,
-    StatementNeededError,
+    BRANCH_ROUTE_CONTEXT,
+    DEFAULT_ONREPLY_ROUTE_KEY,
+    REPLY_ROUTE_CONTEXT,
+    REQUEST_ROUTE_CONTEXT,
+    SCRIPT_CDR_FIELDS_KEY,
+    SCRIPT_CHECKS_PRELOADED_ROUTE_KEY,
+    OperandNeedsStatementError,
     TranslationScope,
 )
 from workers.convert.variables import ParsedVariable, python_flag_name, translate_variable
@@ -64,20 +64,20 @@ def _convert_loose_route(scope: TranslationScope, call: Call) -> PythonExpressio
     """
     if scope.may_have_fact(Fact.NEXT_HOP_SET):  # a further Route entry replaces the next hop
         scope.emit_guarded(
-            PythonExpression("request.has_route", BOOL), 'request.values["destination"] = None'
+            PythonExpression("request.has_route", BOOL_TYPE), 'request.values["destination"] = None'
         )
-    scope.add_facts(Fact.ROUTE_FOLLOWED)
+    scope.add_facts(Fact.NEXT_HOP_FROM_LOOSE_ROUTE)
     if scope.flow_state.in_dialog:
-        return PythonExpression("request.came_by_our_route", BOOL)
-    if scope.context == REQUEST_CONTEXT:
-        scope.constants[CHECKS_PRELOADED_ROUTE_KEY] = ""
-        scope.write_variable("follows_route", TRUE)
-        scope.add_facts(removed=[Fact.ROUTE_UNCHECKED])
+        return PythonExpression("request.came_by_our_route", BOOL_TYPE)
+    if scope.context == REQUEST_ROUTE_CONTEXT:
+        scope.constants[SCRIPT_CHECKS_PRELOADED_ROUTE_KEY] = ""
+        scope.write_variable("follows_route", TRUE_LITERAL)
+        scope.add_facts(removed=[Fact.PRELOADED_ROUTE_UNCHECKED])
     if scope.flow_state.in_dialog is None:
         return PythonExpression(
-            "request.came_by_our_route or request.has_route", BOOL, OR_PRECEDENCE
+            "request.came_by_our_route or request.has_route", BOOL_TYPE, OR_PRECEDENCE
         )
-    return PythonExpression("request.has_route", BOOL)
+    return PythonExpression("request.has_route", BOOL_TYPE)
 
 
 def _convert_record_route(scope: TranslationScope, call: Call) -> PythonExpression:
@@ -90,8 +90,8 @@ def _convert_record_route(scope: TranslationScope, call: Call) -> PythonExpressi
     else:
         is_masked = scope.modparam("topoh.mask_callid") == "1"
         scope.emit_line(f"request.hide_topology({'call_id=True' * is_masked})")
-    scope.add_facts(removed=[Fact.NO_RECORD_ROUTE])
-    return TRUE
+    scope.add_facts(removed=[Fact.NOT_RECORD_ROUTED])
+    return TRUE_LITERAL
 
 
 def _convert_hide_topology(scope: TranslationScope, call: Call) -> PythonExpression:
@@ -100,21 +100,24 @@ def _convert_hide_topology(scope: TranslationScope, call: Call) -> PythonExpress
     options = {"C": f"call_id={call_id}", "U": "keep_user=True", "D": "dialog_id_in_user=True"}
     arguments = [text for flag, text in options.items() if flag in argument_text(scope, call)]
     scope.emit_line(f"request.hide_topology({', '.join(arguments)})")
-    scope.add_facts(removed=[Fact.NO_RECORD_ROUTE])
-    return TRUE
+    scope.add_facts(removed=[Fact.NOT_RECORD_ROUTED])
+    return TRUE_LITERAL
 
 
 def _convert_add_path(scope: TranslationScope, call: Call) -> PythonExpression:
     """Translate `add_path()`, and `mid_registrar_save()` if it forwards every REGISTER."""
     if call.name == "mid_registrar_save":
-        if scope.context == REPLY_CONTEXT or scope.modparam("mid_registrar.mode") not in ("", "0"):
+        if scope.context == REPLY_ROUTE_CONTEXT or scope.modparam("mid_registrar.mode") not in (
+            "",
+            "0",
+        ):
             return reject_call(scope, call, "this mid-registrar feature is not supported")
         if scope.modparam("mid_registrar.insertion_mode") not in ("1", "path"):
             scope.add_report_note("the upstream registrar must support Path (RFC 3327)")
     scope.skip_statement("only a REGISTER needs a Path")
     scope.emit_guarded(build_method_test(scope, {"REGISTER"}), "request.add_path()")
-    scope.add_facts(removed=[Fact.NO_PATH])
-    return TRUE
+    scope.add_facts(removed=[Fact.PATH_HEADER_NOT_ADDED])
+    return TRUE_LITERAL
 
 
 def _convert_route_parameter(scope: TranslationScope, call: Call) -> PythonExpression:
@@ -129,14 +132,14 @@ def _convert_route_parameter(scope: TranslationScope, call: Call) -> PythonExpre
         scope.add_report_note(
             f"{format_expression(call)}: Record-Route stays unchanged", SEVERITY_MINOR
         )
-    elif scope.flow_state.has_initial_invite:
+    elif scope.flow_state.is_reachable_by_initial_invite:
         parts = [translate_variable(scope, _ROUTE_PARAMS_VARIABLE), text_argument(scope, call)]
         scope.emit_line(f'set_dialog_variable(request, "route_params", {concatenate(parts).text})')
     return scope.skip_statement("only the initial INVITE's Record-Route counts")
 
 
 def _convert_is_direction(scope: TranslationScope, call: Call) -> PythonExpression:
-    from_caller = PythonExpression("request.from_caller", BOOL)
+    from_caller = PythonExpression("request.from_caller", BOOL_TYPE)
     is_downstream = argument_text(scope, call).lower() == "downstream"
     return from_caller if is_downstream else negate_expression(from_caller)
 
@@ -152,8 +155,8 @@ def _convert_flag(scope: TranslationScope, call: Call) -> PythonExpression:
     kind = re.sub(r"^(?:reset|set|is)|set$", "", call.name)
     name = python_flag_name(profile.text if isinstance(profile, Literal) else value)
     # `#!define` can give one flag several names
-    name = scope.python_names.setdefault(
-        (kind, f"={value}"), scope.python_names.get((kind, name), name)
+    name = scope.python_name_by_script_name.setdefault(
+        (kind, f"={value}"), scope.python_name_by_script_name.get((kind, name), name)
     )
     is_nat = kind == "bflag" and value == scope.modparam("usrloc.nat_bflag")
     if call.name.startswith("is"):
@@ -161,14 +164,14 @@ def _convert_flag(scope: TranslationScope, call: Call) -> PythonExpression:
     if call.name == "setflag" and value == scope.modparam("dialog.dlg_flag"):
         scope.emit_side_effects(_build_create_dialog_code(scope, ""))
     if call.name == "setbflag" and not is_nat and "REGISTER" in scope.flow_state.methods:
-        scope.get_variable_usage(f"registered {name}").value_types.add(BOOL)
+        scope.get_variable_usage(f"registered {name}").value_types.add(BOOL_TYPE)
     if (
         kind == "bflag"
-        and scope.context == BRANCH_CONTEXT
+        and scope.context == BRANCH_ROUTE_CONTEXT
         and scope.may_have_fact(Fact.MULTIPLE_BRANCHES)
     ):
-        scope.get_variable_usage(f"per branch {name}").value_types.add(BOOL)
-    scope.write_variable(name, TRUE if call.name.startswith("set") else FALSE)
+        scope.get_variable_usage(f"per branch {name}").value_types.add(BOOL_TYPE)
+    scope.write_variable(name, TRUE_LITERAL if call.name.startswith("set") else FALSE_LITERAL)
     if is_nat:
         return scope.skip_statement("sipherd's own NAT detection marks the contacts that it stores")
     return scope.skip_statement("no converted statement tests this flag")
@@ -181,7 +184,7 @@ def _read_flag(scope: TranslationScope, call: Call, name: str, is_nat: bool) -> 
     if scope.is_variable_assigned(f"per branch {name}"):
         scope.add_report_note(f"{format_expression(call)}: parallel branches share the flag")
     if (
-        scope.current_function.name == DEFAULT_REPLY_ROUTE
+        scope.current_function.name == DEFAULT_ONREPLY_ROUTE_KEY
         and name not in scope.current_function.assigned_variables
     ):
         scope.add_report_note(f"{name}: the original hides the request's flags here")
@@ -189,7 +192,7 @@ def _read_flag(scope: TranslationScope, call: Call, name: str, is_nat: bool) -> 
         text = "for a registered contact, sipherd's NAT detection replaces the stored flag"
         text += ", and does not count a private address that is also the source address"
         scope.add_report_note(f"{format_expression(call)}: {text}", SEVERITY_MINOR)
-        return logical_or(flag, PythonExpression("is_nat_contact(request)", BOOL))
+        return logical_or(flag, PythonExpression("is_nat_contact(request)", BOOL_TYPE))
     return flag
 
 
@@ -198,7 +201,7 @@ def _read_flag(scope: TranslationScope, call: Call, name: str, is_nat: bool) -> 
 
 def _build_create_dialog_code(scope: TranslationScope, flags: str) -> PythonExpression:
     """Return the code that tracks the call if the request is an initial INVITE."""
-    if not scope.flow_state.has_initial_invite:
+    if not scope.flow_state.is_reachable_by_initial_invite:
         return scope.skip_statement("only an initial INVITE creates a dialog")
     scope.add_facts(Fact.DIALOG_TRACKED)
     if scope.modparam("dialog.send_bye") == "1":
@@ -208,7 +211,7 @@ def _build_create_dialog_code(scope: TranslationScope, flags: str) -> PythonExpr
         negate_expression(build_initial_request_test(scope)),
     )
     text = f"create_dialog(request{flags and ', ' + quote_python_string(flags)})"
-    return logical_or(is_other, PythonExpression(text, BOOL))
+    return logical_or(is_other, PythonExpression(text, BOOL_TYPE))
 
 
 def _convert_create_dialog(scope: TranslationScope, call: Call) -> PythonExpression:
@@ -227,7 +230,7 @@ def _convert_create_dialog(scope: TranslationScope, call: Call) -> PythonExpress
 
 def _convert_dialog_timeout(scope: TranslationScope, call: Call) -> PythonExpression:
     _assign_dialog_timeout(scope, None, translate_argument(scope, call.arguments[0]))
-    return TRUE
+    return TRUE_LITERAL
 
 
 def _assign_dialog_timeout(scope: TranslationScope, _: object, code: PythonExpression) -> None:
@@ -252,16 +255,16 @@ def _convert_profile(scope: TranslationScope, call: Call) -> PythonExpression:
     has_value = len(call.arguments) > 1 + is_size and argument_text(scope, call, 1)
     arguments = f"{name}, {text_argument(scope, call, 1).text}" if has_value else name
     if is_size:
-        size = PythonExpression(f"request.profile_size({arguments})", INT)
+        size = PythonExpression(f"request.profile_size({arguments})", INT_TYPE)
         emit_variable_assignment(scope, argument_text(scope, call, len(call.arguments) - 1), size)
-        return TRUE
+        return TRUE_LITERAL
     if call.name == "is_in_profile":
         profiles = 'getattr(request.dialog, "profiles", ())'
         text = f"({arguments}) in {profiles}" if has_value else f"{name} in dict({profiles})"
-        return PythonExpression(text, BOOL, COMPARISON_PRECEDENCE)
+        return PythonExpression(text, BOOL_TYPE, COMPARISON_PRECEDENCE)
     verb = "join" if call.name == "set_dlg_profile" else "leave"
     scope.add_facts(Fact.DIALOG_TRACKED)
-    return PythonExpression(f"request.{verb}_profile({arguments})", BOOL)
+    return PythonExpression(f"request.{verb}_profile({arguments})", BOOL_TYPE)
 
 
 # -- accounting -----------------------------------------------------------------------------------
@@ -280,7 +283,7 @@ def _convert_accounting(scope: TranslationScope, call: Call) -> PythonExpression
     )
     if scope.flow_state.methods.isdisjoint(("INVITE", "BYE")):
         scope.add_report_note(f"{format_expression(call)}: only calls get CDRs", SEVERITY_RECORDS)
-    return TRUE
+    return TRUE_LITERAL
 
 
 def _assign_cdr_field(
@@ -295,19 +298,24 @@ def emit_cdr_fields(scope: TranslationScope) -> None:
     """Emit code that stores the acc module's extra CDR fields in the dialog before the INVITE is
     relayed.
     """
-    if CDR_FIELDS_KEY not in scope.constants or not scope.flow_state.has_initial_invite:
+    if (
+        SCRIPT_CDR_FIELDS_KEY not in scope.constants
+        or not scope.flow_state.is_reachable_by_initial_invite
+    ):
         return
-    lines: Nodes = []
-    for name, variable in dict(re.findall(r"(\w+)=(\S+)", scope.constants[CDR_FIELDS_KEY])).items():
+    lines: CodeNodes = []
+    for name, variable in dict(
+        re.findall(r"(\w+)=(\S+)", scope.constants[SCRIPT_CDR_FIELDS_KEY])
+    ).items():
         value = translate_variable(scope, variable)
-        lines.append(LineNode(f'set_dialog_variable(request, "{name}", {value.text})'))
+        lines.append(SimpleStatementNode(f'set_dialog_variable(request, "{name}", {value.text})'))
     is_call = logical_and(build_method_test(scope, {"INVITE"}), build_initial_request_test(scope))
-    if scope.short_circuit_depth:
-        raise StatementNeededError
-    scope.emitted_nodes += [IfNode(is_call, lines, [])] if is_call != TRUE else lines
+    if scope.short_circuit_operand_depth:
+        raise OperandNeedsStatementError
+    scope.emitted_nodes += [IfNode(is_call, lines, [])] if is_call != TRUE_LITERAL else lines
 
 
-HANDLERS: Final[dict[str, Handler]] = {
+HANDLERS: Final[dict[str, CallTranslator]] = {
     "loose_route": _convert_loose_route,
     "record_route": _convert_record_route,
     "hide_topology": _convert_hide_topology,

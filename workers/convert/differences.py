@@ -8,7 +8,7 @@ from itertools import zip_longest
 from typing import Final
 
 from proxy.sip.message import parse
-from workers.convert.scenarios import CapturedMessage, Step
+from workers.convert.scenarios import CapturedMessage, ScenarioStep
 
 DELAY_TOLERANCE_S, DELAY_TOLERANCE_FRACTION = 0.4, 0.1  # of a delay
 # Headers that each server fills in its own way. docs/migrate.md lists what is not compared.
@@ -21,7 +21,7 @@ _IGNORED_HEADERS: Final = (
     "p-registrar-error",
 )
 # Header name, and what is removed from its value: tokens that only their author reads.
-_OPAQUE_TOKEN_PATTERNS: Final = {
+_IGNORED_TOKEN_REGEX_BY_HEADER: Final = {
     "via": r"(?::5060)?;.*",
     "route": r";(?!transport=)[^;>]*",
     "record-route": r";(?!transport=)[^;>]*|:5060",
@@ -57,15 +57,20 @@ def describe_message(captured: CapturedMessage) -> list[str]:
     ]
     for name, value in sorted(headers, key=lambda item: item[0]):
         for item in (
-            re.split(r",\s*(?=<|SIP/)", value) if name in _OPAQUE_TOKEN_PATTERNS else [value]
+            re.split(r",\s*(?=<|SIP/)", value)
+            if name in _IGNORED_TOKEN_REGEX_BY_HEADER
+            else [value]
         ):
-            line = f"  {name}: {re.sub(_OPAQUE_TOKEN_PATTERNS.get(name, '$^'), '', item.strip())}"
+            line = (
+                f"  {name}: "
+                f"{re.sub(_IGNORED_TOKEN_REGEX_BY_HEADER.get(name, '$^'), '', item.strip())}"
+            )
             if name not in ignored and not (name.endswith("-authenticate") and line in found):
                 found.append(line)
     return [*found, *(f"  | {line}" for line in body.splitlines())]
 
 
-def describe_step(step: Step | None) -> list[str]:
+def describe_step(step: ScenarioStep | None) -> list[str]:
     """Return the text lines that represent the messages a server sent in one scenario step.
 
     `step` is None if the server did not get that far.
@@ -75,7 +80,7 @@ def describe_step(step: Step | None) -> list[str]:
     return [f"after {step[0]}:", *(line for item in step[1] for line in describe_message(item))]
 
 
-def find_differences(old: list[Step], new: list[Step]) -> list[str]:
+def find_differences(old: list[ScenarioStep], new: list[ScenarioStep]) -> list[str]:
     """Return a diff of the first scenario step in which two servers' messages differ, or [] if none
     does.
     """

@@ -7,18 +7,18 @@ from typing import Final
 from workers.convert.called_routes import translate_route_call
 from workers.convert.calls import translate_call
 from workers.convert.code import (
-    ANY,
+    ADDITION_PRECEDENCE,
+    ANY_TYPE,
     ATOM_PRECEDENCE,
-    BOOL,
-    FALSE,
-    INT,
-    NONE,
+    BOOL_TYPE,
+    FALSE_LITERAL,
+    INT_TYPE,
     NONE_LITERAL,
-    OPTIONAL_STR,
-    STR,
-    STR_OR_INT,
-    SUM_PRECEDENCE,
-    TRUE,
+    NONE_TYPE,
+    OPTIONAL_STR_TYPE,
+    STR_OR_INT_TYPE,
+    STR_TYPE,
+    TRUE_LITERAL,
     PythonExpression,
     as_bool,
     as_int,
@@ -53,20 +53,20 @@ from workers.convert.grammar import (
     format_expression,
 )
 from workers.convert.mappings import SEVERITY_SECURITY
-from workers.convert.scope import StatementNeededError, TranslationScope
+from workers.convert.scope import OperandNeedsStatementError, TranslationScope
 from workers.convert.storage import ZERO_LITERAL
-from workers.convert.tokens import ADDRESS
+from workers.convert.tokens import ADDRESS_TOKEN
 from workers.convert.variable_reads import read_variable
 from workers.convert.variables import preserve_original_digits, script_constant_value
 
-SEPARATE_CONDITION_HINT: Final = "move it into a separate condition"
+USE_SEPARATE_CONDITION_HINT: Final = "move it into a separate condition"
 _BOOLEAN_OPERATORS: Final = frozenset(["!", "defined", "&&", "||", *COMPARISON_OPERATORS])
 # Both servers round towards 0 and survive division by zero; Python rounds down and raises.
 _DIVISION_HELPERS: Final = {"/": "quotient", "%": "remainder"}
 _KEYWORD_VALUES: Final = {
     "null": NONE_LITERAL,
-    "max_len": PythonExpression("65535", INT),
-    **dict.fromkeys(("yes", "true", "on", "enable"), PythonExpression("1", INT)),
+    "max_len": PythonExpression("65535", INT_TYPE),
+    **dict.fromkeys(("yes", "true", "on", "enable"), PythonExpression("1", INT_TYPE)),
     **dict.fromkeys(("no", "false", "off", "disable"), ZERO_LITERAL),
     **{name: str_literal(name) for name in ("udp", "tcp", "tls", "sctp", "ws", "wss")},
 }
@@ -86,7 +86,7 @@ def translate_condition(scope: TranslationScope, value: Expression) -> PythonExp
     if isinstance(value, BinaryOperation) and value.operator in COMPARISON_OPERATORS:
         return translate_comparison(scope, value)
     if isinstance(value, Call) and value.name == "route":
-        return _fold_constant_condition(translate_route_call(scope, value, BOOL))
+        return _fold_constant_condition(translate_route_call(scope, value, BOOL_TYPE))
     if _is_condition(value):
         return _fold_constant_condition(translate_value(scope, value))
     if not scope.is_kamailio:
@@ -123,36 +123,40 @@ def _translate_logical(scope: TranslationScope, value: BinaryOperation) -> Pytho
     """
     is_and = value.operator == "&&"
     left = _translate_operand(scope, value.left)
-    if left == (TRUE if is_and else FALSE):  # such as `!record_route() || ...`
+    if left == (TRUE_LITERAL if is_and else FALSE_LITERAL):  # such as `!record_route() || ...`
         return _translate_operand(scope, value.right)
     start = after = scope.flow_state
     scope.flow_state = scope.narrow_flow_state(start, value.left, is_and)
     flow_state = scope.flow_state
     nodes = scope.emitted_nodes[:]
     assigned = set(scope.current_function.assigned_variables)
-    scope.short_circuit_depth += 1
+    scope.short_circuit_operand_depth += 1
     try:
         right = (
             _translate_operand(scope, value.right)
             if scope.flow_state
-            else (TRUE if is_and else FALSE)
+            else (TRUE_LITERAL if is_and else FALSE_LITERAL)
         )
         if scope.flow_state != flow_state:  # lookup() or a route was called for some request kinds
             after = start.merged_with(scope.flow_state)
-    except StatementNeededError:
+    except OperandNeedsStatementError:
         scope.emitted_nodes[:] = nodes  # undo any change that `b` made to earlier lines
-        right = scope.report_unsupported(format_expression(value.right), SEPARATE_CONDITION_HINT)
+        right = scope.report_unsupported(
+            format_expression(value.right), USE_SEPARATE_CONDITION_HINT
+        )
     finally:
-        scope.short_circuit_depth -= 1
+        scope.short_circuit_operand_depth -= 1
         scope.flow_state, scope.current_function.assigned_variables = after, assigned
     return logical_and(left, right) if is_and else logical_or(left, right)
 
 
 def _fold_constant_condition(code: PythonExpression) -> PythonExpression:
-    """Fold a constant expression into `TRUE` or `FALSE`; return any other unchanged."""
-    constant = constant_number(code) if code.kind == INT else constant_value(code)
-    if code.kind == NONE or constant is not None:
-        return TRUE if constant else FALSE
+    """Fold a constant expression into `TRUE_LITERAL` or `FALSE_LITERAL`; return any other
+    unchanged.
+    """
+    constant = constant_number(code) if code.kind == INT_TYPE else constant_value(code)
+    if code.kind == NONE_TYPE or constant is not None:
+        return TRUE_LITERAL if constant else FALSE_LITERAL
     return code
 
 
@@ -167,7 +171,11 @@ def translate_value(scope: TranslationScope, value: Expression) -> PythonExpress
         return _translate_literal(scope, value)
     if isinstance(value, Call):
         is_route = value.name == "route"
-        return translate_route_call(scope, value, INT) if is_route else translate_call(scope, value)
+        return (
+            translate_route_call(scope, value, INT_TYPE)
+            if is_route
+            else translate_call(scope, value)
+        )
     if _is_condition(value):
         return as_bool(translate_condition(scope, value))
     if isinstance(value, BinaryOperation):
@@ -181,24 +189,31 @@ def translate_value(scope: TranslationScope, value: Expression) -> PythonExpress
     number = translate_number(scope, value.operand)
     if value.operator not in ("-", "~"):
         return number
-    text = f"({number.text})" if number.text.startswith("-") else number.as_operand(ATOM_PRECEDENCE)
-    return PythonExpression(f"{value.operator}{text}", INT)
+    text = (
+        f"({number.text})"
+        if number.text.startswith("-")
+        else number.as_parenthesized_operand(ATOM_PRECEDENCE)
+    )
+    return PythonExpression(f"{value.operator}{text}", INT_TYPE)
 
 
 def _translate_sum(scope: TranslationScope, value: BinaryOperation) -> PythonExpression:
     """Translate `+`, which adds if its left operand is an integer and concatenates otherwise."""
     left = translate_value(scope, value.left)
-    if left.kind in (INT, BOOL):
+    if left.kind in (INT_TYPE, BOOL_TYPE):
         right = translate_number(scope, value.right)
-        text = f"{as_int(left).as_operand(SUM_PRECEDENCE)} + {right.as_operand(SUM_PRECEDENCE)}"
-        return PythonExpression(text, INT, SUM_PRECEDENCE)
+        text = (
+            f"{as_int(left).as_parenthesized_operand(ADDITION_PRECEDENCE)} + "
+            f"{right.as_parenthesized_operand(ADDITION_PRECEDENCE)}"
+        )
+        return PythonExpression(text, INT_TYPE, ADDITION_PRECEDENCE)
     right = translate_value(scope, preserve_original_digits(value.right))
-    right = as_int(right) if right.kind == BOOL else right
-    if left.kind in (STR, OPTIONAL_STR, NONE):
-        if constant_number(right) is not None and not scope.is_kamailio and left.kind != NONE:
+    right = as_int(right) if right.kind == BOOL_TYPE else right
+    if left.kind in (STR_TYPE, OPTIONAL_STR_TYPE, NONE_TYPE):
+        if constant_number(right) is not None and not scope.is_kamailio and left.kind != NONE_TYPE:
             report_mixed_operand_types(scope, value)
         return concatenate([left, right])
-    kind = ANY if is_unsupported(left) else STR_OR_INT
+    kind = ANY_TYPE if is_unsupported(left) else STR_OR_INT_TYPE
     return PythonExpression(f"plus({left.text}, {right.text})", kind)
 
 
@@ -209,13 +224,16 @@ def _translate_arithmetic(scope: TranslationScope, value: BinaryOperation) -> Py
         return scope.report_unsupported(format_expression(value), "unknown operator")
     left, right = translate_number(scope, value.left), translate_number(scope, value.right)
     if sign in _DIVISION_HELPERS:
-        return PythonExpression(f"{_DIVISION_HELPERS[sign]}({left.text}, {right.text})", INT)
-    text = f"{left.as_operand(SUM_PRECEDENCE + 1)} {sign} {right.as_operand(SUM_PRECEDENCE + 1)}"
+        return PythonExpression(f"{_DIVISION_HELPERS[sign]}({left.text}, {right.text})", INT_TYPE)
+    text = (
+        f"{left.as_parenthesized_operand(ADDITION_PRECEDENCE + 1)} {sign} "
+        f"{right.as_parenthesized_operand(ADDITION_PRECEDENCE + 1)}"
+    )
     # bit operators bind less tightly than +
     return (
-        PythonExpression(text, INT, SUM_PRECEDENCE)
+        PythonExpression(text, INT_TYPE, ADDITION_PRECEDENCE)
         if sign in "-*"
-        else PythonExpression(f"({text})", INT)
+        else PythonExpression(f"({text})", INT_TYPE)
     )
 
 
@@ -224,12 +242,12 @@ def _translate_literal(scope: TranslationScope, value: Literal) -> PythonExpress
     constant = script_constant_value(scope, value)
     if constant is not None:
         is_text = isinstance(constant, str)
-        return str_literal(str(constant)) if is_text else PythonExpression(str(constant), INT)
+        return str_literal(str(constant)) if is_text else PythonExpression(str(constant), INT_TYPE)
     text = scope.defines.get(value.text, value.text).strip()
     if text.lower() in _KEYWORD_VALUES:
         return _KEYWORD_VALUES[text.lower()]
     if text.startswith("$") or text in VARIABLE_BY_KEYWORD:
         return read_variable(scope, VARIABLE_BY_KEYWORD.get(text, text))
-    if value.kind == ADDRESS or value.text in scope.defines:
+    if value.kind == ADDRESS_TOKEN or value.text in scope.defines:
         return str_literal(text)
     return scope.report_unsupported(text, "unknown keyword", SEVERITY_SECURITY)

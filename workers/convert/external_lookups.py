@@ -12,13 +12,13 @@ from proxy.limits.bounds import MAX_LOOKUP_SECONDS, SQL_TIMEOUT_SECONDS
 from workers.convert.arguments import argument_text, translate_argument
 from workers.convert.assignments import emit_conditional_assignments, emit_variable_assignment
 from workers.convert.code import (
-    ANY,
-    BOOL,
-    FALSE,
-    INT,
-    STR,
-    STR_OR_INT,
-    TRUE,
+    ANY_TYPE,
+    BOOL_TYPE,
+    FALSE_LITERAL,
+    INT_TYPE,
+    STR_OR_INT_TYPE,
+    STR_TYPE,
+    TRUE_LITERAL,
     PythonExpression,
     as_str,
     quote_python_string,
@@ -52,7 +52,7 @@ from workers.convert.variables import (
 _SQL_READ_PATTERN: Final = re.compile(r"\s*(?:select|with)\b", re.I)
 _SQL_WRITE_PATTERN: Final = re.compile(r"\s*(?:insert|update|delete|replace)\b", re.I)
 # In a statement under analysis, each variable is its number between these two characters.
-_VARIABLE_PLACEHOLDER: Final = re.compile("\x01(\\d+)\x02")
+_VARIABLE_PLACEHOLDER_PATTERN: Final = re.compile("\x01(\\d+)\x02")
 _SQL_VALUE_PATTERN: Final = re.compile(
     r"""'((?:[^'\\]|''|\\.)*)'|"([^"]*\x01[^"]*)"|(\x01\d+\x02)""", re.S
 )
@@ -108,7 +108,7 @@ def convert_sql_query(scope: TranslationScope, call: Call) -> PythonExpression:
     )
     if call.name == "sql_query_async" or not (is_read or scope.can_await):
         scope.emit_line(code)
-        return TRUE if is_sqlops else FALSE
+        return TRUE_LITERAL if is_sqlops else FALSE_LITERAL
     if not scope.can_await:
         return scope.report_unsupported(
             format_expression(call), "this route cannot wait", SEVERITY_RECORDS
@@ -120,11 +120,11 @@ def convert_sql_query(scope: TranslationScope, call: Call) -> PythonExpression:
     no_rows = f"({2 if is_sqlops else -2} if answer.ok else -1)"
     found = 3 if is_sqlops and not outputs else 1
     scope.return_code = PythonExpression(
-        f"({found} if answer.rows else {no_rows})" if is_read else no_rows, INT
+        f"({found} if answer.rows else {no_rows})" if is_read else no_rows, INT_TYPE
     )
     if is_sqlops or is_read:
-        return PythonExpression("answer.ok" if is_sqlops else "answer.rows", BOOL)
-    return FALSE
+        return PythonExpression("answer.ok" if is_sqlops else "answer.rows", BOOL_TYPE)
+    return FALSE_LITERAL
 
 
 def _resolve_sql_variable(scope: TranslationScope, text: str) -> str:
@@ -162,7 +162,7 @@ def _emit_outputs(scope: TranslationScope, call: Call, outputs: str) -> None:
     """
     targets = [item.text for item in split_format_string(outputs) if isinstance(item, Variable)]
     if call.name == "sql_xquery":
-        stack = avp_stack(scope, parse_variable(f"$xavp({outputs})"), ANY)
+        stack = avp_stack(scope, parse_variable(f"$xavp({outputs})"), ANY_TYPE)
         scope.emit_line(f"{stack}[:0] = xavp_rows(answer)")
     elif call.name == "sql_query" and scope.is_kamailio:
         if outputs:
@@ -178,7 +178,7 @@ def _emit_outputs(scope: TranslationScope, call: Call, outputs: str) -> None:
         if parse_variable(target).variable_class == "avp" and call.name != "sql_query_one":
             emit_push_column(scope, target, at, keeps_empty=call.name == "sql_pvquery")
         else:
-            others[target] = PythonExpression(f"cell(answer, 0, {at})", ANY)
+            others[target] = PythonExpression(f"cell(answer, 0, {at})", ANY_TYPE)
     emit_conditional_assignments(scope, PythonExpression("answer.rows"), others)
 
 
@@ -194,7 +194,7 @@ def emit_push_column(
     if scope.is_kamailio:
         test = "is not None" if keeps_empty else 'not in (None, "")'
         values = f"each for each in column(answer, {column_index}) if each {test}"
-    scope.emit_line(f"{avp_stack(scope, variable, STR_OR_INT)}[:0] = [{values}]")
+    scope.emit_line(f"{avp_stack(scope, variable, STR_OR_INT_TYPE)}[:0] = [{values}]")
 
 
 def _parameterize_sql(scope: TranslationScope, text: str) -> tuple[str, dict[str, str]]:
@@ -219,7 +219,7 @@ def _parameterize_sql(scope: TranslationScope, text: str) -> tuple[str, dict[str
         else:
             inner = re.sub(r"''|\\(.)", _resolve_sql_escape, found[1] or found[2] or "", flags=re.S)
             inner = inner.replace("$", "$$")
-            inner = _VARIABLE_PLACEHOLDER.sub(
+            inner = _VARIABLE_PLACEHOLDER_PATTERN.sub(
                 lambda at: _unescape_quoted_variable(scope, variables[at[1]]), inner
             )
             code = translate_text(scope, inner).text
@@ -302,7 +302,7 @@ def _translate_unquoted_variable(scope: TranslationScope, variable: str) -> str:
     if last.startswith("sql.val"):
         default = {"sql.val.str})": '""', "sql.val.int})": "0"}.get(last)
         return f"if_null({code.text}, {default})" if default else code.text
-    return code.text if code.kind == INT else f"sql_number({code.text})"
+    return code.text if code.kind == INT_TYPE else f"sql_number({code.text})"
 
 
 def _alias_ambiguous_columns(statement: str) -> str:
@@ -345,7 +345,7 @@ def convert_subscriber_query(scope: TranslationScope, call: Call) -> PythonExpre
     tests = " AND ".join(f"{name} = :{name}" for name in values)
     arguments = ", ".join(f"{name}={value}" for name, value in values.items())
     query = f'await request.sql_query("SELECT username FROM {table} WHERE {tests}", {arguments})'
-    return PythonExpression(f"({query}).rows", BOOL)
+    return PythonExpression(f"({query}).rows", BOOL_TYPE)
 
 
 # -- HTTP -----------------------------------------------------------------------------------------
@@ -384,11 +384,11 @@ def convert_http_client_query(scope: TranslationScope, call: Call) -> PythonExpr
     text = 'decode(answer.body if answer.status < 500 else b"")'
     if (scope.modparam("http_client.query_result") or "1") != "0":
         text += '.partition("\\n")[0]'
-    emit_variable_assignment(scope, result, PythonExpression(text, STR))
+    emit_variable_assignment(scope, result, PythonExpression(text, STR_TYPE))
     # without a response, http_client returns curl's error code, which is true in a condition
     is_legacy = call.name == "http_query"
-    scope.return_code = PythonExpression(f"(answer.status or {-1 if is_legacy else 7})", INT)
-    return PythonExpression("answer.status", BOOL) if is_legacy else TRUE
+    scope.return_code = PythonExpression(f"(answer.status or {-1 if is_legacy else 7})", INT_TYPE)
+    return PythonExpression("answer.status", BOOL_TYPE) if is_legacy else TRUE_LITERAL
 
 
 def convert_rest_request(scope: TranslationScope, call: Call) -> PythonExpression:
@@ -404,11 +404,11 @@ def convert_rest_request(scope: TranslationScope, call: Call) -> PythonExpressio
     timeout = scope.modparam("rest_client.curl_timeout") or "20"
     _emit_http_request(scope, call, body, content_type, timeout)
     if status:
-        emit_variable_assignment(scope, status, PythonExpression("answer.status", INT))
-    outputs = {result: PythonExpression("decode(answer.body).strip()", STR)}
+        emit_variable_assignment(scope, status, PythonExpression("answer.status", INT_TYPE))
+    outputs = {result: PythonExpression("decode(answer.body).strip()", STR_TYPE)}
     if result_type and scope.is_variable_read(
         resolved_variable_name(scope, parse_variable(result_type))
     ):
         outputs[result_type] = scope.report_unsupported(result_type, "a result has no content type")
     emit_conditional_assignments(scope, PythonExpression("answer.status"), outputs)
-    return PythonExpression("answer.status", BOOL)
+    return PythonExpression("answer.status", BOOL_TYPE)

@@ -22,12 +22,12 @@ from workers.convert.grammar import (
 )
 from workers.convert.mappings import split_words
 
-METHODS: Final = split_words(
+TRACKED_SIP_METHODS: Final = split_words(
     "INVITE REGISTER OPTIONS MESSAGE SUBSCRIBE NOTIFY PUBLISH BYE UPDATE INFO REFER PRACK other"
 )
 # Each method has two kinds of request, initial and in-dialog, with a bit for each.
-_METHOD_MASKS: Final = {method: 3 << 2 * at for at, method in enumerate(METHODS)}
-IN_DIALOG_MASK: Final = sum(2 << 2 * at for at in range(len(METHODS)))
+_METHOD_MASKS: Final = {method: 3 << 2 * at for at, method in enumerate(TRACKED_SIP_METHODS)}
+IN_DIALOG_REQUESTS_MASK: Final = sum(2 << 2 * at for at in range(len(TRACKED_SIP_METHODS)))
 
 
 class Fact(StrEnum):
@@ -38,29 +38,31 @@ class Fact(StrEnum):
     `t_on_failure()` or a similar function has set, such as "failure_route[X]".
     """
 
-    UNHANDLED = "no final response has been sent, and the request has not been relayed"
-    RELAYED = "the request has been relayed"
-    RELAY_AWAITED = "the policy has waited for the result of a relay"
-    AUTH_REJECTED = "authorize() has responded, but the script has not yet done so"
+    NOT_YET_REPLIED_OR_RELAYED = (
+        "no final response has been sent, and the request has not been relayed"
+    )
+    REQUEST_RELAYED = "the request has been relayed"
+    RELAY_RESULT_AWAITED = "the policy has waited for the result of a relay"
+    AUTH_REJECTION_ALREADY_SENT = "authorize() has responded, but the script has not yet done so"
     REPLY_HEADERS_ADDED = "append_to_reply() has added headers"
     NEXT_HOP_SET = "there is a next hop, a contact or an option for the relay"
-    TARGET_CHANGED = "the Request-URI or the next hop has changed since the last relay"
+    URI_OR_NEXT_HOP_CHANGED = "the Request-URI or the next hop has changed since the last relay"
     MULTIPLE_BRANCHES = "there is more than one target"
     GATEWAY_SELECTED = "a gateway is selected"
-    GATEWAY_IN_URI = "the original has put the selected gateway into the Request-URI"
-    DYNAMIC_ROUTING = "the gateway is from dr_rules, so relay_to() changes the Request-URI"
+    GATEWAY_IN_REQUEST_URI = "the original has put the selected gateway into the Request-URI"
+    GATEWAY_FROM_DR_RULES = "the gateway is from dr_rules, so relay_to() changes the Request-URI"
     SEND_SOCKET_SET = "the send socket is set"
-    CONTACT_FIXED = "the original has put the source address into the Contact"
-    ROUTE_UNCHECKED = "the script has neither followed nor removed a preloaded Route"
-    NO_RECORD_ROUTE = "the script has neither record-routed the request nor hidden its topology"
-    NO_PATH = "the script has not added a Path header"
+    NAT_CONTACT_FIXED = "the original has put the source address into the Contact"
+    PRELOADED_ROUTE_UNCHECKED = "the script has neither followed nor removed a preloaded Route"
+    NOT_RECORD_ROUTED = "the script has neither record-routed the request nor hidden its topology"
+    PATH_HEADER_NOT_ADDED = "the script has not added a Path header"
     DIALOG_TRACKED = "the policy tracks the call, and so record-routes it"
-    ROUTE_FOLLOWED = "loose_route() has made a further Route the next hop"
-    CHANGES_APPLIED = "msg_apply_changes() has run"
-    ACK_FOLLOWS = "the original routes the ACK for a 2xx along this path too"
+    NEXT_HOP_FROM_LOOSE_ROUTE = "loose_route() has made a further Route the next hop"
+    MSG_APPLY_CHANGES_CALLED = "msg_apply_changes() has run"
+    ACK_TAKES_SAME_PATH = "the original routes the ACK for a 2xx along this path too"
 
 
-Facts = frozenset[str]
+RequestFacts = frozenset[str]
 
 
 class FlowState:
@@ -71,27 +73,27 @@ class FlowState:
     means that the point is unreachable.
     """
 
-    __slots__ = ("request_kinds_by_facts", "request_kinds_mask")
+    __slots__ = ("reachable_request_types_mask", "request_type_mask_by_facts")
 
-    def __init__(self, groups: Iterable[tuple[Facts, int]] = ()) -> None:
-        self.request_kinds_by_facts: dict[
-            Facts, int
+    def __init__(self, groups: Iterable[tuple[RequestFacts, int]] = ()) -> None:
+        self.request_type_mask_by_facts: dict[
+            RequestFacts, int
         ] = {}  # the kinds of request, as a bit mask, by their facts
-        self.request_kinds_mask = 0
+        self.reachable_request_types_mask = 0
         for facts, kinds in groups:
             if kinds:
-                self.request_kinds_by_facts[facts] = (
-                    self.request_kinds_by_facts.get(facts, 0) | kinds
+                self.request_type_mask_by_facts[facts] = (
+                    self.request_type_mask_by_facts.get(facts, 0) | kinds
                 )
-                self.request_kinds_mask |= kinds
+                self.reachable_request_types_mask |= kinds
 
     def __bool__(self) -> bool:
-        return bool(self.request_kinds_mask)
+        return bool(self.reachable_request_types_mask)
 
     def __eq__(self, other: object) -> bool:
         return (
             isinstance(other, FlowState)
-            and self.request_kinds_by_facts == other.request_kinds_by_facts
+            and self.request_type_mask_by_facts == other.request_type_mask_by_facts
         )
 
     __hash__ = None  # type: ignore[assignment]
@@ -102,13 +104,17 @@ class FlowState:
             return self or other
         both = [
             (facts | other_facts, kinds & others)
-            for facts, kinds in self.request_kinds_by_facts.items()
-            for other_facts, others in other.request_kinds_by_facts.items()
+            for facts, kinds in self.request_type_mask_by_facts.items()
+            for other_facts, others in other.request_type_mask_by_facts.items()
             if kinds & others
         ]
         apart = (
-            self.restricted_to(~other.request_kinds_mask).request_kinds_by_facts.items(),
-            other.restricted_to(~self.request_kinds_mask).request_kinds_by_facts.items(),
+            self.restricted_to(
+                ~other.reachable_request_types_mask
+            ).request_type_mask_by_facts.items(),
+            other.restricted_to(
+                ~self.reachable_request_types_mask
+            ).request_type_mask_by_facts.items(),
         )
         return FlowState(chain(both, *apart))
 
@@ -117,21 +123,23 @@ class FlowState:
         `mask`.
         """
         return FlowState(
-            (facts, kinds & mask) for facts, kinds in self.request_kinds_by_facts.items()
+            (facts, kinds & mask) for facts, kinds in self.request_type_mask_by_facts.items()
         )
 
     def with_facts(self, added: Iterable[str] = (), removed: Iterable[str] = ()) -> FlowState:
         """Return a copy of this state with the facts `added` included and `removed` left out."""
         new, old = frozenset(added), frozenset(removed)
         return FlowState(
-            (facts - old | new, kinds) for facts, kinds in self.request_kinds_by_facts.items()
+            (facts - old | new, kinds) for facts, kinds in self.request_type_mask_by_facts.items()
         )
 
-    def kinds_with_fact(self, fact: str) -> int:
+    def request_types_with_fact(self, fact: str) -> int:
         """Return a bit mask of the request types (SIP method, initial or in-dialog) for which
         `fact` may be true at this point of the script.
         """
-        return sum(kinds for facts, kinds in self.request_kinds_by_facts.items() if fact in facts)
+        return sum(
+            kinds for facts, kinds in self.request_type_mask_by_facts.items() if fact in facts
+        )
 
     def facts_with_prefix(self, prefix: str) -> list[str]:
         """Return the facts that may be true at this point of the script and start with `prefix`,
@@ -140,7 +148,7 @@ class FlowState:
         return sorted(
             {
                 fact
-                for facts in self.request_kinds_by_facts
+                for facts in self.request_type_mask_by_facts
                 for fact in facts
                 if fact.startswith(prefix)
             }
@@ -149,29 +157,45 @@ class FlowState:
     @property
     def methods(self) -> set[str]:
         """The request methods that can reach this point."""
-        return {method for method, mask in _METHOD_MASKS.items() if mask & self.request_kinds_mask}
+        return {
+            method
+            for method, mask in _METHOD_MASKS.items()
+            if mask & self.reachable_request_types_mask
+        }
 
     @property
     def in_dialog(self) -> bool | None:
         """True if only in-dialog requests get here, False if only initial ones do, else None."""
-        is_in_dialog = bool(self.request_kinds_mask & IN_DIALOG_MASK)
-        is_initial = bool(self.request_kinds_mask & ~IN_DIALOG_MASK)
+        is_in_dialog = bool(self.reachable_request_types_mask & IN_DIALOG_REQUESTS_MASK)
+        is_initial = bool(self.reachable_request_types_mask & ~IN_DIALOG_REQUESTS_MASK)
         return None if is_in_dialog == is_initial else is_in_dialog
 
     @property
-    def has_initial_invite(self) -> bool:
+    def is_reachable_by_initial_invite(self) -> bool:
         """True if an initial INVITE can reach this point."""
-        return bool(self.request_kinds_mask & _METHOD_MASKS["INVITE"] & ~IN_DIALOG_MASK)
+        return bool(
+            self.reachable_request_types_mask & _METHOD_MASKS["INVITE"] & ~IN_DIALOG_REQUESTS_MASK
+        )
 
 
-UNREACHABLE: Final = FlowState()
-INITIAL_STATE: Final = FlowState(
+UNREACHABLE_STATE: Final = FlowState()
+REQUEST_ARRIVAL_STATE: Final = FlowState(
     [
         (
-            frozenset({Fact.UNHANDLED, Fact.ROUTE_UNCHECKED, Fact.NO_RECORD_ROUTE, Fact.NO_PATH}),
-            IN_DIALOG_MASK >> 1,
+            frozenset(
+                {
+                    Fact.NOT_YET_REPLIED_OR_RELAYED,
+                    Fact.PRELOADED_ROUTE_UNCHECKED,
+                    Fact.NOT_RECORD_ROUTED,
+                    Fact.PATH_HEADER_NOT_ADDED,
+                }
+            ),
+            IN_DIALOG_REQUESTS_MASK >> 1,
         ),
-        (frozenset({Fact.UNHANDLED, Fact.ACK_FOLLOWS}), IN_DIALOG_MASK),
+        (
+            frozenset({Fact.NOT_YET_REPLIED_OR_RELAYED, Fact.ACK_TAKES_SAME_PATH}),
+            IN_DIALOG_REQUESTS_MASK,
+        ),
     ]
 )
 
@@ -193,7 +217,7 @@ def methods_tested_by_condition(value: Expression, defines: Mapping[str, str]) -
     if value.operator == "==":  # only the keyword `method` ignores case
         is_plain = text.isupper() or value.left.text == "method"
         return {text.upper()} if text.isalpha() and is_plain else None
-    known = {*METHODS[:-1], "ACK", "CANCEL"}
+    known = {*TRACKED_SIP_METHODS[:-1], "ACK", "CANCEL"}
     names = {item.strip("^$()") for item in text.upper().split("|")}
     if not names <= known or text.count("(") != text.count(")"):
         return None
@@ -219,17 +243,19 @@ def narrow_state_by_condition(
     methods = methods_tested_by_condition(test, defines)
     if methods is not None:
         mask = sum(_METHOD_MASKS.get(item, 0) for item in methods)
-        is_uncommon = bool(methods - {*METHODS, "ACK", "CANCEL"})
+        is_uncommon = bool(methods - {*TRACKED_SIP_METHODS, "ACK", "CANCEL"})
         if ("ACK" in methods) != test_result:
-            state_before = state_before.with_facts(removed=[Fact.ACK_FOLLOWS])
+            state_before = state_before.with_facts(removed=[Fact.ACK_TAKES_SAME_PATH])
         return state_before.restricted_to(
             mask | _METHOD_MASKS["other"] * is_uncommon if test_result else ~mask
         )
     if isinstance(test, Call) and test.name == "has_totag":
-        return state_before.restricted_to(IN_DIALOG_MASK if test_result else ~IN_DIALOG_MASK)
+        return state_before.restricted_to(
+            IN_DIALOG_REQUESTS_MASK if test_result else ~IN_DIALOG_REQUESTS_MASK
+        )
     if isinstance(test, Call) and test.name in _LOOSE_ROUTE_FUNCTIONS and not test_result:
         return state_before.with_facts(
-            removed=[Fact.ROUTE_FOLLOWED, Fact.ACK_FOLLOWS]
+            removed=[Fact.NEXT_HOP_FROM_LOOSE_ROUTE, Fact.ACK_TAKES_SAME_PATH]
         )  # an ACK has a Route
     if isinstance(test, UnaryOperation) and test.operator == "!":
         return narrow_state_by_condition(state_before, test.operand, not test_result, defines)

@@ -6,34 +6,34 @@ import re
 from typing import Final
 
 from workers.convert.arguments import (
-    Handler,
+    CallTranslator,
     argument_text,
     reject_call,
     text_argument,
     translate_argument,
 )
 from workers.convert.code import (
-    BOOL,
+    BOOL_TYPE,
     COMPARISON_PRECEDENCE,
-    INT,
+    INT_TYPE,
     TERNARY_PRECEDENCE,
-    TRUE,
+    TRUE_LITERAL,
     PythonExpression,
     as_int,
     as_str,
     concatenate,
     str_literal,
 )
-from workers.convert.destinations import report_ack_destination
+from workers.convert.destinations import report_ack_ignores_destination
 from workers.convert.flow_state import Fact
 from workers.convert.grammar import Call, format_expression
 from workers.convert.mappings import SEVERITY_MINOR, SEVERITY_SECURITY
 from workers.convert.scope import (
-    DISPATCH_BY_PRIORITY_KEY,
-    DISPATCH_BY_WEIGHT_KEY,
-    DISPATCHER_FROM_FILE_KEY,
-    FAILURE_CONTEXT,
-    REQUEST_CONTEXT,
+    FAILURE_ROUTE_CONTEXT,
+    REQUEST_ROUTE_CONTEXT,
+    SCRIPT_DISPATCHES_BY_PRIORITY_KEY,
+    SCRIPT_DISPATCHES_BY_WEIGHT_KEY,
+    SCRIPT_USES_DISPATCHER_FILE_KEY,
     TranslationScope,
 )
 from workers.convert.variables import translate_format_string
@@ -47,9 +47,9 @@ _HASH_KEY_BY_ALGORITHM: Final = {
     "5": "$au",
 }
 _ORDER_BY_ALGORITHM: Final = {
-    "8": DISPATCH_BY_PRIORITY_KEY,
-    "9": DISPATCH_BY_WEIGHT_KEY,
-    "11": DISPATCH_BY_WEIGHT_KEY,
+    "8": SCRIPT_DISPATCHES_BY_PRIORITY_KEY,
+    "9": SCRIPT_DISPATCHES_BY_WEIGHT_KEY,
+    "11": SCRIPT_DISPATCHES_BY_WEIGHT_KEY,
 }
 _DS_SELECT_ALGORITHM_PATTERN: Final = re.compile(
     r"""ds_select_(?:dst|domain)\s*\([^,]+,\s*["']?([^"',)\s]+)"""
@@ -65,18 +65,18 @@ _MODULE_BY_FUNCTION_PREFIX: Final = {
 def _build_gateway_selection(
     scope: TranslationScope, call: Call, arguments_code: str, *facts: str
 ) -> PythonExpression:
-    if scope.context not in (REQUEST_CONTEXT, FAILURE_CONTEXT):
+    if scope.context not in (REQUEST_ROUTE_CONTEXT, FAILURE_ROUTE_CONTEXT):
         return reject_call(scope, call, "gateways are selected before the relay")
-    report_ack_destination(scope)
-    scope.add_facts(Fact.NEXT_HOP_SET, Fact.TARGET_CHANGED, Fact.GATEWAY_SELECTED, *facts)
-    return PythonExpression(f"select_gateways(request, {arguments_code})", BOOL)
+    report_ack_ignores_destination(scope)
+    scope.add_facts(Fact.NEXT_HOP_SET, Fact.URI_OR_NEXT_HOP_CHANGED, Fact.GATEWAY_SELECTED, *facts)
+    return PythonExpression(f"select_gateways(request, {arguments_code})", BOOL_TYPE)
 
 
 def _gateway_set_name(scope: TranslationScope, module: str, group: PythonExpression) -> str:
     """Return Python code for the name of the gateway set that corresponds to a module's group
     ID.
     """
-    is_listed = module == "dispatcher" and DISPATCHER_FROM_FILE_KEY in scope.constants
+    is_listed = module == "dispatcher" and SCRIPT_USES_DISPATCHER_FILE_KEY in scope.constants
     return concatenate([str_literal(f"{module}{'-' if is_listed else ':'}"), group]).text
 
 
@@ -109,7 +109,10 @@ def _convert_dispatch(scope: TranslationScope, call: Call) -> PythonExpression:
         if scope.modparam(f"dispatcher.{name}") not in ("", default):
             scope.add_report_note(f"{format_expression(call)}: {name} is not converted")
     return _build_gateway_selection(
-        scope, call, ", ".join(filter(None, arguments_code)), *[Fact.GATEWAY_IN_URI] * is_in_uri
+        scope,
+        call,
+        ", ".join(filter(None, arguments_code)),
+        *[Fact.GATEWAY_IN_REQUEST_URI] * is_in_uri,
     )
 
 
@@ -121,7 +124,7 @@ def _convert_load_balance(scope: TranslationScope, call: Call) -> PythonExpressi
         scope, call, f"{name}, resource={text_argument(scope, call, 1).text}"
     )
     text = f'next_gateway(request) if "gateways" in request.values else {code.text}'
-    return PythonExpression(text, BOOL, TERNARY_PRECEDENCE) if continues else code
+    return PythonExpression(text, BOOL_TYPE, TERNARY_PRECEDENCE) if continues else code
 
 
 def _convert_do_routing(scope: TranslationScope, call: Call) -> PythonExpression:
@@ -129,7 +132,11 @@ def _convert_do_routing(scope: TranslationScope, call: Call) -> PythonExpression
     if argument_text(scope, call):
         group = f"group={as_int(translate_argument(scope, call.arguments[0])).text}"
     return _build_gateway_selection(
-        scope, call, f"request.routes({group})", Fact.GATEWAY_IN_URI, Fact.DYNAMIC_ROUTING
+        scope,
+        call,
+        f"request.routes({group})",
+        Fact.GATEWAY_IN_REQUEST_URI,
+        Fact.GATEWAY_FROM_DR_RULES,
     )
 
 
@@ -139,8 +146,8 @@ def _convert_load_gws(scope: TranslationScope, call: Call) -> PythonExpression:
     group = as_int(translate_argument(scope, call.arguments[0])).text
     routes = f"request.routes({number}group={group})"
     scope.emit_line(f'request.values["gateways"] = request.select_gateways({routes})')
-    scope.return_code = PythonExpression('(1 if request.values["gateways"] else 2)', INT)
-    return TRUE
+    scope.return_code = PythonExpression('(1 if request.values["gateways"] else 2)', INT_TYPE)
+    return TRUE_LITERAL
 
 
 def _convert_next_gateway(scope: TranslationScope, call: Call) -> PythonExpression:
@@ -148,11 +155,11 @@ def _convert_next_gateway(scope: TranslationScope, call: Call) -> PythonExpressi
     is_in_uri, is_by_rules = call.name == "ds_next_domain", call.name.endswith("gw")
     scope.add_facts(
         Fact.NEXT_HOP_SET,
-        Fact.TARGET_CHANGED,
+        Fact.URI_OR_NEXT_HOP_CHANGED,
         Fact.GATEWAY_SELECTED,
-        *[Fact.GATEWAY_IN_URI, Fact.DYNAMIC_ROUTING][: is_in_uri + 2 * is_by_rules],
+        *[Fact.GATEWAY_IN_REQUEST_URI, Fact.GATEWAY_FROM_DR_RULES][: is_in_uri + 2 * is_by_rules],
     )
-    return PythonExpression(f"next_gateway(request{', in_uri=True' * is_in_uri})", BOOL)
+    return PythonExpression(f"next_gateway(request{', in_uri=True' * is_in_uri})", BOOL_TYPE)
 
 
 def _convert_find_gateway(scope: TranslationScope, call: Call) -> PythonExpression:
@@ -175,7 +182,7 @@ def _convert_find_gateway(scope: TranslationScope, call: Call) -> PythonExpressi
     ]
     if group not in ("", "-1"):
         arguments.append(_gateway_set_name(scope, module, translate_format_string(scope, group)))
-    elif module == "dispatcher" and DISPATCHER_FROM_FILE_KEY in scope.constants:
+    elif module == "dispatcher" and SCRIPT_USES_DISPATCHER_FILE_KEY in scope.constants:
         if re.search(r"\b(?:load_balancer|drouting|lcr)\.so", scope.script_text):
             return reject_call(
                 scope, call, "name each set in request.find_gateway()", SEVERITY_SECURITY
@@ -183,10 +190,10 @@ def _convert_find_gateway(scope: TranslationScope, call: Call) -> PythonExpressi
     else:
         arguments.append('"dr_gateways"' if module == "drouting" else f'"{module}"')
     text = f"request.find_gateway({', '.join(arguments)}) is not None"
-    return PythonExpression(text, BOOL, COMPARISON_PRECEDENCE)
+    return PythonExpression(text, BOOL_TYPE, COMPARISON_PRECEDENCE)
 
 
-HANDLERS: Final[dict[str, Handler]] = {
+HANDLERS: Final[dict[str, CallTranslator]] = {
     "dispatch": _convert_dispatch,
     "load_balance": _convert_load_balance,
     "do_routing": _convert_do_routing,

@@ -12,7 +12,7 @@ from typing import Any, Final, NamedTuple
 from workers.convert.code import quote_python_string
 from workers.convert.layout import wrap_statement
 
-PASSWORD: Final = "secret"
+TEST_USER_PASSWORD: Final = "secret"
 PHONE_ADDRESS: Final = "192.0.2.2:5060"
 
 
@@ -27,7 +27,7 @@ class SampleRequest(NamedTuple):
 
 def _sample_requests(domain: str) -> list[SampleRequest]:
     """Return the sample requests, which cover the decisions that most scripts make."""
-    alice = {"caller": f"sip:alice@{domain}", "password": PASSWORD}
+    alice = {"caller": f"sip:alice@{domain}", "password": TEST_USER_PASSWORD}
     eve = {"caller": "sip:eve@example.net", "source": "198.51.100.9:5060"}
     scanner = {**eve, "headers": {"User-Agent": "friendly-scanner"}}
     routed = {**eve, "headers": {"Route": "<sip:192.0.2.66;lr>"}}
@@ -93,7 +93,7 @@ def generate_policy_tests(directory: Path, domain: str, policy: str) -> str:
     """Return the source of test_routing.py for the policy and settings in a directory."""
     from workers.testing.policy_kit import PolicyKit  # imports all of the routing code
 
-    users = {"alice": PASSWORD, "bob": PASSWORD}
+    users = {"alice": TEST_USER_PASSWORD, "bob": TEST_USER_PASSWORD}
     gateways = make_placeholder_gateways(
         policy, tomllib.loads((directory / "sipherd.toml").read_text("utf-8"))
     )

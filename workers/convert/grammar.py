@@ -9,13 +9,13 @@ from typing import Final
 
 from workers.convert.mappings import split_words
 from workers.convert.tokens import (
-    ADDRESS,
-    END,
-    NUMBER,
-    PUNCTUATION,
-    TEXT,
-    VARIABLE,
-    WORD,
+    ADDRESS_TOKEN,
+    END_TOKEN,
+    NUMBER_TOKEN,
+    PUNCTUATION_TOKEN,
+    STRING_TOKEN,
+    VARIABLE_TOKEN,
+    WORD_TOKEN,
     ScriptComment,
     ScriptSyntaxError,
     Token,
@@ -80,7 +80,8 @@ class BinaryOperation:
 
 
 Expression = Literal | Variable | Call | UnaryOperation | BinaryOperation
-OMITTED_ARGUMENT: Final = Literal(TEXT, '""')  # an argument that is left out, as in `f(, x)`
+# an argument that is left out, as in `f(, x)`
+OMITTED_ARGUMENT: Final = Literal(STRING_TOKEN, '""')
 
 
 @dataclass(slots=True)
@@ -185,7 +186,7 @@ class ScriptParser:
     def current_token_is(self, *texts: str) -> bool:
         """Return True if the current token is one of these operators or words."""
         token = self.tokens[self.token_index]
-        return token.text in texts and token.kind in (PUNCTUATION, WORD)
+        return token.text in texts and token.kind in (PUNCTUATION_TOKEN, WORD_TOKEN)
 
     def consume_token(self, text: str = "") -> Token:
         """Consume and return the current token, which must equal `text` if that is given."""
@@ -195,7 +196,7 @@ class ScriptParser:
             raise ScriptSyntaxError(
                 token.first_line, f"{token_text!r} found where {text!r} was expected"
             )
-        if token.kind == END:
+        if token.kind == END_TOKEN:
             raise ScriptSyntaxError(token.first_line, "unexpected end of file inside a block")
         self.token_index += 1
         return token
@@ -263,9 +264,11 @@ class ScriptParser:
     def _skip_block(self, start_index: int) -> None:
         """Skip an unparsable block, up to its closing brace or the start of the next block."""
         depth, self.token_index = 0, start_index
-        while self.current_token.kind != END:
+        while self.current_token.kind != END_TOKEN:
             token = self.current_token
-            depth += (token.text == "{") - (token.text == "}") if token.kind == PUNCTUATION else 0
+            depth += (
+                (token.text == "{") - (token.text == "}") if token.kind == PUNCTUATION_TOKEN else 0
+            )
             self.token_index += 1
             if depth <= 0:
                 return
@@ -300,9 +303,11 @@ class ScriptParser:
             return self._parse_body()
         token = self.current_token
         comments = self.consume_comments_before(token.first_line)
-        if token.kind == WORD and token.text in _STATEMENT_PARSERS:
+        if token.kind == WORD_TOKEN and token.text in _STATEMENT_PARSERS:
             statement = _STATEMENT_PARSERS[token.text](self)
-        elif token.kind in (WORD, VARIABLE) or (token.kind == PUNCTUATION and token.text == "("):
+        elif token.kind in (WORD_TOKEN, VARIABLE_TOKEN) or (
+            token.kind == PUNCTUATION_TOKEN and token.text == "("
+        ):
             statement = self._parse_simple_statement()
         else:
             raise ScriptSyntaxError(
@@ -327,10 +332,10 @@ class ScriptParser:
         elif self.current_token_is("++", "--"):
             sign = self.consume_token().text
             statement = AssignStatement(
-                first, self._previous_token_line(), left, sign[0] + "=", Literal(NUMBER, "1")
+                first, self._previous_token_line(), left, sign[0] + "=", Literal(NUMBER_TOKEN, "1")
             )
         else:
-            if isinstance(left, Literal) and left.kind == WORD:  # `force_rport;`
+            if isinstance(left, Literal) and left.kind == WORD_TOKEN:  # `force_rport;`
                 left = Call(left.text, [])
             statement = ExpressionStatement(first, self._previous_token_line(), left)
         self._end_statement()
@@ -381,7 +386,10 @@ class ScriptParser:
         self.consume_token()
         body = self._parse_statement()
         return WhileStatement(
-            first, self._previous_token_line(), Call("for", [Literal(TEXT, " ".join(words))]), body
+            first,
+            self._previous_token_line(),
+            Call("for", [Literal(STRING_TOKEN, " ".join(words))]),
+            body,
         )
 
     def _parse_switch(self) -> Statement:
@@ -410,7 +418,7 @@ class ScriptParser:
     def _parse_case_label(self, value: Expression) -> Expression:
         """Parse a case label; Kamailio's `case /"^0":` becomes a regular expression test."""
         is_pattern = self.current_token_is("/")
-        if is_pattern and self.peek().kind == TEXT:
+        if is_pattern and self.peek().kind == STRING_TOKEN:
             self.consume_token()
         label = self._parse_expression()
         return BinaryOperation("=~", value, label) if is_pattern else label
@@ -446,7 +454,7 @@ class ScriptParser:
         if self.current_token_is("!", "not"):
             self.consume_token()
             # Kamailio reads `!$a == $b` as `(!$a) == $b`, but `!method == "X"` as OpenSIPS does.
-            is_keyword = self.current_token.kind == WORD and self.peek().text != "("
+            is_keyword = self.current_token.kind == WORD_TOKEN and self.peek().text != "("
             if self.is_kamailio and not is_keyword:
                 return UnaryOperation("!", self._parse_unary())
             return UnaryOperation("!", self._parse_expression(self.operator_precedence["=="]))
@@ -472,31 +480,31 @@ class ScriptParser:
 
     def _parse_primary(self) -> Expression:
         token = self.consume_token()
-        if token.kind == TEXT:
+        if token.kind == STRING_TOKEN:
             text = token.text
-            while self.current_token.kind == TEXT:  # Kamailio concatenates adjacent strings
+            while self.current_token.kind == STRING_TOKEN:  # Kamailio concatenates adjacent strings
                 text = text[:-1] + self.consume_token().text[1:]
-            return Literal(TEXT, text)
-        if token.kind == VARIABLE:
+            return Literal(STRING_TOKEN, text)
+        if token.kind == VARIABLE_TOKEN:
             return Variable(token.text)
-        if token.kind in (NUMBER, ADDRESS):
+        if token.kind in (NUMBER_TOKEN, ADDRESS_TOKEN):
             return Literal(token.kind, token.text)
-        if token.kind == WORD:
+        if token.kind == WORD_TOKEN:
             if self.current_token_is("("):
                 return Call(token.text, self._parse_arguments())
             if (
                 token.text in _PROTOCOLS
                 and self.current_token_is(":")
-                and self.peek().kind in (ADDRESS, WORD)
+                and self.peek().kind in (ADDRESS_TOKEN, WORD_TOKEN)
             ):
-                return Literal(TEXT, f'"{token.text}:{self._parse_socket_address()}"')
-            return Literal(WORD, token.text)
+                return Literal(STRING_TOKEN, f'"{token.text}:{self._parse_socket_address()}"')
+            return Literal(WORD_TOKEN, token.text)
         if token.text == "/":  # a bare regular expression
             parts = []
             while not self.current_token_is("/"):
                 parts.append(self.consume_token().text)
             self.consume_token()
-            return Literal(TEXT, '"' + "".join(parts) + '"')
+            return Literal(STRING_TOKEN, '"' + "".join(parts) + '"')
         raise ScriptSyntaxError(
             token.first_line, f"unexpected {token.text[:30] or 'the end'!r} in an expression"
         )
@@ -524,7 +532,7 @@ class ScriptParser:
             while not self.current_token_is(",", ")"):
                 loose.append(self.consume_token().text)
             if loose and isinstance(found[-1], Literal):
-                found[-1] = Literal(TEXT, f'"{found[-1].text}{"".join(loose)}"')
+                found[-1] = Literal(STRING_TOKEN, f'"{found[-1].text}{"".join(loose)}"')
             elif loose:
                 raise ScriptSyntaxError(
                     self._previous_token_line(), f"unexpected {loose[0][:30]!r}"
@@ -597,10 +605,10 @@ class ParsedScript:
 
     def _parse_top_level(self) -> None:
         parser = self.parser
-        while parser.current_token.kind != END:
+        while parser.current_token.kind != END_TOKEN:
             token = parser.current_token
             if (
-                token.kind == WORD
+                token.kind == WORD_TOKEN
                 and token.text in ROUTE_KEYWORDS
                 and parser.peek().text in ("[", "{")
             ):
@@ -610,7 +618,7 @@ class ParsedScript:
                     self.unparsed_lines.append((token.first_line, parser.current_token.last_line))
                 continue
             parser.consume_comments_before(token.first_line)
-            if token.kind in (WORD, NUMBER) and parser.peek().text in ("(", "="):
+            if token.kind in (WORD_TOKEN, NUMBER_TOKEN) and parser.peek().text in ("(", "="):
                 self._parse_setting()
             elif token.text.startswith("loadmodule") or token.text in ("loadpath", "mpath"):
                 parser.consume_token()
@@ -636,14 +644,16 @@ class ParsedScript:
         parser.token_index += 1
         values: list[Token] = []
         depth, last = 1, opened
-        while parser.current_token.kind != END:
+        while parser.current_token.kind != END_TOKEN:
             now = parser.current_token
             if now.first_line > last.last_line and (
                 now.text in _TOP_LEVEL_KEYWORDS or now.text in ROUTE_KEYWORDS
             ):
                 break  # a closing parenthesis is missing
             if opened.text == "(":
-                depth += (now.text == "(") - (now.text == ")") if now.kind == PUNCTUATION else 0
+                depth += (
+                    (now.text == "(") - (now.text == ")") if now.kind == PUNCTUATION_TOKEN else 0
+                )
                 if depth == 0:
                     last = now
                     parser.token_index += 1
@@ -668,7 +678,7 @@ class ParsedScript:
         """Skip the rest of an unrecognized line and record it in `unparsed_lines`."""
         last = token
         while (
-            self.parser.current_token.kind != END
+            self.parser.current_token.kind != END_TOKEN
             and self.parser.current_token.first_line == token.first_line
         ):
             last = self.parser.current_token
@@ -680,9 +690,9 @@ def _split_arguments(tokens: list[Token]) -> list[str]:
     """Split argument tokens at commas, concatenating adjacent strings."""
     parts: list[str] = [""]
     for token in tokens:
-        if token.kind == PUNCTUATION and token.text == ",":
+        if token.kind == PUNCTUATION_TOKEN and token.text == ",":
             parts.append("")
-        elif token.kind == TEXT:
+        elif token.kind == STRING_TOKEN:
             parts[-1] += token.text[1:-1].replace('\\"', '"')
         else:
             parts[-1] += token.text

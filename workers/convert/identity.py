@@ -6,7 +6,7 @@ import re
 from typing import Final
 
 from workers.convert.arguments import (
-    Handler,
+    CallTranslator,
     argument_text,
     reject_call,
     text_argument,
@@ -16,13 +16,13 @@ from workers.convert.assignments import emit_conditional_assignments, emit_looku
 from workers.convert.code import (
     AND_PRECEDENCE,
     ATOM_PRECEDENCE,
-    AUTH_FAILURE_CODE,
-    BOOL,
+    AUTH_FAILURE_RETURN_CODE,
+    BOOL_TYPE,
     COMPARISON_PRECEDENCE,
-    INT,
+    INT_TYPE,
     OR_PRECEDENCE,
-    STR,
-    TRUE,
+    STR_TYPE,
+    TRUE_LITERAL,
     PythonExpression,
     as_int,
     as_str,
@@ -39,13 +39,15 @@ from workers.convert.mappings import (
 )
 from workers.convert.matching import build_method_test
 from workers.convert.passwords import password_argument
-from workers.convert.scope import REPLY_CONTEXT, REQUEST_CONTEXT, TranslationScope
+from workers.convert.scope import REPLY_ROUTE_CONTEXT, REQUEST_ROUTE_CONTEXT, TranslationScope
 from workers.convert.variables import translate_variable
 
-IS_AUTHENTICATED_CODE: Final = PythonExpression("user is not None", BOOL, COMPARISON_PRECEDENCE)
+IS_AUTHENTICATED_EXPRESSION: Final = PythonExpression(
+    "user is not None", BOOL_TYPE, COMPARISON_PRECEDENCE
+)
 MAX_BAN_SECONDS: Final = 86_400  # the limit of [flood] remove_latency
 _ALIAS_WITHOUT_PORT_PATTERN: Final = re.compile(r"(?m)^[ \t]*alias\s*=(?!.*:\d)|register_myself")
-_REPLY_SOURCE_HINT: Final = "test reply.source for the source of a response"
+_USE_REPLY_SOURCE_HINT: Final = "test reply.source for the source of a response"
 
 
 def _convert_authorize(scope: TranslationScope, call: Call) -> PythonExpression:
@@ -53,7 +55,7 @@ def _convert_authorize(scope: TranslationScope, call: Call) -> PythonExpression:
 
     Unlike the original functions, `authorize()` sends the challenge or rejection itself.
     """
-    if scope.context != REQUEST_CONTEXT:
+    if scope.context != REQUEST_ROUTE_CONTEXT:
         return reject_call(
             scope, call, "only the request route can authenticate", SEVERITY_SECURITY
         )
@@ -71,8 +73,8 @@ def _convert_authorize(scope: TranslationScope, call: Call) -> PythonExpression:
     scope.emit_line(
         f'user = request.values["user"] = await request.authorize({", ".join(arguments)})'
     )
-    scope.return_code = AUTH_FAILURE_CODE
-    return IS_AUTHENTICATED_CODE
+    scope.return_code = AUTH_FAILURE_RETURN_CODE
+    return IS_AUTHENTICATED_EXPRESSION
 
 
 def report_ignored_changes(scope: TranslationScope, call: Call) -> None:
@@ -82,7 +84,7 @@ def report_ignored_changes(scope: TranslationScope, call: Call) -> None:
     if scope.may_have_fact(Fact.REPLY_HEADERS_ADDED):
         text = f"{call.name}() responds without the headers from append_to_reply()"
         scope.add_report_note(text)
-    if scope.may_have_fact(Fact.CHANGES_APPLIED):
+    if scope.may_have_fact(Fact.MSG_APPLY_CHANGES_CALLED):
         text = f"{call.name}() reads the received request, even after msg_apply_changes()"
         scope.add_report_note(text)
 
@@ -102,17 +104,17 @@ def _challenge_arguments(scope: TranslationScope, call: Call) -> list[str]:
 
 def report_ignored_auth_failure(scope: TranslationScope) -> None:
     """Report a script that continues after a failed authentication without sending a challenge."""
-    if scope.may_have_fact(Fact.AUTH_REJECTED):
+    if scope.may_have_fact(Fact.AUTH_REJECTION_ALREADY_SENT):
         text = "the original continues after a failed authentication; authorize() has rejected it"
         scope.add_report_note(text, SEVERITY_SECURITY)
-        scope.add_facts(removed=[Fact.AUTH_REJECTED])
+        scope.add_facts(removed=[Fact.AUTH_REJECTION_ALREADY_SENT])
 
 
 def _convert_challenge(scope: TranslationScope, call: Call) -> PythonExpression:
     report_ignored_changes(scope, call)
-    if scope.may_have_fact(Fact.UNHANDLED):
+    if scope.may_have_fact(Fact.NOT_YET_REPLIED_OR_RELAYED):
         scope.emit_line(f"request.challenge({', '.join(_challenge_arguments(scope, call))})")
-    scope.add_facts(removed=[Fact.UNHANDLED, Fact.AUTH_REJECTED])
+    scope.add_facts(removed=[Fact.NOT_YET_REPLIED_OR_RELAYED, Fact.AUTH_REJECTION_ALREADY_SENT])
     return scope.skip_statement("authorize() has sent the challenge")
 
 
@@ -120,24 +122,32 @@ def _convert_consume_credentials(scope: TranslationScope, call: Call) -> PythonE
     """Translate `consume_credentials()`. Only a REGISTER needs code, because `authorize()` already
     removes the credentials from other requests.
     """
-    if scope.may_have_fact(Fact.UNHANDLED) and "REGISTER" in scope.flow_state.methods:
-        is_verified = PythonExpression('request.values.get("user")', BOOL)
+    if (
+        scope.may_have_fact(Fact.NOT_YET_REPLIED_OR_RELAYED)
+        and "REGISTER" in scope.flow_state.methods
+    ):
+        is_verified = PythonExpression('request.values.get("user")', BOOL_TYPE)
         test = logical_and(build_method_test(scope, {"REGISTER"}), is_verified)
         scope.emit_guarded(test, 'del request.headers["Authorization"]')
     return scope.skip_statement(FUNCTION_MAP[call.name].sipherd_equivalent)
 
 
 def _convert_has_credentials(scope: TranslationScope, call: Call) -> PythonExpression:
-    realm = text_argument(scope, call).as_operand(COMPARISON_PRECEDENCE + 1)
-    return PythonExpression(f'credential(request, "realm") == {realm}', BOOL, COMPARISON_PRECEDENCE)
+    realm = text_argument(scope, call).as_parenthesized_operand(COMPARISON_PRECEDENCE + 1)
+    return PythonExpression(
+        f'credential(request, "realm") == {realm}', BOOL_TYPE, COMPARISON_PRECEDENCE
+    )
 
 
 def _convert_check_identity(scope: TranslationScope, call: Call) -> PythonExpression:
     """Translate `db_check_to()`: the authenticated user must be the one in To or From."""
     user = as_str(translate_variable(scope, "$tU" if call.name.endswith("to") else "$fU"))
     verified = 'request.values.get("user")'
-    text = f"{verified} and {verified}.name.lower() == {user.as_operand(ATOM_PRECEDENCE)}.lower()"
-    return PythonExpression(text, BOOL, AND_PRECEDENCE)
+    text = (
+        f"{verified} and {verified}.name.lower() == "
+        f"{user.as_parenthesized_operand(ATOM_PRECEDENCE)}.lower()"
+    )
+    return PythonExpression(text, BOOL_TYPE, AND_PRECEDENCE)
 
 
 def _convert_is_local(scope: TranslationScope, call: Call) -> PythonExpression:
@@ -145,9 +155,11 @@ def _convert_is_local(scope: TranslationScope, call: Call) -> PythonExpression:
     text = {"is_uri_host_local": "$rd", "is_from_local": "$fd"}.get(call.name)
     if text:
         host = as_str(translate_variable(scope, text)).text
-        return PythonExpression(f"request.is_local_domain({host})", BOOL)
+        return PythonExpression(f"request.is_local_domain({host})", BOOL_TYPE)
     if call.name != "is_myself":
-        return PythonExpression(f"request.is_local_domain({text_argument(scope, call).text})", BOOL)
+        return PythonExpression(
+            f"request.is_local_domain({text_argument(scope, call).text})", BOOL_TYPE
+        )
     text = argument_text(scope, call)
     uris = {
         "$ru": "request.uri",
@@ -155,20 +167,20 @@ def _convert_is_local(scope: TranslationScope, call: Call) -> PythonExpression:
         "$tu": "request.received.to_uri",
     }
     uri = uris.get({"uri": "$ru", "from_uri": "$fu", "to_uri": "$tu"}.get(text, text))
-    if uri and scope.context != REPLY_CONTEXT:
+    if uri and scope.context != REPLY_ROUTE_CONTEXT:
         test = "request.is_for_us" if uri == "request.uri" else f"request.is_local({uri})"
         if not _ALIAS_WITHOUT_PORT_PATTERN.search(scope.script_text):
-            return PythonExpression(test, BOOL)
+            return PythonExpression(test, BOOL_TYPE)
         return PythonExpression(
-            f"{test} or request.is_local_domain({uri}.host)", BOOL, OR_PRECEDENCE
+            f"{test} or request.is_local_domain({uri}.host)", BOOL_TYPE, OR_PRECEDENCE
         )
-    return PythonExpression(f"is_myself(request, {text_argument(scope, call).text})", BOOL)
+    return PythonExpression(f"is_myself(request, {text_argument(scope, call).text})", BOOL_TYPE)
 
 
 def _convert_check_address(scope: TranslationScope, call: Call) -> PythonExpression:
     """Translate `check_source_address()`, `allow_source_address()` and similar."""
-    if scope.context == REPLY_CONTEXT:
-        return reject_call(scope, call, _REPLY_SOURCE_HINT, SEVERITY_SECURITY)
+    if scope.context == REPLY_ROUTE_CONTEXT:
+        return reject_call(scope, call, _USE_REPLY_SOURCE_HINT, SEVERITY_SECURITY)
     text = argument_text(scope, call).removeprefix("default:") or "1"
     if not re.fullmatch(r"\d+|\$.*", text):
         return reject_call(scope, call, "sipherd has one table of addresses", SEVERITY_SECURITY)
@@ -186,23 +198,25 @@ def _convert_check_address(scope: TranslationScope, call: Call) -> PythonExpress
     code = f"request.check_source_address({argument_code})"
     code = "await request.check_trusted()" if call.name == "allow_trusted" else code
     if output:
-        tag = PythonExpression("found.context_info", STR)
+        tag = PythonExpression("found.context_info", STR_TYPE)
         return emit_lookup_with_outputs(scope, code, {output: tag})
-    return PythonExpression(f"{code} is not None", BOOL, COMPARISON_PRECEDENCE)
+    return PythonExpression(f"{code} is not None", BOOL_TYPE, COMPARISON_PRECEDENCE)
 
 
 def _convert_source_group(scope: TranslationScope, call: Call) -> PythonExpression:
     """Translate `get_source_group()` or Kamailio's equivalent, which look up the group of the
     source IP address in the `address` table.
     """
-    if scope.context == REPLY_CONTEXT:
-        return reject_call(scope, call, _REPLY_SOURCE_HINT, SEVERITY_SECURITY)
-    is_listed = PythonExpression("request.source_group is not None", BOOL, COMPARISON_PRECEDENCE)
+    if scope.context == REPLY_ROUTE_CONTEXT:
+        return reject_call(scope, call, _USE_REPLY_SOURCE_HINT, SEVERITY_SECURITY)
+    is_listed = PythonExpression(
+        "request.source_group is not None", BOOL_TYPE, COMPARISON_PRECEDENCE
+    )
     if call.name == "get_source_group":
-        group = PythonExpression("request.source_group", INT)
+        group = PythonExpression("request.source_group", INT_TYPE)
         emit_conditional_assignments(scope, is_listed, {argument_text(scope, call): group})
     else:
-        scope.return_code = PythonExpression("(request.source_group or -1)", INT)
+        scope.return_code = PythonExpression("(request.source_group or -1)", INT_TYPE)
     return is_listed
 
 
@@ -235,8 +249,8 @@ def _is_statement_conditional(scope: TranslationScope) -> bool:
     """Return True if some requests may bypass the current script statement, through a condition, an
     earlier `return` or a conditional route call.
     """
-    tests = [format_expression(item) for item in scope.enclosing_tests]
-    if scope.state_at_returns or any(item != "src_ip != myself" for item in tests):
+    tests = [format_expression(item) for item in scope.enclosing_conditions]
+    if scope.flow_state_at_returns or any(item != "src_ip != myself" for item in tests):
         return True
     return is_called_conditionally(
         scope.current_function.name.partition("[")[2][:-1], scope.route_blocks
@@ -264,7 +278,7 @@ def _convert_rate_limit(scope: TranslationScope, call: Call) -> PythonExpression
     ]
     if algorithm := argument_text(scope, call, algorithm_at):
         given.append(quote_python_string(algorithm.upper()))
-    return PythonExpression(f"request.rate_limit({', '.join(given)})", BOOL)
+    return PythonExpression(f"request.rate_limit({', '.join(given)})", BOOL_TYPE)
 
 
 def _convert_update_stat(scope: TranslationScope, call: Call) -> PythonExpression:
@@ -275,10 +289,10 @@ def _convert_update_stat(scope: TranslationScope, call: Call) -> PythonExpressio
     by = argument_text(scope, call, 1).lstrip("+")
     if name[:1].isalpha() and by.isdigit():
         scope.emit_line(f'request.count("{name}"{"" if by == "1" else f", {int(by)}"})')
-    return TRUE
+    return TRUE_LITERAL
 
 
-HANDLERS: Final[dict[str, Handler]] = {
+HANDLERS: Final[dict[str, CallTranslator]] = {
     "authorize": _convert_authorize,
     "challenge": _convert_challenge,
     "consume_credentials": _convert_consume_credentials,

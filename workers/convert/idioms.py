@@ -33,7 +33,7 @@ from workers.convert.mappings import (
 from workers.convert.scope import LOG_FUNCTIONS
 
 # The modes of the functions that only test something, respond, or do what the core does anyway.
-_NO_ACTION_MODES: Final = frozenset(
+_CONVERSION_MODES_WITHOUT_ACTION: Final = frozenset(
     split_words(
         "done bool is_method has_totag loose_route is_direction route_type is_first_hop"
         " check_transaction is_local is_next_hop_set nat_test has_body max_forwards t_is_set"
@@ -43,9 +43,9 @@ _NO_ACTION_MODES: Final = frozenset(
     )
 )
 _ACK_OR_CANCEL: Final = {"ACK", "CANCEL"}
-_PRIVATE_VARIABLE_PATTERN: Final = re.compile(r"\$\(?(?:var|x?avp)\(")
+_VAR_OR_AVP_PATTERN: Final = re.compile(r"\$\(?(?:var|x?avp)\(")
 # Routes whose usual work sipherd does in its own way, with the further actions that this covers.
-_BUILT_IN_ACTIONS_BY_ROUTE: Final = {
+_BUILT_IN_FUNCTION_REGEX_BY_ROUTE: Final = {
     "xhttp:request": r"jsonrpc_dispatch|xhttp_reply",  # see [control] http
     "local_route": r"acc_(?:db|log)_request|script_trace",  # a call that times out has a CDR
     "error_route": r"script_trace",  # a malformed request gets 400
@@ -53,7 +53,7 @@ _BUILT_IN_ACTIONS_BY_ROUTE: Final = {
 _WS_UPGRADE_VARIABLE_PATTERN: Final = re.compile(
     r"(?i)\$(?:Rp|rm|null|hdr\((?:Upgrade|Connection|Host)\))"
 )
-Routes = Mapping[tuple[str, str], RouteBlock]
+RouteBlocksByTypeAndName = Mapping[tuple[str, str], RouteBlock]
 
 
 def conversion_modes(value: Expression) -> set[str]:
@@ -94,7 +94,7 @@ def called_functions(statement: Statement) -> list[Call]:
 
 
 def walk_statements(
-    statements: list[Statement], routes: Routes, for_ack_or_cancel: bool = False
+    statements: list[Statement], routes: RouteBlocksByTypeAndName, for_ack_or_cancel: bool = False
 ) -> Iterator[Statement]:
     """Yield the statements, those in their blocks, and those in the routes that they call."""
     waiting, seen = statements[::-1], set()
@@ -116,7 +116,7 @@ def walk_statements(
 
 
 def find_unconverted_actions(
-    statements: list[Statement], routes: Routes, for_ack_or_cancel: bool = False
+    statements: list[Statement], routes: RouteBlocksByTypeAndName, for_ack_or_cancel: bool = False
 ) -> Iterator[str]:
     """Yield the script text of each call or assignment in `statements` whose effect would be lost
     by not converting them.
@@ -124,7 +124,7 @@ def find_unconverted_actions(
     for statement in walk_statements(statements, routes, for_ack_or_cancel):
         if isinstance(statement, AssignStatement):
             target = format_expression(statement.target)
-            if not _PRIVATE_VARIABLE_PATTERN.match(target):
+            if not _VAR_OR_AVP_PATTERN.match(target):
                 yield f"{target} = {format_expression(statement.value)}"
         for call in called_functions(statement):
             is_route = (call.name, _first_argument(call)) in routes
@@ -132,7 +132,7 @@ def find_unconverted_actions(
                 yield format_expression(call)
 
 
-def severity_of_unconverted_route(block: RouteBlock, routes: Routes) -> str:
+def severity_of_unconverted_route(block: RouteBlock, routes: RouteBlocksByTypeAndName) -> str:
     """Return the report severity for a route block that is not converted, such as an event
     route.
     """
@@ -143,7 +143,7 @@ def severity_of_unconverted_route(block: RouteBlock, routes: Routes) -> str:
         r"[$@]|_ip\b", _WS_UPGRADE_VARIABLE_PATTERN.sub("", tests)
     ):
         return SEVERITY_SECURITY  # the script restricts who may connect
-    if replaced := _BUILT_IN_ACTIONS_BY_ROUTE.get(block.name or block.route_type):
+    if replaced := _BUILT_IN_FUNCTION_REGEX_BY_ROUTE.get(block.name or block.route_type):
         actions = find_unconverted_actions(block.body, routes)
         is_minor = all(re.match(replaced, each) for each in actions)
     else:
@@ -157,7 +157,7 @@ def _first_argument(call: Call) -> str:
     return format_expression(call.arguments[0]).strip("\"'") if call.arguments else ""
 
 
-def is_called_conditionally(name: str, routes: Routes) -> bool:
+def is_called_conditionally(name: str, routes: RouteBlocksByTypeAndName) -> bool:
     """Return True if some requests may not reach `route[name]`, because the main route does not
     call it unconditionally, either directly or through other routes.
     """
@@ -181,4 +181,4 @@ def _is_safe_to_omit(call: Call, for_ack_or_cancel: bool) -> bool:
     is_limited = row.conversion_mode == "done" and row.arguments[:1] not in ((), ("*",), ("...",))
     if is_limited and _first_argument(call):
         return bool(re.fullmatch(row.arguments[0], _first_argument(call)))
-    return row.conversion_mode in _NO_ACTION_MODES
+    return row.conversion_mode in _CONVERSION_MODES_WITHOUT_ACTION

@@ -22,7 +22,7 @@ from typing import Any, Final, TypeVar, cast
 
 from proxy.errors import BadMessage, SipherdError
 from proxy.sip.message import parse
-from workers.convert.scenarios import PHONE_HOSTS, PORT, CapturedMessage, Flow
+from workers.convert.scenarios import PHONE_HOSTS, SIP_PORT, CapturedMessage, Flow
 
 # With its own PID namespace, the kernel kills all servers when this process exits.
 NAMESPACE_COMMAND: Final = (
@@ -30,7 +30,7 @@ NAMESPACE_COMMAND: Final = (
 )
 START_TIMEOUT_S: Final = 20.0
 RECEIVE_BUFFER_BYTES: Final = 65_535
-Result = TypeVar("Result")
+ResultT = TypeVar("ResultT")
 
 
 class SocketNetwork:
@@ -42,7 +42,7 @@ class SocketNetwork:
         self.server = server
         self.selector = selectors.DefaultSelector()
         self.sockets: dict[tuple[str, int] | Flow, socket.socket] = {}
-        for peer in {*peers, *((host, PORT) for host in PHONE_HOSTS.values())} - {server}:
+        for peer in {*peers, *((host, SIP_PORT) for host in PHONE_HOSTS.values())} - {server}:
             self.sockets[peer] = udp = socket.socket(socket.AF_INET, socket.SOCK_DGRAM)
             udp.bind(peer)
             self.selector.register(udp, selectors.EVENT_READ)
@@ -135,7 +135,7 @@ def running_server(command: list[str], log: Path, is_up: Callable[[], bool]) -> 
                 os.waitpid(-process.pid, 0)
 
 
-def run_isolated(function: Callable[..., Result], *arguments: Any, timeout_s: float) -> Result:
+def run_isolated(function: Callable[..., ResultT], *arguments: Any, timeout_s: float) -> ResultT:
     """Return `function(*arguments)`, called in a new process with private namespaces."""
     job = pickle.dumps((os.readlink("/proc/self/ns/net"), function, arguments))
     command = [*NAMESPACE_COMMAND.split(), sys.executable, "-m", __name__]
@@ -147,7 +147,7 @@ def run_isolated(function: Callable[..., Result], *arguments: Any, timeout_s: fl
         raise SipherdError(f"the comparison did not finish within {timeout_s:.0f} s") from None
     if ran.returncode:
         raise SipherdError(ran.stderr.decode("utf-8", "replace").strip()[-1000:])
-    return cast("Result", pickle.loads(ran.stdout))
+    return cast("ResultT", pickle.loads(ran.stdout))
 
 
 def main() -> None:

@@ -20,9 +20,9 @@ from workers.convert.code import (
 )
 
 MAX_LINE_LENGTH: Final = 100
-MAX_CONDITION_LENGTH: Final = 84
+MAX_ONE_LINE_CONDITION_LENGTH: Final = 84
 MAX_ELIF_BRANCHES: Final = 200  # Python compiles each `elif` by recursion
-_COMMENTED_OUT_CODE: Final = re.compile(
+_COMMENTED_OUT_CODE_PATTERN: Final = re.compile(
     r"[;{}]\s*$|^\w*(?:param|module)\b|^\$|^(?:if|else|exit|route|xlog)\b ?\("
 )
 
@@ -35,7 +35,7 @@ class CodeNode:
 
 
 @dataclass(slots=True)
-class LineNode(CodeNode):
+class SimpleStatementNode(CodeNode):
     """A generated simple statement, with an optional trailing comment."""
 
     text: str
@@ -67,10 +67,10 @@ class JumpNode(CodeNode):
     value: str = ""
 
 
-Nodes = list[CodeNode]
+CodeNodes = list[CodeNode]
 
 
-def walk_nodes(nodes: Nodes) -> Iterator[CodeNode]:
+def walk_nodes(nodes: CodeNodes) -> Iterator[CodeNode]:
     """Yield all nodes of a tree, in the order of the code."""
     waiting = nodes[::-1]
     while waiting:
@@ -81,7 +81,7 @@ def walk_nodes(nodes: Nodes) -> Iterator[CodeNode]:
             )
 
 
-def always_ends_in_jump(nodes: Nodes) -> bool:
+def always_ends_in_jump(nodes: CodeNodes) -> bool:
     """Return True if every path through `nodes` ends in a jump, so later code is unreachable."""
     if not nodes:
         return False
@@ -91,7 +91,7 @@ def always_ends_in_jump(nodes: Nodes) -> bool:
     return isinstance(last, JumpNode)
 
 
-def collect_jump_kinds(nodes: Nodes) -> set[str]:
+def collect_jump_kinds(nodes: CodeNodes) -> set[str]:
     """Return the kinds of jump ("exit", "return", ...) that occur anywhere in `nodes`."""
     return {node.kind for node in walk_nodes(nodes) if isinstance(node, JumpNode)}
 
@@ -107,7 +107,7 @@ def clean_comments(comments: list[str]) -> list[str]:
         text = text[2:].removesuffix("*/") if text.startswith("/*") else text
         for line in text.split("\n"):
             plain = line.strip().lstrip("#*/").strip().rstrip("#*").strip()
-            if re.search(r"\w", plain) and not _COMMENTED_OUT_CODE.search(plain):
+            if re.search(r"\w", plain) and not _COMMENTED_OUT_CODE_PATTERN.search(plain):
                 lines.append(plain.expandtabs(1))
     return lines
 
@@ -120,12 +120,12 @@ class PythonFunctionWriter:
         self.return_value_by_jump_kind = return_value_by_jump_kind
         self.lines: list[str] = []
 
-    def write_body(self, nodes: Nodes, depth: int, is_tail: bool = False) -> None:
+    def write_body(self, nodes: CodeNodes, depth: int, is_tail: bool = False) -> None:
         """Write a block of nodes; a bare `return` at the end of the function is omitted."""
         for at, node in enumerate(nodes):
             self._write_comments(node.comments, depth)
             is_last = is_tail and at == len(nodes) - 1
-            if isinstance(node, LineNode):
+            if isinstance(node, SimpleStatementNode):
                 self._write_line(node.text, depth, node.trailing_comment)
             elif isinstance(node, JumpNode):
                 self._write_jump(node, depth, is_last)
@@ -146,7 +146,7 @@ class PythonFunctionWriter:
         elif value or not is_last:
             self._write_line(f"return {value}".rstrip(), depth)
 
-    def _write_block(self, nodes: Nodes, depth: int, is_tail: bool) -> None:
+    def _write_block(self, nodes: CodeNodes, depth: int, is_tail: bool) -> None:
         before = len(self.lines)
         self.write_body(nodes, depth, is_tail)
         if not any(line.strip() and line.lstrip()[0] != "#" for line in self.lines[before:]):
@@ -243,7 +243,7 @@ def _split_long_literal(text: str, width: int) -> list[str]:
     return [*lines, f'{match[1]}"{line}"'] if line else lines
 
 
-def drop_trailing_returns(nodes: Nodes, may_drop_exits: bool) -> Nodes:
+def drop_trailing_returns(nodes: CodeNodes, may_drop_exits: bool) -> CodeNodes:
     """Remove trailing `if` statements that only return where the function would end anyway."""
     nodes = list(nodes)
     while nodes:
@@ -257,7 +257,7 @@ def drop_trailing_returns(nodes: Nodes, may_drop_exits: bool) -> Nodes:
             break
         nodes.pop()
         if _ROUTE_CALL_PATTERN.fullmatch(last.test.text):
-            nodes.append(LineNode(last.test.text, comments=last.comments))
+            nodes.append(SimpleStatementNode(last.test.text, comments=last.comments))
             break
         if not is_side_effect_free(last.test):
             nodes.append(last)
@@ -276,12 +276,12 @@ def _merge_nested_ifs(if_node: IfNode) -> IfNode:
     ):
         return if_node
     test = logical_and(if_node.test, inner.test)
-    if len(test.text) > MAX_CONDITION_LENGTH:
+    if len(test.text) > MAX_ONE_LINE_CONDITION_LENGTH:
         return if_node
     return IfNode(test, inner.then_body, [], comments=if_node.comments + inner.comments)
 
 
-def flatten_code(nodes: Nodes) -> str:
+def flatten_code(nodes: CodeNodes) -> str:
     """Return all code in a node tree as one string, for searching."""
     return "\n".join(
         node.test.text
@@ -291,11 +291,11 @@ def flatten_code(nodes: Nodes) -> str:
     )
 
 
-def simplify_nodes(nodes: Nodes) -> Nodes:
+def simplify_nodes(nodes: CodeNodes) -> CodeNodes:
     """Simplify a block of generated code by removing dead code and `else` after a jump. Its nested
     blocks must already be simplified.
     """
-    code_nodes: Nodes = []
+    code_nodes: CodeNodes = []
     for node in nodes:
         if isinstance(node, IfNode):
             test, then, other = node.test, node.then_body, node.else_body
@@ -314,7 +314,7 @@ def simplify_nodes(nodes: Nodes) -> Nodes:
     return code_nodes
 
 
-def _drop_redundant_return(nodes: Nodes, end: CodeNode) -> None:
+def _drop_redundant_return(nodes: CodeNodes, end: CodeNode) -> None:
     """Remove a redundant `if` around a route call that is followed by the same return anyway.
 
     `if done(request): return` followed by `return` becomes `done(request)` followed by `return`.
@@ -327,7 +327,7 @@ def _drop_redundant_return(nodes: Nodes, end: CodeNode) -> None:
         for code_node in last.then_body
     ]
     if jumps == [(end.kind, end.value)] and _ROUTE_CALL_PATTERN.fullmatch(last.test.text):
-        nodes[-1] = LineNode(last.test.text, comments=last.comments)
+        nodes[-1] = SimpleStatementNode(last.test.text, comments=last.comments)
 
 
 _ROUTE_CALL_PATTERN: Final = re.compile(
@@ -335,11 +335,11 @@ _ROUTE_CALL_PATTERN: Final = re.compile(
 )  # a route call, which may have side effects
 
 
-def has_only_log_statements(nodes: Nodes) -> bool:
+def has_only_log_statements(nodes: CodeNodes) -> bool:
     """Return True if the nodes do nothing but log."""
     return all(
         is_side_effect_free(node.test)
         if isinstance(node, IfNode | LoopNode)
-        else isinstance(node, LineNode) and node.text.startswith("request.log(")
+        else isinstance(node, SimpleStatementNode) and node.text.startswith("request.log(")
         for node in walk_nodes(nodes)
     )

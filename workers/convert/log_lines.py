@@ -5,7 +5,7 @@ from __future__ import annotations
 from typing import Final
 
 from workers.convert.arguments import literal_text
-from workers.convert.code import TRUE, PythonExpression, constant_value, str_literal
+from workers.convert.code import TRUE_LITERAL, PythonExpression, constant_value, str_literal
 from workers.convert.grammar import Call, Variable
 from workers.convert.report import VERDICT_CONVERTED, VERDICT_NEEDS_DECISION
 from workers.convert.scope import TranslationScope
@@ -34,7 +34,7 @@ def convert_log(scope: TranslationScope, call: Call) -> PythonExpression:
         option += f", text={message.text}"
         message = str_literal(f"xlog at {scope.line_locations[scope.statement_first_line]}")
     scope.emit_line(f"request.log({message.text}{option})")
-    return TRUE
+    return TRUE_LITERAL
 
 
 def _parse_log_level(scope: TranslationScope, text: str) -> str:
@@ -49,15 +49,15 @@ def _parse_log_level(scope: TranslationScope, text: str) -> str:
 
 def _translate_log_part(scope: TranslationScope, part: str | Variable) -> PythonExpression:
     """Translate a part of a log text. A variable that has no translation is logged by name."""
-    verdict_count = len(scope.report.verdict_ranges)
+    verdict_count = len(scope.report.verdicts_with_line_ranges)
     code = translate_format_part(scope, part)
     is_open = any(
         entry.verdict == VERDICT_NEEDS_DECISION
-        for *_, entry in scope.report.verdict_ranges[verdict_count:]
+        for *_, entry in scope.report.verdicts_with_line_ranges[verdict_count:]
     )
     if not is_open or isinstance(part, str):
         return code
-    del scope.report.verdict_ranges[verdict_count:]
+    del scope.report.verdicts_with_line_ranges[verdict_count:]
     note = f"the log line shows the name {part.text}, whose value is not available"
     scope.report.record_verdict(
         scope.statement_first_line, scope.statement_last_line, VERDICT_CONVERTED, note

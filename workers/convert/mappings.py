@@ -50,7 +50,7 @@ class NameMapping(NamedTuple):
     conversion_mode: str
     severity: str = SEVERITY_ROUTING
     arguments: tuple[str, ...] = ()
-    has_error_codes: bool = False
+    has_multiple_error_codes: bool = False
 
 
 FUNCTION_TABLE_TEXT: Final = r"""

@@ -8,13 +8,13 @@ from functools import cache
 
 from workers.convert.code import (
     ATOM_PRECEDENCE,
-    BOOL,
+    BOOL_TYPE,
     COMPARISON_PRECEDENCE,
-    FALSE,
+    FALSE_LITERAL,
     NULLABLE_TYPES,
-    OPTIONAL_STR,
-    STR,
-    TRUE,
+    OPTIONAL_STR_TYPE,
+    STR_TYPE,
+    TRUE_LITERAL,
     PythonExpression,
     as_str,
     constant_value,
@@ -23,9 +23,9 @@ from workers.convert.code import (
     regex_literal,
     str_literal,
 )
-from workers.convert.flow_state import METHODS
+from workers.convert.flow_state import TRACKED_SIP_METHODS
 from workers.convert.grammar import Expression
-from workers.convert.scope import REPLY_CONTEXT, TranslationScope
+from workers.convert.scope import REPLY_ROUTE_CONTEXT, TranslationScope
 from workers.convert.value_runtime import python_regex
 from workers.convert.variables import script_constant_value
 
@@ -36,14 +36,18 @@ def build_method_test(scope: TranslationScope, methods: set[str]) -> PythonExpre
     Methods that cannot occur at this point of the script need not be tested.
     """
     possible = scope.flow_state.methods
-    odd = sorted(methods - set(METHODS) - {"ACK", "CANCEL"}) if "other" in possible else []
-    tested = [method for method in METHODS if method in methods & possible]
-    others = [method for method in METHODS if method in possible - methods]
+    odd = (
+        sorted(methods - set(TRACKED_SIP_METHODS) - {"ACK", "CANCEL"})
+        if "other" in possible
+        else []
+    )
+    tested = [method for method in TRACKED_SIP_METHODS if method in methods & possible]
+    others = [method for method in TRACKED_SIP_METHODS if method in possible - methods]
     if not tested and not odd:
-        return FALSE
+        return FALSE_LITERAL
     if not odd and not others:
-        return TRUE
-    owner = "reply" if scope.context == REPLY_CONTEXT else "request"
+        return TRUE_LITERAL
+    owner = "reply" if scope.context == REPLY_ROUTE_CONTEXT else "request"
     if "other" in tested or (len(others) == 1 and others != ["other"] and not odd):
         return _build_membership_test(f"{owner}.method", others, "!=", "not in")
     return _build_membership_test(f"{owner}.method", [*tested, *odd], "==", "in")
@@ -54,10 +58,12 @@ def _build_membership_test(
 ) -> PythonExpression:
     if len(values) == 1:
         return PythonExpression(
-            f'{name} {equality_operator} "{values[0]}"', BOOL, COMPARISON_PRECEDENCE
+            f'{name} {equality_operator} "{values[0]}"', BOOL_TYPE, COMPARISON_PRECEDENCE
         )
     texts = ", ".join(f'"{value}"' for value in values)
-    return PythonExpression(f"{name} {membership_operator} ({texts})", BOOL, COMPARISON_PRECEDENCE)
+    return PythonExpression(
+        f"{name} {membership_operator} ({texts})", BOOL_TYPE, COMPARISON_PRECEDENCE
+    )
 
 
 def translate_regex_match(
@@ -71,19 +77,20 @@ def translate_regex_match(
     if prefix := re.fullmatch(r"\^((?:[0-9#_-]|\\[+*.])+)", constant_value(pattern) or ""):
         head = quote_python_string(prefix[1].replace("\\", ""))
         return PythonExpression(
-            f"{as_str(left).as_operand(ATOM_PRECEDENCE)}.startswith({head})", BOOL
+            f"{as_str(left).as_parenthesized_operand(ATOM_PRECEDENCE)}.startswith({head})",
+            BOOL_TYPE,
         )
     text = as_str(left).text
     if not scope.is_kamailio and left.kind in NULLABLE_TYPES:  # there, null matches no pattern
-        text = left.text if left.kind == OPTIONAL_STR else f"transform({left.text}, str)"
-    return PythonExpression(f"matches({text}, {pattern.text})", BOOL)
+        text = left.text if left.kind == OPTIONAL_STR_TYPE else f"transform({left.text}, str)"
+    return PythonExpression(f"matches({text}, {pattern.text})", BOOL_TYPE)
 
 
 def translate_pattern(scope: TranslationScope, pattern: PythonExpression) -> PythonExpression:
     """Convert a POSIX extended regular expression, if possible now and otherwise at run time."""
     source = constant_value(as_str(pattern))
     if source is None:
-        return PythonExpression(f"python_regex({as_str(pattern).text})", STR)
+        return PythonExpression(f"python_regex({as_str(pattern).text})", STR_TYPE)
     if re.search(r"(?<!\\)(?:\\\\)*\\d", source):
         scope.add_report_note(f"{source}: \\d is the letter d, as in the original, not a digit")
     return validated_regex_literal(scope, python_regex(source))
@@ -96,7 +103,7 @@ def validated_regex_literal(scope: TranslationScope, pattern: str) -> PythonExpr
             re.compile(pattern)
     except (re.error, Warning):
         return scope.report_unsupported(pattern, "Python's `re` cannot compile this pattern")
-    return PythonExpression(regex_literal(pattern), STR)
+    return PythonExpression(regex_literal(pattern), STR_TYPE)
 
 
 def build_status_test(scope: TranslationScope, name: str, pattern: str) -> PythonExpression:
@@ -121,11 +128,11 @@ def _build_status_set_test(name: str, pattern: str) -> PythonExpression:
         else:
             runs.append([each])
     singles = [run[0] for run in runs if len(run) == 1]
-    made = FALSE
+    made = FALSE_LITERAL
     if len(singles) > 1:
         runs = [run for run in runs if len(run) > 1]
         made = PythonExpression(
-            f"{name} in ({', '.join(map(str, singles))})", BOOL, COMPARISON_PRECEDENCE
+            f"{name} in ({', '.join(map(str, singles))})", BOOL_TYPE, COMPARISON_PRECEDENCE
         )
     for run in runs:
         made = logical_or(made, _build_status_range_test(name, run[0], run[-1]))
@@ -134,13 +141,13 @@ def _build_status_set_test(name: str, pattern: str) -> PythonExpression:
 
 def _build_status_range_test(name: str, first: int, last: int) -> PythonExpression:
     if first == last:
-        return PythonExpression(f"{name} == {first}", BOOL, COMPARISON_PRECEDENCE)
+        return PythonExpression(f"{name} == {first}", BOOL_TYPE, COMPARISON_PRECEDENCE)
     if last == 699:
         return (
-            TRUE
+            TRUE_LITERAL
             if first == 100
-            else PythonExpression(f"{name} >= {first}", BOOL, COMPARISON_PRECEDENCE)
+            else PythonExpression(f"{name} >= {first}", BOOL_TYPE, COMPARISON_PRECEDENCE)
         )
     if first == 100:
-        return PythonExpression(f"{name} < {last + 1}", BOOL, COMPARISON_PRECEDENCE)
-    return PythonExpression(f"{first} <= {name} <= {last}", BOOL, COMPARISON_PRECEDENCE)
+        return PythonExpression(f"{name} < {last + 1}", BOOL_TYPE, COMPARISON_PRECEDENCE)
+    return PythonExpression(f"{first} <= {name} <= {last}", BOOL_TYPE, COMPARISON_PRECEDENCE)

@@ -6,14 +6,21 @@ import re
 from typing import Final
 
 from workers.convert.arguments import (
-    Handler,
+    CallTranslator,
     argument_text,
     message_object_name,
     reject_call,
     text_argument,
     translate_argument,
 )
-from workers.convert.code import ATOM_PRECEDENCE, BOOL, TRUE, PythonExpression, as_int, as_str
+from workers.convert.code import (
+    ATOM_PRECEDENCE,
+    BOOL_TYPE,
+    TRUE_LITERAL,
+    PythonExpression,
+    as_int,
+    as_str,
+)
 from workers.convert.flow_state import Fact
 from workers.convert.grammar import Call
 from workers.convert.idioms import conversion_modes
@@ -24,15 +31,15 @@ from workers.convert.mappings import (
 )
 from workers.convert.policy_runtime import rtpengine_options
 from workers.convert.scope import (
-    BRANCH_CONTEXT,
-    FAILURE_CONTEXT,
-    REPLY_CONTEXT,
+    BRANCH_ROUTE_CONTEXT,
+    FAILURE_ROUTE_CONTEXT,
+    REPLY_ROUTE_CONTEXT,
     TranslationScope,
 )
 from workers.convert.tokens import parse_script_number
 from workers.convert.variables import split_format_string, translate_text, translate_variable
 
-_ANCHOR_MEDIA_USAGE_KEY: Final = "calls of anchor_media()"
+_ANCHOR_MEDIA_CALLS_KEY: Final = "calls of anchor_media()"
 # The tests of `nat_test` in policy_runtime.py, by the bits of each module's own flags.
 _NAT_TEST_BITS: Final = {
     "kamailio": (1, 2, 4, 8, 16, 32, 64, 128),
@@ -53,7 +60,7 @@ _IMPLIED_RTPENGINE_FLAGS: Final = (
     r"replace-(?:origin|session-connection)|trust-address|sip-source-address|symmetric|force"
     r"|via-branch=\w+|record-call=(?:off|no)"
 )
-_FLAGS_BY_PROFILE: Final = {
+_RTPENGINE_FLAGS_BY_PROFILE: Final = {
     "": "ice=remove",
     "rtp": "ice=remove|dtls=off|sdes-off|rtcp-mux[-=]demux",
     "srtp": "ice=remove|dtls=off|rtcp-mux[-=]demux",
@@ -85,11 +92,11 @@ def _convert_nat_test(scope: TranslationScope, call: Call) -> PythonExpression:
     else:
         return reject_call(scope, call, "these tests are not converted; see request.behind_nat")
     message = message_object_name(scope)
-    return PythonExpression(f"nat_test({message}.received, {message}.source, {tests})", BOOL)
+    return PythonExpression(f"nat_test({message}.received, {message}.source, {tests})", BOOL_TYPE)
 
 
 def _convert_fix_contact(scope: TranslationScope, call: Call) -> PythonExpression:
-    scope.add_facts(Fact.CONTACT_FIXED)
+    scope.add_facts(Fact.NAT_CONTACT_FIXED)
     return scope.skip_statement(FUNCTION_MAP[call.name].sipherd_equivalent)
 
 
@@ -105,7 +112,7 @@ def _convert_fix_nated_sdp(scope: TranslationScope, call: Call) -> PythonExpress
         scope.emit_line(
             f'fix_nated_sdp({message_object_name(scope)}.sdp, "{lines}", {address.text})'
         )
-    return TRUE
+    return TRUE_LITERAL
 
 
 def _convert_anchor_media(scope: TranslationScope, call: Call) -> PythonExpression:
@@ -113,10 +120,10 @@ def _convert_anchor_media(scope: TranslationScope, call: Call) -> PythonExpressi
     call's first SDP offer.
     """
     context, is_recording = scope.context, "recording" in call.name
-    is_end = context == FAILURE_CONTEXT and call.name.endswith("manage")
+    is_end = context == FAILURE_ROUTE_CONTEXT and call.name.endswith("manage")
     is_offer = (
-        scope.flow_state.has_initial_invite
-        and context != REPLY_CONTEXT
+        scope.flow_state.is_reachable_by_initial_invite
+        and context != REPLY_ROUTE_CONTEXT
         and "answer" not in call.name
     )
     arguments = _media_arguments(
@@ -128,9 +135,9 @@ def _convert_anchor_media(scope: TranslationScope, call: Call) -> PythonExpressi
             "recording must start with the call: anchor_media(record=True)", SEVERITY_RECORDS
         )
     if is_end or not is_offer:
-        if scope.pass_number and not scope.is_variable_assigned(_ANCHOR_MEDIA_USAGE_KEY):
+        if scope.pass_number and not scope.is_variable_assigned(_ANCHOR_MEDIA_CALLS_KEY):
             scope.add_report_note("call anchor_media() for the initial INVITE")
-        elif context == REPLY_CONTEXT and "offer" in call.name:
+        elif context == REPLY_ROUTE_CONTEXT and "offer" in call.name:
             scope.add_report_note("for a late offer, call anchor_media() for an INVITE without SDP")
         elif arguments:
             text = "these flags are not applied: only those for the initial INVITE count"
@@ -138,22 +145,26 @@ def _convert_anchor_media(scope: TranslationScope, call: Call) -> PythonExpressi
         return scope.skip_statement(
             "only the initial INVITE decides whether all SDP of a call is anchored"
         )
-    if any("has_body" in conversion_modes(test) for test in scope.enclosing_tests):
+    if any("has_body" in conversion_modes(test) for test in scope.enclosing_conditions):
         scope.add_report_note("a call with a late offer is not anchored", SEVERITY_MINOR)
-    if scope.may_have_fact(Fact.RELAYED):
+    if scope.may_have_fact(Fact.REQUEST_RELAYED):
         scope.add_report_note(
             "a later attempt keeps the media options of the first one", SEVERITY_MINOR
         )
-    if arguments and context == BRANCH_CONTEXT and scope.may_have_fact(Fact.MULTIPLE_BRANCHES):
+    if (
+        arguments
+        and context == BRANCH_ROUTE_CONTEXT
+        and scope.may_have_fact(Fact.MULTIPLE_BRANCHES)
+    ):
         scope.add_report_note("parallel branches all get the media options of the last one")
-    scope.get_variable_usage(_ANCHOR_MEDIA_USAGE_KEY).value_types.add(BOOL)
+    scope.get_variable_usage(_ANCHOR_MEDIA_CALLS_KEY).value_types.add(BOOL_TYPE)
     text = ", ".join(arguments)
     if re.search(r"start_recording|set_rtp\w+_set|_use_set", scope.script_text):
         # several calls give options
         text = f"**media_options({', '.join(['request', *arguments])})"
     scope.emit_line(f"request.anchor_media({text})")
     scope.add_facts(Fact.DIALOG_TRACKED)
-    return TRUE
+    return TRUE_LITERAL
 
 
 def _media_arguments(scope: TranslationScope, flags: str) -> list[str]:
@@ -167,7 +178,7 @@ def _media_arguments(scope: TranslationScope, flags: str) -> list[str]:
     options = rtpengine_options(words)
     known = [pattern for name, pattern in _FLAG_REGEX_BY_OPTION.items() if name in options]
     profiles = {rtpengine_options(item).get("callee", "") for item in words.split()}
-    known += [_FLAGS_BY_PROFILE[item] for item in profiles - {""} or [""]]
+    known += [_RTPENGINE_FLAGS_BY_PROFILE[item] for item in profiles - {""} or [""]]
     understood = re.compile("|".join([_IMPLIED_RTPENGINE_FLAGS, *known]), re.I)
     if unknown := [item for item in dict.fromkeys(words.split()) if not understood.fullmatch(item)]:
         text = f"rtpengine flags {' '.join(unknown)} are not converted: see anchor_media()"
@@ -180,22 +191,22 @@ def _media_arguments(scope: TranslationScope, flags: str) -> list[str]:
 def _convert_media_set(scope: TranslationScope, call: Call) -> PythonExpression:
     number = as_int(translate_argument(scope, call.arguments[0])).text
     scope.emit_line(f"media_options(request, relay_set={number})")
-    return TRUE
+    return TRUE_LITERAL
 
 
 def _convert_sdp(scope: TranslationScope, call: Call) -> PythonExpression:
     """Translate the tests of the SDP, and the functions that filter its codecs."""
     sdp = f"{message_object_name(scope)}.sdp"
     if call.name == "is_audio_on_hold":
-        return PythonExpression(f"{sdp}.is_hold", BOOL)
-    value = text_argument(scope, call).as_operand(ATOM_PRECEDENCE)
+        return PythonExpression(f"{sdp}.is_hold", BOOL_TYPE)
+    value = text_argument(scope, call).as_parenthesized_operand(ATOM_PRECEDENCE)
     if call.name == "sdp_with_media":
-        return PythonExpression(f"any(each.kind == {value} for each in {sdp}.streams)", BOOL)
+        return PythonExpression(f"any(each.kind == {value} for each in {sdp}.streams)", BOOL_TYPE)
     method = "keep_codecs" if "keep" in call.name else "remove_codecs"
-    return PythonExpression(f'{sdp}.{method}(*{value}.split(","))', BOOL)
+    return PythonExpression(f'{sdp}.{method}(*{value}.split(","))', BOOL_TYPE)
 
 
-HANDLERS: Final[dict[str, Handler]] = {
+HANDLERS: Final[dict[str, CallTranslator]] = {
     "nat_test": _convert_nat_test,
     "fix_contact": _convert_fix_contact,
     "fix_nated_sdp": _convert_fix_nated_sdp,

@@ -9,7 +9,7 @@ from functools import lru_cache
 from typing import Final
 
 from workers.convert.arguments import (
-    Handler,
+    CallTranslator,
     argument_text,
     message_object_name,
     reject_call,
@@ -18,13 +18,13 @@ from workers.convert.arguments import (
 )
 from workers.convert.code import (
     ATOM_PRECEDENCE,
-    BOOL,
+    BOOL_TYPE,
     COMPARISON_PRECEDENCE,
-    FALSE,
-    INT,
+    FALSE_LITERAL,
+    INT_TYPE,
     NOT_PRECEDENCE,
     OR_PRECEDENCE,
-    TRUE,
+    TRUE_LITERAL,
     PythonExpression,
     as_int,
     as_str,
@@ -43,27 +43,27 @@ from workers.convert.mappings import (
 )
 from workers.convert.matching import build_method_test
 from workers.convert.scope import (
-    BRANCH_CONTEXT,
-    CHECKS_PRELOADED_ROUTE_KEY,
-    REPLY_CONTEXT,
+    BRANCH_ROUTE_CONTEXT,
+    REPLY_ROUTE_CONTEXT,
+    SCRIPT_CHECKS_PRELOADED_ROUTE_KEY,
     TranslationScope,
 )
 from workers.convert.value_runtime import python_regex
 from workers.convert.variables import ParsedVariable, translate_text
 
 ADDED_HEADER_FACT_PREFIX: Final = "added header "  # the prefix of a fact; "*" stands for any name
-_MANAGED_HEADERS: Final = split_words(
+_HEADERS_MANAGED_BY_SIPHERD: Final = split_words(
     "via route record-route from to call-id cseq max-forwards content-length max-breadth v f t i l"
 )
-_EMPTY_STRING_CODE: Final = '""'
-_MANAGED_HEADER_NOTE: Final = "sipherd manages this header itself"
+_EMPTY_LITERAL: Final = '""'
+_HEADER_MANAGED_BY_SIPHERD_NOTE: Final = "sipherd manages this header itself"
 
 
 def build_initial_request_test(scope: TranslationScope) -> PythonExpression:
     """Return the condition that the request is outside a dialog."""
     if scope.flow_state.in_dialog is None:
-        return PythonExpression("not request.in_dialog", BOOL, NOT_PRECEDENCE)
-    return FALSE if scope.flow_state.in_dialog else TRUE
+        return PythonExpression("not request.in_dialog", BOOL_TYPE, NOT_PRECEDENCE)
+    return FALSE_LITERAL if scope.flow_state.in_dialog else TRUE_LITERAL
 
 
 def _convert_is_method(scope: TranslationScope, call: Call) -> PythonExpression:
@@ -74,19 +74,23 @@ def _convert_is_method(scope: TranslationScope, call: Call) -> PythonExpression:
 
 
 def _convert_has_totag(scope: TranslationScope, call: Call) -> PythonExpression:
-    if scope.context == REPLY_CONTEXT:
-        return PythonExpression("bool(reply.received.to_tag)", BOOL)
+    if scope.context == REPLY_ROUTE_CONTEXT:
+        return PythonExpression("bool(reply.received.to_tag)", BOOL_TYPE)
     known = scope.flow_state.in_dialog
     return (
-        PythonExpression("request.in_dialog", BOOL) if known is None else TRUE if known else FALSE
+        PythonExpression("request.in_dialog", BOOL_TYPE)
+        if known is None
+        else TRUE_LITERAL
+        if known
+        else FALSE_LITERAL
     )
 
 
 def _convert_is_first_hop(scope: TranslationScope, call: Call) -> PythonExpression:
-    if scope.context == REPLY_CONTEXT:
-        return PythonExpression("is_first_hop(request, reply)", BOOL)
+    if scope.context == REPLY_ROUTE_CONTEXT:
+        return PythonExpression("is_first_hop(request, reply)", BOOL_TYPE)
     return PythonExpression(
-        'len(request.headers.get_all("Via", split=True)) == 1', BOOL, COMPARISON_PRECEDENCE
+        'len(request.headers.get_all("Via", split=True)) == 1', BOOL_TYPE, COMPARISON_PRECEDENCE
     )
 
 
@@ -94,17 +98,19 @@ def _convert_max_forwards(scope: TranslationScope, call: Call) -> PythonExpressi
     """Translate `mf_process_maxfwd_header(10)`; sipherd itself decrements or adds the header."""
     if call.name != "is_maxfwd_lt":
         codes = "{0: -1, None: 2}.get(request.max_forwards, 1)"
-        scope.return_code = PythonExpression(codes, INT)
-        return PythonExpression("request.max_forwards != 0", BOOL, COMPARISON_PRECEDENCE)
+        scope.return_code = PythonExpression(codes, INT_TYPE)
+        return PythonExpression("request.max_forwards != 0", BOOL_TYPE, COMPARISON_PRECEDENCE)
     limit = as_int(translate_argument(scope, call.arguments[0])).text
-    return PythonExpression(f"request.max_forwards in range({limit})", BOOL, COMPARISON_PRECEDENCE)
+    return PythonExpression(
+        f"request.max_forwards in range({limit})", BOOL_TYPE, COMPARISON_PRECEDENCE
+    )
 
 
 # -- headers --------------------------------------------------------------------------------------
 
 
-def _is_managed_header(name: str) -> bool:
-    return name.lower() in _MANAGED_HEADERS
+def _is_header_managed_by_sipherd(name: str) -> bool:
+    return name.lower() in _HEADERS_MANAGED_BY_SIPHERD
 
 
 def translate_header_lines(
@@ -121,8 +127,8 @@ def translate_header_lines(
         if "$" not in text:
             return reject_call(scope, call, "this is not a header line")
         return f"header_pairs({text_argument(scope, call).text})"
-    if any(_is_managed_header(name.strip()) for name, _, _ in lines):
-        return reject_call(scope, call, _MANAGED_HEADER_NOTE)
+    if any(_is_header_managed_by_sipherd(name.strip()) for name, _, _ in lines):
+        return reject_call(scope, call, _HEADER_MANAGED_BY_SIPHERD_NOTE)
     if not argument_text(scope, call).endswith("\n") and "$" not in text.split()[-1]:
         reason = "this header has no CRLF, so the original joined it with the next line"
         scope.add_report_note(reason, SEVERITY_MINOR)
@@ -139,10 +145,10 @@ def _convert_add_header(scope: TranslationScope, call: Call) -> PythonExpression
     if isinstance(lines, str):
         add = _build_header_addition(scope, call.name, "*", "*found")
         scope.emit_line(f"for found in {lines}: {add}")
-        return TRUE
+        return TRUE_LITERAL
     for line in lines:
         scope.emit_line(_build_header_addition(scope, call.name, line.split('"')[1], line))
-    return TRUE
+    return TRUE_LITERAL
 
 
 def _build_header_addition(
@@ -206,30 +212,32 @@ def _convert_remove_header(scope: TranslationScope, call: Call) -> PythonExpress
     if call.name != "remove_hf":
         pattern = "^" + fnmatch.translate(name) if "glob" in call.name else python_regex(name)
         if re.search(r"\$[\w(]", name) or any(
-            re.search(pattern, item, re.I) for item in _MANAGED_HEADERS[:9]
+            re.search(pattern, item, re.I) for item in _HEADERS_MANAGED_BY_SIPHERD[:9]
         ):
             return reject_call(scope, call, "remove each header by its name", SEVERITY_SECURITY)
         test = f"re.search({regex_literal(pattern)}, each, re.I)"
         names = f"[each for each in {message}.received.headers if {test}]"
-        return PythonExpression(f"remove_received({message}, {names})", BOOL)
+        return PythonExpression(f"remove_received({message}, {names})", BOOL_TYPE)
     if name.lower() == "route" and message == "request":
-        scope.constants[CHECKS_PRELOADED_ROUTE_KEY] = ""
+        scope.constants[SCRIPT_CHECKS_PRELOADED_ROUTE_KEY] = ""
         scope.emit_line("request.remove_routes()")
-        scope.add_facts(removed=[Fact.ROUTE_UNCHECKED])
-        return PythonExpression('"Route" in request.received.headers', BOOL, COMPARISON_PRECEDENCE)
-    if _is_managed_header(name):
-        return reject_call(scope, call, _MANAGED_HEADER_NOTE)
+        scope.add_facts(removed=[Fact.PRELOADED_ROUTE_UNCHECKED])
+        return PythonExpression(
+            '"Route" in request.received.headers', BOOL_TYPE, COMPARISON_PRECEDENCE
+        )
+    if _is_header_managed_by_sipherd(name):
+        return reject_call(scope, call, _HEADER_MANAGED_BY_SIPHERD_NOTE)
     if not re.fullmatch(r"[\w.-]+|.*\$.*", name):
         scope.add_report_note(f"{name} is not a header name, so nothing is removed", SEVERITY_MINOR)
-        return FALSE
+        return FALSE_LITERAL
     code = text_argument(scope, call).text
     is_added = name.lower() not in _removed_header_names(scope.script_text) or any(
         scope.may_have_fact(ADDED_HEADER_FACT_PREFIX + item) for item in ("*", name.lower())
     )
     if is_added or call is not scope.call_with_ignored_result:
-        return PythonExpression(f"remove_received({message}, [{code}])", BOOL)
+        return PythonExpression(f"remove_received({message}, [{code}])", BOOL_TYPE)
     scope.emit_line(f"del {message}.headers[{code}]")
-    return TRUE
+    return TRUE_LITERAL
 
 
 def _convert_add_diversion(scope: TranslationScope, call: Call) -> PythonExpression:
@@ -239,7 +247,7 @@ def _convert_add_diversion(scope: TranslationScope, call: Call) -> PythonExpress
     scope.emit_line(f'request.headers.add("Diversion", {value.text})')
     if "diversion" in _removed_header_names(scope.script_text):
         scope.add_facts(f"{ADDED_HEADER_FACT_PREFIX}diversion")
-    return TRUE
+    return TRUE_LITERAL
 
 
 # -- From and To ----------------------------------------------------------------------------------
@@ -247,8 +255,10 @@ def _convert_add_diversion(scope: TranslationScope, call: Call) -> PythonExpress
 
 def _emit_from_to_change(scope: TranslationScope, header: str, arguments: list[str]) -> None:
     """Emit a `change_from()` or `change_to()` call that runs only for initial requests."""
-    test = FALSE if scope.context == REPLY_CONTEXT else build_initial_request_test(scope)
-    if test == FALSE:
+    test = (
+        FALSE_LITERAL if scope.context == REPLY_ROUTE_CONTEXT else build_initial_request_test(scope)
+    )
+    if test == FALSE_LITERAL:
         text = f"{header.title()} is not changed here; sipherd keeps the initial request's change"
         scope.add_report_note(text, SEVERITY_MINOR)
     _report_change_to_all_branches(scope, header.title())
@@ -256,7 +266,7 @@ def _emit_from_to_change(scope: TranslationScope, header: str, arguments: list[s
 
 
 def _report_change_to_all_branches(scope: TranslationScope, part: str) -> None:
-    if scope.context == BRANCH_CONTEXT and scope.may_have_fact(Fact.MULTIPLE_BRANCHES):
+    if scope.context == BRANCH_ROUTE_CONTEXT and scope.may_have_fact(Fact.MULTIPLE_BRANCHES):
         scope.add_report_note(f"parallel branches all get the {part} of the last one")
 
 
@@ -264,7 +274,7 @@ def _unquote_display_name(code: PythonExpression) -> str:
     """Return Python code that yields a display name with its surrounding quotes removed."""
     constant = constant_value(as_str(code))
     if constant is None:
-        return f"""{as_str(code).as_operand(ATOM_PRECEDENCE)}.strip('" ')"""
+        return f"""{as_str(code).as_parenthesized_operand(ATOM_PRECEDENCE)}.strip('" ')"""
     return str_literal(constant.strip('" ')).text
 
 
@@ -280,7 +290,7 @@ def _convert_replace_address(scope: TranslationScope, call: Call) -> PythonExpre
     if argument_text(scope, call, last):
         arguments.append(f"uri={text_argument(scope, call, last).text}")
     _emit_from_to_change(scope, call.name.rpartition("_")[2], arguments)
-    return TRUE
+    return TRUE_LITERAL
 
 
 def _assign_from_to_variable(
@@ -303,8 +313,8 @@ def _convert_has_body(scope: TranslationScope, call: Call) -> PythonExpression:
     message, content_type = message_object_name(scope), argument_text(scope, call).lower()
     searches_parts = call.name != "has_body" or not scope.is_kamailio
     if call.name == "sdp_content" or (content_type == "application/sdp" and searches_parts):
-        return PythonExpression(f"bool({message}.sdp)", BOOL)
-    has_body = PythonExpression(f"bool({message}.received.body)", BOOL)
+        return PythonExpression(f"bool({message}.sdp)", BOOL_TYPE)
+    has_body = PythonExpression(f"bool({message}.received.body)", BOOL_TYPE)
     if not content_type:
         return has_body
     if not re.fullmatch(r"[\w/+.-]+", content_type):
@@ -315,9 +325,9 @@ def _convert_has_body(scope: TranslationScope, call: Call) -> PythonExpression:
     if searches_parts:
         part = quote_python_string(f"content-type: {content_type}")
         return PythonExpression(
-            f"{text} or b{part} in {message}.received.body.lower()", BOOL, OR_PRECEDENCE
+            f"{text} or b{part} in {message}.received.body.lower()", BOOL_TYPE, OR_PRECEDENCE
         )
-    return logical_and(has_body, PythonExpression(text, BOOL))
+    return logical_and(has_body, PythonExpression(text, BOOL_TYPE))
 
 
 def _convert_set_body(scope: TranslationScope, call: Call) -> PythonExpression:
@@ -325,12 +335,12 @@ def _convert_set_body(scope: TranslationScope, call: Call) -> PythonExpression:
     arguments = [text_argument(scope, call, at).text for at in range(2 * (call.name == "set_body"))]
     _report_change_to_all_branches(scope, "body")
     scope.emit_line(
-        f"{message_object_name(scope)}.replace_body({', '.join(arguments or [_EMPTY_STRING_CODE])})"
+        f"{message_object_name(scope)}.replace_body({', '.join(arguments or [_EMPTY_LITERAL])})"
     )
-    return TRUE
+    return TRUE_LITERAL
 
 
-HANDLERS: Final[dict[str, Handler]] = {
+HANDLERS: Final[dict[str, CallTranslator]] = {
     "is_method": _convert_is_method,
     "has_totag": _convert_has_totag,
     "is_first_hop": _convert_is_first_hop,

@@ -7,9 +7,9 @@ from collections import Counter
 from functools import reduce
 from typing import Final
 
-from workers.convert.code import INT
+from workers.convert.code import INT_TYPE
 from workers.convert.conditions import UNREACHABLE_REASON
-from workers.convert.flow_state import INITIAL_STATE, FlowState
+from workers.convert.flow_state import REQUEST_ARRIVAL_STATE, FlowState
 from workers.convert.grammar import RouteBlock
 from workers.convert.reading import SourceLine
 from workers.convert.report import (
@@ -20,9 +20,9 @@ from workers.convert.report import (
     ReportEntry,
 )
 from workers.convert.scope import (
-    DEFAULT_REPLY_ROUTE,
+    CONTEXT_BY_ROUTE_TYPE,
+    DEFAULT_ONREPLY_ROUTE_KEY,
     MAIN_ROUTE,
-    ROUTE_CONTEXTS,
     SUBROUTE_TYPES,
     RouteTranslation,
     TranslationScope,
@@ -32,8 +32,8 @@ from workers.convert.translator import RouteTranslator
 from workers.convert.variables import resolve_name_collisions
 
 MAX_PASSES: Final = 30
-PASSES_BEFORE_WIDENING: Final = 6  # passes after which a route's entry facts can only grow
-FULL_RETRANSLATION_PASSES: Final = 1  # initial passes in which every route is retranslated
+PASSES_BEFORE_FACTS_ONLY_GROW: Final = 6  # passes after which a route's entry facts can only grow
+FULL_RETRANSLATION_PASS_COUNT: Final = 1  # initial passes in which every route is retranslated
 
 
 def translate_routes(
@@ -56,8 +56,10 @@ def translate_routes(
         if last is None:
             text = "\n".join(line.text for line in lines if not line.text.lstrip().startswith("#"))
             now.script_text, now.constants = text, dict(constants)
-            now.python_names = resolve_name_collisions(text, _route_function_names(now))
-            now.repeatable_routes = _repeatable_routes(blocks, lines)
+            now.python_name_by_script_name = resolve_name_collisions(
+                text, _route_function_names(now)
+            )
+            now.repeatable_routes = _routes_that_may_run_repeatedly(blocks, lines)
         if now.run(last):
             break
         last = now
@@ -66,7 +68,7 @@ def translate_routes(
             0, 0, VERDICT_NEEDS_DECISION, "the analysis did not settle: review routing.py"
         )
     # A line that needs code in any context is carried over, and one that runs in any is reachable.
-    now.report.verdict_ranges.sort(
+    now.report.verdicts_with_line_ranges.sort(
         key=lambda mark: (
             mark[0] == mark[1] and mark[2].verdict == VERDICT_CONVERTED,
             mark[2].explanation != UNREACHABLE_REASON,
@@ -80,11 +82,11 @@ def _route_function_names(scope: TranslationScope) -> list[str]:
     return [
         name
         for (kind, route), name in scope.function_name_by_route.items()
-        if kind in ROUTE_CONTEXTS and (kind, route) != ("route", "")
+        if kind in CONTEXT_BY_ROUTE_TYPE and (kind, route) != ("route", "")
     ]
 
 
-def _repeatable_routes(blocks: list[RouteBlock], lines: list[SourceLine]) -> set[str]:
+def _routes_that_may_run_repeatedly(blocks: list[RouteBlock], lines: list[SourceLine]) -> set[str]:
     """Return the routes that may run more than once for a request."""
     calls = []
     for block in blocks:
@@ -130,7 +132,7 @@ class TranslationPass(RouteTranslator):
         waiting = [
             *(order if self.pass_number % 2 else reversed(order)),
             MAIN_ROUTE,
-            DEFAULT_REPLY_ROUTE,
+            DEFAULT_ONREPLY_ROUTE_KEY,
         ]
         for key in waiting:
             kind, _, name = key[:-1].partition("[")
@@ -139,8 +141,8 @@ class TranslationPass(RouteTranslator):
                     key, self.route_blocks[kind, name], previous_pass
                 )
                 self.translations[key] = translation
-                dict.__setitem__(self.previous_pass_routes, key, translation.summary)
-                waiting += translation.function.reached_routes
+                dict.__setitem__(self.previous_pass_route_summaries, key, translation.summary)
+                waiting += translation.function.reachable_route_keys
         for key in _callees_first(self.translations):
             self._merge_result(key, self.translations[key])
         self.translations = {key: self.translations[key] for key in self.route_summaries}
@@ -159,9 +161,13 @@ class TranslationPass(RouteTranslator):
         yet.
         """
         states = [*self.route_entry_states.get(key, {}).values()]
-        known = dict.get(self.previous_pass_routes, key)
-        if self.pass_number >= PASSES_BEFORE_WIDENING and known and known.entry_state:
-            states.append(known.entry_state)  # so that the passes end
+        known = dict.get(self.previous_pass_route_summaries, key)
+        if (
+            self.pass_number >= PASSES_BEFORE_FACTS_ONLY_GROW
+            and known
+            and known.flow_state_at_entry
+        ):
+            states.append(known.flow_state_at_entry)  # so that the passes end
         return reduce(FlowState.merged_with, states) if states else None
 
     def _translate_if_changed(
@@ -172,18 +178,22 @@ class TranslationPass(RouteTranslator):
         old = previous_pass.translations.get(key) if previous_pass else None
         if (
             old
-            and self.pass_number > FULL_RETRANSLATION_PASSES
+            and self.pass_number > FULL_RETRANSLATION_PASS_COUNT
             and self._is_translation_current(key, old, state)
         ):
             return old
-        routes, variables = self.previous_pass_routes, self.previous_pass_variables
-        routes.dependencies, variables.dependencies, self.report.verdict_ranges = {}, {}, []
+        routes, variables = self.previous_pass_route_summaries, self.previous_pass_variable_usage
+        routes.dependencies, variables.dependencies, self.report.verdicts_with_line_ranges = (
+            {},
+            {},
+            [],
+        )
         summary = self.translate_route(key, block, state)
         for called in old.function.flow_state_by_called_route if old else ():
             self.route_entry_states[called].pop(key, None)
         for called, entered in self.current_function.flow_state_by_called_route.items():
             self.route_entry_states.setdefault(called, {})[key] = entered
-        verdicts, self.report.verdict_ranges = self.report.verdict_ranges, []
+        verdicts, self.report.verdicts_with_line_ranges = self.report.verdicts_with_line_ranges, []
         return RouteTranslation(
             self.current_function, summary, routes.dependencies, variables.dependencies, verdicts
         )
@@ -193,11 +203,13 @@ class TranslationPass(RouteTranslator):
     ) -> bool:
         """Return True if nothing that a route's previous translation depended on has changed."""
         return not (
-            translation.summary.entry_state != (state or INITIAL_STATE)
+            translation.summary.flow_state_at_entry != (state or REQUEST_ARRIVAL_STATE)
             or translation.summary.return_type != self.return_type_by_route.get(key, "")
-            or self.previous_pass_routes.have_dependencies_changed(translation.route_dependencies)
-            or self.previous_pass_variables.have_dependencies_changed(
-                translation.variable_dependencies
+            or self.previous_pass_route_summaries.have_dependencies_changed(
+                translation.route_summaries_used
+            )
+            or self.previous_pass_variable_usage.have_dependencies_changed(
+                translation.variable_usages_used
             )
         )
 
@@ -210,29 +222,29 @@ class TranslationPass(RouteTranslator):
             total = self.variable_usage.setdefault(name, VariableUsage())
             total.reading_routes |= usage.reading_routes
             total.writing_routes |= usage.writing_routes
-            total.reading_request_kinds_mask |= usage.reading_request_kinds_mask
+            total.read_for_request_types_mask |= usage.read_for_request_types_mask
             total.value_types |= usage.value_types
-            total.persists_across_runs |= usage.persists_across_runs
+            total.may_read_previous_run_value |= usage.may_read_previous_run_value
         for route, kind in translation.function.return_type_by_route.items():
             self.next_pass_return_types[route] = (
-                INT if INT in (kind, self.next_pass_return_types.get(route)) else kind
+                INT_TYPE if INT_TYPE in (kind, self.next_pass_return_types.get(route)) else kind
             )
-        is_omitted = not translation.summary.has_effect and not key.startswith("route")
+        is_omitted = not translation.summary.has_side_effect and not key.startswith("route")
         for first, last, entry in translation.report_verdicts:
             if is_omitted and entry.verdict == VERDICT_CONVERTED:
                 entry = ReportEntry(
                     VERDICT_NOTHING_TO_DO, f"{key} at most writes to the debug log or sets flags"
                 )
-            self.report.verdict_ranges.append((first, last, entry))
+            self.report.verdicts_with_line_ranges.append((first, last, entry))
 
 
 def _callees_first(translations: dict[str, RouteTranslation]) -> list[str]:
     """Return the reachable routes, callees before callers except in cycles."""
     found: dict[str, None] = {}
     visited: set[str] = set()
-    for first in sorted(translations.keys() & {MAIN_ROUTE, DEFAULT_REPLY_ROUTE}):
+    for first in sorted(translations.keys() & {MAIN_ROUTE, DEFAULT_ONREPLY_ROUTE_KEY}):
         way = (
-            [(first, iter(translations[first].function.reached_routes))]
+            [(first, iter(translations[first].function.reachable_route_keys))]
             if first not in visited
             else []
         )
@@ -247,5 +259,5 @@ def _callees_first(translations: dict[str, RouteTranslation]) -> list[str]:
                 way.pop()
             else:
                 visited.add(following)
-                way.append((following, iter(translations[following].function.reached_routes)))
+                way.append((following, iter(translations[following].function.reachable_route_keys)))
     return list(found)

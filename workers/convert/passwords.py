@@ -7,7 +7,7 @@ from __future__ import annotations
 import re
 
 from workers.convert.arguments import argument_text
-from workers.convert.code import ANY, PythonExpression, as_str, constant_value
+from workers.convert.code import ANY_TYPE, PythonExpression, as_str, constant_value
 from workers.convert.external_lookups import emit_push_column
 from workers.convert.grammar import Call, format_expression
 from workers.convert.mappings import SEVERITY_SECURITY
@@ -107,4 +107,4 @@ def _query_subscriber(scope: TranslationScope, call: Call) -> str | None:
     scope.emit_line(f'answer = await request.sql_query("{statement}", {values})')
     for at, avp in enumerate(loaded, 1):
         emit_push_column(scope, avp, at)
-    return _build_password_code(PythonExpression("cell(answer, 0, 0)", ANY), not is_plain)
+    return _build_password_code(PythonExpression("cell(answer, 0, 0)", ANY_TYPE), not is_plain)

@@ -7,34 +7,34 @@ import textwrap
 from collections.abc import Iterable
 from typing import Final
 
-from workers.convert.code import BOOL, INT, STRING_REGEX, PythonExpression
+from workers.convert.code import BOOL_TYPE, INT_TYPE, STRING_LITERAL_REGEX, PythonExpression
 from workers.convert.grammar import RouteBlock
 from workers.convert.layout import (
     MAX_LINE_LENGTH,
+    CodeNodes,
     IfNode,
     JumpNode,
-    LineNode,
-    Nodes,
     PythonFunctionWriter,
+    SimpleStatementNode,
     always_ends_in_jump,
     clean_comments,
     flatten_code,
 )
 from workers.convert.relays import default_relay_options
-from workers.convert.runtime_source import HELPER_SOURCES, IMPORTS
+from workers.convert.runtime_source import IMPORT_LINE_BY_NAME, SOURCE_BY_HELPER_FUNCTION
 from workers.convert.scope import (
-    CHECKS_PRELOADED_ROUTE_KEY,
-    DEFAULT_REPLY_ROUTE,
-    DISPATCHER_FROM_FILE_KEY,
-    IS_KAMAILIO_KEY,
+    CONTEXT_BY_ROUTE_TYPE,
+    DEFAULT_ONREPLY_ROUTE_KEY,
     MAIN_ROUTE,
-    REPLY_CONTEXT,
-    ROUTE_CONTEXTS,
-    RouteSummary,
+    REPLY_ROUTE_CONTEXT,
+    SCRIPT_CHECKS_PRELOADED_ROUTE_KEY,
+    SCRIPT_IS_KAMAILIO_KEY,
+    SCRIPT_USES_DISPATCHER_FILE_KEY,
+    TranslatedRouteSummary,
 )
 from workers.convert.translator import RouteTranslator
 
-_STRING_OR_COMMENT_REGEX: Final = f"{STRING_REGEX}|#.*"
+_STRING_OR_COMMENT_REGEX: Final = f"{STRING_LITERAL_REGEX}|#.*"
 _IDENTIFIER_PATTERN: Final = re.compile(
     rf"{_STRING_OR_COMMENT_REGEX}|(?<![.\w])([A-Za-z_]\w*)(?!\w|=[^=])"
 )
@@ -42,7 +42,7 @@ _IF_RETURN_BOOL_PATTERN: Final = re.compile(  # a final condition that can be re
     r"^(    )if ((?:await )?\w+\([^()]*\)):\n        return True\n    return False$", re.MULTILINE
 )
 # Core settings that OpenSIPS 3.1 no longer has; it renamed `listen` to `socket`.
-_PRE_3_1_SETTING_PATTERN: Final = re.compile(
+_PRE_OPENSIPS_3_1_SETTING_PATTERN: Final = re.compile(
     r"(?m)^[ \t]*(?:listen|children|debug|fork|disable_tcp)\s*="
 )
 # Without these functions, a gateway from dispatcher.list is only a next hop that is pinged.
@@ -67,8 +67,8 @@ class PolicyBuilder:
         self.periodic_function_sources = periodic_function_sources
         self.title = title
         self.routes = translator.route_summaries
-        self._function_name = translator.function_name
-        self.async_functions: set[str] = set()
+        self._function_name_for_route = translator.function_name
+        self.async_function_names: set[str] = set()
         self.rejects_preloaded_route = False
 
     def build_source_text(self) -> str:
@@ -76,36 +76,42 @@ class PolicyBuilder:
         self._add_route_checks()
         functions = self._build_functions()
         if any(key.startswith("onreply_route") for key in functions):
-            first = "    every_reply(request, reply)\n" * (DEFAULT_REPLY_ROUTE in functions)
+            first = "    every_reply(request, reply)\n" * (DEFAULT_ONREPLY_ROUTE_KEY in functions)
             functions["on_reply"] = _ON_REPLY_TEMPLATE.replace(
                 "    if route", f"{first}    if route", 1
             )
         body = "\n\n".join([*functions.values(), *self.periodic_function_sources])
         used = [*_identifiers_in_code(body)]
         for name in used:  # the list grows by the names that the helpers use
-            if name in HELPER_SOURCES:
+            if name in SOURCE_BY_HELPER_FUNCTION:
                 used += _identifiers_in_code(
-                    re.sub(r'(?s)""".*?"""', "", HELPER_SOURCES[name])
+                    re.sub(r'(?s)""".*?"""', "", SOURCE_BY_HELPER_FUNCTION[name])
                 ).difference(used)
-        body += "".join(f"\n\n{text}" for name, text in HELPER_SOURCES.items() if name in used)
+        body += "".join(
+            f"\n\n{text}" for name, text in SOURCE_BY_HELPER_FUNCTION.items() if name in used
+        )
         constants = self.translator.constants | {
-            "IS_KAMAILIO": str(is_kamailio := IS_KAMAILIO_KEY in self.translator.constants),
+            "IS_KAMAILIO": str(is_kamailio := SCRIPT_IS_KAMAILIO_KEY in self.translator.constants),
             "IS_OLD_OPENSIPS": str(
                 bool(
-                    not is_kamailio and _PRE_3_1_SETTING_PATTERN.search(self.translator.script_text)
+                    not is_kamailio
+                    and _PRE_OPENSIPS_3_1_SETTING_PATTERN.search(self.translator.script_text)
                 )
             ),
             "IS_DOMAIN_IN_AOR": str(self.translator.is_modparam_enabled("usrloc.use_domain")),
             "HAS_FAILURE_ROUTES": str(any(key.startswith("failure_") for key in functions)),
             "USES_RELAY_TO": str(
-                DISPATCHER_FROM_FILE_KEY not in self.translator.constants
+                SCRIPT_USES_DISPATCHER_FILE_KEY not in self.translator.constants
                 or bool(_NEEDS_RELAY_TO_PATTERN.search(self.translator.script_text))
             ),
             "RELAY_OPTIONS": repr(default_relay_options(self.translator)).replace("'", '"'),
         }
         head = [
             "\n".join(
-                sorted({IMPORTS[name] for name in used if name in IMPORTS}, key=_import_sort_key)
+                sorted(
+                    {IMPORT_LINE_BY_NAME[name] for name in used if name in IMPORT_LINE_BY_NAME},
+                    key=_import_sort_key,
+                )
             ),
             "import sipherd",
             "\n".join(
@@ -122,8 +128,8 @@ class PolicyBuilder:
         sipherd would follow. For B2BUA calls, it also relays in-dialog requests.
         """
         text = "".join(flatten_code(route.nodes) for route in self.routes.values())
-        main = self.routes.get(MAIN_ROUTE) or RouteSummary()
-        if CHECKS_PRELOADED_ROUTE_KEY not in self.translator.constants and re.search(
+        main = self.routes.get(MAIN_ROUTE) or TranslatedRouteSummary()
+        if SCRIPT_CHECKS_PRELOADED_ROUTE_KEY not in self.translator.constants and re.search(
             r"relay\w*\(", text
         ):
             self.rejects_preloaded_route = True
@@ -139,17 +145,20 @@ class PolicyBuilder:
     def main_function_body(self) -> str | None:
         """Return the body of the main route's function, or None if it calls other routes."""
         functions = self._build_functions()
-        functions.pop(DEFAULT_REPLY_ROUTE, None)
+        functions.pop(DEFAULT_ONREPLY_ROUTE_KEY, None)
         return functions[MAIN_ROUTE].partition(":\n")[2] if [*functions] == [MAIN_ROUTE] else None
 
     def _build_functions(self) -> dict[str, str]:
         """Return the source of each route that is used: the main route, then in script order."""
-        keys = {self._function_name(key): key for key in self.routes}
+        keys = {self._function_name_for_route(key): key for key in self.routes}
         has_default = (
-            DEFAULT_REPLY_ROUTE in self.routes and self.routes[DEFAULT_REPLY_ROUTE].has_effect
+            DEFAULT_ONREPLY_ROUTE_KEY in self.routes
+            and self.routes[DEFAULT_ONREPLY_ROUTE_KEY].has_side_effect
         )
         used = [
-            key for key in (MAIN_ROUTE, *[DEFAULT_REPLY_ROUTE] * has_default) if key in self.routes
+            key
+            for key in (MAIN_ROUTE, *[DEFAULT_ONREPLY_ROUTE_KEY] * has_default)
+            if key in self.routes
         ]
         callers: dict[str, set[str]] = {key: set() for key in used}
         waiting = []
@@ -162,21 +171,21 @@ class PolicyBuilder:
                 used += [] if called in callers else [called]
                 callers.setdefault(called, set()).update([key] * called.startswith("route"))
         for key in waiting:
-            if self._function_name(key) not in self.async_functions:
-                self.async_functions.add(self._function_name(key))
+            if self._function_name_for_route(key) not in self.async_function_names:
+                self.async_function_names.add(self._function_name_for_route(key))
                 waiting += callers[key]
         used.sort(key=lambda key: (key != MAIN_ROUTE, self._route_block(key).first_line, key))
         return {key: self._build_function_source(key, self.routes[key]) for key in used}
 
-    def _build_function_source(self, key: str, summary: RouteSummary) -> str:
-        kind, name = key.partition("[")[0], self._function_name(key)
-        exits = "exit" in summary.jump_kinds
+    def _build_function_source(self, key: str, summary: TranslatedRouteSummary) -> str:
+        kind, name = key.partition("[")[0], self._function_name_for_route(key)
+        exits = "exit" in summary.jump_keywords
         is_called = kind.startswith("route") and key != MAIN_ROUTE
         return_type, words = "None", {"exit": "", "return": ""}
         if summary.return_type:
             return_type = f"{summary.return_type}{' | None' * exits}"
-            words = {"exit": "None", "return": "1" if summary.return_type == INT else "True"}
-        elif exits and "return" in summary.jump_kinds and is_called:
+            words = {"exit": "None", "return": "1" if summary.return_type == INT_TYPE else "True"}
+        elif exits and "return" in summary.jump_keywords and is_called:
             return_type, words = "bool", {"exit": "True", "return": "False"}
         nodes, writer = list(summary.nodes), PythonFunctionWriter({**words, "break": ""})
         while return_type == "None" and nodes and isinstance(nodes[-1], JumpNode):
@@ -189,17 +198,18 @@ class PolicyBuilder:
         )
         body = _IF_RETURN_BOOL_PATTERN.sub(r"\1return \2", body)
         parameters = "request: sipherd.Request" + ", reply: sipherd.Reply" * (
-            ROUTE_CONTEXTS[kind] == REPLY_CONTEXT
+            CONTEXT_BY_ROUTE_TYPE[kind] == REPLY_ROUTE_CONTEXT
         )
         head = (
-            f"{'async ' * (name in self.async_functions)}def {name}({parameters}) -> {return_type}:"
+            f"{'async ' * (name in self.async_function_names)}def "
+            f"{name}({parameters}) -> {return_type}:"
         )
         if len(head) > MAX_LINE_LENGTH:
             head = head.replace(parameters, f"\n    {parameters}\n")
         names = _identifiers_in_code(body)
         initial = [
             f"    {item} = {value}"
-            for item, value in summary.initial_values.items()
+            for item, value in summary.initial_value_by_variable.items()
             if item in names
         ]
         decorator = ["@sipherd.on_every_request"] * (key == MAIN_ROUTE)
@@ -213,7 +223,7 @@ class PolicyBuilder:
         return "\n" + "\n".join(lines) + "\n"
 
     def _add_await_if_async(self, call: re.Match[str]) -> str:
-        return f"await {call[0]}" if call[1] in self.async_functions else call[0]
+        return f"await {call[0]}" if call[1] in self.async_function_names else call[0]
 
     def _route_block(self, key: str) -> RouteBlock:
         kind, _, name = key[:-1].partition("[")
@@ -235,8 +245,8 @@ def _import_sort_key(line: str) -> tuple[bool, str]:
 
 
 def _build_conditional_exit(test: str, line: str) -> IfNode:
-    then: Nodes = [LineNode(line), JumpNode("exit")]
-    return IfNode(PythonExpression(test, BOOL), then, [])
+    then: CodeNodes = [SimpleStatementNode(line), JumpNode("exit")]
+    return IfNode(PythonExpression(test, BOOL_TYPE), then, [])
 
 
 def _route_docstring(block: RouteBlock, key: str) -> str:

@@ -15,7 +15,7 @@ from workers.convert.reading import SourceLine, read_source_lines, uses_m4
 MAX_INCLUDE_DEPTH: Final = 16  # maximum include depth
 MAX_LINES: Final = 200_000
 _COMPARISON_PATTERN: Final = re.compile(r"(\w+)\s*([=!<>]=|[<>])\s*(\w+|\"[^\"]*\"|'[^']*')")
-_OPERATORS: Final[dict[str, Callable[[int, int], bool]]] = {
+_IFEXP_COMPARISON_OPERATORS: Final[dict[str, Callable[[int, int], bool]]] = {
     "==": eq,
     "!=": ne,
     "<": lt,
@@ -84,12 +84,12 @@ class SubstdefRule(NamedTuple):
 class PreprocessorNote(NamedTuple):
     """A note for the conversion report about a line that the preprocessor handled or skipped.
 
-    Examples are a directive, an include and a line excluded by `#!ifdef`. `needs_decision` is True
-    if the operator must review the line.
+    Examples are a directive, an include and a line excluded by `#!ifdef`. `needs_manual_review` is
+    True if the operator must review the line.
     """
 
     line: SourceLine
-    needs_decision: bool
+    needs_manual_review: bool
     text: str
 
 
@@ -110,7 +110,7 @@ class Preprocessor:
         self._in_comment = False  # inside a /* comment opened on an earlier line
         self.file_permissions = 0o666  # intersection of all source files' permissions
         self._command_line_defines = frozenset(defines)
-        self.ran_m4 = uses_m4(script)
+        self.is_m4_expanded = uses_m4(script)
         self._read_file(script, 0)
         self.is_kamailio = any(_KAMAILIO_SCRIPT_PATTERN.match(line.text) for line in self.all_lines)
         if self.ifdef_stack:
@@ -269,7 +269,7 @@ class Preprocessor:
         if compared := _COMPARISON_PATTERN.fullmatch(plain):
             left, other = (self._defined_value(item) for item in compared.group(1, 3))
             if left.isdigit() and other.isdigit():
-                return _OPERATORS[compared[2]](int(left), int(other))
+                return _IFEXP_COMPARISON_OPERATORS[compared[2]](int(left), int(other))
             return (left == other) == (compared[2] != "!=")
         return (plain in self.defined_names or plain.isdigit()) and self._defined_value(
             plain

@@ -6,18 +6,18 @@ import re
 from collections.abc import Callable
 from typing import Final
 
-from workers.convert.arguments import Handler, argument_text, reject_call, translate_argument
+from workers.convert.arguments import CallTranslator, argument_text, reject_call, translate_argument
 from workers.convert.code import (
     AND_PRECEDENCE,
-    BOOL,
+    BOOL_TYPE,
     COMPARISON_PRECEDENCE,
-    FALSE,
-    INT,
+    FALSE_LITERAL,
+    INT_TYPE,
     NONE_LITERAL,
     NOT_PRECEDENCE,
-    OPTIONAL_STR,
-    STR,
-    TRUE,
+    OPTIONAL_STR_TYPE,
+    STR_TYPE,
+    TRUE_LITERAL,
     PythonExpression,
     as_int,
     as_str,
@@ -26,7 +26,7 @@ from workers.convert.code import (
     negate_expression,
 )
 from workers.convert.destinations import (
-    GATEWAY_FACTS,
+    GATEWAY_SELECTION_FACTS,
     SET_DESTINATION_TEMPLATE,
     emit_next_hop,
     emit_relay_option,
@@ -39,14 +39,14 @@ from workers.convert.mappings import SEVERITY_MINOR, SEVERITY_ROUTING
 from workers.convert.matching import build_status_test
 from workers.convert.messages import build_initial_request_test
 from workers.convert.scope import (
-    BRANCH_CONTEXT,
-    CHECKS_PRELOADED_ROUTE_KEY,
-    DEFAULT_REPLY_ROUTE,
-    FAILURE_CONTEXT,
-    FLAG_EFFECT,
-    OTHER_EFFECT,
-    REPLY_CONTEXT,
-    REQUEST_CONTEXT,
+    BRANCH_ROUTE_CONTEXT,
+    DEFAULT_ONREPLY_ROUTE_KEY,
+    FAILURE_ROUTE_CONTEXT,
+    REPLY_ROUTE_CONTEXT,
+    REQUEST_ROUTE_CONTEXT,
+    ROUTE_HAS_OTHER_EFFECT,
+    ROUTE_ONLY_SETS_FLAGS,
+    SCRIPT_CHECKS_PRELOADED_ROUTE_KEY,
     TranslationScope,
 )
 from workers.convert.variables import (
@@ -57,19 +57,19 @@ from workers.convert.variables import (
     translate_variable,
 )
 
-_DIALOG_METHODS: Final = {"INVITE", "SUBSCRIBE"}
-_FAILURE_RESPONSE_CODE: Final = 'request.values["failure"]'
-_FAILURE_STATUS_CODE: Final = "failure(request).status"
+_DIALOG_CREATING_METHODS: Final = {"INVITE", "SUBSCRIBE"}
+_FAILURE_RESULT_EXPR: Final = 'request.values["failure"]'
+_FAILURE_STATUS_EXPR: Final = "failure(request).status"
 # The key in `request.values` that holds the armed route of each type.
-_ARMED_ROUTE_KEYS: Final = {
+_REQUEST_VALUES_KEY_BY_ROUTE_TYPE: Final = {
     "failure_route": "on_failure",
     "branch_route": "on_branch",
     "onreply_route": "on_reply",
 }
 _ROUTE_TYPE_BY_T_ON_FUNCTION: Final = {
-    f"t_{name}": kind for kind, name in _ARMED_ROUTE_KEYS.items()
+    f"t_{name}": kind for kind, name in _REQUEST_VALUES_KEY_BY_ROUTE_TYPE.items()
 }
-_RELAY_FLAGS: Final = re.compile(r"0x[0-9a-fA-F]+|[0-9]|(?:(?:no|pass|allow)-[\w-]+,? ?)*")
+_RELAY_FLAGS_PATTERN: Final = re.compile(r"0x[0-9a-fA-F]+|[0-9]|(?:(?:no|pass|allow)-[\w-]+,? ?)*")
 # flags that only suppress the original's own 100 and 477 responses, or pass on a Reason header
 _IGNORABLE_RELAY_FLAGS_PATTERN: Final = re.compile(
     r"(?:0x)?0*[0-3]|(?:(?:no-auto-477|pass-reason-hdr),? ?)*"
@@ -78,7 +78,7 @@ _NEXT_HOP_ADDRESS_PATTERN: Final = re.compile(
     r"(?:sip:)?(?:(udp|tcp|tls|ws|wss):)?(\[[^\]]+\]|[^:;\[\]]+)(?::(\d+|\$[^:;]+))?"
 )
 # AVPs that module parameters name, and that t_relay() reads; their values are seconds
-TIMEOUT_PARAMETERS: Final = {
+RELAY_OPTION_BY_TIMEOUT_MODPARAM: Final = {
     "tm.fr_inv_timer_avp": "timeout",
     "tm.fr_timer_avp": "response_timeout",
     "dialog.timeout_avp": "",
@@ -87,22 +87,24 @@ TIMEOUT_PARAMETERS: Final = {
 
 def convert_relay(scope: TranslationScope, call: Call) -> PythonExpression:
     """Translate `t_relay()`, using the destination that the preceding statements have set."""
-    if scope.context in (REPLY_CONTEXT, BRANCH_CONTEXT):
+    if scope.context in (REPLY_ROUTE_CONTEXT, BRANCH_ROUTE_CONTEXT):
         return reject_call(scope, call, f"a {scope.context} route cannot relay")
     if call.name == "forward" and scope.may_have_fact(Fact.MULTIPLE_BRANCHES):
         scope.emit_line('request.values.pop("branches", None)', "forward() does not fork")
     if not _emit_address_argument(scope, call):
         return reject_call(scope, call, "pass the address as relay(next_hop=)")
-    is_allowed = _build_repeated_relay_test(scope)
-    if is_allowed == FALSE:
+    is_allowed = _build_relays_again_condition(scope)
+    if is_allowed == FALSE_LITERAL:
         scope.skip_statement("Kamailio does not relay again to an unchanged destination")
-        return FALSE
+        return FALSE_LITERAL
     report_ignored_auth_failure(scope)
-    _ignore_preloaded_route(scope)
+    _emit_preloaded_route_removal(scope)
     _emit_timeout_avps(scope)
     emit_cdr_fields(scope)
-    armed = {kind: _record_armed_route_states(scope, kind) for kind in _ARMED_ROUTE_KEYS}
-    _report_differences(scope, armed["failure_route"])
+    armed = {
+        kind: _record_armed_route_states(scope, kind) for kind in _REQUEST_VALUES_KEY_BY_ROUTE_TYPE
+    }
+    _report_t_relay_differences(scope, armed["failure_route"])
     _report_missing_route_headers(scope)
     has_routes = armed["failure_route"] or armed["branch_route"]
     if any(armed.values()) and call.name == "forward":
@@ -111,25 +113,25 @@ def convert_relay(scope: TranslationScope, call: Call) -> PythonExpression:
         text = "await relay_with_routes(request)" if has_routes else "await relay(request)"
     else:
         is_plain = not scope.may_have_fact(Fact.NEXT_HOP_SET) and not default_relay_options(scope)
-        is_plain &= scope.context == REQUEST_CONTEXT  # a branch route may have set options
+        is_plain &= scope.context == REQUEST_ROUTE_CONTEXT  # a branch route may have set options
         text = "request.relay()" if is_plain else "relay(request)"
-    if is_allowed != TRUE:  # the relay changes what the test reads
+    if is_allowed != TRUE_LITERAL:  # the relay changes what the test reads
         scope.emit_line(f"result = {is_allowed.text}")
-        is_allowed = PythonExpression("result", BOOL)
+        is_allowed = PythonExpression("result", BOOL_TYPE)
     scope.emit_guarded(is_allowed, text)
-    if scope.context == REQUEST_CONTEXT:
-        scope.write_variable("relayed", TRUE)
+    if scope.context == REQUEST_ROUTE_CONTEXT:
+        scope.write_variable("relayed", TRUE_LITERAL)
     waits = (
-        [Fact.RELAY_AWAITED]
+        [Fact.RELAY_RESULT_AWAITED]
         if armed["failure_route"] or scope.may_have_fact(Fact.GATEWAY_SELECTED)
         else []
     )
     scope.add_facts(
-        Fact.RELAYED,
+        Fact.REQUEST_RELAYED,
         *waits,
         removed=[
-            Fact.UNHANDLED,
-            Fact.TARGET_CHANGED,
+            Fact.NOT_YET_REPLIED_OR_RELAYED,
+            Fact.URI_OR_NEXT_HOP_CHANGED,
             Fact.MULTIPLE_BRANCHES,
             *_routes_disarmed_by_relay(scope),
         ],
@@ -137,21 +139,23 @@ def convert_relay(scope: TranslationScope, call: Call) -> PythonExpression:
     return is_allowed
 
 
-def _ignore_preloaded_route(scope: TranslationScope) -> None:
+def _emit_preloaded_route_removal(scope: TranslationScope) -> None:
     """Emit code that removes preloaded Route headers before relaying, if the script has not handled
     them on this code path.
 
     If no path of the script looks at it, the main route rejects such requests instead.
     """
-    if CHECKS_PRELOADED_ROUTE_KEY in scope.constants and scope.may_have_fact(Fact.ROUTE_UNCHECKED):
+    if SCRIPT_CHECKS_PRELOADED_ROUTE_KEY in scope.constants and scope.may_have_fact(
+        Fact.PRELOADED_ROUTE_UNCHECKED
+    ):
         test = build_initial_request_test(scope)
         if scope.is_variable_assigned("follows_route"):
             test = logical_and(test, negate_expression(scope.read_variable("follows_route")))
         scope.emit_guarded(test, "request.remove_routes()")
-        scope.add_facts(removed=[Fact.ROUTE_UNCHECKED])
+        scope.add_facts(removed=[Fact.PRELOADED_ROUTE_UNCHECKED])
 
 
-def _build_repeated_relay_test(scope: TranslationScope) -> PythonExpression:
+def _build_relays_again_condition(scope: TranslationScope) -> PythonExpression:
     """Return the condition under which the original server would accept another `t_relay()` of a
     request.
 
@@ -160,50 +164,59 @@ def _build_repeated_relay_test(scope: TranslationScope) -> PythonExpression:
     path = scope.flow_state
     if not scope.is_kamailio:
         is_blocked = (
-            scope.context == FAILURE_CONTEXT and scope.modparam("tm.disable_6xx_block") != "1"
+            scope.context == FAILURE_ROUTE_CONTEXT and scope.modparam("tm.disable_6xx_block") != "1"
         )
         return (
-            PythonExpression(f"{_FAILURE_RESPONSE_CODE}.status < 600", BOOL, COMPARISON_PRECEDENCE)
+            PythonExpression(
+                f"{_FAILURE_RESULT_EXPR}.status < 600", BOOL_TYPE, COMPARISON_PRECEDENCE
+            )
             if is_blocked
-            else TRUE
+            else TRUE_LITERAL
         )
-    if not path.kinds_with_fact(Fact.RELAYED) or "uac_auth" in scope.script_text:
-        return TRUE
-    if path.kinds_with_fact(Fact.UNHANDLED):  # this is the first relay on some paths
-        if path.kinds_with_fact(Fact.TARGET_CHANGED) & path.kinds_with_fact(Fact.RELAYED):
+    if not path.request_types_with_fact(Fact.REQUEST_RELAYED) or "uac_auth" in scope.script_text:
+        return TRUE_LITERAL
+    # this is the first relay on some paths
+    if path.request_types_with_fact(Fact.NOT_YET_REPLIED_OR_RELAYED):
+        if path.request_types_with_fact(
+            Fact.URI_OR_NEXT_HOP_CHANGED
+        ) & path.request_types_with_fact(Fact.REQUEST_RELAYED):
             scope.add_report_note("a request that is already relayed gets no further branch")
         return negate_expression(scope.read_variable("relayed"))
-    if not path.kinds_with_fact(Fact.TARGET_CHANGED) and path.kinds_with_fact(
-        Fact.MULTIPLE_BRANCHES
-    ):
+    if not path.request_types_with_fact(
+        Fact.URI_OR_NEXT_HOP_CHANGED
+    ) and path.request_types_with_fact(Fact.MULTIPLE_BRANCHES):
         scope.emit_line('request.uri = request.values["branches"].pop(0).uri', "only the branches")
         emit_next_hop(scope, NONE_LITERAL)
     return (
-        TRUE
-        if path.kinds_with_fact(Fact.TARGET_CHANGED) or path.kinds_with_fact(Fact.MULTIPLE_BRANCHES)
-        else FALSE
+        TRUE_LITERAL
+        if path.request_types_with_fact(Fact.URI_OR_NEXT_HOP_CHANGED)
+        or path.request_types_with_fact(Fact.MULTIPLE_BRANCHES)
+        else FALSE_LITERAL
     )
 
 
-def _report_differences(scope: TranslationScope, has_failure_route: bool) -> None:
+def _report_t_relay_differences(scope: TranslationScope, has_failure_route: bool) -> None:
     """Add report notes where this `t_relay()` behaves differently in sipherd.
 
     The differences depend on what the script has done to the request before the relay.
     """
     path = scope.flow_state
-    if path.kinds_with_fact(Fact.DYNAMIC_ROUTING) and path.kinds_with_fact(Fact.SEND_SOCKET_SET):
+    if path.request_types_with_fact(Fact.GATEWAY_FROM_DR_RULES) and path.request_types_with_fact(
+        Fact.SEND_SOCKET_SET
+    ):
         scope.add_report_note("set the socket on the gateway, or dr_rules does not apply")
-    if scope.context == REQUEST_CONTEXT and path.request_kinds_mask & ~(
-        path.kinds_with_fact(Fact.UNHANDLED) | path.kinds_with_fact(Fact.RELAYED)
+    if scope.context == REQUEST_ROUTE_CONTEXT and path.reachable_request_types_mask & ~(
+        path.request_types_with_fact(Fact.NOT_YET_REPLIED_OR_RELAYED)
+        | path.request_types_with_fact(Fact.REQUEST_RELAYED)
     ):
         scope.add_report_note("sipherd does not relay a request that it has responded to")
     for key in (
-        (*path.facts_with_prefix("onreply_route["), DEFAULT_REPLY_ROUTE)
+        (*path.facts_with_prefix("onreply_route["), DEFAULT_ONREPLY_ROUTE_KEY)
         if has_failure_route
         else ()
     ):
-        known = scope.previous_pass_routes.get(key)
-        if known and known.effect_kinds & {FLAG_EFFECT, OTHER_EFFECT}:
+        known = scope.previous_pass_route_summaries.get(key)
+        if known and known.side_effect_kinds & {ROUTE_ONLY_SETS_FLAGS, ROUTE_HAS_OTHER_EFFECT}:
             text = f"{key} runs only for forwarded responses, so not before the failure_route"
             scope.add_report_note(text)
 
@@ -211,24 +224,28 @@ def _report_differences(scope: TranslationScope, has_failure_route: bool) -> Non
 def _report_missing_route_headers(scope: TranslationScope) -> None:
     """Report features that need Record-Route or Path in sipherd, if the request may lack it."""
     path = scope.flow_state
-    unrouted = path.kinds_with_fact(Fact.NO_RECORD_ROUTE)
+    unrouted = path.request_types_with_fact(Fact.NOT_RECORD_ROUTED)
     later_facts: set[str] = set()
     armed = [*path.facts_with_prefix("branch_route["), *path.facts_with_prefix("onreply_route[")]
-    for key in (*armed, DEFAULT_REPLY_ROUTE):
-        if known := scope.previous_pass_routes.get(key):
-            later_facts |= known.added_facts
-            if key.startswith("branch") and known.exit_state:
-                left = known.exit_state.kinds_with_fact(Fact.NO_RECORD_ROUTE)
-                unrouted &= left | ~path.kinds_with_fact(key)
+    for key in (*armed, DEFAULT_ONREPLY_ROUTE_KEY):
+        if known := scope.previous_pass_route_summaries.get(key):
+            later_facts |= known.added_request_facts
+            if key.startswith("branch") and known.flow_state_after_return:
+                left = known.flow_state_after_return.request_types_with_fact(Fact.NOT_RECORD_ROUTED)
+                unrouted &= left | ~path.request_types_with_fact(key)
 
     def unrouted_methods(fact: Fact) -> set[str]:
-        kinds = -1 if fact in later_facts else path.kinds_with_fact(fact)
+        kinds = -1 if fact in later_facts else path.request_types_with_fact(fact)
         return path.restricted_to(unrouted & kinds).methods
 
-    fixed = path.kinds_with_fact(Fact.CONTACT_FIXED) & path.kinds_with_fact(Fact.NO_PATH)
+    fixed = path.request_types_with_fact(Fact.NAT_CONTACT_FIXED) & path.request_types_with_fact(
+        Fact.PATH_HEADER_NOT_ADDED
+    )
     if "REGISTER" in path.restricted_to(fixed).methods:
         scope.add_report_note("a relayed REGISTER keeps its Contact: call request.add_path()")
-    if methods := " and ".join(sorted(unrouted_methods(Fact.CONTACT_FIXED) & _DIALOG_METHODS)):
+    if methods := " and ".join(
+        sorted(unrouted_methods(Fact.NAT_CONTACT_FIXED) & _DIALOG_CREATING_METHODS)
+    ):
         scope.add_report_note(f"Contact stays as it is: call request.record_route() for {methods}")
     if "INVITE" in unrouted_methods(Fact.DIALOG_TRACKED):
         text = "sipherd adds Record-Route to every call that it tracks or anchors"
@@ -262,13 +279,13 @@ def _emit_address_argument(scope: TranslationScope, call: Call) -> bool:
     if (
         len(arguments) == 2
         and re.fullmatch(r"[1-9]\d+|\$.+", arguments[1])
-        and not _RELAY_FLAGS.fullmatch(arguments[0])
+        and not _RELAY_FLAGS_PATTERN.fullmatch(arguments[0])
     ):
         arguments = [":".join(arguments)]
-    for flags in filter(_RELAY_FLAGS.fullmatch, arguments):
+    for flags in filter(_RELAY_FLAGS_PATTERN.fullmatch, arguments):
         if not _IGNORABLE_RELAY_FLAGS_PATTERN.fullmatch(flags):
             scope.add_report_note(f"the relay flags {flags} are not converted")
-    arguments = [item for item in arguments if not _RELAY_FLAGS.fullmatch(item)]
+    arguments = [item for item in arguments if not _RELAY_FLAGS_PATTERN.fullmatch(item)]
     transport = call.name.partition("t_relay_to_")[2]
     if not arguments or arguments == ["uri:host", "uri:port"]:
         return not transport
@@ -286,10 +303,10 @@ def _emit_address_argument(scope: TranslationScope, call: Call) -> bool:
 
 
 def _emit_timeout_avps(scope: TranslationScope) -> None:
-    for parameter, option in TIMEOUT_PARAMETERS.items():
+    for parameter, option in RELAY_OPTION_BY_TIMEOUT_MODPARAM.items():
         avp = scope.modparam(parameter)
         avp = avp if avp.startswith("$") else avp and f"$avp({avp})"
-        if not avp or not (option or scope.flow_state.has_initial_invite):
+        if not avp or not (option or scope.flow_state.is_reachable_by_initial_invite):
             continue
         if not scope.is_variable_assigned(resolved_variable_name(scope, parse_variable(avp))):
             continue
@@ -316,18 +333,20 @@ def _record_armed_route_states(scope: TranslationScope, kind: str) -> bool:
     effect.
     """
     removed = [
-        Fact.UNHANDLED,
-        Fact.RELAY_AWAITED,
-        Fact.TARGET_CHANGED,
+        Fact.NOT_YET_REPLIED_OR_RELAYED,
+        Fact.RELAY_RESULT_AWAITED,
+        Fact.URI_OR_NEXT_HOP_CHANGED,
         *_routes_disarmed_by_relay(scope),
         *[Fact.MULTIPLE_BRANCHES] * (kind != "branch_route"),
     ]
     if kind == "failure_route" and not scope.is_kamailio:
-        removed += GATEWAY_FACTS[1:]
+        removed += GATEWAY_SELECTION_FACTS[1:]
     has_effect = False
-    state = scope.flow_state.with_facts([Fact.RELAYED] * (kind == "failure_route"), removed)
+    state = scope.flow_state.with_facts([Fact.REQUEST_RELAYED] * (kind == "failure_route"), removed)
     for key in scope.flow_state.facts_with_prefix(f"{kind}["):
-        scope.record_route_entry(key, state.restricted_to(scope.flow_state.kinds_with_fact(key)))
+        scope.record_route_entry(
+            key, state.restricted_to(scope.flow_state.request_types_with_fact(key))
+        )
         has_effect |= scope.route_has_effect(kind, key[len(kind) + 1 : -1])
     return has_effect
 
@@ -335,29 +354,34 @@ def _record_armed_route_states(scope: TranslationScope, kind: str) -> bool:
 def _convert_t_on_route(scope: TranslationScope, call: Call) -> PythonExpression:
     """Translate `t_on_failure("X")`, `t_on_branch("X")` and `t_on_reply("X")`."""
     kind, name = _ROUTE_TYPE_BY_T_ON_FUNCTION[call.name], argument_text(scope, call)
-    if "$" in name or scope.context == REPLY_CONTEXT:
+    if "$" in name or scope.context == REPLY_ROUTE_CONTEXT:
         return reject_call(
-            scope, call, f'assign the function to request.values["{_ARMED_ROUTE_KEYS[kind]}"]'
+            scope,
+            call,
+            f'assign the function to request.values["{_REQUEST_VALUES_KEY_BY_ROUTE_TYPE[kind]}"]',
         )
     is_defined = bool(name) and (kind, name) in scope.route_blocks
     scope.add_facts(
         *[f"{kind}[{name}]"] * is_defined, removed=scope.flow_state.facts_with_prefix(f"{kind}[")
     )
     if is_defined and scope.route_has_effect(kind, name):
-        scope.get_variable_usage(_ARMED_ROUTE_KEYS[kind]).value_types.add(kind)
+        scope.get_variable_usage(_REQUEST_VALUES_KEY_BY_ROUTE_TYPE[kind]).value_types.add(kind)
         value = scope.function_name_by_route[kind, name]
     elif scope.is_variable_assigned(
-        _ARMED_ROUTE_KEYS[kind]
+        _REQUEST_VALUES_KEY_BY_ROUTE_TYPE[kind]
     ):  # it replaces a route that does something
         value = "None"
     else:
         return scope.skip_statement(f"{kind}[{name}] does nothing that sipherd needs")
-    scope.emit_line(f'request.values["{_ARMED_ROUTE_KEYS[kind]}"] = {value}')
-    return TRUE
+    scope.emit_line(f'request.values["{_REQUEST_VALUES_KEY_BY_ROUTE_TYPE[kind]}"] = {value}')
+    return TRUE_LITERAL
 
 
 def _convert_t_is_set(scope: TranslationScope, call: Call) -> PythonExpression:
-    name, statement = _ARMED_ROUTE_KEYS.get(argument_text(scope, call)), scope.statement
+    name, statement = (
+        _REQUEST_VALUES_KEY_BY_ROUTE_TYPE.get(argument_text(scope, call)),
+        scope.statement,
+    )
     if name is None:
         return reject_call(scope, call, "unknown type of route")
     body = (
@@ -366,62 +390,63 @@ def _convert_t_is_set(scope: TranslationScope, call: Call) -> PythonExpression:
         else [None]
     )
     if any(getattr(getattr(item, "value", None), "name", "") != f"t_{name}" for item in body):
-        scope.get_variable_usage(name).value_types.add(BOOL)  # even an empty route must be stored
-    return PythonExpression(f'"{name}" in request.values', BOOL, COMPARISON_PRECEDENCE)
+        # even an empty route must be stored
+        scope.get_variable_usage(name).value_types.add(BOOL_TYPE)
+    return PythonExpression(f'"{name}" in request.values', BOOL_TYPE, COMPARISON_PRECEDENCE)
 
 
 def _convert_route_type_test(scope: TranslationScope, call: Call) -> PythonExpression:
     """Translate `is_reply()`, `t_is_failure_route()` and similar into a constant."""
     scope.skip_statement("the type of the route decides this test")
     if call.name == "is_request":
-        return FALSE if scope.context == REPLY_CONTEXT else TRUE
-    return TRUE if scope.context in call.name else FALSE
+        return FALSE_LITERAL if scope.context == REPLY_ROUTE_CONTEXT else TRUE_LITERAL
+    return TRUE_LITERAL if scope.context in call.name else FALSE_LITERAL
 
 
 def _convert_check_transaction(scope: TranslationScope, call: Call) -> PythonExpression:
     scope.skip_statement("sipherd handles retransmissions, CANCEL and ACK before the policy runs")
-    return FALSE if scope.context == REQUEST_CONTEXT else TRUE
+    return FALSE_LITERAL if scope.context == REQUEST_ROUTE_CONTEXT else TRUE_LITERAL
 
 
-def _convert_response_test(scope: TranslationScope, call: Call) -> PythonExpression:
+def _convert_response_status_test(scope: TranslationScope, call: Call) -> PythonExpression:
     """Translate `t_check_status("486|408")` and the tests for a timeout."""
     context, name = scope.context, call.name
-    if context not in (REPLY_CONTEXT, FAILURE_CONTEXT):
+    if context not in (REPLY_ROUTE_CONTEXT, FAILURE_ROUTE_CONTEXT):
         return reject_call(scope, call, "there is no response at this point")
     if name == "t_check_status":
-        status = "reply.status" if context == REPLY_CONTEXT else _FAILURE_STATUS_CODE
+        status = "reply.status" if context == REPLY_ROUTE_CONTEXT else _FAILURE_STATUS_EXPR
         return build_status_test(scope, status, argument_text(scope, call))
-    if context == REPLY_CONTEXT:
-        return TRUE if name in ("t_any_replied", "t_branch_replied") else FALSE
+    if context == REPLY_ROUTE_CONTEXT:
+        return TRUE_LITERAL if name in ("t_any_replied", "t_branch_replied") else FALSE_LITERAL
     if name.endswith("timeout"):
-        text = (
-            f"{_FAILURE_RESPONSE_CODE}.status == 408 and {_FAILURE_RESPONSE_CODE}.response is None"
-        )
-        return PythonExpression(text, BOOL, AND_PRECEDENCE)
+        text = f"{_FAILURE_RESULT_EXPR}.status == 408 and {_FAILURE_RESULT_EXPR}.response is None"
+        return PythonExpression(text, BOOL_TYPE, AND_PRECEDENCE)
     if name != "t_local_replied":
-        return PythonExpression(f"{_FAILURE_RESPONSE_CODE}.had_response", BOOL)
+        return PythonExpression(f"{_FAILURE_RESULT_EXPR}.had_response", BOOL_TYPE)
     if argument_text(scope, call) == "last":
         return PythonExpression(
-            f"{_FAILURE_RESPONSE_CODE}.response is None", BOOL, COMPARISON_PRECEDENCE
+            f"{_FAILURE_RESULT_EXPR}.response is None", BOOL_TYPE, COMPARISON_PRECEDENCE
         )
-    return PythonExpression(f"not {_FAILURE_RESPONSE_CODE}.had_response", BOOL, NOT_PRECEDENCE)
+    return PythonExpression(f"not {_FAILURE_RESULT_EXPR}.had_response", BOOL_TYPE, NOT_PRECEDENCE)
 
 
 def _read_response(scope: TranslationScope, variable: ParsedVariable) -> PythonExpression:
     """Translate `$rs` and `$rr` of a response, or `$T_reply_code` and `$T_reply_reason`."""
     is_status = variable.variable_class in ("rs", "T_reply_code")
-    if scope.context == REPLY_CONTEXT:
-        return PythonExpression(*(("reply.status", INT) if is_status else ("reply.reason", STR)))
+    if scope.context == REPLY_ROUTE_CONTEXT:
+        return PythonExpression(
+            *(("reply.status", INT_TYPE) if is_status else ("reply.reason", STR_TYPE))
+        )
     if variable.variable_class in ("rs", "rr"):
         return NONE_LITERAL
-    if scope.context != FAILURE_CONTEXT:
+    if scope.context != FAILURE_ROUTE_CONTEXT:
         return scope.report_unsupported(
             f"${variable.variable_class}", "there is no response at this point"
         )
     if is_status:
-        return PythonExpression(_FAILURE_STATUS_CODE, INT)
+        return PythonExpression(_FAILURE_STATUS_EXPR, INT_TYPE)
     return PythonExpression(
-        f'getattr({_FAILURE_RESPONSE_CODE}.response, "reason", None)', OPTIONAL_STR
+        f'getattr({_FAILURE_RESULT_EXPR}.response, "reason", None)', OPTIONAL_STR_TYPE
     )
 
 
@@ -433,9 +458,11 @@ def _convert_t_set_fr(scope: TranslationScope, call: Call) -> PythonExpression:
         elif argument_text(scope, call, at) not in ("", "0"):
             time = as_int(translate_argument(scope, call.arguments[at]))
             number = constant_number(time)
-            seconds = f"{number / 1000:g}" if number else f"{time.as_operand(7)} / 1000"
+            seconds = (
+                f"{number / 1000:g}" if number else f"{time.as_parenthesized_operand(7)} / 1000"
+            )
             emit_relay_option(scope, option, seconds)
-    return TRUE
+    return TRUE_LITERAL
 
 
 def _assign_timeout(
@@ -448,7 +475,7 @@ def _assign_timeout(
 
 def _convert_disable_6xx(scope: TranslationScope, call: Call) -> PythonExpression:
     emit_relay_option(scope, "continue_on_6xx", str(argument_text(scope, call) != "0"))
-    return TRUE
+    return TRUE_LITERAL
 
 
 def _convert_serial_forking(scope: TranslationScope, call: Call) -> PythonExpression:
@@ -457,17 +484,17 @@ def _convert_serial_forking(scope: TranslationScope, call: Call) -> PythonExpres
         "one relay() tries all contacts in the order of their q values, whatever they respond;"
         " the failure_route runs only afterwards, and finds no further contact"
     )
-    return TRUE
+    return TRUE_LITERAL
 
 
 def _convert_next_contacts(scope: TranslationScope, call: Call) -> PythonExpression:
     scope.skip_statement("relay() tries all contacts in the order of their q values")
-    return FALSE if scope.context == FAILURE_CONTEXT else TRUE
+    return FALSE_LITERAL if scope.context == FAILURE_ROUTE_CONTEXT else TRUE_LITERAL
 
 
 def _convert_uac_auth(scope: TranslationScope, call: Call) -> PythonExpression:
     scope.add_report_note("set the gateway's username and password in sipherd.toml")
-    return FALSE
+    return FALSE_LITERAL
 
 
 def _convert_b2bua(scope: TranslationScope, call: Call) -> PythonExpression:
@@ -475,7 +502,7 @@ def _convert_b2bua(scope: TranslationScope, call: Call) -> PythonExpression:
     if argument_text(scope, call) != "top hiding":
         return reject_call(scope, call, "only the B2B scenario 'top hiding' is supported")
     scope.emit_line("request.b2bua()")
-    scope.add_facts(removed=[Fact.NO_RECORD_ROUTE])
+    scope.add_facts(removed=[Fact.NOT_RECORD_ROUTED])
     return convert_relay(scope, Call(call.name, []))
 
 
@@ -494,7 +521,7 @@ def _convert_send_request(scope: TranslationScope, call: Call) -> PythonExpressi
         if name in fields
     ]
     scope.emit_line(f"request.send_request({', '.join(given)})")
-    return TRUE
+    return TRUE_LITERAL
 
 
 _UAC_REQ_FIELDS: Final = {
@@ -502,13 +529,13 @@ _UAC_REQ_FIELDS: Final = {
     "body": "body={}",
     "furi": "from_uri={} or None",
 }
-HANDLERS: Final[dict[str, Handler]] = {
+HANDLERS: Final[dict[str, CallTranslator]] = {
     "relay": convert_relay,
     "arm": _convert_t_on_route,
     "t_is_set": _convert_t_is_set,
     "route_type": _convert_route_type_test,
     "check_transaction": _convert_check_transaction,
-    "response_test": _convert_response_test,
+    "response_test": _convert_response_status_test,
     "t_set_fr": _convert_t_set_fr,
     "disable_6xx": _convert_disable_6xx,
     "serial_forking": _convert_serial_forking,
@@ -523,5 +550,7 @@ VARIABLE_READERS: Final[dict[str, Callable[..., PythonExpression]]] = dict.fromk
 VARIABLE_ASSIGNERS: Final[dict[str, Callable[..., None]]] = {
     **dict.fromkeys(("T_fr_inv_timeout", "T_fr_timeout"), _assign_timeout),
     # the relay reads these AVPs
-    **dict.fromkeys((f"modparam {each}" for each in TIMEOUT_PARAMETERS), lambda *_: None),
+    **dict.fromkeys(
+        (f"modparam {each}" for each in RELAY_OPTION_BY_TIMEOUT_MODPARAM), lambda *_: None
+    ),
 }

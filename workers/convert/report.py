@@ -16,7 +16,7 @@ VERDICT_CONVERTED, VERDICT_NOTHING_TO_DO, VERDICT_NEEDS_DECISION = (
 )
 # a later line of a block that is reported on its first line
 VERDICT_CONTINUATION_LINE: Final = "continued"
-GENERAL_DIFFERENCES: Final = (
+GENERAL_DIFFERENCES_NOTE: Final = (
     "This report omits the differences in docs/migrate.md#differences-in-every-converted-script."
 )
 
@@ -42,7 +42,7 @@ class ReportCollector:
 
     def __init__(self, lines: list[SourceLine]) -> None:
         self.lines = lines
-        self.verdict_ranges: list[tuple[int, int, ReportEntry]] = []
+        self.verdicts_with_line_ranges: list[tuple[int, int, ReportEntry]] = []
         self.overriding_verdicts: list[tuple[int, int, ReportEntry]] = []
 
     def record_verdict(
@@ -58,7 +58,9 @@ class ReportCollector:
 
         `text` explains the verdict, and `severity` is its severity.
         """
-        self.verdict_ranges.append((first_line, last_line, ReportEntry(verdict, text, severity)))
+        self.verdicts_with_line_ranges.append(
+            (first_line, last_line, ReportEntry(verdict, text, severity))
+        )
 
     def override_verdict(
         self, first_line: int, last_line: int, text: str, verdict: str = VERDICT_NOTHING_TO_DO
@@ -74,7 +76,7 @@ class ReportCollector:
         """
         found: list[list[ReportEntry]] = [[] for _ in self.lines]
         for first_line, last_line, entry in sorted(
-            self.verdict_ranges, key=lambda mark: mark[0] - mark[1]
+            self.verdicts_with_line_ranges, key=lambda mark: mark[0] - mark[1]
         ):
             for row in range(first_line, last_line + 1):
                 has_decision = found[row] and found[row][0].verdict == VERDICT_NEEDS_DECISION
@@ -96,14 +98,14 @@ SEVERITY_HEADINGS: Final = {
 }
 
 
-class LineReport(NamedTuple):
+class SourceLineVerdict(NamedTuple):
     """A source line and its verdict in the conversion report."""
 
     line: SourceLine
     entry: ReportEntry
 
 
-def summarize_verdicts(line_reports: list[LineReport], has_general_problems: bool) -> str:
+def summarize_verdicts(line_reports: list[SourceLineVerdict], has_general_problems: bool) -> str:
     """Return the report's summary sentence, which says whether the conversion is complete.
 
     It is incomplete if important lines need a decision, or if `has_general_problems` is True.
@@ -126,12 +128,12 @@ _PASSWORD_PATTERN: Final = re.compile(
 )
 
 
-def format_report(line_reports: list[LineReport], summary: str, remarks: list[str]) -> str:
+def format_report(line_reports: list[SourceLineVerdict], summary: str, remarks: list[str]) -> str:
     """Return the text of the conversion report, convert.txt.
 
     The lines that need a decision by the operator come first, the most severe at the top.
     """
-    out = [f"{summary}.", *remarks, GENERAL_DIFFERENCES]
+    out = [f"{summary}.", *remarks, GENERAL_DIFFERENCES_NOTE]
     for severity in SEVERITIES:
         found = [
             item for item in line_reports if item.entry[::2] == (VERDICT_NEEDS_DECISION, severity)

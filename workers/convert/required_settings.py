@@ -7,13 +7,14 @@ from collections.abc import Mapping
 from typing import Final
 
 from proxy.storage.modes import DIALOG_MODE_NONE, NO_DB
-from workers.convert.scope import DISPATCH_BY_PRIORITY_KEY, DISPATCH_BY_WEIGHT_KEY
+from workers.convert.scope import SCRIPT_DISPATCHES_BY_PRIORITY_KEY, SCRIPT_DISPATCHES_BY_WEIGHT_KEY
 from workers.convert.setting_converters import LOOPBACK_ADDRESS, TRANSPORTS, DispatcherEntry
-from workers.convert.settings import SettingsBuilder, Value
+from workers.convert.settings import SettingsBuilder, TomlValue
 
-_INACTIVE, _DISABLED, _PROBING = 1, 4, 8  # flags of a gateway in dispatcher.list
+# flags of a gateway in dispatcher.list
+_DISPATCHER_FLAG_INACTIVE, _DISPATCHER_FLAG_DISABLED, _DISPATCHER_FLAG_PROBING = 1, 4, 8
 # Where sipherd's defaults differ from both servers, with the setting that makes each one matter.
-_ORIGINAL_BEHAVIOUR: Final = {
+_COMPATIBILITY_SETTINGS: Final = {
     '[registrar] short_expires = "raise"': ("listen", "udp"),
     "[registrar] expires_jitter = 0.0": ("listen", "udp"),
     "[auth] cache_ttl = 1": ("auth", "enabled"),
@@ -28,8 +29,8 @@ def add_required_settings(
     """Add the settings without which the policy cannot run. Return remarks for the report."""
     if (
         builder.is_kamailio
-        and "listen" not in builder.original_values
-        and builder.original_values.get("disable_tcp") != "1"
+        and "listen" not in builder.script_setting_values
+        and builder.script_setting_values.get("disable_tcp") != "1"
     ):
         builder.append_to_list_setting(
             "listen", "tcp", f"{LOOPBACK_ADDRESS}:{builder.default_port('tcp')}"
@@ -38,17 +39,17 @@ def add_required_settings(
         address = f"{LOOPBACK_ADDRESS}:{builder.default_port('udp')}"
         builder.append_to_list_setting("listen", "udp", address)
     _apply_advertised_address(builder)
-    _defer_tls_listeners(builder)
+    _comment_out_tls_without_certificate(builder)
     builder.set_setting("[routing] script", "routing.py")
     _make_expires_consistent(builder)
     for name, value in notes.items():
         if re.fullmatch(r"\[[\w.-]+\] \w+", name):  # a setting that a function needs
             builder.set_from_toml(f"{name} = {value}")
     _add_database_gateway_sets(builder, policy)
-    if DISPATCH_BY_PRIORITY_KEY in notes and "dispatcher" in builder.gateway_sets:
+    if SCRIPT_DISPATCHES_BY_PRIORITY_KEY in notes and "dispatcher" in builder.gateway_sets:
         builder.gateway_sets["dispatcher"]["order"] = "listed"  # the rows are sorted by priority
     _add_dispatcher_list_sets(builder, policy, notes)
-    _add_sql_beside_redis(builder)
+    _add_sqlite_if_only_redis(builder)
     uses = {
         "auth": r"\.(?:authorize|challenge)\(",
         "lookups": r"\.http_(?:get|post)\(",
@@ -65,7 +66,7 @@ def add_required_settings(
     if builder.get_setting("dialog", "cdr_file"):
         builder.set_setting("[dialog] enabled", True)
     _track_only_created_dialogs(builder, policy)
-    for line, needed in _ORIGINAL_BEHAVIOUR.items():
+    for line, needed in _COMPATIBILITY_SETTINGS.items():
         section, key = line[1:].partition(" =")[0].split("] ")
         if builder.get_setting(*needed) and builder.get_setting(section, key) is None:
             builder.set_from_toml(line, "same as the original server")
@@ -77,7 +78,7 @@ def add_required_settings(
         ]
         if name not in known:
             builder.append_to_list_setting("dialog", key, name)
-    return _avoid_kamailio_tables(builder) if builder.is_kamailio else []
+    return _disable_storage_in_kamailio_tables(builder) if builder.is_kamailio else []
 
 
 def _track_only_created_dialogs(builder: SettingsBuilder, policy: str) -> None:
@@ -119,13 +120,13 @@ def _apply_advertised_address(builder: SettingsBuilder) -> None:
         for kind in TRANSPORTS:
             listed = builder.get_list_setting("listen", kind)
             for at, item in enumerate(listed):
-                port = builder.original_values.get("advertised_port", item.rpartition(":")[2])
+                port = builder.script_setting_values.get("advertised_port", item.rpartition(":")[2])
                 is_taken = any(other.endswith(f"={host}:{port}") for other in listed)
                 if "=" not in item and ("[" in item) == ("[" in host) and not is_taken:
                     listed[at] = f"{item}={host}:{port}"
 
 
-def _defer_tls_listeners(builder: SettingsBuilder) -> None:
+def _comment_out_tls_without_certificate(builder: SettingsBuilder) -> None:
     """Comment out the TLS and WSS listeners if no certificate was found."""
     if builder.get_setting("tls", "certificate"):
         return
@@ -137,10 +138,10 @@ def _defer_tls_listeners(builder: SettingsBuilder) -> None:
             builder.pending_tls_listeners[kind] = setting_value.value
 
 
-def _gateway_set_options(builder: SettingsBuilder, probe_parameter: str) -> dict[str, Value]:
+def _gateway_set_options(builder: SettingsBuilder, probe_parameter: str) -> dict[str, TomlValue]:
     """Return the ping interval and the response timeout that apply to a module's gateways."""
-    options: dict[str, Value] = {}
-    if (probe := builder.original_values.get(probe_parameter, "")).isdecimal():
+    options: dict[str, TomlValue] = {}
+    if (probe := builder.script_setting_values.get(probe_parameter, "")).isdecimal():
         options["probe"] = min(int(probe), 86_400)
     if timeout := builder.get_setting("resolver", "failover_seconds"):
         options["silence"] = timeout
@@ -180,26 +181,28 @@ def _add_dispatcher_list_sets(
         }
         members = [*enumerate(rows, 1)]
         if (
-            DISPATCH_BY_PRIORITY_KEY in notes
+            SCRIPT_DISPATCHES_BY_PRIORITY_KEY in notes
         ):  # of equal priorities, Kamailio takes the last line first
             builder.gateway_sets[name]["order"] = "listed"
             members.sort(key=lambda each: (each[1].priority, each[0]), reverse=builder.is_kamailio)
-        pings_all = builder.original_values.get("dispatcher.ds_probing_mode") in ("1", "2")
+        pings_all = builder.script_setting_values.get("dispatcher.ds_probing_mode") in ("1", "2")
         for at, row in members:
-            member: dict[str, Value] = {"uri": row.uri}
+            member: dict[str, TomlValue] = {"uri": row.uri}
             is_pinged = builder.gateway_sets[name].get("probe") and (
-                pings_all or row.flags & _PROBING
+                pings_all or row.flags & _DISPATCHER_FLAG_PROBING
             )
-            if row.flags & _DISABLED or (row.flags & _INACTIVE and not is_pinged):
+            if row.flags & _DISPATCHER_FLAG_DISABLED or (
+                row.flags & _DISPATCHER_FLAG_INACTIVE and not is_pinged
+            ):
                 member["enabled"] = False
             weight = re.search(r"\br?weight=(\d+)", row.attributes)
-            if DISPATCH_BY_WEIGHT_KEY in notes and weight:
+            if SCRIPT_DISPATCHES_BY_WEIGHT_KEY in notes and weight:
                 member["weight"] = int(weight[1])
             member |= {"attrs": row.attributes} if row.attributes else {}
-            builder.gateway_members.setdefault(name, {})[f"gateway-{number}-{at}"] = member
+            builder.members_by_gateway_set.setdefault(name, {})[f"gateway-{number}-{at}"] = member
 
 
-def _avoid_kamailio_tables(builder: SettingsBuilder) -> list[str]:
+def _disable_storage_in_kamailio_tables(builder: SettingsBuilder) -> list[str]:
     """Turn off database storage of registrations and dialogs for a converted Kamailio script.
 
     sipherd would otherwise write to Kamailio's `location` and `dialog` tables. Return a remark for
@@ -224,7 +227,7 @@ def _avoid_kamailio_tables(builder: SettingsBuilder) -> list[str]:
     return remarks
 
 
-def _add_sql_beside_redis(builder: SettingsBuilder) -> None:
+def _add_sqlite_if_only_redis(builder: SettingsBuilder) -> None:
     """Add an SQLite database to the settings if the only configured storage is Redis.
 
     Redis only stores registrations, so everything else needs an SQL database.

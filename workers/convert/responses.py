@@ -7,16 +7,16 @@ from typing import Final
 
 from proxy.constants import reason_phrase
 from workers.convert.arguments import (
-    Handler,
+    CallTranslator,
     argument_text,
     reject_call,
     text_argument,
     translate_argument,
 )
 from workers.convert.code import (
-    BOOL,
+    BOOL_TYPE,
     NOT_PRECEDENCE,
-    TRUE,
+    TRUE_LITERAL,
     PythonExpression,
     as_int,
     as_str,
@@ -28,24 +28,24 @@ from workers.convert.code import (
 from workers.convert.flow_state import Fact
 from workers.convert.grammar import Call, format_expression
 from workers.convert.identity import report_ignored_auth_failure, report_ignored_changes
-from workers.convert.layout import IfNode, LineNode
+from workers.convert.layout import IfNode, SimpleStatementNode
 from workers.convert.mappings import SEVERITY_MINOR
 from workers.convert.matching import build_method_test
 from workers.convert.messages import translate_header_lines
 from workers.convert.scope import (
-    BRANCH_CONTEXT,
-    REPLY_CONTEXT,
-    REQUEST_CONTEXT,
+    BRANCH_ROUTE_CONTEXT,
+    REPLY_ROUTE_CONTEXT,
+    REQUEST_ROUTE_CONTEXT,
     TranslationScope,
 )
 from workers.convert.variables import translate_format_string
 
-_REPLY_HEADERS_CODE: Final = 'request.values.get("reply_headers", [])'
+_REPLY_HEADERS_EXPRESSION: Final = 'request.values.get("reply_headers", [])'
 
 
 def _convert_reply(scope: TranslationScope, call: Call) -> PythonExpression:
     """Translate `sl_send_reply(404, "Not here")` and similar."""
-    if scope.context in (REPLY_CONTEXT, BRANCH_CONTEXT):
+    if scope.context in (REPLY_ROUTE_CONTEXT, BRANCH_ROUTE_CONTEXT):
         return reject_call(scope, call, f"a {scope.context} route cannot respond here")
     status = as_int(translate_argument(scope, call.arguments[0]))
     number = constant_number(status)
@@ -53,13 +53,13 @@ def _convert_reply(scope: TranslationScope, call: Call) -> PythonExpression:
         return reject_call(scope, call, "this is not a status code")
     if number == 100:
         return scope.skip_statement("sipherd sends 100 Trying by itself")
-    if scope.may_have_fact(Fact.AUTH_REJECTED):
+    if scope.may_have_fact(Fact.AUTH_REJECTION_ALREADY_SENT):
         text = f"{format_expression(call)}: authorize() has already sent 401, 407 or 403"
         scope.add_report_note(text, SEVERITY_MINOR)
-        scope.add_facts(removed=[Fact.AUTH_REJECTED])
-        if not scope.may_have_fact(Fact.UNHANDLED):
-            return TRUE
-    if scope.context == REQUEST_CONTEXT and scope.may_have_fact(Fact.RELAYED):
+        scope.add_facts(removed=[Fact.AUTH_REJECTION_ALREADY_SENT])
+        if not scope.may_have_fact(Fact.NOT_YET_REPLIED_OR_RELAYED):
+            return TRUE_LITERAL
+    if scope.context == REQUEST_ROUTE_CONTEXT and scope.may_have_fact(Fact.REQUEST_RELAYED):
         text = "a response after the relay cancels it; the original let it continue"
         scope.add_report_note(text)
     arguments = [status.text]
@@ -69,7 +69,7 @@ def _convert_reply(scope: TranslationScope, call: Call) -> PythonExpression:
         reason = str_literal(text)  # it takes a variable or a constant, but no mixture
     if text and not (number and constant_value(reason) == reason_phrase(number).decode()):
         arguments.append(reason.text)
-    headers = [_REPLY_HEADERS_CODE] if scope.may_have_fact(Fact.REPLY_HEADERS_ADDED) else []
+    headers = [_REPLY_HEADERS_EXPRESSION] if scope.may_have_fact(Fact.REPLY_HEADERS_ADDED) else []
     if number is None or 300 <= number < 400:
         headers.append(f"redirect_contacts(request, {status.text})")
     arguments += [f"headers={' + '.join(headers)}"] if headers else []
@@ -78,8 +78,8 @@ def _convert_reply(scope: TranslationScope, call: Call) -> PythonExpression:
     )
     scope.emit_line(f"request.reply({', '.join(arguments)})")
     if number and number >= 200:
-        scope.add_facts(removed=[Fact.UNHANDLED])
-    return TRUE
+        scope.add_facts(removed=[Fact.NOT_YET_REPLIED_OR_RELAYED])
+    return TRUE_LITERAL
 
 
 def _convert_options_reply(scope: TranslationScope, call: Call) -> PythonExpression:
@@ -87,7 +87,7 @@ def _convert_options_reply(scope: TranslationScope, call: Call) -> PythonExpress
     part.
     """
     report_ignored_changes(scope, call)
-    has_no_user = PythonExpression("not request.uri.user", BOOL, NOT_PRECEDENCE)
+    has_no_user = PythonExpression("not request.uri.user", BOOL_TYPE, NOT_PRECEDENCE)
     test = logical_and(build_method_test(scope, {"OPTIONS"}), has_no_user)
     headers = '{"Accept": "*/*", "Accept-Encoding": "", "Accept-Language": "en"}'
     scope.emit_guarded(test, f"request.reply(200, headers={headers})")
@@ -95,11 +95,13 @@ def _convert_options_reply(scope: TranslationScope, call: Call) -> PythonExpress
 
 
 def _convert_reply_error(scope: TranslationScope, call: Call) -> PythonExpression:
-    if scope.context != REQUEST_CONTEXT or not scope.may_have_fact(Fact.UNHANDLED):
+    if scope.context != REQUEST_ROUTE_CONTEXT or not scope.may_have_fact(
+        Fact.NOT_YET_REPLIED_OR_RELAYED
+    ):
         return scope.skip_statement("relay() and save() send their own error responses")
     scope.emit_line("request.reply(500)")
-    scope.add_facts(removed=[Fact.UNHANDLED])
-    return TRUE
+    scope.add_facts(removed=[Fact.NOT_YET_REPLIED_OR_RELAYED])
+    return TRUE_LITERAL
 
 
 def _convert_append_to_reply(scope: TranslationScope, call: Call) -> PythonExpression:
@@ -110,17 +112,17 @@ def _convert_append_to_reply(scope: TranslationScope, call: Call) -> PythonExpre
     pairs = lines if isinstance(lines, str) else f"[{', '.join(f'({line})' for line in lines)}]"
     scope.emit_line(f'request.values.setdefault("reply_headers", []).extend({pairs})')
     scope.add_facts(Fact.REPLY_HEADERS_ADDED)
-    return TRUE
+    return TRUE_LITERAL
 
 
 def _convert_change_status(scope: TranslationScope, call: Call) -> PythonExpression:
-    if scope.context != REPLY_CONTEXT:
+    if scope.context != REPLY_ROUTE_CONTEXT:
         return reject_call(scope, call, "only an on_reply handler can change a response")
-    if "503" in " ".join(map(format_expression, scope.enclosing_tests)):
+    if "503" in " ".join(map(format_expression, scope.enclosing_conditions)):
         scope.add_report_note("a 503 becomes 500 without running a reply route")
     status = as_int(translate_argument(scope, call.arguments[0])).text
     scope.emit_line(f"reply.change_status({status}, {text_argument(scope, call, 1).text})")
-    return TRUE
+    return TRUE_LITERAL
 
 
 def _convert_save(scope: TranslationScope, call: Call) -> PythonExpression:
@@ -129,7 +131,7 @@ def _convert_save(scope: TranslationScope, call: Call) -> PythonExpression:
     is_silent = (
         "no-reply" in flags or ("r" in flags and "-" not in flags) or flags.endswith(tuple("2367"))
     )
-    if scope.context != REQUEST_CONTEXT or is_silent:
+    if scope.context != REQUEST_ROUTE_CONTEXT or is_silent:
         return reject_call(scope, call, "this mid-registrar feature is not supported")
     saves = set(re.findall(r"\bsave\s*\(\s*([^;)]*?)\s*\)", scope.script_text))
     if len(saves) > 1:
@@ -145,20 +147,22 @@ def _convert_save(scope: TranslationScope, call: Call) -> PythonExpression:
         scope.constants["[registrar] path_mode"] = f'"{mode}"'
     report_ignored_changes(scope, call)
     report_ignored_auth_failure(scope)
-    scope.add_facts(removed=[Fact.UNHANDLED])
-    return PythonExpression("request.save()", BOOL)
+    scope.add_facts(removed=[Fact.NOT_YET_REPLIED_OR_RELAYED])
+    return PythonExpression("request.save()", BOOL_TYPE)
 
 
 def _convert_handle_subscribe(scope: TranslationScope, call: Call) -> PythonExpression:
     text = "handle_subscribe(): sipherd serves BLF only, and rejects other events with 489"
     scope.add_report_note(text, SEVERITY_MINOR)
-    is_other = PythonExpression("not await request.accept_subscription()", BOOL, NOT_PRECEDENCE)
-    scope.emitted_nodes.append(IfNode(is_other, [LineNode("request.reply(489)")], []))
-    scope.add_facts(removed=[Fact.UNHANDLED])
-    return TRUE
+    is_other = PythonExpression(
+        "not await request.accept_subscription()", BOOL_TYPE, NOT_PRECEDENCE
+    )
+    scope.emitted_nodes.append(IfNode(is_other, [SimpleStatementNode("request.reply(489)")], []))
+    scope.add_facts(removed=[Fact.NOT_YET_REPLIED_OR_RELAYED])
+    return TRUE_LITERAL
 
 
-HANDLERS: Final[dict[str, Handler]] = {
+HANDLERS: Final[dict[str, CallTranslator]] = {
     "reply": _convert_reply,
     "options_reply": _convert_options_reply,
     "reply_error": _convert_reply_error,

@@ -8,14 +8,14 @@ from typing import Final
 
 from workers.convert import policy_runtime, value_runtime
 
-HELPER_SOURCES: Final = {
+SOURCE_BY_HELPER_FUNCTION: Final = {
     name: "\n" + re.sub(r"  # type: .*", "", inspect.getsource(getattr(module, name)))
     for module in (policy_runtime, value_runtime)
     for name in module.__all__
 }
-_IMPORTABLE_MODULES: Final = (
+_IMPORTABLE_STDLIB_MODULES: Final = (
     "base64 functools hashlib ipaddress json os random re time urllib.parse uuid"
 )
-IMPORTS: Final = {
-    name.partition(".")[0]: f"import {name}" for name in _IMPORTABLE_MODULES.split()
+IMPORT_LINE_BY_NAME: Final = {
+    name.partition(".")[0]: f"import {name}" for name in _IMPORTABLE_STDLIB_MODULES.split()
 } | {"Any": "from typing import Any"}

@@ -12,16 +12,16 @@ from proxy.sip.message import Message, parse
 from proxy.sip.patching import build_ack, build_cancel
 from workers.testing.policy_kit import credentials
 
-PASSWORD: Final = "secret"
+TEST_USER_PASSWORD: Final = "secret"
 PHONE_HOSTS: Final = {
     "alice": "10.77.0.1",
     "bob": "10.77.0.2",
     "eve": "10.77.0.9",
     "probe": "10.77.0.8",
 }
-PORT: Final = 5060
-MAX_STEPS: Final = 60  # ends a scenario in which the server retries for ever
-SDP: Final = (
+SIP_PORT: Final = 5060
+MAX_STEPS_PER_SCENARIO: Final = 60  # ends a scenario in which the server retries for ever
+SDP_TEMPLATE: Final = (
     "v=0\r\no=- 1 1 IN IP4 {0}\r\ns=-\r\nc=IN IP4 {0}\r\nt=0 0\r\nm=audio 4000 RTP/AVP 8 0\r\n"
     "a=rtpmap:8 PCMA/8000\r\na=rtpmap:0 PCMU/8000\r\n"
 )
@@ -75,10 +75,11 @@ class Scenario(NamedTuple):
     response_headers: Sequence[str] = ()
     in_dialog: Sequence[str] = ("BYE",)
     transport: str = "udp"
-    password: str = PASSWORD
+    password: str = TEST_USER_PASSWORD
 
 
-Step = tuple[str, list[CapturedMessage]]  # what a peer sent, and what the server sent as a result
+# what a peer sent, and what the server sent as a result
+ScenarioStep = tuple[str, list[CapturedMessage]]
 
 
 def _build_message(lines: list[str], replacements: Sequence[str], body: str) -> bytes:
@@ -107,13 +108,13 @@ class ScenarioPlayer:
         self.call_id_prefix = call_id_prefix  # makes Call-IDs and branches unique among players
         self.scenario_number = 0
         self.seen_messages: set[tuple[Flow, bytes]] = set()
-        self.past_call_ids: set[bytes] = set()
+        self.earlier_scenario_call_ids: set[bytes] = set()
 
-    def play(self, scenario: Scenario) -> list[Step]:
+    def play(self, scenario: Scenario) -> list[ScenarioStep]:
         """Play a scenario until no peer has anything left to send, and return its steps."""
         self.scenario, self.scenario_number, self.cseq = scenario, self.scenario_number + 1, 0
         self.flow = Flow(
-            scenario.transport, (PHONE_HOSTS[scenario.caller], PORT), self.network.server
+            scenario.transport, (PHONE_HOSTS[scenario.caller], SIP_PORT), self.network.server
         )
         self.queue: deque[tuple[str, Flow, bytes]] = deque()
         self.branches: dict[
@@ -124,8 +125,8 @@ class ScenarioPlayer:
         self.in_dialog: list[str] = []
         self.is_pending = True
         self._send_initial_request()
-        steps: list[Step] = []
-        while len(steps) < MAX_STEPS:
+        steps: list[ScenarioStep] = []
+        while len(steps) < MAX_STEPS_PER_SCENARIO:
             if self.queue:
                 name, flow, data = self.queue.popleft()
                 self.network.send(flow, data)
@@ -138,7 +139,7 @@ class ScenarioPlayer:
             for item in found:
                 message = parse(item.data)
                 (self._on_request if message.is_request else self._on_response)(item, message)
-        self.past_call_ids |= {parse(data).call_id for _, data in self.seen_messages}
+        self.earlier_scenario_call_ids |= {parse(data).call_id for _, data in self.seen_messages}
         return steps
 
     def _receive(self, wait_s: float) -> list[CapturedMessage]:
@@ -150,7 +151,8 @@ class ScenarioPlayer:
         while not found and waited_s <= wait_s and (got := self.network.receive(wait_s - waited_s)):
             for item in got:
                 is_old = (
-                    item[:2] in self.seen_messages or parse(item.data).call_id in self.past_call_ids
+                    item[:2] in self.seen_messages
+                    or parse(item.data).call_id in self.earlier_scenario_call_ids
                 )
                 self.seen_messages.add(item[:2])
                 if (
@@ -181,9 +183,9 @@ class ScenarioPlayer:
             f"To: <{aor if scenario.method == 'REGISTER' else scenario.uri}>",
             f"Call-ID: {self.call_id_prefix}-{self.scenario_number}",
             f"CSeq: {self.cseq} {scenario.method}",
-            f"Contact: <sip:{scenario.caller}@{host}:{PORT}>",
+            f"Contact: <sip:{scenario.caller}@{host}:{SIP_PORT}>",
         ]
-        offer = SDP.format(host) if scenario.method == "INVITE" else ""
+        offer = SDP_TEMPLATE.format(host) if scenario.method == "INVITE" else ""
         body = offer if scenario.body is None else scenario.body
         self.request = parse(_build_message(lines, [*scenario.headers, *extra_headers], body))
         name = scenario.method + (" with credentials" if extra_headers else "")
@@ -222,7 +224,7 @@ class ScenarioPlayer:
         lines.append(f"To: {_header_value(request, 'To')}{tag}")
         is_invite = request.method == "INVITE"
         lines += [f"Contact: <sip:callee@{host}:{port}>"] if is_invite and status < 300 else []
-        body = SDP.format(host) if is_invite and status in (183, 200) else ""
+        body = SDP_TEMPLATE.format(host) if is_invite and status in (183, 200) else ""
         return _build_message(lines, self.scenario.response_headers, body)
 
     def _on_response(self, captured: CapturedMessage, response: Message) -> None:
@@ -267,7 +269,7 @@ class ScenarioPlayer:
         lines += [f"Route: {item}" for item in reversed(routes)]
         lines += [f"From: {parties[0]}", f"To: {parties[1]}", f"CSeq: {self.cseq} {method}"]
         lines += [f"Call-ID: {learned.call_id.decode()}"]
-        body = SDP.format(flow.peer[0]) if method == "INVITE" else ""
+        body = SDP_TEMPLATE.format(flow.peer[0]) if method == "INVITE" else ""
         lines += [f"Contact: <sip:moved@{flow.peer[0]}:{flow.peer[1]}>"] if body else []
         self.queue.append((f"in-dialog {name}", flow, _build_message(lines, (), body)))
 

@@ -12,13 +12,13 @@ from typing import Any, Final, TypeVar
 
 from workers.convert.code import (
     AND_PRECEDENCE,
-    ANY,
+    ANY_TYPE,
     ATOM_PRECEDENCE,
-    BOOL,
+    BOOL_TYPE,
     COMPARISON_PRECEDENCE,
-    FALSE,
+    FALSE_LITERAL,
     NOT_PRECEDENCE,
-    TRUE,
+    TRUE_LITERAL,
     PythonExpression,
     is_side_effect_free,
     is_unsupported,
@@ -28,8 +28,8 @@ from workers.convert.code import (
     split_outside_brackets,
 )
 from workers.convert.flow_state import (
-    INITIAL_STATE,
-    UNREACHABLE,
+    REQUEST_ARRIVAL_STATE,
+    UNREACHABLE_STATE,
     FlowState,
     narrow_state_by_condition,
 )
@@ -43,14 +43,14 @@ from workers.convert.grammar import (
     format_expression,
     walk_expression,
 )
-from workers.convert.layout import IfNode, LineNode, Nodes
+from workers.convert.layout import CodeNodes, IfNode, SimpleStatementNode
 from workers.convert.mappings import SEVERITY_ROUTING, split_words
 from workers.convert.report import VERDICT_NEEDS_DECISION, ReportCollector, ReportEntry
-from workers.convert.runtime_source import HELPER_SOURCES, IMPORTS
-from workers.convert.tokens import TEXT as QUOTED
+from workers.convert.runtime_source import IMPORT_LINE_BY_NAME, SOURCE_BY_HELPER_FUNCTION
+from workers.convert.tokens import STRING_TOKEN as QUOTED
 from workers.convert.tokens import unquote_string_literal
 
-REQUEST_CONTEXT, REPLY_CONTEXT, FAILURE_CONTEXT, BRANCH_CONTEXT = (
+REQUEST_ROUTE_CONTEXT, REPLY_ROUTE_CONTEXT, FAILURE_ROUTE_CONTEXT, BRANCH_ROUTE_CONTEXT = (
     "request",
     "reply",
     "failure",
@@ -58,32 +58,39 @@ REQUEST_CONTEXT, REPLY_CONTEXT, FAILURE_CONTEXT, BRANCH_CONTEXT = (
 )
 # A plain route is translated once for each context that calls it, under a route type of its own.
 SUBROUTE_TYPES: Final = {
-    REQUEST_CONTEXT: "route",
-    **{each: f"route on {each}" for each in (REPLY_CONTEXT, FAILURE_CONTEXT, BRANCH_CONTEXT)},
+    REQUEST_ROUTE_CONTEXT: "route",
+    **{
+        each: f"route on {each}"
+        for each in (REPLY_ROUTE_CONTEXT, FAILURE_ROUTE_CONTEXT, BRANCH_ROUTE_CONTEXT)
+    },
 }
-ROUTE_CONTEXTS: Final = {
-    "onreply_route": REPLY_CONTEXT,
-    "failure_route": FAILURE_CONTEXT,
-    "branch_route": BRANCH_CONTEXT,
+CONTEXT_BY_ROUTE_TYPE: Final = {
+    "onreply_route": REPLY_ROUTE_CONTEXT,
+    "failure_route": FAILURE_ROUTE_CONTEXT,
+    "branch_route": BRANCH_ROUTE_CONTEXT,
     **{kind: context for context, kind in SUBROUTE_TYPES.items()},
 }
 LOG_FUNCTIONS: Final = split_words(
     "xlog xdbg xinfo xnotice xwarn xerr xcrit xalert xbug log xlogl xlogm xlogml"
 )
 # What a route does: it only sets flags, only logs or changes the response, or anything else.
-FLAG_EFFECT, MESSAGE_EFFECT, OTHER_EFFECT = "flag", "message", "other"
+ROUTE_ONLY_SETS_FLAGS, ROUTE_LOGS_OR_EDITS_REPLY, ROUTE_HAS_OTHER_EFFECT = (
+    "flag",
+    "message",
+    "other",
+)
 MAIN_ROUTE: Final = "route[]"
-DEFAULT_REPLY_ROUTE: Final = "onreply_route[]"  # it needs no arming
+DEFAULT_ONREPLY_ROUTE_KEY: Final = "onreply_route[]"  # it needs no arming
 # Keys in `TranslationScope.constants` for facts about the script as a whole.
-IS_KAMAILIO_KEY = "the script is Kamailio's"
-DISPATCH_BY_PRIORITY_KEY = "ds_select_dst() takes the gateway with the highest priority"
-DISPATCH_BY_WEIGHT_KEY = "ds_select_dst() shares calls by the weights of the gateways"
-DISPATCHER_FROM_FILE_KEY = "the sets of dispatcher come from a file, not from a table"
-CDR_FIELDS_KEY = "the extra CDR fields, as name=variable"
-CHECKS_PRELOADED_ROUTE_KEY = "the script looks at the Route of new requests"
+SCRIPT_IS_KAMAILIO_KEY = "the script is Kamailio's"
+SCRIPT_DISPATCHES_BY_PRIORITY_KEY = "ds_select_dst() takes the gateway with the highest priority"
+SCRIPT_DISPATCHES_BY_WEIGHT_KEY = "ds_select_dst() shares calls by the weights of the gateways"
+SCRIPT_USES_DISPATCHER_FILE_KEY = "the sets of dispatcher come from a file, not from a table"
+SCRIPT_CDR_FIELDS_KEY = "the extra CDR fields, as name=variable"
+SCRIPT_CHECKS_PRELOADED_ROUTE_KEY = "the script looks at the Route of new requests"
 
 
-class StatementNeededError(Exception):
+class OperandNeedsStatementError(Exception):
     """Raised when translating an operand would need a separate statement before the expression.
 
     That is not possible if the operand is only evaluated conditionally, like the right side of
@@ -92,22 +99,22 @@ class StatementNeededError(Exception):
 
 
 @dataclass(slots=True)
-class RouteSummary:
+class TranslatedRouteSummary:
     """The result of translating one script route: its Python code and what a call of it does.
 
     It records, for example, whether the route can `exit`. The routes that
     call it and the next translation pass use this information.
     """
 
-    nodes: Nodes = field(default_factory=list)
-    jump_kinds: set[str] = field(default_factory=lambda: {"exit", "return"})
-    entry_state: FlowState | None = None
-    exit_state: FlowState | None = None
-    added_facts: frozenset[str] = frozenset()
-    return_type: str = ""  # BOOL or INT if a caller uses its return value
-    has_effect: bool = True
-    effect_kinds: frozenset[str] = frozenset()  # also those of the routes that it calls
-    initial_values: dict[str, str] = field(default_factory=dict)
+    nodes: CodeNodes = field(default_factory=list)
+    jump_keywords: set[str] = field(default_factory=lambda: {"exit", "return"})
+    flow_state_at_entry: FlowState | None = None
+    flow_state_after_return: FlowState | None = None
+    added_request_facts: frozenset[str] = frozenset()
+    return_type: str = ""  # BOOL_TYPE or INT_TYPE if a caller uses its return value
+    has_side_effect: bool = True
+    side_effect_kinds: frozenset[str] = frozenset()  # also those of the routes that it calls
+    initial_value_by_variable: dict[str, str] = field(default_factory=dict)
 
 
 @dataclass(slots=True)
@@ -118,8 +125,9 @@ class VariableUsage:
     writing_routes: set[str] = field(default_factory=set)
     value_types: set[str] = field(default_factory=set)
     # of a flag: the kinds of request for which it is read, as a bit mask
-    reading_request_kinds_mask: int = 0
-    persists_across_runs: bool = False  # a route may read the value from its own previous run
+    read_for_request_types_mask: int = 0
+    # a route may read the value from its own previous run
+    may_read_previous_run_value: bool = False
 
 
 ResultT = TypeVar("ResultT")
@@ -156,17 +164,17 @@ class PreviousPassResults(dict[str, ResultT]):
 
 
 @dataclass(slots=True)
-class RouteFunction:
+class RouteTranslationState:
     """The converter's state for the script route that it is translating into a Python function."""
 
     name: str
     context: str
-    initial_values: dict[str, str] = field(default_factory=dict)
+    initial_value_by_variable: dict[str, str] = field(default_factory=dict)
     assigned_variables: set[str] = field(default_factory=set)
-    added_facts: set[str] = field(default_factory=set)
+    added_request_facts: set[str] = field(default_factory=set)
     # Results for the next pass.
     variable_usage: dict[str, VariableUsage] = field(default_factory=dict)
-    reached_routes: dict[str, None] = field(default_factory=dict)
+    reachable_route_keys: dict[str, None] = field(default_factory=dict)
     flow_state_by_called_route: dict[str, FlowState] = field(default_factory=dict)
     return_type_by_route: dict[str, str] = field(default_factory=dict)
 
@@ -178,10 +186,10 @@ class RouteTranslation:
     The next translation pass reuses it if none of those inputs has changed.
     """
 
-    function: RouteFunction
-    summary: RouteSummary
-    route_dependencies: dict[str, RouteSummary | None]
-    variable_dependencies: dict[str, VariableUsage | None]
+    function: RouteTranslationState
+    summary: TranslatedRouteSummary
+    route_summaries_used: dict[str, TranslatedRouteSummary | None]
+    variable_usages_used: dict[str, VariableUsage | None]
     report_verdicts: list[tuple[int, int, ReportEntry]]
 
 
@@ -213,44 +221,47 @@ class TranslationScope:
         )
         self.script_text: str = last.script_text if last else ""  # without comment lines
         self.constants: dict[str, str] = last.constants if last else {}
-        self.python_names: dict[tuple[str, str], str] = last.python_names if last else {}
+        self.python_name_by_script_name: dict[tuple[str, str], str] = (
+            last.python_name_by_script_name if last else {}
+        )
         self.repeatable_routes: set[str] = (
             last.repeatable_routes if last else set()
         )  # routes that may run again
         self.pass_number: int = last.pass_number + 1 if last else 0
-        self.previous_pass_routes = PreviousPassResults[RouteSummary](
+        self.previous_pass_route_summaries = PreviousPassResults[TranslatedRouteSummary](
             last.route_summaries if last else {}
         )
-        self.previous_pass_variables = PreviousPassResults[VariableUsage](
+        self.previous_pass_variable_usage = PreviousPassResults[VariableUsage](
             last.variable_usage if last else {}
         )
         self.return_type_by_route: dict[str, str] = last.next_pass_return_types if last else {}
         self.next_pass_return_types: dict[str, str] = {}
-        self.route_summaries: dict[str, RouteSummary] = {}
+        self.route_summaries: dict[str, TranslatedRouteSummary] = {}
         self.variable_usage: dict[str, VariableUsage] = {}
         self.translations: dict[str, RouteTranslation] = {}
         # The present position in the script.
-        self.current_function = RouteFunction("", REQUEST_CONTEXT)
-        self.flow_state = INITIAL_STATE
-        self.state_at_returns = UNREACHABLE  # the facts at the current route's returns so far
-        self.emitted_nodes: Nodes = []
+        self.current_function = RouteTranslationState("", REQUEST_ROUTE_CONTEXT)
+        self.flow_state = REQUEST_ARRIVAL_STATE
+        # the facts at the current route's returns so far
+        self.flow_state_at_returns = UNREACHABLE_STATE
+        self.emitted_nodes: CodeNodes = []
         self.statement: Statement | None = None
         self.current_block: tuple[list[Statement], int] = [], 0  # with the statement's index
         self.statement_first_line = self.statement_last_line = 0
-        self.enclosing_tests: list[Expression] = []
+        self.enclosing_conditions: list[Expression] = []
         # the facts at each `break` of a loop
-        self.states_at_loop_breaks: list[FlowState] | None = None
+        self.flow_states_at_loop_breaks: list[FlowState] | None = None
         self.return_code: PythonExpression | None = None
         # `$rc` before the present call
         self.return_code_before_call: PythonExpression | None = None
-        self.inexact_rc_function = (
+        self.function_with_unknown_error_code = (
             ""  # the last function, if sipherd cannot tell its error codes apart
         )
         self.call_with_ignored_result: Expression | None = (
             None  # a call whose result the script ignores
         )
         self.skip_reasons: list[str] = []
-        self.short_circuit_depth = (
+        self.short_circuit_operand_depth = (
             0  # depth in right operands of `and` and `or`, which cannot emit lines
         )
 
@@ -269,12 +280,12 @@ class TranslationScope:
         """Return True if any of the flow analysis facts, such as "relayed", may be true for a
         request at the current script statement.
         """
-        return any(map(self.flow_state.kinds_with_fact, facts))
+        return any(map(self.flow_state.request_types_with_fact, facts))
 
     @property
     def is_kamailio(self) -> bool:
         """True for a Kamailio script, and False for an OpenSIPS script."""
-        return IS_KAMAILIO_KEY in self.constants
+        return SCRIPT_IS_KAMAILIO_KEY in self.constants
 
     @property
     def hides_topology(self) -> bool:
@@ -285,7 +296,7 @@ class TranslationScope:
 
     @property
     def context(self) -> str:
-        """The kind of route that is being translated, such as `REPLY_CONTEXT`."""
+        """The kind of route that is being translated, such as `REPLY_ROUTE_CONTEXT`."""
         return self.current_function.context
 
     @property
@@ -293,7 +304,7 @@ class TranslationScope:
         """True if the generated code may use `await` here. False in a reply route, because on_reply
         handlers are synchronous.
         """
-        return self.current_function.context != REPLY_CONTEXT
+        return self.current_function.context != REPLY_ROUTE_CONTEXT
 
     @property
     def is_in_log_statement(self) -> bool:
@@ -317,7 +328,7 @@ class TranslationScope:
         """Update the flow analysis: add facts about the request, such as "relayed", and drop
         `removed`.
         """
-        self.current_function.added_facts.update(added)
+        self.current_function.added_request_facts.update(added)
         self.flow_state = self.flow_state.with_facts(added, removed)
 
     def skip_statement(self, reason: str) -> PythonExpression:
@@ -325,12 +336,12 @@ class TranslationScope:
         `True`.
         """
         self.skip_reasons.append(reason)
-        return TRUE
+        return TRUE_LITERAL
 
     # -- implemented by the translator ----------------------------------------------------------
 
     @abstractmethod
-    def translate_block(self, statements: list[Statement]) -> Nodes:
+    def translate_block(self, statements: list[Statement]) -> CodeNodes:
         """Translate a list of statements, up to the first unreachable one."""
 
     @abstractmethod
@@ -353,14 +364,14 @@ class TranslationScope:
         """Return True if a route exists and does something, and mark it for translation."""
         if (kind, name) not in self.route_blocks:
             return False
-        known = self.previous_pass_routes.get(self.mark_route_reachable(kind, name))
-        return known is None or known.has_effect
+        known = self.previous_pass_route_summaries.get(self.mark_route_reachable(kind, name))
+        return known is None or known.has_side_effect
 
     def is_variable_assigned(self, name: str) -> bool:
         """Return True if the script assigns a value to this variable anywhere."""
-        usage = self.previous_pass_variables.get(name) or self.current_function.variable_usage.get(
+        usage = self.previous_pass_variable_usage.get(
             name
-        )
+        ) or self.current_function.variable_usage.get(name)
         return usage is not None and bool(usage.value_types)
 
     def mark_route_reachable(self, kind: str, name: str) -> str:
@@ -369,7 +380,7 @@ class TranslationScope:
         Return the route's key, such as "failure_route[X]".
         """
         key = f"{kind}[{name}]"
-        self.current_function.reached_routes.setdefault(key)
+        self.current_function.reachable_route_keys.setdefault(key)
         return key
 
     def function_name(self, key: str) -> str:
@@ -392,11 +403,13 @@ class TranslationScope:
             self.emit_line(f"raise NotImplementedError{text.removeprefix('missing')}")
         elif not is_side_effect_free(code):
             *before, last = split_outside_brackets(text, (" or ",))
-            line = LineNode(re.sub(r"^\((\w+) := (.*)\)$", r"\1 = \2", last.removeprefix(" or ")))
+            line = SimpleStatementNode(
+                re.sub(r"^\((\w+) := (.*)\)$", r"\1 = \2", last.removeprefix(" or "))
+            )
             if not before:
                 self.emit_line(line.text)
                 return
-            test = TRUE
+            test = TRUE_LITERAL
             for item in before:
                 test = logical_and(
                     test, negate_expression(_parse_or_operand(item.removeprefix(" or ")))
@@ -406,19 +419,19 @@ class TranslationScope:
     def emit_line(self, text: str, note: str = "") -> None:
         """Append a line of Python to the block that is being generated.
 
-        Raise `StatementNeededError` while translating an operand that is only evaluated
+        Raise `OperandNeedsStatementError` while translating an operand that is only evaluated
         conditionally, such as the right side of `&&`, because no statement can be placed there.
         """
-        if self.short_circuit_depth:
-            raise StatementNeededError
-        self.emitted_nodes.append(LineNode(text, note))
+        if self.short_circuit_operand_depth:
+            raise OperandNeedsStatementError
+        self.emitted_nodes.append(SimpleStatementNode(text, note))
 
     def emit_guarded(self, test: PythonExpression, text: str) -> None:
         """Emit a line that runs only if `test` is true."""
-        if test == FALSE:
+        if test == FALSE_LITERAL:
             return
         self.emit_line(text)
-        if test != TRUE:
+        if test != TRUE_LITERAL:
             self.emitted_nodes.append(IfNode(test, [self.emitted_nodes.pop()], []))
 
     def narrow_flow_state(
@@ -429,7 +442,7 @@ class TranslationScope:
         `state_before` is the state before the `if`. The result keeps only the kinds of request for
         which the condition `test` can have the truth value `test_result`.
         """
-        if self.current_function.context == REPLY_CONTEXT and any(
+        if self.current_function.context == REPLY_ROUTE_CONTEXT and any(
             isinstance(item, Call) and item.name == "has_totag" for item in walk_expression(test)
         ):
             return state_before  # here it tests the response's To tag
@@ -459,7 +472,7 @@ class TranslationScope:
             f"{short}: {reason}",
             severity,
         )
-        return PythonExpression(f"missing({self._quote_with_location(short)})", ANY)
+        return PythonExpression(f"missing({self._quote_with_location(short)})", ANY_TYPE)
 
     def add_report_note(self, text: str, severity: str = SEVERITY_ROUTING) -> None:
         """Add a note on the current script statement to the conversion report.
@@ -499,48 +512,52 @@ class TranslationScope:
 
         Also return True if that is not known yet.
         """
-        usage = self.previous_pass_variables.get(name)
-        return not self.previous_pass_variables or (
+        usage = self.previous_pass_variable_usage.get(name)
+        return not self.previous_pass_variable_usage or (
             usage is not None and bool(usage.reading_routes)
         )
 
-    def request_kinds_reading_flag(self, flag: str) -> int:
+    def request_types_reading_flag(self, flag: str) -> int:
         """Return the bit mask of the request kinds (method, initial or in-dialog) for which the
         script reads a flag; -1 if not known yet.
         """
-        usage = self.previous_pass_variables.get(flag)
+        usage = self.previous_pass_variable_usage.get(flag)
         return (
-            usage.reading_request_kinds_mask if usage else 0 if self.previous_pass_variables else -1
+            usage.read_for_request_types_mask
+            if usage
+            else 0
+            if self.previous_pass_variable_usage
+            else -1
         )
 
-    def is_variable_shared(self, name: str) -> bool:
+    def is_variable_in_request_values(self, name: str) -> bool:
         """Return True if a script variable must be stored in `request.values`.
 
         That is needed when its value must outlive one call of the generated function.
         """
-        usage = self.previous_pass_variables.get(name)
+        usage = self.previous_pass_variable_usage.get(name)
         if usage is None:
             return False
         readers, writers = usage.reading_routes, usage.writing_routes
         is_in_several = max(len(readers), len(writers)) > 1 or len(readers | writers) > 1
-        return is_in_several or (usage.persists_across_runs and bool(writers))
+        return is_in_several or (usage.may_read_previous_run_value and bool(writers))
 
-    def read_variable(self, name: str, kind: str = BOOL) -> PythonExpression:
+    def read_variable(self, name: str, kind: str = BOOL_TYPE) -> PythonExpression:
         """Return the Python code that reads a script flag or a route's argument, and record the
         read.
         """
         self.get_variable_usage(name).reading_routes.add(self.current_function.name)
         self.get_variable_usage(
             name
-        ).reading_request_kinds_mask |= self.flow_state.request_kinds_mask
+        ).read_for_request_types_mask |= self.flow_state.reachable_request_types_mask
         is_assigned = name in self.current_function.assigned_variables
         if not is_assigned and self.current_function.name in self.repeatable_routes:
-            self.get_variable_usage(name).persists_across_runs = True
-        if self.is_variable_shared(name):
+            self.get_variable_usage(name).may_read_previous_run_value = True
+        if self.is_variable_in_request_values(name):
             return PythonExpression(f'request.values.get("{name}")', kind)
         if not is_assigned:
-            self.current_function.initial_values.setdefault(
-                name, "False" if kind == BOOL else "None"
+            self.current_function.initial_value_by_variable.setdefault(
+                name, "False" if kind == BOOL_TYPE else "None"
             )
         return PythonExpression(name, kind)
 
@@ -550,11 +567,11 @@ class TranslationScope:
         """
         usage = self.get_variable_usage(name)
         usage.value_types.add(value.kind)
-        if not self.request_kinds_reading_flag(name) & self.flow_state.request_kinds_mask:
+        if not self.request_types_reading_flag(name) & self.flow_state.reachable_request_types_mask:
             self.emit_side_effects(value)
             return
         usage.writing_routes.add(self.current_function.name)
-        target = f'request.values["{name}"]' if self.is_variable_shared(name) else name
+        target = f'request.values["{name}"]' if self.is_variable_in_request_values(name) else name
         self.emit_line(f"{target} = {value.text}")
         self.current_function.assigned_variables.add(name)
 
@@ -566,10 +583,10 @@ def _parse_or_operand(text: str) -> PythonExpression:
     later.
     """
     if len(split_outside_brackets(text, (" and ",))) > 1:
-        return PythonExpression(text, BOOL, AND_PRECEDENCE)
+        return PythonExpression(text, BOOL_TYPE, AND_PRECEDENCE)
     return PythonExpression(
         text,
-        BOOL,
+        BOOL_TYPE,
         NOT_PRECEDENCE
         if text.startswith("not ")
         else COMPARISON_PRECEDENCE
@@ -581,7 +598,7 @@ def _parse_or_operand(text: str) -> PythonExpression:
 def _function_names(blocks: Mapping[tuple[str, str], RouteBlock]) -> dict[tuple[str, str], str]:
     """Return a unique Python function name for each route."""
     found = {("route", ""): "on_request", ("onreply_route", ""): "every_reply"}
-    taken = {*RESERVED_NAMES}
+    taken = {*RESERVED_PYTHON_NAMES}
     for kind, route in sorted(blocks.keys() - found.keys(), key=lambda k: (k[0] != "route", k)):
         name = re.sub(r"\W+", "_", route).strip("_").lower()
         if kind.startswith("route "):
@@ -596,11 +613,11 @@ def _function_names(blocks: Mapping[tuple[str, str], RouteBlock]) -> dict[tuple[
 
 
 # Names that the generated policy uses itself, so no route or variable may have them.
-RESERVED_NAMES: Final = frozenset(
+RESERVED_PYTHON_NAMES: Final = frozenset(
     split_words(
         "request reply server sipherd on_request every_reply answer result found text user"
         " on_failure on_reply on_branch destination branches gateway gateways resource"
         " relay_options"
         " first_attempt is_serial drop_branch relayed follows_route reply_headers media"
     )
-).union(HELPER_SOURCES, IMPORTS, kwlist, dir(builtins))
+).union(SOURCE_BY_HELPER_FUNCTION, IMPORT_LINE_BY_NAME, kwlist, dir(builtins))

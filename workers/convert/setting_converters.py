@@ -18,7 +18,7 @@ from workers.convert.mappings import (
 )
 from workers.convert.reading import read_script_text
 from workers.convert.report import VERDICT_NOTHING_TO_DO
-from workers.convert.scope import CDR_FIELDS_KEY
+from workers.convert.scope import SCRIPT_CDR_FIELDS_KEY
 from workers.convert.setting_map import find_setting
 from workers.settings.database_url import USERINFO_PATTERN
 from workers.settings.gateways import validate_sip_uri
@@ -46,11 +46,11 @@ _LISTENER_SEPARATOR: Final = re.compile(
 # Variables whose values are in the standard CDR fields `caller`, `callee`, `source` and `number`.
 _STANDARD_CDR_VARIABLES: Final = split_words("$fU $fd $fu $tU $td $tu $si $rU $rd $ci $au")
 # Variables that have the same value when a request is relayed as when it is accounted.
-_UNCHANGING_VARIABLE_PATTERN: Final = re.compile(
+_RELAY_INVARIANT_VARIABLE_PATTERN: Final = re.compile(
     r"\$(?:[ft][Uudn]|ft|[ro][Uud]|s[ip]|ci|ua|a[uUrdi]|Au|pr|proto|R[ip]|hdr\([\w-]+\))"
 )
 # early versions of Kamailio took a timer up to this value for seconds
-MAX_TIMER_READ_AS_SECONDS: Final = 120
+MAX_TIMER_VALUE_MEANING_SECONDS: Final = 120
 
 
 class DispatcherEntry(NamedTuple):
@@ -86,7 +86,7 @@ def _convert_number(builder: SettingsBuilder, mapping: NameMapping, name: str, v
     if (
         mapping.conversion_mode == "timeout"
         and builder.is_kamailio
-        and number > MAX_TIMER_READ_AS_SECONDS
+        and number > MAX_TIMER_VALUE_MEANING_SECONDS
     ):
         number = (
             number / 1000 if "failover" in mapping.sipherd_equivalent else math.ceil(number / 1000)
@@ -106,19 +106,19 @@ def _convert_listeners(
             builder.report_decision(f"{rest} is not converted")
         # Since OpenSIPS 2.1, each transport is a module, and a listener has only one.
         has_both = builder.is_kamailio or (
-            name == "listen" and "proto_udp.so" not in builder.original_values
+            name == "listen" and "proto_udp.so" not in builder.script_setting_values
         )
         kinds = [match[1].lower()] if match[1] else ["udp", "tcp"][: 1 + has_both]
         has_tls = (
-            builder.original_values.get("enable_tls") == "1"
-            or builder.original_values.get("disable_tls") == "0"
+            builder.script_setting_values.get("enable_tls") == "1"
+            or builder.script_setting_values.get("disable_tls") == "0"
         )
         if has_tls and not match[1]:
             builder.report_decision("this also listened for TLS: see [listen]")
         for kind in kinds:
             if kind not in TRANSPORTS:
                 builder.report_decision(f"{kind} is not a supported transport")
-            elif builder.original_values.get(f"disable_{kind}") != "1":
+            elif builder.script_setting_values.get(f"disable_{kind}") != "1":
                 for at, host in enumerate(_listener_hosts(builder, match[2])):
                     _convert_listener(builder, kind, host, match[3] or "", "" if at else part)
 
@@ -227,7 +227,7 @@ def _convert_advertised_address(
 ) -> None:
     if name == "advertised_port":
         # applied with the address
-        builder.original_values[name] = _valid_port_or_default(builder, value, "5060")
+        builder.script_setting_values[name] = _valid_port_or_default(builder, value, "5060")
     elif _is_unicast_ip(value):
         builder.advertised_hosts.append(f"[{value.strip('[]')}]" if ":" in value else value)
     else:
@@ -298,11 +298,11 @@ def _convert_use_domain(
     """Convert a module's `use_domain`. sipherd has a single such setting for both subscribers and
     registrations.
     """
-    if name.startswith("usrloc") and builder.original_values.get("usrloc.db_url"):
+    if name.startswith("usrloc") and builder.script_setting_values.get("usrloc.db_url"):
         builder.set_setting("[storage] use_domain", value != "0", name)
-    if builder.original_values.get("usrloc.use_domain", value) != builder.original_values.get(
-        "auth_db.use_domain", value
-    ):
+    if builder.script_setting_values.get(
+        "usrloc.use_domain", value
+    ) != builder.script_setting_values.get("auth_db.use_domain", value):
         builder.report_decision("usrloc and auth_db differ in use_domain: sipherd uses it")
         value = "1"
     _convert_boolean(builder, mapping, name, value)
@@ -312,9 +312,11 @@ def _convert_path_mode(
     builder: SettingsBuilder, mapping: NameMapping, name: str, value: str
 ) -> None:
     modes = {"0": "off", "1": "lazy", "2": "strict"}
-    mode = modes.get(builder.original_values.get("registrar.path_mode", "2"), "strict")
+    mode = modes.get(builder.script_setting_values.get("registrar.path_mode", "2"), "strict")
     builder.set_setting(
-        mapping, "none" if builder.original_values.get("registrar.use_path") == "0" else mode, name
+        mapping,
+        "none" if builder.script_setting_values.get("registrar.use_path") == "0" else mode,
+        name,
     )
 
 
@@ -367,7 +369,7 @@ def _convert_dispatcher_list(
     builder: SettingsBuilder, mapping: NameMapping, name: str, value: str
 ) -> None:
     """Read the gateways from dispatcher.list: `1 sip:10.0.0.1:5060 flags priority attrs`."""
-    if builder.original_values.get("dispatcher.db_url"):
+    if builder.script_setting_values.get("dispatcher.db_url"):
         builder.record_verdict(VERDICT_NOTHING_TO_DO, "the dispatcher reads its database instead")
         return
     path, file = builder.find_file(value), Path(value).name
@@ -469,11 +471,12 @@ def _convert_cdr_fields(
             column = builder.constants.setdefault(f"acc_extra {tag}", column or tag)
         elif name == "acc.log_extra" and source in _STANDARD_CDR_VARIABLES:
             continue
-        elif name in ("acc.db_extra", "acc.log_extra") and _UNCHANGING_VARIABLE_PATTERN.fullmatch(
-            source
-        ):
-            builder.constants[CDR_FIELDS_KEY] = (
-                f"{builder.constants.get(CDR_FIELDS_KEY, '')} {column}={source}"
+        elif name in (
+            "acc.db_extra",
+            "acc.log_extra",
+        ) and _RELAY_INVARIANT_VARIABLE_PATTERN.fullmatch(source):
+            builder.constants[SCRIPT_CDR_FIELDS_KEY] = (
+                f"{builder.constants.get(SCRIPT_CDR_FIELDS_KEY, '')} {column}={source}"
             )
         elif not re.fullmatch(rf"\$dlg_va[rl]\({re.escape(column)}\)", source):
             column = ""
@@ -552,7 +555,9 @@ def _ignore_setting(builder: SettingsBuilder, mapping: NameMapping, name: str, v
     """Do nothing, because this setting is converted together with another one."""
 
 
-CONVERTERS: Final[dict[str, Callable[[SettingsBuilder, NameMapping, str, str], None]]] = {
+SETTING_CONVERTER_BY_MODE: Final[
+    dict[str, Callable[[SettingsBuilder, NameMapping, str, str], None]]
+] = {
     **dict.fromkeys(("number", "limit", "timeout"), _convert_number),
     **dict.fromkeys(("table_name", "column_name"), _report_custom_table_name),
     **dict.fromkeys(("listener_option", "probe", "policy"), _ignore_setting),

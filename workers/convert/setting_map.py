@@ -304,7 +304,7 @@ only BLF is supported: see request.accept_subscription() | missing calls
 """
 
 # Loading one of these only makes functions, variables, transports or parameters available.
-FUNCTION_ONLY_MODULES: Final = """
+MODULES_WITHOUT_OWN_BEHAVIOR: Final = """
 acc alias_db async auth auth_db avp avpops benchmark cachedb_local cachedb_redis carrierroute
 cfgutils corex counters db_mysql db_postgres db_sqlite db_text debugger dialog dialplan dispatcher
 db_flatstore db_http db_mongodb db_redis uuid xml
@@ -339,12 +339,12 @@ ORIGINAL_MODPARAM_DEFAULTS: Final = {
     "tls_mgm.require_cert": (None, "1"),
 }
 
-_FUNCTION_ONLY_EXPLANATION: Final = (
+_MODULE_WITHOUT_BEHAVIOR_NOTE: Final = (
     "only provides functions and parameters, which are listed where they are used"
 )
 SETTING_MAP: Final = _parse_table(
-    f"{SETTING_TABLE_TEXT}{_FUNCTION_ONLY_EXPLANATION} | nothing\n"
-    f" {' '.join(f'{name}.so' for name in FUNCTION_ONLY_MODULES.split())}"
+    f"{SETTING_TABLE_TEXT}{_MODULE_WITHOUT_BEHAVIOR_NOTE} | nothing\n"
+    f" {' '.join(f'{name}.so' for name in MODULES_WITHOUT_OWN_BEHAVIOR.split())}"
 )
 _WILDCARD_SETTING_NAMES: Final = [name for name in SETTING_MAP if "*" in name or "?" in name]
 

@@ -19,19 +19,23 @@ from workers.convert.report import (
     VERDICT_NOTHING_TO_DO,
     ReportCollector,
 )
-from workers.convert.scope import DISPATCHER_FROM_FILE_KEY, IS_KAMAILIO_KEY
-from workers.convert.setting_converters import CONVERTERS, DispatcherEntry, normalize_boolean_text
+from workers.convert.scope import SCRIPT_IS_KAMAILIO_KEY, SCRIPT_USES_DISPATCHER_FILE_KEY
+from workers.convert.setting_converters import (
+    SETTING_CONVERTER_BY_MODE,
+    DispatcherEntry,
+    normalize_boolean_text,
+)
 from workers.convert.setting_map import ORIGINAL_MODPARAM_DEFAULTS, find_setting
 from workers.convert.tokens import MAX_DEFINE_DEPTH
 from workers.settings.sections import Config
 
-Value = str | int | float | bool | list[str]
+TomlValue = str | int | float | bool | list[str]
 
 
 class SettingValue(NamedTuple):
     """A setting's value and the trailing comment written after it."""
 
-    value: Value
+    value: TomlValue
     trailing_comment: str
 
 
@@ -52,18 +56,19 @@ class SettingsBuilder:
         self.directory = directory
         self.is_kamailio = is_kamailio
         self.route_blocks_source = ""
-        self.original_values: dict[str, str] = {}  # the last value of each of the script's settings
+        # the last value of each of the script's settings
+        self.script_setting_values: dict[str, str] = {}
         self.sections: dict[str, dict[str, SettingValue]] = {}
-        self.gateway_sets: dict[str, dict[str, Value]] = {}
-        self.gateway_members: dict[str, dict[str, dict[str, Value]]] = {}
+        self.gateway_sets: dict[str, dict[str, TomlValue]] = {}
+        self.members_by_gateway_set: dict[str, dict[str, dict[str, TomlValue]]] = {}
         self.dispatcher_list_gateways: dict[str, list[DispatcherEntry]] = {}  # by set
-        self.constants: dict[str, str] = {IS_KAMAILIO_KEY: ""} if is_kamailio else {}
+        self.constants: dict[str, str] = {SCRIPT_IS_KAMAILIO_KEY: ""} if is_kamailio else {}
         self.current_setting = GlobalSetting("", [], 0, 0)
         self.listeners: list[str] = []  # as the script has them
         self.advertised_hosts: list[str] = []
         self.referenced_files: dict[str, Path] = {}  # by their names in the script
         # listeners that need a TLS certificate first
-        self.pending_tls_listeners: dict[str, Value] = {}
+        self.pending_tls_listeners: dict[str, TomlValue] = {}
 
     # -- reading ------------------------------------------------------------------------------
 
@@ -75,7 +80,9 @@ class SettingsBuilder:
             routes_text,
         )
         rows = [(item, *pair) for item in settings for pair in self._names_and_values(item)]
-        self.original_values = {name: normalize_boolean_text(value) for _, name, value in rows}
+        self.script_setting_values = {
+            name: normalize_boolean_text(value) for _, name, value in rows
+        }
         self.listeners = [value for _, name, value in rows if name in ("listen", "socket")]
         for _, name, value in rows:
             known = self.constants.get(f"modparam {name}")
@@ -87,23 +94,23 @@ class SettingsBuilder:
             name: values[not self.is_kamailio]
             for name, values in ORIGINAL_MODPARAM_DEFAULTS.items()
         }
-        if self.is_kamailio and "dispatcher.db_url" not in self.original_values:
+        if self.is_kamailio and "dispatcher.db_url" not in self.script_setting_values:
             defaults["dispatcher.list_file"] = "dispatcher.list"
-        defaults["uac_registrant.db_url"] = self.original_values.get("db_default_url")
-        if self.original_values.get("tls_mgm.verify_cert", "").endswith("0"):
+        defaults["uac_registrant.db_url"] = self.script_setting_values.get("db_default_url")
+        if self.script_setting_values.get("tls_mgm.verify_cert", "").endswith("0"):
             del defaults["tls_mgm.require_cert"]
         if "myself" not in routes_text:
             del defaults["domain.register_myself"]
         loads = {name: item for item, name, _ in rows}
         for name, default in defaults.items():
             load = loads.get(f"{name.partition('.')[0]}.so")
-            if load and default and name not in self.original_values:
-                self.original_values[name] = default
+            if load and default and name not in self.script_setting_values:
+                self.script_setting_values[name] = default
                 rows.insert(0, (load, name, default))
-        if "dispatcher.list_file" in self.original_values and not self.constants.get(
+        if "dispatcher.list_file" in self.script_setting_values and not self.constants.get(
             "modparam dispatcher.db_url"
         ):
-            self.constants[DISPATCHER_FROM_FILE_KEY] = ""
+            self.constants[SCRIPT_USES_DISPATCHER_FILE_KEY] = ""
         rows.sort(key=lambda row: row[1] == "websocket.so")  # it needs all listeners
         for self.current_setting, name, value in rows:
             self.convert_setting(name, normalize_boolean_text(value))
@@ -154,7 +161,7 @@ class SettingsBuilder:
             self.record_verdict(
                 VERDICT_CONVERTED, text if mode == "policy" else f"sipherd.toml, {text}"
             )
-            CONVERTERS[mode](self, word, name, value)
+            SETTING_CONVERTER_BY_MODE[mode](self, word, name, value)
 
     def _is_flag_set(self, flag: str) -> bool:
         return bool(
@@ -171,7 +178,7 @@ class SettingsBuilder:
         """Note in the conversion report that the current script setting needs manual review."""
         self.record_verdict(VERDICT_NEEDS_DECISION, text, severity)
 
-    def set_setting(self, setting: NameMapping | str, value: Value, note: str = "") -> None:
+    def set_setting(self, setting: NameMapping | str, value: TomlValue, note: str = "") -> None:
         """Set a value in the generated sipherd.toml, optionally with a trailing comment.
 
         `setting` names the setting. It is a string such as "[routing] script", or a mapping table
@@ -186,7 +193,7 @@ class SettingsBuilder:
         """Set a value from a line such as `[dialog] cdr_tables = true`."""
         self.set_setting(line, tomllib.loads(f"value = {line.partition('=')[2]}")["value"], note)
 
-    def get_setting(self, section: str, key: str) -> Value | None:
+    def get_setting(self, section: str, key: str) -> TomlValue | None:
         """Return the current value of a setting, or None if it is not set."""
         setting_value = self.sections.get(section, {}).get(key)
         return None if setting_value is None else setting_value.value
@@ -216,7 +223,7 @@ class SettingsBuilder:
         """Return the default port for listeners of a transport."""
         port = {"tls": "5061", "ws": "80", "wss": "443"}.get(kind, "5060")
         names = f"proto_{kind}.{kind}_port", "tls_port_no" if kind == "tls" else "port"
-        ports = (self.original_values.get(name, "") for name in names)
+        ports = (self.script_setting_values.get(name, "") for name in names)
         return next((each for each in ports if each.isdecimal() and 0 < int(each) < 65_536), port)
 
     # -- writing ------------------------------------------------------------------------------
@@ -247,9 +254,9 @@ class SettingsBuilder:
         for name, values in self.gateway_sets.items():
             out += ["", f"[gateways.{name}]"]
             out += [f"{key} = {_format_toml_value(value)}" for key, value in values.items()]
-            if self.gateway_members.get(name):
+            if self.members_by_gateway_set.get(name):
                 out += ["", f"[gateways.{name}.members]"]
-                for member, settings in self.gateway_members[name].items():
+                for member, settings in self.members_by_gateway_set[name].items():
                     row = ", ".join(
                         f"{key} = {_format_toml_value(value)}" for key, value in settings.items()
                     )
@@ -272,7 +279,7 @@ def _format_dotted_keys(head: str, value: Any) -> list[str]:
     return [f"{head[1:]} = {'{}' if value == {} else _format_toml_value(value)}"]
 
 
-def _format_toml_value(value: Value) -> str:
+def _format_toml_value(value: TomlValue) -> str:
     if isinstance(value, bool):
         return "true" if value else "false"
     return _replace_forbidden_characters(json.dumps(value, ensure_ascii=False))

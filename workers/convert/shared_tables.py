@@ -6,12 +6,12 @@ import re
 from typing import NamedTuple
 
 from workers.convert.code import (
-    ANY,
-    BOOL,
-    INT,
-    NONE,
+    ANY_TYPE,
+    BOOL_TYPE,
+    INT_TYPE,
+    NONE_TYPE,
     NULLABLE_TYPES,
-    STR_OR_INT,
+    STR_OR_INT_TYPE,
     PythonExpression,
     as_int,
     is_unsupported,
@@ -22,14 +22,14 @@ from workers.convert.storage import initial_parameter_value
 from workers.convert.variables import ParsedVariable, translate_text
 
 
-class _TableEntryCode(NamedTuple):
+class _TableEntryExpressions(NamedTuple):
     """The generated Python expressions for a `$sht()` entry: its table, key and default value."""
 
     table: str
     key: str
     default_value_code: str  # the value of a missing key; "" for null
     expiry_s: int
-    restarts_expiry: bool
+    write_restarts_expiry: bool
 
 
 def policy_table_name(name: str) -> str:
@@ -48,7 +48,7 @@ def build_table(scope: TranslationScope, name: str, seconds: int) -> str:
 
 def _translate_table_entry(
     scope: TranslationScope, variable: ParsedVariable
-) -> _TableEntryCode | None:
+) -> _TableEntryExpressions | None:
     """Translate the table and key of a `$sht(table=>key)` or `$shv(name)` variable into Python
     code. Return None if the script does not define the table.
     """
@@ -56,7 +56,9 @@ def _translate_table_entry(
         module = "pv" if scope.is_kamailio else "cfgutils"
         initial = initial_parameter_value(scope, f"{module}.shvset", variable.argument).text
         key = quote_python_string(variable.argument)
-        return _TableEntryCode(build_table(scope, "shared_variables", 0), key, initial, 0, False)
+        return _TableEntryExpressions(
+            build_table(scope, "shared_variables", 0), key, initial, 0, False
+        )
     name, arrow, key = variable.argument.partition("=>")
     definitions = scope.modparam("htable.htable")
     match = re.search(rf"(?m)^\s*{re.escape(name.strip())}\s*=>(.*)", definitions)
@@ -66,7 +68,7 @@ def _translate_table_entry(
         key: int(value) for key, value in re.findall(r"(\w+)\s*=\s*(-?\d+)", match[1].lower())
     }
     seconds = options.get("autoexpire", 0)
-    return _TableEntryCode(
+    return _TableEntryExpressions(
         build_table(scope, name, seconds),
         translate_text(scope, key.lstrip()).text,
         str(options.get("initval", "")),
@@ -89,14 +91,14 @@ def read_table_entry(scope: TranslationScope, variable: ParsedVariable) -> Pytho
     if variable.variable_class in ("sht", "shv"):
         default = entry.default_value_code and f", {entry.default_value_code}"
         return PythonExpression(
-            f"{entry.table}.get({entry.key}{default})", STR_OR_INT if default else ANY
+            f"{entry.table}.get({entry.key}{default})", STR_OR_INT_TYPE if default else ANY_TYPE
         )
     by = 1 if variable.variable_class == "shtinc" else -1
-    expiry = f", seconds={entry.expiry_s}" if entry.restarts_expiry else ""
+    expiry = f", seconds={entry.expiry_s}" if entry.write_restarts_expiry else ""
     if entry.default_value_code == "0":
-        return PythonExpression(f"{entry.table}.increment({entry.key}, {by}{expiry})", INT)
+        return PythonExpression(f"{entry.table}.increment({entry.key}, {by}{expiry})", INT_TYPE)
     arguments = f"{entry.table}, {entry.key}, {by}, {entry.default_value_code or None}{expiry}"
-    return PythonExpression(f"add_to_entry({arguments})", ANY)
+    return PythonExpression(f"add_to_entry({arguments})", ANY_TYPE)
 
 
 def write_table_entry(
@@ -107,15 +109,15 @@ def write_table_entry(
     if entry is None or is_unsupported(code):
         scope.emit_side_effects(code if entry else _report_undefined_table(scope, variable))
         return
-    code = as_int(code) if code.kind == BOOL else code
+    code = as_int(code) if code.kind == BOOL_TYPE else code
     if variable.variable_class == "shtex":
         value, seconds = f"{entry.table}.get({entry.key})", as_int(code).text
         scope.emit_line(f"set_entry({entry.table}, {entry.key}, {value}, {seconds})")
-    elif code.kind == NONE:
+    elif code.kind == NONE_TYPE:
         scope.emit_line(f"{entry.table}.remove({entry.key})")
     elif code.kind in NULLABLE_TYPES:
         scope.emit_line(f"set_entry({entry.table}, {entry.key}, {code.text})")
     else:
         scope.emit_line(f"{entry.table}.set({entry.key}, {code.text})")
-    if entry.expiry_s and not entry.restarts_expiry and code.kind != NONE:
+    if entry.expiry_s and not entry.write_restarts_expiry and code.kind != NONE_TYPE:
         scope.add_report_note("updateexpire=0: here, an assignment restarts the expiry")

@@ -13,17 +13,17 @@ from functools import cache
 from typing import Final
 
 from workers.convert.code import (
-    ANY,
-    BOOL,
-    INT,
-    NONE,
+    ADDITION_PRECEDENCE,
+    ANY_TYPE,
+    BOOL_TYPE,
+    INT_TYPE,
     NONE_LITERAL,
+    NONE_TYPE,
     NULLABLE_TYPES,
-    OPTIONAL_INT,
-    OPTIONAL_STR,
-    STR,
-    STR_OR_INT,
-    SUM_PRECEDENCE,
+    OPTIONAL_INT_TYPE,
+    OPTIONAL_STR_TYPE,
+    STR_OR_INT_TYPE,
+    STR_TYPE,
     PythonExpression,
     as_int,
     as_str,
@@ -32,24 +32,24 @@ from workers.convert.code import (
     str_literal,
     with_default,
 )
-from workers.convert.scope import DEFAULT_REPLY_ROUTE, REPLY_CONTEXT, TranslationScope
+from workers.convert.scope import DEFAULT_ONREPLY_ROUTE_KEY, REPLY_ROUTE_CONTEXT, TranslationScope
 from workers.convert.variables import (
-    PROCESS_VARIABLE_CLASSES,
+    PER_PROCESS_VARIABLE_CLASSES,
     ParsedVariable,
     resolved_variable_name,
     script_variable_name,
     translate_variable,
 )
 
-ZERO_LITERAL: Final = PythonExpression("0", INT)
-_UNION_TYPE_MEMBERS: Final = {
-    STR: {STR},
-    INT: {INT},
-    NONE: {NONE},
-    OPTIONAL_STR: {STR, NONE},
-    OPTIONAL_INT: {INT, NONE},
-    STR_OR_INT: {STR, INT},
-    ANY: {STR, INT, NONE},
+ZERO_LITERAL: Final = PythonExpression("0", INT_TYPE)
+_MEMBER_TYPES_BY_UNION_TYPE: Final = {
+    STR_TYPE: {STR_TYPE},
+    INT_TYPE: {INT_TYPE},
+    NONE_TYPE: {NONE_TYPE},
+    OPTIONAL_STR_TYPE: {STR_TYPE, NONE_TYPE},
+    OPTIONAL_INT_TYPE: {INT_TYPE, NONE_TYPE},
+    STR_OR_INT_TYPE: {STR_TYPE, INT_TYPE},
+    ANY_TYPE: {STR_TYPE, INT_TYPE, NONE_TYPE},
 }
 _XAVP_NAME_PATTERN: Final = re.compile(r"\w+(?:\[([^\]]+)\])?(?:=>(\w+)(?:\[0\])?)?")
 _SUPPORTED_AVP_MODPARAMS: Final = ("auth.username_spec", "auth.password_spec", "load_credentials")
@@ -58,7 +58,7 @@ _DEFAULT_AVP_NAMES: Final = re.compile(r"rpid|serial_branch|(?:ds|lb|qr|cc|mp|_+
 # a prefix of keys in `scope.constants`
 _MODPARAM_VARIABLE_KEY_PREFIX: Final = "the modparam that names"
 # What the variable that a module parameter names says about the selected gateway.
-_GATEWAY_FIELDS: Final = {
+_GATEWAY_FIELD_BY_MODPARAM: Final = {
     "modparam dispatcher.attrs_avp": "attrs",
     "modparam drouting.gw_attrs_avp": "attrs",
     "modparam drouting.gw_id_avp": "name",
@@ -66,7 +66,11 @@ _GATEWAY_FIELDS: Final = {
     "_dsdst_=>uri": "uri",
 }
 # Facts about an AVP, which are collected like the value types of a variable.
-_AVP_READ_BY_INDEX, _AVP_POPPED, _AVP_WRITTEN_REPEATEDLY = "indexed", "popped", "repeated"
+_AVP_USAGE_READ_BY_INDEX, _AVP_USAGE_POPPED, _AVP_USAGE_WRITTEN_REPEATEDLY = (
+    "indexed",
+    "popped",
+    "repeated",
+)
 
 
 def translate_index(scope: TranslationScope, text: str) -> str:
@@ -76,7 +80,7 @@ def translate_index(scope: TranslationScope, text: str) -> str:
     if re.fullmatch(r"-?\d+", text):
         return str(int(text))
     if text.startswith("$"):
-        return as_int(translate_variable(scope, text)).as_operand(SUM_PRECEDENCE)
+        return as_int(translate_variable(scope, text)).as_parenthesized_operand(ADDITION_PRECEDENCE)
     return scope.report_unsupported(f"[{text}]", "unknown index").text
 
 
@@ -119,7 +123,7 @@ def _known_types(scope: TranslationScope, name: str) -> set[str]:
     """Return the types of the values assigned to a script variable, as far as they are known
     yet.
     """
-    previous = scope.previous_pass_variables.get(name)
+    previous = scope.previous_pass_variable_usage.get(name)
     return scope.get_variable_usage(name).value_types | (
         previous.value_types if previous else set()
     )
@@ -128,32 +132,41 @@ def _known_types(scope: TranslationScope, name: str) -> set[str]:
 def _union_type(members: set[str]) -> str:
     """Return the single value type that covers all the given types, such as "str | None".
 
-    A variable that has only been null gets `ANY`, because a later route may still set it.
+    A variable that has only been null gets `ANY_TYPE`, because a later route may still set it.
     """
     return next(
-        (kind for kind, item in _UNION_TYPE_MEMBERS.items() if item == members != {NONE}), ANY
+        (
+            kind
+            for kind, item in _MEMBER_TYPES_BY_UNION_TYPE.items()
+            if item == members != {NONE_TYPE}
+        ),
+        ANY_TYPE,
     )
 
 
 def _record_write(scope: TranslationScope, name: str, kind: str) -> None:
     usage = scope.get_variable_usage(name)
     usage.writing_routes.add(scope.current_function.name)
-    usage.value_types |= _UNION_TYPE_MEMBERS.get(kind, _UNION_TYPE_MEMBERS[ANY])
+    usage.value_types |= _MEMBER_TYPES_BY_UNION_TYPE.get(
+        kind, _MEMBER_TYPES_BY_UNION_TYPE[ANY_TYPE]
+    )
 
 
 def _avp_needs_stack(scope: TranslationScope, name: str) -> bool:
     """Return True if an AVP must be stored as a list, because the script reads its older values."""
     facts = _known_types(scope, f"stack {name}")
-    writes = len(facts - {_AVP_READ_BY_INDEX, _AVP_POPPED, _AVP_WRITTEN_REPEATEDLY})
-    return _AVP_READ_BY_INDEX in facts or (
-        _AVP_POPPED in facts and (_AVP_WRITTEN_REPEATEDLY in facts or writes > 2)
+    writes = len(
+        facts - {_AVP_USAGE_READ_BY_INDEX, _AVP_USAGE_POPPED, _AVP_USAGE_WRITTEN_REPEATEDLY}
+    )
+    return _AVP_USAGE_READ_BY_INDEX in facts or (
+        _AVP_USAGE_POPPED in facts and (_AVP_USAGE_WRITTEN_REPEATEDLY in facts or writes > 2)
     )
 
 
 def avp_stack(scope: TranslationScope, variable: ParsedVariable, added_type: str = "") -> str:
     """Return the code for the list of an AVP's values; `added_type` is the type of new values."""
     name = resolved_variable_name(scope, variable)
-    scope.get_variable_usage(f"stack {name}").value_types.add(_AVP_READ_BY_INDEX)
+    scope.get_variable_usage(f"stack {name}").value_types.add(_AVP_USAGE_READ_BY_INDEX)
     if added_type:
         _record_write(scope, name, added_type)
     else:
@@ -174,11 +187,11 @@ def read_script_variable(
     setting = modparam_using_variable(scope, variable)
     if setting in scope.variable_readers:
         return scope.variable_readers[setting](scope, variable)
-    field = _GATEWAY_FIELDS.get(setting) or _GATEWAY_FIELDS.get(
+    field = _GATEWAY_FIELD_BY_MODPARAM.get(setting) or _GATEWAY_FIELD_BY_MODPARAM.get(
         variable.argument.replace("[0]", "")
     )
     if field and variable.subscript in ("", "0"):
-        return PythonExpression(f'gateway_field(request, "{field}")', OPTIONAL_STR)
+        return PythonExpression(f'gateway_field(request, "{field}")', OPTIONAL_STR_TYPE)
     scope.get_variable_usage(name).reading_routes.add(scope.current_function.name)
     initial = NONE_LITERAL
     if variable.variable_class in ("var", "vz") and scope.is_kamailio:
@@ -190,7 +203,7 @@ def read_script_variable(
     ):
         if setting:
             return scope.report_unsupported(text, f"only {setting} sets it")
-        if _may_be_set_elsewhere(scope, variable):
+        if _may_be_set_outside_converted_code(scope, variable):
             scope.add_report_note(f"{text}: no converted statement sets it")
     if variable.variable_class in ("avp", "xavp") and _is_avp_hidden_in_reply(scope, name):
         scope.add_report_note(f"{text}: the original hides the request's AVPs in this route")
@@ -206,11 +219,11 @@ def read_script_variable(
     if variable.variable_class == "json" and (
         path := variable.argument[len(script_variable_name(variable)) :]
     ):
-        return PythonExpression(f"item({build_json_field(scope, code, path, '/')})", ANY)
+        return PythonExpression(f"item({build_json_field(scope, code, path, '/')})", ANY_TYPE)
     return code
 
 
-def _may_be_set_elsewhere(scope: TranslationScope, variable: ParsedVariable) -> bool:
+def _may_be_set_outside_converted_code(scope: TranslationScope, variable: ParsedVariable) -> bool:
     """Return True if a script variable may get a value from a module or from unconverted code.
 
     An unconverted function that could set it is not considered, because it is reported itself.
@@ -236,14 +249,14 @@ def _is_avp_hidden_in_reply(scope: TranslationScope, name: str) -> bool:
     """Return True if an AVP is read in a reply route to which its value from the request is not
     visible.
     """
-    if scope.context != REPLY_CONTEXT or name in scope.current_function.assigned_variables:
+    if scope.context != REPLY_ROUTE_CONTEXT or name in scope.current_function.assigned_variables:
         return False
     is_off = not scope.is_kamailio and (scope.modparam("tm.onreply_avp_mode") or "0") == "0"
-    previous = scope.previous_pass_variables.get(name)
+    previous = scope.previous_pass_variable_usage.get(name)
     is_foreign = previous and any(
         "reply" not in writing_route for writing_route in previous.writing_routes
     )
-    return bool(is_foreign and (is_off or scope.current_function.name == DEFAULT_REPLY_ROUTE))
+    return bool(is_foreign and (is_off or scope.current_function.name == DEFAULT_ONREPLY_ROUTE_KEY))
 
 
 def _read_single_value(
@@ -251,38 +264,40 @@ def _read_single_value(
 ) -> PythonExpression:
     members, key = _known_types(scope, name), quote_python_string(name)
     is_set = name in scope.current_function.assigned_variables
-    usage, previous = scope.get_variable_usage(name), scope.previous_pass_variables.get(name)
-    usage.persists_across_runs |= not is_set
+    usage, previous = scope.get_variable_usage(name), scope.previous_pass_variable_usage.get(name)
+    usage.may_read_previous_run_value |= not is_set
     kind = _union_type(members if is_set else members | {initial.kind})
-    may_be_stale = usage.persists_across_runs or (previous and previous.persists_across_runs)
-    if variable.variable_class in PROCESS_VARIABLE_CLASSES and may_be_stale:
+    may_be_stale = usage.may_read_previous_run_value or (
+        previous and previous.may_read_previous_run_value
+    )
+    if variable.variable_class in PER_PROCESS_VARIABLE_CLASSES and may_be_stale:
         default = "" if is_set or initial == NONE_LITERAL else f", {initial.text}"
         return PythonExpression(f"var(request, {key}{default})", kind)
     if not is_set:
         return PythonExpression(f"request.values.get({key})", kind)
     return PythonExpression(
-        f"request.values[{key}]" if _needs_request_values(scope, name) else name, kind
+        f"request.values[{key}]" if _must_store_in_request_values(scope, name) else name, kind
     )
 
 
-def _needs_request_values(scope: TranslationScope, name: str) -> bool:
-    previous = scope.previous_pass_variables.get(name)
-    is_local = previous and previous.reading_routes and not previous.persists_across_runs
-    return not is_local or scope.is_variable_shared(name)
+def _must_store_in_request_values(scope: TranslationScope, name: str) -> bool:
+    previous = scope.previous_pass_variable_usage.get(name)
+    is_local = previous and previous.reading_routes and not previous.may_read_previous_run_value
+    return not is_local or scope.is_variable_in_request_values(name)
 
 
 def _read_avp_stack(
     scope: TranslationScope, variable: ParsedVariable, name: str
 ) -> PythonExpression:
     if variable.subscript == "*":
-        return PythonExpression(f"joined({avp_stack(scope, variable)})", OPTIONAL_STR)
+        return PythonExpression(f"joined({avp_stack(scope, variable)})", OPTIONAL_STR_TYPE)
     index = ""
     if variable.subscript not in ("", "0"):
         avp_stack(scope, variable)
         if variable.subscript.startswith("-") and scope.is_kamailio:
             scope.add_report_note("a negative AVP index gives null in Kamailio 5.6, not here")
         index = f", {translate_index(scope, variable.subscript)}"
-    kind = _union_type(_known_types(scope, name) | {NONE})
+    kind = _union_type(_known_types(scope, name) | {NONE_TYPE})
     return PythonExpression(f'avp(request, "{name}"{index})', kind)
 
 
@@ -294,8 +309,8 @@ def _read_xavp(
         return scope.report_unsupported(text, "only $xavp(name[index]=>field) is supported")
     index = "" if match[1] in (None, "0") else f", {translate_index(scope, match[1])}"
     if match[2] is None:
-        return PythonExpression(f'avp(request, "{name}"{index})', ANY)
-    kind = _union_type(_known_types(scope, name) | {NONE})
+        return PythonExpression(f'avp(request, "{name}"{index})', ANY_TYPE)
+    kind = _union_type(_known_types(scope, name) | {NONE_TYPE})
     return PythonExpression(f'xavp(request, "{name}", "{match[2]}"{index})', kind)
 
 
@@ -334,20 +349,24 @@ def write_script_variable(
         scope.emit_side_effects(scope.report_unsupported(text, reason))
         return
     name = resolved_variable_name(scope, variable)
-    code = as_int(code) if code.kind in (BOOL, "list") else code
+    code = as_int(code) if code.kind in (BOOL_TYPE, "list") else code
     if variable.variable_class in ("var", "vz") and scope.is_kamailio:
         code = with_default(code, ZERO_LITERAL)
-    _record_write(scope, name, NONE if is_unsupported(code) else code.kind)
+    _record_write(scope, name, NONE_TYPE if is_unsupported(code) else code.kind)
     if variable.variable_class == "avp":
         facts = scope.get_variable_usage(f"stack {name}").value_types
-        facts.add(
-            f"write {len(facts - {_AVP_READ_BY_INDEX, _AVP_POPPED, _AVP_WRITTEN_REPEATEDLY})} "
-            f"in {scope.current_function.name}"
-        )
+        writes = facts - {
+            _AVP_USAGE_READ_BY_INDEX,
+            _AVP_USAGE_POPPED,
+            _AVP_USAGE_WRITTEN_REPEATEDLY,
+        }
+        facts.add(f"write {len(writes)} in {scope.current_function.name}")
         facts |= (
-            {_AVP_POPPED} if code.kind in NULLABLE_TYPES and variable.subscript != "*" else set()
+            {_AVP_USAGE_POPPED}
+            if code.kind in NULLABLE_TYPES and variable.subscript != "*"
+            else set()
         )
-        facts |= {_AVP_WRITTEN_REPEATEDLY} if _may_statement_repeat(scope) else set()
+        facts |= {_AVP_USAGE_WRITTEN_REPEATEDLY} if _may_statement_run_repeatedly(scope) else set()
     if is_unsupported(code):
         scope.emit_side_effects(code)
     elif variable.variable_class == "xavp":
@@ -357,24 +376,26 @@ def write_script_variable(
     ):
         _write_avp_stack(scope, text, variable, code)
     else:
-        previous = scope.previous_pass_variables.get(name)
+        previous = scope.previous_pass_variable_usage.get(name)
         if (
-            variable.variable_class in PROCESS_VARIABLE_CLASSES
+            variable.variable_class in PER_PROCESS_VARIABLE_CLASSES
             and previous
-            and previous.persists_across_runs
+            and previous.may_read_previous_run_value
         ):
             scope.emit_line(f'set_var(request, "{name}", {code.text})')
         else:
-            target = f'request.values["{name}"]' if _needs_request_values(scope, name) else name
+            target = (
+                f'request.values["{name}"]' if _must_store_in_request_values(scope, name) else name
+            )
             scope.emit_line(f"{target} = {code.text}")
         scope.current_function.assigned_variables.add(name)
 
 
-def _may_statement_repeat(scope: TranslationScope) -> bool:
+def _may_statement_run_repeatedly(scope: TranslationScope) -> bool:
     """Return True if the current statement may run more than once for a request."""
     return (
         scope.current_function.name in scope.repeatable_routes
-        or scope.states_at_loop_breaks is not None
+        or scope.flow_states_at_loop_breaks is not None
     )
 
 
@@ -387,8 +408,8 @@ def _write_avp_stack(
         scope.emit_line(f'push_avp(request, "{name}", {code.text})')
         return
     stack = avp_stack(scope, variable, code.kind)
-    values = "[]" if code.kind == NONE else f"[{code.text}]"
-    if code.kind in NULLABLE_TYPES and code.kind != NONE:
+    values = "[]" if code.kind == NONE_TYPE else f"[{code.text}]"
+    if code.kind in NULLABLE_TYPES and code.kind != NONE_TYPE:
         values = f"non_null({code.text})"
     if index in ("*", "append"):
         scope.emit_line(f"{stack}[:] = {values}" if index == "*" else f"{stack}.extend({values})")
@@ -404,7 +425,7 @@ def _write_xavp(
     scope: TranslationScope, text: str, variable: ParsedVariable, name: str, code: PythonExpression
 ) -> None:
     match = _XAVP_NAME_PATTERN.fullmatch(variable.argument)
-    if match and match[2] is None and code.kind == NONE and match[1] in (None, "0", "*"):
+    if match and match[2] is None and code.kind == NONE_TYPE and match[1] in (None, "0", "*"):
         scope.emit_line(f'del avps(request, "{name}")[:{"" if match[1] == "*" else 1}]')
     elif match and match[2] and not variable.argument.endswith("]"):
         index = f", index={translate_index(scope, match[1])}" if match[1] else ""

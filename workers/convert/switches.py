@@ -17,13 +17,13 @@ from workers.convert.grammar import (
 )
 
 
-class CaseTest(BinaryOperation):
+class CaseLabelComparison(BinaryOperation):
     """Syntax node that compares a `switch` value with a case label, as the label's type
     requires.
     """
 
 
-def is_volatile(value: Expression) -> bool:
+def may_change_between_evaluations(value: Expression) -> bool:
     """Return True if evaluating an expression twice may give two results."""
     changing = r"\$\(?(?:sht|shv|RANDOM|T[sSV]|time|uuid)"
     return has_call(value) or bool(re.search(changing, format_expression(value)))
@@ -40,9 +40,9 @@ def switch_to_if_chain(statement: SwitchStatement, value: Expression) -> list[St
         test: Expression | None = None
         for label in labels:
             assert label is not None
-            case_test = CaseTest("==", value, label)
+            case_test = CaseLabelComparison("==", value, label)
             if isinstance(label, BinaryOperation) and label.operator == "=~":
-                case_test = CaseTest("=~", value, label.right)
+                case_test = CaseLabelComparison("=~", value, label.right)
             test = case_test if test is None else BinaryOperation("||", test, case_test)
         assert test is not None
         first = body[0].first_line if body else statement.first_line

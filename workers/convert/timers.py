@@ -18,7 +18,7 @@ from workers.convert.report import (
     ReportCollector,
     ReportEntry,
 )
-from workers.convert.scope import RESERVED_NAMES
+from workers.convert.scope import RESERVED_PYTHON_NAMES
 from workers.convert.translator import RouteTranslator
 
 
@@ -87,16 +87,19 @@ def build_periodic_functions(
             [route_block, *route_blocks], lines, defines, dict(main.constants)
         )
         if any(
-            entry.verdict == VERDICT_NEEDS_DECISION for _, _, entry in timer_report.verdict_ranges
+            entry.verdict == VERDICT_NEEDS_DECISION
+            for _, _, entry in timer_report.verdicts_with_line_ranges
         ):
             continue
         body = _rewrite_for_server(PolicyBuilder(own, "").main_function_body() or "request")
-        if not _needs_no_message(body):
+        if not _can_run_without_request(body):
             continue
         body = body.replace('"""The main route."""', f'"""{block.route_type}[{block.name}]."""')
         name = re.sub(r"\W+", "_", block.name or block.route_type).strip("_").lower()
         name = (
-            f"timer_{name}" if name in RESERVED_NAMES | taken or not name.isidentifier() else name
+            f"timer_{name}"
+            if name in RESERVED_PYTHON_NAMES | taken or not name.isidentifier()
+            else name
         )
         while name in taken:
             name += "_"
@@ -115,29 +118,36 @@ def build_periodic_functions(
                 (
                     block.first_line,
                     block.first_line,
-                    ReportEntry(VERDICT_NEEDS_DECISION, NOTE_ON_START, SEVERITY_MINOR),
+                    ReportEntry(
+                        VERDICT_NEEDS_DECISION, NOTE_ON_START_RUNS_AT_RELOAD, SEVERITY_MINOR
+                    ),
                 )
             )
         decorator = f"every({seconds})" if seconds else "on_start"
         yield f"\n@sipherd.{decorator}\nasync def {name}(server: sipherd.Server) -> None:\n{body}"
 
 
-NOTE_ON_START: Final = "on_start also runs after a reload, and then sets these table entries again"
+NOTE_ON_START_RUNS_AT_RELOAD: Final = (
+    "on_start also runs after a reload, and then sets these table entries again"
+)
 _REQUEST_IDENTIFIER_PATTERN: Final = re.compile(
     r"""(b?"(?:\\.|[^"\\\n])*"|b?'(?:\\.|[^'\\\n])*'|\#.*)|\brequest\b"""
 )
 _SERVER_METHOD_PATTERN: Final = re.compile(r"\bserver\b(?:\.(\w+))?")
-SERVER_METHODS: Final = frozenset(
+METHODS_USABLE_WITHOUT_REQUEST: Final = frozenset(
     split_words(
         "log sql_query sql_execute http_get http_post table ban send_request translate count"
     )
 )
 
 
-def _needs_no_message(body: str) -> bool:
+def _can_run_without_request(body: str) -> bool:
     """Return True if generated code can run without a SIP request, as a timer function must."""
     code = _REQUEST_IDENTIFIER_PATTERN.sub(lambda match: "" if match[1] else match[0], body)
-    return all(match[1] in SERVER_METHODS for match in _SERVER_METHOD_PATTERN.finditer(code))
+    return all(
+        match[1] in METHODS_USABLE_WITHOUT_REQUEST
+        for match in _SERVER_METHOD_PATTERN.finditer(code)
+    )
 
 
 def _rewrite_for_server(text: str) -> str:

@@ -8,7 +8,15 @@ from typing import Final, NamedTuple
 
 from workers.convert.reading import SourceLine
 
-TEXT, NUMBER, VARIABLE, ADDRESS, WORD, PUNCTUATION, END = (
+(
+    STRING_TOKEN,
+    NUMBER_TOKEN,
+    VARIABLE_TOKEN,
+    ADDRESS_TOKEN,
+    WORD_TOKEN,
+    PUNCTUATION_TOKEN,
+    END_TOKEN,
+) = (
     *("text", "number", "variable", "address"),
     *("word", "sign", "end"),
 )
@@ -82,7 +90,7 @@ class TokenizedSource:
         self.comments: list[ScriptComment] = []
         self.tokens = list(self._tokenize())
         row, size = len(lines) - 1, len(self.text)
-        self.tokens.append(Token(END, "", row, row, size, size))
+        self.tokens.append(Token(END_TOKEN, "", row, row, size, size))
 
     def _tokenize(self) -> Iterator[Token]:
         row = 0
@@ -94,7 +102,7 @@ class TokenizedSource:
             elif kind != "blank":
                 begins = False
                 token = Token(kind, value, row, last, at, at + len(value))
-                is_name = kind == WORD and value in self.defines
+                is_name = kind == WORD_TOKEN and value in self.defines
                 yield from self._expand_define(token, 0) if is_name else [token]
             if last > row:
                 begins = True
@@ -115,7 +123,7 @@ class TokenizedSource:
             return
         for kind, text, _ in parts:
             expanded = token._replace(kind=kind, text=text)
-            if kind == WORD and text in self.defines and text != token.text:
+            if kind == WORD_TOKEN and text in self.defines and text != token.text:
                 yield from self._expand_define(expanded, depth + 1)
             elif kind != "comment":
                 yield expanded
@@ -127,13 +135,13 @@ def _scan_lexemes(text: str) -> Iterator[tuple[str, str, int]]:
     while at < len(text):
         match = _TOKEN_PATTERN.match(text, at)
         assert match is not None
-        kind, end = match.lastgroup or PUNCTUATION, match.end()
+        kind, end = match.lastgroup or PUNCTUATION_TOKEN, match.end()
         if kind == "variable":
             end = _end_of_variable(text, at)
         value = text[at:end]
-        if kind == "open" or (kind == TEXT and len(value) < 2):
+        if kind == "open" or (kind == STRING_TOKEN and len(value) < 2):
             value = value.rstrip() + value[0]
-        yield {"select": VARIABLE, "open": TEXT}.get(kind, kind), value, at
+        yield {"select": VARIABLE_TOKEN, "open": STRING_TOKEN}.get(kind, kind), value, at
         at = end
 
 

@@ -7,14 +7,14 @@ from itertools import combinations
 from typing import Final, NamedTuple
 
 from workers.convert.code import (
-    ANY,
+    ANY_TYPE,
     ATOM_PRECEDENCE,
-    INT,
+    INT_TYPE,
     NULLABLE_TYPES,
-    OPTIONAL_INT,
-    OPTIONAL_STR,
+    OPTIONAL_INT_TYPE,
+    OPTIONAL_STR_TYPE,
     OR_PRECEDENCE,
-    STR,
+    STR_TYPE,
     PythonExpression,
     as_int,
     as_str,
@@ -38,21 +38,21 @@ from workers.convert.variables import (
 NULL_STAYS_NULL = "passes"  # the code needs a str, and null stays null
 EMPTY_STAYS_EMPTY = "keeps"  # the same, and the result is "" or 0 exactly for ""
 EMPTY_BECOMES_NULL = "rejects"  # the code yields null for "", so null can be passed as ""
-ACCEPTS_NULL = "takes"  # the code accepts any value
+NULL_INPUT_ACCEPTED = "takes"  # the code accepts any value
 
 
 class Transformation(NamedTuple):
     """Python code for a transformation, with {0} for the value and {1}, {2} for its arguments."""
 
     template: str
-    kind: str = STR
+    kind: str = STR_TYPE
     null_handling: str = NULL_STAYS_NULL
     # one letter for each: i for an integer, s for a string, c for a character
     argument_types: str = ""
 
 
 def _substring_transformation(
-    template: str, arguments: str = "", kind: str = OPTIONAL_STR
+    template: str, arguments: str = "", kind: str = OPTIONAL_STR_TYPE
 ) -> Transformation:
     return Transformation(template, kind, EMPTY_BECOMES_NULL, arguments)
 
@@ -61,8 +61,12 @@ def _hash_transformation(name: str) -> Transformation:
     return Transformation(f"hashlib.{name}(encode({{0}})).hexdigest()")
 
 
-_TO_BASE64: Final = Transformation("base64.b64encode(encode({0})).decode()", STR, EMPTY_STAYS_EMPTY)
-_PERCENT_DECODE: Final = Transformation("decode(urllib.parse.unquote_to_bytes(encode({0})))")
+_BASE64_ENCODE_TRANSFORMATION: Final = Transformation(
+    "base64.b64encode(encode({0})).decode()", STR_TYPE, EMPTY_STAYS_EMPTY
+)
+_PERCENT_DECODE_TRANSFORMATION: Final = Transformation(
+    "decode(urllib.parse.unquote_to_bytes(encode({0})))"
+)
 _URI_PARTS: Final = {
     **{f"uri.{name}": name for name in ("user", "host", "passwd", "params", "headers")},
     "uri.domain": "host",
@@ -70,39 +74,45 @@ _URI_PARTS: Final = {
     "uri.schema": "scheme",
 }
 _COMMON_TRANSFORMATIONS: Final = {
-    "s.len": Transformation("len({0})", INT, EMPTY_STAYS_EMPTY),
-    "s.tolower": Transformation("{0}.lower()", STR, EMPTY_STAYS_EMPTY),
-    "s.toupper": Transformation("{0}.upper()", STR, EMPTY_STAYS_EMPTY),
+    "s.len": Transformation("len({0})", INT_TYPE, EMPTY_STAYS_EMPTY),
+    "s.tolower": Transformation("{0}.lower()", STR_TYPE, EMPTY_STAYS_EMPTY),
+    "s.toupper": Transformation("{0}.upper()", STR_TYPE, EMPTY_STAYS_EMPTY),
     "s.trim": Transformation("{0}.strip()"),
     **{
         f"s.{name}": _hash_transformation(name)
         for name in ("md5", "sha1", "sha256", "sha384", "sha512")
     },
-    "s.encode.hexa": Transformation("encode({0}).hex()", STR, EMPTY_STAYS_EMPTY),
+    "s.encode.hexa": Transformation("encode({0}).hex()", STR_TYPE, EMPTY_STAYS_EMPTY),
     "s.escape.common": Transformation(
-        r"""re.sub(r"['\"\\]", r"\\\g<0>", {0})""", STR, EMPTY_STAYS_EMPTY
+        r"""re.sub(r"['\"\\]", r"\\\g<0>", {0})""", STR_TYPE, EMPTY_STAYS_EMPTY
     ),
     "s.unescape.common": Transformation(
-        r"""re.sub(r"\\(['\"\\])", r"\1", {0})""", STR, EMPTY_STAYS_EMPTY
+        r"""re.sub(r"\\(['\"\\])", r"\1", {0})""", STR_TYPE, EMPTY_STAYS_EMPTY
     ),
-    "s.escape.user": Transformation("""escape({0}, "!*'()&=+$,;?")""", STR, EMPTY_STAYS_EMPTY),
-    "s.escape.param": Transformation("""escape({0}, "!*'()[]/:&+$")""", STR, EMPTY_STAYS_EMPTY),
-    "s.unescape.user": _PERCENT_DECODE,
-    "s.unescape.param": _PERCENT_DECODE,
-    "uri.port": _substring_transformation('to_int(uri_part({0}, "port"))', kind=OPTIONAL_INT),
-    "param.count": _substring_transformation("len(params_of({0})) or None", kind=OPTIONAL_INT),
+    "s.escape.user": Transformation("""escape({0}, "!*'()&=+$,;?")""", STR_TYPE, EMPTY_STAYS_EMPTY),
+    "s.escape.param": Transformation(
+        """escape({0}, "!*'()[]/:&+$")""", STR_TYPE, EMPTY_STAYS_EMPTY
+    ),
+    "s.unescape.user": _PERCENT_DECODE_TRANSFORMATION,
+    "s.unescape.param": _PERCENT_DECODE_TRANSFORMATION,
+    "uri.port": _substring_transformation('to_int(uri_part({0}, "port"))', kind=OPTIONAL_INT_TYPE),
+    "param.count": _substring_transformation("len(params_of({0})) or None", kind=OPTIONAL_INT_TYPE),
 }
 _KAMAILIO_TRANSFORMATIONS: Final = _COMMON_TRANSFORMATIONS | {
-    "s.int": _substring_transformation("to_int({0})", kind=OPTIONAL_INT),
-    "s.int.text": _substring_transformation('"".join(re.findall(r"^[+-]?[0-9]+$", {0}))', kind=STR),
+    "s.int": _substring_transformation("to_int({0})", kind=OPTIONAL_INT_TYPE),
+    "s.int.text": _substring_transformation(
+        '"".join(re.findall(r"^[+-]?[0-9]+$", {0}))', kind=STR_TYPE
+    ),
     "s.substr": _substring_transformation("substring({0}, {1}, {2})", "ii"),
-    "s.select": Transformation('field_at({0}, {1}, {2}, "")', OPTIONAL_STR, ACCEPTS_NULL, "ic"),
+    "s.select": Transformation(
+        'field_at({0}, {1}, {2}, "")', OPTIONAL_STR_TYPE, NULL_INPUT_ACCEPTED, "ic"
+    ),
     "s.strip": Transformation("{0}[{1}:]", argument_types="i"),
     "s.striptail": Transformation("{0}[: -{1} or None]", argument_types="i"),
     "s.stripto": Transformation('"".join({0}.partition({1})[1:])', argument_types="c"),
     "s.before": Transformation("{0}.partition({1})[0]", argument_types="c"),
     "s.after": Transformation("{0}.partition({1})[2]", argument_types="c"),
-    "s.count": Transformation("{0}.count({1})", INT, argument_types="c"),
+    "s.count": Transformation("{0}.count({1})", INT_TYPE, argument_types="c"),
     "s.replace": Transformation("{0}.replace({1}, {2})", argument_types="ss"),
     "s.rm": Transformation('{0}.replace({1}, "")', argument_types="s"),
     "s.rmws": Transformation('"".join({0}.split())'),
@@ -113,9 +123,9 @@ _KAMAILIO_TRANSFORMATIONS: Final = _COMMON_TRANSFORMATIONS | {
     "s.unbracket": Transformation(
         r're.sub(r"(?s)\A(?:<(.*)>|\((.*)\)|\[(.*)]|\{{(.*)}})\Z", r"\1\2\3\4", {0})'
     ),
-    "s.encode.base64": _TO_BASE64,
-    "s.decode.base64": Transformation("from_base64({0})", OPTIONAL_STR),
-    "s.urlencode.param": Transformation('escape({0}, "")', STR, EMPTY_STAYS_EMPTY),
+    "s.encode.base64": _BASE64_ENCODE_TRANSFORMATION,
+    "s.decode.base64": Transformation("from_base64({0})", OPTIONAL_STR_TYPE),
+    "s.urlencode.param": Transformation('escape({0}, "")', STR_TYPE, EMPTY_STAYS_EMPTY),
     **{
         key: _substring_transformation(f'uri_part({{0}}, "{name}")')
         for key, name in _URI_PARTS.items()
@@ -132,19 +142,23 @@ _KAMAILIO_TRANSFORMATIONS: Final = _COMMON_TRANSFORMATIONS | {
     "tobody.host": _substring_transformation('uri_part(name_addr({0}, "uri") or "", "host")'),
 }
 _OPENSIPS_TRANSFORMATIONS: Final = _COMMON_TRANSFORMATIONS | {
-    "s.int": Transformation(r'number_of(re.sub(r"(?<=.)\D.*", "", {0}))', INT),
+    "s.int": Transformation(r'number_of(re.sub(r"(?<=.)\D.*", "", {0}))', INT_TYPE),
     "s.substr": _substring_transformation("substring({0}, {1}, {2})", "ii"),
-    "s.select": Transformation("field_at({0}, {1}, {2})", OPTIONAL_STR, ACCEPTS_NULL, "ic"),
-    "s.int.text": Transformation("{0}", STR, EMPTY_STAYS_EMPTY),
-    "s.index": Transformation("index_of({0}.find({1}))", OPTIONAL_INT, argument_types="s"),
-    "s.rindex": Transformation("index_of({0}.rfind({1}))", OPTIONAL_INT, argument_types="s"),
+    "s.select": Transformation(
+        "field_at({0}, {1}, {2})", OPTIONAL_STR_TYPE, NULL_INPUT_ACCEPTED, "ic"
+    ),
+    "s.int.text": Transformation("{0}", STR_TYPE, EMPTY_STAYS_EMPTY),
+    "s.index": Transformation("index_of({0}.find({1}))", OPTIONAL_INT_TYPE, argument_types="s"),
+    "s.rindex": Transformation("index_of({0}.rfind({1}))", OPTIONAL_INT_TYPE, argument_types="s"),
     "s.triml": Transformation("{0}.lstrip()"),
     "s.trimr": Transformation("{0}.rstrip()"),
-    "s.reverse": Transformation("{0}[::-1]", STR, EMPTY_STAYS_EMPTY),
-    "s.b64encode": _TO_BASE64,
-    "s.b64decode": Transformation("from_base64({0}, needs_padding=False)", OPTIONAL_STR),
-    "rest.escape": Transformation('urllib.parse.quote(encode({0}), "")', STR, EMPTY_STAYS_EMPTY),
-    "rest.unescape": _PERCENT_DECODE,
+    "s.reverse": Transformation("{0}[::-1]", STR_TYPE, EMPTY_STAYS_EMPTY),
+    "s.b64encode": _BASE64_ENCODE_TRANSFORMATION,
+    "s.b64decode": Transformation("from_base64({0}, needs_padding=False)", OPTIONAL_STR_TYPE),
+    "rest.escape": Transformation(
+        'urllib.parse.quote(encode({0}), "")', STR_TYPE, EMPTY_STAYS_EMPTY
+    ),
+    "rest.unescape": _PERCENT_DECODE_TRANSFORMATION,
     **{
         key: _substring_transformation(f'uri_part({{0}}, "{name}") or None')
         for key, name in _URI_PARTS.items()
@@ -161,7 +175,7 @@ _OPENSIPS_TRANSFORMATIONS: Final = _COMMON_TRANSFORMATIONS | {
     ),
 }
 _REGEX_ALTERNATION_PATTERN: Final = re.compile(r"[^()]*\|[^()]*")
-_MATCHES_TO_END_PATTERN: Final = re.compile(r"(?:\$|\.[*+]\)*)$")
+_REGEX_MATCHING_TO_END_PATTERN: Final = re.compile(r"(?:\$|\.[*+]\)*)$")
 _CONTACT_PATTERN: Final = re.compile(r"(?i)\$\((?:ct|hdr\((?:Contact|m)\)(?:\[[^]]*\])?)\{tobody")
 _BACKSLASH_ESCAPES: Final = {"n": "\n", "r": "\r", "t": "\t"}
 
@@ -209,7 +223,9 @@ def _translate_arguments(
             )
         if re.match(r"\$[\w(]", plain):
             value = translate_variable(scope, plain.strip())
-            text = (as_int if letter == "i" else as_str)(value).as_operand(ATOM_PRECEDENCE)
+            text = (as_int if letter == "i" else as_str)(value).as_parenthesized_operand(
+                ATOM_PRECEDENCE
+            )
             arguments.append(f"{text}[:1]" if letter == "c" else text)
         elif letter != "i" and (plain[1:] == "" or "," not in plain):
             arguments.append(quote_python_string(plain[:1] if letter == "c" else plain))
@@ -231,26 +247,27 @@ def _apply_transformation(
     def filled(value: PythonExpression) -> PythonExpression:
         is_argument = re.search(r"[( ]\{0\}[,)]", transformation.template)
         text = transformation.template.format(
-            value.text if is_argument else value.as_operand(ATOM_PRECEDENCE), *arguments
+            value.text if is_argument else value.as_parenthesized_operand(ATOM_PRECEDENCE),
+            *arguments,
         )
         is_atom = len(split_outside_brackets(text, (" or ",))) == 1
         return PythonExpression(
             text, transformation.kind, ATOM_PRECEDENCE if is_atom else OR_PRECEDENCE
         )
 
-    if transformation.null_handling == ACCEPTS_NULL:
+    if transformation.null_handling == NULL_INPUT_ACCEPTED:
         return filled(code)
     if transformation.null_handling == EMPTY_BECOMES_NULL or code.kind not in NULLABLE_TYPES:
         return filled(as_str(code))
-    kind = {STR: OPTIONAL_STR, INT: OPTIONAL_INT}.get(
-        transformation.kind, transformation.kind or ANY
+    kind = {STR_TYPE: OPTIONAL_STR_TYPE, INT_TYPE: OPTIONAL_INT_TYPE}.get(
+        transformation.kind, transformation.kind or ANY_TYPE
     )
     if (
         transformation.null_handling == EMPTY_STAYS_EMPTY
-        and (plain := strip_or_none_suffix(code)).kind == STR
+        and (plain := strip_or_none_suffix(code)).kind == STR_TYPE
     ):
         return PythonExpression(f"{filled(plain).text} or None", kind, OR_PRECEDENCE)
-    function = f"lambda text: {filled(PythonExpression('text', STR)).text}"
+    function = f"lambda text: {filled(PythonExpression('text', STR_TYPE)).text}"
     function = re.sub(
         r"^lambda text: (?:(len)\(text\)|text(\.\w+)\(\))$", _lambda_to_function_name, function
     )
@@ -273,7 +290,7 @@ def build_substitution(
     pattern = python_regex(match[2])
     for group in (
         _REGEX_ALTERNATION_PATTERN.findall(pattern)
-        if not _MATCHES_TO_END_PATTERN.search(pattern)
+        if not _REGEX_MATCHING_TO_END_PATTERN.search(pattern)
         else ()
     ):
         if any(b.startswith(a) for a, b in combinations(group.split("|"), 2)):
@@ -286,7 +303,9 @@ def build_substitution(
             template += (text := re.sub(r"\\(.)", _convert_replacement_escape, part))
             parts.append(regex_literal(text))
         else:
-            value = as_str(translate_format_part(scope, part)).as_operand(ATOM_PRECEDENCE)
+            value = as_str(translate_format_part(scope, part)).as_parenthesized_operand(
+                ATOM_PRECEDENCE
+            )
             parts.append(rf'{value}.replace("\\", r"\\")')
     try:
         re.compile(pattern).sub(template, "")
@@ -296,7 +315,7 @@ def build_substitution(
     arguments = (
         f"{regex_literal(f'(?{flags}){pattern}')}, {' + '.join(parts) or chr(34) * 2}{count}"
     )
-    return PythonExpression(f"substitute({as_str(code).text}, {arguments})", OPTIONAL_STR)
+    return PythonExpression(f"substitute({as_str(code).text}, {arguments})", OPTIONAL_STR_TYPE)
 
 
 def _keep_escaped_dollar_literal(escape: re.Match[str]) -> str:

@@ -10,12 +10,12 @@ from workers.convert import destinations, dialogs, messages, relays
 from workers.convert.assignments import translate_assignment
 from workers.convert.called_routes import read_route_parameter, translate_route_call
 from workers.convert.code import (
-    BOOL,
+    ADDITION_PRECEDENCE,
+    BOOL_TYPE,
     COMPARISON_PRECEDENCE,
-    FALSE,
-    INT,
-    SUM_PRECEDENCE,
-    TRUE,
+    FALSE_LITERAL,
+    INT_TYPE,
+    TRUE_LITERAL,
     PythonExpression,
     as_bool,
     as_int,
@@ -25,8 +25,8 @@ from workers.convert.code import (
     negate_expression,
 )
 from workers.convert.conditions import (
-    FAILURE_CODES,
     FAILURE_RETURN_CODE,
+    FAILURE_RETURN_CODES,
     RETURN_CODE_READ_PATTERN,
     SUCCESS_RETURN_CODE,
     explain_unreachable,
@@ -36,7 +36,7 @@ from workers.convert.conditions import (
     translate_while,
 )
 from workers.convert.expressions import translate_condition, translate_value
-from workers.convert.flow_state import INITIAL_STATE, UNREACHABLE, Fact, FlowState
+from workers.convert.flow_state import REQUEST_ARRIVAL_STATE, UNREACHABLE_STATE, Fact, FlowState
 from workers.convert.grammar import (
     AssignStatement,
     Call,
@@ -51,14 +51,14 @@ from workers.convert.grammar import (
     WhileStatement,
     format_expression,
 )
-from workers.convert.identity import IS_AUTHENTICATED_CODE
+from workers.convert.identity import IS_AUTHENTICATED_EXPRESSION
 from workers.convert.idioms import find_unconverted_actions
 from workers.convert.layout import (
+    CodeNodes,
     IfNode,
     JumpNode,
-    LineNode,
     LoopNode,
-    Nodes,
+    SimpleStatementNode,
     always_ends_in_jump,
     collect_jump_kinds,
     drop_trailing_returns,
@@ -68,30 +68,30 @@ from workers.convert.layout import (
 from workers.convert.mappings import SEVERITY_MINOR, SEVERITY_SECURITY
 from workers.convert.report import VERDICT_CONVERTED, VERDICT_NEEDS_DECISION, VERDICT_NOTHING_TO_DO
 from workers.convert.scope import (
-    BRANCH_CONTEXT,
-    DEFAULT_REPLY_ROUTE,
-    FLAG_EFFECT,
+    BRANCH_ROUTE_CONTEXT,
+    CONTEXT_BY_ROUTE_TYPE,
+    DEFAULT_ONREPLY_ROUTE_KEY,
     LOG_FUNCTIONS,
     MAIN_ROUTE,
-    MESSAGE_EFFECT,
-    OTHER_EFFECT,
-    REPLY_CONTEXT,
-    REQUEST_CONTEXT,
-    ROUTE_CONTEXTS,
+    REPLY_ROUTE_CONTEXT,
+    REQUEST_ROUTE_CONTEXT,
+    ROUTE_HAS_OTHER_EFFECT,
+    ROUTE_LOGS_OR_EDITS_REPLY,
+    ROUTE_ONLY_SETS_FLAGS,
     SUBROUTE_TYPES,
-    RouteFunction,
-    RouteSummary,
+    RouteTranslationState,
+    TranslatedRouteSummary,
     TranslationScope,
 )
-from workers.convert.switches import is_volatile, switch_to_if_chain
+from workers.convert.switches import may_change_between_evaluations, switch_to_if_chain
 
-_READERS: Final = {
+_READER_BY_VARIABLE_CLASS: Final = {
     **destinations.VARIABLE_READERS,
     **relays.VARIABLE_READERS,
     **dict.fromkeys(("rc", "retcode", "?"), read_return_code),
     "param": read_route_parameter,
 }
-_ASSIGNERS: Final = (
+_ASSIGNER_BY_VARIABLE_CLASS: Final = (
     destinations.VARIABLE_ASSIGNERS
     | dialogs.VARIABLE_ASSIGNERS
     | messages.VARIABLE_ASSIGNERS
@@ -102,26 +102,31 @@ _ASSIGNERS: Final = (
 class RouteTranslator(TranslationScope):
     """Translates a route block into the node tree of a Python function."""
 
-    variable_readers, variable_assigners = _READERS, _ASSIGNERS
+    variable_readers, variable_assigners = _READER_BY_VARIABLE_CLASS, _ASSIGNER_BY_VARIABLE_CLASS
     # the report's explanation for the converted statements of the current route
-    converted_explanation = ""
+    explanation_for_converted_lines = ""
 
     def translate_route(
         self, key: str, block: RouteBlock, entry_state: FlowState | None
-    ) -> RouteSummary:
+    ) -> TranslatedRouteSummary:
         """Translate a route, given what is known of the request on entry."""
         kind = key.partition("[")[0]
-        context = ROUTE_CONTEXTS[kind]
+        context = CONTEXT_BY_ROUTE_TYPE[kind]
         is_called = kind in SUBROUTE_TYPES.values() and key != MAIN_ROUTE
-        self.flow_state = entry_state = entry_state or INITIAL_STATE
-        self.current_function = RouteFunction(key, context)
-        self.state_at_returns = UNREACHABLE
+        self.flow_state = entry_state = entry_state or REQUEST_ARRIVAL_STATE
+        self.current_function = RouteTranslationState(key, context)
+        self.flow_state_at_returns = UNREACHABLE_STATE
         self.return_code = None
-        self.converted_explanation = f"routing.py, {'route' if is_called else kind}[{block.name}]"
-        if context != REQUEST_CONTEXT:
+        self.explanation_for_converted_lines = (
+            f"routing.py, {'route' if is_called else kind}[{block.name}]"
+        )
+        if context != REQUEST_ROUTE_CONTEXT:
             self.repeatable_routes.add(key)
         self.report.record_verdict(
-            block.first_line, block.last_line, VERDICT_CONVERTED, self.converted_explanation
+            block.first_line,
+            block.last_line,
+            VERDICT_CONVERTED,
+            self.explanation_for_converted_lines,
         )
         if block.syntax_error:
             self.statement_first_line, reason = (
@@ -131,7 +136,9 @@ class RouteTranslator(TranslationScope):
             self.report.record_verdict(
                 self.statement_first_line, self.statement_first_line, VERDICT_NEEDS_DECISION, reason
             )
-            return RouteSummary([LineNode(self.build_not_implemented_raise(reason))], {"return"})
+            return TranslatedRouteSummary(
+                [SimpleStatementNode(self.build_not_implemented_raise(reason))], {"return"}
+            )
         self.emitted_nodes = self.translate_block(self._with_implicit_return(block.body))
         if key == MAIN_ROUTE and self.flow_state:
             self.translate_exit()
@@ -144,33 +151,43 @@ class RouteTranslator(TranslationScope):
             nodes = drop_trailing_returns(nodes, not is_called)
         jumps = collect_jump_kinds(nodes) | (set() if always_ends_in_jump(nodes) else {"return"})
         effects = self._collect_effect_kinds(nodes)
-        return RouteSummary(
+        return TranslatedRouteSummary(
             nodes=nodes,
-            jump_kinds=jumps,
-            entry_state=entry_state,
-            exit_state=self.state_at_returns.merged_with(self.flow_state),
-            added_facts=frozenset(self.current_function.added_facts),
+            jump_keywords=jumps,
+            flow_state_at_entry=entry_state,
+            flow_state_after_return=self.flow_state_at_returns.merged_with(self.flow_state),
+            added_request_facts=frozenset(self.current_function.added_request_facts),
             return_type=self.return_type_by_route.get(key, ""),
             # nothing reads the flags after a failure route that does not relay
-            has_effect=bool(effects - {FLAG_EFFECT} if kind == "failure_route" else effects),
-            effect_kinds=effects,
-            initial_values=self.current_function.initial_values,
+            has_side_effect=bool(
+                effects - {ROUTE_ONLY_SETS_FLAGS} if kind == "failure_route" else effects
+            ),
+            side_effect_kinds=effects,
+            initial_value_by_variable=self.current_function.initial_value_by_variable,
         )
 
-    def _collect_effect_kinds(self, nodes: Nodes) -> frozenset[str]:
+    def _collect_effect_kinds(self, nodes: CodeNodes) -> frozenset[str]:
         """Return the kinds of side effect, such as setting flags, that a route's generated code
         has. Debug logging is ignored.
         """
-        called = {self.function_name(key): key for key in self.current_function.reached_routes}
+        called = {
+            self.function_name(key): key for key in self.current_function.reachable_route_keys
+        }
         found = set()
         for node in walk_nodes(nodes):
             is_test = isinstance(node, IfNode | LoopNode)
             text = node.test.text if is_test else getattr(node, "text", "")  # type: ignore[attr-defined]
             call = re.fullmatch(r"(?:not )?(\w+)\(request(?:, reply)?\)", text)
-            if call and (known := self.previous_pass_routes.get(called.get(call[1], ""))):
-                found |= known.effect_kinds
+            if call and (known := self.previous_pass_route_summaries.get(called.get(call[1], ""))):
+                found |= known.side_effect_kinds
             elif text and not (is_test and is_side_effect_free(PythonExpression(text))):
-                found.add(next(effect for effect, line in _EFFECT_PATTERNS if re.match(line, text)))
+                found.add(
+                    next(
+                        effect
+                        for effect, line in _LINE_REGEX_BY_SIDE_EFFECT
+                        if re.match(line, text)
+                    )
+                )
         return frozenset(found - {""})
 
     def _with_implicit_return(self, body: list[Statement]) -> list[Statement]:
@@ -188,7 +205,7 @@ class RouteTranslator(TranslationScope):
 
     # -- statements ---------------------------------------------------------------------------
 
-    def translate_block(self, statements: list[Statement]) -> Nodes:
+    def translate_block(self, statements: list[Statement]) -> CodeNodes:
         """Translate a list of statements, up to the first unreachable one."""
         outer, self.emitted_nodes = (self.emitted_nodes, self.current_block), []
         for at, statement in enumerate(statements):
@@ -215,8 +232,8 @@ class RouteTranslator(TranslationScope):
         self.statement_last_line = statement.last_line
         self.skip_reasons = []
         size = len(self.emitted_nodes)
-        is_late = self.may_have_fact(Fact.RELAY_AWAITED)
-        verdict_count = len(self.report.verdict_ranges)
+        is_late = self.may_have_fact(Fact.RELAY_RESULT_AWAITED)
+        verdict_count = len(self.report.verdicts_with_line_ranges)
         _STATEMENT_TRANSLATORS[type(statement)](self, statement)  # type: ignore[operator]
         code_nodes = self.emitted_nodes[size:]
         if code_nodes:
@@ -225,11 +242,11 @@ class RouteTranslator(TranslationScope):
                 self.statement_first_line,
                 self.statement_first_line,
                 VERDICT_CONVERTED,
-                self.converted_explanation,
+                self.explanation_for_converted_lines,
             )
         elif all(
             first != self.statement_first_line
-            for first, _, _ in self.report.verdict_ranges[verdict_count:]
+            for first, _, _ in self.report.verdicts_with_line_ranges[verdict_count:]
         ):
             reason = self.skip_reasons[-1] if self.skip_reasons else "the result is never used"
             self.report.record_verdict(
@@ -240,7 +257,7 @@ class RouteTranslator(TranslationScope):
             is_late
             and is_simple
             and code_nodes
-            and not self.may_have_fact(Fact.UNHANDLED)
+            and not self.may_have_fact(Fact.NOT_YET_REPLIED_OR_RELAYED)
             and not self.is_in_log_statement
         ):
             self.add_report_note("this runs only after the relay has its final response")
@@ -268,10 +285,10 @@ class RouteTranslator(TranslationScope):
         self.emit_side_effects(code)
         self.return_code = (
             (self.return_code or SUCCESS_RETURN_CODE)
-            if code == TRUE and self.return_code not in FAILURE_CODES
+            if code == TRUE_LITERAL and self.return_code not in FAILURE_RETURN_CODES
             else None
         )
-        if code == IS_AUTHENTICATED_CODE:
+        if code == IS_AUTHENTICATED_EXPRESSION:
             self.add_report_note(
                 "the original ignores the result; authorize() rejects", SEVERITY_SECURITY
             )
@@ -279,25 +296,25 @@ class RouteTranslator(TranslationScope):
     def translate_return_code(self, call: Call) -> PythonExpression:
         """Translate a call of a function or route into its return code."""
         if call.name == "route":
-            code = translate_route_call(self, call, INT)
-            return code if self.short_circuit_depth else self._emit_result_assignment(code)
+            code = translate_route_call(self, call, INT_TYPE)
+            return code if self.short_circuit_operand_depth else self._emit_result_assignment(code)
         code = self.translate_as_condition(call)
-        if code == IS_AUTHENTICATED_CODE:
+        if code == IS_AUTHENTICATED_EXPRESSION:
             return self._exit_unless_authenticated()
-        if self.inexact_rc_function and isinstance(self.statement, AssignStatement):
+        if self.function_with_unknown_error_code and isinstance(self.statement, AssignStatement):
             target = re.escape(format_expression(self.statement.target))
             if re.search(rf"{target}\s*[=!]=\W*[2-9]|switch\s*\(\s*{target}", self.script_text):
                 report_inexact_return_code(self)
-        if code == TRUE and self.return_code in (None, *FAILURE_CODES):
+        if code == TRUE_LITERAL and self.return_code in (None, *FAILURE_RETURN_CODES):
             return SUCCESS_RETURN_CODE
-        if is_unsupported(code) or self.return_code not in (None, *FAILURE_CODES):
+        if is_unsupported(code) or self.return_code not in (None, *FAILURE_RETURN_CODES):
             self.emit_side_effects(code)
-            return self.return_code or code._replace(kind=INT)
+            return self.return_code or code._replace(kind=INT_TYPE)
         failure = self.return_code or FAILURE_RETURN_CODE
-        if code == FALSE:
+        if code == FALSE_LITERAL:
             return failure
-        code = code if self.short_circuit_depth else self._emit_result_assignment(code)
-        return PythonExpression(f"(1 if {code.text} else {failure.text})", INT)
+        code = code if self.short_circuit_operand_depth else self._emit_result_assignment(code)
+        return PythonExpression(f"(1 if {code.text} else {failure.text})", INT_TYPE)
 
     def _emit_result_assignment(self, code: PythonExpression) -> PythonExpression:
         if code.text != "result":
@@ -310,7 +327,7 @@ class RouteTranslator(TranslationScope):
         The code after it can then assume that authentication succeeded (return code 1).
         """
         self.emitted_nodes.append(
-            IfNode(negate_expression(IS_AUTHENTICATED_CODE), [JumpNode("exit")], [])
+            IfNode(negate_expression(IS_AUTHENTICATED_EXPRESSION), [JumpNode("exit")], [])
         )
         loses_actions = any(
             find_unconverted_actions(self.following_statements(1), self.route_blocks)
@@ -319,13 +336,13 @@ class RouteTranslator(TranslationScope):
             "authorize() responds to a failure by itself, so the script's own handling never runs"
         )
         self.add_report_note(text, SEVERITY_SECURITY if loses_actions else SEVERITY_MINOR)
-        self.inexact_rc_function = ""
+        self.function_with_unknown_error_code = ""
         return SUCCESS_RETURN_CODE
 
     def _translate_switch(self, statement: SwitchStatement) -> None:
         """Translate a `switch` into a chain of conditions."""
         value, rc = statement.value, self.return_code
-        if is_volatile(value):  # evaluate it only once for all cases
+        if may_change_between_evaluations(value):  # evaluate it only once for all cases
             value, row = Variable("$var(switched)"), statement.first_line
             self._translate_statement(AssignStatement(row, row, value, "=", statement.value))
         for item in switch_to_if_chain(statement, value):
@@ -333,12 +350,12 @@ class RouteTranslator(TranslationScope):
             self._translate_statement(item)
 
     def _translate_jump(self, statement: JumpStatement) -> None:
-        if statement.kind == "break" and self.states_at_loop_breaks is not None:
-            self.states_at_loop_breaks.append(self.flow_state)
+        if statement.kind == "break" and self.flow_states_at_loop_breaks is not None:
+            self.flow_states_at_loop_breaks.append(self.flow_state)
             self._emit_jump(JumpNode("break"))
             return
         value, kind = statement.value, self.return_type_by_route.get(self.current_function.name)
-        if isinstance(value, Call) and kind == BOOL and value.name != "route":
+        if isinstance(value, Call) and kind == BOOL_TYPE and value.name != "route":
             code = as_bool(self.translate_as_condition(value))
         elif isinstance(value, Call):
             code = self.translate_return_code(value)
@@ -350,17 +367,19 @@ class RouteTranslator(TranslationScope):
             return
         if statement.kind in ("drop", "exit") or number == 0 or is_last:
             self.emit_side_effects(code)
-            is_core_reply = self.current_function.name == DEFAULT_REPLY_ROUTE
+            is_core_reply = self.current_function.name == DEFAULT_ONREPLY_ROUTE_KEY
             self.translate_exit(statement.kind == "drop" or (is_core_reply and number == 0))
             return
         if number is None and not isinstance(value, Call):  # 0 ends the script
             self._emit_exit_if_zero(self._emit_result_assignment(code))
-            code = PythonExpression("result", INT)
-        if kind == BOOL and code.kind != BOOL:
+            code = PythonExpression("result", INT_TYPE)
+        if kind == BOOL_TYPE and code.kind != BOOL_TYPE:
             code = PythonExpression(
-                str(number > 0) if number else f"{code.as_operand(SUM_PRECEDENCE)} > 0"
+                str(number > 0)
+                if number
+                else f"{code.as_parenthesized_operand(ADDITION_PRECEDENCE)} > 0"
             )
-        self.state_at_returns = self.state_at_returns.merged_with(self.flow_state)
+        self.flow_state_at_returns = self.flow_state_at_returns.merged_with(self.flow_state)
         self._emit_jump(JumpNode("return", code.text if kind else ""))
 
     def _emit_exit_if_zero(self, code: PythonExpression) -> None:
@@ -368,7 +387,7 @@ class RouteTranslator(TranslationScope):
         self.translate_exit()
         outer.append(
             IfNode(
-                PythonExpression(f"{code.text} == 0", BOOL, COMPARISON_PRECEDENCE),
+                PythonExpression(f"{code.text} == 0", BOOL_TYPE, COMPARISON_PRECEDENCE),
                 self.emitted_nodes,
                 [],
             )
@@ -377,24 +396,27 @@ class RouteTranslator(TranslationScope):
 
     def _emit_jump(self, jump: JumpNode) -> None:
         self.emitted_nodes.append(jump)
-        self.flow_state = UNREACHABLE
+        self.flow_state = UNREACHABLE_STATE
 
     def translate_exit(self, is_drop: bool = False) -> None:
         """Translate `exit` or `drop`; a request without a response or relay is dropped silently."""
         context = self.context
-        if context == REQUEST_CONTEXT and self.may_have_fact(Fact.UNHANDLED):
+        if context == REQUEST_ROUTE_CONTEXT and self.may_have_fact(Fact.NOT_YET_REPLIED_OR_RELAYED):
             is_relayed = (
-                self.read_variable("relayed") if self.may_have_fact(Fact.RELAYED) else FALSE
+                self.read_variable("relayed")
+                if self.may_have_fact(Fact.REQUEST_RELAYED)
+                else FALSE_LITERAL
             )
             self.emit_guarded(negate_expression(is_relayed), "request.drop()")
-        elif is_drop and context == BRANCH_CONTEXT:
+        elif is_drop and context == BRANCH_ROUTE_CONTEXT:
             self.emit_line('request.values["drop_branch"] = True')
-        elif is_drop and context == REPLY_CONTEXT:
+        elif is_drop and context == REPLY_ROUTE_CONTEXT:
             self.emit_guarded(
-                PythonExpression("reply.status < 200", BOOL, COMPARISON_PRECEDENCE), "reply.drop()"
+                PythonExpression("reply.status < 200", BOOL_TYPE, COMPARISON_PRECEDENCE),
+                "reply.drop()",
             )
-            if self.current_function.name == DEFAULT_REPLY_ROUTE or self.may_have_fact(
-                Fact.UNHANDLED
+            if self.current_function.name == DEFAULT_ONREPLY_ROUTE_KEY or self.may_have_fact(
+                Fact.NOT_YET_REPLIED_OR_RELAYED
             ):
                 self.add_report_note("only provisional responses can be dropped")
         self._emit_jump(JumpNode("exit"))
@@ -410,12 +432,13 @@ class RouteTranslator(TranslationScope):
         return translate_value(self, value)
 
 
-_EFFECT_PATTERNS: Final = (
+_LINE_REGEX_BY_SIDE_EFFECT: Final = (
     ("", r'request\.log\(.*, level="debug"'),
-    (FLAG_EFFECT, r'(?:\w+|request\.values\["\w+"\]) = (?:True|False)$'),
-    (OTHER_EFFECT, r"reply\.change_status\((?![12]\d\d,)"),  # a failure route would see it
-    (MESSAGE_EFFECT, r"request\.log\(|(?:del )?reply\.|\w+\(reply\b|\w+ = (?!await)"),
-    (OTHER_EFFECT, ""),
+    (ROUTE_ONLY_SETS_FLAGS, r'(?:\w+|request\.values\["\w+"\]) = (?:True|False)$'),
+    # a failure route would see it
+    (ROUTE_HAS_OTHER_EFFECT, r"reply\.change_status\((?![12]\d\d,)"),
+    (ROUTE_LOGS_OR_EDITS_REPLY, r"request\.log\(|(?:del )?reply\.|\w+\(reply\b|\w+ = (?!await)"),
+    (ROUTE_HAS_OTHER_EFFECT, ""),
 )
 _STATEMENT_TRANSLATORS: Final = {
     ExpressionStatement: RouteTranslator._translate_call_statement,

@@ -10,16 +10,16 @@ from typing import Final
 from workers.convert.arguments import argument_text, literal_text, translate_argument
 from workers.convert.assignments import emit_lookup_with_outputs, emit_variable_assignment
 from workers.convert.code import (
-    ANY,
+    ANY_TYPE,
     ATOM_PRECEDENCE,
-    BOOL,
+    BOOL_TYPE,
     COMPARISON_PRECEDENCE,
-    FALSE,
-    INT,
+    FALSE_LITERAL,
+    INT_TYPE,
     NONE_LITERAL,
-    STR,
-    STR_OR_INT,
-    TRUE,
+    STR_OR_INT_TYPE,
+    STR_TYPE,
+    TRUE_LITERAL,
     PythonExpression,
     as_int,
     as_str,
@@ -38,15 +38,15 @@ from workers.convert.grammar import Call, format_expression
 from workers.convert.log_lines import LEVEL_BY_FUNCTION, convert_log
 from workers.convert.mappings import SEVERITY_SECURITY
 from workers.convert.matching import translate_pattern, validated_regex_literal
-from workers.convert.scope import REPLY_CONTEXT, TranslationScope
+from workers.convert.scope import REPLY_ROUTE_CONTEXT, TranslationScope
 from workers.convert.shared_tables import build_table
 from workers.convert.storage import avp_stack, build_json_field, sql_result_key
-from workers.convert.variable_reads import APPLY_CHANGES_USAGE_KEY, received_message_code
+from workers.convert.variable_reads import MSG_APPLY_CHANGES_CALLS_KEY, received_message_code
 from workers.convert.variables import parse_variable, translate_text, translate_variable
 
-Handler = Callable[[TranslationScope, Call], PythonExpression]
+CallTranslator = Callable[[TranslationScope, Call], PythonExpression]
 # Functions whose arguments are all strings; {0} and {1} stand for them.
-_STRING_TESTS: Final = {
+_STRING_TEST_TEMPLATES: Final = {
     "starts_with": "{0}.startswith({1})",
     "ends_with": "{0}.endswith({1})",
     "cmp_str": "({0} == {1})",
@@ -78,7 +78,10 @@ def _report_unsupported_arguments(scope: TranslationScope, call: Call) -> Python
 
 def _convert_string_test(scope: TranslationScope, call: Call) -> PythonExpression:
     """Translate a script function that tests strings, such as `starts_with()` or `ends_with()`."""
-    template, expressions = _STRING_TESTS[call.name], _translate_string_arguments(scope, call)
+    template, expressions = (
+        _STRING_TEST_TEMPLATES[call.name],
+        _translate_string_arguments(scope, call),
+    )
     if len(expressions) != len(set(re.findall(r"\{\d\}", template))):
         return _report_unsupported_arguments(scope, call)
     try:
@@ -88,7 +91,8 @@ def _convert_string_test(scope: TranslationScope, call: Call) -> PythonExpressio
     except ValueError as error:
         return scope.report_unsupported(format_expression(call), str(error), SEVERITY_SECURITY)
     return PythonExpression(
-        template.format(*(item.as_operand(ATOM_PRECEDENCE) for item in expressions)), BOOL
+        template.format(*(item.as_parenthesized_operand(ATOM_PRECEDENCE) for item in expressions)),
+        BOOL_TYPE,
     )
 
 
@@ -98,12 +102,14 @@ def _convert_operator(scope: TranslationScope, call: Call) -> PythonExpression:
         test = scope.translate_as_condition(call.arguments[0])
         yes, no = (scope.translate_as_value(call.arguments[at]) for at in (1, 2))
         texts = (f'if_null({expression.text}, "")' for expression in (yes, no))
-        return PythonExpression(f"({next(texts)} if {test.text} else {next(texts)})", STR_OR_INT)
+        return PythonExpression(
+            f"({next(texts)} if {test.text} else {next(texts)})", STR_OR_INT_TYPE
+        )
     text = as_str(scope.translate_as_value(call.arguments[0]))
     if call.name == "strlen":
-        return PythonExpression(f"len({text.text})", INT)
+        return PythonExpression(f"len({text.text})", INT_TYPE)
     if (constant := constant_value(text)) is not None:
-        return FALSE if constant else TRUE
+        return FALSE_LITERAL if constant else TRUE_LITERAL
     return negate_expression(text)
 
 
@@ -112,7 +118,7 @@ def _convert_search(scope: TranslationScope, call: Call) -> PythonExpression:
     pattern = translate_pattern(scope, scope.translate_as_value(call.arguments[0]))
     message = received_message_code(scope)
     text = f"{message}.text" if call.name == "search" else f"decode({message}.body)"
-    code = PythonExpression(f"re.search({pattern.text}, {text}, re.I | re.M)", BOOL)
+    code = PythonExpression(f"re.search({pattern.text}, {text}, re.I | re.M)", BOOL_TYPE)
     return pattern if is_unsupported(pattern) else code
 
 
@@ -129,7 +135,7 @@ def _convert_pcre_match(scope: TranslationScope, call: Call) -> PythonExpression
         if (scope.modparam(f"regex.pcre_{option}") or "0") != "0"
     ]
     arguments = ", ".join([pattern.text, text.text, *([" | ".join(flags)] if flags else [])])
-    return PythonExpression(f"re.search({arguments})", BOOL)
+    return PythonExpression(f"re.search({arguments})", BOOL_TYPE)
 
 
 def _convert_is_present_hf(scope: TranslationScope, call: Call) -> PythonExpression:
@@ -139,19 +145,21 @@ def _convert_is_present_hf(scope: TranslationScope, call: Call) -> PythonExpress
         return _report_unsupported_arguments(scope, call)
     headers = f"{received_message_code(scope)}.headers"
     return PythonExpression(
-        f"{name.as_operand(ATOM_PRECEDENCE)} in {headers}", BOOL, COMPARISON_PRECEDENCE
+        f"{name.as_parenthesized_operand(ATOM_PRECEDENCE)} in {headers}",
+        BOOL_TYPE,
+        COMPARISON_PRECEDENCE,
     )
 
 
 def _convert_apply_changes(scope: TranslationScope, call: Call) -> PythonExpression:
     """Translate `msg_apply_changes()`, after which the script reads its own changes."""
-    if scope.context == REPLY_CONTEXT:
+    if scope.context == REPLY_ROUTE_CONTEXT:
         reason = "reads see the received response; use reply.headers for the changed one"
         scope.add_report_note(f"msg_apply_changes(): {reason}")
-        return TRUE
-    scope.get_variable_usage(APPLY_CHANGES_USAGE_KEY).value_types.add(ANY)
+        return TRUE_LITERAL
+    scope.get_variable_usage(MSG_APPLY_CHANGES_CALLS_KEY).value_types.add(ANY_TYPE)
     scope.emit_line('request.values["applied changes"] = request.snapshot()')
-    return TRUE
+    return TRUE_LITERAL
 
 
 # -- variables ------------------------------------------------------------------------------------
@@ -170,7 +178,7 @@ def _convert_is_set(scope: TranslationScope, call: Call) -> PythonExpression:
     code = translate_variable(scope, variable)
     tests = {"s": "isinstance({}, str)", "n": "isinstance({}, int)", "e": '({} in ("", 0))'}
     if flags in tests:
-        return PythonExpression(tests[flags].format(code.text), BOOL)
+        return PythonExpression(tests[flags].format(code.text), BOOL_TYPE)
     return (
         _report_unsupported_arguments(scope, call)
         if flags
@@ -186,16 +194,16 @@ def _convert_unset(scope: TranslationScope, call: Call) -> PythonExpression:
         return _report_unsupported_arguments(scope, call)
     if call.name == "pv_unset":
         emit_variable_assignment(scope, variable, NONE_LITERAL)
-        return TRUE
+        return TRUE_LITERAL
     stack = avp_stack(scope, parsed)
-    return PythonExpression(f"delete_avp({stack}, every={bool(flags)})", BOOL)
+    return PythonExpression(f"delete_avp({stack}, every={bool(flags)})", BOOL_TYPE)
 
 
 def _convert_printf(scope: TranslationScope, call: Call) -> PythonExpression:
     """Translate `pv_printf("$var(x)", "text $rU")` and `avp_printf()`."""
     text = translate_text(scope, argument_text(scope, call, 1))
     emit_variable_assignment(scope, argument_text(scope, call), text)
-    return TRUE
+    return TRUE_LITERAL
 
 
 def _convert_dialog_value(scope: TranslationScope, call: Call) -> PythonExpression:
@@ -204,7 +212,7 @@ def _convert_dialog_value(scope: TranslationScope, call: Call) -> PythonExpressi
     if call.name == "store_dlg_value":
         value = as_str(translate_argument(scope, call.arguments[1])).text
         scope.emit_line(f"set_dialog_variable(request, {name}, {value})")
-        return TRUE
+        return TRUE_LITERAL
     return _emit_optional_output(
         scope, f"dialog_variable(request, {name})", argument_text(scope, call, 1), "str"
     )
@@ -216,7 +224,7 @@ def _emit_optional_output(
     """Emit code that assigns a value to the script variable `target` unless the value is null.
     Return the expression that is true if it was assigned.
     """
-    value = PythonExpression(f"{function}(found[0])", STR if function == "str" else INT)
+    value = PythonExpression(f"{function}(found[0])", STR_TYPE if function == "str" else INT_TYPE)
     return emit_lookup_with_outputs(scope, f"non_null({code})", {target: value})
 
 
@@ -230,19 +238,19 @@ def _convert_json_get(scope: TranslationScope, call: Call) -> PythonExpression:
         if "$" in re.sub(r"\[[^\]]*\]", "", path):
             return scope.report_unsupported(format_expression(call), "the path has a variable")
         code = build_json_field(scope, document, path, ".")
-        value = PythonExpression("found[0]", ANY)
+        value = PythonExpression("found[0]", ANY_TYPE)
     else:
         document, key = (translate_text(scope, argument_text(scope, call, at)) for at in (0, 1))
         is_quoted = call.name == "json_get_field"
         code = f"non_null(item(json_field({document.text}, {key.text}, quoted={is_quoted})))"
-        value = PythonExpression("found[0]", STR)
+        value = PythonExpression("found[0]", STR_TYPE)
     return emit_lookup_with_outputs(scope, code, {target: value})
 
 
 def _convert_free_result(scope: TranslationScope, call: Call) -> PythonExpression:
     """Translate `sql_result_free(name)`."""
     scope.emit_line(f"request.values.pop({sql_result_key(argument_text(scope, call))}, None)")
-    return TRUE
+    return TRUE_LITERAL
 
 
 # -- tables ---------------------------------------------------------------------------------------
@@ -252,7 +260,7 @@ def _convert_sht_rm(scope: TranslationScope, call: Call) -> PythonExpression:
     """Translate `sht_rm("table", "key")`."""
     entry = f"$sht({argument_text(scope, call)}=>{argument_text(scope, call, 1)})"
     emit_variable_assignment(scope, entry, NONE_LITERAL)
-    return TRUE
+    return TRUE_LITERAL
 
 
 def _convert_cache_call(scope: TranslationScope, call: Call) -> PythonExpression:
@@ -265,13 +273,13 @@ def _convert_cache_call(scope: TranslationScope, call: Call) -> PythonExpression
     key = _translate_string_arguments(scope, Call("", call.arguments[1:2]))[0].text
     if call.name == "cache_remove":
         scope.emit_line(f"{table}.remove({key})")
-        return TRUE
+        return TRUE_LITERAL
     if call.name.endswith("fetch"):
         function = "str" if call.name == "cache_fetch" else "number_of"
         expression = _emit_optional_output(
             scope, f"{table}.get({key})", argument_text(scope, call, 2), function
         )
-        scope.return_code = PythonExpression("(1 if found else -2)", INT)
+        scope.return_code = PythonExpression("(1 if found else -2)", INT_TYPE)
         return expression
     value = translate_argument(scope, call.arguments[2])
     seconds = (
@@ -279,24 +287,24 @@ def _convert_cache_call(scope: TranslationScope, call: Call) -> PythonExpression
     )
     if call.name == "cache_store":  # a number is stored as one, so that cache_add() can count on
         scope.emit_line(f"{table}.set({key}, cache_value({as_str(value).text}), {seconds})")
-        return TRUE
+        return TRUE_LITERAL
     step = (
-        f"-{as_int(value).as_operand(ATOM_PRECEDENCE)}"
+        f"-{as_int(value).as_parenthesized_operand(ATOM_PRECEDENCE)}"
         if call.name == "cache_sub"
         else as_int(value).text
     )
     scope.emit_line(f"{table}.setdefault({key}, 0, {seconds})")
-    total = PythonExpression(f"{table}.increment({key}, {step})", INT)
+    total = PythonExpression(f"{table}.increment({key}, {step})", INT_TYPE)
     if call.arguments[4:]:
         emit_variable_assignment(scope, argument_text(scope, call, 4), total)
     else:
         scope.emit_line(total.text)
-    return TRUE
+    return TRUE_LITERAL
 
 
 # Each handler, with the functions that it translates and their maximum number of arguments.
-_HANDLER_TABLE: Final[list[tuple[Handler, str]]] = [
-    (_convert_string_test, " ".join(f"{name}/3" for name in _STRING_TESTS)),
+_TRANSLATORS_AND_FUNCTION_NAMES: Final[list[tuple[CallTranslator, str]]] = [
+    (_convert_string_test, " ".join(f"{name}/3" for name in _STRING_TEST_TEMPLATES)),
     (convert_log, " ".join(f"{name}/3" for name in LEVEL_BY_FUNCTION)),
     (_convert_operator, "strlen/1 strempty/1 selval/3"),
     (_convert_search, "search/1 search_body/1"),
@@ -320,7 +328,7 @@ _HANDLER_TABLE: Final[list[tuple[Handler, str]]] = [
 ]
 
 
-def _limit_argument_count(handler: Handler, maximum: int) -> Handler:
+def _limit_argument_count(handler: CallTranslator, maximum: int) -> CallTranslator:
     def convert(scope: TranslationScope, call: Call) -> PythonExpression:
         return (_report_unsupported_arguments if len(call.arguments) > maximum else handler)(
             scope, call
@@ -329,8 +337,8 @@ def _limit_argument_count(handler: Handler, maximum: int) -> Handler:
     return convert
 
 
-VALUE_FUNCTIONS: Final[dict[str, Handler]] = {
+VALUE_FUNCTIONS: Final[dict[str, CallTranslator]] = {
     name: _limit_argument_count(handler, int(maximum))
-    for handler, names in _HANDLER_TABLE
+    for handler, names in _TRANSLATORS_AND_FUNCTION_NAMES
     for name, maximum in re.findall(r"(\w+)/(\d)", names)
 }

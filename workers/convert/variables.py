@@ -8,10 +8,10 @@ from functools import cache
 from typing import Final, NamedTuple
 
 from workers.convert.code import (
-    NONE,
+    NONE_TYPE,
     NULLABLE_TYPES,
-    OPTIONAL_STR,
-    STR,
+    OPTIONAL_STR_TYPE,
+    STR_TYPE,
     PythonExpression,
     as_str,
     concatenate,
@@ -21,24 +21,24 @@ from workers.convert.code import (
     with_default,
 )
 from workers.convert.grammar import Expression, Literal, UnaryOperation, Variable, format_expression
-from workers.convert.scope import RESERVED_NAMES, TranslationScope
+from workers.convert.scope import RESERVED_PYTHON_NAMES, TranslationScope
 from workers.convert.tokens import (
-    NUMBER,
-    TEXT,
+    NUMBER_TOKEN,
+    STRING_TOKEN,
     _offset_after_closing_bracket,
     parse_script_number,
     unquote_string_literal,
 )
 
-PROCESS_VARIABLE_CLASSES: Final = ("var", "vz", "vn")
+PER_PROCESS_VARIABLE_CLASSES: Final = ("var", "vz", "vn")
 SCRIPT_VARIABLE_CLASSES: Final = frozenset(
-    [*PROCESS_VARIABLE_CLASSES, "avp", "xavp", "xavu", "json", "uac_req"]
+    [*PER_PROCESS_VARIABLE_CLASSES, "avp", "xavp", "xavu", "json", "uac_req"]
 )
 NULL_AS_EMPTY_TRANSFORMATION: Final = (
     "joined"  # a transformation of our own: null prints as nothing, as with `+`
 )
 # a regular expression may contain braces itself
-_TRANSFORMATION: Final = re.compile(r"\{((?:\\.|[^{}\\]|\{[^{}]*\})*)\}")
+_TRANSFORMATION_PATTERN: Final = re.compile(r"\{((?:\\.|[^{}\\]|\{[^{}]*\})*)\}")
 # Only these names contain a dot; after any other, a dot is text.
 _VARIABLE_NAME_PATTERN: Final = re.compile(
     r"\$(?:(?:ct|err|from|to|ruri|ouri|auth|src|msg)\.\w+|\w+|[?$(])"
@@ -73,8 +73,10 @@ def parse_variable(text: str) -> ParsedVariable:
         end = _offset_after_closing_bracket(rest, 0)
         argument, rest = rest[1 : end - 1], rest[end:]
     subscript = rest[1:-1].strip() if rest[:1] + rest[-1:] == "[]" else rest
-    subscript += _TRANSFORMATION.sub("", inner[at:])
-    return ParsedVariable(base, argument, subscript, tuple(_TRANSFORMATION.findall(inner[at:])))
+    subscript += _TRANSFORMATION_PATTERN.sub("", inner[at:])
+    return ParsedVariable(
+        base, argument, subscript, tuple(_TRANSFORMATION_PATTERN.findall(inner[at:]))
+    )
 
 
 def script_constant_value(scope: TranslationScope, value: Expression) -> str | int | None:
@@ -85,7 +87,9 @@ def script_constant_value(scope: TranslationScope, value: Expression) -> str | i
     if not isinstance(value, Literal):
         return None
     text = scope.defines.get(value.text, value.text).strip()
-    if value.kind == NUMBER or (value.kind != TEXT and re.fullmatch(r"\d+|0x[\da-fA-F]+", text)):
+    if value.kind == NUMBER_TOKEN or (
+        value.kind != STRING_TOKEN and re.fullmatch(r"\d+|0x[\da-fA-F]+", text)
+    ):
         return parse_script_number(text)
     return unquote_string_literal(text) if text[:1] in ("'", '"') else None
 
@@ -95,7 +99,11 @@ def script_constant_value(scope: TranslationScope, value: Expression) -> str | i
 
 def _to_python_identifier(text: str, prefix: str) -> str:
     name = re.sub(r"\W+", "_", text, flags=re.ASCII).strip("_").lower()
-    return f"{prefix}_{name}" if not name or name[0].isdigit() or name in RESERVED_NAMES else name
+    return (
+        f"{prefix}_{name}"
+        if not name or name[0].isdigit() or name in RESERVED_PYTHON_NAMES
+        else name
+    )
 
 
 def _allocate_python_name(
@@ -147,10 +155,10 @@ def resolved_variable_name(scope: TranslationScope, variable: ParsedVariable) ->
         # Kamailio ignores case only if the XOR of both names' characters is equal too.
         text = identity[1].removeprefix("s:")
         identity = base, text.lower() + "^" * (sum(map(str.isupper, text)) % 2)
-    if identity not in scope.python_names:
+    if identity not in scope.python_name_by_script_name:
         identifier = _to_python_identifier(f"uac_{name}" if base == "uac_req" else name, base)
-        _allocate_python_name(scope.python_names, identity, identifier)
-    return scope.python_names[identity]
+        _allocate_python_name(scope.python_name_by_script_name, identity, identifier)
+    return scope.python_name_by_script_name[identity]
 
 
 # -- reading --------------------------------------------------------------------------------------
@@ -205,10 +213,10 @@ def translate_format_part(scope: TranslationScope, part: str | Variable) -> Pyth
 def join_format_parts(parts: list[PythonExpression]) -> PythonExpression:
     """Join the translated parts of a format string into one str expression."""
     values = [item for item in parts if constant_value(item) is None]
-    if all(item.kind == STR for item in values) and len(values) < 3:
+    if all(item.kind == STR_TYPE for item in values) and len(values) < 3:
         return concatenate(parts)
     if len(parts) == 1:
-        is_text = parts[0].kind in (OPTIONAL_STR, NONE)
+        is_text = parts[0].kind in (OPTIONAL_STR_TYPE, NONE_TYPE)
         if is_text or parts[0].kind not in NULLABLE_TYPES:
             return as_str(with_default(parts[0], str_literal("<null>")))
     texts = map(constant_value, parts)
@@ -216,7 +224,7 @@ def join_format_parts(parts: list[PythonExpression]) -> PythonExpression:
         "{}" if item is None else re.sub("[{}]", r"\g<0>\g<0>", item) for item in texts
     )
     arguments = ", ".join(item.text for item in values)
-    return PythonExpression(f"fill({quote_python_string(template)}, {arguments})", STR)
+    return PythonExpression(f"fill({quote_python_string(template)}, {arguments})", STR_TYPE)
 
 
 def translate_text(scope: TranslationScope, text: str) -> PythonExpression:

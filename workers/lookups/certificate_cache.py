@@ -10,15 +10,15 @@ from typing import Final
 
 from proxy.core.context import EventLog
 from proxy.features.stir_shaken.certificates import MAX_CACHED_CERTIFICATES, CertificateResult
-from proxy.features.stir_shaken.verdict import BAD_IDENTITY_INFO, VERIFIED
+from proxy.features.stir_shaken.verdict import STATUS_BAD_IDENTITY_INFO, STATUS_VERIFIED
 from proxy.limits.counters import STIR_CERTIFICATE_FAILURES, STIR_CERTIFICATE_FETCHES
 from proxy.shm.process_table import Counters
 from workers.lookups.certificate_urls import FetchError
 from workers.settings.stir import StirSettings
 from workers.settings.stir_trust import TrustStore, failed_certificate_result
 
-MAX_DOWNLOADS: Final = 256
-MAX_WAITERS: Final = 10_000  # per download
+MAX_CONCURRENT_DOWNLOADS: Final = 256
+MAX_WAITERS_PER_DOWNLOAD: Final = 10_000  # per download
 # Longer than a call waits by default, so that later calls profit from a slow download.
 DOWNLOAD_TIMEOUT_S: Final = 5.0
 
@@ -43,13 +43,13 @@ class CertificateCache:
     ) -> None:
         self._settings = settings
         self._trust_store = TrustStore(settings)
-        self._download = download
+        self._download_certificate = download
         self._counters = counters
         self._log = log
         # Failures have their own cache, so that invented URLs cannot evict valid certificates.
-        self._valid_results: OrderedDict[str, CertificateResult] = OrderedDict()
-        self._failed_results: OrderedDict[str, CertificateResult] = OrderedDict()
-        self._waiters: dict[str, list[CertificateCallback]] = {}
+        self._valid_results_by_url: OrderedDict[str, CertificateResult] = OrderedDict()
+        self._failed_results_by_url: OrderedDict[str, CertificateResult] = OrderedDict()
+        self._waiters_by_url: dict[str, list[CertificateCallback]] = {}
         self.tasks: set[asyncio.Task[None]] = set()
 
     def use_settings(self, settings: StirSettings) -> None:
@@ -57,10 +57,10 @@ class CertificateCache:
         if settings is self._settings:
             return
         self._settings = settings
-        self._failed_results.clear()
+        self._failed_results_by_url.clear()
         if settings.trust_id != self._trust_store.trust_id:
             self._trust_store = TrustStore(settings)
-            self._valid_results.clear()
+            self._valid_results_by_url.clear()
 
     def get(self, url: str, waiter: CertificateCallback) -> None:
         """Get the STIR/SHAKEN certificate at a URL and pass the result to a callback.
@@ -69,19 +69,19 @@ class CertificateCache:
         ended.
         """
         now = time.time()
-        for cache in (self._valid_results, self._failed_results):
+        for cache in (self._valid_results_by_url, self._failed_results_by_url):
             result = cache.get(url)
             if result is not None and result.expires_at > now:
                 cache.move_to_end(url)
                 waiter(result)
                 return
-        if url not in self._waiters and len(self._waiters) < MAX_DOWNLOADS:
-            self._waiters[url] = []
+        if url not in self._waiters_by_url and len(self._waiters_by_url) < MAX_CONCURRENT_DOWNLOADS:
+            self._waiters_by_url[url] = []
             task = asyncio.create_task(self._fetch(url))
             self.tasks.add(task)
             task.add_done_callback(self.tasks.discard)
-        waiters = self._waiters.get(url)
-        if waiters is not None and len(waiters) < MAX_WAITERS:
+        waiters = self._waiters_by_url.get(url)
+        if waiters is not None and len(waiters) < MAX_WAITERS_PER_DOWNLOAD:
             waiters.append(waiter)
         else:
             waiter(_build_fetch_failure_result("too many downloads are in progress"))
@@ -91,20 +91,24 @@ class CertificateCache:
         self._counters.add(STIR_CERTIFICATE_FETCHES, 1)
         try:
             async with asyncio.timeout(DOWNLOAD_TIMEOUT_S):
-                data = await self._download(url, self._settings.repositories)
+                data = await self._download_certificate(url, self._settings.repositories)
             result = self._trust_store.validate(data, time.time())
         except TimeoutError:
             result = _build_fetch_failure_result("the download timed out")
         except FetchError as error:
             result = _build_fetch_failure_result(str(error))
         finally:
-            waiters = self._waiters.pop(url)
-        cache = self._valid_results if result.status == VERIFIED else self._failed_results
+            waiters = self._waiters_by_url.pop(url)
+        cache = (
+            self._valid_results_by_url
+            if result.status == STATUS_VERIFIED
+            else self._failed_results_by_url
+        )
         cache[url] = result
         cache.move_to_end(url)
         if len(cache) > MAX_CACHED_CERTIFICATES:
             cache.popitem(last=False)
-        if result.status != VERIFIED:
+        if result.status != STATUS_VERIFIED:
             self._counters.add(STIR_CERTIFICATE_FAILURES, 1)
             self._log.debug("STIR certificate rejected", url=url, reason=result.detail)
         for waiter in waiters:
@@ -113,4 +117,4 @@ class CertificateCache:
 
 def _build_fetch_failure_result(cause: str) -> CertificateResult:
     detail = f"the certificate cannot be fetched: {cause}"
-    return failed_certificate_result(BAD_IDENTITY_INFO, detail, time.time())
+    return failed_certificate_result(STATUS_BAD_IDENTITY_INFO, detail, time.time())

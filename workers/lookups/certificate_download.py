@@ -22,7 +22,7 @@ from workers.lookups.certificate_urls import (
 )
 
 MAX_CERTIFICATE_BYTES: Final = 65_536
-MAX_ADDRESSES: Final = 4
+MAX_ADDRESSES_PER_HOST: Final = 4
 CONNECT_TIMEOUT_S: Final = 1.5  # then the host's next address is tried
 DNS_THREADS: Final = 32
 
@@ -48,7 +48,7 @@ async def download_certificate(
     ]
     if not allowed:
         raise FetchError("the host has only private or special-purpose addresses")
-    for address in allowed[:MAX_ADDRESSES]:
+    for address in allowed[:MAX_ADDRESSES_PER_HOST]:
         try:
             return await get(parsed, address)
         except aiohttp.ClientSSLError:

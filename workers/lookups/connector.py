@@ -20,12 +20,12 @@ from typing import Any, Final
 ADDRESS_CACHE_TTL_S: Final = 10.0  # how long a host name is not resolved again
 MAX_CACHED_ADDRESSES: Final = 1_000
 HAPPY_EYEBALLS_DELAY_S: Final = 0.25  # RFC 8305 §5
-CACHED_ADDRESS_TIMEOUT_S: Final = 1.0  # then the host name is resolved again
+CACHED_ADDRESS_CONNECT_TIMEOUT_S: Final = 1.0  # then the host name is resolved again
 
 SocketAddress = tuple[int, Any]  # an address family, and an argument for `connect`
 
 
-class Connector:
+class CachingTcpConnector:
     """Connects to servers by name, and remembers the address at which each one was reached."""
 
     def __init__(self) -> None:
@@ -52,7 +52,7 @@ class Connector:
         known = self._cached_addresses.get((host, port))
         if known is not None and now < known[1]:
             with suppress(OSError):
-                async with asyncio.timeout(CACHED_ADDRESS_TIMEOUT_S):
+                async with asyncio.timeout(CACHED_ADDRESS_CONNECT_TIMEOUT_S):
                     return (await connect_to_first([known[0]]))[0]
         self._cached_addresses.pop((host, port), None)
         sock, address = await connect_to_first(await _resolve(host, port))

@@ -16,7 +16,7 @@ cdef class HttpConnection:
     cdef HttpClient client
     cdef object origin, sock
     cdef bint is_open
-    cdef bytes unsent
+    cdef bytes unsent_request_bytes
     cdef HttpExchange exchange
     cdef HttpResponseParser parser
     cdef readonly double idle_since
@@ -32,10 +32,10 @@ cdef class HttpConnection:
 cdef class HttpClient:
     cdef readonly Py_ssize_t max_body_bytes
     cdef object _connector, _timer
-    cdef set _connect_tasks, _exchanges
-    cdef double _timer_deadline
+    cdef set _connect_tasks, _active_exchanges
+    cdef double _timeout_check_at
     cdef dict _idle_connections
-    cdef Py_ssize_t _idle_count
+    cdef Py_ssize_t _idle_connection_count
     @cython.locals(exchange=HttpExchange, idle=list, connection=HttpConnection)
     cpdef request(
         self, str url, bytes body, str content_type, double seconds, object callback,

@@ -20,14 +20,15 @@ from math import inf
 from typing import Final, NamedTuple
 from urllib.parse import quote, unquote_to_bytes, urlsplit
 
-from workers.lookups.connector import MAX_CACHED_ADDRESSES, Connector
+from workers.lookups.connector import MAX_CACHED_ADDRESSES, CachingTcpConnector
 from workers.lookups.http_response import HttpResponseParser
 
 # idle connection lifetime: some web servers close theirs after 2 s
 IDLE_CONNECTION_TIMEOUT_S: Final = 1.5
 MAX_IDLE_CONNECTIONS: Final = 1_000
-MIN_TIMEOUT_CHECK_S: Final = 0.01  # requests that expire within this time share one check
-READ_BYTES: Final = 65_536  # more than a TLS record, so that OpenSSL holds back no decrypted bytes
+MIN_TIMEOUT_CHECK_INTERVAL_S: Final = 0.01  # requests that expire within this time share one check
+# more than a TLS record, so that OpenSSL holds back no decrypted bytes
+READ_CHUNK_BYTES: Final = 65_536
 COMMON_HEADERS: Final = "User-Agent: sipherd\r\nAccept: */*\r\nAccept-Encoding: identity\r\n"
 _URL_PATTERN: Final = re.compile(r"(?is)(https?://[^/?#]*)([^#]*)")
 _UNSAFE_URL_CHAR_PATTERN: Final = re.compile(
@@ -83,7 +84,8 @@ class HttpConnection:
         self.origin = origin
         self.sock = sock
         self.is_open = True
-        self.unsent = b""  # the rest of a request that the socket has not accepted yet
+        # the rest of a request that the socket has not accepted yet
+        self.unsent_request_bytes = b""
         self.exchange: HttpExchange | None = None
         self.parser: HttpResponseParser | None = None  # None until the response begins
         self.idle_since = 0.0
@@ -93,27 +95,27 @@ class HttpConnection:
         """Send a request."""
         self.exchange, self.parser, exchange.connection = exchange, None, self
         self._write(exchange.request)
-        if self.unsent:
+        if self.unsent_request_bytes:
             asyncio.get_running_loop().add_writer(self.sock.fileno(), self.on_writable)
 
     def on_writable(self) -> None:
         """Send more of a request that did not fit into the socket's buffer."""
-        self._write(self.unsent)
-        if self.is_open and not self.unsent:
+        self._write(self.unsent_request_bytes)
+        if self.is_open and not self.unsent_request_bytes:
             asyncio.get_running_loop().remove_writer(self.sock.fileno())
 
     def _write(self, data: bytes) -> None:
         try:
-            self.unsent = data[self.sock.send(data) :]
+            self.unsent_request_bytes = data[self.sock.send(data) :]
         except _WOULD_BLOCK_ERRORS:
-            self.unsent = data
+            self.unsent_request_bytes = data
         except OSError:
             self._on_connection_lost(False)
 
     def on_readable(self) -> None:
         """Read and parse received bytes, and finish the exchange if its response is complete."""
         try:
-            data = self.sock.recv(READ_BYTES)
+            data = self.sock.recv(READ_CHUNK_BYTES)
         except _WOULD_BLOCK_ERRORS:
             return
         except OSError:
@@ -134,7 +136,7 @@ class HttpConnection:
             self.client.finish(exchange, 0, b"", error)
             return
         self.exchange = None
-        if parser.is_reusable and not self.unsent:
+        if parser.is_reusable and not self.unsent_request_bytes:
             self.client.keep_idle(self)
         else:
             self.close()
@@ -162,9 +164,9 @@ class HttpConnection:
             return
         loop = asyncio.get_running_loop()
         loop.remove_reader(self.sock.fileno())
-        if self.unsent:
+        if self.unsent_request_bytes:
             loop.remove_writer(self.sock.fileno())
-        self.is_open, self.exchange, self.unsent = False, None, b""
+        self.is_open, self.exchange, self.unsent_request_bytes = False, None, b""
         if isinstance(self.sock, ssl.SSLSocket):
             _send_close_notify(self.sock)
         self.sock.close()
@@ -178,14 +180,14 @@ class HttpClient:
 
     def __init__(self, max_body_bytes: int) -> None:
         self.max_body_bytes = max_body_bytes
-        self._connector = Connector()
+        self._connector = CachingTcpConnector()
         self._connect_tasks: set[asyncio.Task[None]] = set()
-        self._exchanges: set[HttpExchange] = set()
+        self._active_exchanges: set[HttpExchange] = set()
         self._timer: asyncio.TimerHandle | None = None  # for the earliest deadline
-        self._timer_deadline = inf
+        self._timeout_check_at = inf
         # in the order in which they became idle
         self._idle_connections: dict[Origin, list[HttpConnection]] = {}
-        self._idle_count = 0
+        self._idle_connection_count = 0
 
     def request(
         self,
@@ -206,13 +208,13 @@ class HttpClient:
             callback(0, b"", error)
             return
         exchange = HttpExchange(origin, request, callback, time.monotonic() + seconds, may_retry)
-        self._exchanges.add(exchange)
-        if exchange.deadline < self._timer_deadline:
+        self._active_exchanges.add(exchange)
+        if exchange.deadline < self._timeout_check_at:
             self._set_timer(exchange.deadline)
         idle = self._idle_connections.get(origin)
         while idle:
             connection = idle.pop()
-            self._idle_count -= 1
+            self._idle_connection_count -= 1
             if connection.is_open:
                 connection.send(exchange)
                 return
@@ -224,29 +226,30 @@ class HttpClient:
         """Complete an HTTP request by passing its response or error to its callback. Do nothing if
         it is already complete.
         """
-        if exchange in self._exchanges:
-            self._exchanges.remove(exchange)
+        if exchange in self._active_exchanges:
+            self._active_exchanges.remove(exchange)
             exchange.connect_task = exchange.connection = None
             exchange.callback(status, body, error)
 
     def _set_timer(self, deadline: float) -> None:
         if self._timer is not None:
             self._timer.cancel()
-        self._timer_deadline = deadline
+        self._timeout_check_at = deadline
         self._timer = asyncio.get_running_loop().call_at(deadline, self._on_timer)
 
     def _on_timer(self) -> None:
         """Fail the requests that are past their deadline with TimeoutError."""
         now, earliest = time.monotonic(), inf
         expired = []
-        for exchange in self._exchanges:
+        for exchange in self._active_exchanges:
             if exchange.deadline <= now:
                 expired.append(exchange)
             else:
                 earliest = min(earliest, exchange.deadline)
-        self._timer, self._timer_deadline = None, inf
-        if self._exchanges:  # even if all have expired, because a callback may raise an exception
-            self._set_timer(now + MIN_TIMEOUT_CHECK_S if expired else earliest)
+        self._timer, self._timeout_check_at = None, inf
+        # even if all have expired, because a callback may raise an exception
+        if self._active_exchanges:
+            self._set_timer(now + MIN_TIMEOUT_CHECK_INTERVAL_S if expired else earliest)
         for exchange in expired:
             exchange.abort()
             self.finish(exchange, 0, b"", TimeoutError())
@@ -272,12 +275,12 @@ class HttpClient:
 
     def keep_idle(self, connection: HttpConnection) -> None:
         """Keep a connection for the next request to its server."""
-        if self._idle_count >= MAX_IDLE_CONNECTIONS:
+        if self._idle_connection_count >= MAX_IDLE_CONNECTIONS:
             connection.close()
             return
         connection.idle_since = time.monotonic()
         self._idle_connections.setdefault(connection.origin, []).append(connection)
-        self._idle_count += 1
+        self._idle_connection_count += 1
 
     def close_idle_connections(self, idle_s: float = IDLE_CONNECTION_TIMEOUT_S) -> None:
         """Close the connections that have been idle for `idle_s`; call this regularly."""
@@ -285,14 +288,14 @@ class HttpClient:
         for origin, idle in list(self._idle_connections.items()):
             while idle and idle[0].idle_since <= cutoff:
                 idle.pop(0).close()
-                self._idle_count -= 1
+                self._idle_connection_count -= 1
             if not idle:
                 del self._idle_connections[origin]
 
     async def close(self) -> None:
         """Close all sockets. Requests in progress are dropped without calling their callbacks."""
-        while self._exchanges:
-            self._exchanges.pop().abort()
+        while self._active_exchanges:
+            self._active_exchanges.pop().abort()
         self.close_idle_connections(0.0)
         await asyncio.gather(*self._connect_tasks, return_exceptions=True)
 

@@ -7,9 +7,11 @@ from typing import Final
 
 MAX_HEAD_BYTES: Final = 65_536  # also the limit of a chunk's size line and of the trailer section
 _END_OF_HEAD: Final = re.compile(rb"\n\r?\n")
-_STATUS_LINE: Final = re.compile(rb"HTTP/1\.([01]) ([1-9]\d\d)[ \r\n]")
-_FRAMING_HEADER: Final = re.compile(rb"\n(content-length|transfer-encoding|connection):([^\n]*)")
-_CHUNK_SIZE: Final = re.compile(rb"([0-9a-fA-F]{1,8})[ \t]*(?:;.*)?\r?")
+_STATUS_LINE_PATTERN: Final = re.compile(rb"HTTP/1\.([01]) ([1-9]\d\d)[ \r\n]")
+_FRAMING_HEADER_PATTERN: Final = re.compile(
+    rb"\n(content-length|transfer-encoding|connection):([^\n]*)"
+)
+_CHUNK_SIZE_PATTERN: Final = re.compile(rb"([0-9a-fA-F]{1,8})[ \t]*(?:;.*)?\r?")
 _STATUSES_WITHOUT_BODY: Final = (204, 304)
 # What the parser expects next.
 (
@@ -84,14 +86,14 @@ class HttpResponseParser:
 
     def _parse_head(self, head: bytes) -> None:
         """Read the status, and find out how the body ends (RFC 9112 §6.3)."""
-        status_line = _STATUS_LINE.match(head)
+        status_line = _STATUS_LINE_PATTERN.match(head)
         if status_line is None:
             raise ValueError("the response has no status line")
         self.status = int(status_line[2])
         if self.status < 200:
             return  # an interim response
         values: dict[bytes, bytes] = {}
-        for name, value in _FRAMING_HEADER.findall(head.lower()):
+        for name, value in _FRAMING_HEADER_PATTERN.findall(head.lower()):
             values[name] = values[name] + b"," + value.strip() if name in values else value.strip()
         connection = values.get(b"connection", b"")
         is_persistent = status_line[1] == b"1" or b"keep-alive" in connection
@@ -136,7 +138,9 @@ class HttpResponseParser:
             self._parser_state = RESPONSE_COMPLETE if is_empty else EXPECT_TRAILERS
         elif self._parser_state == EXPECT_CHUNK_END and is_empty:
             self._parser_state = EXPECT_CHUNK_SIZE
-        elif self._parser_state == EXPECT_CHUNK_SIZE and (match := _CHUNK_SIZE.fullmatch(line)):
+        elif self._parser_state == EXPECT_CHUNK_SIZE and (
+            match := _CHUNK_SIZE_PATTERN.fullmatch(line)
+        ):
             size = int(match[1], 16)
             self._parser_state, self._remaining_bytes = (
                 (EXPECT_CHUNK_DATA, size) if size else (EXPECT_TRAILERS, MAX_HEAD_BYTES)

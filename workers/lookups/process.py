@@ -19,20 +19,20 @@ import orjson
 from proxy.features.lookups.http_lookup import (
     FAILURE_TEXTS,
     LOOKUP_OK,
+    LOOKUP_RESPONSE_TOO_LARGE,
     LOOKUP_TIMED_OUT,
     LOOKUP_UNREACHABLE,
     PUSH_SERVICE_PSEUDO_URL,
-    RESPONSE_TOO_LARGE,
     TOO_MANY_LOOKUPS,
     HttpLookupRequest,
-    describe_server,
     encode_http_result,
+    url_host_for_log,
 )
 from proxy.features.stir_shaken.certificates import CERTIFICATE_LOOKUP_PREFIX, CertificateResult
 from workers.lookups.http_client import HttpClient
 from workers.lookups.unknown_tokens import (
     PUSH_NOT_SENT_STATUS,
-    TOKEN_UNKNOWN,
+    UNKNOWN_DEVICE_TOKEN_STATUS,
     is_device_token_unknown,
 )
 from workers.lookups.webhook import WebhookSender
@@ -46,11 +46,12 @@ if TYPE_CHECKING:
     from workers.lookups.certificate_service import CertificateService
     from workers.lookups.push_services import PushServiceClient
 
-MESSAGES_PER_BATCH: Final = 64
+MAILBOX_BATCH_SIZE: Final = 64
 HEARTBEAT_INTERVAL_S: Final = 0.2  # heartbeat interval; also catches queries whose wake-up was lost
-DELIVERY_RETRY_S: Final = 0.005  # retry interval for delivering a result to a busy worker
-WARNING_INTERVAL_S: Final = 60.0  # minimum interval between warnings about one push service
-TOKEN_ERROR_STATUSES: Final = (TOKEN_UNKNOWN, PUSH_NOT_SENT_STATUS)
+RESULT_DELIVERY_RETRY_S: Final = 0.005  # retry interval for delivering a result to a busy worker
+# minimum interval between warnings about one push service
+PUSH_FAILURE_WARNING_INTERVAL_S: Final = 60.0
+PUSH_TOKEN_ERROR_STATUSES: Final = (UNKNOWN_DEVICE_TOKEN_STATUS, PUSH_NOT_SENT_STATUS)
 
 
 def run(child: ChildProcessContext) -> int:
@@ -79,7 +80,7 @@ class HttpLookupService:
         self.push_tasks: set[asyncio.Task[None]] = set()
         # direct APNs and FCM client, if keys are configured
         self.push_client: PushServiceClient | None = None
-        self.log_suppressed_until: dict[str, float] = {}  # by service
+        self.next_warning_at_by_push_service: dict[str, float] = {}  # by service
         self.stop_event = asyncio.Event()
         self.certificates: CertificateService | None = None
 
@@ -96,7 +97,7 @@ class HttpLookupService:
         if self.child.config.webhook.url:
             webhook.add(asyncio.create_task(WebhookSender(self.child).serve()))
         loop.set_exception_handler(self.child.log.on_asyncio_exception)
-        for fd in (self.child.stop_fd, self.child.parent_fd):
+        for fd in (self.child.stop_fd, self.child.supervisor_liveness_fd):
             loop.add_reader(fd, self.stop_event.set)
         loop.add_reader(self.mailbox.eventfd, self.drain_mailbox)
         while not self.stop_event.is_set():
@@ -123,7 +124,7 @@ class HttpLookupService:
         """Start an HTTP request for every query in the mailbox."""
         self.mailbox.clear_wakeup()
         while True:
-            for data in self.mailbox.pop_messages(MESSAGES_PER_BATCH):
+            for data in self.mailbox.pop_messages(MAILBOX_BATCH_SIZE):
                 self.start_query(HttpLookupRequest.decode(data))
             if self.mailbox.prepare_to_sleep():
                 return
@@ -192,10 +193,10 @@ class HttpLookupService:
         if error is not None:
             self.send_failure(query, error)
         elif len(body) > self.settings.answer_bytes:
-            self.send_result(query, 0, RESPONSE_TOO_LARGE)
+            self.send_result(query, 0, LOOKUP_RESPONSE_TOO_LARGE)
             self.child.log.warning(
                 "HTTP response exceeds [lookups] answer_bytes",
-                host=describe_server(query.url),
+                host=url_host_for_log(query.url),
                 limit=self.settings.answer_bytes,
             )
         else:
@@ -228,7 +229,7 @@ class HttpLookupService:
         status, body, error = await responses.get()
         if error is not None:
             raise error
-        return TOKEN_UNKNOWN if is_device_token_unknown(status, body) else status
+        return UNKNOWN_DEVICE_TOKEN_STATUS if is_device_token_unknown(status, body) else status
 
     def send_failure(self, query: HttpLookupRequest, error: Exception) -> None:
         """Tell the worker that its request has timed out or that the server is unreachable."""
@@ -237,7 +238,7 @@ class HttpLookupService:
             return
         self.send_result(query, 0, LOOKUP_UNREACHABLE)
         self.child.log.debug(
-            "HTTP request failed", host=describe_server(query.url), error=type(error).__name__
+            "HTTP request failed", host=url_host_for_log(query.url), error=type(error).__name__
         )
 
     def send_result(
@@ -254,10 +255,11 @@ class HttpLookupService:
     def _log_push_failure(self, query: HttpLookupRequest, status: int, reason: str) -> None:
         """Log a failed push, at most once a minute per service; token errors are not logged."""
         provider, now = orjson.loads(query.body or b"")["provider"], time.monotonic()
-        if status not in TOKEN_ERROR_STATUSES and now >= self.log_suppressed_until.get(
-            provider, 0.0
+        if (
+            status not in PUSH_TOKEN_ERROR_STATUSES
+            and now >= self.next_warning_at_by_push_service.get(provider, 0.0)
         ):
-            self.log_suppressed_until[provider] = now + WARNING_INTERVAL_S
+            self.next_warning_at_by_push_service[provider] = now + PUSH_FAILURE_WARNING_INTERVAL_S
             self.child.log.warning("push failed", service=provider, code=status, reason=reason)
 
     def _retry_deliveries(self) -> None:
@@ -265,4 +267,4 @@ class HttpLookupService:
         self.result_sender.retry_pending(time.monotonic())
         self.is_retry_scheduled = len(self.result_sender.pending_messages) > 0
         if self.is_retry_scheduled:
-            asyncio.get_running_loop().call_later(DELIVERY_RETRY_S, self._retry_deliveries)
+            asyncio.get_running_loop().call_later(RESULT_DELIVERY_RETRY_S, self._retry_deliveries)

@@ -17,7 +17,7 @@ import orjson
 
 from workers.lookups.unknown_tokens import (
     PUSH_NOT_SENT_STATUS,
-    TOKEN_UNKNOWN,
+    UNKNOWN_DEVICE_TOKEN_STATUS,
     is_device_token_unknown,
 )
 from workers.settings.push import APNS_PROVIDERS, APPLE_KEY_FILE_NAME, FCM_PROVIDERS, PushSettings
@@ -29,17 +29,19 @@ PUSH_SERVICE_URLS: Final = {
 }
 FCM_OAUTH_SCOPE: Final = "https://www.googleapis.com/auth/firebase.messaging"
 JWT_BEARER_GRANT_TYPE: Final = "urn:ietf:params:oauth:grant-type:jwt-bearer"
-TOKEN_RETRY_S: Final = 2.0  # retry delay after failing to obtain an auth token
-TOKEN_LIFETIME_S: Final = 2_400  # Apple accepts a token for 20 to 60 minutes, Google for an hour
+AUTH_TOKEN_RETRY_DELAY_S: Final = 2.0  # retry delay after failing to obtain an auth token
+# Apple accepts a token for 20 to 60 minutes, Google for an hour
+AUTH_TOKEN_LIFETIME_S: Final = 2_400
 # the app belongs to another team, for which the key is not valid
-WRONG_APPLE_TEAM_STATUS: Final = 403
+APNS_TEAM_ID_MISMATCH_STATUS: Final = 403
 APNS_PN_PARAM_PATTERN: Final = re.compile(
     r"(?:([A-Z0-9]{10})\.)?([A-Za-z0-9.-]+)"
 )  # team ID and bundle ID
 
 # Connections are multiplexed and kept open: Apple treats frequent reconnects as an attack.
-CONNECTION_LIMITS: Final = httpx2.Limits(max_connections=16, keepalive_expiry=None)
-KEEPALIVE_OPTIONS: Final = (  # keeps firewall state alive, and detects quickly when it is lost
+HTTP_CONNECTION_POOL_LIMITS: Final = httpx2.Limits(max_connections=16, keepalive_expiry=None)
+# keeps firewall state alive, and detects quickly when it is lost
+TCP_KEEPALIVE_SOCKET_OPTIONS: Final = (
     (socket.SOL_SOCKET, socket.SO_KEEPALIVE, 1),
     (socket.IPPROTO_TCP, socket.TCP_KEEPIDLE, 60),
     (socket.IPPROTO_TCP, socket.TCP_KEEPINTVL, 10),
@@ -50,7 +52,10 @@ KEEPALIVE_OPTIONS: Final = (  # keeps firewall state alive, and detects quickly 
 def _create_http2_client() -> httpx2.AsyncClient:
     """Create an HTTP/2 client with long-lived connections."""
     transport = httpx2.AsyncHTTPTransport(
-        http1=False, http2=True, limits=CONNECTION_LIMITS, socket_options=KEEPALIVE_OPTIONS
+        http1=False,
+        http2=True,
+        limits=HTTP_CONNECTION_POOL_LIMITS,
+        socket_options=TCP_KEEPALIVE_SOCKET_OPTIONS,
     )
     return httpx2.AsyncClient(transport=transport)
 
@@ -75,17 +80,19 @@ class PushAuthToken:
         """
         async with self.renewal_lock:
             now = time.time()
-            life_s = self.renewal_backoff_s if rejected_token == self.token else TOKEN_LIFETIME_S
+            life_s = (
+                self.renewal_backoff_s if rejected_token == self.token else AUTH_TOKEN_LIFETIME_S
+            )
             if time.monotonic() < self.retry_renewal_at:
                 raise ConnectionError("authentication at the push service failed")
             if not 0 <= now - self.created_at < life_s:  # the clock may have been set back
                 try:
                     self.token, self.created_at = await self.create_token(int(now)), now
                 except BaseException:  # includes the cancellation of a push that has timed out
-                    self.retry_renewal_at = time.monotonic() + TOKEN_RETRY_S
+                    self.retry_renewal_at = time.monotonic() + AUTH_TOKEN_RETRY_DELAY_S
                     raise
                 self.renewal_backoff_s = (
-                    min(max(1.0, 2 * self.renewal_backoff_s), TOKEN_LIFETIME_S)
+                    min(max(1.0, 2 * self.renewal_backoff_s), AUTH_TOKEN_LIFETIME_S)
                     if rejected_token
                     else 0.0
                 )
@@ -101,13 +108,15 @@ class PushServiceClient:
         self, settings: PushSettings, base_url_by_provider: dict[str, str] = PUSH_SERVICE_URLS
     ) -> None:
         self.base_url_by_provider = base_url_by_provider
-        self.apple_key, self.apple_key_id = "", ""
+        self.apns_signing_key, self.apple_key_id = "", ""
         self.google_account: dict[str, str] = {}
         self.apple_team_id = settings.apple_team
-        self.apns_auth = PushAuthToken(lambda now: self._create_apns_token(self.apple_team_id, now))
-        self.fcm_auth = PushAuthToken(self._fetch_fcm_token)
+        self.apns_auth_token = PushAuthToken(
+            lambda now: self._create_apns_token(self.apple_team_id, now)
+        )
+        self.fcm_auth_token = PushAuthToken(self._fetch_fcm_token)
         if settings.apple_key is not None:
-            self.apple_key = settings.apple_key.read_text()
+            self.apns_signing_key = settings.apple_key.read_text()
             match = APPLE_KEY_FILE_NAME.fullmatch(settings.apple_key.name)
             self.apple_key_id = match[1] if match else ""
         if settings.google_account is not None:
@@ -117,7 +126,7 @@ class PushServiceClient:
     def supports_provider(self, provider: str) -> bool:
         """Return True if pushes for this `pn-provider` value can be sent directly."""
         return bool(
-            (self.apple_key and provider in APNS_PROVIDERS)
+            (self.apns_signing_key and provider in APNS_PROVIDERS)
             or (self.google_account and provider in FCM_PROVIDERS)
         )
 
@@ -141,10 +150,10 @@ class PushServiceClient:
         """
         app = APNS_PN_PARAM_PATTERN.fullmatch(push["param"])
         if app is None:
-            return TOKEN_UNKNOWN
+            return UNKNOWN_DEVICE_TOKEN_STATUS
         team, topic = app[1] or self.apple_team_id, app[2]
         if not team or team != (self.apple_team_id or team):
-            return WRONG_APPLE_TEAM_STATUS
+            return APNS_TEAM_ID_MISMATCH_STATUS
         is_call, by_call = push["event"] == "call", topic.endswith(".voip")
         if push["event"] == "cancel":
             return 200
@@ -164,23 +173,23 @@ class PushServiceClient:
             "aps": {"call-id": push["call_id"], **text}
             if by_call
             else {"alert": text, "sound": "default"},
-            **_call_payload_fields(push),
+            **_call_details_for_push_payload(push),
         }
         if self.apple_team_id:
-            return await _post_push(self.client, self.apns_auth, url, headers, body)
+            return await _post_push(self.client, self.apns_auth_token, url, headers, body)
         # only Apple can tell whether this team matches the key
         async with _create_http2_client() as client:
             credentials = PushAuthToken(partial(self._create_apns_token, team))
             status = await _post_push(client, credentials, url, headers, body)
             if status == 200:
-                self.apple_team_id, self.apns_auth = team, credentials
+                self.apple_team_id, self.apns_auth_token = team, credentials
             return status
 
     async def _create_apns_token(self, team: str, now: int) -> str:
         """Return the APNs Authorization value: a JWT signed with the configured key."""
         claims = {"iss": team, "iat": now}
         return "bearer " + jwt.encode(
-            claims, self.apple_key, "ES256", headers={"kid": self.apple_key_id}
+            claims, self.apns_signing_key, "ES256", headers={"kid": self.apple_key_id}
         )
 
     async def _send_fcm(self, push: dict[str, str]) -> int:
@@ -188,11 +197,11 @@ class PushServiceClient:
         message = {
             "token": push["prid"],
             "android": {"priority": "high", "ttl": "30s"},
-            "data": {"event": push["event"], **_call_payload_fields(push)},
+            "data": {"event": push["event"], **_call_details_for_push_payload(push)},
         }
         project = self.google_account["project_id"]
         url = f"{self.base_url_by_provider[push['provider']]}/v1/projects/{project}/messages:send"
-        return await _post_push(self.client, self.fcm_auth, url, {}, {"message": message})
+        return await _post_push(self.client, self.fcm_auth_token, url, {}, {"message": message})
 
     async def _fetch_fcm_token(self, now: int) -> str:
         """Fetch an OAuth access token for the Google service account."""
@@ -206,7 +215,7 @@ class PushServiceClient:
         return f"Bearer {answer.json()['access_token']}"
 
 
-def _call_payload_fields(push: dict[str, str]) -> dict[str, str]:
+def _call_details_for_push_payload(push: dict[str, str]) -> dict[str, str]:
     """Return the call details for a push payload, under Linphone's field names."""
     known = {"call-id": push["call_id"], "from-uri": push.get("caller", "")}
     return {**known, "display-name": push.get("name", "")}
@@ -237,7 +246,7 @@ async def _post_push(
             break
         token = renewed
     return (
-        TOKEN_UNKNOWN
+        UNKNOWN_DEVICE_TOKEN_STATUS
         if is_device_token_unknown(response.status_code, response.content)
         else response.status_code
     )

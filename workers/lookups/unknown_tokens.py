@@ -4,12 +4,12 @@ from __future__ import annotations
 
 from typing import Final
 
-TOKEN_UNKNOWN: Final = 410  # the push service no longer knows the token
+UNKNOWN_DEVICE_TOKEN_STATUS: Final = 410  # the push service no longer knows the token
 # a VoIP token may only announce calls, and this push was for a message
 PUSH_NOT_SENT_STATUS: Final = 405
 
 # Found in APNs and FCM responses when a device token is expired or invalid.
-BAD_TOKEN_MARKERS: Final = (
+BAD_DEVICE_TOKEN_ERROR_TEXTS: Final = (
     b"BadDeviceToken",
     b"DeviceTokenNotForTopic",
     b"UNREGISTERED",
@@ -22,6 +22,6 @@ def is_device_token_unknown(status: int, body: bytes) -> bool:
 
     A bare 404 does not count, because it may only mean a wrong URL.
     """
-    return status == TOKEN_UNKNOWN or (
-        status >= 400 and any(word in body for word in BAD_TOKEN_MARKERS)
+    return status == UNKNOWN_DEVICE_TOKEN_STATUS or (
+        status >= 400 and any(word in body for word in BAD_DEVICE_TOKEN_ERROR_TEXTS)
     )

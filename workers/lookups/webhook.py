@@ -20,36 +20,38 @@ from proxy.limits.counters import (
     WEBHOOK_FAILURES,
     WEBHOOK_WAITING,
 )
-from proxy.shm.outbox import EventOutbox, PendingEvent
+from proxy.shm.outbox import EventOutbox, UndeliveredEvent
 from workers.settings.webhook import decode_webhook_secret
-from workers.tables.runtime_dir import WEBHOOK_FILE
+from workers.tables.runtime_dir import WEBHOOK_OUTBOX_FILE
 
 if TYPE_CHECKING:
     from aiohttp import ClientSession
 
     from workers.runtime.child import ChildProcessContext
 
-POLL_INTERVAL_S: Final = 0.2  # polling interval for new events
-MIN_BACKOFF_S: Final = 1.0  # first backoff after a failure; doubles on each further one
-MAX_BACKOFF_S: Final = 60.0
+OUTBOX_POLL_INTERVAL_S: Final = 0.2  # polling interval for new events
+MIN_RETRY_BACKOFF_S: Final = 1.0  # first backoff after a failure; doubles on each further one
+MAX_RETRY_BACKOFF_S: Final = 60.0
 RESPONSE_TIMEOUT_S: Final = 10.0  # HTTP response timeout
-BATCH_BYTES: Final = 1 << 20
-BAD_EVENT_STATUSES: Final = {400, 413, 422}  # statuses that may mean an event itself is invalid
-MAX_PROBE_EVENTS: Final = 9  # later events to try after a rejected one, before trying the newest
+MAX_EVENT_BATCH_BYTES: Final = 1 << 20
+# statuses that may mean an event itself is invalid
+INVALID_EVENT_HTTP_STATUSES: Final = {400, 413, 422}
+# later events to try after a rejected one, before trying the newest
+MAX_EVENTS_TRIED_AFTER_REJECTION: Final = 9
 
 
 class WebhookSender:
     """Sender of queued events to the webhook URL, with batching and retries."""
 
-    def __init__(self, child: ChildProcessContext) -> None:
-        self.child = child
-        self.path = child.config.node.runtime_dir / WEBHOOK_FILE
-        self.counters = child.tables.process_table.counters(child.process_row)
+    def __init__(self, process_context: ChildProcessContext) -> None:
+        self.process_context = process_context
+        self.path = process_context.config.node.runtime_dir / WEBHOOK_OUTBOX_FILE
+        self.counters = process_context.tables.process_table.counters(process_context.process_row)
         self.outbox: EventOutbox | None = None
-        self.outbox_inode = 0
-        self.batch_size = child.config.webhook.batch  # current batch size
+        self.outbox_file_inode = 0
+        self.batch_size = process_context.config.webhook.batch  # current batch size
         # accepted out of order; reused to test the server
-        self.known_good_events: list[PendingEvent] = []
+        self.events_accepted_out_of_order: list[UndeliveredEvent] = []
         self.backoff_s = 0.0
         self.retry_at = 0.0
 
@@ -69,9 +71,9 @@ class WebhookSender:
                     if self.open_outbox() and time.monotonic() >= self.retry_at:
                         is_more = await self.deliver_next_batch(session)
                 except ShmError as error:  # the outbox file is still being created
-                    self.child.log.debug("cannot read webhook queue", reason=error)
+                    self.process_context.log.debug("cannot read webhook queue", reason=error)
                 if not is_more:
-                    await asyncio.sleep(POLL_INTERVAL_S)
+                    await asyncio.sleep(OUTBOX_POLL_INTERVAL_S)
 
     def open_outbox(self) -> bool:
         """Open the file of queued webhook events, or reopen it if it has been replaced.
@@ -82,8 +84,8 @@ class WebhookSender:
             inode = self.path.stat().st_ino
         except FileNotFoundError:
             return False
-        if self.outbox is None or inode != self.outbox_inode:
-            self.outbox, self.outbox_inode = EventOutbox.open_shared(str(self.path)), inode
+        if self.outbox is None or inode != self.outbox_file_inode:
+            self.outbox, self.outbox_file_inode = EventOutbox.open_shared(str(self.path)), inode
         self.counters.set(WEBHOOK_WAITING, self.outbox.pending_event_count)
         return True
 
@@ -94,43 +96,49 @@ class WebhookSender:
         if not batch:
             return False
         status = await self.post_batch(session, batch)
-        if status in BAD_EVENT_STATUSES and len(batch) > 1:
+        if status in INVALID_EVENT_HTTP_STATUSES and len(batch) > 1:
             self.batch_size = len(batch) // 2  # bisect to find the rejected event
-        elif status in BAD_EVENT_STATUSES and await self._is_event_invalid(session, batch):
-            self.outbox.last_accepted_sequence = batch[0].sequence_number
+        elif status in INVALID_EVENT_HTTP_STATUSES and await self._is_event_invalid(session, batch):
+            self.outbox.last_delivered_sequence = batch[0].sequence_number
             self.counters.add(WEBHOOK_DROPPED)
-            self.child.log.error("webhook rejected event", id=batch[0].id, code=status)
+            self.process_context.log.error("webhook rejected event", id=batch[0].id, code=status)
         elif 200 <= status < 300:
-            self.outbox.last_accepted_sequence = batch[-1].sequence_number
+            self.outbox.last_delivered_sequence = batch[-1].sequence_number
             self.counters.add(WEBHOOK_EVENTS, len(batch))
-            self.batch_size = min(2 * self.batch_size, self.child.config.webhook.batch)
+            self.batch_size = min(2 * self.batch_size, self.process_context.config.webhook.batch)
             if self.backoff_s:
-                self.child.log.notice("webhook recovered", waiting=self.outbox.pending_event_count)
+                self.process_context.log.notice(
+                    "webhook recovered", waiting=self.outbox.pending_event_count
+                )
             self.backoff_s = 0.0
         else:
             self.counters.add(WEBHOOK_FAILURES)
             if not self.backoff_s:
-                self.child.log.warning("webhook delivery failed", code=status or "no answer")
-            self.backoff_s = min(max(MIN_BACKOFF_S, 2 * self.backoff_s), MAX_BACKOFF_S)
+                self.process_context.log.warning(
+                    "webhook delivery failed", code=status or "no answer"
+                )
+            self.backoff_s = min(max(MIN_RETRY_BACKOFF_S, 2 * self.backoff_s), MAX_RETRY_BACKOFF_S)
             self.retry_at = time.monotonic() + self.backoff_s
         return True
 
-    def next_batch(self, outbox: EventOutbox) -> list[PendingEvent]:
+    def next_batch(self, outbox: EventOutbox) -> list[UndeliveredEvent]:
         """Return the next batch of events, and count any that were overwritten as dropped."""
-        events = outbox.pending_events(min(self.batch_size, self.child.config.webhook.batch))
-        if events and (lost := events[0].sequence_number - outbox.last_accepted_sequence - 1):
-            outbox.last_accepted_sequence += lost
+        events = outbox.pending_events(
+            min(self.batch_size, self.process_context.config.webhook.batch)
+        )
+        if events and (lost := events[0].sequence_number - outbox.last_delivered_sequence - 1):
+            outbox.last_delivered_sequence += lost
             self.counters.add(WEBHOOK_DROPPED, lost)
-            self.child.log.error("webhook events lost", events=lost)
+            self.process_context.log.error("webhook events lost", events=lost)
         size = 0
         for index, event in enumerate(events):
             size += len(event.text)
-            if size > BATCH_BYTES and index:
+            if size > MAX_EVENT_BATCH_BYTES and index:
                 return events[:index]
         return events
 
     async def _is_event_invalid(
-        self, session: ClientSession, rejected_event: list[PendingEvent]
+        self, session: ClientSession, rejected_event: list[UndeliveredEvent]
     ) -> bool:
         """Test whether the webhook server rejected an event because that event itself is invalid.
 
@@ -139,8 +147,8 @@ class WebhookSender:
         """
         assert self.outbox is not None
         others = (
-            *self.known_good_events,
-            *self.outbox.pending_events(MAX_PROBE_EVENTS + 1),
+            *self.events_accepted_out_of_order,
+            *self.outbox.pending_events(MAX_EVENTS_TRIED_AFTER_REJECTION + 1),
             *self.outbox.newest_event_as_list(),
         )
         for other in dict.fromkeys(others):
@@ -148,15 +156,15 @@ class WebhookSender:
                 other.sequence_number > rejected_event[0].sequence_number
                 and 200 <= await self.post_batch(session, [other]) < 300
             ):
-                self.known_good_events = [other]
-                return await self.post_batch(session, rejected_event) in BAD_EVENT_STATUSES
+                self.events_accepted_out_of_order = [other]
+                return await self.post_batch(session, rejected_event) in INVALID_EVENT_HTTP_STATUSES
         return False
 
-    async def post_batch(self, session: ClientSession, batch: list[PendingEvent]) -> int:
+    async def post_batch(self, session: ClientSession, batch: list[UndeliveredEvent]) -> int:
         """POST a batch of events; return the HTTP status, or 0 if there was no response."""
         from aiohttp import ClientError
 
-        settings = self.child.config.webhook
+        settings = self.process_context.config.webhook
         body = _build_webhook_body(batch)
         headers = build_webhook_headers(body, settings.secret, int(time.time()))
         try:
@@ -165,11 +173,11 @@ class WebhookSender:
             ) as response:
                 return response.status
         except (ClientError, OSError, ValueError) as error:
-            self.child.log.debug("webhook unreachable", error=type(error).__name__)
+            self.process_context.log.debug("webhook unreachable", error=type(error).__name__)
             return 0
 
 
-def _build_webhook_body(batch: list[PendingEvent]) -> bytes:
+def _build_webhook_body(batch: list[UndeliveredEvent]) -> bytes:
     """Encode a batch of events as JSON, each with its ID and sequence number."""
     events = (
         b'{"id":"%b","number":%d,%b'

@@ -15,24 +15,24 @@ from proxy.limits.counters import LOCK_TIMEOUTS
 from proxy.registrar.expire import BindingExpiryCutoffs, standalone_expiry_cutoffs
 from proxy.shm.batch_scan import iter_batches
 from proxy.shm.change_reader import ChangeReader
-from proxy.shm.changes import ENTRY_OVERWRITTEN, ENTRY_RECORD_CHANGED, NO_ENTRY_YET
+from proxy.shm.changes import ENTRY_NOT_YET_WRITTEN, ENTRY_OVERWRITTEN, ENTRY_RECORD_CHANGED
 from proxy.shm.named_values import encode_pairs
-from proxy.shm.table_ids import DIALOGS, LOCATION, READER_NOTIFIER, SUBSCRIPTIONS
+from proxy.shm.table_ids import DIALOGS, LOCATION, NOTIFIER_CHANGE_READER, SUBSCRIPTIONS
 from proxy.sip.address import address_from_uri_target
 from proxy.subscriptions.notification import Notification
 from proxy.subscriptions.notifier import Notifier
 from proxy.subscriptions.subscriptions import watched_aor
-from proxy.subscriptions.user_calls import UserCalls
+from proxy.subscriptions.user_calls import UserCallIndex
 from proxy.versions.hlc import HybridClock
 from workers.runtime.dialogs import create_subscription_store
 from workers.runtime.internal_messages import (
     InternalMessage,
     broadcast_to_workers,
-    send_to_call_owner,
+    send_to_worker_of_call,
 )
 from workers.runtime.periodic_loop import run_periodic_loop
 from workers.settings.registrar_rules import build_registrar_rules
-from workers.tables.users import DOMAINS_LIST
+from workers.tables.users import DOMAIN_TABLE_LIST_ID
 
 if TYPE_CHECKING:
     from proxy.registrar.binding import Binding
@@ -42,19 +42,19 @@ if TYPE_CHECKING:
     from proxy.subscriptions.subscriptions import Subscriptions
     from workers.runtime.child import ChildProcessContext
 
-POLL_INTERVAL_MS: Final = 100
+CHANGE_RING_POLL_INTERVAL_MS: Final = 100
 IDLE_SLEEP_MS: Final = 2_000  # sleep time without subscriptions or changes; the next change ends it
-LIVENESS_CHECK_S: Final = 1.0  # interval for checking which processes are alive
-CHANGE_BATCH_SIZE: Final = 10_000  # change ring entries per iteration
-SCAN_BATCH_SIZE: Final = 500  # records per scan batch
-FOLLOWED_TABLES: Final = (DIALOGS, SUBSCRIPTIONS, LOCATION)
+PROCESS_ALIVE_CHECK_INTERVAL_S: Final = 1.0  # interval for checking which processes are alive
+MAX_TABLE_CHANGES_PER_ITERATION: Final = 10_000  # change ring entries per iteration
+RECORDS_PER_TABLE_SCAN_BATCH: Final = 500  # records per scan batch
+TABLES_WATCHED_FOR_CHANGES: Final = (DIALOGS, SUBSCRIPTIONS, LOCATION)
 
 
 def run(child: ChildProcessContext) -> int:
     """Run the notifier process until it is asked to stop."""
     subscriptions, calls = create_subscription_store(child, HybridClock()), child.tables.dialogs
     assert calls is not None
-    wakeup_fd = child.reader_eventfds[READER_NOTIFIER]
+    wakeup_fd = child.change_reader_eventfds[NOTIFIER_CHANGE_READER]
     return run_periodic_loop(
         child, NotifierProcess(child, subscriptions, calls).run_iteration, wakeup_fd
     )
@@ -70,147 +70,163 @@ class NotifierProcess:
     def __init__(
         self, child: ChildProcessContext, subscriptions: Subscriptions, calls: DialogTable
     ) -> None:
-        self._child = child
+        self._process_context = child
         self._subscriptions = subscriptions
         self._dialog_table = calls
-        self._cluster = child.tables.cluster
-        self._change_reader = ChangeReader(child.tables.changes)
+        self._cluster_state = child.tables.cluster
+        self._table_change_reader = ChangeReader(child.tables.changes)
         self._counters = child.tables.process_table.counters(child.process_row)
         self._notifier: Notifier | None = None  # None while there are no subscriptions
-        self._is_index_complete = False  # the call index is complete
-        self._liveness_check_at = 0.0
+        self._is_call_index_complete = False  # the call index is complete
+        self._next_process_alive_check_at = 0.0
         self._indexed_domain_config: tuple[
             object, ...
         ] = ()  # the domain configuration that the index is based on
-        self._tag_change_count = 0 if self._cluster is None else self._cluster.tag_change_count()
+        self._sharing_tag_change_count = (
+            0 if self._cluster_state is None else self._cluster_state.sharing_tag_change_count()
+        )
         self._live_processes: set[int] = set()
         # calls may have ended before this node took them over
-        self._needs_dialog_pings = not child.previous_heartbeat_at
-        self._last_change_ring_head = -1  # the change ring's head at the last iteration
+        self._must_ping_existing_dialogs = not child.predecessor_last_heartbeat_at
+        self._last_seen_table_change_position = -1  # the change ring's head at the last iteration
         # the list last sent to the workers; None forces a resend
-        self._watchers_at_limit: list[bytes] | None = None
+        self._watchers_at_subscription_limit: list[bytes] | None = None
 
     def run_iteration(self, now: float, wall_ms: int) -> int:
         """Run one loop iteration and return the milliseconds until the next."""
-        ring = self._change_reader.ring
-        ring.cancel_reader_wakeup(READER_NOTIFIER)
+        ring = self._table_change_reader.ring
+        ring.cancel_reader_wakeup(NOTIFIER_CHANGE_READER)
         self.tick(now, wall_ms)
-        before, self._last_change_ring_head = self._last_change_ring_head, ring.head_position
-        is_busy = self._notifier is not None or self._last_change_ring_head != before
-        if is_busy or not ring.request_reader_wakeup(READER_NOTIFIER, self._last_change_ring_head):
-            return POLL_INTERVAL_MS
+        before, self._last_seen_table_change_position = (
+            self._last_seen_table_change_position,
+            ring.head_position,
+        )
+        is_busy = self._notifier is not None or self._last_seen_table_change_position != before
+        if is_busy or not ring.request_reader_wakeup(
+            NOTIFIER_CHANGE_READER, self._last_seen_table_change_position
+        ):
+            return CHANGE_RING_POLL_INTERVAL_MS
         return IDLE_SLEEP_MS
 
     def tick(self, now: float, wall_ms: int) -> None:
         """Process the table changes and notify the affected watchers."""
         if not self._subscriptions.table.count:
             self._notifier = None
-            self._publish_watchers_at_limit([])
+            self._publish_watchers_at_subscription_limit([])
             return
         try:
-            if now >= self._liveness_check_at:
-                self._liveness_check_at = now + LIVENESS_CHECK_S
-                self._check_renotify_triggers(now)
+            if now >= self._next_process_alive_check_at:
+                self._next_process_alive_check_at = now + PROCESS_ALIVE_CHECK_INTERVAL_S
+                self._check_if_notifies_must_be_resent(now)
             if self._notifier is None:
-                self._notifier, self._is_index_complete = self._create_notifier(), False
-            was_whole, self._is_index_complete = self._is_index_complete, False
-            if not (was_whole and self._read_changes(self._notifier, now, wall_ms // 1_000)):
-                self._rescan(self._notifier, now, wall_ms // 1_000)
-            self._is_index_complete = True
-            if self._needs_dialog_pings:
+                self._notifier, self._is_call_index_complete = self._create_notifier(), False
+            was_whole, self._is_call_index_complete = self._is_call_index_complete, False
+            if not (
+                was_whole
+                and self._pass_table_changes_to_notifier(self._notifier, now, wall_ms // 1_000)
+            ):
+                self._rebuild_call_index(self._notifier, now, wall_ms // 1_000)
+            self._is_call_index_complete = True
+            if self._must_ping_existing_dialogs:
                 self._notifier.probe_watched_calls()
-                self._needs_dialog_pings = False
+                self._must_ping_existing_dialogs = False
             self._notifier.tick(now, wall_ms)
-            self._publish_watchers_at_limit(self._notifier.watchers_at_limit())
+            self._publish_watchers_at_subscription_limit(
+                self._notifier.watchers_at_subscription_limit()
+            )
         except LockTimeout:  # the next iteration continues
             self._counters.add(LOCK_TIMEOUTS, 1)
 
     def _create_notifier(self) -> Notifier:
-        domains = build_registrar_rules(self._child).domains
-        if self._child.tables.row_lists is not None:
-            found = self._child.tables.row_lists.read_rows(DOMAINS_LIST)
+        domains = build_registrar_rules(self._process_context).domains
+        if self._process_context.tables.row_lists is not None:
+            found = self._process_context.tables.row_lists.read_rows(DOMAIN_TABLE_LIST_ID)
             domains.load_rows(found[1] if found else ())
-        calls = UserCalls(self._dialog_table, self._child.tables.location, domains)
+        calls = UserCallIndex(self._dialog_table, self._process_context.tables.location, domains)
         ways = (
             self._is_responsible_for_watcher,
-            self._request_notify,
-            self._request_dialog_ping,
+            self._ask_worker_to_send_notify,
+            self._ask_worker_to_ping_dialog,
             self._get_expiry_cutoffs,
         )
-        shows_callers = self._child.config.dialog.lamps_show_callers
-        return Notifier(self._subscriptions, calls, *ways, shows_callers, self._is_connected)
+        shows_callers = self._process_context.config.dialog.lamps_show_callers
+        return Notifier(self._subscriptions, calls, *ways, shows_callers, self._is_phone_reachable)
 
-    def _is_connected(self, phone: Target) -> bool:
+    def _is_phone_reachable(self, phone: Target) -> bool:
         """Return False if all connections of a phone have closed and push cannot wake it.
 
         The connections of another node are unknown here, and count as open.
         """
-        streams = self._child.stream_tables
-        if streams is None or phone.push_client or phone.origin != self._child.config.node.id:
+        streams = self._process_context.stream_tables
+        if (
+            streams is None
+            or phone.push_client
+            or phone.origin != self._process_context.config.node.id
+        ):
             return True
         address = address_from_uri_target(phone.received)
         if address is None or not address.flow or streams.flow_tables.is_open(address.flow):
             return True
-        return phone.other_flow is not None and self._is_connected(phone.other_flow)
+        return phone.other_flow is not None and self._is_phone_reachable(phone.other_flow)
 
-    def _check_renotify_triggers(self, now: float) -> None:
+    def _check_if_notifies_must_be_resent(self, now: float) -> None:
         """Check whether BLF subscribers must be notified again although no dialog or subscription
         has changed.
 
         The causes are a change of the domains or BLF settings, the exit of a process, and a sharing
         tag failover. NOTIFYs may have been lost or become outdated in each case.
         """
-        config, lists = self._child.config, self._child.tables.row_lists
-        generation = 0 if lists is None else lists.generation(DOMAINS_LIST)
+        config, lists = self._process_context.config, self._process_context.tables.row_lists
+        generation = 0 if lists is None else lists.generation(DOMAIN_TABLE_LIST_ID)
         names = (config.node.domains, generation, config.dialog.lamps_show_callers)
-        alive = {row.pid for row in self._child.tables.process_table.occupied_rows()}
-        tags = 0 if self._cluster is None else self._cluster.tag_change_count()
+        alive = {row.pid for row in self._process_context.tables.process_table.occupied_rows()}
+        tags = 0 if self._cluster_state is None else self._cluster_state.sharing_tag_change_count()
         if names != self._indexed_domain_config:
             self._notifier = None
         elif self._notifier is not None and (
-            tags != self._tag_change_count or self._live_processes - alive
+            tags != self._sharing_tag_change_count or self._live_processes - alive
         ):
-            self._notifier.resend_recent_notifies(now, tags != self._tag_change_count)
-        self._needs_dialog_pings |= tags != self._tag_change_count
+            self._notifier.resend_recent_notifies(now, tags != self._sharing_tag_change_count)
+        self._must_ping_existing_dialogs |= tags != self._sharing_tag_change_count
         if alive - self._live_processes:
-            self._watchers_at_limit = None
-        self._indexed_domain_config, self._live_processes, self._tag_change_count = (
+            self._watchers_at_subscription_limit = None
+        self._indexed_domain_config, self._live_processes, self._sharing_tag_change_count = (
             names,
             alive,
             tags,
         )
 
-    def _rescan(self, notifier: Notifier, now: float, wall_s: int) -> None:
+    def _rebuild_call_index(self, notifier: Notifier, now: float, wall_s: int) -> None:
         """Scan the whole dialog and subscription tables to rebuild the index of each user's calls
         and the list of users that are watched by BLF.
         """
-        self._change_reader.skip_to_ring_head()
+        self._table_change_reader.skip_to_ring_head()
         notifier.user_calls.clear()
         parties: set[bytes] = set()
         for key, payload in self._iter_records(self._dialog_table):
             parties |= notifier.user_calls.update_call(key, payload)
         for aor in {watched_aor(key) for key, _ in self._iter_records(self._subscriptions.table)}:
-            notifier.on_user_scanned(aor, now, wall_s)
+            notifier.on_watched_user_found_by_scan(aor, now, wall_s)
         notifier.on_call_change(parties, now)
 
     def _iter_records(self, table: SharedHashTable) -> Iterator[tuple[bytes, bytes]]:
-        for records in iter_batches(table.scan, SCAN_BATCH_SIZE):
+        for records in iter_batches(table.scan, RECORDS_PER_TABLE_SCAN_BATCH):
             yield from records
-            self._child.heartbeat_and_yield()
+            self._process_context.heartbeat_and_yield()
 
-    def _read_changes(self, notifier: Notifier, now: float, wall_s: int) -> bool:
+    def _pass_table_changes_to_notifier(self, notifier: Notifier, now: float, wall_s: int) -> bool:
         """Pass new changes of dialogs, subscriptions and registrations to the notifier.
 
         They are read from the change ring, the shared log of table writes. Return False if entries
         were lost, in which case the tables must be rescanned.
         """
-        ring = self._change_reader.ring
+        ring = self._table_change_reader.ring
         changed: dict[int, set[bytes]] = {
-            followed_table: set() for followed_table in FOLLOWED_TABLES
+            followed_table: set() for followed_table in TABLES_WATCHED_FOR_CHANGES
         }
-        for _ in range(CHANGE_BATCH_SIZE):
-            state = self._change_reader.read_next_entry(int(now * 1_000))
-            if state == NO_ENTRY_YET:
+        for _ in range(MAX_TABLE_CHANGES_PER_ITERATION):
+            state = self._table_change_reader.read_next_entry(int(now * 1_000))
+            if state == ENTRY_NOT_YET_WRITTEN:
                 break
             if state == ENTRY_OVERWRITTEN or (
                 state != ENTRY_RECORD_CHANGED and ring.table in changed
@@ -228,31 +244,37 @@ class NotifierProcess:
             notifier.on_registration_change(aor, now, wall_s)
         return True
 
-    def _publish_watchers_at_limit(self, watchers: list[bytes]) -> None:
+    def _publish_watchers_at_subscription_limit(self, watchers: list[bytes]) -> None:
         """Tell the workers which BLF subscribers already watch the maximum number of users.
 
         The list is only sent if it has changed since the last time.
         """
-        if watchers != self._watchers_at_limit:
-            self._watchers_at_limit = watchers
+        if watchers != self._watchers_at_subscription_limit:
+            self._watchers_at_subscription_limit = watchers
             names = encode_pairs([(b"", name) for name in watchers])
-            broadcast_to_workers(self._child, InternalMessage.SUBSCRIBERS_AT_LIMIT, names)
+            broadcast_to_workers(
+                self._process_context, InternalMessage.WATCHERS_AT_SUBSCRIPTION_LIMIT, names
+            )
 
     def _is_responsible_for_watcher(self, watcher: Binding) -> bool:
-        return self._cluster is None or self._cluster.is_responsible_for(
+        return self._cluster_state is None or self._cluster_state.is_responsible_for(
             watcher.tag, watcher.origin
         )
 
-    def _request_notify(self, notification: Notification) -> bool:
+    def _ask_worker_to_send_notify(self, notification: Notification) -> bool:
         call_id, message = notification.watcher.call_id, notification.encode()
-        return send_to_call_owner(self._child, call_id, InternalMessage.NOTIFY, message)
+        return send_to_worker_of_call(
+            self._process_context, call_id, InternalMessage.NOTIFY, message
+        )
 
-    def _request_dialog_ping(self, key: bytes) -> bool:
+    def _ask_worker_to_ping_dialog(self, key: bytes) -> bool:
         call_id = key.partition(b"\0")[0]
-        return send_to_call_owner(self._child, call_id, InternalMessage.PING_DIALOG, key)
+        return send_to_worker_of_call(
+            self._process_context, call_id, InternalMessage.PING_DIALOG, key
+        )
 
     def _get_expiry_cutoffs(self, wall_s: int) -> BindingExpiryCutoffs:
-        if self._cluster is None:
+        if self._cluster_state is None:
             return standalone_expiry_cutoffs(self._subscriptions.node, wall_s)
-        node, grace, before = self._cluster.expiry_cutoffs(self._subscriptions.sharing_tag)
+        node, grace, before = self._cluster_state.expiry_cutoffs(self._subscriptions.sharing_tag)
         return BindingExpiryCutoffs(node, wall_s, grace, before)

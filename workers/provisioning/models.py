@@ -12,14 +12,14 @@ from typing import Annotated, Final, Literal
 from pydantic import AfterValidator, BaseModel, ConfigDict, Field
 
 from proxy.features.auth.address_groups import parse_address_row
-from proxy.limits.bounds import PASSWORD_BYTES
+from proxy.limits.bounds import MAX_PASSWORD_BYTES
 from workers.runtime.recurrence import parse_timerec
 from workers.settings.gateways import validate_sip_uri
 from workers.storage.gateway_rows import UnknownSocketError, resolve_socket_to_listener
 
-MAX_BATCH_ENTRIES: Final = 1_000
-MAX_ADDRESSES: Final = 1_000  # in one group
-MAX_RULES: Final = 100  # for one prefix
+MAX_RECORDS_PER_BATCH_REQUEST: Final = 1_000
+MAX_ADDRESSES_PER_GROUP: Final = 1_000  # in one group
+MAX_RULES_PER_ROUTE: Final = 100  # for one prefix
 MAX_INTEGER_VALUE: Final = 1_000_000
 
 HOST_REGEX: Final = r"(?:[A-Za-z0-9_-]+(?:\.[A-Za-z0-9_-]+)*\.?|\[[0-9A-Fa-f]*:[0-9A-Fa-f:.]+\])"
@@ -31,7 +31,7 @@ IP_ADDRESS_REGEX: Final = (
     rf"(?:(?:{IPV4_OCTET_REGEX}\.){{3}}{IPV4_OCTET_REGEX}|[0-9A-Fa-f]{{0,4}}:[0-9A-Fa-f:.]{{1,40}})"
 )
 # stands for the empty prefix, which a URL path cannot express
-EMPTY_PREFIX_PLACEHOLDER: Final = "-"
+EMPTY_ROUTE_PREFIX_IN_URL: Final = "-"
 PRINTABLE_REGEX: Final = r"^[^\x00-\x1f\x7f]*$"
 
 UserId = Annotated[
@@ -52,7 +52,7 @@ def _validate_ip(value: str) -> str:
     return value
 
 
-def _validate_timerec(value: str) -> str:
+def _validate_time_recurrence(value: str) -> str:
     if value:
         parse_timerec(value)
     return value
@@ -76,7 +76,7 @@ class User(Body):
     """A subscriber's credentials. A new user needs `password` or `ha1`."""
 
     password: Annotated[
-        str, Field(min_length=1, max_length=PASSWORD_BYTES, pattern=PRINTABLE_REGEX)
+        str, Field(min_length=1, max_length=MAX_PASSWORD_BYTES, pattern=PRINTABLE_REGEX)
     ] = Field(
         default_factory=str, json_schema_extra={"writeOnly": True}, examples=["correct horse"]
     )
@@ -129,7 +129,7 @@ class Address(Body):
 class AddressGroup(Body):
     """All addresses of one group."""
 
-    addresses: list[Address] = Field(min_length=1, max_length=MAX_ADDRESSES)
+    addresses: list[Address] = Field(min_length=1, max_length=MAX_ADDRESSES_PER_GROUP)
 
 
 class Gateway(Body):
@@ -184,7 +184,9 @@ class Rule(Body):
     priority: int = Field(0, ge=-MAX_INTEGER_VALUE, le=MAX_INTEGER_VALUE)
     """Among the rules that apply at the time of the call, the highest priority wins."""
 
-    timerec: Annotated[PrintableText, AfterValidator(_validate_timerec)] = Field("", max_length=255)
+    timerec: Annotated[PrintableText, AfterValidator(_validate_time_recurrence)] = Field(
+        "", max_length=255
+    )
     """When the rule applies, as an OpenSIPS time recurrence. Empty means always."""
 
     attrs: PrintableText = Field("", max_length=255)
@@ -197,4 +199,4 @@ class Rule(Body):
 class Route(Body):
     """All rules of one routing group for one prefix."""
 
-    rules: list[Rule] = Field(min_length=1, max_length=MAX_RULES)
+    rules: list[Rule] = Field(min_length=1, max_length=MAX_RULES_PER_ROUTE)

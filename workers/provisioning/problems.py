@@ -8,7 +8,7 @@ from typing import Any, Final
 
 from pydantic import ValidationError
 
-MAX_REPORTED_FIELDS: Final = 20
+MAX_INVALID_FIELDS_REPORTED: Final = 20
 MAX_FIELD_NAME_CHARS: Final = 100  # the name of an unknown field comes from the client
 
 # Replacements for pydantic's messages that mention regular expressions or Python classes.
@@ -29,7 +29,7 @@ class Problem(Exception):
     ) -> None:
         self.status = status
         self.errors = [(_format_field_path(path), reason) for path, reason in errors][
-            :MAX_REPORTED_FIELDS
+            :MAX_INVALID_FIELDS_REPORTED
         ]
         super().__init__(detail or "; ".join(map(": ".join, self.errors)) or status.phrase)
 

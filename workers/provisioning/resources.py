@@ -9,7 +9,7 @@ from typing import Any, Final
 from pydantic import BaseModel, Field, TypeAdapter, create_model
 
 from workers.provisioning import models
-from workers.provisioning.models import MAX_BATCH_ENTRIES, Body
+from workers.provisioning.models import MAX_RECORDS_PER_BATCH_REQUEST, Body
 from workers.provisioning.store import Store
 from workers.provisioning.table_stores import AddressStore, DomainStore, GatewayStore, RouteStore
 from workers.provisioning.user_stores import AliasStore, UserStore
@@ -45,18 +45,18 @@ class Resource:
     @cached_property
     def batch_model(self) -> type[BaseModel]:
         """The model of a PATCH body."""
-        optional_list: Any = Field(default_factory=list, max_length=MAX_BATCH_ENTRIES)
+        optional_list: Any = Field(default_factory=list, max_length=MAX_RECORDS_PER_BATCH_REQUEST)
         record, id_type = self.record_model, self.id_type
         return create_model(
             f"{self.body_model.__name__}Batch",
             __base__=Body,
-            __doc__=f"Up to {MAX_BATCH_ENTRIES:,} changes in total, with distinct ids.",
+            __doc__=f"Up to {MAX_RECORDS_PER_BATCH_REQUEST:,} changes in total, with distinct ids.",
             put=(list[record], optional_list),  # type: ignore[valid-type]
             delete=(list[id_type], optional_list),  # type: ignore[valid-type]
         )
 
 
-_RESOURCES: Final = (
+_API_RESOURCE_DEFINITIONS: Final = (
     Resource(
         "users",
         "user",
@@ -109,4 +109,4 @@ _RESOURCES: Final = (
         ),
     ),
 )
-RESOURCES: Final = {resource.name: resource for resource in _RESOURCES}
+API_RESOURCES_BY_NAME: Final = {resource.name: resource for resource in _API_RESOURCE_DEFINITIONS}

@@ -13,7 +13,7 @@ from workers.provisioning.models import Body
 from workers.provisioning.problems import FieldPath
 from workers.settings.sections import Config
 
-Document = dict[str, Any]  # a record as the API returns it
+RecordJson = dict[str, Any]  # a record as the API returns it
 BodyT = TypeVar("BodyT", bound=Body)
 
 
@@ -30,7 +30,7 @@ class Entry(NamedTuple, Generic[BodyT]):
 class Page(NamedTuple):
     """One page of a list, and the `after` parameter for the next page if there is one."""
 
-    items: list[Document]
+    items: list[RecordJson]
     next: str | None
 
 
@@ -39,7 +39,7 @@ class Changes:
     """The records that a write has changed, so that the running server can update its caches."""
 
     # users and aliases, with domains
-    users_and_aliases: set[tuple[str, str]] = field(default_factory=set)
+    changed_users_and_aliases: set[tuple[str, str]] = field(default_factory=set)
     removed_users: set[tuple[str, str]] = field(default_factory=set)
     table: str = ""  # a table that the server keeps in memory as a whole
 
@@ -63,7 +63,7 @@ class Store(ABC, Generic[BodyT]):
         return record_id
 
     @abstractmethod
-    def get(self, record_id: str) -> Document | None:
+    def get(self, record_id: str) -> RecordJson | None:
         """Return a record, or None if it does not exist."""
 
     @abstractmethod

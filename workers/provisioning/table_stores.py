@@ -19,14 +19,14 @@ from typing import Any, ClassVar, Final
 from sqlalchemy import Connection, bindparam, column, delete, insert, inspect, table, text, update
 
 from proxy.features.auth.address_groups import AddressRow, parse_address_row
-from proxy.gateways.routes import WEIGHTED_ORDER_LETTER, WeightedNames
+from proxy.gateways.routes import WEIGHTED_ORDER_LETTER, WeightedDestinationNames
 from proxy.limits.bounds import MAX_GATEWAYS
 from proxy.registrar.domains import normalize_domain
 from proxy.shm.shared_row_lists import pack_rows
 from proxy.storage import schema
 from proxy.storage.queries import column_to_field
 from workers.provisioning.models import (
-    EMPTY_PREFIX_PLACEHOLDER,
+    EMPTY_ROUTE_PREFIX_IN_URL,
     AddressGroup,
     Domain,
     Gateway,
@@ -39,7 +39,7 @@ from workers.provisioning.problems import (
     conflict_problem,
     invalid_value_problem,
 )
-from workers.provisioning.store import BodyT, Changes, Document, Entry, Page, Store
+from workers.provisioning.store import BodyT, Changes, Entry, Page, RecordJson, Store
 from workers.settings.sections import Config
 from workers.storage import gateway_rows
 from workers.storage.gateway_rows import read_text_column
@@ -49,7 +49,7 @@ from workers.storage.row_writer import split_into_write_chunks
 MAX_ADDRESS_GROUP: Final = 65_535
 MAX_URI_CHARS: Final = 128  # the width of `dr_gateways.address`
 MAX_GWLIST_CHARS: Final = 255  # the width of `dr_rules.gwlist`
-PROBE_MODES: Final = ("never", "while_down", "always")  # indexed by `probe_mode`
+GATEWAY_PROBE_MODES: Final = ("never", "while_down", "always")  # indexed by `probe_mode`
 
 Row = dict[str, Any]
 
@@ -58,16 +58,17 @@ class TableStore(Store[BodyT]):
     """Base class for tables in which a record consists of one or more rows."""
 
     primary_key_column: ClassVar[str] = "id"
-    opensips_only_column: ClassVar[str] = ""  # a column that Kamailio's table of this name lacks
+    # a column that Kamailio's table of this name lacks
+    column_missing_in_kamailio: ClassVar[str] = ""
     # If set, the columns that the server copies into a shared list of `[storage] list_bytes`.
-    shared_list_columns: ClassVar[Sequence[str]] = ()
+    columns_copied_to_shared_memory: ClassVar[Sequence[str]] = ()
 
     def __init__(self, connection: Connection, config: Config, changes: Changes) -> None:
         super().__init__(connection, config, changes)
         no_rows = connection.execute(text(f"SELECT * FROM {self.table_name} WHERE 1 = 0"))
         self._columns = tuple(no_rows.keys())
         no_rows.close()
-        if self.opensips_only_column and self.opensips_only_column not in self._columns:
+        if self.column_missing_in_kamailio and self.column_missing_in_kamailio not in self._columns:
             detail = f"Table {self.table_name} does not have the columns of OpenSIPS 3."
             raise Problem(HTTPStatus.CONFLICT, detail)
         self._table = table(self.table_name, *map(column, self._columns))
@@ -84,7 +85,7 @@ class TableStore(Store[BodyT]):
         """
 
     @abstractmethod
-    def render(self, rows: list[Row]) -> Document:
+    def render(self, rows: list[Row]) -> RecordJson:
         """Convert the database rows of one record to the fields of its API response."""
 
     @abstractmethod
@@ -99,7 +100,7 @@ class TableStore(Store[BodyT]):
             self._rows_by_record_id.pop(record_id, []), key=lambda row: row[self.primary_key_column]
         )
 
-    def get(self, record_id: str) -> Document | None:
+    def get(self, record_id: str) -> RecordJson | None:
         """Return the record with this id, or None if it does not exist."""
         if record_id not in self._rows_by_record_id:
             return None
@@ -123,7 +124,10 @@ class TableStore(Store[BodyT]):
         surplus: list[Row] = []
         added: list[Row] = []
         for entry in entries:
-            rows = [self._fit_to_table(row, entry.path) for row in self.record_to_rows(entry)]
+            rows = [
+                self._adapt_row_to_table_columns(row, entry.path)
+                for row in self.record_to_rows(entry)
+            ]
             old_rows = self.pop_record_rows(entry.id)
             pairs = zip(old_rows, rows, strict=False)
             changed += [(old, new) for old, new in pairs if old | new != old]
@@ -133,8 +137,8 @@ class TableStore(Store[BodyT]):
         self._update_rows(changed)
         if added:
             self.connection.execute(insert(self._table), added)
-        if entries and self.shared_list_columns:
-            self._check_shared_list_size()
+        if entries and self.columns_copied_to_shared_memory:
+            self._check_rows_fit_in_shared_memory()
         self.changes.table = self.table_name
         return created
 
@@ -159,7 +163,7 @@ class TableStore(Store[BodyT]):
             is_listed = self._table.c[self.primary_key_column].in_(keys)
             self.connection.execute(delete(self._table).where(is_listed))
 
-    def _fit_to_table(self, row: Row, path: FieldPath) -> Row:
+    def _adapt_row_to_table_columns(self, row: Row, path: FieldPath) -> Row:
         """Remove from a row the columns that the table's schema version lacks. Reject the write if
         one of them has a non-default value.
         """
@@ -173,13 +177,14 @@ class TableStore(Store[BodyT]):
                 )
         return {name: value for name, value in row.items() if name in self._columns}
 
-    def _check_shared_list_size(self) -> None:
+    def _check_rows_fit_in_shared_memory(self) -> None:
         """Reject a write that would make the table too large for the server's shared-memory copy of
         it (`[storage] list_bytes`).
         """
         rows = _read_rows(self.connection, self.table_name)
         fields = [
-            [column_to_field(row.get(name)) for name in self.shared_list_columns] for row in rows
+            [column_to_field(row.get(name)) for name in self.columns_copied_to_shared_memory]
+            for row in rows
         ]
         if len(pack_rows(fields)) > self.config.storage.list_bytes:
             raise conflict_problem((), f"table {self.table_name} would exceed [storage] list_bytes")
@@ -189,7 +194,7 @@ class DomainStore(TableStore[Domain]):
     """Reads and writes SIP domains in the database table `domain`."""
 
     table_name = "domain"
-    shared_list_columns = DOMAIN_COLUMNS
+    columns_copied_to_shared_memory = DOMAIN_COLUMNS
 
     @staticmethod
     def canonical_id(record_id: str, config: Config) -> str:
@@ -202,7 +207,7 @@ class DomainStore(TableStore[Domain]):
         """
         return [self.canonical_id(read_text_column(row, "domain"), self.config)]
 
-    def render(self, rows: list[Row]) -> Document:
+    def render(self, rows: list[Row]) -> RecordJson:
         """Convert a domain's database row to the fields of its API response."""
         row = rows[0]
         return {
@@ -221,8 +226,8 @@ class AddressStore(TableStore[AddressGroup]):
     """Reads and writes groups of trusted addresses in the database table `address`."""
 
     table_name = "address"
-    opensips_only_column = "ip"
-    shared_list_columns = ADDRESS_COLUMNS
+    column_missing_in_kamailio = "ip"
+    columns_copied_to_shared_memory = ADDRESS_COLUMNS
 
     @staticmethod
     def canonical_id(record_id: str, config: Config) -> str:
@@ -239,7 +244,7 @@ class AddressStore(TableStore[AddressGroup]):
         """
         return [str(_parse_address(row).group)]
 
-    def render(self, rows: list[Row]) -> Document:
+    def render(self, rows: list[Row]) -> RecordJson:
         """Convert the `address` rows of one address group to the fields of its API response."""
         addresses = []
         for entry in map(_parse_address, rows):
@@ -274,7 +279,7 @@ class GatewayStore(TableStore[Gateway]):
     """Reads and writes gateways in the database table `dr_gateways`."""
 
     table_name = "dr_gateways"
-    opensips_only_column = "state"
+    column_missing_in_kamailio = "state"
 
     def record_ids_of_row(self, row: Row) -> Iterable[str]:
         """Return the API id of the record that a `dr_gateways` row belongs to, which is the gateway
@@ -282,16 +287,17 @@ class GatewayStore(TableStore[Gateway]):
         """
         return [read_text_column(row, "gwid")]
 
-    def render(self, rows: list[Row]) -> Document:
+    def render(self, rows: list[Row]) -> RecordJson:
         """Convert a gateway's `dr_gateways` row to the fields of its API response."""
         row = rows[0]
         mode = read_text_column(row, "probe_mode")
         return {
             "address": read_text_column(row, "address"),
-            "enabled": read_text_column(row, "state") != str(gateway_rows.OPENSIPS_INACTIVE),
+            "enabled": read_text_column(row, "state")
+            != str(gateway_rows.OPENSIPS_GATEWAY_STATE_INACTIVE),
             "strip": row.get("strip") or 0,
             "prefix": read_text_column(row, "pri_prefix"),
-            "probe": PROBE_MODES[int(mode)] if mode in ("0", "1") else "always",
+            "probe": GATEWAY_PROBE_MODES[int(mode)] if mode in ("0", "1") else "always",
             **{name: read_text_column(row, name) for name in ("socket", "attrs", "description")},
         }
 
@@ -307,9 +313,9 @@ class GatewayStore(TableStore[Gateway]):
             row
             | {
                 "gwid": entry.id,
-                "state": 0 if body.enabled else gateway_rows.OPENSIPS_INACTIVE,
+                "state": 0 if body.enabled else gateway_rows.OPENSIPS_GATEWAY_STATE_INACTIVE,
                 "pri_prefix": body.prefix,
-                "probe_mode": PROBE_MODES.index(body.probe),
+                "probe_mode": GATEWAY_PROBE_MODES.index(body.probe),
             }
         ]
 
@@ -342,7 +348,7 @@ class GatewayStore(TableStore[Gateway]):
                 found[name] = f"carrier {read_text_column(row, 'carrierid')}"
         for row in _read_rows_if_table_exists(self.connection, "dr_rules"):
             for name, _ in _split_gwlist(row):
-                found[name] = f"route {row['groupid']}/{row['prefix'] or EMPTY_PREFIX_PLACEHOLDER}"
+                found[name] = f"route {row['groupid']}/{row['prefix'] or EMPTY_ROUTE_PREFIX_IN_URL}"
         return found
 
 
@@ -352,14 +358,14 @@ class RouteStore(TableStore[Route]):
     """
 
     table_name = "dr_rules"
-    opensips_only_column = "sort_alg"
+    column_missing_in_kamailio = "sort_alg"
     primary_key_column = "ruleid"
 
     def record_ids_of_row(self, row: Row) -> Iterable[str]:
         """Return the API ids of the routes that a `dr_rules` row belongs to: one "GROUP/PREFIX" for
         each routing group that the row lists.
         """
-        prefix = gateway_rows.parse_prefix_column(row, "prefix") or EMPTY_PREFIX_PLACEHOLDER
+        prefix = gateway_rows.parse_prefix_column(row, "prefix") or EMPTY_ROUTE_PREFIX_IN_URL
         _rule_priority(row)  # raises for a row that `render` could not convert
         return {f"{group}/{prefix}" for group in _group_ids(row)}
 
@@ -376,7 +382,7 @@ class RouteStore(TableStore[Route]):
                 own_rows.append(row)
         return own_rows
 
-    def render(self, rows: list[Row]) -> Document:
+    def render(self, rows: list[Row]) -> RecordJson:
         """Convert the `dr_rules` rows of one route to the fields of its API response."""
         rules = [
             {
@@ -400,7 +406,7 @@ class RouteStore(TableStore[Route]):
         return [
             {
                 "groupid": group,
-                "prefix": "" if prefix == EMPTY_PREFIX_PLACEHOLDER else prefix,
+                "prefix": "" if prefix == EMPTY_ROUTE_PREFIX_IN_URL else prefix,
                 "gwlist": self._format_gwlist(rule, (*entry.path, "rules", index, "gateways")),
                 "sort_alg": WEIGHTED_ORDER_LETTER if rule.order == "weight" else "N",
                 **rule.model_dump(include={"priority", "timerec", "attrs", "description"}),
@@ -443,7 +449,7 @@ def _group_ids(row: Row) -> list[int]:
     return [int(item.removesuffix(".0")) for item in _split_list_column(row, "groupid")]
 
 
-def _split_gwlist(row: Row) -> WeightedNames:
+def _split_gwlist(row: Row) -> WeightedDestinationNames:
     """Return the names and weights in a row's `gwlist`. A malformed weight counts as 1."""
     found = []
     for part in _split_list_column(row, "gwlist"):

@@ -23,15 +23,15 @@ from workers.storage import subscribers
 from workers.storage.query_handlers import SELECT_SUBSCRIBERS, build_domains_query, row_to_fields
 from workers.storage.setup import run_in_db_transaction
 from workers.storage.subscribers import (
-    HASH_LENGTHS,
+    DIGEST_HEX_LENGTH_BY_COLUMN,
     MAX_NAME_CHARS,
     UserRejected,
     UserWrite,
     WriteOutcome,
 )
 
-COLUMNS: Final = ("username", "domain", "password", *HASH_LENGTHS)
-NO_CREDENTIALS: Final = "none"  # in the column `ha1`: a user who cannot authenticate
+USER_CSV_COLUMNS: Final = ("username", "domain", "password", *DIGEST_HEX_LENGTH_BY_COLUMN)
+NO_CREDENTIALS_CELL_VALUE: Final = "none"  # in the column `ha1`: a user who cannot authenticate
 MAX_REPORTED_PROBLEMS: Final = 20  # errors or unserved domains
 PROGRESS_INTERVAL_S: Final = 0.1
 
@@ -41,7 +41,7 @@ _CONTROL_CHAR_PATTERN: Final = re.compile(r"[\x00-\x1f\x7f]")
 _SCIENTIFIC_NOTATION_PATTERN: Final = re.compile(r"[0-9][.,][0-9]+E\+[0-9]+")  # such as 4.93012E+11
 
 
-class Progress:
+class TerminalProgressLine:
     """A progress line on standard error, shown only if that is a terminal."""
 
     def __init__(self) -> None:
@@ -67,21 +67,22 @@ class UserImport:
     """The users of one CSV file. The constructor validates all rows or raises SipherdError."""
 
     def __init__(self, data: bytes, encoding: str | None, config: Config) -> None:
-        self._config, self._progress = config, Progress()
+        self._config, self._progress = config, TerminalProgressLine()
         self._configured_domains = subscribers.local_domains(config)
         self._served_domains = Domains(
             own_domain.encode() for own_domain in self._configured_domains
         )
         self._users_without_domain: set[str] = set()  # existing users whose row has an empty domain
-        self._lines_by_warning: dict[str, list[int]] = {}  # the lines that each warning applies to
-        self._line_by_user: dict[tuple[str, str], int] = {}
+        # the lines that each warning applies to
+        self._line_numbers_by_warning: dict[str, list[int]] = {}
+        self._line_number_by_user: dict[tuple[str, str], int] = {}
         self._users: dict[tuple[str, str], UserWrite] = {}
-        self._sheet = Sheet(data, COLUMNS, encoding)
-        if not {"password", *HASH_LENGTHS} & {*self._sheet.columns}:
+        self._sheet = Sheet(data, USER_CSV_COLUMNS, encoding)
+        if not {"password", *DIGEST_HEX_LENGTH_BY_COLUMN} & {*self._sheet.columns}:
             raise SipherdError("the header has no column password or ha1")
-        run_in_db_transaction(config.storage.sql_urls[0], self._read_database_context)
+        run_in_db_transaction(config.storage.sql_urls[0], self._read_domains_and_domainless_users)
         try:
-            self._parse_all()
+            self._parse_all_csv_records()
         finally:
             self._progress.clear()
 
@@ -90,7 +91,7 @@ class UserImport:
         found = [*self._sheet.warnings]
         if not self._users:
             found.append("the file has a header but no users")
-        for remark, lines in self._lines_by_warning.items():
+        for remark, lines in self._line_numbers_by_warning.items():
             others = f" and {len(lines) - 1:,} more" if lines[1:] else ""
             found.append(f"line {lines[0]}{others}: {remark}")
         counts = Counter(domain for _, domain in self._users if domain)
@@ -124,13 +125,13 @@ class UserImport:
         except UserRejected as error:
             user = users[error.index]
             raise SipherdError(
-                f"line {self._line_by_user[user.name, user.domain]}: {error}"
+                f"line {self._line_number_by_user[user.name, user.domain]}: {error}"
             ) from None
         finally:
             self._progress.clear()
         return dict(zip(self._users, outcomes, strict=True))
 
-    def _read_database_context(self, connection: Connection) -> list[str]:
+    def _read_domains_and_domainless_users(self, connection: Connection) -> list[str]:
         """Read from the database this server's SIP domains and the names of the users that are
         stored without a domain. Both are needed to interpret the CSV rows.
         """
@@ -142,7 +143,7 @@ class UserImport:
         self._users_without_domain = set(names)
         return []
 
-    def _parse_all(self) -> None:
+    def _parse_all_csv_records(self) -> None:
         errors = []
         for record in self._sheet.records():
             self._progress.show("Reading lines", record.line, self._sheet.line_count)
@@ -177,9 +178,9 @@ class UserImport:
         user = self._parse_credentials(record, *key)
         if self._users.setdefault(key, user) != user:
             raise SipherdError(
-                f"line {self._line_by_user[key]} has the same user with other credentials"
+                f"line {self._line_number_by_user[key]} has the same user with other credentials"
             )
-        self._line_by_user.setdefault(key, record.line)
+        self._line_number_by_user.setdefault(key, record.line)
 
     def _parse_name(self, record: Record) -> tuple[str, str]:
         name, domain = record.cells["username"].strip(), record.cells.get("domain", "").strip()
@@ -224,20 +225,24 @@ class UserImport:
             )
         hashes = {
             column: value
-            for column in HASH_LENGTHS
+            for column in DIGEST_HEX_LENGTH_BY_COLUMN
             if (value := record.cells.get(column, "").strip().lower())
         }
-        if hashes == {"ha1": NO_CREDENTIALS}:
-            return UserWrite(name, domain, dict.fromkeys(("password", *HASH_LENGTHS), ""))
+        if hashes == {"ha1": NO_CREDENTIALS_CELL_VALUE}:
+            return UserWrite(
+                name, domain, dict.fromkeys(("password", *DIGEST_HEX_LENGTH_BY_COLUMN), "")
+            )
         if not hashes:
             raise SipherdError("the password is empty and there is no ha1")
         for column, value in hashes.items():
             if not _is_hash(column, value):
-                raise SipherdError(f"{column} must have {HASH_LENGTHS[column]} hexadecimal digits")
+                raise SipherdError(
+                    f"{column} must have {DIGEST_HEX_LENGTH_BY_COLUMN[column]} hexadecimal digits"
+                )
         return UserWrite(name, domain, hashes)
 
     def _add_warning(self, text: str, record: Record) -> None:
-        self._lines_by_warning.setdefault(text, []).append(record.line)
+        self._line_numbers_by_warning.setdefault(text, []).append(record.line)
 
 
 def export_users(url: str, config: Config) -> str:
@@ -256,7 +261,7 @@ def export_users(url: str, config: Config) -> str:
     run_in_db_transaction(url, read)
     users.sort(key=lambda cells: (cells["domain"], cells["username"]))
     used = {"username", "domain", "password" if config.auth.calculate_ha1 else "ha1"}.union(*users)
-    header = [column for column in COLUMNS if column in used]
+    header = [column for column in USER_CSV_COLUMNS if column in used]
     file = io.StringIO()
     write_csv(file, [header])
     write_csv(file, ([cells.get(column, "") for column in header] for cells in users))
@@ -269,10 +274,10 @@ def _exported_cells(row: Mapping[Any, Any], calculate_ha1: bool) -> dict[str, st
     """
     hashes = {
         column: value
-        for column in HASH_LENGTHS
+        for column in DIGEST_HEX_LENGTH_BY_COLUMN
         if _is_hash(column, value := str(row.get(column) or "").strip().lower())
     }
-    credentials = hashes or {"ha1": NO_CREDENTIALS}
+    credentials = hashes or {"ha1": NO_CREDENTIALS_CELL_VALUE}
     if row.get("password") and (calculate_ha1 or not hashes):
         credentials = {"password": row["password"]}
     return {
@@ -283,7 +288,10 @@ def _exported_cells(row: Mapping[Any, Any], calculate_ha1: bool) -> dict[str, st
 
 
 def _is_hash(column: str, value: str) -> bool:
-    return len(value) == HASH_LENGTHS[column] and _HEX_PATTERN.fullmatch(value) is not None
+    return (
+        len(value) == DIGEST_HEX_LENGTH_BY_COLUMN[column]
+        and _HEX_PATTERN.fullmatch(value) is not None
+    )
 
 
 def _normalize_domain_text(domain: str) -> str:

@@ -12,13 +12,17 @@ from proxy.registrar.domains import normalize_domain
 from proxy.storage import schema
 from workers.provisioning.models import Alias, User
 from workers.provisioning.problems import FieldPath, conflict_problem, invalid_value_problem
-from workers.provisioning.store import Document, Entry, Page, Store
+from workers.provisioning.store import Entry, Page, RecordJson, Store
 from workers.settings.sections import Config
 from workers.storage import subscribers
 from workers.storage.query_handlers import SELECT_SUBSCRIBERS, domain_sql_condition
 from workers.storage.subscribers import UserRejected, UserWrite, WriteOutcome
 
-ALGORITHMS: Final = {"ha1": "MD5", "ha1_sha256": "SHA-256", "ha1_sha512t256": "SHA-512-256"}
+DIGEST_ALGORITHM_BY_COLUMN: Final = {
+    "ha1": "MD5",
+    "ha1_sha256": "SHA-256",
+    "ha1_sha512t256": "SHA-512-256",
+}
 _subscriber_columns, _alias_columns = schema.subscriber.c, schema.dbaliases.c
 
 Row = Mapping[Any, Any]
@@ -51,7 +55,7 @@ def _read_page(
     store: Store[Any],
     query: Select[Any],
     key: tuple[ColumnElement[str], ColumnElement[str]],
-    render: Callable[[Row], Document],
+    render: Callable[[Row], RecordJson],
     after: str,
     limit: int,
 ) -> Page:
@@ -75,7 +79,7 @@ class UserStore(Store[User]):
     table_name = "subscriber"
     canonical_id = staticmethod(_canonical_user)
 
-    def get(self, record_id: str) -> Document | None:
+    def get(self, record_id: str) -> RecordJson | None:
         """Return a user without its credentials."""
         row = subscribers.find_user(self.connection, *_split_user_id(record_id))
         return None if row is None else self._render(row)
@@ -95,7 +99,7 @@ class UserStore(Store[User]):
         except UserRejected as error:
             problem = invalid_value_problem if error.field == "password" else conflict_problem
             raise problem((*entries[error.index].path, error.field), str(error)) from None
-        self.changes.users_and_aliases.update((user.name, user.domain) for user in users)
+        self.changes.changed_users_and_aliases.update((user.name, user.domain) for user in users)
         return outcomes.count(WriteOutcome.ADDED)
 
     def delete(self, record_id: str, path: FieldPath) -> bool:
@@ -103,11 +107,11 @@ class UserStore(Store[User]):
         user = _split_user_id(record_id)
         aliases = subscribers.delete_user(self.connection, *user)
         # Also if the row is gone, because the request may repeat one that failed after its commit.
-        self.changes.users_and_aliases.add(user)
+        self.changes.changed_users_and_aliases.add(user)
         if aliases is None:
             return False
         self.changes.removed_users.add(user)
-        self.changes.users_and_aliases.update(aliases)
+        self.changes.changed_users_and_aliases.update(aliases)
         return True
 
     def _build_user_write(self, entry: Entry[User]) -> UserWrite:
@@ -126,7 +130,7 @@ class UserStore(Store[User]):
         except SipherdError as error:
             raise invalid_value_problem((*entry.path, "password"), str(error)) from None
 
-    def _render(self, row: Row) -> Document:
+    def _render(self, row: Row) -> RecordJson:
         record_id = _format_user_id(row["username"], row["domain"])
         is_plaintext = self.config.auth.calculate_ha1
         return {
@@ -135,7 +139,7 @@ class UserStore(Store[User]):
             "domain": _split_user_id(record_id)[1],
             "algorithms": [
                 algorithm
-                for column, algorithm in ALGORITHMS.items()
+                for column, algorithm in DIGEST_ALGORITHM_BY_COLUMN.items()
                 if row.get("password" if is_plaintext else column)
             ],
         }
@@ -147,7 +151,7 @@ class AliasStore(Store[Alias]):
     table_name = "dbaliases"
     canonical_id = staticmethod(_canonical_user)
 
-    def get(self, record_id: str) -> Document | None:
+    def get(self, record_id: str) -> RecordJson | None:
         """Return an alias."""
         name, _ = _split_user_id(record_id)
         rows = [row for row in self._matching_rows(record_id) if row["alias_username"] == name]
@@ -164,7 +168,7 @@ class AliasStore(Store[Alias]):
 
     def delete(self, record_id: str, path: FieldPath) -> bool:
         """Delete an alias."""
-        self.changes.users_and_aliases.add(_split_user_id(record_id))
+        self.changes.changed_users_and_aliases.add(_split_user_id(record_id))
         if self.get(record_id) is None:
             return False
         ids = [row["id"] for row in self._matching_rows(record_id)]
@@ -193,7 +197,7 @@ class AliasStore(Store[Alias]):
         else:
             values |= {"alias_username": alias_username, "alias_domain": alias_domain}
             self.connection.execute(insert(schema.dbaliases), values)
-        self.changes.users_and_aliases.add((alias_username, alias_domain))
+        self.changes.changed_users_and_aliases.add((alias_username, alias_domain))
         return not rows
 
     def _matching_rows(self, record_id: str) -> Sequence[Row]:
@@ -206,7 +210,7 @@ class AliasStore(Store[Alias]):
         return self.connection.execute(select(schema.dbaliases).where(match)).mappings().all()
 
     @staticmethod
-    def _render(row: Row) -> Document:
+    def _render(row: Row) -> RecordJson:
         return {
             "id": _format_user_id(row["alias_username"], row["alias_domain"]),
             "user": _format_user_id(row["username"], row["domain"]),

@@ -5,19 +5,19 @@ it into the inbox of the worker that owns the call, as if it had arrived directl
 u8 listener, u8 length of the sender's sockaddr, the sockaddr, the datagram. The node number is
 omitted between nodes.
 
-An `ANYCAST_COPY` goes to all other nodes. The worker that owns the call receives u16 node and the
-datagram; the copy of an INVITE goes to all workers.
+An `ANYCAST_COPY_MESSAGE_TYPE` goes to all other nodes. The worker that owns the call receives u16
+node and the datagram; the copy of an INVITE goes to all workers.
 """
 
 from __future__ import annotations
 
 from typing import Final, NamedTuple
 
-from proxy.errors import BadFrame
+from proxy.errors import BadClusterFrame
 from workers.runtime.internal_messages import InternalMessage
 
-ANYCAST_DATAGRAM: Final = int(InternalMessage.ANYCAST_DATAGRAM)
-ANYCAST_COPY: Final = int(InternalMessage.ANYCAST_COPY)
+ANYCAST_DATAGRAM_MESSAGE_TYPE: Final = int(InternalMessage.ANYCAST_DATAGRAM)
+ANYCAST_COPY_MESSAGE_TYPE: Final = int(InternalMessage.ANYCAST_COPY)
 SOCKADDR_BYTES: Final = (16, 28)  # of IPv4 and IPv6
 
 
@@ -34,8 +34,10 @@ class AnycastDatagram(NamedTuple):
 
     @classmethod
     def decode(cls, body: bytes) -> AnycastDatagram:
-        """Parse a datagram passed on by another node; raise `BadFrame` if it is malformed."""
+        """Parse a datagram passed on by another node; raise `BadClusterFrame` if it is
+        malformed.
+        """
         if len(body) < 2 or body[1] not in SOCKADDR_BYTES or len(body) <= 2 + body[1]:
-            raise BadFrame(f"invalid forwarded SIP message of {len(body)} bytes")
+            raise BadClusterFrame(f"invalid forwarded SIP message of {len(body)} bytes")
         end = 2 + body[1]
         return cls(body[0], body[2:end], body[end:])

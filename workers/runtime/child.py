@@ -18,14 +18,14 @@ from proxy.errors import ConfigError, ShmError, SipherdError
 from proxy.limits.counters import EVENTS_LOST
 from workers.settings.sections import Config
 from workers.system.priority import yield_cpu
-from workers.system.wakeups import ChangeRingReaders
+from workers.system.wakeups import ChangeRingReaderWaker
 
 if TYPE_CHECKING:
     from proxy.sip.address import Address
     from workers.runtime.log_levels import SharedLogLevels
     from workers.runtime.logs import Log
     from workers.runtime.mailbox import Mailbox
-    from workers.runtime.revision import ConfigRevisionBoard
+    from workers.runtime.revision import SharedConfigReloadState
     from workers.tables.shared_files import SharedTables
     from workers.tables.streams import StreamTables
 
@@ -35,7 +35,7 @@ from pathlib import Path
 from setproctitle import setproctitle
 
 BOOT_DEADLINE_S: Final = 30.0  # from the fork to the first heartbeat
-IDLE_HEARTBEAT_S: Final = 2.0  # heartbeat interval of an idle process
+IDLE_HEARTBEAT_INTERVAL_S: Final = 2.0  # heartbeat interval of an idle process
 
 
 class ExitCode(enum.IntEnum):
@@ -52,34 +52,34 @@ class ChildProcessContext:
     """Context passed to a child process's `run(child) -> int`; created after the fork."""
 
     __slots__ = (
+        "_config_reload_applier",
         "_heartbeat_disabled",
         "_record_heartbeat",
         "_report_ready",
-        "_revision_follower",
-        "change_ring_readers",
+        "change_reader_eventfds",
+        "change_ring_reader_waker",
         "clusterer_mailbox",
         "config",
-        "draining_listener_maps",
+        "config_reload_state",
         "inbox_eventfds",
         "index",
-        "is_first_of_role",
+        "is_first_process_of_role",
+        "listener_ids_by_draining_worker",
         "listeners",
         "log",
         "log_levels",
         "lookups_mailbox",
-        "neighbour_sockets",
-        "parent_fd",
+        "next_worker_sockets",
         "policy_bytecode",
+        "predecessor_last_heartbeat_at",
         "prepare_reload",
-        "previous_heartbeat_at",
         "process_row",
-        "reader_eventfds",
-        "revision_board",
         "role",
         "secret",
         "sockets",
         "stop_fd",
         "stream_tables",
+        "supervisor_liveness_fd",
         "tables",
         "wakeup_fd",
     )
@@ -87,23 +87,24 @@ class ChildProcessContext:
     config: Config
     role: str
     index: int  # for a worker, its index in the worker table (proxy/shm/worker_table.py)
-    is_first_of_role: bool  # first of the children of this role that were started together
+    is_first_process_of_role: bool  # first of the children of this role that were started together
     process_row: int  # row in tables.process_table
     # per listener, another worker's sockets, read if that worker stalls
-    neighbour_sockets: list[list[int]]
+    next_worker_sockets: list[list[int]]
     sockets: list[list[int]]  # per listener, the descriptors this child reads and sends by
     listeners: list[Address]
     # by worker index: its number for each of `listeners`, or -1
-    draining_listener_maps: dict[int, tuple[int, ...]]
+    listener_ids_by_draining_worker: dict[int, tuple[int, ...]]
     inbox_eventfds: list[int]  # one per worker index
-    reader_eventfds: list[int]  # one per reader of the change ring
-    change_ring_readers: ChangeRingReaders  # to be woken after a change, before this process sleeps
+    change_reader_eventfds: list[int]  # one per reader of the change ring
+    # to be woken after a change, before this process sleeps
+    change_ring_reader_waker: ChangeRingReaderWaker
     wakeup_fd: int  # eventfd that wakes this process from a long sleep (wakeups.py)
     # time of the previous process's last heartbeat; 0 if there was none
-    previous_heartbeat_at: float
+    predecessor_last_heartbeat_at: float
     tables: SharedTables
     stop_fd: int  # readable when the process must stop, or when a worker has new commands
-    parent_fd: int  # end of file: the supervisor is gone
+    supervisor_liveness_fd: int  # end of file: the supervisor is gone
     secret: bytes
     log: Log
     clusterer_mailbox: Mailbox | None  # mailbox of the cluster replication process
@@ -112,19 +113,22 @@ class ChildProcessContext:
     stream_tables: StreamTables | None
     log_levels: SharedLogLevels  # log levels
     # shared state through which a reload offers a configuration revision
-    revision_board: ConfigRevisionBoard
+    config_reload_state: SharedConfigReloadState
     policy_bytecode: bytes  # the policy, compiled
-    prepare_reload: PrepareReload  # prepares for a new configuration revision; run() may replace it
+    # prepares for a new configuration revision; run() may replace it
+    prepare_reload: ReloadPrepareCallback
 
     def __init__(self, ready: Callable[[], object], **values: object) -> None:
         for name, value in values.items():
             setattr(self, name, value)
         self._report_ready: Callable[[], object] | None = ready
         self._record_heartbeat = self.tables.process_table.record_heartbeat
-        self.change_ring_readers = ChangeRingReaders(
-            self.tables.changes, getattr(self, "reader_eventfds", [])
+        self.change_ring_reader_waker = ChangeRingReaderWaker(
+            self.tables.changes, getattr(self, "change_reader_eventfds", [])
         )
-        self._revision_follower = ConfigReloadFollower(self.revision_board, self.process_row)
+        self._config_reload_applier = ConfigReloadApplier(
+            self.config_reload_state, self.process_row
+        )
         self.prepare_reload = _prepare_noop_reload
         self._heartbeat_disabled = False
         count_lost = partial(self.tables.process_table.counters(self.process_row).add, EVENTS_LOST)
@@ -144,13 +148,13 @@ class ChildProcessContext:
         """
         if self._heartbeat_disabled:
             return
-        self.heartbeat_only()
+        self.heartbeat_without_reload()
         if self._report_ready is not None:
             self._report_ready()
             self._report_ready = None
-        self._revision_follower.poll(self)
+        self._config_reload_applier.poll(self)
 
-    def heartbeat_only(self) -> None:
+    def heartbeat_without_reload(self) -> None:
         """Update the heartbeat without applying a pending reload."""
         self._record_heartbeat(self.process_row, time.monotonic_ns() // 1_000_000)
 
@@ -165,7 +169,7 @@ class ChildProcessContext:
 
         It must wake up this often to send a heartbeat, or the supervisor would consider it hung.
         """
-        return min(IDLE_HEARTBEAT_S, self.config.workers.hang_seconds / 4)
+        return min(IDLE_HEARTBEAT_INTERVAL_S, self.config.workers.hang_seconds / 4)
 
     @property
     def is_ready(self) -> bool:
@@ -181,7 +185,7 @@ class ChildSpec:
     # or the name of a module with a `run` function
     entry_point: Callable[[ChildProcessContext], int] | str
     count: int = 1
-    reads_sockets: bool = False
+    reads_sip_udp_sockets: bool = False
     shutdown_grace_s: float = 5.0
     upgrade_grace_s: float = 0.0  # extra time to finish its work when an upgrade replaces it
     starts_before_workers: bool = False  # started before the workers, which wait for it
@@ -200,7 +204,9 @@ class ChildSpec:
     def process_title(self, index: int) -> str:
         """Return the process title of child `index`, as shown by `ps`."""
         return (
-            self.role if self.count == 1 and not self.reads_sockets else f"{self.role} {index + 1}"
+            self.role
+            if self.count == 1 and not self.reads_sip_udp_sockets
+            else f"{self.role} {index + 1}"
         )
 
 
@@ -242,85 +248,96 @@ def run_child_entry_point(child: ChildProcessContext, spec: ChildSpec) -> int:
         return ExitCode.CRASHED if child.is_ready else ExitCode.BOOT_FAILED
 
 
-CommitReload = Callable[[], None]
+ReloadCommitCallback = Callable[[], None]
 # Prepares for a new revision, given a context with the new configuration, without changing
 # anything. Returns None if it needs more time; it is then called again.
-PrepareReload = Callable[["ChildProcessContext"], CommitReload | None]
+ReloadPrepareCallback = Callable[["ChildProcessContext"], ReloadCommitCallback | None]
 
 
-class ConfigReloadFollower:
+class ConfigReloadApplier:
     """Applies configuration reloads inside a child process.
 
     On each heartbeat it checks whether the supervisor has offered or committed a new configuration
     revision.
     """
 
-    def __init__(self, board: ConfigRevisionBoard, row: int) -> None:
-        self._revision_board = board
-        self._process_row = row
-        self._offered_revision = board.last_decided_revision
-        self._is_offer_pending = False  # the offered revision is neither applied nor withdrawn yet
-        self._candidate_context: ChildProcessContext | None = None
-        self._commit_reload: CommitReload | None = None
+    def __init__(self, board: SharedConfigReloadState, row: int) -> None:
+        self._config_reload_state = board
+        self._process_table_row = row
+        self._last_seen_revision_number = board.last_committed_or_aborted_revision
+        # the offered revision is neither applied nor withdrawn yet
+        self._is_reload_in_progress = False
+        self._context_with_new_config: ChildProcessContext | None = None
+        self._reload_commit_callback: ReloadCommitCallback | None = None
         board.set_active_revision(row, board.committed_revision_number)
 
     def poll(self, child: ChildProcessContext) -> None:
         """Take this process's next step in a configuration reload: prepare for a new configuration
         when the supervisor proposes one, and apply it once the supervisor commits it.
         """
-        board = self._revision_board
-        if board.offered_revision_number != self._offered_revision:
+        board = self._config_reload_state
+        if board.proposed_revision_number != self._last_seen_revision_number:
             # committed since the last poll
             if (
-                self._commit_reload is not None
-                and board.committed_revision_number == self._offered_revision
+                self._reload_commit_callback is not None
+                and board.committed_revision_number == self._last_seen_revision_number
             ):
-                self._apply(child, self._commit_reload)
-            self._offered_revision, self._is_offer_pending = board.offered_revision_number, True
-            self._candidate_context = self._commit_reload = None
-        if not self._is_offer_pending:
+                self._apply_new_config(child, self._reload_commit_callback)
+            self._last_seen_revision_number, self._is_reload_in_progress = (
+                board.proposed_revision_number,
+                True,
+            )
+            self._context_with_new_config = self._reload_commit_callback = None
+        if not self._is_reload_in_progress:
             return
-        is_settled = board.last_decided_revision == self._offered_revision
-        self._is_offer_pending = (
-            not is_settled or board.committed_revision_number == self._offered_revision
+        is_settled = board.last_committed_or_aborted_revision == self._last_seen_revision_number
+        self._is_reload_in_progress = (
+            not is_settled or board.committed_revision_number == self._last_seen_revision_number
         )
-        if self._is_offer_pending and self._commit_reload is None:
-            self._prepare(child)
-        if self._is_offer_pending and is_settled and self._commit_reload is not None:
-            self._apply(child, self._commit_reload)
-        if not self._is_offer_pending:
-            self._candidate_context = self._commit_reload = None
+        if self._is_reload_in_progress and self._reload_commit_callback is None:
+            self._prepare_for_new_config(child)
+        if self._is_reload_in_progress and is_settled and self._reload_commit_callback is not None:
+            self._apply_new_config(child, self._reload_commit_callback)
+        if not self._is_reload_in_progress:
+            self._context_with_new_config = self._reload_commit_callback = None
 
-    def _prepare(self, child: ChildProcessContext) -> None:
+    def _prepare_for_new_config(self, child: ChildProcessContext) -> None:
         try:
-            if self._candidate_context is None:
-                revision = self._revision_board.load_revision()
-                self._candidate_context = copy.copy(child)
-                self._candidate_context.config, self._candidate_context.policy_bytecode = (
+            if self._context_with_new_config is None:
+                revision = self._config_reload_state.load_revision()
+                self._context_with_new_config = copy.copy(child)
+                (
+                    self._context_with_new_config.config,
+                    self._context_with_new_config.policy_bytecode,
+                ) = (
                     revision.config,
                     revision.policy_bytecode,
                 )
-            self._commit_reload = child.prepare_reload(self._candidate_context)
+            self._reload_commit_callback = child.prepare_reload(self._context_with_new_config)
         except Exception as error:  # noqa: BLE001 - after any error, the old revision stays in use
             child.log.error("cannot apply configuration", error=repr(error))
-            self._is_offer_pending = False
-        if self._commit_reload is not None or not self._is_offer_pending:
-            self._revision_board.cast_vote(
-                self._process_row, self._offered_revision, self._is_offer_pending
+            self._is_reload_in_progress = False
+        if self._reload_commit_callback is not None or not self._is_reload_in_progress:
+            self._config_reload_state.report_prepare_result(
+                self._process_table_row,
+                self._last_seen_revision_number,
+                self._is_reload_in_progress,
             )
 
-    def _apply(self, child: ChildProcessContext, commit: CommitReload) -> None:
-        assert self._candidate_context is not None
+    def _apply_new_config(self, child: ChildProcessContext, commit: ReloadCommitCallback) -> None:
+        assert self._context_with_new_config is not None
         child.config, child.policy_bytecode = (
-            self._candidate_context.config,
-            self._candidate_context.policy_bytecode,
+            self._context_with_new_config.config,
+            self._context_with_new_config.policy_bytecode,
         )
         commit()
-        self._is_offer_pending = False
-        self._revision_board.set_active_revision(self._process_row, self._offered_revision)
+        self._is_reload_in_progress = False
+        self._config_reload_state.set_active_revision(
+            self._process_table_row, self._last_seen_revision_number
+        )
 
 
-def _prepare_noop_reload(child: ChildProcessContext) -> CommitReload:
+def _prepare_noop_reload(child: ChildProcessContext) -> ReloadCommitCallback:
     """Prepare a configuration reload in a process that has nothing to rebuild: return a commit
     callback that does nothing.
     """

@@ -7,7 +7,7 @@ from typing import Final
 
 import orjson
 
-SAMPLE_INTERVAL_S: Final = 300
+METRIC_SAMPLE_INTERVAL_S: Final = 300
 DAY_S: Final = 24 * 3_600
 # start time (s); calls and registered phones at the end; failures during it
 MetricSample = list[int]

@@ -89,7 +89,7 @@ class DialogStateLogger:
         The logger is attached to `tracker` only while debug logging is enabled. Called once a
         second.
         """
-        tracker.store.on_state_change = (
+        tracker.store.on_dialog_state_change = (
             self._on_state_changed if self._log.is_level_enabled("debug") else None
         )
 
@@ -110,19 +110,31 @@ class DialogStateLogger:
 
 def enable_dialog_tracking(child: ChildProcessContext, worker: WorkerContext) -> DialogStateLogger:
     """Enable dialog tracking in a worker and register its internal message handlers."""
-    tracker = create_dialog_tracker(child, worker.clock)
+    tracker = create_dialog_tracker(child, worker.version_clock)
     set_dialog_tracker(worker, tracker)
     if tracker is not None:
         bridges = enable_bridging(worker, tracker)
-        own_requests = bridges.sender
-        worker.internal_messages[int(InternalMessage.CHECK_BRIDGED_LEG)] = bridges.on_worker_message
-        worker.internal_messages[int(InternalMessage.DIALOG_DUE)] = own_requests.run_due_actions
-        worker.internal_messages[int(InternalMessage.PING_DIALOG)] = own_requests.probe_dialog
-        worker.internal_messages[int(InternalMessage.PICKUP)] = partial(add_pickup_branch, worker)
-        subscriptions = tracker.subscriptions = create_subscription_store(child, worker.clock)
+        own_requests = bridges.in_dialog_sender
+        worker.internal_message_handlers[int(InternalMessage.CHECK_BRIDGED_LEG)] = (
+            bridges.on_worker_message
+        )
+        worker.internal_message_handlers[int(InternalMessage.DIALOG_DUE)] = (
+            own_requests.run_pending_dialog_actions
+        )
+        worker.internal_message_handlers[int(InternalMessage.PING_DIALOG)] = (
+            own_requests.probe_dialog
+        )
+        worker.internal_message_handlers[int(InternalMessage.PICKUP)] = partial(
+            add_pickup_branch, worker
+        )
+        subscriptions = tracker.subscriptions = create_subscription_store(
+            child, worker.version_clock
+        )
         notifying = NotifySender(worker, subscriptions)
-        worker.internal_messages[int(InternalMessage.NOTIFY)] = notifying.send_or_queue_notify
-        worker.internal_messages[int(InternalMessage.SUBSCRIBERS_AT_LIMIT)] = (
+        worker.internal_message_handlers[int(InternalMessage.NOTIFY)] = (
+            notifying.send_or_queue_notify
+        )
+        worker.internal_message_handlers[int(InternalMessage.WATCHERS_AT_SUBSCRIPTION_LIMIT)] = (
             notifying.set_watchers_at_limit
         )
     return DialogStateLogger(child.log)

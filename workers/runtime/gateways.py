@@ -16,9 +16,13 @@ from typing import TYPE_CHECKING, Any, Final
 
 import orjson
 
-from proxy.cluster.destinations import ADMIN_STATE_RECORD, GatewayStateRecord, GatewayStateStore
+from proxy.cluster.destinations import (
+    RECORD_KIND_ADMIN_STATE,
+    GatewayStateRecord,
+    GatewayStateStore,
+)
 from proxy.errors import ShmError, TableFull
-from proxy.gateways.choice import ORDER_BY_NAME
+from proxy.gateways.choice import SELECTION_ORDERS_BY_NAME
 from proxy.gateways.gateway import REGISTRATION_FIELDS, Gateway, GatewayEntry, GatewaySet
 from proxy.gateways.route_table import RouteTable
 from proxy.gateways.routes import Carrier, DynamicRouter, DynamicRoutingRule
@@ -38,7 +42,7 @@ TABLES_WITH_ONE_GATEWAY_SET: Final = {
     "registrant",
 }  # tables that form a single gateway set
 # Fields that have the same name in `GatewaySettings` and `GatewayEntry`.
-COPIED_GATEWAY_SETTINGS: Final = settings.GatewaySettings.model_fields.keys() & {
+SETTINGS_COPIED_TO_GATEWAY_ENTRY: Final = settings.GatewaySettings.model_fields.keys() & {
     *GatewayEntry._fields
 }
 
@@ -79,7 +83,7 @@ class GatewayDefinitionSource:
         self._runtime_dir = directory
         self._gateway_table = table
         self._configured_sets: Mapping[str, settings.GatewaySetSettings] | None = None
-        self._snapshot_generation = 0
+        self._gateway_snapshot_generation = 0
         self.snapshot: RouteTable | None = None
         self.table_data: dict[str, Any] = {}
         self.gateway_sets: GatewaySetsByName = {}
@@ -91,9 +95,9 @@ class GatewayDefinitionSource:
         generation = self._gateway_table.snapshot_generation
         if _has_same_gateways(sets, self._configured_sets):
             self._configured_sets = sets
-        if sets is self._configured_sets and generation == self._snapshot_generation:
+        if sets is self._configured_sets and generation == self._gateway_snapshot_generation:
             return False
-        if generation != self._snapshot_generation:
+        if generation != self._gateway_snapshot_generation:
             try:
                 path = gateway_snapshot_path(self._runtime_dir, generation)
                 self.snapshot = RouteTable(Arena.open_shared(str(path)))
@@ -101,7 +105,7 @@ class GatewayDefinitionSource:
                 if sets is self._configured_sets:
                     return False
             else:
-                self._snapshot_generation = generation
+                self._gateway_snapshot_generation = generation
                 self.table_data = orjson.loads(self.snapshot.extra_data)
         self._configured_sets = sets
         self.gateway_sets = build_gateway_set_definitions(sets, self.table_data)
@@ -139,7 +143,7 @@ def build_gateway_set_definitions(
     has_tables = any(item.table for item in sets.values())
     described = [item for group in sets.values() if has_tables for item in group.members.items()]
     accounts = {
-        name: gateway_account_fields(build_gateway_entry(name, member))
+        name: carrier_account_settings(build_gateway_entry(name, member))
         for name, member in described
     }
     for title, item in sets.items():
@@ -163,7 +167,7 @@ def build_gateway_set_definitions(
     return groups
 
 
-def gateway_account_fields(entry: GatewayEntry) -> dict[str, Any]:
+def carrier_account_settings(entry: GatewayEntry) -> dict[str, Any]:
     """Return, by name, those settings of a gateway that belong to this server's account with the
     carrier, such as its credentials.
 
@@ -181,7 +185,7 @@ def build_gateway_entry(name: str, member: settings.GatewaySettings) -> GatewayE
     at_gateway = "sip:" + f"{user}@" * bool(user) + uri.host.decode()
     aor = member.aor or (f"sip:{user}" if "@" in user else at_gateway)
     entry = GatewayEntry(
-        name, **{field: getattr(member, field) for field in COPIED_GATEWAY_SETTINGS}
+        name, **{field: getattr(member, field) for field in SETTINGS_COPIED_TO_GATEWAY_ENTRY}
     )
     return entry._replace(
         socket="" if member.listener is None else str(member.listener),
@@ -244,13 +248,13 @@ def build_gateways(
             found = made.get((entry, group.keep_uri))
             if found is None:
                 try:
-                    row = table.claim_row(entry.name.encode(), now)
+                    row = table.find_or_allocate_row(entry.name.encode(), now)
                 except TableFull:
                     continue
                 found = made[entry, group.keep_uri] = Gateway(entry, row, group.keep_uri)
             members.append(found)
         by_turns = group.database_table == DISPATCHER_TABLE
-        sets[title] = GatewaySet(members, ORDER_BY_NAME[group.selection_order], by_turns)
+        sets[title] = GatewaySet(members, SELECTION_ORDERS_BY_NAME[group.selection_order], by_turns)
         if group.database_table == DR_GATEWAYS_TABLE and source.snapshot is not None:
             router = build_dynamic_router(source.snapshot, source.table_data, members, table)
     gateways = Gateways(sets, table, random_float, router)
@@ -260,7 +264,7 @@ def build_gateways(
         for name in gateway_entry.resource_limits
     ):
         with suppress(ShmError):
-            table.claim_row(name, now)
+            table.find_or_allocate_row(name, now)
     return gateways
 
 
@@ -277,7 +281,9 @@ def build_dynamic_router(
     now, rows = int(time.time()), {}
     for name in carriers:
         with suppress(TableFull):
-            rows[name] = table.claim_row(build_carrier_entry(name, True).name.encode(), now)
+            rows[name] = table.find_or_allocate_row(
+                build_carrier_entry(name, True).name.encode(), now
+            )
 
     def is_enabled(name: str) -> bool:
         return not table.is_disabled(rows[name]) if name in rows else carriers[name].enabled
@@ -312,7 +318,9 @@ def register_advertised_hostnames(worker: WorkerContext, gateway_sets: GatewaySe
     worker.identity.add_host_names(
         {member.our_name.encode() for member in members if member.our_name}
     )
-    worker.registrar.rules.domains.add_hosts([host for host, _ in worker.identity.advertised_names])
+    worker.registrar.rules.domains.add_hosts(
+        [host for host, _ in worker.identity.advertised_name_by_hostport]
+    )
 
 
 def sync_gateway_disabled_flags(
@@ -333,14 +341,16 @@ def is_gateway_enabled(entry: GatewayEntry, state_store: GatewayStateStore | Non
     A command's override lasts until the `enabled` value in the definition changes.
     """
     found = (
-        None if state_store is None else state_store.get(ADMIN_STATE_RECORD, entry.name.encode())
+        None
+        if state_store is None
+        else state_store.get(RECORD_KIND_ADMIN_STATE, entry.name.encode())
     )
     if found is None or len(found.payload) != 2 or found.payload[1] != entry.enabled:
         return entry.enabled
     return found.payload[0] != 0
 
 
-def find_superseded_overrides(
+def find_outdated_enable_overrides(
     source: GatewayDefinitionSource,
     state_store: GatewayStateStore,
     previous: set[GatewayStateRecord],
@@ -354,8 +364,8 @@ def find_superseded_overrides(
     because other nodes may still have the old definition.
     """
     commands = {
-        item.subject[-1]: item
-        for item in state_store.records_of_kind(ADMIN_STATE_RECORD)
+        item.gateway_or_node_key[-1]: item
+        for item in state_store.records_of_kind(RECORD_KIND_ADMIN_STATE)
         if len(item.payload) == 2
     }
     found = set()
@@ -366,7 +376,7 @@ def find_superseded_overrides(
         if command is not None and command.payload[1] != entry.enabled:
             found.add(command)
         elif command in previous:
-            state_store.remove_state(ADMIN_STATE_RECORD, entry.name.encode(), now_ms)
+            state_store.remove_state(RECORD_KIND_ADMIN_STATE, entry.name.encode(), now_ms)
     return found
 
 
@@ -375,8 +385,8 @@ def set_enabled_override(
 ) -> None:
     """Store an operator's enable/disable override for a gateway, cluster-wide."""
     if enabled == entry.enabled:
-        state_store.remove_state(ADMIN_STATE_RECORD, entry.name.encode(), now_ms)
+        state_store.remove_state(RECORD_KIND_ADMIN_STATE, entry.name.encode(), now_ms)
     else:
         state_store.write_state(
-            ADMIN_STATE_RECORD, entry.name.encode(), bytes((enabled, entry.enabled)), now_ms
+            RECORD_KIND_ADMIN_STATE, entry.name.encode(), bytes((enabled, entry.enabled)), now_ms
         )

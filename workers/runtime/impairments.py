@@ -12,13 +12,15 @@ from collections.abc import Iterable, Mapping
 from typing import Any, Final, NamedTuple
 
 from proxy.shm.named_integers import NamedSharedIntegers
-from proxy.shm.node_conditions import CDR_FILE_ERRNO, read_condition
+from proxy.shm.node_conditions import CDR_FILE_ERRNO_KEY, read_health_value
 
-IMPAIRMENTS_KEY: Final = "impairments"  # in the storage process's status: the reasons, by name
-HANDOVER_NODE_KEY: Final = "hand_over_to"  # in the clusterer's status: a healthier node's ID, or 0
+# in the storage process's status: the reasons, by name
+IMPAIRMENTS_STATUS_KEY: Final = "impairments"
+# in the clusterer's status: a healthier node's ID, or 0
+FAILOVER_TARGET_STATUS_KEY: Final = "hand_over_to"
 
 
-class Severity(enum.IntEnum):
+class NodeImpairmentSeverity(enum.IntEnum):
     """How badly a fault impairs a node's service. Cluster nodes send each other these numbers to
     decide on a failover.
     """
@@ -31,11 +33,12 @@ class Severity(enum.IntEnum):
 
 # The names are the values of the label `cause` of the metric `sipherd_impaired`.
 SEVERITY_BY_IMPAIRMENT: Final = {
-    "tables": Severity.TOTAL,
-    "gateways": Severity.PARTIAL,
-    "provisioning": Severity.PARTIAL,
-    "cdr_file": Severity.PARTIAL,
-    "cdr_tables": Severity.NONE,  # the file has the CDRs, and the tables catch up from it
+    "tables": NodeImpairmentSeverity.TOTAL,
+    "gateways": NodeImpairmentSeverity.PARTIAL,
+    "provisioning": NodeImpairmentSeverity.PARTIAL,
+    "cdr_file": NodeImpairmentSeverity.PARTIAL,
+    # the file has the CDRs, and the tables catch up from it
+    "cdr_tables": NodeImpairmentSeverity.NONE,
 }
 
 
@@ -50,17 +53,17 @@ def list_impairments(
     storage_status: Mapping[str, Any], conditions: NamedSharedIntegers | None
 ) -> tuple[Impairment, ...]:
     """Return the faults that currently impair this node's service, the most severe first."""
-    reasons = dict(storage_status.get(IMPAIRMENTS_KEY, {}))
-    if conditions is not None and (errno := read_condition(conditions, CDR_FILE_ERRNO)):
+    reasons = dict(storage_status.get(IMPAIRMENTS_STATUS_KEY, {}))
+    if conditions is not None and (errno := read_health_value(conditions, CDR_FILE_ERRNO_KEY)):
         reasons["cdr_file"] = f"the CDR file cannot be written: {os.strerror(errno)}"
     return tuple(
         Impairment(name, reasons[name]) for name in SEVERITY_BY_IMPAIRMENT if name in reasons
     )
 
 
-def worst_severity(impairments: Iterable[Impairment]) -> Severity:
+def worst_severity(impairments: Iterable[Impairment]) -> NodeImpairmentSeverity:
     """Return the highest severity among a node's faults."""
     return max(
         (SEVERITY_BY_IMPAIRMENT[impairment.name] for impairment in impairments),
-        default=Severity.NONE,
+        default=NodeImpairmentSeverity.NONE,
     )

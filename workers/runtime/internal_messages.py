@@ -12,9 +12,9 @@ import time
 from collections import deque
 from typing import Final
 
-from proxy.constants import DIALOG_DUE_MESSAGE, PICKUP_MESSAGE
+from proxy.constants import CALL_PICKUP_MESSAGE_TYPE, DIALOG_WORK_DUE_MESSAGE_TYPE
 from proxy.limits.counters import INBOX_FULL
-from proxy.shm.draining_calls import DrainingCalls
+from proxy.shm.draining_calls import DrainingWorkerCalls
 from proxy.shm.inbox import Inbox
 from proxy.shm.wanted_events import POLICY_EVENT_MESSAGE
 from proxy.sip.scanner import hash_call_id
@@ -22,24 +22,25 @@ from workers.runtime.child import ChildProcessContext
 from workers.runtime.mailbox import push_and_wake
 from workers.tables.shared_files import draining_calls_file_name, inbox_file_name
 
-CLUSTERER_RECIPIENT: Final = 0xFFFF  # pseudo worker index that addresses the clusterer
-MAX_QUEUED_MESSAGES: Final = 10_000
-MESSAGE_TTL_S: Final = 2.0  # after this, the message is no longer awaited
+CLUSTERER_PSEUDO_WORKER_INDEX: Final = 0xFFFF  # pseudo worker index that addresses the clusterer
+MAX_MESSAGES_AWAITING_RETRY: Final = 10_000
+MESSAGE_RETRY_TIMEOUT_S: Final = 2.0  # after this, the message is no longer awaited
 
 
 @enum.unique
 class InternalMessage(enum.IntEnum):
     """The type of a message that another process of this node sends to a worker or the clusterer.
 
-    A worker uses it to look up the handler in `WorkerContext.internal_messages`.
+    A worker uses it to look up the handler in `WorkerContext.internal_message_handlers`.
     Every type must be listed here, so that a number that is used twice fails at import.
     """
 
     HTTP_RESULT = 8  # result of a policy's HTTP lookup
-    WRITES_COMMITTED = 1  # the database has what was committed up to ring.done(READER_STORAGE)
+    # the database has what was committed up to ring.done(READER_STORAGE)
+    DATABASE_WRITES_COMMITTED = 1
     STORAGE_RESULT = 2  # part of a storage query result
     CREDENTIALS_RESULT = 3  # result of a credentials query: a state and the query key
-    RELOAD_LIST = 4  # reload a list from the database; payload: its number
+    RELOAD_CACHED_TABLE = 4  # reload a list from the database; payload: its number
     CLUSTER_COMMAND = 6  # operator command for the clusterer, as JSON
     REQUEST_UNSENT = 9  # a request whose connection was closed or never established
     PROBE_GATEWAY = 10  # send an OPTIONS ping to a gateway: a Call-ID and its name
@@ -47,20 +48,23 @@ class InternalMessage(enum.IntEnum):
     NAT_PING_RESPONSES = 12  # numbers of NAT keepalive responses that another worker received
     PROVISIONED_ROWS = 20  # provisioned rows from the storage process, for one node or all
     NOTIFY = 14  # send a dialog event NOTIFY to a subscriber
-    SUBSCRIBERS_AT_LIMIT = 30  # names of subscribers that have reached their limit of watched users
+    # names of subscribers that have reached their limit of watched users
+    WATCHERS_AT_SUBSCRIPTION_LIMIT = 30
     HISTORY_EVENT = 21  # for the history of other nodes (proxy/shm/history.py)
     HISTORY_EVENTS = 22  # several of those, each after its u16 length
     ANYCAST_DATAGRAM = 23  # a datagram for the anycast node that has its transaction
     ANYCAST_COPY = 24  # a copy of a SIP message for, or from, the other anycast nodes
-    AUTH_DROP = 26  # cached credentials that other nodes must drop (workers/runtime/user_cache.py)
-    SYNC_LISTS = 40  # apply the latest lists now, and confirm it (workers/runtime/worker_sync.py)
-    SYNC_GATEWAYS = 41  # apply the latest gateways and routes now, and confirm it
+    # cached credentials that other nodes must drop (workers/runtime/user_cache.py)
+    INVALIDATE_CREDENTIALS = 26
+    # apply the latest lists now, and confirm it (workers/runtime/worker_sync.py)
+    APPLY_AND_CONFIRM_CACHED_TABLES = 40
+    APPLY_AND_CONFIRM_GATEWAYS = 41  # apply the latest gateways and routes now, and confirm it
     TRACES_CHANGED = 25  # tracing was started or stopped: reread the tracer's shared page
     POLICY_EVENT = POLICY_EVENT_MESSAGE  # for an `on_event` handler, in the webhook's JSON
     DIALOG_DUE = 5  # a timer is due in the dialog with this key
-    PICKUP = PICKUP_MESSAGE  # call pickup: add a branch to a ringing call
+    PICKUP = CALL_PICKUP_MESSAGE_TYPE  # call pickup: add a branch to a ringing call
     # like DIALOG, but sent by another worker for bridged legs
-    CHECK_BRIDGED_LEG = DIALOG_DUE_MESSAGE
+    CHECK_BRIDGED_LEG = DIALOG_WORK_DUE_MESSAGE_TYPE
     PING_DIALOG = 15  # ping both legs of the dialog with this key
 
 
@@ -69,9 +73,10 @@ def send_internal_message(
 ) -> bool:
     """Send a message to another process of this node. Return False if its inbox is full.
 
-    `worker` is the index of a SIP worker, or `CLUSTERER_RECIPIENT` for the clusterer process.
+    `worker` is the index of a SIP worker, or `CLUSTERER_PSEUDO_WORKER_INDEX` for the clusterer
+    process.
     """
-    if worker == CLUSTERER_RECIPIENT and child.clusterer_mailbox is None:
+    if worker == CLUSTERER_PSEUDO_WORKER_INDEX and child.clusterer_mailbox is None:
         return False
     is_queued = _push_message(child, worker, message, data)
     if not is_queued:
@@ -81,7 +86,7 @@ def send_internal_message(
 
 def _push_message(child: ChildProcessContext, worker: int, message: int, data: bytes) -> bool:
     data = message.to_bytes(1, "little") + data
-    if worker == CLUSTERER_RECIPIENT:
+    if worker == CLUSTERER_PSEUDO_WORKER_INDEX:
         return child.clusterer_mailbox is not None and child.clusterer_mailbox.put(data)
     return push_and_wake(get_worker_inbox(child, worker), child.inbox_eventfds[worker], data)
 
@@ -106,18 +111,20 @@ def get_worker_inbox(child: ChildProcessContext, worker_index: int) -> Inbox:
     return inbox
 
 
-def get_draining_calls(child: ChildProcessContext, worker_index: int) -> DrainingCalls:
+def get_draining_calls(child: ChildProcessContext, worker_index: int) -> DrainingWorkerCalls:
     """Return the shared-memory set of calls that a draining worker still owns. The file is mapped
     on first use.
     """
     calls = child.tables.draining_calls[worker_index]
     if calls is None:
         path = child.config.node.runtime_dir / draining_calls_file_name(worker_index)
-        calls = child.tables.draining_calls[worker_index] = DrainingCalls.open_shared(str(path))
+        calls = child.tables.draining_calls[worker_index] = DrainingWorkerCalls.open_shared(
+            str(path)
+        )
     return calls
 
 
-def find_call_owner(child: ChildProcessContext, call_id_hash: int) -> int:
+def worker_index_for_call(child: ChildProcessContext, call_id_hash: int) -> int:
     """Return the index of the worker that handles the call with this Call-ID hash.
 
     If a draining worker still owns the call, that worker takes precedence.
@@ -129,12 +136,12 @@ def find_call_owner(child: ChildProcessContext, call_id_hash: int) -> int:
     return tables.shards.owning_worker(call_id_hash)
 
 
-def send_to_call_owner(
+def send_to_worker_of_call(
     child: ChildProcessContext, call_id: bytes, message: int, data: bytes
 ) -> bool:
     """Send an internal message to the worker that owns a Call-ID; False if its inbox is full."""
     return send_internal_message(
-        child, find_call_owner(child, hash_call_id(call_id)), message, data
+        child, worker_index_for_call(child, hash_call_id(call_id)), message, data
     )
 
 
@@ -150,21 +157,23 @@ class RetryingInboxSender:
     Several threads may use one sender.
     """
 
-    def __init__(self, child: ChildProcessContext) -> None:
-        self.child = child
+    def __init__(self, process_context: ChildProcessContext) -> None:
+        self.process_context = process_context
         self.pending_messages: deque[tuple[float, int, int, bytes]] = deque()
         self._lock = threading.Lock()
 
     def send(self, worker: int, message: int, data: bytes) -> None:
         """Send a message to a worker, or queue it if that fails or older messages are queued."""
         with self._lock:
-            if self.pending_messages or not _push_message(self.child, worker, message, data):
+            if self.pending_messages or not _push_message(
+                self.process_context, worker, message, data
+            ):
                 self.pending_messages.append(
-                    (time.monotonic() + MESSAGE_TTL_S, worker, message, data)
+                    (time.monotonic() + MESSAGE_RETRY_TIMEOUT_S, worker, message, data)
                 )
-                if len(self.pending_messages) > MAX_QUEUED_MESSAGES:
+                if len(self.pending_messages) > MAX_MESSAGES_AWAITING_RETRY:
                     self.pending_messages.popleft()
-                    count_lost_message(self.child)
+                    count_lost_message(self.process_context)
 
     def retry_pending(self, now: float) -> None:
         """Retry the queued messages, preserving the order per worker."""
@@ -173,7 +182,9 @@ class RetryingInboxSender:
             for _ in range(len(self.pending_messages)):
                 until, worker, message, data = self.pending_messages.popleft()
                 if until <= now:
-                    count_lost_message(self.child)
-                elif worker in stuck or not _push_message(self.child, worker, message, data):
+                    count_lost_message(self.process_context)
+                elif worker in stuck or not _push_message(
+                    self.process_context, worker, message, data
+                ):
                     stuck.add(worker)
                     self.pending_messages.append((until, worker, message, data))

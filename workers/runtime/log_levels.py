@@ -12,19 +12,21 @@ from typing import Final
 
 from proxy.shm.worker_table import MAX_WORKER_SLOTS
 
-FIRST_WORKER_ROW: Final = 16  # row of worker 0; earlier rows belong to the other processes
-MAX_PROCESS_ROWS: Final = FIRST_WORKER_ROW + MAX_WORKER_SLOTS  # processes of one node
+# row of worker 0; earlier rows belong to the other processes
+FIRST_WORKER_PROCESS_TABLE_ROW: Final = 16
+# processes of one node
+MAX_PROCESS_TABLE_ROWS: Final = FIRST_WORKER_PROCESS_TABLE_ROW + MAX_WORKER_SLOTS
 # OpenSIPS' numbers
 LEVEL_NUMBER_BY_NAME: Final = {"error": -1, "warning": 1, "notice": 2, "info": 3, "debug": 4}
-_LEVEL_BYTE_OFFSET: Final = 8  # levels are stored as unsigned bytes
+_UNSIGNED_LOG_LEVEL_BIAS: Final = 8  # levels are stored as unsigned bytes
 
 
 class SharedLogLevels:
     """The log level of every process."""
 
     def __init__(self, level: str = "info", fd: int | None = None) -> None:
-        self.fd = create_memfd(MAX_PROCESS_ROWS) if fd is None else os.dup(fd)
-        self.levels = memoryview(mmap.mmap(self.fd, MAX_PROCESS_ROWS))
+        self.fd = create_memfd(MAX_PROCESS_TABLE_ROWS) if fd is None else os.dup(fd)
+        self.levels = memoryview(mmap.mmap(self.fd, MAX_PROCESS_TABLE_ROWS))
         if fd is None:
             self.set_level(LEVEL_NUMBER_BY_NAME[level])
 
@@ -32,14 +34,14 @@ class SharedLogLevels:
         """Set the log level of the process in this process table row, or of all processes if `row`
         is None.
         """
-        for item in range(MAX_PROCESS_ROWS) if row is None else (row,):
-            self.levels[item] = level + _LEVEL_BYTE_OFFSET
+        for item in range(MAX_PROCESS_TABLE_ROWS) if row is None else (row,):
+            self.levels[item] = level + _UNSIGNED_LOG_LEVEL_BIAS
 
     def get_level(self, row: int) -> int:
         """Return the numeric log level (OpenSIPS numbering) of the process in this process table
         row.
         """
-        return self.levels[row] - _LEVEL_BYTE_OFFSET
+        return self.levels[row] - _UNSIGNED_LOG_LEVEL_BIAS
 
 
 def create_memfd(size: int) -> int:
@@ -55,4 +57,4 @@ def log_level_threshold(level: str) -> int:
 
     A process logs the line if its log level byte in shared memory is at least this value.
     """
-    return LEVEL_NUMBER_BY_NAME[level] + _LEVEL_BYTE_OFFSET
+    return LEVEL_NUMBER_BY_NAME[level] + _UNSIGNED_LOG_LEVEL_BIAS

@@ -28,15 +28,15 @@ from workers.runtime.log_levels import SharedLogLevels, log_level_threshold
 from workers.system.terminal_json import terminal_safe_json
 
 MAX_LINE_BYTES: Final = 4_096  # PIPE_BUF: a write of up to this is one piece
-MAX_LINES_PER_PERIOD: Final = 20  # lines per cause and period
+RATE_LIMIT_LINES_PER_PERIOD: Final = 20  # lines per cause and period
 RATE_LIMIT_PERIOD_S: Final = 10.0
 MAX_RATE_LIMITED_EVENTS: Final = 1_024
 PIPE_CAPACITY_BYTES: Final = 1 << 20
-MAX_BACKLOG_BYTES: Final = 1 << 20
+MAX_UNWRITTEN_LOG_BYTES: Final = 1 << 20
 # Disk full or out of memory: probably temporary, and the lines from that period matter most.
-TRANSIENT_ERRNOS: Final = {errno.ENOSPC, errno.EDQUOT, errno.EIO, errno.ENOMEM, errno.ENOBUFS}
+TRANSIENT_WRITE_ERRNOS: Final = {errno.ENOSPC, errno.EDQUOT, errno.EIO, errno.ENOMEM, errno.ENOBUFS}
 
-WriteLine = Callable[[bytes], bool]
+LogLineWriter = Callable[[bytes], bool]
 
 
 class LogRateLimiter:
@@ -61,7 +61,7 @@ class LogRateLimiter:
             suppressed = int(entry[2])
             entry[:] = [now, 1, 0]
             return suppressed
-        if entry[1] >= MAX_LINES_PER_PERIOD:
+        if entry[1] >= RATE_LIMIT_LINES_PER_PERIOD:
             entry[2] += 1
             return -1
         entry[1] += 1
@@ -69,13 +69,13 @@ class LogRateLimiter:
 
 
 @dataclass(frozen=True, slots=True)
-class LogStyle:
+class LoggerSettings:
     """A logger's settings: its process name, its row in the shared table of log levels, and whether
     it writes JSON.
     """
 
     process_name: str
-    log_level_row: int
+    log_level_table_row: int
     is_json: bool
 
 
@@ -86,16 +86,16 @@ class Log:
     rate-limited per event.
     """
 
-    def __init__(self, style: LogStyle, page: SharedLogLevels, write: WriteLine) -> None:
+    def __init__(self, style: LoggerSettings, page: SharedLogLevels, write: LogLineWriter) -> None:
         self.style = style
         self.dropped_lines = 0  # lines that found the pipe full
         self._reported_dropped_lines = 0
-        self._levels = page.levels
+        self._log_level_by_process = page.levels
         self._write = write
         self._rate_limiter = LogRateLimiter()
         self._pid = os.getpid()
-        self._history_inbox: Inbox | None = None
-        self._count_lost_event: Callable[[], object] = int
+        self._event_history_queue: Inbox | None = None
+        self._on_history_event_lost: Callable[[], object] = int
 
     # -- event history ----------------------------------------------------------------------------
 
@@ -105,24 +105,26 @@ class Log:
         None disables the event history. `count_lost` is called for each event that cannot be
         queued.
         """
-        self._history_inbox, self._count_lost_event = events, count_lost
+        self._event_history_queue, self._on_history_event_lost = events, count_lost
 
     @property
     def has_history(self) -> bool:
         """True if the event history is enabled; check this before building an event."""
-        return self._history_inbox is not None
+        return self._event_history_queue is not None
 
     def add_to_history(self, event: HistoryEvent) -> None:
         """Queue an event, such as a registration, for the event history and for the webhook."""
-        inbox = self._history_inbox
+        inbox = self._event_history_queue
         if inbox is not None and not inbox.push(0, b"", 0, event.encode()):
-            self._count_lost_event()
+            self._on_history_event_lost()
 
     # -- lines ------------------------------------------------------------------------------------
 
     def is_level_enabled(self, level: str) -> bool:
         """Return True if lines of `level` are logged; check before building a costly line."""
-        return self._levels[self.style.log_level_row] >= log_level_threshold(level)
+        return self._log_level_by_process[self.style.log_level_table_row] >= log_level_threshold(
+            level
+        )
 
     def debug(self, event: str, **fields: object) -> None:
         """Log at debug level: details for developers."""
@@ -204,7 +206,7 @@ def format_json_log_line(
         "event": _to_text(event),
     }
     # shorten the values, because truncated JSON is invalid
-    for show in (_json_value, _truncate_value, _replace_with_ellipsis):
+    for show in (_json_value, _truncate_value, _ellipsis_placeholder):
         extra_fields = {
             f"{key}_" if key in head else key: show(value) for key, value in fields.items()
         }
@@ -219,7 +221,7 @@ def _truncate_value(value: object) -> object:
     return _to_text(value)[:256]
 
 
-def _replace_with_ellipsis(value: object) -> object:
+def _ellipsis_placeholder(value: object) -> object:
     return "..."
 
 
@@ -288,7 +290,7 @@ class LogSink:
 
     def __init__(self, file: Path | None, backlog: bytes = b"") -> None:
         self._socket: socket.socket | None = None
-        self._backlog = bytearray(backlog)
+        self._unwritten_bytes = bytearray(backlog)
         self.dropped_lines = 0
         self._file = file
         self._fd = _open_stderr() if file is None else _open_file(file)
@@ -298,12 +300,12 @@ class LogSink:
     @property
     def has_backlog(self) -> bool:
         """True if lines are buffered because the destination is slow."""
-        return bool(self._backlog)
+        return bool(self._unwritten_bytes)
 
     @property
     def backlog(self) -> bytes:
         """The buffered lines that have not been written yet."""
-        return bytes(self._backlog)
+        return bytes(self._unwritten_bytes)
 
     def reopen(self) -> str:
         """Reopen the log file after rotation; return an error message, or "" on success."""
@@ -322,28 +324,28 @@ class LogSink:
 
         Return False if the buffer is full and the lines were dropped.
         """
-        if len(self._backlog) + len(lines) > MAX_BACKLOG_BYTES:
+        if len(self._unwritten_bytes) + len(lines) > MAX_UNWRITTEN_LOG_BYTES:
             self.dropped_lines += lines.count(b"\n")
             return False
-        self._backlog += lines
+        self._unwritten_bytes += lines
         self.flush()
         return True
 
     def flush(self) -> None:
         """Write as many buffered log lines as the destination accepts without blocking."""
         with contextlib.suppress(BlockingIOError):
-            while self._backlog:
-                chunk = bytes(self._backlog[:65_536])
+            while self._unwritten_bytes:
+                chunk = bytes(self._unwritten_bytes[:65_536])
                 try:
                     taken = self._send(chunk)
                 except BlockingIOError:
                     raise
                 except OSError as error:
-                    if error.errno in TRANSIENT_ERRNOS:
+                    if error.errno in TRANSIENT_WRITE_ERRNOS:
                         return
                     taken = len(chunk)  # the reader is gone, so the error cannot be reported
                     self.dropped_lines += chunk.count(b"\n")
-                del self._backlog[:taken]
+                del self._unwritten_bytes[:taken]
 
     def _send(self, chunk: bytes) -> int:
         if self._socket is not None:

@@ -7,14 +7,14 @@ from collections.abc import Iterator, Mapping
 from contextlib import suppress
 from typing import Any, Final
 
-from proxy.cluster.destinations import ADMIN_STATE_RECORD, GatewayStateStore
+from proxy.cluster.destinations import RECORD_KIND_ADMIN_STATE, GatewayStateStore
 from proxy.errors import TableFull
 from proxy.gateways.gateway import Gateway, GatewayEntry
 from proxy.shm.gateway_table import GatewayTable
 from workers.runtime.gateways import is_gateway_enabled, set_enabled_override
 from workers.settings.media import RELAY_SET_SEPARATOR, MediaSettings
 
-RELAYS_SNAPSHOT_KEY: Final = "engines"  # snapshot key for the rows of the rtpengine table
+RTPENGINE_ROWS_SNAPSHOT_KEY: Final = "engines"  # snapshot key for the rows of the rtpengine table
 
 MediaRelaySets = dict[int, list[GatewayEntry]]
 
@@ -27,7 +27,7 @@ def build_media_relay_sets(
     Each entry's `uri` is the relay's ng protocol address.
     """
     found: MediaRelaySets = {}
-    stored = table_data.get(RELAYS_SNAPSHOT_KEY, ()) if settings.table else ()
+    stored = table_data.get(RTPENGINE_ROWS_SNAPSHOT_KEY, ()) if settings.table else ()
     for described in (*settings.rtpengine, *stored):
         number, _, engine = described.rpartition(RELAY_SET_SEPARATOR)
         address, _, weight = engine.partition("=")
@@ -51,7 +51,7 @@ def build_relay_gateways(sets: MediaRelaySets, table: GatewayTable) -> dict[int,
     for number, entries in sets.items():
         for entry in entries:
             with suppress(TableFull):
-                row = table.claim_row(entry.name.encode(), int(time.time()))
+                row = table.find_or_allocate_row(entry.name.encode(), int(time.time()))
                 gateway = Gateway(entry._replace(name=entry.uri), row)
                 members.setdefault(number, []).append(gateway)
     return members
@@ -65,7 +65,7 @@ def is_relay_enabled(set_number: int, entry: GatewayEntry, state_store: GatewayS
 
     An operator command for that one set takes precedence over the relay's general state.
     """
-    override = state_store.get(ADMIN_STATE_RECORD, _relay_override_key(set_number, entry))
+    override = state_store.get(RECORD_KIND_ADMIN_STATE, _relay_override_key(set_number, entry))
     return is_gateway_enabled(entry, state_store) if override is None else override.payload == b"\1"
 
 
@@ -83,7 +83,7 @@ def set_relay_enabled(
 ) -> None:
     """Enable or disable a media relay in one set, cluster-wide."""
     state_store.write_state(
-        ADMIN_STATE_RECORD, _relay_override_key(set_number, entry), bytes((enabled,)), now_ms
+        RECORD_KIND_ADMIN_STATE, _relay_override_key(set_number, entry), bytes((enabled,)), now_ms
     )
 
 
@@ -97,7 +97,9 @@ def set_relay_enabled_in_all_sets(
     """Enable or disable a media relay in all sets, clearing any per-set overrides."""
     set_enabled_override(entry, enabled, state_store, now_ms)
     for number in sets:
-        state_store.remove_state(ADMIN_STATE_RECORD, _relay_override_key(number, entry), now_ms)
+        state_store.remove_state(
+            RECORD_KIND_ADMIN_STATE, _relay_override_key(number, entry), now_ms
+        )
 
 
 def _relay_override_key(set_number: int, entry: GatewayEntry) -> bytes:

@@ -7,7 +7,7 @@ import time
 from collections.abc import Callable
 from typing import TYPE_CHECKING
 
-from workers.system.wakeups import WakeupListener
+from workers.system.wakeups import EventfdWakeupListener
 
 if TYPE_CHECKING:
     from workers.runtime.child import ChildProcessContext
@@ -22,13 +22,13 @@ def run_periodic_loop(
     next call. It is called earlier if the process's wake-up eventfd or one in `eventfds` is
     signalled.
     """
-    poll, wakeup = select.poll(), WakeupListener(child.wakeup_fd, *eventfds)
-    for fd in (child.stop_fd, child.parent_fd, wakeup.fileno()):
+    poll, wakeup = select.poll(), EventfdWakeupListener(child.wakeup_fd, *eventfds)
+    for fd in (child.stop_fd, child.supervisor_liveness_fd, wakeup.fileno()):
         poll.register(fd, select.POLLIN)
     while True:
         child.heartbeat()
         wait_ms = tick(time.monotonic(), time.time_ns() // 1_000_000)
-        child.change_ring_readers.wake()
+        child.change_ring_reader_waker.wake()
         ready = [fd for fd, _ in poll.poll(min(wait_ms, int(1_000 * child.max_sleep_s)))]
         if ready == [wakeup.fileno()]:
             wakeup.clear_wakeup()

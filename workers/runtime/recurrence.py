@@ -26,7 +26,7 @@ from proxy.gateways.route_table import RouteTable
 
 TimePredicate = Callable[[datetime], bool]
 
-FREQUENCIES: Final[dict[str, Any]] = {
+RRULE_FREQUENCIES: Final[dict[str, Any]] = {
     "DAILY": DAILY,
     "WEEKLY": WEEKLY,
     "MONTHLY": MONTHLY,
@@ -40,7 +40,7 @@ _DURATION_PATTERN: Final = re.compile(
 )
 _MIDNIGHT: Final[dict[str, Any]] = {"hour": 0, "minute": 0, "second": 0}
 # Offsets to the start and the end of a period, and its maximum length in days.
-_PERIOD_BOUNDS: Final = {
+_CALENDAR_PERIOD_BOUNDS: Final = {
     DAILY: (relativedelta(**_MIDNIGHT), relativedelta(days=1, **_MIDNIGHT), 1),
     WEEKLY: (
         relativedelta(weekday=MO(-1), **_MIDNIGHT),
@@ -54,15 +54,15 @@ _PERIOD_BOUNDS: Final = {
         366,
     ),
 }
-_PERIOD_LENGTHS: Final = {DAILY: timedelta(days=1), WEEKLY: timedelta(days=7)}
+_PERIOD_LENGTH_BY_FREQUENCY: Final = {DAILY: timedelta(days=1), WEEKLY: timedelta(days=7)}
 # Ordinal of the day, week, month or year that contains a time. Day 1 was a Monday.
-_PERIOD_ORDINALS: Final[dict[Any, Callable[[datetime], int]]] = {
+_PERIOD_NUMBER_FUNC_BY_FREQUENCY: Final[dict[Any, Callable[[datetime], int]]] = {
     DAILY: datetime.toordinal,
     WEEKLY: lambda moment: (moment.toordinal() - 1) // 7,
     MONTHLY: lambda moment: 12 * moment.year + moment.month,
     YEARLY: lambda moment: moment.year,
 }
-_MAX_WEEKDAY_OCCURRENCES: Final = {
+_MAX_BYDAY_ORDINAL_BY_PERIOD: Final = {
     "month": 5,
     "year": 53,
 }  # maximum occurrences of a weekday in each
@@ -89,7 +89,7 @@ class TimerecFlagUpdater:
 
     def __init__(self) -> None:
         self._route_snapshot: RouteTable | None = None
-        self._predicates: list[TimePredicate] = []
+        self._time_condition_predicates: list[TimePredicate] = []
 
     def update_active_flags(self, source: TimerecSource, wall: int) -> None:
         """Recompute which time conditions (`timerec`) of the routing rules apply now. Call this
@@ -99,18 +99,20 @@ class TimerecFlagUpdater:
             return
         if source.snapshot is not self._route_snapshot:
             self._route_snapshot = source.snapshot
-            self._predicates = [parse_timerec(item) for item in source.table_data["times"]]
+            self._time_condition_predicates = [
+                parse_timerec(item) for item in source.table_data["times"]
+            ]
         now = datetime.fromtimestamp(wall, UTC)
-        for number, is_active_at in enumerate(self._predicates):
-            if source.snapshot.is_recurrence_active(number) != is_active_at(now):
-                source.snapshot.set_recurrence_active(number, is_active_at(now))
+        for number, is_active_at in enumerate(self._time_condition_predicates):
+            if source.snapshot.is_time_window_active(number) != is_active_at(now):
+                source.snapshot.set_time_window_active(number, is_active_at(now))
 
 
 def parse_timerec(text: str) -> TimePredicate:
     """Parse a recurrence expression into a predicate on datetimes; ValueError if invalid."""
     tokens = [item.strip() for item in _tokenize_timerec(text)]
     try:
-        predicate, rest = _parse_or(tokens)
+        predicate, rest = _parse_or_expression(tokens)
     except OverflowError:
         raise ValueError("it extends beyond the year 9999") from None
     if rest:
@@ -135,15 +137,15 @@ def _tokenize_timerec(text: str) -> list[str]:
     return [*tokens, word] if word.strip() else tokens
 
 
-def _parse_or(tokens: list[str]) -> tuple[TimePredicate, list[str]]:
-    left, rest = _parse_and(tokens)
+def _parse_or_expression(tokens: list[str]) -> tuple[TimePredicate, list[str]]:
+    left, rest = _parse_and_expression(tokens)
     while rest and rest[0] == "/":
-        right, rest = _parse_and(rest[1:])
+        right, rest = _parse_and_expression(rest[1:])
         left = _combine_predicates(left, right, any)
     return left, rest
 
 
-def _parse_and(tokens: list[str]) -> tuple[TimePredicate, list[str]]:
+def _parse_and_expression(tokens: list[str]) -> tuple[TimePredicate, list[str]]:
     left, rest = _parse_operand(tokens)
     while rest and rest[0] == "&":
         right, rest = _parse_operand(rest[1:])
@@ -165,7 +167,7 @@ def _parse_operand(tokens: list[str]) -> tuple[TimePredicate, list[str]]:
         inner, rest = _parse_operand(rest)
         return lambda now: not inner(now), rest
     if first == "(":
-        inner, rest = _parse_or(rest)
+        inner, rest = _parse_or_expression(rest)
         if not rest or rest[0] != ")":
             raise ValueError("a closing bracket is missing")
         return inner, rest[1:]
@@ -193,13 +195,13 @@ def _parse_recurrence(text: str) -> TimePredicate:
         return lambda now: start <= now and (until is None or now < until)
     if length is None and end is not None:
         length = end - start
-    period = _bounding_period(parts[3:])
-    begins, ends, days = _PERIOD_BOUNDS[period]
+    period = _enclosing_calendar_period(parts[3:])
+    begins, ends, days = _CALENDAR_PERIOD_BOUNDS[period]
     begin = start
     is_whole = length >= timedelta(days=days) if length else parsed_start is None
     if is_whole or (parsed_start is None and period == DAILY):
         begin, length = start + begins, timedelta(days=7) if period == WEEKLY else None
-    last = _last_start_finder(
+    last = _make_latest_occurrence_finder(
         _build_rrule(begin, parts[3:]), begin, _parse_frequency(parts[3]), _parse_interval(parts[5])
     )
 
@@ -212,7 +214,7 @@ def _parse_recurrence(text: str) -> TimePredicate:
     return holds
 
 
-def _bounding_period(parts: list[str]) -> Any:
+def _enclosing_calendar_period(parts: list[str]) -> Any:
     """Return the calendar period (day, week, month or year) that bounds a recurring time window.
 
     The result is a dateutil rrule frequency. It is the timerec's own frequency, unless its fields
@@ -226,7 +228,7 @@ def _bounding_period(parts: list[str]) -> Any:
     return max(chosen, MONTHLY) if bymonth else chosen
 
 
-def _last_start_finder(
+def _make_latest_occurrence_finder(
     rule: rrule, start: datetime, frequency: Any, interval: int
 ) -> Callable[[int], datetime | None]:
     """Return a function that finds when a recurring time window most recently started.
@@ -239,7 +241,10 @@ def _last_start_finder(
     late = start.replace(year=_FAR_FUTURE_LEAP_YEAR, tzinfo=None)
     if next(iter(rule.replace(dtstart=late, until=None)), None) is None:
         return lambda _: None
-    step, number = _PERIOD_LENGTHS.get(frequency), _PERIOD_ORDINALS[frequency]
+    step, number = (
+        _PERIOD_LENGTH_BY_FREQUENCY.get(frequency),
+        _PERIOD_NUMBER_FUNC_BY_FREQUENCY[frequency],
+    )
 
     @lru_cache(maxsize=1)
     def last(minute: int) -> datetime | None:
@@ -257,9 +262,9 @@ def _last_start_finder(
 
 
 def _parse_frequency(name: str) -> Any:
-    if name.upper() not in FREQUENCIES:
+    if name.upper() not in RRULE_FREQUENCIES:
         raise ValueError(f"{name!r} is not a valid frequency: use DAILY, WEEKLY, MONTHLY or YEARLY")
-    return FREQUENCIES[name.upper()]
+    return RRULE_FREQUENCIES[name.upper()]
 
 
 def _build_rrule(start: datetime, parts: list[str]) -> rrule:
@@ -294,7 +299,7 @@ def _parse_weekday(text: str, period_name: str) -> weekday:
     match = _BYDAY_PATTERN.fullmatch(text.strip().upper())
     if match is None or match[2] not in WEEKDAY_NUMBERS:
         raise ValueError(f"{text!r} is not a day of the week: use MO, TU, ... or 1MO, -1FR")
-    if abs(int(match[1] or 0)) > _MAX_WEEKDAY_OCCURRENCES[period_name]:
+    if abs(int(match[1] or 0)) > _MAX_BYDAY_ORDINAL_BY_PERIOD[period_name]:
         raise ValueError(f"no {period_name} has a {match[0]}")
     return weekday(WEEKDAY_NUMBERS[match[2]], int(match[1]) if match[1] else None)
 

@@ -1,9 +1,9 @@
 """Distributes a reloaded configuration and policy to all processes with a two-phase commit.
 
-The `ConfigRevisionBoard` is mapped before the first fork. The supervisor offers a revision there;
-each process prepares for it and votes in its row; the supervisor then either commits it, and all
-processes apply it, or withdraws it, and none does. A process forked later starts with the committed
-revision.
+The `SharedConfigReloadState` is mapped before the first fork. The supervisor offers a revision
+there; each process prepares for it and votes in its row; the supervisor then either commits it, and
+all processes apply it, or withdraws it, and none does. A process forked later starts with the
+committed revision.
 """
 
 from __future__ import annotations
@@ -14,20 +14,21 @@ from dataclasses import dataclass
 from typing import Final
 
 from proxy.errors import ConfigError
-from workers.runtime.log_levels import MAX_PROCESS_ROWS, create_memfd
+from workers.runtime.log_levels import MAX_PROCESS_TABLE_ROWS, create_memfd
 from workers.settings.sections import Config
 
-SHARED_MEMORY_BYTES: Final = 4 << 20
-_OFFERED_REVISION_INDEX: Final = 0  # the number of the last offer
-_DECIDED_REVISION_INDEX: Final = 1  # the number of the last offer committed or withdrawn
-_COMMITTED_REVISION_INDEX: Final = 2  # the number of the committed revision
-_REVISION_LENGTH_INDEX: Final = 3
-_FIRST_VOTE_INDEX: Final = 4  # per row from here: 2 * the last offer voted on, plus 1 for yes
-_FIRST_ACTIVE_REVISION_INDEX: Final = (
-    _FIRST_VOTE_INDEX + MAX_PROCESS_ROWS
+CONFIG_RELOAD_SHM_BYTES: Final = 4 << 20
+_PROPOSED_REVISION_HEADER_INDEX: Final = 0  # the number of the last offer
+_FINISHED_REVISION_HEADER_INDEX: Final = 1  # the number of the last offer committed or withdrawn
+_COMMITTED_REVISION_HEADER_INDEX: Final = 2  # the number of the committed revision
+_CONFIG_LENGTH_HEADER_INDEX: Final = 3
+# per row from here: 2 * the last offer voted on, plus 1 for yes
+_PROCESS_VOTES_HEADER_INDEX: Final = 4
+_PROCESS_REVISIONS_HEADER_INDEX: Final = (
+    _PROCESS_VOTES_HEADER_INDEX + MAX_PROCESS_TABLE_ROWS
 )  # per row: the revision that the process runs
-_HEADER_U32_COUNT: Final = _FIRST_ACTIVE_REVISION_INDEX + MAX_PROCESS_ROWS
-SUPERVISOR_ROW: Final = 0
+_HEADER_U32_COUNT: Final = _PROCESS_REVISIONS_HEADER_INDEX + MAX_PROCESS_TABLE_ROWS
+SUPERVISOR_PROCESS_TABLE_ROW: Final = 0
 _REVISION_DATA_OFFSET: Final = 4 * _HEADER_U32_COUNT
 
 
@@ -50,7 +51,7 @@ class ConfigRevision:
         return revision
 
 
-class ConfigRevisionBoard:
+class SharedConfigReloadState:
     """Shared memory that coordinates a configuration reload among all processes.
 
     The supervisor offers a new configuration revision here, and each process votes on whether it
@@ -58,12 +59,12 @@ class ConfigRevisionBoard:
     """
 
     def __init__(self, first: int = 1, fd: int | None = None) -> None:
-        self.fd = create_memfd(SHARED_MEMORY_BYTES) if fd is None else fd
-        self._mmap = mmap.mmap(self.fd, SHARED_MEMORY_BYTES)
+        self.fd = create_memfd(CONFIG_RELOAD_SHM_BYTES) if fd is None else fd
+        self._mmap = mmap.mmap(self.fd, CONFIG_RELOAD_SHM_BYTES)
         self._header_u32s = memoryview(self._mmap)[:_REVISION_DATA_OFFSET].cast("I")
         if fd is None:
-            self._header_u32s[_OFFERED_REVISION_INDEX] = self._header_u32s[
-                _DECIDED_REVISION_INDEX
+            self._header_u32s[_PROPOSED_REVISION_HEADER_INDEX] = self._header_u32s[
+                _FINISHED_REVISION_HEADER_INDEX
             ] = first
             self._commit(first)
 
@@ -72,37 +73,39 @@ class ConfigRevisionBoard:
     def store_revision(self, revision: ConfigRevision) -> None:
         """Write a new configuration revision to shared memory in preparation for a reload.
 
-        The other processes do not read it until `offer_revision()` is called.
+        The other processes do not read it until `propose_new_config()` is called.
         """
         text = revision.to_bytes()
-        if len(text) > SHARED_MEMORY_BYTES - _REVISION_DATA_OFFSET:
+        if len(text) > CONFIG_RELOAD_SHM_BYTES - _REVISION_DATA_OFFSET:
             raise ConfigError(["The configuration and its routing script are too large."])
-        self._header_u32s[_REVISION_LENGTH_INDEX] = len(text)
+        self._header_u32s[_CONFIG_LENGTH_HEADER_INDEX] = len(text)
         self._mmap[_REVISION_DATA_OFFSET : _REVISION_DATA_OFFSET + len(text)] = text
 
-    def offer_revision(self) -> None:
+    def propose_new_config(self) -> None:
         """Ask every process to prepare for the new configuration written by `store_revision()`."""
-        self._header_u32s[_OFFERED_REVISION_INDEX] += 1
+        self._header_u32s[_PROPOSED_REVISION_HEADER_INDEX] += 1
 
-    def commit_or_withdraw(self, should_commit: bool) -> None:
+    def commit_or_abort_reload(self, should_commit: bool) -> None:
         """End a configuration reload by telling all processes to apply or discard the new revision.
 
         They apply it if `should_commit` is True.
         """
         if should_commit:
-            self._commit(self._header_u32s[_OFFERED_REVISION_INDEX])
-        self._header_u32s[_DECIDED_REVISION_INDEX] = self._header_u32s[_OFFERED_REVISION_INDEX]
+            self._commit(self._header_u32s[_PROPOSED_REVISION_HEADER_INDEX])
+        self._header_u32s[_FINISHED_REVISION_HEADER_INDEX] = self._header_u32s[
+            _PROPOSED_REVISION_HEADER_INDEX
+        ]
 
     def _commit(self, revision_number: int) -> None:
-        self._header_u32s[_COMMITTED_REVISION_INDEX] = revision_number
-        self.set_active_revision(SUPERVISOR_ROW, revision_number)
+        self._header_u32s[_COMMITTED_REVISION_HEADER_INDEX] = revision_number
+        self.set_active_revision(SUPERVISOR_PROCESS_TABLE_ROW, revision_number)
 
-    def get_vote(self, row: int) -> bool | None:
+    def can_process_apply_config(self, row: int) -> bool | None:
         """Return True if a process can apply the new configuration, False if it cannot, or None if
         it has not responded yet. `row` is the process's row in the process table.
         """
-        revision_number, ready = divmod(self._header_u32s[_FIRST_VOTE_INDEX + row], 2)
-        return bool(ready) if revision_number == self.offered_revision_number else None
+        revision_number, ready = divmod(self._header_u32s[_PROCESS_VOTES_HEADER_INDEX + row], 2)
+        return bool(ready) if revision_number == self.proposed_revision_number else None
 
     # -- every process -----------------------------------------------------------------------------
 
@@ -113,43 +116,43 @@ class ConfigRevisionBoard:
         return ConfigRevision.from_bytes(
             self._mmap[
                 _REVISION_DATA_OFFSET : _REVISION_DATA_OFFSET
-                + self._header_u32s[_REVISION_LENGTH_INDEX]
+                + self._header_u32s[_CONFIG_LENGTH_HEADER_INDEX]
             ]
         )
 
     @property
-    def offered_revision_number(self) -> int:
+    def proposed_revision_number(self) -> int:
         """The number of the latest configuration revision that the supervisor has asked the
         processes to prepare for.
         """
-        return self._header_u32s[_OFFERED_REVISION_INDEX]
+        return self._header_u32s[_PROPOSED_REVISION_HEADER_INDEX]
 
     @property
-    def last_decided_revision(self) -> int:
+    def last_committed_or_aborted_revision(self) -> int:
         """The number of the last configuration revision that a reload applied or discarded."""
-        return self._header_u32s[_DECIDED_REVISION_INDEX]
+        return self._header_u32s[_FINISHED_REVISION_HEADER_INDEX]
 
     @property
     def committed_revision_number(self) -> int:
         """The number of the configuration revision that all processes are meant to run."""
-        return self._header_u32s[_COMMITTED_REVISION_INDEX]
+        return self._header_u32s[_COMMITTED_REVISION_HEADER_INDEX]
 
     def get_active_revision(self, row: int) -> int:
         """Return the number of the configuration revision that a process is running. `row` is the
         process's row in the process table.
         """
-        return self._header_u32s[_FIRST_ACTIVE_REVISION_INDEX + row]
+        return self._header_u32s[_PROCESS_REVISIONS_HEADER_INDEX + row]
 
     def set_active_revision(self, row: int, revision_number: int) -> None:
         """Record which configuration revision a process is running. `row` is the process's row in
         the process table.
         """
-        self._header_u32s[_FIRST_ACTIVE_REVISION_INDEX + row] = revision_number
+        self._header_u32s[_PROCESS_REVISIONS_HEADER_INDEX + row] = revision_number
 
-    def cast_vote(self, row: int, revision_number: int, ready: bool) -> None:
+    def report_prepare_result(self, row: int, revision_number: int, ready: bool) -> None:
         """Report to the supervisor whether a process can apply a new configuration revision.
 
         `row` is the process's row in the process table, and `revision_number` identifies the
         revision.
         """
-        self._header_u32s[_FIRST_VOTE_INDEX + row] = 2 * revision_number + ready
+        self._header_u32s[_PROCESS_VOTES_HEADER_INDEX + row] = 2 * revision_number + ready

@@ -11,7 +11,7 @@ cdef class InFlightStorageQuery:
 
 @cython.final
 cdef class StorageClient:
-    cdef readonly object child
+    cdef readonly object process_context
     cdef readonly WorkerContext worker
     cdef public double query_timeout_s
     cdef public bint is_enabled

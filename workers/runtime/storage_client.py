@@ -15,10 +15,10 @@ import orjson
 
 from proxy.core.context import WorkerContext
 from proxy.core.pending import Pending
-from proxy.limits.bounds import MAX_PENDING_LOOKUPS
-from proxy.shm.table_ids import LOCATION, READER_STORAGE
+from proxy.limits.bounds import MAX_PENDING_POLICY_LOOKUPS
+from proxy.shm.table_ids import LOCATION, STORAGE_CHANGE_READER
 from proxy.storage.queries import (
-    Fields,
+    FieldValues,
     QueryStatus,
     StorageQuery,
     decode_result_part,
@@ -29,19 +29,20 @@ from workers.runtime.child import ChildProcessContext
 from workers.runtime.internal_messages import InternalMessage, count_lost_message
 from workers.runtime.mailbox import Mailbox, push_and_wake
 
-QUERY_NUMBER_MASK: Final = 0xFFFF_FFFF
-RETRY_DELAY_S: Final = 0.1
-MAX_IN_FLIGHT_QUERIES: Final = 2 * MAX_PENDING_LOOKUPS  # queries whose results are still accepted
-LATE_RESULT_WINDOW_S: Final = 60.0
+QUERY_ID_MASK: Final = 0xFFFF_FFFF
+QUERY_RESEND_DELAY_S: Final = 0.1
+# queries whose results are still accepted
+MAX_IN_FLIGHT_QUERIES: Final = 2 * MAX_PENDING_POLICY_LOOKUPS
+LATE_QUERY_RESULT_WAIT_S: Final = 60.0
 STORAGE_READY_TIMEOUT_S: Final = 10.0
-POLL_INTERVAL_MS: Final = 5
+STORAGE_READY_POLL_INTERVAL_MS: Final = 5
 
 
 class StorageResult(NamedTuple):
     """Result of a storage query: a `QueryStatus`, and the rows if the query succeeded."""
 
     status: int
-    rows: list[Fields]
+    rows: list[FieldValues]
 
 
 class InFlightStorageQuery:
@@ -49,7 +50,7 @@ class InFlightStorageQuery:
 
     def __init__(self, result_future: Pending, expires_at: float) -> None:
         self.result_future = result_future
-        self.rows: list[Fields] = []
+        self.rows: list[FieldValues] = []
         self.expires_at = expires_at
 
 
@@ -66,10 +67,10 @@ def wait_for_storage_ready(
     `seconds` and ends if all databases are down. A restarted worker does not wait, because it has
     calls pending.
     """
-    if child.previous_heartbeat_at:
+    if child.predecessor_last_heartbeat_at:
         return
     ended = select.poll()
-    for fd in (child.stop_fd, child.parent_fd):
+    for fd in (child.stop_fd, child.supervisor_liveness_fd):
         ended.register(fd, select.POLLIN)
     until = time.monotonic() + seconds
     while (
@@ -77,7 +78,7 @@ def wait_for_storage_ready(
         and not _is_storage_ready(child)
         and time.monotonic() < until
     ):
-        if ended.poll(POLL_INTERVAL_MS):
+        if ended.poll(STORAGE_READY_POLL_INTERVAL_MS):
             return
 
 
@@ -92,7 +93,9 @@ def _is_storage_ready(child: ChildProcessContext) -> bool:
 
 def storage_mailbox(child: ChildProcessContext) -> Mailbox:
     """Return the mailbox in which the storage process receives queries."""
-    return Mailbox(child.tables.storage_queries, child.reader_eventfds[READER_STORAGE])
+    return Mailbox(
+        child.tables.storage_queries, child.change_reader_eventfds[STORAGE_CHANGE_READER]
+    )
 
 
 class StorageQueryRetryTimer(TimerOwner):
@@ -108,7 +111,7 @@ class StorageQueryRetryTimer(TimerOwner):
     def on_timer(self, timer: int, now: float) -> None:
         """Resend the query if it is still awaited, or else count it as lost."""
         if self.result_future.is_done:
-            count_lost_message(self.client.child)
+            count_lost_message(self.client.process_context)
         else:
             self.client.enqueue_query(self.message, self.result_future)
 
@@ -120,16 +123,18 @@ class StorageClient:
     replaces, whose results may still arrive and would be mistaken for another user's.
     """
 
-    def __init__(self, child: ChildProcessContext, worker: WorkerContext, first: int = 0) -> None:
-        self.child = child
+    def __init__(
+        self, process_context: ChildProcessContext, worker: WorkerContext, first: int = 0
+    ) -> None:
+        self.process_context = process_context
         self.worker = worker
-        self.query_timeout_s = child.config.storage.wait_seconds
-        self.is_enabled = child.config.needs_storage_process
-        self.last_query_id = first & QUERY_NUMBER_MASK
+        self.query_timeout_s = process_context.config.storage.wait_seconds
+        self.is_enabled = process_context.config.needs_storage_process
+        self.last_query_id = first & QUERY_ID_MASK
         self.in_flight_queries: dict[int, InFlightStorageQuery] = {}
-        worker.internal_messages[int(InternalMessage.STORAGE_RESULT)] = self.on_result_part
+        worker.internal_message_handlers[int(InternalMessage.STORAGE_RESULT)] = self.on_result_part
 
-    def query(self, kind: int, fields: Fields, pending: Pending, seconds: float = 0.0) -> None:
+    def query(self, kind: int, fields: FieldValues, pending: Pending, seconds: float = 0.0) -> None:
         """Send a database query to the storage process. The future `pending` receives a
         `StorageResult`, or `TIMED_OUT`.
 
@@ -143,22 +148,24 @@ class StorageClient:
             pending, seconds or self.query_timeout_s, self.worker.now
         ):
             return
-        self.last_query_id = self.last_query_id + 1 & QUERY_NUMBER_MASK
+        self.last_query_id = self.last_query_id + 1 & QUERY_ID_MASK
         message = encode_storage_query(
-            StorageQuery(kind, self.child.index, self.last_query_id, fields)
+            StorageQuery(kind, self.process_context.index, self.last_query_id, fields)
         )
         self._drop_expired_queries()
         self.in_flight_queries[self.last_query_id] = InFlightStorageQuery(
-            pending, self.worker.now + LATE_RESULT_WINDOW_S
+            pending, self.worker.now + LATE_QUERY_RESULT_WAIT_S
         )
         self.enqueue_query(message, pending)
 
     def enqueue_query(self, message: bytes, pending: Pending) -> None:
         """Put a query into the storage mailbox; retry shortly if it is full."""
-        wake_fd = self.child.reader_eventfds[READER_STORAGE]
-        if not push_and_wake(self.child.tables.storage_queries, wake_fd, message):
+        wake_fd = self.process_context.change_reader_eventfds[STORAGE_CHANGE_READER]
+        if not push_and_wake(self.process_context.tables.storage_queries, wake_fd, message):
             again = StorageQueryRetryTimer(self, message, pending)
-            self.worker.transaction_layer.timers.start(self.worker.now, RETRY_DELAY_S, again, 0)
+            self.worker.transaction_layer.timers.start(
+                self.worker.now, QUERY_RESEND_DELAY_S, again, 0
+            )
 
     def on_result_part(self, data: bytes) -> None:
         """Handle one part of a query result, and finish the query on the last part."""

@@ -7,14 +7,14 @@ from typing import Final, NamedTuple
 import orjson
 
 from proxy.features.auth.result_cache import RESULT_NOT_FOUND, UserCache
-from proxy.features.auth.user_queries import AliasQuery, UrisQuery, subscriber_cache_key
+from proxy.features.auth.user_queries import AliasQuery, AllowedUrisQuery, subscriber_cache_key
 from proxy.registrar.domains import normalize_domain
 from proxy.shm.batch_scan import iter_batches
 from proxy.storage.queries import QueryKind, StorageQuery, encode_storage_query
 from workers.runtime.child import ChildProcessContext
 from workers.runtime.gateways import DR_GATEWAYS_TABLE
 from workers.runtime.internal_messages import (
-    CLUSTERER_RECIPIENT,
+    CLUSTERER_PSEUDO_WORKER_INDEX,
     InternalMessage,
     count_lost_message,
     send_internal_message,
@@ -22,13 +22,18 @@ from workers.runtime.internal_messages import (
 from workers.runtime.storage_client import storage_mailbox
 from workers.settings.sections import Config
 from workers.system.clocks import wall_ms
-from workers.tables.users import ADDRESSES_LIST, DOMAINS_LIST, AccessTables, build_query_cache
+from workers.tables.users import (
+    ADDRESS_TABLE_LIST_ID,
+    DOMAIN_TABLE_LIST_ID,
+    AccessControlTables,
+    build_query_cache,
+)
 
-SCAN_BATCH_SIZE: Final = 500
-LIST_IDS: Final = {"domain": DOMAINS_LIST, "address": ADDRESSES_LIST}
+CACHE_ENTRIES_PER_SCAN_BATCH: Final = 500
+SHARED_LIST_ID_BY_TABLE: Final = {"domain": DOMAIN_TABLE_LIST_ID, "address": ADDRESS_TABLE_LIST_ID}
 # How long a peer denies a removed user without asking its own copy of the table `subscriber`.
 # Replication can hold a deletion back for a minute (workers/storage/provisioning.py).
-DENY_REMOVED_USER_S: Final = 90
+REMOVED_USER_NEGATIVE_CACHE_S: Final = 90
 
 
 class CredentialInvalidation(NamedTuple):
@@ -60,14 +65,14 @@ def subscriber_cache_keys(config: Config, user: str, realm: str) -> list[bytes]:
     ]
 
 
-def get_subscriber_cache(child: ChildProcessContext, tables: AccessTables) -> UserCache:
+def get_subscriber_cache(child: ChildProcessContext, tables: AccessControlTables) -> UserCache:
     """Return the subscriber lookup cache that all workers share."""
     return build_query_cache(child.config.auth, tables)
 
 
 def clear_subscriber_cache(child: ChildProcessContext, cache: UserCache) -> None:
     """Clear the subscriber cache, so that the next request queries the database."""
-    for rows in iter_batches(cache.table.scan, SCAN_BATCH_SIZE):
+    for rows in iter_batches(cache.table.scan, CACHE_ENTRIES_PER_SCAN_BATCH):
         for key, _ in rows:
             cache.invalidate(key)
         child.heartbeat()
@@ -80,7 +85,9 @@ def invalidate_peer_credentials(
     if child.clusterer_mailbox is None:
         return True
     body = orjson.dumps(tuple(CredentialInvalidation(user, realm, is_removed, wall_ms(), table)))
-    return send_internal_message(child, CLUSTERER_RECIPIENT, InternalMessage.AUTH_DROP, body)
+    return send_internal_message(
+        child, CLUSTERER_PSEUDO_WORKER_INDEX, InternalMessage.INVALIDATE_CREDENTIALS, body
+    )
 
 
 def apply_credential_invalidation(
@@ -100,7 +107,7 @@ def apply_credential_invalidation(
     for key in subscriber_cache_keys(config, invalidation.user, invalidation.realm):
         cache.invalidate(key)
     user, domain = invalidation.user.encode(), normalize_domain(invalidation.realm.encode())
-    for query in (AliasQuery, UrisQuery):  # the name may be an alias, or have rows in `uri`
+    for query in (AliasQuery, AllowedUrisQuery):  # the name may be an alias, or have rows in `uri`
         cache.invalidate(query(user, domain).cache_key)
     if invalidation.is_removed and "subscriber" in config.cluster.provisioned:
         # This node's database has the row until the deletion is replicated, which clears these
@@ -109,7 +116,10 @@ def apply_credential_invalidation(
         for full_name in (b"", user + b"@" + domain):
             key = subscriber_cache_key(user, realm, domain, full_name)
             cache.store_result(
-                key, RESULT_NOT_FOUND, b"", invalidation.issued_at_ms // 1_000 + DENY_REMOVED_USER_S
+                key,
+                RESULT_NOT_FOUND,
+                b"",
+                invalidation.issued_at_ms // 1_000 + REMOVED_USER_NEGATIVE_CACHE_S,
             )
 
 
@@ -118,9 +128,14 @@ def _request_reload(child: ChildProcessContext, table: str) -> None:
 
     If both nodes use the same database, this node's copy in memory would otherwise be outdated.
     """
-    if table in LIST_IDS:
+    if table in SHARED_LIST_ID_BY_TABLE:
         worker = child.tables.shards.owning_worker(0)  # any active worker will do
-        send_internal_message(child, worker, InternalMessage.RELOAD_LIST, bytes((LIST_IDS[table],)))
+        send_internal_message(
+            child,
+            worker,
+            InternalMessage.RELOAD_CACHED_TABLE,
+            bytes((SHARED_LIST_ID_BY_TABLE[table],)),
+        )
     elif any(gateway.table == DR_GATEWAYS_TABLE for gateway in child.config.gateways.values()):
         query = StorageQuery(QueryKind.GATEWAYS, 0, 0, [])
         if not storage_mailbox(child).put(encode_storage_query(query)):

@@ -16,8 +16,8 @@ from typing import Final
 from workers.runtime.child import ChildProcessContext
 from workers.runtime.internal_messages import InternalMessage, send_internal_message
 
-SYNC_TIMEOUT_S: Final = 5.0
-SYNC_RESEND_INTERVAL_S: Final = 0.25  # a full inbox or socket drops messages
+WORKER_CONFIRMATION_TIMEOUT_S: Final = 5.0
+SYNC_REQUEST_RESEND_INTERVAL_S: Final = 0.25  # a full inbox or socket drops messages
 
 
 def sync_workers(child: ChildProcessContext, message: InternalMessage) -> None:
@@ -28,10 +28,10 @@ def sync_workers(child: ChildProcessContext, message: InternalMessage) -> None:
     one of an older version has checked for new tables by then.
     """
     waiting = set(child.tables.worker_table.active_slots())
-    deadline = time.monotonic() + SYNC_TIMEOUT_S
+    deadline = time.monotonic() + WORKER_CONFIRMATION_TIMEOUT_S
     with socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM) as receiver:
         receiver.bind("")  # the kernel assigns an abstract address
-        receiver.settimeout(SYNC_RESEND_INTERVAL_S)
+        receiver.settimeout(SYNC_REQUEST_RESEND_INTERVAL_S)
         while waiting and time.monotonic() < deadline:
             for slot in waiting:
                 send_internal_message(child, slot, message, receiver.getsockname())

@@ -10,9 +10,9 @@ from pydantic import AfterValidator, BeforeValidator, Field, StrictBool, StrictS
 from proxy.cluster.settings import ClusterTimers
 from proxy.errors import ConfigError
 from proxy.limits import bounds
-from proxy.storage.provisioned import DEFAULT_SHARED_TABLES
+from proxy.storage.provisioned import DEFAULT_REPLICATED_TABLES
 from workers.settings.contents import REPLICATED_DATA_KINDS
-from workers.settings.declaration import RELOADABLE, SettingValueDocLabel
+from workers.settings.declaration import RELOADABLE, SettingUnitAnnotation
 from workers.settings.text_files import read_text
 from workers.settings.value_types import (
     Endpoint,
@@ -36,7 +36,7 @@ CLUSTER_URL_HINT: Final = (
 )
 
 DEFAULT_CLUSTER_TIMERS: Final = ClusterTimers()
-CONTENT_NAMES: Final = tuple(each.name for each in REPLICATED_DATA_KINDS)
+REPLICATED_DATA_NAMES: Final = tuple(each.name for each in REPLICATED_DATA_KINDS)
 
 
 def parse_cluster_url(value: object) -> Endpoint:
@@ -61,7 +61,7 @@ def _parse_config_url(value: object) -> Endpoint:
     return parse_cluster_url(value)
 
 
-def is_curve_key(text: str) -> bool:
+def is_zeromq_curve_key(text: str) -> bool:
     """Return True if the text is a CURVE key: 32 bytes in Z85 encoding."""
     if len(text) != _Z85_KEY_LENGTH or not set(text) <= set(_Z85_ALPHABET):
         return False
@@ -77,7 +77,7 @@ def _decode_z85_group(group: str) -> int:
 
 
 def _validate_public_key(value: str) -> str:
-    if not is_curve_key(value):
+    if not is_zeromq_curve_key(value):
         raise ValueError("is not a public key: `sipherd keygen` prints one of 40 characters")
     return value
 
@@ -93,13 +93,13 @@ def _parse_node_id(value: object) -> int:
     return number
 
 
-def _validate_content_name(value: str) -> str:
-    if value not in CONTENT_NAMES:
-        raise ValueError(f"is not one of {', '.join(CONTENT_NAMES)}")
+def _validate_replicated_data_name(value: str) -> str:
+    if value not in REPLICATED_DATA_NAMES:
+        raise ValueError(f"is not one of {', '.join(REPLICATED_DATA_NAMES)}")
     return value
 
 
-def _validate_tag_name(value: str) -> str:
+def _validate_sharing_tag_name(value: str) -> str:
     if (
         not 0 < len(value.encode()) <= bounds.MAX_SHARING_TAG_BYTES
         or "/" in value
@@ -130,7 +130,7 @@ def _normalize_ip(value: str) -> str:
 
 def _expand_provisioned_tables(value: object) -> object:
     if isinstance(value, bool):
-        return DEFAULT_SHARED_TABLES if value else ()
+        return DEFAULT_REPLICATED_TABLES if value else ()
     return value
 
 
@@ -144,7 +144,7 @@ class SharingTagSettings(Section):
     address: Annotated[StrictStr, AfterValidator(_normalize_ip)] | None = None
 
 
-def _parse_tag_setting(value: object) -> object:
+def _parse_sharing_tag_setting(value: object) -> object:
     if value == "backup":
         return SharingTagSettings()
     if isinstance(value, str):
@@ -154,18 +154,18 @@ def _parse_tag_setting(value: object) -> object:
     return value
 
 
-ContentName = Annotated[
+ReplicatedDataName = Annotated[
     StrictStr,
-    AfterValidator(_validate_content_name),
-    SettingValueDocLabel(", ".join(f'`"{name}"`' for name in CONTENT_NAMES)),
+    AfterValidator(_validate_replicated_data_name),
+    SettingUnitAnnotation(", ".join(f'`"{name}"`' for name in REPLICATED_DATA_NAMES)),
 ]
 NodeNumber = Annotated[int, BeforeValidator(_parse_node_id)]
-NodeUrl = Annotated[Endpoint, BeforeValidator(_parse_config_url), SettingValueDocLabel("tcp URL")]
+NodeUrl = Annotated[Endpoint, BeforeValidator(_parse_config_url), SettingUnitAnnotation("tcp URL")]
 PublicKey = Annotated[StrictStr, AfterValidator(_validate_public_key)]
 HomeAddress = Annotated[StrictStr, AfterValidator(_normalize_home_address)]
-TableName = Annotated[StrictStr, AfterValidator(_validate_table_name)]
-TagName = Annotated[StrictStr, AfterValidator(_validate_tag_name)]
-TagSetting = Annotated[SharingTagSettings, BeforeValidator(_parse_tag_setting)]
+ProvisionedTableName = Annotated[StrictStr, AfterValidator(_validate_table_name)]
+SharingTagName = Annotated[StrictStr, AfterValidator(_validate_sharing_tag_name)]
+SharingTagSettingValue = Annotated[SharingTagSettings, BeforeValidator(_parse_sharing_tag_setting)]
 
 
 class ClusterMembershipSettings(Section):
@@ -176,13 +176,15 @@ class ClusterMembershipSettings(Section):
 
     peers: Annotated[
         dict[NodeNumber, NodeUrl],
-        SettingValueDocLabel("up to 63 nodes"),
+        SettingUnitAnnotation("up to 63 nodes"),
         Field(examples=[{2: "tcp://10.0.0.2:5555"}]),
         RELOADABLE,
     ] = Field(default={})
     """The other nodes: each node ID with that node's `bind` URL."""
 
-    contents: Annotated[tuple[ContentName, ...] | None, Field(examples=[CONTENT_NAMES])] = None
+    contents: Annotated[
+        tuple[ReplicatedDataName, ...] | None, Field(examples=[REPLICATED_DATA_NAMES])
+    ] = None
     """Data to replicate; use the same list on all nodes. If omitted, everything that is enabled:
     location unless the storage mode is `sql-only`, dialogs and profiles only with `[dialog]
     enabled`.
@@ -194,15 +196,15 @@ class ClusterMembershipSettings(Section):
     """
 
     tags: Annotated[
-        dict[TagName, TagSetting],
-        SettingValueDocLabel("up to 64 tags"),
+        dict[SharingTagName, SharingTagSettingValue],
+        SettingUnitAnnotation("up to 64 tags"),
         Field(examples=[{"vip": {"address": "10.0.0.10"}}]),
     ] = Field(default={})
     """Sharing tags, which select the active node; see docs/cluster.md#sharing-tags."""
 
     homes: Annotated[
         dict[HomeAddress, tuple[NodeNumber, ...]],
-        SettingValueDocLabel("addresses with lists of nodes"),
+        SettingUnitAnnotation("addresses with lists of nodes"),
         Field(examples=[{"10.0.0.10:5060": [1, 2], "10.1.0.10:5060": [3, 4]}]),
     ] = Field(default={})
     """SIP addresses, each with the nodes whose registered phones are reached through it; see
@@ -221,7 +223,7 @@ class AdditionalClusterSettings(ClusterMembershipSettings):
     """An additional cluster that uses the same sockets and has fewer settings."""
 
     id: Annotated[WholeNumber, Field(ge=1, le=65_535)]
-    contents: tuple[ContentName, ...]
+    contents: tuple[ReplicatedDataName, ...]
 
 
 class ClusterSettings(ClusterMembershipSettings):
@@ -239,7 +241,7 @@ class ClusterSettings(ClusterMembershipSettings):
 
     peer_keys: Annotated[
         dict[NodeNumber, PublicKey],
-        SettingValueDocLabel("40 characters each"),
+        SettingUnitAnnotation("40 characters each"),
         Field(examples=[{2: "the 40-character public key of node 2"}]),
         RELOADABLE,
     ] = Field(default={})
@@ -251,9 +253,9 @@ class ClusterSettings(ClusterMembershipSettings):
     """
 
     provisioned: Annotated[
-        tuple[TableName, ...],
+        tuple[ProvisionedTableName, ...],
         BeforeValidator(_expand_provisioned_tables),
-        SettingValueDocLabel("table"),
+        SettingUnitAnnotation("table"),
         Field(max_length=64, examples=[True]),
     ] = ()
     """Database tables to replicate between nodes that each have their own database; see
@@ -266,20 +268,22 @@ class ClusterSettings(ClusterMembershipSettings):
     docs/cluster.md#node-list-in-the-database.
     """
 
-    beat_ms: Annotated[Milliseconds, Field(ge=20, le=10_000)] = DEFAULT_CLUSTER_TIMERS.heartbeat_ms
+    beat_ms: Annotated[Milliseconds, Field(ge=20, le=10_000)] = (
+        DEFAULT_CLUSTER_TIMERS.heartbeat_interval_ms
+    )
     """Heartbeat interval (OpenSIPS' `ping_interval`). It grows by up to 50 % while nothing
     changes.
     """
 
     silence_ms: Annotated[Milliseconds, Field(ge=100, le=120_000)] = (
-        DEFAULT_CLUSTER_TIMERS.failure_timeout_ms
+        DEFAULT_CLUSTER_TIMERS.peer_failure_timeout_ms
     )
     """Time without a heartbeat after which a peer is considered down. At least three times
     `beat_ms`.
     """
 
     seed_fallback_interval: Annotated[WholeSeconds, Field(ge=0, le=3_600)] = (
-        DEFAULT_CLUSTER_TIMERS.seed_wait_ms // 1_000
+        DEFAULT_CLUSTER_TIMERS.seed_fallback_delay_ms // 1_000
     )
     """How long a seed node waits for a synchronised peer."""
 
@@ -309,9 +313,9 @@ class ClusterSettings(ClusterMembershipSettings):
 
     further: Annotated[
         tuple[AdditionalClusterSettings, ...],
-        SettingValueDocLabel("cluster"),
+        SettingUnitAnnotation("cluster"),
         Field(
-            max_length=bounds.MAX_CLUSTERS - 1,
+            max_length=bounds.MAX_CLUSTERS_PER_NODE - 1,
             examples=[[{"id": 2, "contents": ["limits"], "peers": {3: "tcp://10.1.0.1:5555"}}]],
         ),
     ] = ()
@@ -357,7 +361,7 @@ def read_cluster_secret_key(file: Path) -> str:
         raise ConfigError([f'"{file}" cannot be read: {error.strerror}']) from None
     except UnicodeDecodeError:
         text = ""
-    if not stat.S_ISREG(mode) or not is_curve_key(text):
+    if not stat.S_ISREG(mode) or not is_zeromq_curve_key(text):
         raise ConfigError([f'"{file}" contains no secret key: create one with `sipherd keygen`'])
     if mode & 0o027:
         raise ConfigError([f'"{file}" is readable by other users: chmod 600 {file}'])

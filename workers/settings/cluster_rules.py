@@ -15,7 +15,12 @@ from workers.settings.cluster import (
     ClusterSettings,
     read_cluster_secret_key,
 )
-from workers.settings.contents import DIALOGS, LOCATION, PROFILES, SUBSCRIPTIONS
+from workers.settings.contents import (
+    DIALOG_PROFILES_DATA_NAME,
+    DIALOGS_DATA_NAME,
+    LOCATION_DATA_NAME,
+    SUBSCRIPTIONS_DATA_NAME,
+)
 from workers.settings.sections import Config
 from workers.settings.value_types import Endpoint
 
@@ -29,7 +34,11 @@ def clusters_sharing_profile_counts(config: Config) -> list[int]:
     locally.
     """
     contents = {item.id: config.replicated_contents(item) for item in config.cluster.clusters}
-    return [n for n, item in contents.items() if PROFILES in item and DIALOGS not in item]
+    return [
+        n
+        for n, item in contents.items()
+        if DIALOG_PROFILES_DATA_NAME in item and DIALOGS_DATA_NAME not in item
+    ]
 
 
 def gateway_quota_cluster_id(config: Config) -> int:
@@ -39,7 +48,11 @@ def gateway_quota_cluster_id(config: Config) -> int:
     A cluster that spans several sites is preferred.
     """
     clusters = config.cluster.clusters
-    sharing = [cluster.id for cluster in clusters if DIALOGS in config.replicated_contents(cluster)]
+    sharing = [
+        cluster.id
+        for cluster in clusters
+        if DIALOGS_DATA_NAME in config.replicated_contents(cluster)
+    ]
     return min(clusters_sharing_profile_counts(config) or sharing, default=0)
 
 
@@ -50,7 +63,7 @@ def _max_record_lifetime_s(config: Config, contents: frozenset[str]) -> int:
     For that long, a stale copy could bring a removed record back.
     """
     lifetimes = [config.max_registration_seconds]
-    if DIALOGS in contents:
+    if DIALOGS_DATA_NAME in contents:
         lifetimes.append(config.dialog.default_timeout)
     return max(lifetimes)
 
@@ -63,9 +76,9 @@ def build_cluster_protocol_settings(
     """
     cluster = config.cluster
     cluster_timers = ClusterTimers(
-        heartbeat_ms=cluster.beat_ms,
-        failure_timeout_ms=cluster.silence_ms,
-        seed_wait_ms=cluster.seed_fallback_interval * 1_000,
+        heartbeat_interval_ms=cluster.beat_ms,
+        peer_failure_timeout_ms=cluster.silence_ms,
+        seed_fallback_delay_ms=cluster.seed_fallback_interval * 1_000,
         resync_interval_ms=cluster.repair_seconds * 1_000,
         max_record_lifetime_s=_max_record_lifetime_s(config, config.replicated_contents(member)),
     )
@@ -76,7 +89,7 @@ def build_cluster_protocol_settings(
         seed=member.seed,
         tags=tuple(member.tags),
         timers=cluster_timers,
-        rerouting=cluster.enable_rerouting,
+        allows_relay_via_peers=cluster.enable_rerouting,
         max_clock_lead_ms=cluster.max_clock_lead_seconds * 1_000,
     )
 
@@ -214,7 +227,7 @@ def _check_replicated_contents(
     config: Config, member: ClusterMembershipSettings, name: str, path: tuple[str, ...]
 ) -> Iterator[SettingProblem]:
     contents = member.contents or ()
-    if LOCATION in contents and config.storage.mode == SQL_ONLY:
+    if LOCATION_DATA_NAME in contents and config.storage.mode == SQL_ONLY:
         yield (
             path,
             (
@@ -222,9 +235,9 @@ def _check_replicated_contents(
                 "cannot be replicated"
             ),
         )
-    if config.registrar.match_call_id and LOCATION in config.replicated_contents(member):
+    if config.registrar.match_call_id and LOCATION_DATA_NAME in config.replicated_contents(member):
         words = "has location, but bindings cannot be replicated with [registrar] match_call_id"
         yield path, f"{name} contents {words}"
-    for content in (DIALOGS, SUBSCRIPTIONS, PROFILES):
+    for content in (DIALOGS_DATA_NAME, SUBSCRIPTIONS_DATA_NAME, DIALOG_PROFILES_DATA_NAME):
         if content in contents and not config.dialog.enabled:
             yield path, f"{name} contents has {content}, but [dialog] is not enabled"

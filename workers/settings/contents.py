@@ -10,7 +10,7 @@ from collections.abc import Callable, Mapping
 from dataclasses import dataclass
 from typing import Final, Protocol
 
-from proxy.cluster.counts import PROFILE_COUNT, RATE_LIMIT_COUNT
+from proxy.cluster.counts import COUNT_KIND_DIALOG_PROFILE, COUNT_KIND_RATE_LIMIT
 from proxy.shm import table_ids
 from proxy.storage.modes import SQL_ONLY
 from workers.settings.limits import FloodSettings
@@ -18,14 +18,14 @@ from workers.settings.phones import LocationSettings
 from workers.settings.push import PushSettings
 from workers.settings.storage import DialogSettings, StorageSettings
 
-LOCATION: Final = "location"
-DIALOGS: Final = "dialogs"
-PROFILES: Final = "profiles"
-LIMITS: Final = "limits"
-DESTINATIONS: Final = "destinations"
-SUBSCRIPTIONS: Final = "subscriptions"
-STORED_REQUESTS: Final = "waking"
-TABLES: Final = "tables"
+LOCATION_DATA_NAME: Final = "location"
+DIALOGS_DATA_NAME: Final = "dialogs"
+DIALOG_PROFILES_DATA_NAME: Final = "profiles"
+RATE_LIMITS_DATA_NAME: Final = "limits"
+GATEWAY_STATES_DATA_NAME: Final = "destinations"
+SUBSCRIPTIONS_DATA_NAME: Final = "subscriptions"
+STORED_REQUESTS_DATA_NAME: Final = "waking"
+SCRIPT_TABLES_DATA_NAME: Final = "tables"
 
 
 class ReplicationConfig(Protocol):
@@ -91,46 +91,59 @@ class ReplicatedDataKind:
 
 REPLICATED_DATA_KINDS: Final = (
     ReplicatedDataKind(
-        LOCATION, "usrloc-contact-repl", _has_location_in_memory, table_id=table_ids.LOCATION
+        LOCATION_DATA_NAME,
+        "usrloc-contact-repl",
+        _has_location_in_memory,
+        table_id=table_ids.LOCATION,
     ),
-    ReplicatedDataKind(DIALOGS, "dialog-dlg-repl", _tracks_dialogs, table_id=table_ids.DIALOGS),
     ReplicatedDataKind(
-        DESTINATIONS,
+        DIALOGS_DATA_NAME, "dialog-dlg-repl", _tracks_dialogs, table_id=table_ids.DIALOGS
+    ),
+    ReplicatedDataKind(
+        GATEWAY_STATES_DATA_NAME,
         "destination-status-repl",
         _always_replicated,
         table_id=table_ids.GATEWAY_STATES,
     ),
     ReplicatedDataKind(
-        *(SUBSCRIPTIONS, "presence", _tracks_dialogs),
+        *(SUBSCRIPTIONS_DATA_NAME, "presence", _tracks_dialogs),
         table_id=table_ids.SUBSCRIPTIONS,
         added_after_0_1=True,
     ),
     ReplicatedDataKind(
-        STORED_REQUESTS,
+        STORED_REQUESTS_DATA_NAME,
         "push-call-repl",
         _has_stored_requests,
         table_id=table_ids.STORED_REQUESTS,
         added_after_0_1=True,
     ),
     ReplicatedDataKind(
-        TABLES,
+        SCRIPT_TABLES_DATA_NAME,
         "htable-repl",
         _has_script_tables_or_bans,
         table_id=table_ids.SCRIPT_TABLES,
         added_after_0_1=True,
     ),
-    ReplicatedDataKind(PROFILES, "dialog-prof-repl", _tracks_dialogs, counter_type=PROFILE_COUNT),
     ReplicatedDataKind(
-        LIMITS, "ratelimit-pipe-repl", _always_replicated, counter_type=RATE_LIMIT_COUNT
+        DIALOG_PROFILES_DATA_NAME,
+        "dialog-prof-repl",
+        _tracks_dialogs,
+        counter_type=COUNT_KIND_DIALOG_PROFILE,
+    ),
+    ReplicatedDataKind(
+        RATE_LIMITS_DATA_NAME,
+        "ratelimit-pipe-repl",
+        _always_replicated,
+        counter_type=COUNT_KIND_RATE_LIMIT,
     ),
 )
-TABLES_ADDED_AFTER_0_1: Final = frozenset(
+TABLE_IDS_UNKNOWN_TO_V0_1: Final = frozenset(
     each.table_id for each in REPLICATED_DATA_KINDS if each.added_after_0_1
 )
-TABLE_CAPABILITIES: Final = {
+OPENSIPS_CAPABILITY_BY_TABLE: Final = {
     each.table_id: each.opensips_capability_name for each in REPLICATED_DATA_KINDS if each.table_id
 }
-COUNTER_CAPABILITIES: Final = {
+OPENSIPS_CAPABILITY_BY_COUNTER: Final = {
     each.counter_type: each.opensips_capability_name
     for each in REPLICATED_DATA_KINDS
     if each.counter_type

@@ -5,7 +5,7 @@ from typing import Annotated, Final, Self
 
 from pydantic import BeforeValidator, Field, StrictBool, StrictStr, model_validator
 
-from workers.settings.declaration import SettingValueDocLabel
+from workers.settings.declaration import SettingUnitAnnotation
 from workers.settings.value_types import (
     Bytes,
     Endpoint,
@@ -28,7 +28,7 @@ class ControlSettings(Section):
     http: Annotated[
         Endpoint | None,
         BeforeValidator(_parse_control_address),
-        SettingValueDocLabel("address"),
+        SettingUnitAnnotation("address"),
         Field(examples=["127.0.0.1:8888"]),
     ] = None
     """Listening address for management commands (`POST /mi`) and the status page."""

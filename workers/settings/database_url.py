@@ -22,14 +22,14 @@ class SqlDriver(NamedTuple):
     pip_extra: str  # the sipherd extra that installs it
 
 
-_MYSQL: Final = SqlDriver("mysql+mysqldb", "MySQLdb", "mysqlclient", "mysql")
-_POSTGRESQL: Final = SqlDriver("postgresql+psycopg", "psycopg", "psycopg", "postgresql")
+_MYSQL_DRIVER: Final = SqlDriver("mysql+mysqldb", "MySQLdb", "mysqlclient", "mysql")
+_POSTGRESQL_DRIVER: Final = SqlDriver("postgresql+psycopg", "psycopg", "psycopg", "postgresql")
 DRIVERS: Final = {
-    **dict.fromkeys(("mysql", "mysql+mysqldb", "mariadb", "mariadb+mysqldb"), _MYSQL),
-    **dict.fromkeys(("postgresql", "postgres", "postgresql+psycopg"), _POSTGRESQL),
+    **dict.fromkeys(("mysql", "mysql+mysqldb", "mariadb", "mariadb+mysqldb"), _MYSQL_DRIVER),
+    **dict.fromkeys(("postgresql", "postgres", "postgresql+psycopg"), _POSTGRESQL_DRIVER),
 }
-ENV_PREFIX: Final = "env:"
-FILE_PREFIX: Final = "file:"
+SECRET_FROM_ENV_PREFIX: Final = "env:"
+SECRET_FROM_FILE_PREFIX: Final = "file:"
 HOST_PATTERN: Final = re.compile(r"[\w.:-]+")
 # as in SQLAlchemy, the password may contain # ? /
 USERINFO_PATTERN: Final = re.compile(r"://[^:/]*(?::[^@]*)?@")
@@ -38,7 +38,7 @@ TLS_FILE_OPTIONS: Final = ("ssl_ca_certs", "ssl_certfile", "ssl_keyfile")
 POSTGRESQL_FILE_OPTIONS: Final = (
     *("sslrootcert", "sslcert", "sslkey", "sslcrl", "sslcrldir", "passfile"),
 )
-MYSQL_FILE_OPTION: Final = re.compile(r"(?<=[?&])(ssl_(?:ca|capath|cert|key))=([^&]+)")
+MYSQL_TLS_FILE_OPTION_PATTERN: Final = re.compile(r"(?<=[?&])(ssl_(?:ca|capath|cert|key))=([^&]+)")
 # An @ in an option, as in host:5432/db?user=name@server, does not end a password.
 OPTION_WITH_AT_SIGN_PATTERN: Final = re.compile(
     r"://[^:/?]*(?::\d+(?:,[^/?]*)?)?(?:/[^?]*)?\?\w+=.*@"
@@ -50,7 +50,7 @@ def parse_database_url(value: str, directory: Path) -> str:
     """Validate and normalize a database URL, given directly or as `env:NAME` or `file:NAME`."""
     url = resolve_secret(value, directory).strip()
     scheme, separator, rest = url.partition("://")
-    if separator and DRIVERS.get(scheme.lower()) is _POSTGRESQL:
+    if separator and DRIVERS.get(scheme.lower()) is _POSTGRESQL_DRIVER:
         return _parse_postgresql_url(separator + rest, directory)
     parts = _split_url(url)
     if parts.scheme == "sqlite":
@@ -79,7 +79,7 @@ def parse_database_url(value: str, directory: Path) -> str:
         raise ValueError(f'must name a host and a database: "{shown}"')
     _require_driver(driver)
     start = credentials.end() if credentials else len(parts.scheme)
-    location = MYSQL_FILE_OPTION.sub(
+    location = MYSQL_TLS_FILE_OPTION_PATTERN.sub(
         lambda match: f"{match[1]}={quote(os.path.normpath(directory / unquote(match[2])))}",
         url[start:],
     )
@@ -121,11 +121,10 @@ def _parse_postgresql_url(url: str, directory: Path) -> str:
                 raise ValueError("must have one port for all hosts, or one for each host")
             options = [item for item in options if item[0] != "port"]
             options.append(("port", port if "," in port else ",".join([port] * count)))
-    _require_driver(_POSTGRESQL)
+    _require_driver(_POSTGRESQL_DRIVER)
     query = urlencode(options, safe="/,", quote_via=quote)
-    return (
-        f"{_POSTGRESQL.sqlalchemy_name}{prefix}{authority}/{database}{'?' if query else ''}{query}"
-    )
+    url = f"{_POSTGRESQL_DRIVER.sqlalchemy_name}{prefix}{authority}/{database}"
+    return f"{url}?{query}" if query else url
 
 
 def _parse_postgresql_host(text: str) -> tuple[str, str]:
@@ -192,13 +191,13 @@ def _has_valid_port(parts: SplitResult) -> bool:
 
 def resolve_secret(value: str, directory: Path) -> str:
     """Resolve a secret: read `env:NAME` or `file:NAME`, or else return the value itself."""
-    if value.startswith(ENV_PREFIX):
-        name = value.removeprefix(ENV_PREFIX)
+    if value.startswith(SECRET_FROM_ENV_PREFIX):
+        name = value.removeprefix(SECRET_FROM_ENV_PREFIX)
         if name not in os.environ:
             raise ValueError(f"needs the environment variable {name}, which is not set")
         return os.environ[name].strip()
-    if value.startswith(FILE_PREFIX):
-        path = directory / value.removeprefix(FILE_PREFIX)
+    if value.startswith(SECRET_FROM_FILE_PREFIX):
+        path = directory / value.removeprefix(SECRET_FROM_FILE_PREFIX)
         try:
             return read_text(path).strip()
         except (OSError, UnicodeDecodeError):

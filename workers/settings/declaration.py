@@ -18,7 +18,7 @@ RELOADABLE: Final = ReloadableSettingMarker()
 
 
 @dataclass(frozen=True, slots=True)
-class SettingValueDocLabel:
+class SettingUnitAnnotation:
     """An annotation that describes a setting's value in the manual: a unit or a noun."""
 
     text: str

@@ -42,7 +42,7 @@ def _validate_config(path: Path, text: str, data: dict[str, Any]) -> Config:
     try:
         config = Config.model_validate({**data, "path": path}, context={"folder": path.parent})
     except ValidationError as failure:
-        for error in _drop_follow_up_errors(failure.errors()):
+        for error in _drop_redundant_length_errors(failure.errors()):
             where = tuple(str(part) for part in error["loc"])
             messages.append((_error_line(text, lines, where, error), _format_error(error)))
     else:
@@ -55,7 +55,7 @@ def _validate_config(path: Path, text: str, data: dict[str, Any]) -> Config:
     return config
 
 
-def _drop_follow_up_errors(errors: list[ErrorDetails]) -> list[ErrorDetails]:
+def _drop_redundant_length_errors(errors: list[ErrorDetails]) -> list[ErrorDetails]:
     """Drop "list too short" errors that only result from invalid entries in that list."""
     parents = {error["loc"][:-1] for error in errors}
     return [item for item in errors if item["type"] != "too_short" or item["loc"] not in parents]

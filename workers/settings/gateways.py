@@ -9,7 +9,7 @@ from proxy.errors import BadMessage
 from proxy.limits import bounds
 from proxy.limits.source import Network
 from proxy.sip.uri import parse_uri
-from workers.settings.declaration import SettingValueDocLabel
+from workers.settings.declaration import SettingUnitAnnotation
 from workers.settings.value_types import (
     ListenAddress,
     NetworkAddress,
@@ -30,7 +30,7 @@ MAX_SETTING_VALUE = 1_000_000
 
 
 def _validate_name(value: str) -> str:
-    if not _GATEWAY_NAME_PATTERN.fullmatch(value) or len(value) > bounds.GATEWAY_NAME_BYTES:
+    if not _GATEWAY_NAME_PATTERN.fullmatch(value) or len(value) > bounds.MAX_GATEWAY_NAME_BYTES:
         raise ValueError("is not a valid name: use up to 64 letters, digits, and _ . -")
     return value
 
@@ -87,7 +87,7 @@ def _validate_host_port(value: str) -> str:
 
 
 SipUri = Annotated[
-    StrictStr, AfterValidator(_validate_optional_uri), SettingValueDocLabel("SIP URI")
+    StrictStr, AfterValidator(_validate_optional_uri), SettingUnitAnnotation("SIP URI")
 ]
 GatewayName = Annotated[StrictStr, AfterValidator(_validate_name)]
 
@@ -98,7 +98,7 @@ class GatewaySettings(Section):
     uri: Annotated[
         StrictStr,
         AfterValidator(validate_sip_uri),
-        SettingValueDocLabel("SIP URI"),
+        SettingUnitAnnotation("SIP URI"),
         Field(examples=["sip:192.0.2.50"]),
     ]
     """SIP URI of the gateway. A host name is resolved for each call, including SRV records."""
@@ -144,7 +144,7 @@ class GatewaySettings(Section):
     """Local address to send from; one of `[listen] udp`."""
 
     our_name: Annotated[
-        StrictStr, AfterValidator(_validate_host_port), SettingValueDocLabel("host name and port")
+        StrictStr, AfterValidator(_validate_host_port), SettingUnitAnnotation("host name and port")
     ] = ""
     """Host name to advertise to this gateway, such as "sbc.example.com:5061". It replaces the local
     address in Contact and Record-Route, and OPTIONS pings are then sent even during calls.
@@ -226,7 +226,7 @@ class GatewaySetSettings(Section):
     table: Literal["", "dispatcher", "load_balancer", "dr_gateways", "registrant"] = ""
     """Load the gateways from this database table."""
 
-    members: Annotated[dict[GatewayName, GatewaySettings], SettingValueDocLabel("gateways")] = (
+    members: Annotated[dict[GatewayName, GatewaySettings], SettingUnitAnnotation("gateways")] = (
         Field(default_factory=dict)
     )
     """The gateways by name: up to 64 letters, digits, `_ . -`."""

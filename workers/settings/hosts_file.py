@@ -5,7 +5,7 @@ from __future__ import annotations
 from pathlib import Path
 
 from proxy.constants import SIP_PORT
-from proxy.core.next_hop.locate import literal_address
+from proxy.core.next_hop.locate import address_if_ip_literal
 
 HOSTS_FILE = "/etc/hosts"
 
@@ -19,7 +19,7 @@ def read_hosts_file(path: str) -> dict[bytes, tuple[bytes, ...]]:
         return names
     for line in lines:
         words = line.partition(b"#")[0].split()
-        if len(words) < 2 or literal_address(words[0], SIP_PORT) is None:
+        if len(words) < 2 or address_if_ip_literal(words[0], SIP_PORT) is None:
             continue
         for name in words[1:]:
             names[name.lower()] = (*names.get(name.lower(), ()), words[0])

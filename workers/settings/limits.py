@@ -5,7 +5,7 @@ from typing import Annotated, Literal, Self
 from pydantic import Field, StrictBool, StrictStr, model_validator
 
 from proxy.limits import bounds
-from workers.settings.declaration import RELOADABLE, SettingValueDocLabel
+from workers.settings.declaration import RELOADABLE, SettingUnitAnnotation
 from workers.settings.value_types import (
     Milliseconds,
     NetworkAddress,
@@ -14,7 +14,7 @@ from workers.settings.value_types import (
     WholeSeconds,
 )
 
-PipeAlgorithm = Literal["TAILDROP", "RED", "SBT", "HISTORY", "NETWORK", "FEEDBACK"]
+RateLimitAlgorithm = Literal["TAILDROP", "RED", "SBT", "HISTORY", "NETWORK", "FEEDBACK"]
 
 
 class TransactionLimitSettings(Section):
@@ -35,9 +35,9 @@ class TransactionLimitSettings(Section):
 class RateLimitPipeSettings(Section):
     """A named rate limit (pipe)."""
 
-    name: Annotated[StrictStr, Field(min_length=1, max_length=bounds.PIPE_NAME_BYTES)]
-    limit: Annotated[WholeNumber, Field(ge=0, le=bounds.MAX_PIPE_LIMIT)]
-    algorithm: PipeAlgorithm | None = None
+    name: Annotated[StrictStr, Field(min_length=1, max_length=bounds.MAX_RATE_LIMIT_NAME_BYTES)]
+    limit: Annotated[WholeNumber, Field(ge=0, le=bounds.MAX_RATE_LIMIT)]
+    algorithm: RateLimitAlgorithm | None = None
 
 
 class RatelimitSettings(Section):
@@ -63,12 +63,12 @@ class RatelimitSettings(Section):
     expire_time: Annotated[WholeSeconds, Field(ge=1, le=86_400)] = 3_600
     """Idle time after which a pipe is deleted. Pipes declared in `pipes` never expire."""
 
-    default_algorithm: Annotated[PipeAlgorithm, RELOADABLE] = "TAILDROP"
+    default_algorithm: Annotated[RateLimitAlgorithm, RELOADABLE] = "TAILDROP"
     """Algorithm for pipes that do not specify one."""
 
     pipes: Annotated[
         tuple[RateLimitPipeSettings, ...],
-        SettingValueDocLabel("`{ name, limit, algorithm }`"),
+        SettingUnitAnnotation("`{ name, limit, algorithm }`"),
         Field(examples=[[{"name": "carrier", "limit": 100, "algorithm": "SBT"}]]),
         RELOADABLE,
     ] = ()
@@ -81,8 +81,10 @@ class RatelimitSettings(Section):
             raise ValueError(
                 "needs a window_size that is a multiple of slot_period, with at least two slots"
             )
-        if window_ms // self.slot_period > bounds.MAX_PIPE_SLOTS:
-            raise ValueError(f"needs at most {bounds.MAX_PIPE_SLOTS} slot_periods in a window_size")
+        if window_ms // self.slot_period > bounds.MAX_RATE_LIMIT_WINDOW_SLOTS:
+            raise ValueError(
+                f"needs at most {bounds.MAX_RATE_LIMIT_WINDOW_SLOTS} slot_periods in a window_size"
+            )
         if len({pipe.name for pipe in self.pipes}) != len(self.pipes):
             raise ValueError("pipes lists a pipe twice")
         if len(self.pipes) > self.capacity:

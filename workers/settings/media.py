@@ -4,18 +4,18 @@ from typing import Annotated, Final, Literal
 
 from pydantic import BeforeValidator, Field, StrictStr
 
-from workers.settings.declaration import RELOADABLE, SettingValueDocLabel
+from workers.settings.declaration import RELOADABLE, SettingUnitAnnotation
 from workers.settings.value_types import Section, parse_endpoint
 
-NG_PORT: Final = 2223
-OPENSIPS_PORT: Final = 22222  # the port that OpenSIPS assumes if none is given
+DEFAULT_RTPENGINE_NG_PORT: Final = 2223
+OPENSIPS_DEFAULT_RTPENGINE_PORT: Final = 22222  # the port that OpenSIPS assumes if none is given
 MAX_RELAY_WEIGHT: Final = 1_000
 MAX_MEDIA_RELAYS: Final = 64
 RELAY_SET_SEPARATOR: Final = " == "  # separates the set number from the relay's address
 MAX_RELAY_SET_ID: Final = 2**31 - 1
 
 
-def normalize_relay_address(value: object, port: int = NG_PORT) -> object:
+def normalize_relay_address(value: object, port: int = DEFAULT_RTPENGINE_NG_PORT) -> object:
     """Normalize a media relay entry in OpenSIPS syntax: "1 == udp:192.0.2.7:2223=2".
 
     The set number and the weight are optional. `port` is the default port.
@@ -36,7 +36,7 @@ def normalize_relay_address(value: object, port: int = NG_PORT) -> object:
 MediaRelayAddress = Annotated[
     StrictStr,
     BeforeValidator(lambda value: normalize_relay_address(value)),
-    SettingValueDocLabel("address"),
+    SettingUnitAnnotation("address"),
 ]
 
 

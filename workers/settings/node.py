@@ -9,7 +9,7 @@ from typing import Annotated, Literal, Self
 from pydantic import AfterValidator, BeforeValidator, Field, StrictBool, StrictStr, model_validator
 
 from proxy.limits import bounds
-from workers.settings.declaration import RELOADABLE, SettingValueDocLabel
+from workers.settings.declaration import RELOADABLE, SettingUnitAnnotation
 from workers.settings.value_types import (
     SIP_PORT,
     Bytes,
@@ -29,7 +29,7 @@ from workers.settings.value_types import (
 
 METRICS_PORT = 9090
 # Every secret that the manual or the examples show, or showed in a released version.
-PUBLISHED_SECRETS = (
+PUBLIC_EXAMPLE_SECRETS = (
     "change me to something long and random",
     "a secret of this example, replace it",
     "a long word that both servers know",
@@ -52,7 +52,7 @@ class NodeSettings(Section):
 
     secret: Annotated[
         StrictStr | None,
-        Field(min_length=16, examples=[PUBLISHED_SECRETS[0]]),
+        Field(min_length=16, examples=[PUBLIC_EXAMPLE_SECRETS[0]]),
     ] = None
     """Key for signing Via branches and Record-Route headers; use the same on all nodes of a
     cluster, for example from `openssl rand -hex 32`. If omitted, the first start generates one in
@@ -60,7 +60,7 @@ class NodeSettings(Section):
     """
 
     runtime_dir: Annotated[
-        FilePath, AfterValidator(validate_directory_path), SettingValueDocLabel("folder")
+        FilePath, AfterValidator(validate_directory_path), SettingUnitAnnotation("folder")
     ] = Path("var")
     """Directory for the shared tables, the control socket and the lock file; created if missing.
     Registrations survive a reboot if it is on a local disk, and only a restart if it is on a tmpfs.
@@ -145,7 +145,7 @@ class WorkerSettings(Section):
     restarted.
     """
 
-    memory_mb: Annotated[WholeNumber, Field(ge=64, le=1_048_576), SettingValueDocLabel("MiB")] = (
+    memory_mb: Annotated[WholeNumber, Field(ge=64, le=1_048_576), SettingUnitAnnotation("MiB")] = (
         4_096
     )
     """Memory limit per worker. A policy that exceeds it gets a MemoryError, and the request gets
@@ -190,7 +190,7 @@ def _validate_counter_name(value: str) -> str:
 
 
 CounterName = Annotated[
-    StrictStr, AfterValidator(_validate_counter_name), SettingValueDocLabel("name")
+    StrictStr, AfterValidator(_validate_counter_name), SettingUnitAnnotation("name")
 ]
 
 
@@ -200,7 +200,7 @@ class MetricSettings(Section):
     listen: Annotated[
         Endpoint | None,
         BeforeValidator(_parse_metrics_address),
-        SettingValueDocLabel("address"),
+        SettingUnitAnnotation("address"),
         Field(examples=["127.0.0.1:9090"]),
     ] = None
     """Listening address for `GET /metrics` and `GET /health`. There is no authentication, so
@@ -220,7 +220,7 @@ class MetricSettings(Section):
 def guessable_secret_warnings(node: NodeSettings) -> Iterator[str]:
     """Yield a warning if others can guess `[node] secret`, and so forge Route headers."""
     remedy = "replace it with the output of `openssl rand -hex 32`"
-    if node.secret in PUBLISHED_SECRETS:
+    if node.secret in PUBLIC_EXAMPLE_SECRETS:
         yield f"[node] secret is a published example, so anyone can forge Route headers: {remedy}"
     elif node.secret is not None and node.secret.startswith(("env:", "file:")):
         yield f"[node] secret is used as written, and not read from env: or file:; {remedy}"

@@ -24,17 +24,17 @@ from workers.settings.text_files import decode_text_file
 
 if TYPE_CHECKING:
     from proxy.api.branch_hook import BranchHandler
-    from proxy.api.password_source import FindPassword
+    from proxy.api.password_source import PasswordSourceHandler
     from proxy.api.policy_tasks import TaskHandler
     from proxy.api.public.handlers import Handlers
     from proxy.api.request import Policy
-    from proxy.api.server import PolicyJob
+    from proxy.api.server import PeriodicJobFunction
     from proxy.core.context import ReplyHandler
 
 # Reference count of an idle handler: the `RoutingScript`, its namespace and getrefcount's argument.
-_IDLE_HANDLER_REFCOUNT: Final = 3
+_REFCOUNT_OF_UNUSED_HANDLER: Final = 3
 # As in proxy/api/public/decorators.py, which the supervisor must not import.
-_HANDLER_LIST_GLOBAL: Final = "__sipherd_handlers__"
+_HANDLER_LIST_VARIABLE_NAME: Final = "__sipherd_handlers__"
 
 
 @dataclass(frozen=True, slots=True)
@@ -45,7 +45,7 @@ class RoutingScript:
     on_reply: ReplyHandler | None = None
     namespace: dict[str, object] = field(default_factory=dict, repr=False)
     # names used in the script or its local modules
-    used_names: frozenset[str] = field(default=frozenset(), repr=False)
+    referenced_identifiers: frozenset[str] = field(default=frozenset(), repr=False)
     # the decorated functions; None for a script that uses the first API
     handlers: Handlers | None = field(default=None, repr=False)
 
@@ -65,14 +65,14 @@ class RoutingScript:
         return {} if self.handlers is None else self.handlers.on_event
 
     @property
-    def find_password(self) -> FindPassword | None:
+    def find_password(self) -> PasswordSourceHandler | None:
         """The script's `find_password` hook, or None if it defines none."""
         if self.handlers is not None:
-            return cast("FindPassword | None", self.handlers.find_password)
-        return cast("FindPassword | None", self.namespace.get("find_password"))
+            return cast("PasswordSourceHandler | None", self.handlers.find_password)
+        return cast("PasswordSourceHandler | None", self.namespace.get("find_password"))
 
     @property
-    def periodic_tasks(self) -> list[PolicyJob]:
+    def periodic_tasks(self) -> list[PeriodicJobFunction]:
         """The script's periodic tasks: its functions decorated with `@every`."""
         if self.handlers is not None:
             return self.handlers.periodic_jobs
@@ -82,24 +82,24 @@ class RoutingScript:
     @property
     def may_rewrite_from_header(self) -> bool:
         """True if the script may rewrite the From header with `change_from`."""
-        return self._uses_any_method("change_from")
+        return self._references_any_api_method("change_from")
 
     @property
     def uses_topology_hiding(self) -> bool:
         """True if the script may use topology hiding or B2BUA mode."""
         if self.handlers is not None:
-            return self._uses_any_method("hide_topology", "b2bua")
-        return self._uses_any_method("hide", "stand_between")
+            return self._references_any_api_method("hide_topology", "b2bua")
+        return self._references_any_api_method("hide", "stand_between")
 
     @property
     def uses_transfers(self) -> bool:
         """True if the script may transfer or park calls, or use `on_hang_up`."""
         if self.handlers is not None:  # the server carries out transfers by default
-            return self.handlers.handles_calls
-        return self._uses_any_method("transfer", "park", "on_hang_up")
+            return self.handlers.handles_invites
+        return self._references_any_api_method("transfer", "park", "on_hang_up")
 
-    def _uses_any_method(self, *methods: str) -> bool:
-        return not self.used_names.isdisjoint(methods)
+    def _references_any_api_method(self, *methods: str) -> bool:
+        return not self.referenced_identifiers.isdisjoint(methods)
 
     def run_self_test(self) -> None:
         """Run the script's `self_test`, if it has one. Raise ConfigError if it fails."""
@@ -119,14 +119,14 @@ class RoutingScript:
                 [f"{name}: self_test of the routing script failed: {error!r}."]
             ) from error
 
-    def release_if_idle(self) -> bool:
+    def unload_if_no_handler_running(self) -> bool:
         """Free the memory of a routing script that a reload has replaced.
 
         Return False, and free nothing, while a request is still running the script's handler. The
         script must be freed explicitly because its functions and namespace form a reference cycle,
         and workers run without the cycle collector.
         """
-        if sys.getrefcount(self.on_request) > _IDLE_HANDLER_REFCOUNT:
+        if sys.getrefcount(self.on_request) > _REFCOUNT_OF_UNUSED_HANDLER:
             return False
         self.namespace.clear()
         return True
@@ -199,7 +199,7 @@ def _error_location(error: BaseException, path: Path) -> str:
 
 
 def _registered_handlers(namespace: dict[str, object]) -> list[Any]:
-    return cast("list[Any]", namespace.get(_HANDLER_LIST_GLOBAL, []))
+    return cast("list[Any]", namespace.get(_HANDLER_LIST_VARIABLE_NAME, []))
 
 
 def _decorated_script(

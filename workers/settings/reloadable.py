@@ -12,7 +12,8 @@ _RESTART_REQUIRED_TEXT: Final = (
     "cannot be changed while the server is running: restart it, or restore the old value"
 )
 
-TABLES_SECTION: Final = "tables"  # each table has a file whose size depends on its capacity
+# each table has a file whose size depends on its capacity
+SCRIPT_TABLES_SECTION_NAME: Final = "tables"
 
 # All other settings require a restart, because they determine files, sockets or processes.
 RELOADABLE_SETTINGS: Final[dict[str, frozenset[str]]] = {
@@ -42,7 +43,7 @@ def restart_only_settings(config: Config) -> dict[str, dict[str, Any]]:
         found["stir"]["authorities"] = config.stir.authorities is not None
     return {
         **found,
-        TABLES_SECTION: {
+        SCRIPT_TABLES_SECTION_NAME: {
             name: table_settings.capacity for name, table_settings in config.tables.items()
         },
     }
@@ -55,11 +56,11 @@ def restart_required_errors(old: dict[str, dict[str, Any]], config: Config) -> l
     version.
     """
     now = restart_only_settings(config)
-    tables = now.pop(TABLES_SECTION)
-    before = old.get(TABLES_SECTION, tables)  # version 0.1.0 has no tables
+    tables = now.pop(SCRIPT_TABLES_SECTION_NAME)
+    before = old.get(SCRIPT_TABLES_SECTION_NAME, tables)  # version 0.1.0 has no tables
     names = sorted(tables.keys() | before.keys())
     found = [name for name in names if tables.get(name) != before.get(name)]
-    return [f"[{TABLES_SECTION}.{name}] {_RESTART_REQUIRED_TEXT}" for name in found] + [
+    return [f"[{SCRIPT_TABLES_SECTION_NAME}.{name}] {_RESTART_REQUIRED_TEXT}" for name in found] + [
         f"[{section}] {name} {_RESTART_REQUIRED_TEXT}"
         for section, values in now.items()
         for name, value in values.items()

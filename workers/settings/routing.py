@@ -8,7 +8,7 @@ from pydantic import AfterValidator, Field, StrictBool, model_validator
 from workers.settings.declaration import RELOADABLE
 from workers.settings.value_types import (
     Bytes,
-    EmergencyName,
+    EmergencyDestination,
     FilePath,
     NameServer,
     Seconds,
@@ -39,7 +39,7 @@ class RoutingSettings(Section):
     only timer C applies.
     """
 
-    emergency: Annotated[tuple[EmergencyName, ...], Field(max_length=64), RELOADABLE] = (
+    emergency: Annotated[tuple[EmergencyDestination, ...], Field(max_length=64), RELOADABLE] = (
         "112",
         "911",
         "urn:service:sos",

@@ -19,8 +19,8 @@ from workers.settings.sections import Config
 
 def apply_worker_limits(config: Config, worker: WorkerContext) -> None:
     """Apply the configured timers, transaction limit and emergency numbers to a worker."""
-    worker.emergency = build_emergency_matcher(config)
-    worker.timer_c = float(config.limits.timer_c_seconds)
+    worker.emergency_matcher = build_emergency_matcher(config)
+    worker.timer_c_s = float(config.limits.timer_c_seconds)
     worker.dns_failover_timeout_s = config.resolver.failover_seconds
     worker.invite_timeout_s = float(config.routing.answer_seconds)
     worker.transaction_layer.capacity = config.limits.transactions
@@ -48,7 +48,7 @@ def build_script_tables(
 ) -> dict[str, ScriptTable]:
     """Build the policy's key-value tables, by name."""
     writer = ScriptTableContext(
-        config.node.id, worker.clock, lambda: worker.wall_ms, worker.counters
+        config.node.id, worker.version_clock, lambda: worker.wall_ms, worker.counters
     )
     return {
         name: ScriptTable(name, files[name], table_settings.seconds, writer)

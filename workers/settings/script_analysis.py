@@ -31,11 +31,11 @@ HANDLER_PARAMETER_TYPES: Final = {
 }
 # for handlers whose parameter names do not follow from their types
 HANDLER_PARAMETER_NAMES: Final = {"find_password": "server, name, realm"}
-API_CLASSES: Final = {each.__name__: each for each in (Server, Request, Reply)}
+POLICY_API_CLASS_BY_NAME: Final = {each.__name__: each for each in (Server, Request, Reply)}
 # the classes of both APIs whose methods may need `await` or a setting
 REQUEST_CLASSES: Final = (Request, public_request.Request)
 SERVER_CLASSES: Final = (Server, public_server.Server, *REQUEST_CLASSES)
-PUBLIC_CLASSES: Final = {
+API_CLASS_BY_ANNOTATION_NAME: Final = {
     kind.__name__: kind
     for each in HANDLER_PARAMETERS.values()
     for kind in each.values()
@@ -62,7 +62,7 @@ class ScriptAnalysis:
         self.uses_named_handlers = script.handlers is None
         registrations = () if script.handlers is None else script.handlers.registrations
         # the decorator of each handler, by the file and line at which its definition starts
-        self._decorator_by_location = {
+        self._decorator_by_file_and_line = {
             _definition_location(item.function): item.kind for item in registrations
         }
         self.request_handlers: list[FunctionNode] = []  # those with @sipherd.on_request
@@ -78,7 +78,7 @@ class ScriptAnalysis:
         self._local_names: dict[ast.AST, set[str]] = {}
         self._assigned_names: dict[ast.AST, set[str]] = {}  # the locals that are assigned to
         # values assigned to each local; None if unknown
-        self._assigned_values: dict[ast.AST, dict[str, list[ast.expr | None]]] = {}
+        self._values_assigned_to_locals: dict[ast.AST, dict[str, list[ast.expr | None]]] = {}
         self._type_by_node: dict[ast.AST, type | None] = {}
         self.parameter_types: dict[ast.AST, dict[str, type]] = {}
         self.calls: list[ast.Call] = []
@@ -109,7 +109,7 @@ class ScriptAnalysis:
                     )
                     for function in self.enclosing_scopes(node):
                         self._assigned_names.setdefault(function, set()).update(node.names)
-                        self._assigned_values.get(function, {}).update(
+                        self._values_assigned_to_locals.get(function, {}).update(
                             {item: [] for item in node.names}
                         )
         self._infer_parameter_types()
@@ -132,7 +132,7 @@ class ScriptAnalysis:
             first = min([node.lineno, *(item.lineno for item in node.decorator_list)])
             self._functions[str(source.path), first] = node
             is_handler = source is self.sources[0] and node in source.tree.body
-            decorator = self._decorator_by_location.get((str(source.path), first), "")
+            decorator = self._decorator_by_file_and_line.get((str(source.path), first), "")
             if decorator == "on_request":
                 self.request_handlers.append(node)
             if self.uses_named_handlers:
@@ -158,7 +158,7 @@ class ScriptAnalysis:
 
     def _record_assignment(self, node: ast.AST, name: str, value: ast.expr | None = None) -> None:
         """Record an assignment to a variable of the function that encloses `node`."""
-        self._assigned_values.setdefault(self.enclosing_function(node), {}).setdefault(
+        self._values_assigned_to_locals.setdefault(self.enclosing_function(node), {}).setdefault(
             name, []
         ).append(value)
 
@@ -221,7 +221,9 @@ class ScriptAnalysis:
 
     def _infer_type(self, node: ast.expr) -> type | None:
         if isinstance(node, ast.Name):
-            values = self._assigned_values.get(self.defining_scope(node), {}).get(node.id, [])
+            values = self._values_assigned_to_locals.get(self.defining_scope(node), {}).get(
+                node.id, []
+            )
             value = values[0] if len(values) == 1 else None
             return self.infer_api_class(node) or (
                 None if value is None else self.infer_expression_type(value)
@@ -341,7 +343,7 @@ def _public_parameter_types(function: FunctionNode, decorator: str) -> dict[str,
     found: dict[str, type] = {}
     for item in (*arguments, *function.args.kwonlyargs):
         annotation = ast.unparse(item.annotation).strip("'") if item.annotation else ""
-        if kind := PUBLIC_CLASSES.get(annotation.removeprefix("sipherd.")):
+        if kind := API_CLASS_BY_ANNOTATION_NAME.get(annotation.removeprefix("sipherd.")):
             found[item.arg] = kind
     return found
 
@@ -365,6 +367,6 @@ def _declared_parameter_types(function: FunctionNode, is_top_level: bool) -> dic
     found: dict[str, type] = {}
     for item in (*arguments, *function.args.kwonlyargs):
         name = getattr(item.annotation, "id", getattr(item.annotation, "value", None))
-        if isinstance(name, str) and name in API_CLASSES:
-            found[item.arg] = API_CLASSES[name]
+        if isinstance(name, str) and name in POLICY_API_CLASS_BY_NAME:
+            found[item.arg] = POLICY_API_CLASS_BY_NAME[name]
     return found

@@ -13,27 +13,31 @@ from typing import Final
 from workers.settings.script_analysis import ScriptAnalysis
 from workers.settings.script_modules import defining_module_name
 
-HTTP_ADVICE: Final = "write `await request.http_get(...)`"
-SQL_ADVICE: Final = "write `await request.sql_query(...)`"
-SUBPROCESS_ADVICE: Final = "move it to an HTTP service and call `await request.http_post(...)`"
-FILE_ADVICE: Final = "read files at module level"
-HTTP_FUNCTIONS: Final = ("get", "post", "put", "patch", "delete", "head", "request")
-BLOCKING_CALL_ADVICE: Final = {  # advice by (package, function name)
+BLOCKING_HTTP_LINT_HINT: Final = "write `await request.http_get(...)`"
+BLOCKING_SQL_LINT_HINT: Final = "write `await request.sql_query(...)`"
+BLOCKING_SUBPROCESS_LINT_HINT: Final = (
+    "move it to an HTTP service and call `await request.http_post(...)`"
+)
+BLOCKING_FILE_IO_LINT_HINT: Final = "read files at module level"
+BLOCKING_HTTP_FUNCTION_NAMES: Final = ("get", "post", "put", "patch", "delete", "head", "request")
+LINT_HINT_BY_BLOCKING_FUNCTION: Final = {  # advice by (package, function name)
     **{
-        (package, verb): HTTP_ADVICE for package in ("requests", "httpx") for verb in HTTP_FUNCTIONS
+        (package, verb): BLOCKING_HTTP_LINT_HINT
+        for package in ("requests", "httpx")
+        for verb in BLOCKING_HTTP_FUNCTION_NAMES
     },
     **{
-        (package, "connect"): SQL_ADVICE
+        (package, "connect"): BLOCKING_SQL_LINT_HINT
         for package in ("sqlite3", "psycopg", "psycopg2", "pymysql", "MySQLdb")
     },
     **{
-        ("subprocess", name): SUBPROCESS_ADVICE
+        ("subprocess", name): BLOCKING_SUBPROCESS_LINT_HINT
         for name in ("run", "call", "check_call", "check_output", "getoutput", "Popen")
     },
-    ("urllib", "urlopen"): HTTP_ADVICE,
-    ("posix", "system"): SUBPROCESS_ADVICE,
-    ("os", "popen"): SUBPROCESS_ADVICE,
-    ("io", "open"): FILE_ADVICE,
+    ("urllib", "urlopen"): BLOCKING_HTTP_LINT_HINT,
+    ("posix", "system"): BLOCKING_SUBPROCESS_LINT_HINT,
+    ("os", "popen"): BLOCKING_SUBPROCESS_LINT_HINT,
+    ("io", "open"): BLOCKING_FILE_IO_LINT_HINT,
 }
 
 
@@ -53,7 +57,7 @@ def blocking_call_warnings(
         advice = sleep if name.endswith("sleep") else "await only the request's methods"
         yield call, f"policies do not run under asyncio, so {name}() never returns: {advice}"
         return
-    advice = BLOCKING_CALL_ADVICE.get((package, getattr(called, "__name__", "")), "")
+    advice = LINT_HINT_BY_BLOCKING_FUNCTION.get((package, getattr(called, "__name__", "")), "")
     if called is time.sleep and [*map(analysis.static_value, call.args)] != [0]:
         advice = sleep
     if advice:

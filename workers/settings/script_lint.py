@@ -253,7 +253,7 @@ def _find_invalid_api_calls(analysis: ScriptAnalysis) -> Iterator[LintError]:
 
 def _find_missing_awaits(analysis: ScriptAnalysis) -> Iterator[LintError]:
     """Yield an error for each awaitable that is never awaited."""
-    givers = _awaitable_wrappers(analysis)
+    givers = _functions_returning_awaitables(analysis)
     for call in analysis.calls:
         awaitable_name = _awaitable_call_name(analysis, call, givers)
         if awaitable_name and _is_await_missing(
@@ -266,10 +266,14 @@ def _find_missing_awaits(analysis: ScriptAnalysis) -> Iterator[LintError]:
             yield LintError(analysis.source_file_of_node(call).path, call.lineno, message)
 
 
-def _awaitable_wrappers(analysis: ScriptAnalysis) -> set[ast.AST]:
+def _functions_returning_awaitables(analysis: ScriptAnalysis) -> set[ast.AST]:
     """Return the non-async functions that return an awaitable."""
     found: set[ast.AST] = set()
-    passed_on = {call: by for call in analysis.calls if (by := _returning_function(analysis, call))}
+    passed_on = {
+        call: by
+        for call in analysis.calls
+        if (by := _function_returning_call_result(analysis, call))
+    }
     waiting = [by for call, by in passed_on.items() if _awaitable_call_name(analysis, call, found)]
     callers: dict[ast.AST | None, list[ast.AST]] = {}
     for call, by in passed_on.items():
@@ -309,7 +313,7 @@ def _awaitable_call_name(analysis: ScriptAnalysis, call: ast.Call, wrappers: set
     return ""
 
 
-def _returning_function(analysis: ScriptAnalysis, call: ast.Call) -> ast.AST | None:
+def _function_returning_call_result(analysis: ScriptAnalysis, call: ast.Call) -> ast.AST | None:
     """Return the non-async function whose `return` statement returns the result of the call `call`,
     or None if there is none.
     """
@@ -389,7 +393,9 @@ def _find_missing_settings(analysis: ScriptAnalysis, config: Config) -> Iterator
         ):
             continue
         name = call.func.attr
-        if name not in CONFIG_CHECKS or any(item.arg is None for item in call.keywords):
+        if name not in CONFIG_CHECK_BY_API_METHOD or any(
+            item.arg is None for item in call.keywords
+        ):
             continue
         if name == "authorize" and "must_authenticate" in attributes:
             continue  # the script checks whether [auth] is enabled
@@ -399,7 +405,7 @@ def _find_missing_settings(analysis: ScriptAnalysis, config: Config) -> Iterator
         parameters = member.signature.parameters
         argument_nodes = dict(zip(parameters, call.args, strict=False))
         argument_nodes |= {str(item.arg): item.value for item in call.keywords}
-        if message := CONFIG_CHECKS[name](
+        if message := CONFIG_CHECK_BY_API_METHOD[name](
             {key: analysis.static_value(item) for key, item in argument_nodes.items()}, config
         ):
             yield LintError(
@@ -493,7 +499,7 @@ def _check_dialogs_enabled(arguments: CallArguments, config: Config) -> str:
     return "" if config.dialog.enabled else "[dialog] is not enabled"
 
 
-def _check_profile(arguments: CallArguments, config: Config) -> str:
+def _check_dialog_profile(arguments: CallArguments, config: Config) -> str:
     name, dialog = _as_str(arguments.get("name")), config.dialog
     names = {*dialog.profiles, *dialog.profiles_no_value}
     if not dialog.enabled or not name or name in names or name.encode() in BUILTIN_PROFILES:
@@ -501,12 +507,12 @@ def _check_profile(arguments: CallArguments, config: Config) -> str:
     return f"[dialog] does not declare the profile {name}{_did_you_mean(name, names)}"
 
 
-def _check_profile_value(arguments: CallArguments, config: Config) -> str:
+def _check_dialog_profile_value(arguments: CallArguments, config: Config) -> str:
     needs = _as_str(arguments.get("name")) in config.dialog.profiles and "value" not in arguments
-    return "the profile needs a value" if needs else _check_profile(arguments, config)
+    return "the profile needs a value" if needs else _check_dialog_profile(arguments, config)
 
 
-def _check_pipe(arguments: CallArguments, config: Config) -> str:
+def _check_rate_limit_pipe(arguments: CallArguments, config: Config) -> str:
     name, names = _as_str(arguments.get("name")), {pipe.name for pipe in config.ratelimit.pipes}
     if not name or name in names or "limit" in arguments:
         return ""
@@ -515,7 +521,7 @@ def _check_pipe(arguments: CallArguments, config: Config) -> str:
     )
 
 
-def _check_table(arguments: CallArguments, config: Config) -> str:
+def _check_script_table_declared(arguments: CallArguments, config: Config) -> str:
     name, names = _as_str(arguments.get("name")), set(config.tables)
     return (
         f"there is no [tables.{name}]{_did_you_mean(name, names)}"
@@ -524,11 +530,11 @@ def _check_table(arguments: CallArguments, config: Config) -> str:
     )
 
 
-def _check_flood_enabled(arguments: CallArguments, config: Config) -> str:
+def _check_flood_protection_enabled(arguments: CallArguments, config: Config) -> str:
     return "" if config.flood.can_ban else "[flood] is not enabled"
 
 
-def _check_counter(arguments: CallArguments, config: Config) -> str:
+def _check_counter_declared(arguments: CallArguments, config: Config) -> str:
     name, names = _as_str(arguments.get("name")), set(config.metrics.counters)
     if not name or name in names:
         return ""
@@ -543,7 +549,7 @@ def _check_stir_authorities(arguments: CallArguments, config: Config) -> str:
     return "" if config.stir.authorities else "[stir] authorities is not set"
 
 
-def _check_lookups_enabled(arguments: CallArguments, config: Config) -> str:
+def _check_http_lookups_enabled(arguments: CallArguments, config: Config) -> str:
     return "" if config.needs_lookup_process else "[lookups] is not enabled"
 
 
@@ -568,31 +574,31 @@ def _check_sql_statement(
     return ""
 
 
-CONFIG_CHECKS: Final[dict[str, Callable[[CallArguments, Config], str]]] = {
+CONFIG_CHECK_BY_API_METHOD: Final[dict[str, Callable[[CallArguments, Config], str]]] = {
     "authorize": _check_auth_enabled,
-    "ban": _check_flood_enabled,
+    "ban": _check_flood_protection_enabled,
     "challenge": _check_auth_enabled,
-    "count": _check_counter,
+    "count": _check_counter_declared,
     "create_dialog": _check_dialogs_enabled,
-    "http_get": _check_lookups_enabled,
-    "http_post": _check_lookups_enabled,
+    "http_get": _check_http_lookups_enabled,
+    "http_post": _check_http_lookups_enabled,
     "attest": _check_stir_key,
     "verify_caller": _check_stir_authorities,
     "fetch": _check_dialogs_enabled,
     "has_free_gateway": _check_gateway_set,
-    "join_profile": _check_profile_value,
-    "leave_profile": _check_profile_value,
+    "join_profile": _check_dialog_profile_value,
+    "leave_profile": _check_dialog_profile_value,
     "on_hang_up": _check_dialogs_enabled,
     "park": _check_dialogs_enabled,
-    "pipe": _check_pipe,
-    "profile_size": _check_profile,
-    "rate_limit": _check_pipe,
+    "pipe": _check_rate_limit_pipe,
+    "profile_size": _check_dialog_profile,
+    "rate_limit": _check_rate_limit_pipe,
     "redirect_on_hang_up": _check_dialogs_enabled,
     "relay_to": _check_gateway_set,
     "routes": _check_routing_table,
     "sql_execute": _check_sql_execute,
     "sql_query": _check_sql_query,
-    "table": _check_table,
+    "table": _check_script_table_declared,
     "unpark": _check_dialogs_enabled,
 }
 

@@ -12,7 +12,9 @@ from types import CodeType, ModuleType
 from typing import Final
 
 SIPHERD_PACKAGES: Final = {"proxy", "sipherd", "workers"}
-LIBRARY_PATHS: Final = [Path(sysconfig.get_path(name)) for name in ("stdlib", "purelib", "platlib")]
+PYTHON_LIBRARY_DIRECTORIES: Final = [
+    Path(sysconfig.get_path(name)) for name in ("stdlib", "purelib", "platlib")
+]
 
 
 def collect_used_names(script: CodeType, namespace: dict[str, object]) -> frozenset[str]:
@@ -72,7 +74,7 @@ def find_local_modules(names: dict[str, object]) -> dict[Path, dict[str, object]
             seen.add(name)
             path = Path(getattr(module, "__file__", None) or "")
             if path.suffix == ".py" and not any(
-                path.is_relative_to(library_path) for library_path in LIBRARY_PATHS
+                path.is_relative_to(library_path) for library_path in PYTHON_LIBRARY_DIRECTORIES
             ):
                 found[path] = vars(module)
                 left.append(vars(module))

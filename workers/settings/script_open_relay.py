@@ -19,21 +19,21 @@ from workers.settings.script_analysis import REQUEST_CLASSES, ScriptAnalysis
 from workers.settings.script_types import FunctionNode
 
 _UNKNOWN_VALUE: Final = object()
-_UNLISTED_SOURCE: Final = object()  # differs from every address that the policy names
+_UNTRUSTED_SOURCE_SENTINEL: Final = object()  # differs from every address that the policy names
 # What the attributes and methods of `Request` return for the forged request.
-_FORGED_REQUEST: Final[dict[str, object]] = {
+_SIMULATED_REQUEST_ATTRIBUTES: Final[dict[str, object]] = {
     "in_dialog": True,
     "came_by_our_route": False,
     "is_for_us": False,
     "dialog": None,
     "gateway": None,
     "peer_names": (),
-    "source": _UNLISTED_SOURCE,
+    "source": _UNTRUSTED_SOURCE_SENTINEL,
     "source_group": -1,
     "authorize": None,
     "check_source_address": None,
 }
-_FOREIGN_DOMAIN_REQUEST: Final = _FORGED_REQUEST | {
+_FOREIGN_DOMAIN_REQUEST: Final = _SIMULATED_REQUEST_ATTRIBUTES | {
     "in_dialog": False,
     "is_from_us": False,
     "is_same_domain": False,
@@ -42,7 +42,7 @@ _FOREIGN_DOMAIN_REQUEST: Final = _FORGED_REQUEST | {
     "certificate_names": (),
     "source_group": None,
 }
-_COMPARISONS: Final[dict[type, Callable[[Any, Any], object]]] = {
+_FUNCTION_BY_COMPARISON_OPERATOR: Final[dict[type, Callable[[Any, Any], object]]] = {
     ast.Eq: operator.eq,
     ast.NotEq: operator.ne,
     ast.Is: operator.is_,
@@ -53,7 +53,7 @@ _COMPARISONS: Final[dict[type, Callable[[Any, Any], object]]] = {
     ast.GtE: operator.ge,
 }
 
-Variables = dict[str, object]
+ValuesByVariableName = dict[str, object]
 
 
 def find_open_relays(analysis: ScriptAnalysis) -> list[ast.Call]:
@@ -89,7 +89,9 @@ class _RelayPathTracer:
     def __init__(self, analysis: ScriptAnalysis) -> None:
         self._analysis = analysis
         self._request_attributes = (
-            _FORGED_REQUEST if analysis.uses_named_handlers else _FOREIGN_DOMAIN_REQUEST
+            _SIMULATED_REQUEST_ATTRIBUTES
+            if analysis.uses_named_handlers
+            else _FOREIGN_DOMAIN_REQUEST
         )
         self._returns_by_function: dict[FunctionNode, list[object]] = {}
         self._return_value_stack: list[
@@ -110,13 +112,13 @@ class _RelayPathTracer:
             )
         return self._returns_by_function[function]
 
-    def _trace_block(self, block: list[ast.stmt], variables: Variables) -> bool:
+    def _trace_block(self, block: list[ast.stmt], variables: ValuesByVariableName) -> bool:
         """Simulate a block of policy statements. Return True if execution can reach the end of the
         block.
         """
         return all(self._trace_statement(statement, variables) for statement in block)
 
-    def _trace_statement(self, statement: ast.stmt, variables: Variables) -> bool:
+    def _trace_statement(self, statement: ast.stmt, variables: ValuesByVariableName) -> bool:
         match statement:
             case ast.If(test=test, body=body, orelse=orelse):
                 truth = _static_truth_value(self._evaluate(test, variables))
@@ -140,7 +142,7 @@ class _RelayPathTracer:
                 self._trace_compound_statement(statement, variables)
         return True
 
-    def _trace_compound_statement(self, node: ast.AST, variables: Variables) -> None:
+    def _trace_compound_statement(self, node: ast.AST, variables: ValuesByVariableName) -> None:
         """Simulate a loop, `try`, `match` or other compound statement of the policy, assuming that
         each of its blocks may or may not run.
         """
@@ -155,7 +157,9 @@ class _RelayPathTracer:
                 elif isinstance(part, ast.AST):
                     self._trace_compound_statement(part, variables)
 
-    def _trace_alternatives(self, blocks: list[list[ast.stmt]], variables: Variables) -> bool:
+    def _trace_alternatives(
+        self, blocks: list[list[ast.stmt]], variables: ValuesByVariableName
+    ) -> bool:
         """Simulate alternative blocks, such as the branches of an `if`. Afterwards, a variable has
         a known value only if all blocks that continue agree on it.
         """
@@ -166,10 +170,12 @@ class _RelayPathTracer:
             if self._trace_block(block, item)
         ]
         for name in {name for item in alive for name in item}:
-            variables[name] = _common_value([item.get(name, _UNKNOWN_VALUE) for item in alive])
+            variables[name] = _value_if_all_equal(
+                [item.get(name, _UNKNOWN_VALUE) for item in alive]
+            )
         return bool(alive)
 
-    def _evaluate(self, node: ast.expr, variables: Variables) -> object:
+    def _evaluate(self, node: ast.expr, variables: ValuesByVariableName) -> object:
         match node:
             case ast.Constant(value=constant):
                 return constant
@@ -192,19 +198,19 @@ class _RelayPathTracer:
                 return self._evaluate_bool_op(node, variables)
             case ast.Compare(left=left, ops=[comparison], comparators=[right]):
                 operands = self._evaluate(left, variables), self._evaluate(right, variables)
-                return _compare(comparison, *operands)
+                return _evaluate_comparison(comparison, *operands)
             case ast.Attribute(value=owner, attr=name):
                 if self._analysis.infer_api_class(owner) in REQUEST_CLASSES:
                     return self._request_attributes.get(name, _UNKNOWN_VALUE)
-                if self._evaluate(owner, variables) is _UNLISTED_SOURCE:
-                    return _UNLISTED_SOURCE
+                if self._evaluate(owner, variables) is _UNTRUSTED_SOURCE_SENTINEL:
+                    return _UNTRUSTED_SOURCE_SENTINEL
             case ast.Call():
                 return self._evaluate_call(node, variables)
             case _:
                 self._trace_compound_statement(node, variables)
         return _UNKNOWN_VALUE
 
-    def _evaluate_bool_op(self, node: ast.BoolOp, variables: Variables) -> object:
+    def _evaluate_bool_op(self, node: ast.BoolOp, variables: ValuesByVariableName) -> object:
         deciding = isinstance(node.op, ast.Or)
         is_certain, value = True, _UNKNOWN_VALUE
         for operand in node.values:
@@ -214,15 +220,15 @@ class _RelayPathTracer:
             is_certain &= value is not _UNKNOWN_VALUE
         return value if is_certain else _UNKNOWN_VALUE
 
-    def _evaluate_call(self, call: ast.Call, variables: Variables) -> object:
+    def _evaluate_call(self, call: ast.Call, variables: ValuesByVariableName) -> object:
         for argument in (*call.args, *(keyword.value for keyword in call.keywords)):
             self._evaluate(argument, variables)
         if function := self._analysis.resolve_called_function(call):
-            return _common_value(self.trace_return_values(function))
+            return _value_if_all_equal(self.trace_return_values(function))
         if self._is_relay_without_targets(call):
             self.open_relays[call] = None
         result = self._evaluate(call.func, variables)
-        if result is _UNLISTED_SOURCE and ast.unparse(call.func).endswith("startswith"):
+        if result is _UNTRUSTED_SOURCE_SENTINEL and ast.unparse(call.func).endswith("startswith"):
             return False
         return result
 
@@ -243,17 +249,17 @@ def _static_truth_value(value: object) -> bool | None:
     return None if value is _UNKNOWN_VALUE else bool(value)
 
 
-def _common_value(values: list[object]) -> object:
+def _value_if_all_equal(values: list[object]) -> object:
     """Return the value that all `values` share, or `_UNKNOWN_VALUE` if they differ."""
     return values[0] if values and all(value is values[0] for value in values) else _UNKNOWN_VALUE
 
 
-def _compare(comparison: ast.cmpop, left: object, right: object) -> object:
-    if _UNLISTED_SOURCE in (left, right):
+def _evaluate_comparison(comparison: ast.cmpop, left: object, right: object) -> object:
+    if _UNTRUSTED_SOURCE_SENTINEL in (left, right):
         return isinstance(comparison, ast.NotEq | ast.NotIn | ast.IsNot)
-    if _UNKNOWN_VALUE in (left, right) or type(comparison) not in _COMPARISONS:
+    if _UNKNOWN_VALUE in (left, right) or type(comparison) not in _FUNCTION_BY_COMPARISON_OPERATOR:
         return _UNKNOWN_VALUE
     try:
-        return _COMPARISONS[type(comparison)](left, right)
+        return _FUNCTION_BY_COMPARISON_OPERATOR[type(comparison)](left, right)
     except TypeError:
         return _UNKNOWN_VALUE

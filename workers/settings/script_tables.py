@@ -15,7 +15,7 @@ _TABLE_NAME_PATTERN = re.compile(r"[A-Za-z0-9_-]+")
 
 
 def _validate_name(value: str) -> str:
-    if not _TABLE_NAME_PATTERN.fullmatch(value) or len(value) > bounds.SCRIPT_TABLE_NAME_BYTES:
+    if not _TABLE_NAME_PATTERN.fullmatch(value) or len(value) > bounds.MAX_SCRIPT_TABLE_NAME_BYTES:
         raise ValueError("is not a valid name: use up to 32 letters, digits, _ and -")
     return value
 

@@ -13,7 +13,7 @@ from importlib import import_module
 from inspect import Parameter, Signature
 from typing import Final, NamedTuple
 
-from workers.system.pure_python import ROOT
+from workers.system.pure_python import SOURCE_ROOT_DIRECTORY
 
 FunctionNode = ast.FunctionDef | ast.AsyncFunctionDef
 SIPHERD_PREFIXES: Final = ("proxy.", "workers.")
@@ -54,7 +54,7 @@ def read_class_members(cls: type) -> dict[str, ClassMember]:
     for base in reversed(cls.__bases__):
         if base.__module__.startswith(SIPHERD_PREFIXES):
             found |= read_class_members(base)
-    source = ROOT.joinpath(*cls.__module__.split(".")).with_suffix(".py")
+    source = SOURCE_ROOT_DIRECTORY.joinpath(*cls.__module__.split(".")).with_suffix(".py")
     if not source.exists():
         return found
     tree, declared = ast.parse(source.read_bytes()), source.with_suffix(".pxd")
@@ -69,7 +69,7 @@ def read_class_members(cls: type) -> dict[str, ClassMember]:
         found |= _pxd_fields(text, cls, names)
     for node in tree.body:
         if isinstance(node, ast.ClassDef) and node.name == cls.__name__:
-            found |= dict(_source_members(node, cls, names, found))
+            found |= dict(_members_defined_in_class_body(node, cls, names, found))
     return found
 
 
@@ -92,7 +92,7 @@ def _pxd_fields(text: str, owner: type, names: Mapping[str, str]) -> dict[str, C
     }
 
 
-def _source_members(
+def _members_defined_in_class_body(
     definition: ast.ClassDef,
     owner: type,
     names: Mapping[str, str],

@@ -57,7 +57,7 @@ def _check_comparison(
     elif not isinstance(operator, ast.Eq | ast.NotEq | ast.In | ast.NotIn):
         return
     kind, values = analysis.infer_expression_type(left), _static_values(analysis, right)
-    if kind in TYPE_DESCRIPTIONS and _are_other_string_type(values, kind):
+    if kind in TYPE_DESCRIPTIONS and _all_have_str_bytes_mismatch(values, kind):
         if kind is int and isinstance(left, ast.Subscript):
             explanation, suggestion = (
                 "an element of bytes is an int,",
@@ -132,7 +132,7 @@ def _is_collection_never_modified(analysis: ScriptAnalysis, node: ast.expr) -> b
     return True
 
 
-def _are_other_string_type(values: list[object], kind: type) -> bool:
+def _all_have_str_bytes_mismatch(values: list[object], kind: type) -> bool:
     """Return True if `kind` is str and all values are bytes, or the other way round."""
     return bool(values) and {type(value) for value in values} <= {*STRING_TYPES} - {kind}
 
@@ -141,7 +141,7 @@ def _check_concatenation(
     analysis: ScriptAnalysis, node: ast.expr, left: ast.expr, right: ast.expr
 ) -> Iterator[LintWarning]:
     kind, found = analysis.infer_expression_type(left), [analysis.static_value(right)]
-    if kind in STRING_TYPES and _are_other_string_type(found, kind):
+    if kind in STRING_TYPES and _all_have_str_bytes_mismatch(found, kind):
         yield node, f"{_describe_type(left, kind)}: write {_format_literal_as_type(kind, found[0])}"
 
 
@@ -154,7 +154,7 @@ def _check_string_arguments(analysis: ScriptAnalysis, call: ast.Call) -> Iterato
         return
     for item in call.args:
         found = _static_values(analysis, item)
-        if _are_other_string_type(found, kind):
+        if _all_have_str_bytes_mismatch(found, kind):
             yield (
                 call,
                 f"{_describe_type(function.value, kind)}: write "

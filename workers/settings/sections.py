@@ -52,7 +52,7 @@ class _LazyValidation:
         return core_schema.with_info_plain_validator_function(checked)
 
 
-LazySection = Annotated[AnySection, _LazyValidation()]
+LazilyValidatedSection = Annotated[AnySection, _LazyValidation()]
 
 
 def _default_section(section: type[AnySection]) -> Any:
@@ -63,37 +63,42 @@ def _default_section(section: type[AnySection]) -> Any:
 class Config(Section):
     """The complete configuration. `path` is the file that it was read from."""
 
-    node: LazySection[NodeSettings] = _default_section(NodeSettings)
-    listen: LazySection[ListenSettings] = _default_section(ListenSettings)
-    workers: LazySection[WorkerSettings] = _default_section(WorkerSettings)
-    location: LazySection[LocationSettings] = _default_section(LocationSettings)
-    registrar: LazySection[RegistrarSettings] = _default_section(RegistrarSettings)
-    nat: LazySection[NatSettings] = _default_section(NatSettings)
-    push: LazySection[PushSettings] = _default_section(PushSettings)
-    auth: LazySection[AuthSettings] = _default_section(AuthSettings)
-    routing: LazySection[RoutingSettings] = _default_section(RoutingSettings)
-    resolver: LazySection[ResolverSettings] = _default_section(ResolverSettings)
-    lookups: LazySection[HttpLookupSettings] = _default_section(HttpLookupSettings)
-    limits: LazySection[TransactionLimitSettings] = _default_section(TransactionLimitSettings)
-    ratelimit: LazySection[RatelimitSettings] = _default_section(RatelimitSettings)
-    flood: LazySection[FloodSettings] = _default_section(FloodSettings)
-    overload: LazySection[OverloadSettings] = _default_section(OverloadSettings)
-    storage: LazySection[StorageSettings] = _default_section(StorageSettings)
-    dialog: LazySection[DialogSettings] = _default_section(DialogSettings)
-    gateways: dict[GatewayName, LazySection[GatewaySetSettings]] = Field(default_factory=dict)
+    node: LazilyValidatedSection[NodeSettings] = _default_section(NodeSettings)
+    listen: LazilyValidatedSection[ListenSettings] = _default_section(ListenSettings)
+    workers: LazilyValidatedSection[WorkerSettings] = _default_section(WorkerSettings)
+    location: LazilyValidatedSection[LocationSettings] = _default_section(LocationSettings)
+    registrar: LazilyValidatedSection[RegistrarSettings] = _default_section(RegistrarSettings)
+    nat: LazilyValidatedSection[NatSettings] = _default_section(NatSettings)
+    push: LazilyValidatedSection[PushSettings] = _default_section(PushSettings)
+    auth: LazilyValidatedSection[AuthSettings] = _default_section(AuthSettings)
+    routing: LazilyValidatedSection[RoutingSettings] = _default_section(RoutingSettings)
+    resolver: LazilyValidatedSection[ResolverSettings] = _default_section(ResolverSettings)
+    lookups: LazilyValidatedSection[HttpLookupSettings] = _default_section(HttpLookupSettings)
+    limits: LazilyValidatedSection[TransactionLimitSettings] = _default_section(
+        TransactionLimitSettings
+    )
+    ratelimit: LazilyValidatedSection[RatelimitSettings] = _default_section(RatelimitSettings)
+    flood: LazilyValidatedSection[FloodSettings] = _default_section(FloodSettings)
+    overload: LazilyValidatedSection[OverloadSettings] = _default_section(OverloadSettings)
+    storage: LazilyValidatedSection[StorageSettings] = _default_section(StorageSettings)
+    dialog: LazilyValidatedSection[DialogSettings] = _default_section(DialogSettings)
+    gateways: dict[GatewayName, LazilyValidatedSection[GatewaySetSettings]] = Field(
+        default_factory=dict
+    )
     tables: Annotated[
-        dict[TableName, LazySection[TableSettings]], Field(max_length=bounds.MAX_SCRIPT_TABLES)
+        dict[TableName, LazilyValidatedSection[TableSettings]],
+        Field(max_length=bounds.MAX_SCRIPT_TABLES),
     ] = Field(default_factory=dict)
-    media: LazySection[MediaSettings] = _default_section(MediaSettings)
-    cluster: LazySection[ClusterSettings] = _default_section(ClusterSettings)
-    streams: LazySection[StreamSettings] = _default_section(StreamSettings)
-    tls: LazySection[TlsSettings] = _default_section(TlsSettings)
-    log: LazySection[LogSettings] = _default_section(LogSettings)
-    metrics: LazySection[MetricSettings] = _default_section(MetricSettings)
-    control: LazySection[ControlSettings] = _default_section(ControlSettings)
-    trace: LazySection[TraceSettings] = _default_section(TraceSettings)
-    webhook: LazySection[WebhookSettings] = _default_section(WebhookSettings)
-    stir: LazySection[StirSettings] = _default_section(StirSettings)
+    media: LazilyValidatedSection[MediaSettings] = _default_section(MediaSettings)
+    cluster: LazilyValidatedSection[ClusterSettings] = _default_section(ClusterSettings)
+    streams: LazilyValidatedSection[StreamSettings] = _default_section(StreamSettings)
+    tls: LazilyValidatedSection[TlsSettings] = _default_section(TlsSettings)
+    log: LazilyValidatedSection[LogSettings] = _default_section(LogSettings)
+    metrics: LazilyValidatedSection[MetricSettings] = _default_section(MetricSettings)
+    control: LazilyValidatedSection[ControlSettings] = _default_section(ControlSettings)
+    trace: LazilyValidatedSection[TraceSettings] = _default_section(TraceSettings)
+    webhook: LazilyValidatedSection[WebhookSettings] = _default_section(WebhookSettings)
+    stir: LazilyValidatedSection[StirSettings] = _default_section(StirSettings)
     path: Path = Field(default=Path("sipherd.toml"), exclude=True)
 
     @model_validator(mode="after")

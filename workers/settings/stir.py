@@ -9,11 +9,11 @@ from typing import Annotated, Final
 
 from pydantic import AfterValidator, Field, StrictStr
 
-from workers.settings.declaration import RELOADABLE, SettingValueDocLabel
+from workers.settings.declaration import RELOADABLE, SettingUnitAnnotation
 from workers.settings.extras import missing_packages_hint
 from workers.settings.value_types import FilePath, Seconds, Section, WholeSeconds
 
-FILE_SETTINGS: Final = ("key", "authorities", "revoked")
+FILE_PATH_SETTING_NAMES: Final = ("key", "authorities", "revoked")
 MAX_FILE_BYTES: Final = 1 << 20  # a reload passes the contents to all processes in shared memory
 
 _CERTIFICATE_URL_PATTERN: Final = re.compile(r"https?://[!#-;=?-~]{1,500}")
@@ -35,8 +35,8 @@ def _normalize_repository(value: str) -> str:
     return host
 
 
-Repository = Annotated[
-    StrictStr, AfterValidator(_normalize_repository), SettingValueDocLabel("host")
+CertificateRepository = Annotated[
+    StrictStr, AfterValidator(_normalize_repository), SettingUnitAnnotation("host")
 ]
 
 
@@ -69,7 +69,9 @@ class StirSettings(Section):
     timeout_seconds: Annotated[Seconds, Field(ge=0.1, le=5), RELOADABLE] = 2.0
     """How long a call waits for a certificate that is not cached."""
 
-    repositories: Annotated[tuple[Repository, ...], Field(max_length=100), RELOADABLE] = ()
+    repositories: Annotated[
+        tuple[CertificateRepository, ...], Field(max_length=100), RELOADABLE
+    ] = ()
     """Hosts from which certificates may be fetched with plain HTTP, on any port and at private
     addresses. This is meant for tests. With `host:port`, only that port is exempt."""
 
@@ -80,7 +82,7 @@ class StirSettings(Section):
         They are read once, when the configuration is validated, and are passed to the child
         processes with it. A restarted worker therefore never sees a file that was not validated.
         """
-        paths = {name: getattr(self, name) for name in FILE_SETTINGS}
+        paths = {name: getattr(self, name) for name in FILE_PATH_SETTING_NAMES}
         return {
             name: _read_size_limited_file(path) for name, path in paths.items() if path is not None
         }
@@ -109,7 +111,7 @@ def stir_errors(settings: StirSettings) -> Iterator[tuple[tuple[str, ...], str]]
     ):
         if getattr(settings, name) and not getattr(settings, needed):
             yield ("stir", name), f"[stir] {name} needs [stir] {needed}"
-    paths = {name: path for name in FILE_SETTINGS if (path := getattr(settings, name))}
+    paths = {name: path for name in FILE_PATH_SETTING_NAMES if (path := getattr(settings, name))}
     if not paths:
         return
     packages = ("cryptography", "aiohttp") if settings.authorities else ("cryptography",)

@@ -64,7 +64,7 @@ def load_crls(data: bytes) -> list[x509.CertificateRevocationList]:
 
 def _load_crl(der: bytes) -> x509.CertificateRevocationList:
     crl = x509.load_der_x509_crl(der)
-    revoked_in(crl)  # finds malformed entries now
+    revoked_certificate_ids(crl)  # finds malformed entries now
     return crl
 
 
@@ -85,7 +85,7 @@ def certificate_id(issuer: x509.Name, serial_number: int) -> CertificateId:
     return name, serial_number
 
 
-def revoked_in(crl: x509.CertificateRevocationList) -> set[CertificateId]:
+def revoked_certificate_ids(crl: x509.CertificateRevocationList) -> set[CertificateId]:
     """Return the certificates that a CRL revokes.
 
     In an indirect CRL, an entry's certificateIssuer also applies to the entries after it

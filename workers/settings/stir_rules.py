@@ -8,7 +8,7 @@ from functools import partial
 from proxy.core.context import WorkerContext
 from proxy.core.pending import Pending
 from proxy.features.lookups.http_lookup import HttpLookupClient
-from proxy.features.stir_shaken.certificates import CredentialCache
+from proxy.features.stir_shaken.certificates import SignerCertificateCache
 from proxy.features.stir_shaken.feature import StirShaken
 from proxy.features.stir_shaken.passport import PassportEncoder
 from proxy.features.stir_shaken.signing import AuthenticationService
@@ -40,11 +40,15 @@ def apply_stir_settings(
         encoder = PassportEncoder(settings.certificate_url, sign)
         feature.signer = AuthenticationService(encoder, secret, settings.fresh_seconds)
     if settings.authorities is not None:
-        start_lookup = start_lookup or partial(_start_lookup, worker, settings.timeout_seconds)
-        credentials = CredentialCache(start_lookup, es256.create_signature_check, settings.trust_id)
+        start_lookup = start_lookup or partial(
+            _start_certificate_download, worker, settings.timeout_seconds
+        )
+        credentials = SignerCertificateCache(
+            start_lookup, es256.create_signature_check, settings.trust_id
+        )
         feature.verifier = VerificationService(credentials, settings.fresh_seconds)
     worker.features[StirShaken] = feature
 
 
-def _start_lookup(worker: WorkerContext, timeout_s: float, url: str) -> Pending:
+def _start_certificate_download(worker: WorkerContext, timeout_s: float, url: str) -> Pending:
     return worker.features[HttpLookupClient].start_lookup(url, None, "", timeout_s, worker.now)

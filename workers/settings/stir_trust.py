@@ -14,9 +14,9 @@ from cryptography.x509.verification import Criticality, ExtensionPolicy
 
 from proxy.features.stir_shaken.certificates import CertificateResult
 from proxy.features.stir_shaken.verdict import (
-    BAD_IDENTITY_INFO,
-    UNSUPPORTED_CREDENTIAL,
-    VERIFIED,
+    STATUS_BAD_IDENTITY_INFO,
+    STATUS_UNSUPPORTED_CREDENTIAL,
+    STATUS_VERIFIED,
 )
 from workers.settings.stir import StirSettings
 from workers.settings.stir_files import (
@@ -24,11 +24,11 @@ from workers.settings.stir_files import (
     certificate_id,
     load_certificates,
     load_crls,
-    revoked_in,
+    revoked_certificate_ids,
 )
 
-CACHE_SECONDS: Final = 86_400
-FAILURE_CACHE_SECONDS: Final = 10
+VALID_CERTIFICATE_CACHE_S: Final = 86_400
+FAILED_CERTIFICATE_CACHE_S: Final = 10
 MAX_CHAIN_LENGTH: Final = 6
 TN_AUTH_LIST: Final = x509.ObjectIdentifier("1.3.6.1.5.5.7.1.26")  # RFC 8226 §9
 _PROVIDER_CODE_PATTERN: Final = re.compile(rb"[ -~]{1,64}")
@@ -40,7 +40,7 @@ class _CertificateRejected(Exception):
 
 def failed_certificate_result(status: int, detail: str, now: float) -> CertificateResult:
     """Return the result for a certificate that cannot be fetched or used."""
-    return CertificateResult(status, now + FAILURE_CACHE_SECONDS, detail)
+    return CertificateResult(status, now + FAILED_CERTIFICATE_CACHE_S, detail)
 
 
 class TrustStore:
@@ -51,28 +51,34 @@ class TrustStore:
         self.trust_id = settings.trust_id
         self._authorities = verification.Store(load_certificates(contents["authorities"]))
         crls = load_crls(contents["revoked"]) if "revoked" in contents else []
-        self._revoked = {item for crl in crls for item in revoked_in(crl)}
+        self._revoked_certificate_ids = {
+            item for crl in crls for item in revoked_certificate_ids(crl)
+        }
 
     def validate(self, data: bytes, now: float) -> CertificateResult:
         """Validate a downloaded file: the signer's certificate, followed by its intermediates."""
         try:
             leaf, *intermediates = load_certificates(data)
         except ValueError as error:
-            return failed_certificate_result(BAD_IDENTITY_INFO, f"the file at the URL {error}", now)
+            return failed_certificate_result(
+                STATUS_BAD_IDENTITY_INFO, f"the file at the URL {error}", now
+            )
         try:
             chain = self._build_chain(leaf, intermediates[:MAX_CHAIN_LENGTH], now)
-            public_key, provider = _public_key_of(leaf), _provider_code_of(leaf)
+            public_key, provider = _public_key_of(leaf), _service_provider_code(leaf)
         except _CertificateRejected as error:
             return failed_certificate_result(
-                UNSUPPORTED_CREDENTIAL, f"the certificate {error}", now
+                STATUS_UNSUPPORTED_CREDENTIAL, f"the certificate {error}", now
             )
         except PARSE_ERRORS:
             return failed_certificate_result(
-                UNSUPPORTED_CREDENTIAL, "the certificate is malformed", now
+                STATUS_UNSUPPORTED_CREDENTIAL, "the certificate is malformed", now
             )
         ends = [item.not_valid_after_utc.timestamp() for item in chain]
-        expires_at = min(now + CACHE_SECONDS, *ends)
-        return CertificateResult(VERIFIED, expires_at, "", public_key, provider, self.trust_id)
+        expires_at = min(now + VALID_CERTIFICATE_CACHE_S, *ends)
+        return CertificateResult(
+            STATUS_VERIFIED, expires_at, "", public_key, provider, self.trust_id
+        )
 
     def _build_chain(
         self, leaf: x509.Certificate, intermediates: list[x509.Certificate], now: float
@@ -90,14 +96,17 @@ class TrustStore:
             .store(self._authorities)
             .time(time)
             .max_chain_depth(MAX_CHAIN_LENGTH)
-            .extension_policies(ca_policy=_AUTHORITY_POLICY, ee_policy=_SIGNER_POLICY)
+            .extension_policies(ca_policy=_CA_EXTENSION_POLICY, ee_policy=_LEAF_EXTENSION_POLICY)
             .build_client_verifier()
         )
         try:
             chain = verifier.verify(leaf, intermediates).chain
         except verification.VerificationError:
             raise _CertificateRejected("has no valid chain to a trusted authority") from None
-        if any(certificate_id(item.issuer, item.serial_number) in self._revoked for item in chain):
+        if any(
+            certificate_id(item.issuer, item.serial_number) in self._revoked_certificate_ids
+            for item in chain
+        ):
             raise _CertificateRejected("or one of its issuers is revoked")
         return chain
 
@@ -109,7 +118,7 @@ def _public_key_of(leaf: x509.Certificate) -> str:
     return key.public_bytes(Encoding.X962, PublicFormat.UncompressedPoint).hex()
 
 
-def _provider_code_of(leaf: x509.Certificate) -> str:
+def _service_provider_code(leaf: x509.Certificate) -> str:
     """Return the service provider code, which must be the only entry of the TNAuthList."""
     try:
         der = leaf.extensions.get_extension_for_oid(TN_AUTH_LIST).value.public_bytes()
@@ -135,12 +144,16 @@ def _require_ca(policy: object, certificate: object, value: x509.BasicConstraint
         raise ValueError("the issuer is not a certificate authority")
 
 
-def _require_cert_sign(policy: object, certificate: object, value: x509.KeyUsage | None) -> None:
+def _require_key_cert_sign_usage(
+    policy: object, certificate: object, value: x509.KeyUsage | None
+) -> None:
     if value is not None and not value.key_cert_sign:
         raise ValueError("the issuer may not sign certificates")
 
 
-def _require_signature(policy: object, certificate: object, value: x509.KeyUsage | None) -> None:
+def _require_digital_signature_usage(
+    policy: object, certificate: object, value: x509.KeyUsage | None
+) -> None:
     if value is not None and not value.digital_signature:
         raise ValueError("the key may not be used for signatures")
 
@@ -150,9 +163,9 @@ def _require_signature(policy: object, certificate: object, value: x509.KeyUsage
 _COMMON_EXTENSION_POLICY: Final = ExtensionPolicy.permit_all().may_be_present(
     x509.CertificatePolicies, Criticality.AGNOSTIC, None
 )
-_AUTHORITY_POLICY: Final = _COMMON_EXTENSION_POLICY.require_present(
+_CA_EXTENSION_POLICY: Final = _COMMON_EXTENSION_POLICY.require_present(
     x509.BasicConstraints, Criticality.AGNOSTIC, _require_ca
-).may_be_present(x509.KeyUsage, Criticality.AGNOSTIC, _require_cert_sign)
-_SIGNER_POLICY: Final = _COMMON_EXTENSION_POLICY.may_be_present(
-    x509.KeyUsage, Criticality.AGNOSTIC, _require_signature
+).may_be_present(x509.KeyUsage, Criticality.AGNOSTIC, _require_key_cert_sign_usage)
+_LEAF_EXTENSION_POLICY: Final = _COMMON_EXTENSION_POLICY.may_be_present(
+    x509.KeyUsage, Criticality.AGNOSTIC, _require_digital_signature_usage
 )

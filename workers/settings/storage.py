@@ -11,11 +11,11 @@ from proxy.storage.modes import (
     MIRRORED_TO_DB_MODES,
     NO_DB,
     SQL_ONLY,
-    DatabaseSelection,
+    DatabaseSelectionMode,
     DialogMode,
     LocationMode,
 )
-from workers.settings.declaration import RELOADABLE, SettingValueDocLabel
+from workers.settings.declaration import RELOADABLE, SettingUnitAnnotation
 from workers.settings.value_types import (
     Bytes,
     DatabaseUrl,
@@ -61,7 +61,7 @@ class StorageSettings(Section):
     a domain.
     """
 
-    policy: DatabaseSelection = "failover"
+    policy: DatabaseSelectionMode = "failover"
     """How multiple databases are used; see
     docs/storage.md#multiple-databases-and-database-failover.
     """
@@ -198,7 +198,7 @@ class DialogSettings(Section):
 
     cdr_variables: Annotated[
         tuple[StrictStr, ...],
-        SettingValueDocLabel("name"),
+        SettingUnitAnnotation("name"),
         Field(max_length=32, examples=[["account"]]),
     ] = ()
     """Dialog variables to include in CDRs."""

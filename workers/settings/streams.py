@@ -6,7 +6,7 @@ from urllib.parse import urlsplit
 
 from pydantic import AfterValidator, Field, StrictBool, StrictStr, model_validator
 
-from workers.settings.declaration import SettingValueDocLabel
+from workers.settings.declaration import SettingUnitAnnotation
 from workers.settings.value_types import (
     Bytes,
     FilePath,
@@ -92,7 +92,7 @@ class StreamSettings(Section):
     servers that pass the client address in X-Forwarded-For.
     """
 
-    origins: Annotated[tuple[Origin, ...], SettingValueDocLabel("URL")] = ()
+    origins: Annotated[tuple[Origin, ...], SettingUnitAnnotation("URL")] = ()
     """Origins that may open WebSocket connections, such as `"https://phone.example.com"`. Empty:
     any origin.
     """
@@ -107,7 +107,9 @@ class StreamSettings(Section):
     Raise it for trunks that send no keepalives.
     """
 
-    udp_bytes: Annotated[WholeNumber, Field(ge=0, le=65_535), SettingValueDocLabel("bytes")] = 1_300
+    udp_bytes: Annotated[WholeNumber, Field(ge=0, le=65_535), SettingUnitAnnotation("bytes")] = (
+        1_300
+    )
     """Requests to a carrier that exceed this size are tried over TCP first; see
     docs/transports.md#transport-selection. 0: use UDP for any size.
     """
@@ -115,7 +117,7 @@ class StreamSettings(Section):
     unsent_bytes: Annotated[Bytes, Field(ge=65_536, le=1 << 26)] = 1 << 18
     """Maximum unsent data per connection. A peer that exceeds it by not reading is disconnected."""
 
-    memory_mb: Annotated[WholeNumber, Field(ge=64, le=1_048_576), SettingValueDocLabel("MiB")] = (
+    memory_mb: Annotated[WholeNumber, Field(ge=64, le=1_048_576), SettingUnitAnnotation("MiB")] = (
         4_096
     )
     """Memory limit per process. A TLS connection takes about 17 kB."""
@@ -156,7 +158,7 @@ class TlsSettings(Section):
 
     more: Annotated[
         tuple[CertificatePair, ...],
-        SettingValueDocLabel("pair"),
+        SettingUnitAnnotation("pair"),
         Field(max_length=256, examples=[[{"certificate": "rsa.pem", "key": "rsa.key"}]]),
     ] = ()
     """Additional certificates with their keys: for other server names, or an RSA certificate for

@@ -56,7 +56,7 @@ def runtime_dir(path: Path) -> Path:
     try:
         node = tomllib.loads(text).get("node", {})
     except tomllib.TOMLDecodeError:
-        node = _salvage_node_section(text)
+        node = _node_section_from_invalid_toml(text)
     value = (
         node.get("runtime_dir", DEFAULT_RUNTIME_DIR)
         if isinstance(node, dict)
@@ -69,7 +69,7 @@ def runtime_dir(path: Path) -> Path:
     return Path(os.path.normpath(path.parent / value))
 
 
-def _salvage_node_section(text: str) -> object:
+def _node_section_from_invalid_toml(text: str) -> object:
     """Extract `[node] runtime_dir` from a file that is not valid TOML as a whole."""
     if number := find_key_lines(text).get(("node", "runtime_dir")):
         with suppress(tomllib.TOMLDecodeError):

@@ -4,7 +4,7 @@ from typing import Annotated, Final
 
 from pydantic import AfterValidator, Field, StrictStr
 
-from workers.settings.declaration import RELOADABLE, SettingValueDocLabel
+from workers.settings.declaration import RELOADABLE, SettingUnitAnnotation
 from workers.settings.value_types import Section, WholeSeconds, parse_endpoint
 
 HEP_PORT: Final = 9060
@@ -24,7 +24,7 @@ class TraceSettings(Section):
 
     hep: Annotated[
         Annotated[StrictStr, AfterValidator(normalize_hep_collector)] | None,
-        SettingValueDocLabel("address"),
+        SettingUnitAnnotation("address"),
         Field(examples=["udp:192.0.2.70:9060"]),
         RELOADABLE,
     ] = None

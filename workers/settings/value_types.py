@@ -23,7 +23,7 @@ from pydantic import (
 
 from proxy.limits.source import Network
 from workers.settings.database_url import parse_database_url, resolve_secret
-from workers.settings.declaration import SettingValueDocLabel
+from workers.settings.declaration import SettingUnitAnnotation
 
 SIP_PORT = 5060
 SIPS_PORT = 5061
@@ -31,7 +31,7 @@ WS_PORT = 80
 WSS_PORT = 443
 SIP_LISTENER_PORTS = frozenset({SIP_PORT, SIPS_PORT, WS_PORT, WSS_PORT})
 DNS_PORT = 53
-BROADCAST = ipaddress.ip_address("255.255.255.255")
+IPV4_BROADCAST_ADDRESS = ipaddress.ip_address("255.255.255.255")
 _DOMAIN_PATTERN = re.compile(
     r"[a-z0-9](?:[a-z0-9_-]*[a-z0-9])?(?:\.[a-z0-9](?:[a-z0-9_-]*[a-z0-9])?)*\.?"
 )
@@ -70,7 +70,7 @@ def parse_endpoint(value: object, default_port: int = SIP_PORT) -> Endpoint:
         ) from None
     if address.is_unspecified and default_port in SIP_LISTENER_PORTS:
         raise ValueError("is a wildcard address, but Via needs a specific one: list each address")
-    if address.is_multicast or address == BROADCAST or "%" in host:
+    if address.is_multicast or address == IPV4_BROADCAST_ADDRESS or "%" in host:
         raise ValueError("must be a unicast address without a zone")
     return Endpoint(str(address), port)
 
@@ -171,54 +171,54 @@ def validate_directory_path(value: Path) -> Path:
     return value
 
 
-FilePath = Annotated[Path, BeforeValidator(_resolve_path), SettingValueDocLabel("file")]
+FilePath = Annotated[Path, BeforeValidator(_resolve_path), SettingUnitAnnotation("file")]
 Domain = Annotated[
-    StrictStr, AfterValidator(_normalize_domain), SettingValueDocLabel("domain name")
+    StrictStr, AfterValidator(_normalize_domain), SettingUnitAnnotation("domain name")
 ]
 ListenAddress = Annotated[
     Endpoint,
     BeforeValidator(partial(_parse_listen_address, SIP_PORT)),
-    SettingValueDocLabel("address"),
+    SettingUnitAnnotation("address"),
 ]
 Secret = Annotated[
-    StrictStr, BeforeValidator(_resolve_secret_setting), SettingValueDocLabel("text")
+    StrictStr, BeforeValidator(_resolve_secret_setting), SettingUnitAnnotation("text")
 ]
 TlsAddress = Annotated[
     Endpoint,
     BeforeValidator(partial(_parse_listen_address, SIPS_PORT)),
-    SettingValueDocLabel("address"),
+    SettingUnitAnnotation("address"),
 ]
 WsAddress = Annotated[
     Endpoint,
     BeforeValidator(partial(_parse_listen_address, WS_PORT)),
-    SettingValueDocLabel("address"),
+    SettingUnitAnnotation("address"),
 ]
 WssAddress = Annotated[
     Endpoint,
     BeforeValidator(partial(_parse_listen_address, WSS_PORT)),
-    SettingValueDocLabel("address"),
+    SettingUnitAnnotation("address"),
 ]
 DatabaseUrl = Annotated[
-    StrictStr, BeforeValidator(_resolve_database_url), SettingValueDocLabel("URL")
+    StrictStr, BeforeValidator(_resolve_database_url), SettingUnitAnnotation("URL")
 ]
 NameServer = Annotated[
-    Endpoint, BeforeValidator(_parse_name_server), SettingValueDocLabel("address")
+    Endpoint, BeforeValidator(_parse_name_server), SettingUnitAnnotation("address")
 ]
 NetworkAddress = Annotated[
-    Network, BeforeValidator(_parse_network), SettingValueDocLabel("network")
+    Network, BeforeValidator(_parse_network), SettingUnitAnnotation("network")
 ]
-EmergencyName = Annotated[
-    StrictStr, AfterValidator(_normalize_emergency_name), SettingValueDocLabel("name")
+EmergencyDestination = Annotated[
+    StrictStr, AfterValidator(_normalize_emergency_name), SettingUnitAnnotation("name")
 ]
 ProfileName = Annotated[
-    StrictStr, AfterValidator(_validate_profile_name), SettingValueDocLabel("name")
+    StrictStr, AfterValidator(_validate_profile_name), SettingUnitAnnotation("name")
 ]
 WholeNumber = StrictInt
 Fraction = Annotated[float, Field(strict=True, allow_inf_nan=False)]
-Seconds = Annotated[Fraction, SettingValueDocLabel("s")]
-WholeSeconds = Annotated[WholeNumber, SettingValueDocLabel("s")]
-Milliseconds = Annotated[WholeNumber, SettingValueDocLabel("ms")]
-Bytes = Annotated[WholeNumber, SettingValueDocLabel("bytes")]
+Seconds = Annotated[Fraction, SettingUnitAnnotation("s")]
+WholeSeconds = Annotated[WholeNumber, SettingUnitAnnotation("s")]
+Milliseconds = Annotated[WholeNumber, SettingUnitAnnotation("ms")]
+Bytes = Annotated[WholeNumber, SettingUnitAnnotation("bytes")]
 
 
 class Section(BaseModel):

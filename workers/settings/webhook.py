@@ -83,17 +83,17 @@ EVENT_DESCRIPTIONS: Final[dict[EventName, tuple[str, str]]] = {
         "`peer`",
     ),
 }
-EVENTS: Final[tuple[EventName, ...]] = tuple(EVENT_DESCRIPTIONS)
-SECRET_PREFIX: Final = "whsec_"
+WEBHOOK_EVENT_NAMES: Final[tuple[EventName, ...]] = tuple(EVENT_DESCRIPTIONS)
+WEBHOOK_SECRET_PREFIX: Final = "whsec_"
 
 
 def decode_webhook_secret(secret: str) -> bytes:
     """Decode a "whsec_" secret into the signing key. Raise ValueError if it is invalid."""
     try:
-        key = base64.b64decode(secret.removeprefix(SECRET_PREFIX), validate=True)
+        key = base64.b64decode(secret.removeprefix(WEBHOOK_SECRET_PREFIX), validate=True)
     except binascii.Error:
         key = b""
-    if not secret.startswith(SECRET_PREFIX) or len(key) < 16:
+    if not secret.startswith(WEBHOOK_SECRET_PREFIX) or len(key) < 16:
         raise ValueError(
             "must be whsec_ followed by at least 16 bytes in base64: `openssl rand -base64 32`"
         )
@@ -128,7 +128,7 @@ class WebhookSettings(Section):
     signed.
     """
 
-    events: Annotated[tuple[EventName, ...], Field(min_length=1), RELOADABLE] = EVENTS
+    events: Annotated[tuple[EventName, ...], Field(min_length=1), RELOADABLE] = WEBHOOK_EVENT_NAMES
     """Event types to send."""
 
     batch: Annotated[WholeNumber, Field(ge=1, le=1_000), RELOADABLE] = 100

@@ -15,10 +15,10 @@ from typing import Any, Final, NamedTuple
 import orjson
 from sqlalchemy import Connection, Table, delete, insert, literal, select
 
-from proxy.dialog.supersession import CdrFields, call_identity_of_cdr, cdr_rank
+from proxy.dialog.supersession import CdrFields, call_key_of_cdr, cdr_precedence
 from proxy.storage import schema
 
-RETENTION_S: Final = 7 * 86_400
+CDR_INDEX_RETENTION_S: Final = 7 * 86_400
 ROW_KEY_COLUMNS: Final = ("callid", "from_tag", "to_tag", "sip_code", "time")
 _cdr_index_table: Final = schema.cdr_index
 
@@ -40,13 +40,13 @@ def select_new_rows(
     best: dict[int, CdrRow] = {}
     for row in rows:
         call = _call_identity_hash(row.cdr)
-        if call not in best or cdr_rank(row.cdr) > cdr_rank(best[call].cdr):
+        if call not in best or cdr_precedence(row.cdr) > cdr_precedence(best[call].cdr):
             best[call] = row
     _cdr_index_table.create(connection, checkfirst=True)
     for stored in connection.execute(
         select(_cdr_index_table).where(_cdr_index_table.c.id.in_(best))
     ).all():
-        if cdr_rank(best[stored.id].cdr) <= stored.cdr_rank:
+        if cdr_precedence(best[stored.id].cdr) <= stored.cdr_rank:
             del best[stored.id]
         else:
             table_name, values = orjson.loads(stored.row_key)
@@ -56,7 +56,7 @@ def select_new_rows(
         entries = [_index_entry(call, row) for call, row in best.items()]
         connection.execute(insert(_cdr_index_table), entries)
         # by the oldest of the batch, because one node's clock may have been far ahead
-        cutoff = min(entry["ended_at"] for entry in entries) - RETENTION_S
+        cutoff = min(entry["ended_at"] for entry in entries) - CDR_INDEX_RETENTION_S
         connection.execute(
             delete(_cdr_index_table).where(_cdr_index_table.c.ended_at < max(cutoff, 0))
         )
@@ -64,7 +64,7 @@ def select_new_rows(
 
 
 def _call_identity_hash(cdr: CdrFields) -> int:
-    digest = blake2b(call_identity_of_cdr(cdr).encode(), digest_size=8).digest()
+    digest = blake2b(call_key_of_cdr(cdr).encode(), digest_size=8).digest()
     return int.from_bytes(digest, "big") >> 1
 
 
@@ -72,7 +72,7 @@ def _index_entry(call_hash: int, row: CdrRow) -> dict[str, Any]:
     key = {name: row.values[name] for name in ROW_KEY_COLUMNS if name in row.values}
     return {
         "id": call_hash,
-        "cdr_rank": cdr_rank(row.cdr),
+        "cdr_rank": cdr_precedence(row.cdr),
         "row_key": orjson.dumps([row.table_name, key]).decode(),
         "ended_at": int(row.cdr["end"]),
     }

@@ -13,7 +13,7 @@ from typing import Final, NamedTuple
 from proxy.dialog.supersession import CdrFields, parse_cdr_line
 from workers.system.rotated_files import list_recent_rotated_files
 
-CDRS_PER_TRANSACTION: Final = 500
+CDRS_PER_SQL_TRANSACTION: Final = 500
 MAX_LINE_BYTES: Final = 1 << 20
 DAMAGED_GZIP_ERRORS: Final = (EOFError, gzip.BadGzipFile, zlib.error)
 
@@ -126,7 +126,7 @@ def _read_lines(file: BufferedIOBase, position: int) -> Iterator[bytes]:
     """Yield a batch of complete lines, up to the end of the file or of its readable part."""
     with suppress(*DAMAGED_GZIP_ERRORS):
         file.seek(position)
-        for _ in range(CDRS_PER_TRANSACTION):
+        for _ in range(CDRS_PER_SQL_TRANSACTION):
             line = file.readline(MAX_LINE_BYTES)
             if not line.endswith(b"\n"):
                 return

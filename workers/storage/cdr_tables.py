@@ -26,11 +26,12 @@ from workers.storage.circuit_breaker import DatabaseUnavailable
 from workers.storage.database import Database, SqlStatementRejected
 from workers.storage.database_clock import DatabaseClock
 
-POLL_INTERVAL_S: Final = 1.0
-REJECTED_RETRY_S: Final = 30.0  # delay before retrying a database that rejected the rows
+CDR_FILE_POLL_INTERVAL_S: Final = 1.0
+# delay before retrying a database that rejected the rows
+REJECTED_WRITE_RETRY_DELAY_S: Final = 30.0
 # added to the node id for the row that stores `first_call_end_ms`
-END_TIME_ROW_ID_OFFSET: Final = 1 << 30
-_progress_columns: Final = schema.accounted.c
+CALL_END_TIME_PROGRESS_ROW_OFFSET: Final = 1 << 30
+_copy_progress_table_columns: Final = schema.accounted.c
 
 
 def _cdr_to_row(
@@ -71,7 +72,7 @@ def _cdr_to_row(
     return row
 
 
-def _file_change_token(path: Path) -> tuple[int, int, int]:
+def _file_stat_signature(path: Path) -> tuple[int, int, int]:
     """Return a value that changes when a CDR is appended or the file is rotated.
 
     After a rotation the file is missing until the next CDR, but the rotated one may be unfinished.
@@ -84,13 +85,15 @@ class CdrTableWriter:
     """Copies new lines of the CDR file to every SQL database."""
 
     def __init__(self, child: ChildProcessContext, databases: list[Database]) -> None:
-        self._child = child
+        self._process_context = child
         dialog = child.config.dialog
-        self._path = dialog.cdr_file if dialog.cdr_tables else None
-        self._next_poll_at = dict.fromkeys(databases, 0.0)
-        self._readers = {each: CdrFileReader(self._path) for each in databases if self._path}
-        # the `_file_change_token` when each database last caught up
-        self._copied_file_state_by_db: dict[Database, tuple[int, int, int]] = {}
+        self._cdr_file_path = dialog.cdr_file if dialog.cdr_tables else None
+        self._next_copy_at_by_database = dict.fromkeys(databases, 0.0)
+        self._cdr_file_reader_by_database = {
+            each: CdrFileReader(self._cdr_file_path) for each in databases if self._cdr_file_path
+        }
+        # the `_file_stat_signature` when each database last caught up
+        self._last_copied_file_stat_by_database: dict[Database, tuple[int, int, int]] = {}
         # by database and table name: a description of the columns, and the table built from it
         self._tables: dict[tuple[Engine, str], tuple[str, Table]] = {}
         # why a database has not taken the latest CDRs
@@ -102,27 +105,27 @@ class CdrTableWriter:
         Return True if more CDRs may be waiting.
         """
         has_more = False
-        for database, at in self._next_poll_at.items():
-            if self._path is None or now < at or not database.is_available():
+        for database, at in self._next_copy_at_by_database.items():
+            if self._cdr_file_path is None or now < at or not database.is_available():
                 continue
-            self._next_poll_at[database] = now + POLL_INTERVAL_S
+            self._next_copy_at_by_database[database] = now + CDR_FILE_POLL_INTERVAL_S
             try:
-                state = _file_change_token(self._path)
-                if self._copied_file_state_by_db.get(database) == state:
+                state = _file_stat_signature(self._cdr_file_path)
+                if self._last_copied_file_stat_by_database.get(database) == state:
                     continue
                 if not database.is_writable():
                     continue
                 has_written = self._write_batch(database)
                 self.error_by_database.pop(database, None)
                 if has_written:
-                    self._next_poll_at[database] = now
+                    self._next_copy_at_by_database[database] = now
                     has_more = True
                 else:
-                    self._copied_file_state_by_db[database] = state
+                    self._last_copied_file_stat_by_database[database] = state
             except SqlStatementRejected as error:
-                self._next_poll_at[database] = now + REJECTED_RETRY_S
+                self._next_copy_at_by_database[database] = now + REJECTED_WRITE_RETRY_DELAY_S
                 self.error_by_database[database] = str(error)
-                self._child.log.error(
+                self._process_context.log.error(
                     "cannot write CDRs, will retry", database=database.name, reason=error
                 )
             except DatabaseUnavailable as error:  # for example, its disk is full
@@ -136,22 +139,24 @@ class CdrTableWriter:
 
         Return False if there was nothing to write.
         """
-        copy_batch = partial(self._copy_batch, self._readers[database])
+        copy_batch = partial(
+            self._copy_cdr_batch_to_tables, self._cdr_file_reader_by_database[database]
+        )
         try:
             return database.run_in_transaction(copy_batch)
         except SqlStatementRejected:
             return database.run_in_transaction(partial(copy_batch, ascii_only=True))
 
-    def _copy_batch(
+    def _copy_cdr_batch_to_tables(
         self, reader: CdrFileReader, connection: Connection, ascii_only: bool = False
     ) -> bool:
-        node = self._child.config.node.id
+        node = self._process_context.config.node.id
         schema.accounted.create(connection, checkfirst=True)
-        ours = _progress_columns.id.in_((node, node + END_TIME_ROW_ID_OFFSET))
+        ours = _copy_progress_table_columns.id.in_((node, node + CALL_END_TIME_PROGRESS_ROW_OFFSET))
         query = (
-            select(_progress_columns.first, _progress_columns.position)
+            select(_copy_progress_table_columns.first, _copy_progress_table_columns.position)
             .where(ours)
-            .order_by(_progress_columns.id)
+            .order_by(_copy_progress_table_columns.id)
         )
         notes = connection.execute(query).all()
         first_ms = notes[1].position if len(notes) > 1 else 0  # earlier versions wrote only one row
@@ -167,7 +172,7 @@ class CdrTableWriter:
         connection.execute(delete(schema.accounted).where(ours))
         both = [
             (node, next_position.first_dialog_id, next_position.byte_offset),
-            (node + END_TIME_ROW_ID_OFFSET, "", next_position.first_call_end_ms),
+            (node + CALL_END_TIME_PROGRESS_ROW_OFFSET, "", next_position.first_call_end_ms),
         ]
         connection.execute(insert(schema.accounted).values(both))
         return True
@@ -176,13 +181,13 @@ class CdrTableWriter:
         self, connection: Connection, cdrs: list[CdrFields], ascii_only: bool
     ) -> Iterator[tuple[Table, list[dict[str, Any]]]]:
         clock = DatabaseClock(connection.dialect)
-        clock.query_time(connection)
+        clock.fetch_server_time(connection)
         tables = {name: self._reflect_table(connection, name) for name in ("acc", "missed_calls")}
         rows = []
         for cdr in cdrs:
             name = "missed_calls" if cdr["answer"] is None else "acc"
             rows.append(CdrRow(cdr, name, _cdr_to_row(cdr, tables[name], clock, ascii_only)))
-        if self._child.config.is_content_replicated("dialogs"):
+        if self._process_context.config.is_content_replicated("dialogs"):
             rows = select_new_rows(connection, tables, rows)
         for name, table in tables.items():
             yield table, [row.values for row in rows if row.table_name == name]

@@ -13,7 +13,7 @@ from workers.runtime.logs import Log
 INITIAL_BACKOFF_S: Final = 0.25
 MAX_BACKOFF_S: Final = 5.0
 # failures this close together extend one backoff, despite successes between
-FAILURE_STREAK_WINDOW_S: Final = 60.0
+BACKOFF_RESET_AFTER_S: Final = 60.0
 
 
 class DatabaseUnavailable(Exception):
@@ -34,7 +34,7 @@ class CircuitBreaker:
     def __init__(self, random_float: Callable[[], float]) -> None:
         # jitter from 0 to 1, so that nodes do not all reconnect at once
         self._random_jitter = random_float
-        self.failures = 0
+        self.consecutive_failure_count = 0
         self.failure_streak = 0
         self.failed_at = 0.0
         self.retry_at = 0.0
@@ -46,19 +46,19 @@ class CircuitBreaker:
         The operator must not have disabled it, and it must either be up or have reached its retry
         time.
         """
-        return self.is_enabled and (self.failures == 0 or now >= self.retry_at)
+        return self.is_enabled and (self.consecutive_failure_count == 0 or now >= self.retry_at)
 
     def record_success(self) -> None:
         """Record a successful operation, which closes the breaker."""
-        self.failures = 0
+        self.consecutive_failure_count = 0
 
     def record_failure(self, now: float) -> None:
         """Record a failure and schedule the next attempt with exponential backoff."""
         self.failure_streak = (
-            self.failure_streak + 1 if now - self.failed_at < FAILURE_STREAK_WINDOW_S else 1
+            self.failure_streak + 1 if now - self.failed_at < BACKOFF_RESET_AFTER_S else 1
         )
         delay = min(MAX_BACKOFF_S, INITIAL_BACKOFF_S * 2.0 ** min(self.failure_streak - 1, 10))
-        self.failures += 1
+        self.consecutive_failure_count += 1
         self.failed_at = now
         self.retry_at = now + delay * (0.5 + self._random_jitter() / 2)
 
@@ -81,9 +81,9 @@ class MonitoredDatabase:
         self.breaker = CircuitBreaker(random.random)
         self.last_error = ""
         self.is_read_only = False  # result of the last role check
-        self.retry_count = 0  # operations retried after a conflict
+        self.conflict_retry_count = 0  # operations retried after a conflict
         self._is_outage_logged = False  # whether the outage has been logged
-        self._rejects_writes = False  # whether a failed write caused the outage
+        self._is_outage_from_failed_write = False  # whether a failed write caused the outage
         # None: no probe; False: probe running; True: probe succeeded
         self._has_probe_succeeded: bool | None = None
 
@@ -100,7 +100,7 @@ class MonitoredDatabase:
 
     def is_available(self) -> bool:
         """Return True if the database may be used, starting a background probe if it was down."""
-        if not self.breaker.failures or self._has_probe_succeeded is True:
+        if not self.breaker.consecutive_failure_count or self._has_probe_succeeded is True:
             return self.breaker.is_enabled
         if self._has_probe_succeeded is None and self.breaker.allows_attempt(time.monotonic()):
             self._has_probe_succeeded = False
@@ -134,9 +134,9 @@ class MonitoredDatabase:
         A database that rejects writes, such as a full or read-only one, is not reported as
         recovered after a mere read.
         """
-        if self._is_outage_logged and (is_write or not self._rejects_writes):
+        if self._is_outage_logged and (is_write or not self._is_outage_from_failed_write):
             self.log.notice("database is up again", database=self.name)
-            self._is_outage_logged = self._rejects_writes = False
+            self._is_outage_logged = self._is_outage_from_failed_write = False
         self.breaker.record_success()
         self._has_probe_succeeded = None
 
@@ -145,7 +145,7 @@ class MonitoredDatabase:
 
         `is_write` says whether the operation was a write.
         """
-        self._rejects_writes |= is_write
+        self._is_outage_from_failed_write |= is_write
         if not self._is_outage_logged:
             self._is_outage_logged = True
             self.log.error("database is down", database=self.name, error=self.last_error)

@@ -16,7 +16,7 @@ from sqlalchemy.pool import NullPool
 from sqlalchemy.sql.expression import Executable
 
 from proxy.limits.counters import SQL_SLOW_QUERIES, SQL_TOTAL_QUERIES
-from proxy.limits.measures import SLOW_THRESHOLD_US
+from proxy.limits.measures import SLOW_OPERATION_THRESHOLD_US
 from proxy.shm.process_table import Counters
 from workers.runtime.logs import Log
 from workers.storage.circuit_breaker import DatabaseUnavailable, MonitoredDatabase, ReadOnlyDatabase
@@ -33,16 +33,17 @@ CONNECT_TIMEOUT_S: Final = 2
 # below [workers] hang_seconds, so a hung database does not get the process killed
 STATEMENT_TIMEOUT_S: Final = 4
 MAX_TRANSACTION_ATTEMPTS: Final = 5
-RETRY_WINDOW_S: Final = 2.0  # no retries after this long, so that the heartbeat stays current
+# no retries after this long, so that the heartbeat stays current
+MAX_TRANSACTION_RETRY_TIME_S: Final = 2.0
 # a firewall may have dropped a connection that was idle for longer
 MAX_CONNECTION_IDLE_S: Final = 30.0
 # idle time within a transaction before the database rolls it back
 IDLE_TRANSACTION_TIMEOUT_S: Final = 5
 LOCK_WAIT_TIMEOUT_S: Final = 1  # wait for rows locked by another transaction
-SQLITE_BUSY_MS: Final = 1_000
-SQLITE_STEPS_PER_CHECK: Final = 10_000  # SQLite VM steps between deadline checks
-WRITE_KEYWORDS: Final = ("INSERT", "UPDATE", "DELETE", "REPLACE")
-SLOW_QUERY_S: Final = SLOW_THRESHOLD_US / 1_000_000
+SQLITE_BUSY_TIMEOUT_MS: Final = 1_000
+SQLITE_VM_STEPS_PER_TIMEOUT_CHECK: Final = 10_000  # SQLite VM steps between deadline checks
+SQL_WRITE_KEYWORDS: Final = ("INSERT", "UPDATE", "DELETE", "REPLACE")
+SLOW_QUERY_S: Final = SLOW_OPERATION_THRESHOLD_US / 1_000_000
 READ_ONLY_CHECK_INTERVAL_S: Final = 1.0  # interval between checks whether a server is read-only
 READ_ONLY_ERROR: Final = "the server is read-only"
 # MySQL lets privileged users write despite `read_only`, so a failing write is not a reliable sign.
@@ -104,7 +105,7 @@ class Database(MonitoredDatabase):
         super().__init__(redact_url(self.url), log)
         self.runs_policy_sql = is_read_only or runs_policy_sql
         self.engine = make_engine(self.url, is_read_only)
-        self._is_read_connection = is_read_only
+        self._is_opened_read_only = is_read_only
         self.autocommits = False  # True: `run_in_transaction` saves the BEGIN and the COMMIT
         self._session_limits_sql = ""  # the last SET statement on the current MySQL connection
         self._next_read_only_check_at = inf if self.engine.dialect.name == "sqlite" else 0.0
@@ -129,7 +130,7 @@ class Database(MonitoredDatabase):
         """
         if not self.is_available():
             raise DatabaseUnavailable(self.last_error)
-        until = time.monotonic() + RETRY_WINDOW_S
+        until = time.monotonic() + MAX_TRANSACTION_RETRY_TIME_S
         self._transaction_has_writes = False
         for attempt in range(1, MAX_TRANSACTION_ATTEMPTS + 1):
             try:
@@ -140,8 +141,8 @@ class Database(MonitoredDatabase):
             except UnicodeEncodeError as error:  # the URL's `charset` cannot encode the text
                 raise UnsupportedCharacters(str(error)) from None
             except SQLAlchemyError as error:
-                if is_read_only_error(error) and not self._is_read_connection:
-                    self._on_read_only_checked(is_read_only=True)
+                if is_read_only_error(error) and not self._is_opened_read_only:
+                    self._apply_read_only_check_result(is_read_only=True)
                     raise ReadOnlyDatabase(self.last_error) from None
                 fault = self._classify_error(error, read_only)
                 self.last_error = database_error_text(error)
@@ -155,7 +156,7 @@ class Database(MonitoredDatabase):
                 ):
                     break
                 self._roll_back()
-                self.retry_count += 1
+                self.conflict_retry_count += 1
                 time.sleep(random.random() * 0.005 * 2**attempt)
             else:
                 self.on_success(self._transaction_has_writes)
@@ -175,25 +176,25 @@ class Database(MonitoredDatabase):
         if time.monotonic() >= self._next_read_only_check_at:
             if self.is_read_only and not self.runs_policy_sql:
                 self._next_read_only_check_at = inf
-                threading.Thread(target=self._watch_for_promotion, daemon=True).start()
+                threading.Thread(target=self._watch_for_promotion_to_primary, daemon=True).start()
                 return False
             try:
-                self._on_read_only_checked(
+                self._apply_read_only_check_result(
                     self.run_in_transaction(is_read_only_server, read_only=True)
                 )
             except DatabaseUnavailable:
                 return False
             except SqlStatementRejected:  # an SQL proxy may not pass the query on
-                self._on_read_only_checked(is_read_only=False)
+                self._apply_read_only_check_result(is_read_only=False)
         return not self.is_read_only
 
     def is_standby(self) -> bool:
         """Return True if the server is known to be a standby or read-only, not merely down."""
         return not self.is_writable() and self.is_read_only  # is_writable() updates the role
 
-    def _on_read_only_checked(self, is_read_only: bool) -> None:
+    def _apply_read_only_check_result(self, is_read_only: bool) -> None:
         self._next_read_only_check_at = time.monotonic() + READ_ONLY_CHECK_INTERVAL_S
-        if is_read_only and not self._is_read_connection:
+        if is_read_only and not self._is_opened_read_only:
             # Behind a load balancer or a virtual IP, a new connection may reach the new primary.
             self.drop_connection()
         self._set_read_only(is_read_only)
@@ -206,7 +207,7 @@ class Database(MonitoredDatabase):
             self.last_error = READ_ONLY_ERROR
         self.is_read_only = is_read_only
 
-    def _watch_for_promotion(self) -> None:
+    def _watch_for_promotion_to_primary(self) -> None:
         """Check on a separate connection whether a read-only server accepts writes again."""
         try:
             with self.engine.connect() as connection:
@@ -240,7 +241,9 @@ class Database(MonitoredDatabase):
         until = time.monotonic() + seconds
         if connection.dialect.name == "sqlite":
             driver: Any = connection.connection.driver_connection
-            driver.set_progress_handler(lambda: time.monotonic() > until, SQLITE_STEPS_PER_CHECK)
+            driver.set_progress_handler(
+                lambda: time.monotonic() > until, SQLITE_VM_STEPS_PER_TIMEOUT_CHECK
+            )
             return
         milliseconds = max(1, round(seconds * 1_000))
         if dialect_family(connection.dialect) == "postgresql":
@@ -278,7 +281,7 @@ class Database(MonitoredDatabase):
         return fault
 
     def _on_statement(self, _: Any, __: Any, statement: str, *___: Any) -> None:
-        self._transaction_has_writes |= statement.startswith(WRITE_KEYWORDS)
+        self._transaction_has_writes |= statement.startswith(SQL_WRITE_KEYWORDS)
 
     def _run_with_reconnect(self, operation: Callable[[Connection], ResultT]) -> ResultT:
         """Run `operation` and commit, reconnecting if the connection was closed while idle."""
@@ -414,14 +417,18 @@ def _prepare_mysql_writer(connection: Any, _record: Any) -> None:
 def _prepare_sqlite(connection: Any, _record: Any) -> None:
     connection.isolation_level = None  # transactions are begun explicitly
     connection.text_factory = _decode_leniently
-    for pragma in ("journal_mode=WAL", "synchronous=FULL", f"busy_timeout={SQLITE_BUSY_MS}"):
+    for pragma in (
+        "journal_mode=WAL",
+        "synchronous=FULL",
+        f"busy_timeout={SQLITE_BUSY_TIMEOUT_MS}",
+    ):
         connection.execute(f"PRAGMA {pragma}")
 
 
 def _prepare_sqlite_reader(connection: Any, _record: Any) -> None:
     connection.isolation_level = None
     connection.text_factory = _decode_leniently
-    for pragma in ("query_only=1", f"busy_timeout={SQLITE_BUSY_MS}"):
+    for pragma in ("query_only=1", f"busy_timeout={SQLITE_BUSY_TIMEOUT_MS}"):
         connection.execute(f"PRAGMA {pragma}")
 
 

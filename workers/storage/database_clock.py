@@ -29,7 +29,7 @@ POSTGRESQL_TIME_QUERY: Final = (
     "SELECT CAST(EXTRACT(EPOCH FROM now()) AS BIGINT), "
     "CAST(EXTRACT(TIMEZONE FROM now()) AS INTEGER)"
 )
-TIME_QUERIES: Final = {
+CURRENT_TIME_SQL_BY_DIALECT: Final = {
     "mysql": MYSQL_TIME_QUERY,
     "sqlite": SQLITE_TIME_QUERY,
     "postgresql": POSTGRESQL_TIME_QUERY,
@@ -40,11 +40,11 @@ class DatabaseClock:
     """Converts between Unix time and DATETIME values, using one database's UTC offset."""
 
     def __init__(self, dialect: Dialect) -> None:
-        self._time_query = text(TIME_QUERIES[dialect_family(dialect)])
+        self._time_query = text(CURRENT_TIME_SQL_BY_DIALECT[dialect_family(dialect)])
         self._utc_offset_s = 0  # seconds east of UTC
         self.uses_local_time = False  # True: DATETIME values use this machine's local time
 
-    def query_time(self, connection: Connection) -> int:
+    def fetch_server_time(self, connection: Connection) -> int:
         """Return the database server's current time in Unix seconds, and store its UTC offset."""
         now, offset = connection.execute(self._time_query).one()
         self._utc_offset_s = offset or 0

@@ -24,7 +24,7 @@ class DatabaseErrorKind(enum.Enum):
 
 
 # fmt: off
-_MYSQL_CODES_BY_KIND: Final[dict[DatabaseErrorKind, set[int]]] = {
+_MYSQL_CODES_BY_ERROR_KIND: Final[dict[DatabaseErrorKind, set[int]]] = {
     DatabaseErrorKind.UNAVAILABLE: {
         1036, 1040, 1042, 1043, 1044, 1045, 1047, 1049, 1053, 1077, 1079, 1080, 1081, 1129, 1130,
         1152, 1153, 1158, 1159, 1160, 1161, 1184, 1203, 1226, 1290, 1429, 1698, 1836, 1927,
@@ -49,7 +49,7 @@ _MYSQL_CODES_BY_KIND: Final[dict[DatabaseErrorKind, set[int]]] = {
     DatabaseErrorKind.CHARSET: {1267, 1366, 3854, 3988},
     # All other codes are unknown, such as a read-only session (1792).
 }
-_SQLITE_CODES_BY_KIND: Final[dict[DatabaseErrorKind, set[int]]] = {
+_SQLITE_CODES_BY_ERROR_KIND: Final[dict[DatabaseErrorKind, set[int]]] = {
     DatabaseErrorKind.CONFLICT: {sqlite3.SQLITE_BUSY, sqlite3.SQLITE_LOCKED},
     DatabaseErrorKind.TIMEOUT: {sqlite3.SQLITE_INTERRUPT},
     DatabaseErrorKind.UNKNOWN: {sqlite3.SQLITE_READONLY, sqlite3.SQLITE_AUTH},
@@ -60,7 +60,7 @@ _SQLITE_CODES_BY_KIND: Final[dict[DatabaseErrorKind, set[int]]] = {
 }
 # fmt: on
 # PostgreSQL reports only an SQLSTATE. The first matching prefix applies.
-_POSTGRESQL_KIND_BY_SQLSTATE: Final = {
+_POSTGRESQL_ERROR_KIND_BY_SQLSTATE: Final = {
     "08": DatabaseErrorKind.UNAVAILABLE,  # connection failure
     "28": DatabaseErrorKind.UNAVAILABLE,  # authentication failure
     "3D": DatabaseErrorKind.UNAVAILABLE,  # no such database
@@ -90,11 +90,11 @@ _ROW_ERROR_SQLSTATE_PATTERN: Final = re.compile(r"2[1237]|44")
 _TRIGGER_SQLSTATE_PATTERN: Final = re.compile(r"45|[5689I-WYZ]")
 _MYSQL_READ_ONLY_CODES: Final = {1290, 1836}  # the option --read-only, and read-only mode
 _READ_ONLY_SQLSTATE: Final = "25006"
-_MYSQL_KIND_BY_CODE: Final = {
-    code: fault for fault, codes in _MYSQL_CODES_BY_KIND.items() for code in codes
+_MYSQL_ERROR_KIND_BY_CODE: Final = {
+    code: fault for fault, codes in _MYSQL_CODES_BY_ERROR_KIND.items() for code in codes
 }
-_SQLITE_KIND_BY_CODE: Final = {
-    code: fault for fault, codes in _SQLITE_CODES_BY_KIND.items() for code in codes
+_SQLITE_ERROR_KIND_BY_CODE: Final = {
+    code: fault for fault, codes in _SQLITE_CODES_BY_ERROR_KIND.items() for code in codes
 }
 _SQLITE_SCHEMA_ERROR_PATTERN: Final = re.compile(
     r"no such (table|column)|has no column|ON CONFLICT clause"
@@ -116,7 +116,7 @@ def classify_database_error(error: SQLAlchemyError) -> DatabaseErrorKind:
             return DatabaseErrorKind.SCHEMA
         # The low byte is the primary result code. Errors raised by the driver itself have no code.
         code = getattr(error.orig, "sqlite_errorcode", sqlite3.SQLITE_ERROR)
-        return _SQLITE_KIND_BY_CODE.get(code & 0xFF, DatabaseErrorKind.UNAVAILABLE)
+        return _SQLITE_ERROR_KIND_BY_CODE.get(code & 0xFF, DatabaseErrorKind.UNAVAILABLE)
     if type(error.orig).__module__.startswith("psycopg"):
         return _classify_postgresql_error(error.orig)
     arguments: tuple[Any, ...] = getattr(error.orig, "args", ())
@@ -130,7 +130,7 @@ def classify_database_error(error: SQLAlchemyError) -> DatabaseErrorKind:
         if _ROW_ERROR_SQLSTATE_PATTERN.match(state)
         else DatabaseErrorKind.UNKNOWN
     )
-    return _MYSQL_KIND_BY_CODE.get(arguments[0], unknown)
+    return _MYSQL_ERROR_KIND_BY_CODE.get(arguments[0], unknown)
 
 
 def is_read_only_error(error: SQLAlchemyError) -> bool:
@@ -151,7 +151,9 @@ def _classify_postgresql_error(error: Any) -> DatabaseErrorKind:
             else DatabaseErrorKind.STATEMENT
         )
     found = (
-        fault for begin, fault in _POSTGRESQL_KIND_BY_SQLSTATE.items() if state.startswith(begin)
+        fault
+        for begin, fault in _POSTGRESQL_ERROR_KIND_BY_SQLSTATE.items()
+        if state.startswith(begin)
     )
     return next(found, DatabaseErrorKind.UNKNOWN)
 

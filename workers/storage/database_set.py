@@ -27,7 +27,7 @@ from workers.storage.location_mirror import LocationSqlMirror
 from workers.storage.mirror import record_version_for_time
 from workers.storage.mirrored_table import MirroredTable
 from workers.storage.record_store import store_class_for_url
-from workers.storage.store_group import DatabaseGroup, MirroredDatabase
+from workers.storage.store_group import DatabaseFailoverGroup, MirroredDatabase
 
 # margin, because a change gets its version before it is committed and queued
 UNCOMMITTED_CHANGE_MARGIN_S: Final = 60
@@ -38,9 +38,9 @@ ResultT = TypeVar("ResultT")
 class DatabaseSet:
     """All databases of a node, used as one with failover in the order of their configured URLs."""
 
-    def __init__(self, child: ChildProcessContext) -> None:
-        settings = child.config.storage
-        self.child = child
+    def __init__(self, process_context: ChildProcessContext) -> None:
+        settings = process_context.config.storage
+        self.process_context = process_context
         self.failover_policy = settings.policy
         self.loaded_tables: set[int] = set()
         self.databases: list[Database] = []  # SQL databases only
@@ -49,23 +49,31 @@ class DatabaseSet:
         is_shared = any(map(backend_for_url, settings.urls))
         for url in settings.urls:
             if kind := store_class_for_url(url):
-                store = kind(url, child.log)
-                store.counters = child.tables.process_table.counters(child.process_row)
-                shared.append(MirroredDatabase(store, [LocationKeyValueMirror(child, store)]))
+                store = kind(url, process_context.log)
+                store.counters = process_context.tables.process_table.counters(
+                    process_context.process_row
+                )
+                shared.append(
+                    MirroredDatabase(store, [LocationKeyValueMirror(process_context, store)])
+                )
                 self.mirrored_databases.append(shared[-1])
             else:
-                database = Database(url, child.log, heartbeat=child.heartbeat_only)
+                database = Database(
+                    url, process_context.log, heartbeat=process_context.heartbeat_without_reload
+                )
                 self.databases.append(database)
                 self.mirrored_databases.append(
-                    MirroredDatabase(database, _create_sql_mirrors(child, database, not is_shared))
+                    MirroredDatabase(
+                        database, _create_sql_mirrors(process_context, database, not is_shared)
+                    )
                 )
         others = [store for store in self.mirrored_databases if store not in shared]
         self.database_groups = [
-            kind(stores, settings.policy, child.log, self.loaded_tables)
-            for kind, stores in ((KeyValueServerGroup, shared), (DatabaseGroup, others))
+            kind(stores, settings.policy, process_context.log, self.loaded_tables)
+            for kind, stores in ((KeyValueServerGroup, shared), (DatabaseFailoverGroup, others))
             if stores
         ]
-        self.changes_queued_until = 0  # Unix time up to which all changes have been queued
+        self.all_changes_queued_up_to_time = 0  # Unix time up to which all changes have been queued
         self._round_robin_index = 0
         # In the other modes, the mirror of `location` imports Kamailio's contacts.
         self._needs_kamailio_import = settings.mode == NO_DB
@@ -155,9 +163,9 @@ class DatabaseSet:
         """Schedule a rewrite of all active dialogs and the deletion of all other dialog rows."""
         for mirrored_table in self.mirrored_tables:
             if isinstance(mirrored_table, DialogSqlMirror):
-                mirrored_table.needs_rewrite = True
+                mirrored_table.needs_full_table_rewrite = True
                 mirrored_table.retry_at = 0.0
-                mirrored_table.discard_known_state()
+                mirrored_table.discard_cached_database_state()
 
     def resync_table(self, table_id: int) -> None:
         """Synchronize an in-memory table with the databases again by rereading all of their rows.
@@ -166,7 +174,7 @@ class DatabaseSet:
         """
         for mirrored_table in self.mirrored_tables:
             if mirrored_table.table_id == table_id:
-                mirrored_table.discard_known_state()
+                mirrored_table.discard_cached_database_state()
         for group in self.database_groups:
             group.active_databases = []
         self.select_active_databases()
@@ -187,7 +195,7 @@ class DatabaseSet:
                 )
                 for change in table_changes:
                     if change.stripe >= 0:
-                        mirrored_table.queue_stripe_records(change.stripe)
+                        mirrored_table.queue_hash_stripe_for_writing(change.stripe)
 
     def queue_all_records(self) -> None:
         """Queue every in-memory record to be written to each database whose copy of it is outdated.
@@ -223,9 +231,9 @@ class DatabaseSet:
         with suppress(DatabaseUnavailable):
             try:
                 if database.run_in_transaction(has_kamailio_location, read_only=True):
-                    LocationSqlMirror(self.child, database).import_kamailio_contacts()
+                    LocationSqlMirror(self.process_context, database).import_kamailio_contacts()
             except SqlStatementRejected as error:
-                self.child.log.warning("cannot read the table location", reason=error)
+                self.process_context.log.warning("cannot read the table location", reason=error)
             self._needs_kamailio_import = False
             database.drop_connection()  # this mode may not need one again
 
@@ -239,7 +247,7 @@ class DatabaseSet:
             for database_group in self.database_groups
             if database_group.mirrors_any_table({table_id})
         )
-        return group.flush(table_id, self.changes_queued_until)
+        return group.flush(table_id, self.all_changes_queued_up_to_time)
 
     def pop_rejected_writes(self) -> set[int]:
         """Return and clear the registration writes that every database in use has rejected.
@@ -252,12 +260,14 @@ class DatabaseSet:
             for item in store.mirrors
             if item.table_id == LOCATION
         ]
-        refused = set.intersection(*(item.rejected_writes for item in phones)) if phones else set()
+        refused = (
+            set.intersection(*(item.rejected_write_hashes for item in phones)) if phones else set()
+        )
         for item in phones:
-            item.rejected_writes = set()
+            item.rejected_write_hashes = set()
         return refused
 
-    def tombstone_cutoffs(self, now: int) -> dict[str, int]:
+    def tombstone_purge_version_by_table(self, now: int) -> dict[str, int]:
         """Return, for each in-memory table, the record version below which deletion markers
         (tombstones) can be purged.
 
@@ -265,13 +275,13 @@ class DatabaseSet:
         written to the databases. A database that is not in use may keep a removed contact until it
         expires.
         """
-        settings, found = self.child.config, {}
+        settings, found = self.process_context.config, {}
         for table_id, all_of, longest in (
             (LOCATION, min, settings.max_registration_seconds),
             (DIALOGS, max, settings.dialog.default_timeout),
         ):
             whole = [
-                mirrored_table.written_until_time
+                mirrored_table.last_fully_written_at
                 for mirrored_table in self.mirrored_tables
                 if mirrored_table.table_id == table_id
             ]
@@ -300,23 +310,23 @@ class DatabaseSet:
         return [
             {
                 "url": store.database.name,
-                "state": "down" if self._counts_as_down(store) else "up",
+                "state": "down" if self._is_down_or_no_writable_database(store) else "up",
                 "allowed": store.database.breaker.is_enabled,
                 "in_use": store in active,
                 "current": store.is_up_to_date,
                 "pending": store.pending_write_count,
-                "repeated": store.database.retry_count,
+                "repeated": store.database.conflict_retry_count,
                 "error": store.database.last_error,
             }
             for store in self.mirrored_databases
         ]
 
-    def _counts_as_down(self, store: MirroredDatabase) -> bool:
+    def _is_down_or_no_writable_database(self, store: MirroredDatabase) -> bool:
         """Return True if a database is down, or is read-only while no other accepts writes."""
         is_group_down = any(
             store in group.mirrored_databases and group.is_down for group in self.database_groups
         )
-        return is_group_down or bool(store.database.breaker.failures)
+        return is_group_down or bool(store.database.breaker.consecutive_failure_count)
 
     def close(self) -> None:
         """Close all database connections."""

@@ -10,25 +10,25 @@ from proxy.dialog.deadlines import confirm_without_ack, next_check_time
 from proxy.dialog.decoded import DialogRecord, decode, encode
 from proxy.dialog.layout import STATE_OFFSET
 from proxy.dialog.profiles import DialogProfiles
-from proxy.dialog.record import dialog_gauge_weight, is_record_well_formed, read_dialog_id
+from proxy.dialog.record import dialog_gauge_increment, is_record_well_formed, read_dialog_id
 from proxy.dialog.rows import (
-    STORED_STATES,
+    STATES_STORED_IN_DATABASE,
     ascii_only_row,
     dialog_record_from_row,
     dialog_row,
-    read_row_base_version,
     read_row_version,
+    read_version_before_foreign_edit,
 )
 from proxy.dialog.store import dialog_record_version as stored_version
 from proxy.errors import CorruptRecord, ShmError
 from proxy.registrar.row_differences import (
-    NO_ROWS,
-    UNKNOWN_OUTCOME_DIGEST,
+    DIGEST_AFTER_UNCERTAIN_COMMIT,
+    NO_KNOWN_ROWS,
     RowChanges,
     make_known_rows,
 )
-from proxy.registrar.rows import Row
-from proxy.shm.continuity import complete_since_ms
+from proxy.registrar.rows import LocationRow
+from proxy.shm.continuity import no_records_lost_since_ms
 from proxy.shm.dialog_table import DialogTable
 from proxy.shm.profile_table import ProfileTable
 from proxy.shm.table_ids import DIALOGS
@@ -41,8 +41,8 @@ from workers.storage.mirror import SqlMirror, record_version_for_time
 from workers.tables.dialogs import add_dialog_to_profiles, dialog_intervals
 
 ROWS_PER_PAGE: Final = 1_000  # rows may be large
-MAX_CLOCK_LEAD_S: Final = 86_400
-BAD_SCHEMA_RETRY_S: Final = 15.0  # delay before retrying a table with the wrong schema
+MAX_FUTURE_TIMESTAMP_S: Final = 86_400
+BAD_SCHEMA_RETRY_DELAY_S: Final = 15.0  # delay before retrying a table with the wrong schema
 
 
 class DialogSqlMirror(SqlMirror):
@@ -54,7 +54,7 @@ class DialogSqlMirror(SqlMirror):
 
     version_column = statements.DIALOG_VERSION_COLUMN
     rows_per_page = ROWS_PER_PAGE
-    is_required_for_database = False
+    failure_marks_database_down = False
 
     def __init__(
         self,
@@ -70,10 +70,11 @@ class DialogSqlMirror(SqlMirror):
         self.declared_profiles = DialogProfiles(
             profiles, settings.profiles, settings.profiles_no_value
         )
-        self.node = child.config.node.id
+        self.node_id = child.config.node.id
         self.replicates_dialogs = child.config.is_content_replicated("dialogs")
         self.clock = HybridClock()
-        self.needs_rewrite = False  # rewrite all active dialogs and delete all other rows
+        # rewrite all active dialogs and delete all other rows
+        self.needs_full_table_rewrite = False
         self.startup_version = record_version_for_time(
             int(child.tables.process_table.read_row(0).started_at)
         )
@@ -83,16 +84,16 @@ class DialogSqlMirror(SqlMirror):
 
         A dialog has one row while it is active. Return None if nothing has to be written.
         """
-        versions = self.db_state_by_key.get(key, NO_ROWS).versions_by_row_id
-        if payload is None or not self._is_active(payload):
+        versions = self.db_state_by_key.get(key, NO_KNOWN_ROWS).versions_by_row_id
+        if payload is None or not self._is_dialog_in_stored_state(payload):
             return RowChanges([], versions, [], None) if versions else None
         version = stored_version(payload)
-        if version < self.version_at_last_shutdown and not versions:
+        if version < self.record_version_at_last_shutdown and not versions:
             self._drop_ended_dialog(key, version)
             return None
         if (
             list(versions.values()) == [version]
-            and self.db_state_by_key[key].static_fields_digest != UNKNOWN_OUTCOME_DIGEST
+            and self.db_state_by_key[key].static_fields_digest != DIGEST_AFTER_UNCERTAIN_COMMIT
         ):
             return None
         try:
@@ -117,11 +118,11 @@ class DialogSqlMirror(SqlMirror):
                 self.table.commit(key, commit_stamp, None, 0, 0)
 
     @staticmethod
-    def _is_active(payload: bytes | None) -> bool:
+    def _is_dialog_in_stored_state(payload: bytes | None) -> bool:
         return (
             payload is not None
             and is_record_well_formed(payload)
-            and payload[STATE_OFFSET] in STORED_STATES
+            and payload[STATE_OFFSET] in STATES_STORED_IN_DATABASE
         )
 
     def on_bad_schema(self, error: SqlSchemaMismatch) -> DatabaseUnavailable:
@@ -130,12 +131,14 @@ class DialogSqlMirror(SqlMirror):
         Registrations are still written.
         """
         if self.is_in_sync or not self.retry_at:
-            self.child.log.error("dialogs not written", database=self.database.name, error=error)
-        self.discard_known_state()
-        self.retry_at = time.monotonic() + BAD_SCHEMA_RETRY_S
+            self.process_context.log.error(
+                "dialogs not written", database=self.database.name, error=error
+            )
+        self.discard_cached_database_state()
+        self.retry_at = time.monotonic() + BAD_SCHEMA_RETRY_DELAY_S
         return DatabaseUnavailable(str(error))
 
-    def escape_row_to_ascii(self, row: Row) -> Row:
+    def escape_row_to_ascii(self, row: LocationRow) -> LocationRow:
         """Return the row with its text escaped to ASCII."""
         return ascii_only_row(row)
 
@@ -146,15 +149,17 @@ class DialogSqlMirror(SqlMirror):
         are treated as belonging to this node.
         """
         changed = super().reconcile_with_database()
-        for key, known in list(self.db_state_by_key.items()) if self.needs_rewrite else ():
-            if self._is_active(self.table.read_with_commit_stamp(key)[0]):
+        for key, known in (
+            list(self.db_state_by_key.items()) if self.needs_full_table_rewrite else ()
+        ):
+            if self._is_dialog_in_stored_state(self.table.read_with_commit_stamp(key)[0]):
                 self.db_state_by_key[key] = known._replace(
-                    static_fields_digest=UNKNOWN_OUTCOME_DIGEST
+                    static_fields_digest=DIGEST_AFTER_UNCERTAIN_COMMIT
                 )
-        self.needs_rewrite = False
+        self.needs_full_table_rewrite = False
         return changed
 
-    def load_rows(self, rows: list[Row]) -> int:
+    def load_rows(self, rows: list[LocationRow]) -> int:
         """Restore dialogs in memory from `dialog` table rows and return how many changed.
 
         Expired dialogs are ended later by the periodic sweep. Unreadable rows are left alone, and
@@ -164,11 +169,11 @@ class DialogSqlMirror(SqlMirror):
         for row in rows:
             try:
                 record = dialog_record_from_row(row)
-                if record.owner_node in (0, self.node) or self.replicates_dialogs:
+                if record.owner_node in (0, self.node_id) or self.replicates_dialogs:
                     changed += self._load_dialog(record, row)
                     self._remember_row(record, row)
             except (CorruptRecord, ShmError) as error:
-                if self.needs_rewrite:
+                if self.needs_full_table_rewrite:
                     self.db_state_by_key[b"\0%d" % int(row["dlg_id"])] = make_known_rows(
                         _row_id_and_version(row)
                     )
@@ -176,29 +181,30 @@ class DialogSqlMirror(SqlMirror):
                     self.report_bad_record("row not loaded", str(row["callid"]).encode(), error)
         return changed
 
-    def _remember_row(self, record: DialogRecord, row: Row) -> None:
-        rows = self.db_state_by_key.get(record.key, NO_ROWS).versions_by_row_id | dict(
+    def _remember_row(self, record: DialogRecord, row: LocationRow) -> None:
+        rows = self.db_state_by_key.get(record.key, NO_KNOWN_ROWS).versions_by_row_id | dict(
             _row_id_and_version(row)
         )
         rest = (
-            0 if record.db_id in rows else UNKNOWN_OUTCOME_DIGEST
+            0 if record.db_id in rows else DIGEST_AFTER_UNCERTAIN_COMMIT
         )  # version 0.1.0 used its own row ids
         known = make_known_rows(rows.items(), rest)
         if known != self.db_state_by_key.get(record.key):
             self.db_state_by_key[record.key] = known
             self.keys_to_write[record.key] = None  # the in-memory record may be newer
 
-    def _load_dialog(self, record: DialogRecord, row: Row) -> bool:
+    def _load_dialog(self, record: DialogRecord, row: LocationRow) -> bool:
         now = int(time.time())
-        if record.version > record_version_for_time(now + MAX_CLOCK_LEAD_S):
+        if record.version > record_version_for_time(now + MAX_FUTURE_TIMESTAMP_S):
             raise CorruptRecord("the dialog row has a version from the future: check the clocks")
-        while record.state in STORED_STATES:
+        while record.state in STATES_STORED_IN_DATABASE:
             payload, commit_stamp = self.table.read_with_commit_stamp(record.key)
             floor = 0
             if payload is not None and is_record_well_formed(payload):
                 floor = stored_version(payload)
                 if floor >= (
-                    record.version or max(read_row_base_version(row) + 1, self.startup_version)
+                    record.version
+                    or max(read_version_before_foreign_edit(row) + 1, self.startup_version)
                 ):
                     return False
                 if not record.version:
@@ -209,7 +215,7 @@ class DialogSqlMirror(SqlMirror):
                 self._take_ownership(record, now, floor)
             confirm_without_ack(record)  # the ACK reaches the callee before it reaches the database
             record.next_check_at = next_check_time(
-                record, now, dialog_intervals(self.child.config.dialog)
+                record, now, dialog_intervals(self.process_context.config.dialog)
             )
             encoded = encode(record)
             if self.table.commit(
@@ -217,7 +223,7 @@ class DialogSqlMirror(SqlMirror):
                 commit_stamp,
                 encoded,
                 record.next_check_at,
-                dialog_gauge_weight(encoded[STATE_OFFSET]),
+                dialog_gauge_increment(encoded[STATE_OFFSET]),
             ):
                 hash32 = self.table.hash_key(record.key)
                 add_dialog_to_profiles(
@@ -237,18 +243,21 @@ class DialogSqlMirror(SqlMirror):
 
         That is the case if it was created in this node's in-memory table and is no longer there.
         """
-        return record.node == self.node and 0 < complete_since_ms(self.table) <= record.created_ms
+        return (
+            record.node == self.node_id
+            and 0 < no_records_lost_since_ms(self.table) <= record.created_ms
+        )
 
     def _take_ownership(self, record: DialogRecord, now: int, version_floor: int) -> None:
         """Make this node the owner of a dialog loaded from a row that OpenSIPS wrote.
 
         The record gets a new version that is higher than `version_floor`.
         """
-        record.node = record.node or self.node
-        record.owner_node = self.node
+        record.node = record.node or self.node_id
+        record.owner_node = self.node_id
         record.version = self.clock.next_version(now * 1_000, version_floor)
 
 
-def _row_id_and_version(row: Row) -> list[tuple[int, int]]:
+def _row_id_and_version(row: LocationRow) -> list[tuple[int, int]]:
     """Return a row's (dlg_id, version) as a one-element list."""
     return [(int(row["dlg_id"]), read_row_version(row))]

@@ -21,15 +21,15 @@ import orjson
 from proxy.registrar.binding import Binding, decode
 from proxy.registrar.layout import TOMBSTONE_FLAG
 from proxy.registrar.replica import BindingsCodec
-from proxy.registrar.rows import VERSIONS_PER_SECOND
+from proxy.registrar.rows import VERSION_CLOCK_TICKS_PER_SECOND
 
-CODEC: Final = BindingsCodec()
-DOCUMENT_PREFIX: Final = b'{"version":"'
+BINDINGS_CODEC: Final = BindingsCodec()
+DOCUMENT_JSON_PREFIX: Final = b'{"version":"'
 # hex digits: the newest contact version, then a checksum of all contacts
-VERSION_DIGITS: Final = 32
-CONTACT_VERSION_DIGITS: Final = 16
+DOCUMENT_VERSION_HEX_DIGITS: Final = 32
+CONTACT_VERSION_HEX_DIGITS: Final = 16
 MASK_64: Final = 0xFFFF_FFFF_FFFF_FFFF
-EXPIRY_MARGIN_S: Final = 60  # allows for clock skew; a document may outlive its contacts
+DOCUMENT_TTL_MARGIN_S: Final = 60  # allows for clock skew; a document may outlive its contacts
 
 
 class LocationDocument(NamedTuple):
@@ -48,10 +48,10 @@ def compute_document_version(record: bytes) -> bytes:
 
     Records with equal contents get the same version on every node.
     """
-    CODEC.compute_fingerprints(record)
+    BINDINGS_CODEC.compute_fingerprints(record)
     return b"%016x%016x" % (
-        CODEC.highest_version(record),
-        (CODEC.live_fingerprint + 3 * CODEC.tombstone_fingerprint) & MASK_64,
+        BINDINGS_CODEC.highest_version(record),
+        (BINDINGS_CODEC.live_data_fingerprint + 3 * BINDINGS_CODEC.tombstone_fingerprint) & MASK_64,
     )
 
 
@@ -62,14 +62,16 @@ def has_newer_contact(version: bytes, known_version: bytes) -> bool:
     Both are version strings of an AoR's JSON document, which start with the version of its newest
     contact.
     """
-    return version[:CONTACT_VERSION_DIGITS] > known_version[:CONTACT_VERSION_DIGITS]
+    return version[:CONTACT_VERSION_HEX_DIGITS] > known_version[:CONTACT_VERSION_HEX_DIGITS]
 
 
 def read_document_version(document: bytes) -> bytes:
     """Return the version string of an AoR's JSON document, without parsing or validating the
     document.
     """
-    return document[len(DOCUMENT_PREFIX) : len(DOCUMENT_PREFIX) + VERSION_DIGITS]
+    return document[
+        len(DOCUMENT_JSON_PREFIX) : len(DOCUMENT_JSON_PREFIX) + DOCUMENT_VERSION_HEX_DIGITS
+    ]
 
 
 def encode_location_document(
@@ -87,7 +89,7 @@ def encode_location_document(
         if not binding.flags & TOMBSTONE_FLAG
     }
     rest = orjson.dumps({"contacts": contacts, "record": b64encode(record).decode()})
-    text = b'%s%s",%s' % (DOCUMENT_PREFIX, version, rest[1:])
+    text = b'%s%s",%s' % (DOCUMENT_JSON_PREFIX, version, rest[1:])
     return LocationDocument(version, text, _document_expiry(bindings, max_registration_s))
 
 
@@ -97,7 +99,7 @@ def decode_location_document(document: bytes) -> bytes | None:
         record = b64decode(orjson.loads(document)["record"], validate=True)
     except (ValueError, KeyError, TypeError, Error):
         return None
-    return record if CODEC.is_valid_body(record) else None
+    return record if BINDINGS_CODEC.is_valid_body(record) else None
 
 
 def _document_expiry(bindings: Iterable[Binding], max_registration_s: int) -> int:
@@ -108,12 +110,14 @@ def _document_expiry(bindings: Iterable[Binding], max_registration_s: int) -> in
     latest = 0
     for binding in bindings:
         if binding.flags & TOMBSTONE_FLAG:
-            latest = max(latest, binding.version // VERSIONS_PER_SECOND + max_registration_s)
+            latest = max(
+                latest, binding.version // VERSION_CLOCK_TICKS_PER_SECOND + max_registration_s
+            )
         elif binding.expires == 0:
             return 0
         else:
             latest = max(latest, binding.expires)
-    return latest + EXPIRY_MARGIN_S
+    return latest + DOCUMENT_TTL_MARGIN_S
 
 
 @lru_cache(maxsize=4_096)

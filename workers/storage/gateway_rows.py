@@ -16,14 +16,19 @@ import orjson
 
 from proxy.gateways.gateway import PROBE_ALWAYS, PROBE_NEVER, PROBE_WHILE_DOWN, GatewayEntry
 from proxy.gateways.route_table import MAX_PREFIX_DIGITS
-from proxy.gateways.routes import NO_TIME_RECURRENCE, Carrier, DynamicRoutingRule, WeightedNames
-from proxy.limits.bounds import GATEWAY_NAME_BYTES, MAX_GATEWAYS
+from proxy.gateways.routes import (
+    NO_TIME_RECURRENCE,
+    Carrier,
+    DynamicRoutingRule,
+    WeightedDestinationNames,
+)
+from proxy.limits.bounds import MAX_GATEWAY_NAME_BYTES, MAX_GATEWAYS
 from proxy.registrar.domains import normalize_domain
 from workers.runtime.recurrence import parse_timerec
 from workers.settings.gateways import validate_contact_params, validate_sip_uri
 from workers.settings.media import (
     MAX_MEDIA_RELAYS,
-    OPENSIPS_PORT,
+    OPENSIPS_DEFAULT_RTPENGINE_PORT,
     RELAY_SET_SEPARATOR,
     normalize_relay_address,
 )
@@ -32,20 +37,21 @@ from workers.storage.kamailio_rows import convert_uacreg
 
 Row = Mapping[str, Any]
 GroupId = int
-Listeners = Mapping[str, Sequence[Endpoint]]  # by transport
+ListenEndpointsByTransport = Mapping[str, Sequence[Endpoint]]  # by transport
 
-OPENSIPS_INACTIVE: Final = 1  # an OpenSIPS `state` value
+OPENSIPS_GATEWAY_STATE_INACTIVE: Final = 1  # an OpenSIPS `state` value
 KAMAILIO_DISABLED_FLAGS: Final = 1 | 4  # Kamailio `flags` bits: inactive or disabled
 DEFAULT_REGISTER_EXPIRY_S: Final = 3_600  # the OpenSIPS default
 FREESWITCH_SCHEME: Final = "fs://"
-PROBE_MODES: Final = {0: PROBE_NEVER, 1: PROBE_WHILE_DOWN, 2: PROBE_ALWAYS}
+PROBE_MODE_BY_COLUMN_VALUE: Final = {0: PROBE_NEVER, 1: PROBE_WHILE_DOWN, 2: PROBE_ALWAYS}
 MAX_COLUMN_VALUE: Final = 1 << 30  # exclusive limit for numeric columns
 MAX_GROUP_ID: Final = 1 << 32
-_DIGIT_SEPARATORS: Final = re.compile(r"[\s()/'-]")  # separators that people write between digits
+# separators that people write between digits
+_PHONE_NUMBER_SEPARATOR_PATTERN: Final = re.compile(r"[\s()/'-]")
 _DIGIT_PREFIX_PATTERN: Final = re.compile(r"\+?[0-9*#]*")
 # a number that a spreadsheet has rounded, such as 4.930123E+11
 _SCIENTIFIC_NOTATION: Final = re.compile(r"[0-9][0-9.]*E\+[0-9]+")
-_NAME_PREFIX_PATTERN: Final = re.compile(r"[A-Za-z][0-9A-Za-z+*#._-]*")
+_ALPHANUMERIC_PREFIX_PATTERN: Final = re.compile(r"[A-Za-z][0-9A-Za-z+*#._-]*")
 
 
 class InvalidRowReport(NamedTuple):
@@ -70,7 +76,7 @@ class GatewayRowParser:
 
     def __init__(
         self,
-        listeners: Listeners | None = None,
+        listeners: ListenEndpointsByTransport | None = None,
         names: Iterable[str] = (),
         contact_address: str = "",
     ) -> None:
@@ -91,7 +97,7 @@ class GatewayRowParser:
         self, table: str, rows: Iterable[Row]
     ) -> dict[GroupId, list[GatewayEntry]]:
         """Parse a gateway table and return its gateways by set id."""
-        read = self._parse_uacreg_row if table == "uacreg" else ROW_PARSERS[table]
+        read = self._parse_uacreg_row if table == "uacreg" else ROW_PARSER_BY_TABLE[table]
         found: defaultdict[GroupId, list[GatewayEntry]] = defaultdict(list)
         names: set[str] = set()
 
@@ -123,7 +129,7 @@ class GatewayRowParser:
             )
             flags, state = _int_column(row, "flags"), _int_column(row, "state")
             found[_validate_gateway_name(f"#{read_text_column(row, 'carrierid')}")[1:]] = Carrier(
-                state != OPENSIPS_INACTIVE and not flags & 2,
+                state != OPENSIPS_GATEWAY_STATE_INACTIVE and not flags & 2,
                 bool(flags & 1),
                 _parse_sort_alg(row),
                 listed,
@@ -222,8 +228,8 @@ class GatewayRowParser:
             return ""
 
     def _filter_known_gateways(
-        self, table: str, row: Row, parsed_gwlist: tuple[WeightedNames, list[str]]
-    ) -> WeightedNames:
+        self, table: str, row: Row, parsed_gwlist: tuple[WeightedDestinationNames, list[str]]
+    ) -> WeightedDestinationNames:
         """Return the gateways in a row's `gwlist` column that are defined, and record a warning for
         the others.
 
@@ -257,7 +263,7 @@ def _parse_dispatcher_row(row: Row) -> tuple[GroupId, GatewayEntry]:
         enabled = not _int_column(row, "flags") & KAMAILIO_DISABLED_FLAGS
         name = attributes.get("duid") or f"ds{row['id']}"
     else:
-        enabled = _int_column(row, "state") != OPENSIPS_INACTIVE
+        enabled = _int_column(row, "state") != OPENSIPS_GATEWAY_STATE_INACTIVE
         attributes = {"weight": row.get("weight"), "socket": read_text_column(row, "socket")}
         name = f"ds{row['id']}"
     # like sipherd's weights, rweight is relative to the gateways that are up
@@ -309,7 +315,7 @@ def _parse_dr_gateways_row(row: Row) -> tuple[GroupId, GatewayEntry]:
     return 0, GatewayEntry(
         _validate_gateway_name(read_text_column(row, "gwid")),
         _uri_column(row, "address"),
-        _int_column(row, "state") != OPENSIPS_INACTIVE,
+        _int_column(row, "state") != OPENSIPS_GATEWAY_STATE_INACTIVE,
         prefix=parse_prefix_column(row, "pri_prefix"),
         strip=_non_negative_column(row, "strip"),
         socket=read_text_column(row, "socket"),
@@ -342,7 +348,7 @@ def _parse_registrant_row(row: Row) -> tuple[GroupId, GatewayEntry]:
     )
 
 
-ROW_PARSERS: Final = {
+ROW_PARSER_BY_TABLE: Final = {
     "dispatcher": _parse_dispatcher_row,
     "load_balancer": _parse_load_balancer_row,
     "dr_gateways": _parse_dr_gateways_row,
@@ -359,19 +365,19 @@ def _parse_probe_mode(row: Row) -> int:
     if "probe_mode" not in row:
         return PROBE_ALWAYS
     mode = _int_column(row, "probe_mode")
-    if mode not in PROBE_MODES:
+    if mode not in PROBE_MODE_BY_COLUMN_VALUE:
         raise ValueError(
             f"probe_mode {mode} is invalid: use 0 (never), 1 (while down) or 2 (always)"
         )
-    return PROBE_MODES[mode]
+    return PROBE_MODE_BY_COLUMN_VALUE[mode]
 
 
-def _parse_gwlist(text: Any, known_names: set[str]) -> tuple[WeightedNames, list[str]]:
+def _parse_gwlist(text: Any, known_names: set[str]) -> tuple[WeightedDestinationNames, list[str]]:
     """Parse a gwlist such as `gw1=10,#carrier,gw2`.
 
     Return the known names with their weights, and the unknown names.
     """
-    found: WeightedNames = []
+    found: WeightedDestinationNames = []
     missing = []
     for part in _split_list(text):
         name, _, weight = map(str.strip, part.partition("="))
@@ -406,17 +412,17 @@ def _split_list(text: Any) -> Iterator[str]:
 def parse_prefix_column(row: Row, column: str) -> str:
     """Parse a prefix column: digits without separators ("33 1" gives 331), or a name prefix."""
     text = read_text_column(row, column)
-    digits = _DIGIT_SEPARATORS.sub("", text)
+    digits = _PHONE_NUMBER_SEPARATOR_PATTERN.sub("", text)
     if _DIGIT_PREFIX_PATTERN.fullmatch(digits) and ("(0)" not in text or digits == "0"):
         return digits
-    if _NAME_PREFIX_PATTERN.fullmatch(text):
+    if _ALPHANUMERIC_PREFIX_PATTERN.fullmatch(text):
         return text
     raise ValueError(f"{column} {text!r} is not a valid number prefix: use digits only")
 
 
 def _validate_gateway_name(name: str) -> str:
     """Return the gateway name if it is valid, otherwise raise ValueError."""
-    if not 0 < len(name.encode()) <= GATEWAY_NAME_BYTES or not name.isprintable():
+    if not 0 < len(name.encode()) <= MAX_GATEWAY_NAME_BYTES or not name.isprintable():
         raise ValueError(f"{name!r} is not a valid gateway name")
     return name
 
@@ -443,7 +449,11 @@ def _parse_relay_socket(text: str, set_id: GroupId) -> str:
     invalid.
     """
     try:
-        return str(normalize_relay_address(f"{set_id}{RELAY_SET_SEPARATOR}{text}", OPENSIPS_PORT))
+        return str(
+            normalize_relay_address(
+                f"{set_id}{RELAY_SET_SEPARATOR}{text}", OPENSIPS_DEFAULT_RTPENGINE_PORT
+            )
+        )
     except ValueError as error:
         raise ValueError(f"socket {text!r} {error}") from None
 
@@ -486,7 +496,7 @@ def _parse_integer(value: Any, default: int, column: str, limit: int = MAX_COLUM
     return int(text)
 
 
-def resolve_socket_to_listener(text: str, listeners: Listeners | None) -> str:
+def resolve_socket_to_listener(text: str, listeners: ListenEndpointsByTransport | None) -> str:
     """Resolve a socket such as udp:192.0.2.1:5060 to a listener. The port is optional."""
     transport, _, hostport = text.partition(":")
     if transport.lower() not in (listeners or {"udp": ()}):

@@ -20,16 +20,16 @@ from sqlalchemy import Connection, text
 
 from proxy.errors import ShmError
 from proxy.features.auth.address_groups import parse_address_row
-from proxy.features.policy_tools.dialplan import COLUMNS as DIALPLAN
+from proxy.features.policy_tools.dialplan import DIALPLAN_TABLE_COLUMNS as DIALPLAN
 from proxy.features.policy_tools.dialplan import parse_rule_row
 from proxy.gateways.gateway import GatewayEntry
 from proxy.gateways.route_table import RouteTable
 from proxy.gateways.routes import Carrier
 from proxy.shm.arena import Arena
 from proxy.storage.queries import StorageQuery
-from workers.runtime.child import ChildProcessContext, CommitReload
+from workers.runtime.child import ChildProcessContext, ReloadCommitCallback
 from workers.runtime.gateways import DR_GATEWAYS_TABLE, gateway_snapshot_path
-from workers.runtime.media_relays import RELAYS_SNAPSHOT_KEY
+from workers.runtime.media_relays import RTPENGINE_ROWS_SNAPSHOT_KEY
 from workers.settings.gateways import GatewaySetSettings
 from workers.settings.sections import Config
 from workers.storage import kamailio_lcr, kamailio_rows
@@ -41,7 +41,8 @@ from workers.storage.query_handlers import ADDRESS_COLUMNS
 from workers.storage.setup import run_in_db_transaction
 
 LOAD_RETRY_DELAY_S: Final = 5.0
-RELOAD_WAIT_S: Final = 5.0  # how long a reload waits for the tables that it adds
+# how long a reload waits for the tables that it adds
+CONFIG_RELOAD_TABLE_LOAD_TIMEOUT_S: Final = 5.0
 FETCH_BATCH_ROWS: Final = 1_000
 MAX_LOGGED_ROW_ERRORS: Final = 20  # row errors that are logged individually
 # a process that has just read the generation may still open the previous snapshot
@@ -78,22 +79,22 @@ class GatewayTableLoader:
     """
 
     def __init__(self, child: ChildProcessContext, databases: Sequence[Database]) -> None:
-        self._child = child
+        self._process_context = child
         # owned by the main loop; used only to check whether they are allowed
         self._databases = databases
         self._gateway_state_table = child.tables.gateways
         self._gateway_set_settings: Mapping[str, GatewaySetSettings] | None = None
-        self._sets_of_pending_reload: Mapping[str, GatewaySetSettings] | None = None
+        self._gateway_sets_in_new_config: Mapping[str, GatewaySetSettings] | None = None
         # includes the tables that a pending reload adds
-        self._pending_tables: ConfiguredGatewayTables | None = None
-        self._reload_wait_deadline = 0.0
+        self._tables_for_new_config: ConfiguredGatewayTables | None = None
+        self._config_reload_deadline = 0.0
         self._last_loaded_tables: ConfiguredGatewayTables | None = None
         self._retry_at = 0.0
         self._thread: threading.Thread | None = None
         self._is_load_requested = False
         self.load_error = ""  # why the last load was rejected
         # snapshots kept open so that other processes can open them
-        self._snapshots: list[RouteTable] = []
+        self._open_route_snapshots: list[RouteTable] = []
         self._gateway_state_table.set_loading_from_db(False)  # any previous loader has exited
         self._publish_last_snapshot()
 
@@ -103,16 +104,16 @@ class GatewayTableLoader:
         Calls can then be routed even if the database is down at startup. The newest intact snapshot
         file in the runtime directory is used.
         """
-        directory: Path = self._child.config.node.runtime_dir
+        directory: Path = self._process_context.config.node.runtime_dir
         found = sorted(filter(None, map(_snapshot_generation, directory.glob("gateways-*.book"))))
         for generation in reversed(found):
             with suppress(ShmError):  # incomplete after a crash or power failure
-                self._snapshots.append(
+                self._open_route_snapshots.append(
                     RouteTable(
                         Arena.open_exclusive(str(gateway_snapshot_path(directory, generation)))
                     )
                 )
-                self._gateway_state_table.publish_generation(generation)
+                self._gateway_state_table.publish_snapshot_generation(generation)
                 return
 
     def request_load(self, _query: StorageQuery) -> None:
@@ -125,7 +126,7 @@ class GatewayTableLoader:
         A load is needed after a configuration change, a management command or a failed attempt.
         Only one load runs at a time.
         """
-        described = configured_gateway_tables(self._child.config)
+        described = configured_gateway_tables(self._process_context.config)
         if described.gateway_sets is not self._gateway_set_settings:
             self._gateway_set_settings = described.gateway_sets
             self._is_load_requested |= described.has_tables
@@ -134,41 +135,42 @@ class GatewayTableLoader:
         if self._thread is None or not self._thread.is_alive():
             self._is_load_requested = False
             self._gateway_state_table.set_loading_from_db(True)
-            args = (self._pending_tables or described,)
+            args = (self._tables_for_new_config or described,)
             self._thread = threading.Thread(target=self._run_loader_thread, args=args, daemon=True)
             self._thread.start()
 
-    def prepare_reload(self, child: ChildProcessContext) -> CommitReload | None:
+    def prepare_reload(self, child: ChildProcessContext) -> ReloadCommitCallback | None:
         """Load the gateway tables that a new configuration adds, before the reload takes effect.
 
         Calls may need these tables at once. Return None while the load is running, for at most
-        `RELOAD_WAIT_S`; after that, return the function that commits the reload.
+        `CONFIG_RELOAD_TABLE_LOAD_TIMEOUT_S`; after that, return the function that commits the
+        reload.
         """
         now = time.monotonic()
         held, offered = (
-            configured_gateway_tables(self._child.config),
+            configured_gateway_tables(self._process_context.config),
             configured_gateway_tables(child.config),
         )
-        if offered.gateway_sets is not self._sets_of_pending_reload:
-            self._sets_of_pending_reload, self._reload_wait_deadline = (
+        if offered.gateway_sets is not self._gateway_sets_in_new_config:
+            self._gateway_sets_in_new_config, self._config_reload_deadline = (
                 offered.gateway_sets,
-                now + RELOAD_WAIT_S,
+                now + CONFIG_RELOAD_TABLE_LOAD_TIMEOUT_S,
             )
             added = {
                 title: item
                 for title, item in offered.gateway_sets.items()
-                if _uses_new_table(item, held.gateway_sets.get(title))
+                if _gateway_set_uses_new_table(item, held.gateway_sets.get(title))
             }
             has_more = bool(added) or offered.uses_relay_table > held.uses_relay_table
             both = ConfiguredGatewayTables(
                 {**held.gateway_sets, **added}, held.uses_relay_table or offered.uses_relay_table
             )
-            self._pending_tables = both if has_more else None
+            self._tables_for_new_config = both if has_more else None
             self._is_load_requested |= has_more
-        coming = self._pending_tables
-        if coming and self._last_loaded_tables is not coming and now < self._reload_wait_deadline:
+        coming = self._tables_for_new_config
+        if coming and self._last_loaded_tables is not coming and now < self._config_reload_deadline:
             return None
-        self._pending_tables = None
+        self._tables_for_new_config = None
 
         def commit() -> None:
             if coming == offered:
@@ -180,7 +182,7 @@ class GatewayTableLoader:
         try:
             self._load(configured_tables)
         except Exception as error:  # noqa: BLE001 - a command may be waiting for this load
-            self._child.log.error("cannot load gateways", reason=repr(error))
+            self._process_context.log.error("cannot load gateways", reason=repr(error))
             self.load_error = repr(error)
             self._gateway_state_table.count_db_load_attempt()
         finally:
@@ -192,7 +194,7 @@ class GatewayTableLoader:
             if not shared.breaker.is_enabled:
                 continue
             url = shared.url.render_as_string(hide_password=False)
-            database = Database(url, self._child.log, is_read_only=True)
+            database = Database(url, self._process_context.log, is_read_only=True)
             try:
                 self._publish(
                     database.run_in_transaction(self._make_read_transaction(configured_tables))
@@ -202,7 +204,7 @@ class GatewayTableLoader:
             except DatabaseUnavailable:
                 continue
             except (SqlStatementRejected, ShmError) as error:
-                self._child.log.error("cannot load gateways", reason=error)
+                self._process_context.log.error("cannot load gateways", reason=error)
                 self.load_error = str(error)
                 break
             finally:
@@ -215,17 +217,17 @@ class GatewayTableLoader:
     def _make_read_transaction(
         self, configured_tables: ConfiguredGatewayTables
     ) -> Callable[[Connection], LoadedGatewayTables]:
-        config = self._child.config
+        config = self._process_context.config
         return lambda connection: _read_gateway_tables(connection, configured_tables, config)
 
     def _publish(self, loaded_tables: LoadedGatewayTables) -> None:
         self._write_snapshot(loaded_tables.rules, loaded_tables.metadata)
         parser = loaded_tables.parser
         for row_error in parser.errors[:MAX_LOGGED_ROW_ERRORS]:
-            self._child.log.error("gateway row ignored", **row_error._asdict())
+            self._process_context.log.error("gateway row ignored", **row_error._asdict())
         for row_warning in parser.warnings[:MAX_LOGGED_ROW_ERRORS]:
-            self._child.log.warning("gateway row used in part", **row_warning._asdict())
-        self._child.log.info(
+            self._process_context.log.warning("gateway row used in part", **row_warning._asdict())
+        self._process_context.log.info(
             "gateways loaded",
             gateways=loaded_tables.gateway_count,
             prefixes=len(loaded_tables.rules),
@@ -235,20 +237,22 @@ class GatewayTableLoader:
     def _write_snapshot(
         self, rules: dict[tuple[int, bytes], bytes], metadata: dict[str, Any]
     ) -> None:
-        directory: Path = self._child.config.node.runtime_dir
+        directory: Path = self._process_context.config.node.runtime_dir
         generation = self._gateway_state_table.snapshot_generation + 1
         path = gateway_snapshot_path(directory, generation)
         path.unlink(missing_ok=True)
         shown = orjson.dumps(metadata, default=_to_snapshot_tuple, option=orjson.OPT_NON_STR_KEYS)
-        self._snapshots.append(
+        self._open_route_snapshots.append(
             RouteTable.create_table_file(str(path), rules, len(metadata["times"]), shown)
         )
-        self._gateway_state_table.publish_generation(generation)
-        del self._snapshots[:-MAX_SNAPSHOT_FILES]
+        self._gateway_state_table.publish_snapshot_generation(generation)
+        del self._open_route_snapshots[:-MAX_SNAPSHOT_FILES]
         gateway_snapshot_path(directory, generation - MAX_SNAPSHOT_FILES).unlink(missing_ok=True)
 
 
-def _uses_new_table(new_set: GatewaySetSettings, old_set: GatewaySetSettings | None) -> bool:
+def _gateway_set_uses_new_table(
+    new_set: GatewaySetSettings, old_set: GatewaySetSettings | None
+) -> bool:
     """Return True if a gateway set's new settings name a database table that its old settings did
     not.
     """
@@ -284,7 +288,7 @@ class LoadedGatewayTables(NamedTuple):
     metadata: dict[str, Any]
 
 
-class _TableSource:
+class _GatewayTableReader:
     """Reads gateway tables by their OpenSIPS names, from Kamailio's tables where those exist."""
 
     def __init__(self, connection: Connection) -> None:
@@ -311,7 +315,7 @@ class _TableSource:
             return False
         return self._connection.execute(text(f"SELECT 1 FROM {table} LIMIT 1")).first() is not None
 
-    def gateway_table(self, table: str) -> str:
+    def actual_table_name(self, table: str) -> str:
         """Return the name of the database table to read for the configured gateway table `table`.
 
         The name is unchanged, except that Kamailio's `uacreg` replaces a missing or empty
@@ -344,7 +348,7 @@ def _read_gateway_tables(
     contact_address = str(config.listen.udp[0].advertised or config.listen.udp[0])
     own = [name for item in sets.values() for name in item.members]
     is_routed = any(item.table == DR_GATEWAYS_TABLE for item in sets.values())
-    source = _TableSource(connection)
+    source = _GatewayTableReader(connection)
     carriers = [*source.rows("dr_carriers")] if is_routed else []
     reader = GatewayRowParser(
         listeners,
@@ -355,11 +359,11 @@ def _read_gateway_tables(
     metadata: dict[str, Any] = {"groups": groups, "carriers": {}, "users": {}}
     rules: dict[tuple[int, bytes], bytes] = {}
     if configured_tables.uses_relay_table:
-        metadata[RELAYS_SNAPSHOT_KEY] = reader.parse_media_relays(source.rows("rtpengine"))
+        metadata[RTPENGINE_ROWS_SNAPSHOT_KEY] = reader.parse_media_relays(source.rows("rtpengine"))
     for title, group in sets.items():
         if not group.table:
             continue
-        table = source.gateway_table(group.table)
+        table = source.actual_table_name(group.table)
         groups[title] = reader.parse_gateway_sets(table, source.rows(table))
         if group.table == DR_GATEWAYS_TABLE:
             names = {entry.name for item in groups[title].values() for entry in item}

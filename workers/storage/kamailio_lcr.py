@@ -18,7 +18,7 @@ from workers.storage.gateway_rows import InvalidRowReport, Row, read_text_column
 LCR_TABLE_NAMES: Final = ("lcr_gw", "lcr_rule", "lcr_rule_target")
 _SIPS_SCHEME: Final = 2
 _TRANSPORTS: Final = {1: "udp", 2: "tcp", 3: "tls", 4: "sctp"}
-_CONDITION_COLUMNS: Final = ("from_uri", "request_uri", "mt_tvalue")
+_RULE_CONDITION_COLUMNS: Final = ("from_uri", "request_uri", "mt_tvalue")
 
 
 class LcrTables:
@@ -50,7 +50,7 @@ class LcrTables:
     def _convert_rules(self, rules: Iterable[Row]) -> Iterator[Row]:
         by_prefix: dict[tuple[int, str], list[Row]] = defaultdict(list)
         for rule in rules:
-            conditions = [name for name in _CONDITION_COLUMNS if read_text_column(rule, name)]
+            conditions = [name for name in _RULE_CONDITION_COLUMNS if read_text_column(rule, name)]
             if rule["enabled"] and conditions:
                 reason = f"{conditions[0]} is not supported: test it in the policy"
                 self.errors.append(InvalidRowReport("lcr_rule", rule["id"], reason))

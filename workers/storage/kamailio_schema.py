@@ -61,7 +61,7 @@ class KamailioTables:
     def __init__(self, connection: Connection) -> None:
         inspector = inspect(connection)
         self.existing_tables = set(inspector.get_table_names())
-        self._columns = {
+        self._columns_by_table = {
             name: inspector.get_columns(name)
             for name in self.existing_tables & {*KAMAILIO_TABLE_VERSIONS}
         }
@@ -95,13 +95,13 @@ class KamailioTables:
         # OpenSIPS may have `ha1b` too, but its `password` is narrower.
         widths = {
             item["name"]: getattr(item["type"], "length", None)
-            for item in self._columns["subscriber"]
+            for item in self._columns_by_table["subscriber"]
         }
         is_narrow = widths.get("password") == OPENSIPS_PASSWORD_WIDTH
         return has_other_kamailio_tables or not (is_narrow or "rpid" in columns)
 
     def _column_names(self, table: str) -> list[str]:
-        return [item["name"].lower() for item in self._columns.get(table, ())]
+        return [item["name"].lower() for item in self._columns_by_table.get(table, ())]
 
     def _has_column(self, table: str, column: str) -> bool:
         return column in self._column_names(table)
@@ -125,7 +125,7 @@ class KamailioTables:
             if is_written and (table in self.names or is_missing):
                 yield f"sipherd does not write Kamailio's table {table}: set {remedy}"
 
-    def repair_statements(self, versions: Mapping[str, int]) -> Iterator[str]:
+    def sql_to_restore_original_schema(self, versions: Mapping[str, int]) -> Iterator[str]:
         """Yield SQL that restores Kamailio's tables after an earlier sipherd altered them.
 
         They undo the changes of `sipherd db upgrade` in an earlier release. Added columns are left
@@ -140,13 +140,15 @@ class KamailioTables:
                     f"UPDATE version SET table_version = {KAMAILIO_TABLE_VERSIONS[name]} "
                     f"WHERE table_name = '{name}';"
                 )
-            for column in self._columns[name]:
+            for column in self._columns_by_table[name]:
                 is_required = not column["nullable"] and column["default"] is None
-                if is_required and column["name"] in _REQUIRED_IN_OPENSIPS_ONLY.get(name, ()):
+                if is_required and column["name"] in _COLUMNS_REQUIRED_ONLY_BY_OPENSIPS.get(
+                    name, ()
+                ):
                     yield f"ALTER TABLE {name} DROP COLUMN {column['name']};"
 
 
-_REQUIRED_IN_OPENSIPS_ONLY: Final = {
+_COLUMNS_REQUIRED_ONLY_BY_OPENSIPS: Final = {
     "address": ("ip",),
     "dialog": ("dlg_id", "caller_ping_cseq", "callee_ping_cseq"),
     "rtpengine": ("socket", "set_id"),

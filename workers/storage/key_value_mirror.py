@@ -21,7 +21,7 @@ from proxy.shm.table_ids import LOCATION
 from workers.runtime.child import ChildProcessContext
 from workers.storage.circuit_breaker import DatabaseUnavailable, MonitoredDatabase
 from workers.storage.documents import (
-    CODEC,
+    BINDINGS_CODEC,
     compute_document_version,
     decode_location_document,
     encode_location_document,
@@ -31,12 +31,12 @@ from workers.storage.documents import (
 from workers.storage.mirror import record_version_for_time
 from workers.storage.mirrored_table import MirroredTable
 from workers.storage.record_store import ConditionalDocumentWrite, KeyValueLocationStore
-from workers.storage.store_group import DatabaseGroup, MirroredDatabase
+from workers.storage.store_group import DatabaseFailoverGroup, MirroredDatabase
 
-BATCH_SIZE: Final = 500  # documents per request
+DOCUMENTS_PER_REQUEST: Final = 500  # documents per request
 MAX_WRITE_ATTEMPTS: Final = 50  # write conflicts before the rest is left for the next flush
-MAX_CHANGE_FEED_BATCHES: Final = 10
-MAX_CLOCK_LEAD_S: Final = 86_400  # documents further in the future are ignored
+MAX_CHANGE_FEED_BATCHES_PER_POLL: Final = 10
+MAX_FUTURE_TIMESTAMP_S: Final = 86_400  # documents further in the future are ignored
 
 ResultT = TypeVar("ResultT")
 
@@ -53,24 +53,24 @@ class LocationKeyValueMirror(MirroredTable[bytes]):
     def __init__(self, child: ChildProcessContext, store: KeyValueLocationStore) -> None:
         super().__init__(child, store, LOCATION, child.tables.location)
         self.store = store
-        self.node = child.config.node.id
-        self.scanned_generation = 0  # the store's generation at the last full scan
+        self.node_id = child.config.node.id
+        self.store_generation_at_last_scan = 0  # the store's generation at the last full scan
         self.change_feed_position = ""  # position in the store's change feed
-        self.overflow_row_count = 0
+        self.rows_not_fitting_in_memory = 0
         self.is_standby = False
 
     @property
     def max_registration_s(self) -> int:
         """The maximum lifetime of a contact, in seconds."""
-        return self.child.config.max_registration_seconds
+        return self.process_context.config.max_registration_seconds
 
-    def _call_store(self, operation: Callable[..., ResultT], *values: Any) -> ResultT:
+    def _run_store_operation(self, operation: Callable[..., ResultT], *values: Any) -> ResultT:
         """Run one operation on the key-value store and return its result.
 
         The process heartbeat is updated first, so that a series of slow operations does not get the
         process killed as hung.
         """
-        self.child.heartbeat_only()
+        self.process_context.heartbeat_without_reload()
         return self.store.run_operation(operation, *values)
 
     # -- Writing to the store --------------------------------------------------------------------
@@ -78,11 +78,11 @@ class LocationKeyValueMirror(MirroredTable[bytes]):
     def flush(self) -> None:
         """Write all pending changes. Raise `DatabaseUnavailable` if the key-value store is down."""
         while self.keys_to_write:
-            keys = list(islice(self.keys_to_write, BATCH_SIZE))
+            keys = list(islice(self.keys_to_write, DOCUMENTS_PER_REQUEST))
             self._write(keys)
             for key in keys:
                 self.keys_to_write.pop(key, None)
-            self.child.heartbeat()
+            self.process_context.heartbeat()
 
     def _write(self, keys: list[bytes]) -> None:
         """Write the location records of these AoRs to the key-value store.
@@ -99,23 +99,25 @@ class LocationKeyValueMirror(MirroredTable[bytes]):
                 found = self._write_documents(changes) if changes else {}
                 if unclear:
                     found |= zip(
-                        unclear, self._call_store(self.store.read_documents, unclear), strict=True
+                        unclear,
+                        self._run_store_operation(self.store.read_documents, unclear),
+                        strict=True,
                     )
                 keys = [
                     key
                     for key, text in found.items()
-                    if self._needs_write(key, text, unmerged_records)
+                    if self._merge_and_check_write_needed(key, text, unmerged_records)
                 ]
                 if not keys:
                     return
                 is_wanted = True
-                self.store.retry_count += len(keys)
+                self.store.conflict_retry_count += len(keys)
         finally:
             for key in unmerged_records:
                 self.db_state_by_key.pop(key, None)  # so that the next write reads them again
         raise DatabaseUnavailable("too many concurrent writes to the same records")
 
-    def _needs_write(
+    def _merge_and_check_write_needed(
         self, key: bytes, document: bytes, unmerged_records: dict[bytes, bytes]
     ) -> bool:
         """Merge an AoR's document from the key-value store into the in-memory location table, and
@@ -127,8 +129,9 @@ class LocationKeyValueMirror(MirroredTable[bytes]):
         try:
             return self._merge_document(key, document)
         except ShmError:
-            theirs = CODEC.remove_expired_parts(
-                decode_location_document(document) or b"", *self._expiry_cutoffs(int(time.time()))
+            theirs = BINDINGS_CODEC.remove_expired_parts(
+                decode_location_document(document) or b"",
+                *self._binding_expiry_cutoffs(int(time.time())),
             )
             self.db_state_by_key[key], unmerged_records[key] = (
                 read_document_version(document),
@@ -152,7 +155,7 @@ class LocationKeyValueMirror(MirroredTable[bytes]):
                 self.db_state_by_key.pop(key, None)  # the document expires in the store by itself
                 continue
             if unmerged_records.get(key):
-                record = CODEC.merge(unmerged_records[key], record)
+                record = BINDINGS_CODEC.merge(unmerged_records[key], record)
             version, known = compute_document_version(record), self.db_state_by_key.get(key, b"")
             if version == known:
                 continue
@@ -170,7 +173,7 @@ class LocationKeyValueMirror(MirroredTable[bytes]):
 
     def _write_documents(self, changes: list[ConditionalDocumentWrite]) -> dict[bytes, bytes]:
         try:
-            others = self._call_store(self.store.compare_and_set, changes)
+            others = self._run_store_operation(self.store.compare_and_set, changes)
         except DatabaseUnavailable:
             self.counters.add(ids.STORAGE_FAILURES)
             raise
@@ -192,8 +195,8 @@ class LocationKeyValueMirror(MirroredTable[bytes]):
         """
         theirs = decode_location_document(document)
         now = int(time.time())
-        if theirs is not None and CODEC.highest_version(theirs) >= record_version_for_time(
-            now + MAX_CLOCK_LEAD_S
+        if theirs is not None and BINDINGS_CODEC.highest_version(theirs) >= record_version_for_time(
+            now + MAX_FUTURE_TIMESTAMP_S
         ):
             self.report_bad_record(
                 "row not loaded",
@@ -204,29 +207,31 @@ class LocationKeyValueMirror(MirroredTable[bytes]):
         ours = (
             self.table.read_with_commit_stamp(key)[0]
             if theirs is None
-            else self._merge(key, theirs, now)
+            else self._merge_record_into_memory(key, theirs, now)
         )
         if document:
             self.db_state_by_key[key] = read_document_version(document)
         else:
             self.db_state_by_key.pop(key, None)
-        return ours is not None and (theirs is None or CODEC.merge(theirs, ours) is not theirs)
+        return ours is not None and (
+            theirs is None or BINDINGS_CODEC.merge(theirs, ours) is not theirs
+        )
 
-    def _merge(self, key: bytes, stored_record: bytes, now: int) -> bytes | None:
+    def _merge_record_into_memory(self, key: bytes, stored_record: bytes, now: int) -> bytes | None:
         """Merge a location record from the key-value store into the in-memory table.
 
         The newer state of each contact wins, and expired contacts are dropped. Return the merged
         record, or None if nothing is left of it.
         """
-        cutoffs = self._expiry_cutoffs(now)
+        cutoffs = self._binding_expiry_cutoffs(now)
         while True:
             ours, commit_stamp = self.table.read_with_commit_stamp(key)
             if ours is not None and binding_count(ours) < 0:
                 ours = None
-            merged = stored_record if ours is None else CODEC.merge(ours, stored_record)
+            merged = stored_record if ours is None else BINDINGS_CODEC.merge(ours, stored_record)
             if merged is ours:
                 return ours
-            remaining = CODEC.remove_expired_parts(merged, *cutoffs)
+            remaining = BINDINGS_CODEC.remove_expired_parts(merged, *cutoffs)
             if remaining is None and ours is None:
                 return None
             if (
@@ -238,9 +243,9 @@ class LocationKeyValueMirror(MirroredTable[bytes]):
             if commit_location_record(self.table, key, commit_stamp, remaining):
                 return remaining
 
-    def _expiry_cutoffs(self, now: int) -> BindingExpiryCutoffs:
+    def _binding_expiry_cutoffs(self, now: int) -> BindingExpiryCutoffs:
         return BindingExpiryCutoffs(
-            self.node, now, 0, record_version_for_time(now - self.max_registration_s)
+            self.node_id, now, 0, record_version_for_time(now - self.max_registration_s)
         )
 
     def poll_remote_changes(self) -> None:
@@ -248,10 +253,10 @@ class LocationKeyValueMirror(MirroredTable[bytes]):
 
         If the store may have lost data, a full rescan is started.
         """
-        if self.scanned_generation != self.store.generation:
+        if self.store_generation_at_last_scan != self.store.generation:
             self.start_rescan()
-        for _ in range(MAX_CHANGE_FEED_BATCHES if self.change_feed_position else 0):
-            versions, self.change_feed_position, has_all = self._call_store(
+        for _ in range(MAX_CHANGE_FEED_BATCHES_PER_POLL if self.change_feed_position else 0):
+            versions, self.change_feed_position, has_all = self._run_store_operation(
                 self.store.read_change_feed, self.change_feed_position
             )
             if not has_all:
@@ -264,20 +269,20 @@ class LocationKeyValueMirror(MirroredTable[bytes]):
                     if version != self.db_state_by_key.get(key)
                 ]
             )
-            if len(versions) < BATCH_SIZE:
+            if len(versions) < DOCUMENTS_PER_REQUEST:
                 return
 
     def _load_documents(self, keys: Sequence[bytes]) -> None:
-        for start in range(0, len(keys), BATCH_SIZE):
-            batch = keys[start : start + BATCH_SIZE]
+        for start in range(0, len(keys), DOCUMENTS_PER_REQUEST):
+            batch = keys[start : start + DOCUMENTS_PER_REQUEST]
             for key, document in zip(
-                batch, self._call_store(self.store.read_documents, batch), strict=True
+                batch, self._run_store_operation(self.store.read_documents, batch), strict=True
             ):
                 try:
                     if self._merge_document(key, document):
                         self.queue_changed_keys([key])
                 except TableFull:
-                    self.overflow_row_count += 1
+                    self.rows_not_fitting_in_memory += 1
                 except ShmError as error:
                     self.report_bad_record("row not loaded", key, error)
 
@@ -287,11 +292,11 @@ class LocationKeyValueMirror(MirroredTable[bytes]):
         After a failover from another store, the scan runs in the background instead.
         """
         takes_over = self.is_standby
-        self.discard_known_state()
+        self.discard_cached_database_state()
         before = self.table.gauge_total % TOMBSTONE_GAUGE_VALUE  # number of contacts
         self.start_rescan()
         while not takes_over and self.continue_rescan():
-            self.child.heartbeat()
+            self.process_context.heartbeat()
         self.is_in_sync = True
         return abs(self.table.gauge_total % TOMBSTONE_GAUGE_VALUE - before)
 
@@ -301,16 +306,16 @@ class LocationKeyValueMirror(MirroredTable[bytes]):
         The contacts are already in memory, so a later failover to this store need not wait for them
         to load.
         """
-        self.discard_known_state()
+        self.discard_cached_database_state()
         self.is_standby = True
 
-    def discard_known_state(self) -> None:
+    def discard_cached_database_state(self) -> None:
         """Forget which registrations the key-value store is known to contain, drop the pending
         writes, and clear the store's standby flag.
 
         Its next use then starts with a full load.
         """
-        super().discard_known_state()
+        super().discard_cached_database_state()
         self.is_standby = False
 
     def start_rescan(self) -> None:
@@ -318,7 +323,7 @@ class LocationKeyValueMirror(MirroredTable[bytes]):
         in-memory table.
         """
         self.change_feed_position = ""
-        self.rescan_steps = self._rescan()
+        self.database_rescan_iterator = self._rescan()
 
     def _rescan(self) -> Iterator[bool]:
         """Read the whole key-value store in steps and bring it in sync with the in-memory table.
@@ -326,26 +331,26 @@ class LocationKeyValueMirror(MirroredTable[bytes]):
         The other nodes' registrations are loaded first, and then all local records are queued for
         writing.
         """
-        self.overflow_row_count = 0
+        self.rows_not_fitting_in_memory = 0
         self.db_state_by_key = {}
-        self.change_feed_position = self._call_store(self.store.change_feed_end_position)
-        self.scanned_generation = self.store.generation
+        self.change_feed_position = self._run_store_operation(self.store.change_feed_end_position)
+        self.store_generation_at_last_scan = self.store.generation
         cursor = ""
         while True:
-            keys, cursor = self._call_store(self.store.scan_aors, cursor)
+            keys, cursor = self._run_store_operation(self.store.scan_aors, cursor)
             self._load_documents(keys)
             yield True
             if not cursor:
                 break
-        if self.overflow_row_count:
-            fields = {"rows": self.overflow_row_count, "capacity": self.table.capacity}
-            self.child.log.error("row not loaded", reason="location table full", **fields)
+        if self.rows_not_fitting_in_memory:
+            fields = {"rows": self.rows_not_fitting_in_memory, "capacity": self.table.capacity}
+            self.process_context.log.error("row not loaded", reason="location table full", **fields)
         self.counters.add(ids.STORAGE_COMPARISONS)
         for keys in self._iter_key_batches():
             self.queue_changed_keys(keys)
             yield True
 
-    def record_written_until_time(self, unix_time: int) -> None:
+    def set_last_fully_written_at(self, unix_time: int) -> None:
         """Override the base class to do nothing, so that the in-memory location table does not
         purge its markers of removed contacts.
 
@@ -355,7 +360,7 @@ class LocationKeyValueMirror(MirroredTable[bytes]):
         """
 
 
-class KeyValueServerGroup(DatabaseGroup):
+class KeyValueServerGroup(DatabaseFailoverGroup):
     """A group of key-value servers, of which one is the master and the others are replicas.
 
     A former master that comes back unchanged is not used again, because it is about to become a

@@ -20,19 +20,19 @@ from proxy.registrar.opensips_fields import OpensipsDataCache
 from proxy.registrar.record import binding_count
 from proxy.registrar.replica import BindingsCodec
 from proxy.registrar.row_differences import (
-    NO_ROWS,
-    UNKNOWN_OUTCOME_DIGEST,
+    DIGEST_AFTER_UNCERTAIN_COMMIT,
+    NO_KNOWN_ROWS,
     RowChanges,
     compute_row_changes,
-    is_removed_by,
     make_known_rows,
     merge_loaded_bindings,
+    tombstone_removes_binding,
 )
-from proxy.registrar.row_refreshes import classify_changes, static_fields_digest
+from proxy.registrar.row_refreshes import plan_location_writes, static_fields_digest
 from proxy.registrar.rows import (
     COLUMN_WIDTHS,
+    LocationRow,
     LocationRowReader,
-    Row,
     ascii_only_row,
     binding_contact_ids,
     read_kv_store_version,
@@ -57,7 +57,7 @@ from workers.storage.mirror import (
     SqlMirror,
     WriteBatch,
     default_domain,
-    omitted_location_domain,
+    domain_omitted_from_location_rows,
     record_version_for_time,
 )
 from workers.storage.row_writer import (
@@ -67,17 +67,17 @@ from workers.storage.row_writer import (
     split_into_write_chunks,
 )
 
-CODEC: Final = BindingsCodec()
-MAX_TOMBSTONE_LEAD_S: Final = 60  # tombstones further in the future are ignored
+BINDINGS_CODEC: Final = BindingsCodec()
+MAX_TOMBSTONE_FUTURE_TIMESTAMP_S: Final = 60  # tombstones further in the future are ignored
 # how long whole rows are written after another writer was detected
-FULL_ROW_WRITE_PERIOD_S: Final = 15.0
-MAX_CLOCK_LEAD_S: Final = 86_400  # a row further in the future comes from a wrong clock
+FULL_ROW_WRITES_AFTER_CONFLICT_S: Final = 15.0
+MAX_FUTURE_TIMESTAMP_S: Final = 86_400  # a row further in the future comes from a wrong clock
 LoadedBinding = tuple[int, int, Binding]  # row id, version and binding
 # a tombstone is timestamped before its commit makes it visible
 UNCOMMITTED_TOMBSTONE_MARGIN_S: Final = 30
-PURGE_INTERVAL_S: Final = 60
+TOMBSTONE_PURGE_INTERVAL_S: Final = 60
 TOMBSTONE_TABLE_RETRY_S: Final = 60.0
-_SELECT_KAMAILIO_PAGE: Final = text(
+_SELECT_KAMAILIO_LOCATION_BATCH: Final = text(
     f"SELECT * FROM location WHERE id > :after ORDER BY id LIMIT {statements.ROWS_PER_PAGE}"
 )
 
@@ -94,9 +94,9 @@ class ContactTombstoneTable:
     """
 
     def __init__(
-        self, child: ChildProcessContext, database: Database, clock: DatabaseClock
+        self, process_context: ChildProcessContext, database: Database, clock: DatabaseClock
     ) -> None:
-        self.child, self.database, self.clock = child, database, clock
+        self.process_context, self.database, self.clock = process_context, database, clock
         self.is_usable = False
         kind = dialect_family(database.engine.dialect)
         self._upsert = statements.upsert_tombstone(kind)
@@ -114,17 +114,17 @@ class ContactTombstoneTable:
             with self.database.engine.begin() as connection:
                 _ensure_tombstone_table(connection)
         except SQLAlchemyError as error:
-            self._disable(database_error_text(error))
+            self._mark_table_unusable(database_error_text(error))
         else:
             self.is_usable = True
             self._unusable_reason = ""
 
-    def _disable(self, reason: str) -> None:
+    def _mark_table_unusable(self, reason: str) -> None:
         self.is_usable = False
         self._retry_at = time.monotonic() + TOMBSTONE_TABLE_RETRY_S
         if reason != self._unusable_reason:
             self._unusable_reason = reason
-            self.child.log.warning(
+            self.process_context.log.warning(
                 "cannot share deleted registrations", reason=reason, remedy="sipherd db upgrade"
             )
 
@@ -138,10 +138,10 @@ class ContactTombstoneTable:
             except SQLAlchemyError as error:
                 if classify_database_error(error) is not DatabaseErrorKind.SCHEMA:
                     raise
-                self._disable(database_error_text(error))
+                self._mark_table_unusable(database_error_text(error))
 
     def _write(self, connection: Connection, removed_contacts: list[Tombstone]) -> None:
-        now = self.clock.query_time(connection)
+        now = self.clock.fetch_server_time(connection)
         rows: list[dict[str, Any]] = [
             {
                 "id": legacy_contact_id(aor, binding_key(tombstone)),
@@ -166,7 +166,7 @@ class ContactTombstoneTable:
         try:
             now, rows = self.database.run_in_transaction(self._read)
         except SqlStatementRejected as error:
-            self._disable(str(error))
+            self._mark_table_unusable(str(error))
             return []
         found = [row for row in rows if (row.id, row.version) not in self._seen_tombstones]
         self._seen_tombstones = {(row.id, row.version) for row in rows}
@@ -174,11 +174,11 @@ class ContactTombstoneTable:
         return [(bytes(row.aor), bytes(row.record)) for row in found]
 
     def _read(self, connection: Connection) -> tuple[int, Any]:
-        now = self.clock.query_time(connection)
+        now = self.clock.fetch_server_time(connection)
         if now >= self._next_purge_at and not self.database.is_read_only:
-            before = now - self.child.config.max_registration_seconds
+            before = now - self.process_context.config.max_registration_seconds
             connection.execute(statements.delete_old_tombstones(), {"before": before})
-            self._next_purge_at = now + PURGE_INTERVAL_S
+            self._next_purge_at = now + TOMBSTONE_PURGE_INTERVAL_S
         since = max(self._last_read_db_time - UNCOMMITTED_TOMBSTONE_MARGIN_S, 0)
         return now, connection.execute(statements.select_tombstones(), {"since": since}).all()
 
@@ -198,18 +198,18 @@ class LocationSqlMirror(SqlMirror):
     def __init__(self, child: ChildProcessContext, database: Database) -> None:
         super().__init__(child, database, LOCATION, child.tables.location)
         self.match_call_id = child.config.registrar.match_call_id
-        self.node = child.config.node.id
+        self.node_id = child.config.node.id
         self.clock = DatabaseClock(database.engine.dialect)
         self._apply_domain_settings()
         replicated = child.config.is_content_replicated("location")
         # With replication, a loaded row must not get a version that beats a peer's later change.
-        self.max_clock_lead_s = 0 if replicated else MAX_CLOCK_LEAD_S
+        self.max_future_timestamp_s = 0 if replicated else MAX_FUTURE_TIMESTAMP_S
         self.write_full_rows_until = 0.0  # until then, whole rows are written instead of refreshes
-        self._contact_refresher = BulkContactRefresher(database.engine.dialect)
+        self._contact_refresh_writer = BulkContactRefresher(database.engine.dialect)
         self.tombstone_table = ContactTombstoneTable(child, database, self.clock)
         self.has_username_index = False  # whether `username` has an index
         self.is_kamailio_table = False  # such a table is read once and never written
-        self.overflow_row_count = 0  # rows that did not fit into the in-memory table
+        self.rows_not_fitting_in_memory = 0  # rows that did not fit into the in-memory table
         self.opensips_column_cache = OpensipsDataCache()
         self.startup_version = record_version_for_time(
             int(child.tables.process_table.read_row(0).started_at)
@@ -219,9 +219,9 @@ class LocationSqlMirror(SqlMirror):
         """Apply `[storage] use_domain`: if it is off, `location` rows are stored without a domain
         and read as belonging to the default domain.
         """
-        self.omitted_domain = omitted_location_domain(self.child)
+        self.omitted_domain = domain_omitted_from_location_rows(self.process_context)
         self.reader = LocationRowReader(
-            default_domain(self.child), self.clock.to_unix_time, not self.omitted_domain
+            default_domain(self.process_context), self.clock.to_unix_time, not self.omitted_domain
         )
 
     def on_reload(self) -> None:
@@ -240,7 +240,7 @@ class LocationSqlMirror(SqlMirror):
             ]
             for key in concerned:
                 self.db_state_by_key[key] = self.db_state_by_key[key]._replace(
-                    static_fields_digest=UNKNOWN_OUTCOME_DIGEST
+                    static_fields_digest=DIGEST_AFTER_UNCERTAIN_COMMIT
                 )
             self.queue_changed_keys(concerned)
 
@@ -251,7 +251,7 @@ class LocationSqlMirror(SqlMirror):
         """
         try:
             stored = [] if payload is None else decode(payload)
-            if self.version_at_last_shutdown and stored:
+            if self.record_version_at_last_shutdown and stored:
                 stored = self._drop_deleted_contacts(key, stored)
         except CorruptRecord:
             return None
@@ -263,14 +263,14 @@ class LocationSqlMirror(SqlMirror):
             return None
         self.opensips_column_cache.restore_rows(key, row_changes.rows_to_write)
         if (
-            row_changes.known_rows_after is None
+            row_changes.known_rows_after_write is None
             or payload is None
-            or not row_changes.known_rows_after.row_ids_and_versions
+            or not row_changes.known_rows_after_write.row_ids_and_versions
         ):
             self.opensips_column_cache.discard_aor(key)
             return row_changes
         return row_changes._replace(
-            known_rows_after=row_changes.known_rows_after._replace(
+            known_rows_after_write=row_changes.known_rows_after_write._replace(
                 static_fields_digest=static_fields_digest(payload)
             )
         )
@@ -281,7 +281,7 @@ class LocationSqlMirror(SqlMirror):
         After a clean shutdown, a missing row means that another server has deleted the contact.
         Return the remaining bindings.
         """
-        rows = self.db_state_by_key.get(key, NO_ROWS).versions_by_row_id
+        rows = self.db_state_by_key.get(key, NO_KNOWN_ROWS).versions_by_row_id
         name = split_aor(key)[0] if self.omitted_domain else key
         while True:
             bindings = [
@@ -291,7 +291,7 @@ class LocationSqlMirror(SqlMirror):
                     stored_bindings,
                     strict=True,
                 )
-                if binding.version >= self.version_at_last_shutdown
+                if binding.version >= self.record_version_at_last_shutdown
                 or binding.flags & TOMBSTONE_FLAG
                 or identity in rows
                 or binding.version in rows.values()
@@ -313,12 +313,12 @@ class LocationSqlMirror(SqlMirror):
         """
         if time.monotonic() < self.write_full_rows_until:
             return super().build_write_batch(keys)
-        refreshed, known, others = classify_changes(
-            keys, self.table, self.db_state_by_key, self.node, self.clock.to_datetime_string
+        refreshed, known, others = plan_location_writes(
+            keys, self.table, self.db_state_by_key, self.node_id, self.clock.to_datetime_string
         )
         group = WriteBatch()
-        group.rows_to_refresh = refreshed
-        group.known_rows_after.update(known)
+        group.contact_rows_to_refresh = refreshed
+        group.rows_after_commit_by_key.update(known)
         for key, payload in others:
             self.add_to_batch(group, key, payload)
         return group
@@ -329,10 +329,10 @@ class LocationSqlMirror(SqlMirror):
 
         Most batches contain only refreshes.
         """
-        if batch.rows_to_refresh and not self._contact_refresher.refresh_rows(
-            connection, batch.rows_to_refresh
+        if batch.contact_rows_to_refresh and not self._contact_refresh_writer.refresh_rows(
+            connection, batch.contact_rows_to_refresh
         ):
-            self.write_full_rows_until = time.monotonic() + FULL_ROW_WRITE_PERIOD_S
+            self.write_full_rows_until = time.monotonic() + FULL_ROW_WRITES_AFTER_CONFLICT_S
             raise RowChangedExternally
         if batch.tombstones:
             self._delete_rows_by_contact(connection, batch.tombstones)
@@ -362,8 +362,8 @@ class LocationSqlMirror(SqlMirror):
             row = dict(found._mapping)
             aor, binding = self.reader.read_binding(row)
             for key, item in tombstones:
-                if key == aor and is_removed_by(item, binding):
-                    known = self._version_hex(item.version)
+                if key == aor and tombstone_removes_binding(item, binding):
+                    known = self._record_version_as_hex(item.version)
                     gone.append({"identity": row["contact_id"], "known": known})
         for chunk in split_into_write_chunks(gone, DELETE_CHUNK_ROWS):
             connection.execute(self._delete_statement, chunk)
@@ -379,9 +379,9 @@ class LocationSqlMirror(SqlMirror):
         super().on_write_rejected(key, batch, error)
         versions = [read_kv_store_version(row["kv_store"]) for row in batch.rows_to_upsert]
         versions += [tombstone.version for _, tombstone in batch.tombstones]
-        self.rejected_writes.update(aor_change_hash(key, version) for version in versions)
+        self.rejected_write_hashes.update(aor_change_hash(key, version) for version in versions)
 
-    def map_deleted_to_new_rows(self, batch: WriteBatch) -> dict[int, Row]:
+    def replacement_rows_by_deleted_id(self, batch: WriteBatch) -> dict[int, LocationRow]:
         """Map the id of each row being deleted to the new row for the same contact.
 
         The rows are compared by content, because OpenSIPS assigns ids differently.
@@ -400,7 +400,7 @@ class LocationSqlMirror(SqlMirror):
             if self._is_same_contact(binding, self.reader.read_binding(item)[1])
         }
 
-    def escape_row_to_ascii(self, row: Row) -> Row:
+    def escape_row_to_ascii(self, row: LocationRow) -> LocationRow:
         """Return the row with its text escaped to ASCII."""
         return ascii_only_row(row)
 
@@ -414,25 +414,25 @@ class LocationSqlMirror(SqlMirror):
         try:
             self.is_kamailio_table = self.database.run_in_transaction(has_kamailio_location)
             if self.is_kamailio_table:
-                return self._adopt_kamailio_table()
+                return self._import_from_kamailio_table()
             self.has_username_index = self.database.run_in_transaction(self._inspect_table)
         except SqlStatementRejected as error:
             raise self.on_bad_schema(SqlSchemaMismatch(str(error))) from None
-        self.child.heartbeat()
+        self.process_context.heartbeat()
         self.tombstone_table.find_or_create()
-        self.child.heartbeat()
-        self.overflow_row_count = 0
+        self.process_context.heartbeat()
+        self.rows_not_fitting_in_memory = 0
         return super().reconcile_with_database()
 
-    def _adopt_kamailio_table(self) -> int:
+    def _import_from_kamailio_table(self) -> int:
         """Import the contacts from Kamailio's `location` table, which sipherd never writes to.
 
         This replaces the usual two-way synchronization. Return the number of in-memory records that
         changed.
         """
-        self.discard_known_state()
+        self.discard_cached_database_state()
         changed = self.import_kamailio_contacts()
-        self.child.log.warning(
+        self.process_context.log.warning(
             "registrations are not written to Kamailio's table",
             database=self.database_name,
             remedy="sipherd db check",
@@ -445,25 +445,25 @@ class LocationSqlMirror(SqlMirror):
 
         A contact that has re-registered here since is newer and is kept.
         """
-        reader = LocationRowReader(default_domain(self.child), int)
+        reader = LocationRowReader(default_domain(self.process_context), int)
         changed, after = 0, -1
-        while rows := self.database.fetch_rows(_SELECT_KAMAILIO_PAGE, after=after):
+        while rows := self.database.fetch_rows(_SELECT_KAMAILIO_LOCATION_BATCH, after=after):
             now, after = int(time.time()), rows[-1].id
             for row in rows:
                 key, binding = reader.read_binding(convert_location(row._mapping))
                 binding.version, binding.origin = (
                     record_version_for_time(min(binding.modified, now)),
-                    self.node,
+                    self.node_id,
                 )
                 try:
                     changed += self._merge_bindings(key, [binding], now)
                 except TableFull:
-                    self.overflow_row_count += 1
+                    self.rows_not_fitting_in_memory += 1
                 except (CorruptRecord, ShmError) as error:
                     self.report_bad_record("row not loaded", key, error)
-            self.child.heartbeat_only()
+            self.process_context.heartbeat_without_reload()
         self.on_all_rows_read()
-        self.child.log.info(
+        self.process_context.log.info(
             "Kamailio's contacts imported", database=self.database_name, records=changed
         )
         return changed
@@ -481,15 +481,15 @@ class LocationSqlMirror(SqlMirror):
 
         The count of rows that did not fit into memory is reset. Kamailio's table is not reread.
         """
-        self.overflow_row_count = 0
+        self.rows_not_fitting_in_memory = 0
         if not self.is_kamailio_table:
             super().start_rescan()
 
     def on_all_rows_read(self) -> None:
         """Log how many rows did not fit into the in-memory location table."""
-        if self.overflow_row_count:
-            fields = {"rows": self.overflow_row_count, "capacity": self.table.capacity}
-            self.child.log.error("row not loaded", reason="location table full", **fields)
+        if self.rows_not_fitting_in_memory:
+            fields = {"rows": self.rows_not_fitting_in_memory, "capacity": self.table.capacity}
+            self.process_context.log.error("row not loaded", reason="location table full", **fields)
 
     def _inspect_table(self, connection: Connection) -> bool:
         """Examine the `location` table and return True if its `username` column has an index.
@@ -497,7 +497,7 @@ class LocationSqlMirror(SqlMirror):
         This also sets the time zone for DATETIME values: local time is used if OpenSIPS has written
         any row.
         """
-        self.clock.query_time(connection)
+        self.clock.fetch_server_time(connection)
         try:
             indexes = inspect(connection).get_indexes(schema.location.name)
         except NoSuchTableError:
@@ -513,9 +513,12 @@ class LocationSqlMirror(SqlMirror):
         """
         if self.is_kamailio_table:
             return
-        latest = record_version_for_time(int(time.time()) + MAX_TOMBSTONE_LEAD_S)
+        latest = record_version_for_time(int(time.time()) + MAX_TOMBSTONE_FUTURE_TIMESTAMP_S)
         for key, record in self.tombstone_table.read_new_tombstones():
-            if CODEC.is_valid_body(record) and CODEC.highest_version(record) < latest:
+            if (
+                BINDINGS_CODEC.is_valid_body(record)
+                and BINDINGS_CODEC.highest_version(record) < latest
+            ):
                 with suppress(ShmError):
                     self._apply_tombstone(key, record)
 
@@ -524,11 +527,11 @@ class LocationSqlMirror(SqlMirror):
             payload, commit_stamp = self.table.read_with_commit_stamp(key)
             if payload is None:
                 return
-            merged = CODEC.merge(payload, record)
+            merged = BINDINGS_CODEC.merge(payload, record)
             if merged is payload or commit_location_record(self.table, key, commit_stamp, merged):
                 return
 
-    def load_rows(self, rows: list[Row]) -> int:
+    def load_rows(self, rows: list[LocationRow]) -> int:
         """Merge `location` rows from the database into the in-memory registrations. Return the
         number of AoRs that changed.
         """
@@ -541,7 +544,7 @@ class LocationSqlMirror(SqlMirror):
             key, binding = self.reader.read_binding(row)
             self.opensips_column_cache.store_row(key, row)
             binding.version = binding.version or self._version_for_opensips_row(key, binding)
-            binding.origin = binding.origin or self.node
+            binding.origin = binding.origin or self.node_id
             found.setdefault(key, []).append((int(row["contact_id"]), binding.version, binding))
         return sum(self._load_aor(key, loaded) for key, loaded in found.items())
 
@@ -568,26 +571,26 @@ class LocationSqlMirror(SqlMirror):
         If the in-memory table has no room for the rows, they are ignored entirely, so that they are
         not later deleted from the database as obsolete.
         """
-        before = self.db_state_by_key.get(key, NO_ROWS)
+        before = self.db_state_by_key.get(key, NO_KNOWN_ROWS)
         rows = before.versions_by_row_id
         if all(rows.get(identity) == version for identity, version, _ in loaded_bindings):
             return False
         now = int(time.time())
-        highest = record_version_for_time(now + self.max_clock_lead_s)
+        highest = record_version_for_time(now + self.max_future_timestamp_s)
         bindings = [binding for _, _, binding in loaded_bindings]
         for binding in bindings:
             binding.version = min(binding.version, highest)
         try:
             changed = self._merge_bindings(key, bindings, now)
         except TableFull:
-            self.overflow_row_count += len(loaded_bindings)
+            self.rows_not_fitting_in_memory += len(loaded_bindings)
             return False
         except (CorruptRecord, ShmError) as error:
             self.report_bad_record("row not loaded", key, error)
             return False
         rows.update({identity: version for identity, version, _ in loaded_bindings})
         self.db_state_by_key[key] = make_known_rows(
-            rows.items(), removal_version=before.removal_version
+            rows.items(), removal_version=before.newest_tombstone_version
         )
         self.keys_to_write[key] = None  # the in-memory record may be newer
         return changed

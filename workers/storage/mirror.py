@@ -19,14 +19,14 @@ from proxy.registrar.row_differences import (
     make_known_rows,
     union_of_known_rows,
 )
-from proxy.registrar.row_refreshes import RefreshValues
-from proxy.registrar.rows import Row
+from proxy.registrar.row_refreshes import RefreshUpdateParameters
+from proxy.registrar.rows import LocationRow
 from proxy.shm.table import SharedHashTable
 from proxy.storage.statements import VersionColumn, delete_unless_newer, select_page
 from workers.runtime.child import ChildProcessContext
 from workers.storage.circuit_breaker import DatabaseUnavailable
 from workers.storage.database import Database, SqlSchemaMismatch, SqlStatementRejected
-from workers.storage.mirrored_table import SCAN_BATCH_SIZE, MirroredTable
+from workers.storage.mirrored_table import RECORDS_PER_TABLE_SCAN_BATCH, MirroredTable
 from workers.storage.row_writer import (
     DELETE_CHUNK_ROWS,
     BulkRowUpserter,
@@ -36,7 +36,7 @@ from workers.storage.row_writer import (
 from workers.storage.shutdown_marker import consume_shutdown_marker
 from workers.system.clocks import wall_ms
 
-VERSION_COUNTER_BITS: Final = 16
+RECORD_VERSION_COUNTER_BITS: Final = 16
 ROWS_PER_RESCAN_STEP: Final = 500  # rows read per rescan step
 RECORDS_PER_RESCAN_STEP: Final = 2_000  # records checked per rescan step
 
@@ -48,19 +48,19 @@ class RowChangedExternally(Exception):
 class WriteBatch:
     """The SQL row changes that are written together in one transaction.
 
-    `known_rows_after` holds the rows that each in-memory record will have in the database after the
-    commit.
+    `rows_after_commit_by_key` holds the rows that each in-memory record will have in the database
+    after the commit.
     """
 
     def __init__(self) -> None:
-        self.rows_to_upsert: list[Row] = []
-        self.rows_to_refresh: list[RefreshValues] = []
+        self.rows_to_upsert: list[LocationRow] = []
+        self.contact_rows_to_refresh: list[RefreshUpdateParameters] = []
         self.rows_to_delete: list[dict[str, Any]] = []
         self.tombstones: list[tuple[bytes, Binding]] = []  # tombstones to publish for other nodes
         # None: the record has no rows left
-        self.known_rows_after: dict[bytes, KnownDatabaseRows | None] = {}
+        self.rows_after_commit_by_key: dict[bytes, KnownDatabaseRows | None] = {}
 
-    def split_by_row(self, new_row_by_deleted_id: dict[int, Row]) -> Iterator[WriteBatch]:
+    def split_by_row(self, new_row_by_deleted_id: dict[int, LocationRow]) -> Iterator[WriteBatch]:
         """Split a rejected write batch into small ones, so one bad row cannot block the rest.
 
         The first holds the plain deletions. Each further one holds a new row and the deletions of
@@ -115,7 +115,9 @@ def _rescan_database(mirror: SqlMirror, start_version: int) -> Iterator[bool]:
                 if version >= start_version or _sorted_contains(seen, identity)
             ]
             if 2 * len(there) < len(known.row_ids_and_versions):
-                mirror.db_state_by_key[key] = make_known_rows(there, 0, known.removal_version)
+                mirror.db_state_by_key[key] = make_known_rows(
+                    there, 0, known.newest_tombstone_version
+                )
                 mirror.queue_changed_keys([key])
         yield True
 
@@ -142,11 +144,11 @@ class SqlMirror(MirroredTable[KnownDatabaseRows]):
         self.database = database
         self.table_name = self.version_column.table.name
         # lower versions were in the database at the last shutdown; 0 if unknown
-        self.version_at_last_shutdown = 0
+        self.record_version_at_last_shutdown = 0
         (key,) = self.version_column.table.primary_key.columns
         self.id_column = key.name
-        self._is_version_column_binary = isinstance(self.version_column.marker, bytes)
-        self._writer = BulkRowUpserter(self.version_column, database.engine.dialect)
+        self._is_version_column_binary = isinstance(self.version_column.version_prefix, bytes)
+        self._row_upserter = BulkRowUpserter(self.version_column, database.engine.dialect)
         self._delete_statement = delete_unless_newer(
             self.version_column, dialect_family(database.engine.dialect)
         )
@@ -160,14 +162,14 @@ class SqlMirror(MirroredTable[KnownDatabaseRows]):
         """
         raise NotImplementedError
 
-    def escape_row_to_ascii(self, row: Row) -> Row:
+    def escape_row_to_ascii(self, row: LocationRow) -> LocationRow:
         """Return a copy of the row with its text escaped to ASCII.
 
         This is used after the database has rejected the original row.
         """
         raise NotImplementedError
 
-    def load_rows(self, rows: list[Row]) -> int:
+    def load_rows(self, rows: list[LocationRow]) -> int:
         """Load rows into the in-memory table and return the number of changed records.
 
         Loaded rows are recorded in `db_state_by_key`. Rows that the table cannot hold are left
@@ -175,7 +177,7 @@ class SqlMirror(MirroredTable[KnownDatabaseRows]):
         """
         raise NotImplementedError
 
-    def map_deleted_to_new_rows(self, batch: WriteBatch) -> dict[int, Row]:
+    def replacement_rows_by_deleted_id(self, batch: WriteBatch) -> dict[int, LocationRow]:
         """Return, for each row that a write batch deletes, the new row that replaces it, keyed by
         the deleted row's ID.
         """
@@ -192,7 +194,9 @@ class SqlMirror(MirroredTable[KnownDatabaseRows]):
         """Start rereading the database table in small steps, so that pending writes are not
         delayed.
         """
-        self.rescan_steps = _rescan_database(self, wall_ms() << VERSION_COUNTER_BITS)
+        self.database_rescan_iterator = _rescan_database(
+            self, wall_ms() << RECORD_VERSION_COUNTER_BITS
+        )
 
     # -- Writing to the database -----------------------------------------------------------------
 
@@ -202,19 +206,19 @@ class SqlMirror(MirroredTable[KnownDatabaseRows]):
         Raise `DatabaseUnavailable` if the database is down.
         """
         while self.keys_to_write:
-            keys = list(islice(self.keys_to_write, SCAN_BATCH_SIZE))
+            keys = list(islice(self.keys_to_write, RECORDS_PER_TABLE_SCAN_BATCH))
             self._write_records(keys)
             for key in keys:
                 self.keys_to_write.pop(key, None)
-            self.child.heartbeat()
-        self.version_at_last_shutdown = 0
+            self.process_context.heartbeat()
+        self.record_version_at_last_shutdown = 0
 
     def _write_records(self, keys: list[bytes]) -> None:
         """Write these records to the database in one transaction. If the database rejects it, split
         the records in half and retry, to isolate the bad one.
         """
         group = self.build_write_batch(keys)
-        if not group.known_rows_after:
+        if not group.rows_after_commit_by_key:
             return
         try:
             self._commit(group)
@@ -235,7 +239,7 @@ class SqlMirror(MirroredTable[KnownDatabaseRows]):
         group = self.build_write_batch([key])
         group.rows_to_upsert = [self.escape_row_to_ascii(row) for row in group.rows_to_upsert]
         is_whole = True
-        for batch in group.split_by_row(self.map_deleted_to_new_rows(group)):
+        for batch in group.split_by_row(self.replacement_rows_by_deleted_id(group)):
             try:
                 self._commit(batch)
             except SqlStatementRejected as error:
@@ -263,16 +267,16 @@ class SqlMirror(MirroredTable[KnownDatabaseRows]):
         if row_changes is not None:
             batch.rows_to_upsert += row_changes.rows_to_write
             batch.tombstones += [(key, tombstone) for tombstone in row_changes.unwritten_tombstones]
-            batch.known_rows_after[key] = row_changes.known_rows_after
+            batch.rows_after_commit_by_key[key] = row_changes.known_rows_after_write
             for identity, version in row_changes.rows_to_delete.items():
                 batch.rows_to_delete.append(
-                    {"identity": identity, "known": self._version_hex(version)}
+                    {"identity": identity, "known": self._record_version_as_hex(version)}
                 )
 
     def _commit(self, batch: WriteBatch) -> None:
         """Commit a write batch, with rows in key order so that two nodes cannot deadlock."""
         batch.rows_to_upsert.sort(key=itemgetter(self.id_column))
-        batch.rows_to_refresh.sort()
+        batch.contact_rows_to_refresh.sort()
         batch.rows_to_delete.sort(key=itemgetter("identity"))
         try:
             self.database.run_in_transaction(
@@ -281,7 +285,7 @@ class SqlMirror(MirroredTable[KnownDatabaseRows]):
         except BaseException as error:
             if not isinstance(error, RowChangedExternally):
                 self.counters.add(ids.STORAGE_FAILURES)
-            for key, known in batch.known_rows_after.items():
+            for key, known in batch.rows_after_commit_by_key.items():
                 self.db_state_by_key[key] = union_of_known_rows(
                     self.db_state_by_key.get(key), known
                 )
@@ -291,13 +295,13 @@ class SqlMirror(MirroredTable[KnownDatabaseRows]):
         self._remember_written_rows(batch)
         self.counters.add(ids.STORAGE_TRANSACTIONS)
         self.counters.add(
-            ids.STORAGE_ROWS_WRITTEN, len(batch.rows_to_upsert) + len(batch.rows_to_refresh)
+            ids.STORAGE_ROWS_WRITTEN, len(batch.rows_to_upsert) + len(batch.contact_rows_to_refresh)
         )
         self.counters.add(ids.STORAGE_ROWS_DELETED, len(batch.rows_to_delete))
 
     def _remember_written_rows(self, batch: WriteBatch) -> None:
         """Remember which rows each record has in the database after a batch is written."""
-        for key, known in batch.known_rows_after.items():
+        for key, known in batch.rows_after_commit_by_key.items():
             if known is None:
                 self.db_state_by_key.pop(key, None)
             else:
@@ -308,9 +312,9 @@ class SqlMirror(MirroredTable[KnownDatabaseRows]):
         for chunk in split_into_write_chunks(batch.rows_to_delete, DELETE_CHUNK_ROWS):
             connection.execute(self._delete_statement, chunk)
         if batch.rows_to_upsert:
-            self._writer.upsert_rows(connection, batch.rows_to_upsert)
+            self._row_upserter.upsert_rows(connection, batch.rows_to_upsert)
 
-    def _version_hex(self, version: int) -> str | bytes:
+    def _record_version_as_hex(self, version: int) -> str | bytes:
         digits = f"{version:016x}"
         return digits.encode() if self._is_version_column_binary else digits
 
@@ -322,15 +326,15 @@ class SqlMirror(MirroredTable[KnownDatabaseRows]):
 
         Return the number of in-memory records that changed.
         """
-        self.discard_known_state()
+        self.discard_cached_database_state()
         changed = 0
         for rows in self.read_row_pages(self.rows_per_page):
             changed += self.load_rows(rows)
-            self.child.heartbeat()
+            self.process_context.heartbeat()
         self.on_all_rows_read()
         self.poll_remote_changes()
-        self.version_at_last_shutdown = consume_shutdown_marker(
-            self.database, self.child.config.node.id, self.table
+        self.record_version_at_last_shutdown = consume_shutdown_marker(
+            self.database, self.process_context.config.node.id, self.table
         )
         self.queue_all_records()
         self.is_in_sync = True
@@ -339,7 +343,7 @@ class SqlMirror(MirroredTable[KnownDatabaseRows]):
     def on_all_rows_read(self) -> None:
         """Hook that is called after all rows of the table have been read."""
 
-    def read_row_pages(self, limit: int) -> Iterator[list[Row]]:
+    def read_row_pages(self, limit: int) -> Iterator[list[LocationRow]]:
         """Yield all rows in primary key order, in pages of `limit` rows."""
         statement = select_page(self.version_column.table, limit)
         after = -1
@@ -361,7 +365,7 @@ class SqlMirror(MirroredTable[KnownDatabaseRows]):
 
 def record_version_for_time(seconds: int) -> int:
     """Return the record version (a timestamp) that a change made at this Unix time would have."""
-    return seconds * 1_000 << VERSION_COUNTER_BITS
+    return seconds * 1_000 << RECORD_VERSION_COUNTER_BITS
 
 
 def default_domain(child: ChildProcessContext) -> bytes:
@@ -373,7 +377,7 @@ def default_domain(child: ChildProcessContext) -> bytes:
     return next(iter(config.node.domains), f"[{host}]" if ":" in host else host).encode()
 
 
-def omitted_location_domain(child: ChildProcessContext) -> bytes:
+def domain_omitted_from_location_rows(child: ChildProcessContext) -> bytes:
     """Return the default SIP domain if `location` rows are stored without it (`[storage]
     use_domain` is off), otherwise b"".
     """

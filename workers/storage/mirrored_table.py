@@ -11,13 +11,15 @@ from proxy.shm.table import SharedHashTable
 from workers.runtime.child import ChildProcessContext
 from workers.storage.circuit_breaker import MonitoredDatabase
 
-SCAN_BATCH_SIZE: Final = 2_000  # records scanned at a time
-MAX_SURPLUS_PENDING_KEYS: Final = 20_000  # surplus pending keys that are tolerated before pruning
+RECORDS_PER_TABLE_SCAN_BATCH: Final = 2_000  # records scanned at a time
+# surplus pending keys that are tolerated before pruning
+WRITE_QUEUE_PRUNE_MARGIN_KEYS: Final = 20_000
 
-StoredState = TypeVar("StoredState")  # what is known about a record's copy in the database
+# what is known about a record's copy in the database
+DatabaseRecordStateT = TypeVar("DatabaseRecordStateT")
 
 
-class MirroredTable(Generic[StoredState]):
+class MirroredTable(Generic[DatabaseRecordStateT]):
     """Base class that keeps one database's copy of a shared-memory table up to date.
 
     It holds the changes that have yet to be written, and what this node knows about the database's
@@ -25,30 +27,32 @@ class MirroredTable(Generic[StoredState]):
     """
 
     table_name: str  # table name for the log
-    is_required_for_database = True  # if this table is unusable, the whole database counts as down
+    # if this table is unusable, the whole database counts as down
+    failure_marks_database_down = True
     poll_interval_s: ClassVar[float] = 1.0
 
     def __init__(
         self,
-        child: ChildProcessContext,
+        process_context: ChildProcessContext,
         database: MonitoredDatabase,
         table_id: int,
         table: SharedHashTable,
     ) -> None:
-        self.child = child
+        self.process_context = process_context
         self.database_name = database.name
         self.table_id = table_id
         self.table = table
-        self.counters = child.tables.process_table.counters(child.process_row)
-        self.db_state_by_key: dict[bytes, StoredState] = {}
+        self.counters = process_context.tables.process_table.counters(process_context.process_row)
+        self.db_state_by_key: dict[bytes, DatabaseRecordStateT] = {}
         self.keys_to_write: dict[bytes, None] = {}
         self.is_in_sync = False  # whether `db_state_by_key` matches the database
         # remaining steps of the rescan after an outage
-        self.rescan_steps: Iterator[bool] = iter(())
-        self.rejected_writes: set[int] = set()  # hashes of the changes that the database rejected
-        self.written_until_time = 0  # Unix time at which the database last had all changes
+        self.database_rescan_iterator: Iterator[bool] = iter(())
+        # hashes of the changes that the database rejected
+        self.rejected_write_hashes: set[int] = set()
+        self.last_fully_written_at = 0  # Unix time at which the database last had all changes
         self.retry_at = 0.0
-        self.next_poll_at = 0.0
+        self.next_remote_change_poll_at = 0.0
 
     # -- Implemented for each kind of database ---------------------------------------------------
 
@@ -80,7 +84,7 @@ class MirroredTable(Generic[StoredState]):
         self.keys_to_write.update(dict.fromkeys(keys))
         if (
             len(self.keys_to_write)
-            > self.table.count + len(self.db_state_by_key) + MAX_SURPLUS_PENDING_KEYS
+            > self.table.count + len(self.db_state_by_key) + WRITE_QUEUE_PRUNE_MARGIN_KEYS
         ):
             self._prune_keys_to_write()
 
@@ -95,7 +99,7 @@ class MirroredTable(Generic[StoredState]):
             if key in self.db_state_by_key or table.read_with_commit_stamp(key)[0] is not None
         }
 
-    def queue_stripe_records(self, stripe: int) -> None:
+    def queue_hash_stripe_for_writing(self, stripe: int) -> None:
         """Queue all records of one stripe (a section of the hash table) for writing.
 
         This is used when any record of the stripe may have changed.
@@ -106,7 +110,7 @@ class MirroredTable(Generic[StoredState]):
             [
                 key
                 for key in self.db_state_by_key
-                if table.hash_key(key) & table.stripe_mask == stripe
+                if table.hash_key(key) & table.lock_stripe_mask == stripe
             ]
         )
 
@@ -120,34 +124,34 @@ class MirroredTable(Generic[StoredState]):
         self.queue_changed_keys(list(self.db_state_by_key))
 
     def _iter_key_batches(self) -> Iterator[list[bytes]]:
-        for records in iter_batches(self.table.scan, SCAN_BATCH_SIZE):
+        for records in iter_batches(self.table.scan, RECORDS_PER_TABLE_SCAN_BATCH):
             yield [key for key, _ in records]
 
     def report_bad_record(self, event: str, key: bytes, reason: Exception) -> None:
         """Count and log a record that cannot be written or loaded."""
         self.counters.add(ids.STORAGE_ROWS_REFUSED)
-        self.child.log.error(event, table=self.table_name, key=key, error=reason)
+        self.process_context.log.error(event, table=self.table_name, key=key, error=reason)
 
     # -- Known database state --------------------------------------------------------------------
 
-    def discard_known_state(self) -> None:
+    def discard_cached_database_state(self) -> None:
         """Forget what the database is known to contain, and drop the pending writes.
 
         The next use of this database then starts with a full comparison with the in-memory table.
         """
         self.is_in_sync = False
-        self.db_state_by_key, self.keys_to_write, self.rescan_steps = {}, {}, iter(())
+        self.db_state_by_key, self.keys_to_write, self.database_rescan_iterator = {}, {}, iter(())
 
     def enter_standby(self) -> None:
         """Put this database on standby because another one now receives the writes."""
-        self.discard_known_state()
+        self.discard_cached_database_state()
 
-    def record_written_until_time(self, unix_time: int) -> None:
+    def set_last_fully_written_at(self, unix_time: int) -> None:
         """Record that the database has received all changes made to the in-memory table up to
         `unix_time`.
         """
-        self.written_until_time = unix_time
+        self.last_fully_written_at = unix_time
 
     def continue_rescan(self) -> bool:
         """Run the next step of rereading the database after an outage; False when finished."""
-        return next(self.rescan_steps, False)
+        return next(self.database_rescan_iterator, False)

@@ -23,9 +23,10 @@ from workers.storage.kamailio_schema import KamailioTables
 from workers.storage.setup import run_in_db_transaction
 
 MAX_SAMPLED_ROWS: Final = 100_000  # rows examined per table
-TIME_ZONE_STEP_S: Final = 900  # a DATETIME has no zone, and zones differ by multiples of 15 minutes
+# a DATETIME has no zone, and zones differ by multiples of 15 minutes
+UTC_OFFSET_GRANULARITY_S: Final = 900
 MAX_HASH_BITS: Final = 24
-DEFAULT_HASH_SIZE: Final = 4_096
+OPENSIPS_DEFAULT_DIALOG_HASH_SIZE: Final = 4_096
 
 CompatibilityCheck = Callable[[Connection, Config], Iterator[str]]
 
@@ -74,7 +75,8 @@ def _check_location_rows(connection: Connection, config: Config) -> Iterator[str
     if max_contacts > settings.max_contacts:
         yield f"a user has {max_contacts} contacts: set [registrar] max_contacts = {max_contacts}"
     short = sum(
-        0 < _apparent_lifetime_s(row) % TIME_ZONE_STEP_S < settings.min_expires for row in rows
+        0 < _registration_lifetime_from_row_s(row) % UTC_OFFSET_GRANULARITY_S < settings.min_expires
+        for row in rows
     )
     if short and settings.short_expires == "refuse":
         bound = f"less than {settings.min_expires} s"
@@ -84,7 +86,7 @@ def _check_location_rows(connection: Connection, config: Config) -> Iterator[str
         )
 
 
-def _apparent_lifetime_s(row: Any) -> int:
+def _registration_lifetime_from_row_s(row: Any) -> int:
     """Return a contact's registration lifetime in seconds, as computed from its `location` row.
 
     The result includes an unknown UTC offset, because a DATETIME column has no time zone.
@@ -119,7 +121,11 @@ def _check_dialog_rows(connection: Connection, config: Config) -> Iterator[str]:
         )
     ]
     if rows and fitting and settings.hash_size not in fitting:
-        size = DEFAULT_HASH_SIZE if DEFAULT_HASH_SIZE in fitting else fitting[0]
+        size = (
+            OPENSIPS_DEFAULT_DIALOG_HASH_SIZE
+            if OPENSIPS_DEFAULT_DIALOG_HASH_SIZE in fitting
+            else fitting[0]
+        )
         yield f"OpenSIPS uses a different dialog hash size: set [dialog] hash_size = {size}"
     used = {
         (name.partition(b"/")[0].decode(errors="replace"), bool(value))

@@ -11,7 +11,7 @@ from sqlalchemy import Connection, text
 
 from proxy.features.lookups.typed_columns import encode_result_rows
 from proxy.limits.bounds import MAX_SQL_ROWS
-from proxy.storage.queries import Fields, QueryStatus
+from proxy.storage.queries import FieldValues, QueryStatus
 from workers.runtime.logs import Log
 from workers.storage.circuit_breaker import DatabaseUnavailable
 from workers.storage.database import Database, SqlStatementRejected
@@ -25,7 +25,7 @@ from workers.storage.driver_statements import (
 )
 
 ResultT = TypeVar("ResultT")
-StatusAndRows = tuple[int, list[Fields]]  # a `QueryStatus`; the column names, then the rows
+StatusAndRows = tuple[int, list[FieldValues]]  # a `QueryStatus`; the column names, then the rows
 
 
 class PolicySqlSession:

@@ -40,12 +40,13 @@ MAX_QUERY_THREADS: Final = 4
 MAX_QUEUED_QUERIES: Final = 1_000
 MAX_JOBS_PER_BATCH: Final = 32
 MAX_BATCH_WAIT_S: Final = 0.005  # how long a batch may wait for the previous one of its query
-SLOW_BATCH_S: Final = 0.1  # a query that takes longer, alone or as a batch, is not batched
-BATCHING_SUSPENDED_S: Final = 10.0  # for this long
-MAX_KNOWN_STATEMENTS: Final = 1_000
-PROBE_INTERVAL_S: Final = 0.25
+# a query that takes longer, alone or as a batch, is not batched
+MAX_BATCHABLE_QUERY_DURATION_S: Final = 0.1
+NO_BATCHING_AFTER_SLOW_QUERY_S: Final = 10.0  # for this long
+MAX_STATEMENTS_TRACKED_FOR_BATCHING: Final = 1_000
+FAILED_DATABASE_PROBE_INTERVAL_S: Final = 0.25
 # The time limit is rounded up to this, so that it seldom has to be sent to the database again.
-TIMEOUT_ROUNDING_S: Final = 0.1
+QUERY_TIMEOUT_GRANULARITY_S: Final = 0.1
 
 
 class PolicySqlJob(NamedTuple):
@@ -67,7 +68,8 @@ class StatementBatchingState:
     """
 
     batching_allowed_at: float
-    run_lock: threading.Lock = field(default_factory=threading.Lock)  # held while a batch runs
+    # held while a batch runs
+    running_batch_lock: threading.Lock = field(default_factory=threading.Lock)
 
 
 class PolicySqlPool:
@@ -75,11 +77,11 @@ class PolicySqlPool:
 
     def __init__(
         self,
-        child: ChildProcessContext,
+        process_context: ChildProcessContext,
         databases: Sequence[Database],
         query_handler: StorageQueryHandler,
     ) -> None:
-        self.child = child
+        self.process_context = process_context
         # owned by the main loop; used only to check whether they are allowed
         self.databases = databases
         self.query_handler = query_handler
@@ -87,11 +89,11 @@ class PolicySqlPool:
         self.threads: list[threading.Thread] = []
         self.wake_fd = -1  # wakes the main loop
         self._lock = threading.Lock()  # for the next two attributes
-        self._queued_count = 0
+        self._queued_query_count = 0
         # Queued batches that can take more jobs, by kind, time limit and statement.
-        self._batches_accepting_jobs: dict[tuple[int, float, str], JobBatch] = {}
+        self._unfilled_query_batches: dict[tuple[int, float, str], JobBatch] = {}
         # those that have run at least once
-        self._state_by_statement: dict[str, StatementBatchingState] = {}
+        self._batching_state_by_statement: dict[str, StatementBatchingState] = {}
 
     def submit(self, query: StorageQuery) -> None:
         """Queue a policy's statement; fail it at once if it is malformed or the queue is full."""
@@ -100,21 +102,21 @@ class PolicySqlPool:
         except ValueError:
             self.query_handler.send_result(query, QueryStatus.FAILED, [])
             return
-        if self._queued_count >= MAX_QUEUED_QUERIES:
+        if self._queued_query_count >= MAX_QUEUED_QUERIES:
             self.query_handler.send_result(query, QueryStatus.TOO_MANY, [])
             return
         now = time.monotonic()
         job = PolicySqlJob(query, statement, values, now + seconds)
         key = (query.kind, seconds, statement)
         with self._lock:
-            self._queued_count += 1
-            batch = self._batches_accepting_jobs.get(key)
+            self._queued_query_count += 1
+            batch = self._unfilled_query_batches.get(key)
             if batch is not None and len(batch) < MAX_JOBS_PER_BATCH:
                 batch.append(job)
                 return
             batch = [job]
             if query.kind != QueryKind.CHANGE and self._batching_state(statement, now):
-                self._batches_accepting_jobs[key] = batch
+                self._unfilled_query_batches[key] = batch
         self.batch_queue.put(batch)
         if len(self.threads) < MAX_QUERY_THREADS:
             thread = threading.Thread(target=self.run_thread, daemon=True)
@@ -125,16 +127,17 @@ class PolicySqlPool:
         """Return the batching state of an SQL statement, or None if the statement must not be
         batched at present.
         """
-        state = self._state_by_statement.get(statement)
+        state = self._batching_state_by_statement.get(statement)
         return state if state is not None and now >= state.batching_allowed_at else None
 
     def run_thread(self) -> None:
         """Run queued statements forever, on this thread's own connections."""
         use_batch_scheduling()  # or else each result of a batch would preempt the database
-        log = self.child.log
+        log = self.process_context.log
         urls = [item.url.render_as_string(hide_password=False) for item in self.databases]
         count = partial(
-            count_statement, self.child.tables.process_table.counters(self.child.process_row)
+            count_statement,
+            self.process_context.tables.process_table.counters(self.process_context.process_row),
         )
         readers = [PolicySqlSession(url, log, is_read_only=True, count=count) for url in urls]
         writers = [PolicySqlSession(url, log, is_read_only=False) for url in urls]
@@ -144,11 +147,11 @@ class PolicySqlPool:
             batch = self.wait_for_next_batch(databases)
             previous = self._batching_state(batch[0].statement, time.monotonic())
             wait_s = MAX_BATCH_WAIT_S if len(batch) < MAX_JOBS_PER_BATCH else 0
-            is_locked = previous is not None and previous.run_lock.acquire(timeout=wait_s)
+            is_locked = previous is not None and previous.running_batch_lock.acquire(timeout=wait_s)
             self.close_batch(batch)
             self._run_batch(readers, writers, batch)
             if previous is not None and is_locked:
-                previous.run_lock.release()
+                previous.running_batch_lock.release()
 
     def _run_batch(
         self, readers: list[PolicySqlSession], writers: list[PolicySqlSession], batch: JobBatch
@@ -163,7 +166,10 @@ class PolicySqlPool:
         if jobs[0].query.kind == QueryKind.CHANGE:
             results = [self.run_write(writers, jobs[0], jobs[0].deadline - began)]
         else:
-            seconds = ceil((jobs[-1].deadline - began) / TIMEOUT_ROUNDING_S) * TIMEOUT_ROUNDING_S
+            seconds = (
+                ceil((jobs[-1].deadline - began) / QUERY_TIMEOUT_GRANULARITY_S)
+                * QUERY_TIMEOUT_GRANULARITY_S
+            )
             results = self.run_queries(readers, jobs, seconds)
             self._record_duration(jobs[0].statement, began)
         for job, (status, rows) in zip(jobs, results, strict=True):
@@ -179,19 +185,25 @@ class PolicySqlPool:
         same database.
         """
         while True:
-            failed = [(item, database) for item, database in databases if item.breaker.failures]
+            failed = [
+                (item, database)
+                for item, database in databases
+                if item.breaker.consecutive_failure_count
+            ]
             for item, database in failed:
                 if database.breaker.is_enabled:
                     item.is_available()
             with suppress(queue.Empty):
-                return self.batch_queue.get(timeout=PROBE_INTERVAL_S if failed else None)
+                return self.batch_queue.get(
+                    timeout=FAILED_DATABASE_PROBE_INTERVAL_S if failed else None
+                )
 
     def close_batch(self, batch: JobBatch) -> None:
         """Stop adding SQL queries to a batch, because the batch is about to be executed."""
         with self._lock:
-            self._queued_count -= len(batch)
-            self._batches_accepting_jobs = {
-                key: each for key, each in self._batches_accepting_jobs.items() if each is not batch
+            self._queued_query_count -= len(batch)
+            self._unfilled_query_batches = {
+                key: each for key, each in self._unfilled_query_batches.items() if each is not batch
             }
 
     def _record_duration(self, statement: str, started_at: float) -> None:
@@ -199,12 +211,14 @@ class PolicySqlPool:
         suspends batching for a while, and a fast first run enables it.
         """
         now = time.monotonic()
-        if len(self._state_by_statement) >= MAX_KNOWN_STATEMENTS:
-            self._state_by_statement.clear()
-        if now - started_at > SLOW_BATCH_S:
-            self._state_by_statement[statement] = StatementBatchingState(now + BATCHING_SUSPENDED_S)
-        elif statement not in self._state_by_statement:
-            self._state_by_statement[statement] = StatementBatchingState(now)
+        if len(self._batching_state_by_statement) >= MAX_STATEMENTS_TRACKED_FOR_BATCHING:
+            self._batching_state_by_statement.clear()
+        if now - started_at > MAX_BATCHABLE_QUERY_DURATION_S:
+            self._batching_state_by_statement[statement] = StatementBatchingState(
+                now + NO_BATCHING_AFTER_SLOW_QUERY_S
+            )
+        elif statement not in self._batching_state_by_statement:
+            self._batching_state_by_statement[statement] = StatementBatchingState(now)
 
     def run_queries(
         self, readers: list[PolicySqlSession], jobs: JobBatch, timeout_s: float
@@ -228,7 +242,7 @@ class PolicySqlPool:
                 except UnsupportedCharacters:  # no row can contain these characters
                     results.append((QueryStatus.ANSWERED, []))
                 except SqlStatementRejected as error:
-                    results.append(self._log_rejection(error))
+                    results.append(self._log_rejected_statement(error))
                 if time.monotonic() > until:
                     return _pad_results(results, len(jobs), QueryStatus.TOO_LATE)
         return _pad_results(results, len(jobs), QueryStatus.UNAVAILABLE)
@@ -251,15 +265,15 @@ class PolicySqlPool:
             except DatabaseUnavailable:
                 break
             except SqlStatementRejected as error:
-                return self._log_rejection(error)
+                return self._log_rejected_statement(error)
             return QueryStatus.ANSWERED, [[b"count"], [b"%d" % count]]
         return QueryStatus.UNAVAILABLE, []
 
-    def _log_rejection(self, error: SqlStatementRejected) -> StatusAndRows:
+    def _log_rejected_statement(self, error: SqlStatementRejected) -> StatusAndRows:
         """Log that the database rejected or aborted a policy's SQL statement, and return the error
         result for the worker.
         """
-        self.child.log.error("query refused", kind="policy", error=error)
+        self.process_context.log.error("query refused", kind="policy", error=error)
         is_late = isinstance(error, StatementTimeout)
         return QueryStatus.TOO_LATE if is_late else QueryStatus.FAILED, []
 

@@ -17,7 +17,7 @@ from sqlalchemy import Connection, Engine, create_engine, event
 from sqlalchemy.engine import URL
 from sqlalchemy.pool import NullPool
 
-SIGNAL_CHECK_S: Final = 0.1  # interval between checks for signals
+SIGNAL_CHECK_INTERVAL_S: Final = 0.1  # interval between checks for signals
 READ_TIMEOUT_OPTION: Final = "read_timeout"  # URL query parameter, as for MySQL
 TARGET_SESSION_OPTION: Final = "target_session_attrs"
 # OID 0 stands for every type without a loader of its own.
@@ -38,7 +38,10 @@ class TimeoutConnection(psycopg.Connection[Any]):
     timeout_s = 0.0
 
     def wait(
-        self, gen: PQGen[RV], interval: float = SIGNAL_CHECK_S, timeout: float | None = None
+        self,
+        gen: PQGen[RV],
+        interval: float = SIGNAL_CHECK_INTERVAL_S,
+        timeout: float | None = None,
     ) -> RV:
         """Wait for the server's response, and close the connection on timeout."""
         try:

@@ -30,14 +30,14 @@ _UNKNOWN_TYPE_SQLSTATES: Final = ("42P08", "42P18")  # ambiguous parameter, inde
 # OID 0 stands for every type that psycopg does not know.
 _ALL_TYPE_OIDS: Final = {0, *(oid for each in types for oid in (each.oid, each.array_oid))}
 
-Converters = dict[int, Callable[[bytes], object]]  # by type OID
+ConverterByTypeOid = dict[int, Callable[[bytes], object]]  # by type OID
 # Booleans are 1 and 0, as with MariaDB and SQLite.
-_TEXT_CONVERTERS: Final[Converters] = {
+_TEXT_RESULT_CONVERTERS: Final[ConverterByTypeOid] = {
     types["bool"].oid: lambda data: int(data == b"t"),
     types["bytea"].oid: psycopg.pq.Escaping().unescape_bytea,
 }
-_TYPED_CONVERTERS: Final[Converters] = {
-    **_TEXT_CONVERTERS,
+_PYTHON_TYPE_RESULT_CONVERTERS: Final[ConverterByTypeOid] = {
+    **_TEXT_RESULT_CONVERTERS,
     types["bool"].oid: lambda data: data == b"t",
     types["numeric"].oid: lambda data: Decimal(data.decode()),
     **{types[name].oid: int for name in ("int2", "int4", "int8", "oid")},
@@ -60,8 +60,9 @@ class PostgresqlStatements:
 
     def __init__(self) -> None:
         self._parameters_cast_to_text: dict[str, set[int]] = {}  # parameter numbers, by statement
-        self._has_new_cast = False
-        self._raw_bytes_connection: object = None  # the connection whose loaders have been replaced
+        self._was_parameter_cast_added = False
+        # the connection whose loaders have been replaced
+        self._connection_with_raw_loaders: object = None
 
     def should_retry(self) -> bool:
         """Return True if the last statement should be run again because a type cast was just added.
@@ -69,7 +70,7 @@ class PostgresqlStatements:
         That happens when PostgreSQL could not infer a parameter's type. The result is True only
         once per failure.
         """
-        result, self._has_new_cast = self._has_new_cast, False
+        result, self._was_parameter_cast_added = self._was_parameter_cast_added, False
         return result
 
     def execute(
@@ -104,8 +105,8 @@ class PostgresqlStatements:
         Values are in PostgreSQL's text format, except for booleans, bytea and, with `is_typed`,
         numbers.
         """
-        converters = _TYPED_CONVERTERS if is_typed else _TEXT_CONVERTERS
-        self._disable_loaders(connection.connection.driver_connection)
+        converters = _PYTHON_TYPE_RESULT_CONVERTERS if is_typed else _TEXT_RESULT_CONVERTERS
+        self._install_raw_bytes_loaders(connection.connection.driver_connection)
         with self._open_cursor(connection, statement) as cursor:
             sql, parameters = self._bind(statement, values)
             sql = f"SELECT * FROM ({sql}) AS policy_query LIMIT {MAX_SQL_ROWS + 1}"
@@ -131,13 +132,13 @@ class PostgresqlStatements:
                 for _ in stream:
                     pass
 
-    def _disable_loaders(self, driver: Any) -> None:
+    def _install_raw_bytes_loaders(self, driver: Any) -> None:
         """Turn off psycopg's type conversion on a connection, so that every value arrives as bytes.
 
         The connection must then be used only by `query`.
         """
-        if driver is not self._raw_bytes_connection:
-            self._raw_bytes_connection = driver
+        if driver is not self._connection_with_raw_loaders:
+            self._connection_with_raw_loaders = driver
             for oid in _ALL_TYPE_OIDS:
                 driver.adapters.register_loader(oid, _RawBytesLoader)
 
@@ -167,7 +168,9 @@ class PostgresqlStatements:
                 yield cursor
             except psycopg.Error as error:
                 if error.sqlstate in _UNKNOWN_TYPE_SQLSTATES:
-                    self._add_cast(statement, error.diag.message_primary or "")
+                    self._cast_untyped_parameter_to_text(
+                        statement, error.diag.message_primary or ""
+                    )
                 if driver.closed:
                     connection.invalidate()
                 raise DBAPIError(None, None, error, connection_invalidated=driver.closed) from None
@@ -175,14 +178,14 @@ class PostgresqlStatements:
                 if not connection.invalidated:
                     connection.dispatch.after_cursor_execute(*arguments)
 
-    def _add_cast(self, statement: str, message: str) -> None:
+    def _cast_untyped_parameter_to_text(self, statement: str, message: str) -> None:
         if len(self._parameters_cast_to_text) >= MAX_CACHED_STATEMENTS:
             self._parameters_cast_to_text.clear()
         known = self._parameters_cast_to_text.setdefault(statement, set())
         match = _PARAMETER_NUMBER_PATTERN.search(message)
         if match and int(match[1]) not in known:
             known.add(int(match[1]))
-            self._has_new_cast = True
+            self._was_parameter_cast_added = True
 
 
 def _encoding_of(cursor: psycopg.RawCursor[Any]) -> str:

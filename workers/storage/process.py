@@ -20,15 +20,15 @@ import orjson
 
 from proxy.limits import counters as ids
 from proxy.shm.change_reader import ChangeReader
-from proxy.shm.continuity import mark_table_complete
+from proxy.shm.continuity import mark_no_records_lost_since
 from proxy.shm.table import SharedHashTable
-from proxy.shm.table_ids import DIALOGS, LOCATION, READER_STORAGE
+from proxy.shm.table_ids import DIALOGS, LOCATION, STORAGE_CHANGE_READER
 from proxy.storage.modes import (
     DIALOG_MODE_DELAYED,
     DIALOG_MODE_SHUTDOWN,
     MIRRORED_TO_DB_MODES,
     SQL_ONLY,
-    SYNCHRONOUS_MODES,
+    SYNCHRONOUS_WRITE_MODES,
 )
 from proxy.storage.queries import (
     QueryKind,
@@ -37,8 +37,8 @@ from proxy.storage.queries import (
 )
 from proxy.storage.rejected_writes import RejectedWriteLog
 from proxy.storage.status import PERSISTED_REMOVALS_KEY
-from workers.runtime.child import ChildProcessContext, CommitReload
-from workers.runtime.impairments import IMPAIRMENTS_KEY
+from workers.runtime.child import ChildProcessContext, ReloadCommitCallback
+from workers.runtime.impairments import IMPAIRMENTS_STATUS_KEY
 from workers.runtime.internal_messages import InternalMessage, broadcast_to_workers
 from workers.settings import contents
 from workers.settings.sections import Config
@@ -57,20 +57,20 @@ from workers.storage.row_caches import RowCacheInvalidator
 from workers.storage.shutdown_marker import write_shutdown_marker
 from workers.storage.sql_only import SqlOnlyRegistrar
 from workers.storage.subscriber_preload import SubscriberPreloader
-from workers.storage.table_check import RequiredTableCheck
+from workers.storage.table_check import RequiredSqlTableChecker
 from workers.system.kernel_addresses import Address, NetlinkAddressWatcher
 from workers.system.priority import use_batch_scheduling
 
-MAX_CHANGES_PER_TICK: Final = 5_000  # changes per transaction
+MAX_TABLE_CHANGES_PER_TICK: Final = 5_000  # changes per transaction
 MAX_QUERIES_PER_TICK: Final = 50  # queries served between two transactions
 MAX_IDLE_SLEEP_S: Final = 0.2  # the ring holds only a few seconds of changes
 DATABASE_RETRY_INTERVAL_S: Final = 0.25
-RESULT_REDELIVERY_S: Final = 0.005
-MIN_TASK_INTERVAL_S: Final = 0.02  # while only the SQL of policies wakes the process
-STATUS_INTERVAL_S: Final = 1.0
+QUERY_RESULT_RESEND_INTERVAL_S: Final = 0.005
+MIN_BACKGROUND_TASK_INTERVAL_S: Final = 0.02  # while only the SQL of policies wakes the process
+STATUS_PUBLISH_INTERVAL_S: Final = 1.0
 SHUTDOWN_GRACE_S: Final = 2.0  # how long to keep writing the changes of stopping workers
 POLICY_SQL_KINDS: Final = frozenset({QueryKind.QUERY, QueryKind.TYPED_QUERY, QueryKind.CHANGE})
-ADDRESS_POLL_INTERVAL_S: Final = 0.1
+VIRTUAL_IP_POLL_INTERVAL_S: Final = 0.1
 
 
 class VirtualIpTakeoverWatcher:
@@ -83,12 +83,12 @@ class VirtualIpTakeoverWatcher:
 
     def __init__(self, child: ChildProcessContext, database_set: DatabaseSet) -> None:
         config = child.config
-        self._child, self._database_set = child, database_set
+        self._process_context, self._database_set = child, database_set
         self._next_poll_at = 0.0
-        self._is_local_by_address: dict[Address, bool] = {}
+        self._ownership_by_virtual_ip: dict[Address, bool] = {}
         self._address_watcher: NetlinkAddressWatcher | None = None
         if config.storage.mode in MIRRORED_TO_DB_MODES and not config.is_content_replicated(
-            contents.LOCATION
+            contents.LOCATION_DATA_NAME
         ):
             with suppress(OSError):  # without netlink, the operator has to run `ul_sync`
                 self._address_watcher = NetlinkAddressWatcher()
@@ -99,26 +99,26 @@ class VirtualIpTakeoverWatcher:
         """
         if self._address_watcher is None or now < self._next_poll_at:
             return
-        self._next_poll_at = now + ADDRESS_POLL_INTERVAL_S
+        self._next_poll_at = now + VIRTUAL_IP_POLL_INTERVAL_S
         self._address_watcher.read_pending_messages()
         if not self._address_watcher.table.is_complete:
             return
         has = self._address_watcher.table.has_address
-        hosts = {item.host for item in self._child.config.listen.udp}
+        hosts = {item.host for item in self._process_context.config.listen.udp}
         is_local = {address: has(address) for address in map(ipaddress.ip_address, hosts)}
         came = [
             str(item)
             for item, is_here in is_local.items()
-            if is_here > self._is_local_by_address.get(item, True)
+            if is_here > self._ownership_by_virtual_ip.get(item, True)
         ]
-        self._is_local_by_address = is_local
+        self._ownership_by_virtual_ip = is_local
         if came:
-            self._child.log.info(
+            self._process_context.log.info(
                 "virtual IP acquired", address=came[0], remedy="reloading from the database"
             )
-            self._start_rescans()
+            self._start_rereading_location_table()
 
-    def _start_rescans(self) -> None:
+    def _start_rereading_location_table(self) -> None:
         for store in self._database_set.active_databases:
             for mirror in store.mirrors:
                 if isinstance(mirror, LocationSqlMirror) and mirror.is_in_sync:
@@ -128,68 +128,74 @@ class VirtualIpTakeoverWatcher:
 class StorageProcess:
     """The main loop of the storage process and its periodic tasks."""
 
-    def __init__(self, child: ChildProcessContext) -> None:
-        settings = child.config.storage
-        self.child = child
-        self.change_ring = child.tables.changes
-        self.query_inbox = child.tables.storage_queries
-        self.status_page = child.tables.storage_status
-        self.rejected_writes = RejectedWriteLog(child.tables.rejected_writes)
-        self.counters = child.tables.process_table.counters(child.process_row)
-        self.wake_fd = child.reader_eventfds[READER_STORAGE]
-        self.is_write_through = settings.mode in SYNCHRONOUS_MODES
-        self.write_interval_s_by_table = mirror_write_intervals(child.config)
-        self.wakes_on_change = 0.0 in self.write_interval_s_by_table.values()
-        self.next_write_at = dict.fromkeys(self.write_interval_s_by_table, 0.0)
-        self.tables: dict[int, SharedHashTable] = {LOCATION: child.tables.location}
-        if child.tables.dialogs is not None:
-            self.tables[DIALOGS] = child.tables.dialogs
+    def __init__(self, process_context: ChildProcessContext) -> None:
+        settings = process_context.config.storage
+        self.process_context = process_context
+        self.change_ring = process_context.tables.changes
+        self.query_inbox = process_context.tables.storage_queries
+        self.shared_status_buffer = process_context.tables.storage_status
+        self.rejected_write_log = RejectedWriteLog(process_context.tables.rejected_writes)
+        self.counters = process_context.tables.process_table.counters(process_context.process_row)
+        self.wake_fd = process_context.change_reader_eventfds[STORAGE_CHANGE_READER]
+        self.is_write_through = settings.mode in SYNCHRONOUS_WRITE_MODES
+        self.write_interval_s_by_table = db_write_interval_by_table(process_context.config)
+        self.wakes_on_table_change = 0.0 in self.write_interval_s_by_table.values()
+        self.next_write_at_by_table = dict.fromkeys(self.write_interval_s_by_table, 0.0)
+        self.tables: dict[int, SharedHashTable] = {LOCATION: process_context.tables.location}
+        if process_context.tables.dialogs is not None:
+            self.tables[DIALOGS] = process_context.tables.dialogs
         for table in self.tables.values():
-            mark_table_complete(table, int(time.time()))
-        self.change_reader = ChangeReader(self.change_ring)
-        self.database_set = DatabaseSet(child)
+            mark_no_records_lost_since(table, int(time.time()))
+        self.table_change_reader = ChangeReader(self.change_ring)
+        self.database_set = DatabaseSet(process_context)
         self.database_set.loaded_tables.update(
-            orjson.loads(self.status_page.read() or b"{}").get("tables", ())
+            orjson.loads(self.shared_status_buffer.read() or b"{}").get("tables", ())
         )
-        self.takeover_watcher = VirtualIpTakeoverWatcher(child, self.database_set)
-        self.query_handler = StorageQueryHandler(child, self.database_set)
-        self.table_check = RequiredTableCheck(child, self.database_set)
-        self.subscriber_preloader = SubscriberPreloader(child, self.database_set)
-        self.policy_sql_pool = PolicySqlPool(child, self.database_set.databases, self.query_handler)
+        self.virtual_ip_takeover_watcher = VirtualIpTakeoverWatcher(
+            process_context, self.database_set
+        )
+        self.query_handler = StorageQueryHandler(process_context, self.database_set)
+        self.required_table_checker = RequiredSqlTableChecker(process_context, self.database_set)
+        self.subscriber_preloader = SubscriberPreloader(process_context, self.database_set)
+        self.policy_sql_pool = PolicySqlPool(
+            process_context, self.database_set.databases, self.query_handler
+        )
         self.policy_sql_pool.wake_fd = self.wake_fd
-        self.cdr_writer = CdrTableWriter(child, self.database_set.databases)
-        self.gateway_loader = GatewayTableLoader(child, self.database_set.databases)
-        child.prepare_reload = self.prepare_reload
+        self.cdr_writer = CdrTableWriter(process_context, self.database_set.databases)
+        self.gateway_loader = GatewayTableLoader(process_context, self.database_set.databases)
+        process_context.prepare_reload = self.prepare_reload
         self.provisioning_replicator = ProvisioningReplicator(
-            child, RowCacheInvalidator(child, self.gateway_loader), self.wake_fd
+            process_context, RowCacheInvalidator(process_context, self.gateway_loader), self.wake_fd
         )
         self.handler_by_query_kind: dict[int, Callable[[StorageQuery], None]] = {
             QueryKind.FLUSH: self._flush_now,
-            QueryKind.SYNC: self._sync_location,
-            QueryKind.SYNC_DIALOGS: self._sync_dialogs,
-            QueryKind.RESTORE_DIALOGS: self._restore_dialogs,
-            QueryKind.SET_DATABASE: self.handle_db_set,
+            QueryKind.SYNC: self._handle_ul_sync_command,
+            QueryKind.SYNC_DIALOGS: self._handle_dlg_db_sync_command,
+            QueryKind.RESTORE_DIALOGS: self._handle_dlg_restore_db_command,
+            QueryKind.SET_DATABASE: self.handle_db_set_command,
             QueryKind.GATEWAYS: self.gateway_loader.request_load,
             QueryKind.ROWS: self.provisioning_replicator.on_peer_message,
             **dict.fromkeys(BUILTIN_QUERIES, self.query_handler.handle_query),
         }
         self.sql_only_registrar: SqlOnlyRegistrar | None = None
         if settings.mode == SQL_ONLY:
-            self.sql_only_registrar = SqlOnlyRegistrar(child, self.database_set, self.query_handler)
+            self.sql_only_registrar = SqlOnlyRegistrar(
+                process_context, self.database_set, self.query_handler
+            )
             self.handler_by_query_kind[QueryKind.REGISTER] = self.sql_only_registrar.handle_register
             self.handler_by_query_kind[QueryKind.LOOKUP] = (
                 self.sql_only_registrar.handle_location_lookup
             )
         poll_intervals = [table.poll_interval_s for table in self.database_set.mirrored_tables]
         self.idle_sleep_s = min([MAX_IDLE_SLEEP_S, *poll_intervals])
-        self.next_db_selection_at = 0.0
-        self.next_status_at = 0.0
-        self.skip_tasks_until = 0.0
+        self.next_active_db_selection_at = 0.0
+        self.next_status_publish_at = 0.0
+        self.skip_background_tasks_until = 0.0
         self.flush_count = 0
         self.last_flush_succeeded = True
         self.publish_status()
 
-    def prepare_reload(self, child: ChildProcessContext) -> CommitReload | None:
+    def prepare_reload(self, child: ChildProcessContext) -> ReloadCommitCallback | None:
         """Prepare the storage process for a configuration reload.
 
         Return None while gateway tables that the new configuration adds are still loading.
@@ -211,21 +217,21 @@ class StorageProcess:
 
     def serve(self) -> int:
         """Run the main loop until told to stop, then write the remaining changes."""
-        child = self.child
+        child = self.process_context
         poll = select.poll()
-        for fd in (child.stop_fd, child.parent_fd, self.wake_fd):
+        for fd in (child.stop_fd, child.supervisor_liveness_fd, self.wake_fd):
             poll.register(fd, select.POLLIN)
-        ended = {child.stop_fd, child.parent_fd}
+        ended = {child.stop_fd, child.supervisor_liveness_fd}
         child.heartbeat()
         while True:
             busy = self.tick(time.monotonic())
             child.heartbeat()
-            child.change_ring_readers.wake()
-            if busy or not self._request_wakeups():
+            child.change_ring_reader_waker.wake()
+            if busy or not self._arm_wakeups_before_sleep():
                 ready = poll.poll(0)
             else:
                 ready = poll.poll(self.poll_timeout_s() * 1_000)
-            self.change_ring.cancel_reader_wakeup(READER_STORAGE)
+            self.change_ring.cancel_reader_wakeup(STORAGE_CHANGE_READER)
             self.query_inbox.cancel_wakeup_request()
             for fd, _ in ready:
                 if fd in ended:
@@ -233,20 +239,20 @@ class StorageProcess:
                 with suppress(BlockingIOError):
                     os.eventfd_read(fd)
 
-    def _request_wakeups(self) -> bool:
+    def _arm_wakeups_before_sleep(self) -> bool:
         if not self.query_inbox.request_wakeup():
             return False
-        return not self.wakes_on_change or self.change_ring.request_reader_wakeup(
-            READER_STORAGE, self.change_reader.position
+        return not self.wakes_on_table_change or self.change_ring.request_reader_wakeup(
+            STORAGE_CHANGE_READER, self.table_change_reader.position
         )
 
     def poll_timeout_s(self) -> float:
         """Return how many seconds the main loop may sleep."""
         if self.query_handler.result_sender.pending_messages:
-            return RESULT_REDELIVERY_S
+            return QUERY_RESULT_RESEND_INTERVAL_S
         return (
             DATABASE_RETRY_INTERVAL_S
-            if self.wakes_on_change and not self.database_set.has_active_databases
+            if self.wakes_on_table_change and not self.database_set.has_active_databases
             else self.idle_sleep_s
         )
 
@@ -256,13 +262,19 @@ class StorageProcess:
         Return True if more work is waiting, so that the loop should not sleep.
         """
         self.query_handler.result_sender.retry_pending(now)
-        self.provisioning_replicator.deliver_thread_output()
+        self.provisioning_replicator.process_sync_thread_output()
         messages = self.query_inbox.pop_batch(MAX_QUERIES_PER_TICK)
         is_only_policy_sql = self.dispatch_queries([data for _, _, _, data in messages])
         has_work = False
-        if not is_only_policy_sql or self.wakes_on_change or now >= self.skip_tasks_until:
+        if (
+            not is_only_policy_sql
+            or self.wakes_on_table_change
+            or now >= self.skip_background_tasks_until
+        ):
             has_work = self._run_background_tasks(now)
-            self.skip_tasks_until = 0.0 if has_work else now + MIN_TASK_INTERVAL_S
+            self.skip_background_tasks_until = (
+                0.0 if has_work else now + MIN_BACKGROUND_TASK_INTERVAL_S
+            )
         return has_work or len(messages) == MAX_QUERIES_PER_TICK
 
     def _run_background_tasks(self, now: float) -> bool:
@@ -270,27 +282,32 @@ class StorageProcess:
         took = 0
         if self.write_interval_s_by_table:
             took = self.read_change_ring(now)
-            if now >= self.next_db_selection_at or not self.database_set.has_active_databases:
-                self.next_db_selection_at = now + DATABASE_RETRY_INTERVAL_S
+            if (
+                now >= self.next_active_db_selection_at
+                or not self.database_set.has_active_databases
+            ):
+                self.next_active_db_selection_at = now + DATABASE_RETRY_INTERVAL_S
                 before = self.database_set.active_databases
                 self.database_set.select_active_databases()
                 if self.database_set.active_databases != before:
                     self.publish_status()
-            due = {number for number, at in self.next_write_at.items() if now >= at}
+            due = {number for number, at in self.next_write_at_by_table.items() if now >= at}
             if due:
                 for number in due:
-                    self.next_write_at[number] = now + self.write_interval_s_by_table[number]
+                    self.next_write_at_by_table[number] = (
+                        now + self.write_interval_s_by_table[number]
+                    )
                 self._flush_tables(due)
         if self.sql_only_registrar is not None:
             self.sql_only_registrar.delete_expired_contacts(now)
         self.database_set.poll_remote_changes(now)
-        self.takeover_watcher.tick(now)
+        self.virtual_ip_takeover_watcher.tick(now)
         self.gateway_loader.start_load_if_due(now)
         if (
-            self.table_check.tick(now, self.query_handler.schema_errors)
-            or now >= self.next_status_at
+            self.required_table_checker.tick(now, self.query_handler.schema_errors)
+            or now >= self.next_status_publish_at
         ):
-            self.next_status_at = now + STATUS_INTERVAL_S
+            self.next_status_publish_at = now + STATUS_PUBLISH_INTERVAL_S
             for store in self.database_set.mirrored_databases:
                 if store not in self.database_set.active_databases:
                     # probe it, so that recovery is noticed without a failed query
@@ -300,21 +317,25 @@ class StorageProcess:
             self.subscriber_preloader.tick(int(time.time())) or self.database_set.continue_rescan()
         )
         more = self.cdr_writer.tick(now) or more
-        return more or took == MAX_CHANGES_PER_TICK
+        return more or took == MAX_TABLE_CHANGES_PER_TICK
 
     def read_change_ring(self, now: float) -> int:
         """Read the new entries of the shared log of table changes and queue them for the databases.
 
         Return the number of entries read.
         """
-        changes = self.change_reader.read_changes(MAX_CHANGES_PER_TICK, int(now * 1_000))
+        changes = self.table_change_reader.read_changes(
+            MAX_TABLE_CHANGES_PER_TICK, int(now * 1_000)
+        )
         self.database_set.queue_changes(changes)
-        if self.change_reader.overrun:
-            self.child.log.notice("change ring overrun", remedy="comparing the whole table")
-            self.change_reader.skip_to_ring_head()
+        if self.table_change_reader.has_missed_changes:
+            self.process_context.log.notice(
+                "change ring overrun", remedy="comparing the whole table"
+            )
+            self.table_change_reader.skip_to_ring_head()
             self.database_set.queue_all_records()
-        if len(changes) < MAX_CHANGES_PER_TICK:
-            self.database_set.changes_queued_until = int(time.time())
+        if len(changes) < MAX_TABLE_CHANGES_PER_TICK:
+            self.database_set.all_changes_queued_up_to_time = int(time.time())
         return len(changes)
 
     def _flush_tables(self, tables: set[int]) -> bool:
@@ -323,25 +344,27 @@ class StorageProcess:
         Return True if all databases in use now have the changes. Workers that are waiting for
         registrations to be stored are notified.
         """
-        position, has_all = self.change_reader.position, True
+        position, has_all = self.table_change_reader.position, True
         for table_id in sorted(tables):  # registrations first
             if not self.database_set.flush(table_id):
                 has_all = False
             elif table_id == LOCATION:
-                self.rejected_writes.add(self.database_set.pop_rejected_writes(), position)
-                self.change_ring.set_processed_position(READER_STORAGE, position)
+                self.rejected_write_log.add(self.database_set.pop_rejected_writes(), position)
+                self.change_ring.set_processed_position(STORAGE_CHANGE_READER, position)
                 if self.is_write_through:
-                    broadcast_to_workers(self.child, InternalMessage.WRITES_COMMITTED, b"")
+                    broadcast_to_workers(
+                        self.process_context, InternalMessage.DATABASE_WRITES_COMMITTED, b""
+                    )
         return has_all
 
     def shut_down(self) -> int:
         """Shut down: keep writing until the workers have exited, then flush the rest."""
         deadline = time.monotonic() + SHUTDOWN_GRACE_S
-        slots = self.child.tables.process_table
+        slots = self.process_context.tables.process_table
         is_alone = False
         while time.monotonic() < deadline and not is_alone:
             self.tick(time.monotonic())
-            self.child.heartbeat()
+            self.process_context.heartbeat()
             is_alone = not any(row.role.startswith("udp worker") for row in slots.occupied_rows())
             if not is_alone:
                 select.select([], [], [], 0.01)
@@ -355,9 +378,9 @@ class StorageProcess:
                 mirrors = [item for item in followed if isinstance(item, SqlMirror)]
                 databases = {item.database for item in mirrors}
                 tables = [item.table for item in mirrors]
-                write_shutdown_marker(databases, self.child.config.node.id, tables)
+                write_shutdown_marker(databases, self.process_context.config.node.id, tables)
         elif self.database_set.pending_write_count:
-            self.child.log.error(
+            self.process_context.log.error(
                 "changes not written", records=self.database_set.pending_write_count
             )
         self.database_set.close()
@@ -402,12 +425,12 @@ class StorageProcess:
 
     def _flush_all_tables(self) -> None:
         """Write all changes made so far, in all mirrored tables."""
-        while self.read_change_ring(time.monotonic()) == MAX_CHANGES_PER_TICK:
+        while self.read_change_ring(time.monotonic()) == MAX_TABLE_CHANGES_PER_TICK:
             pass
         has_all = self._flush_tables(set(self.write_interval_s_by_table))
         self.last_flush_succeeded = has_all and self.database_set.is_in_sync
 
-    def _sync_location(self, query: StorageQuery) -> None:
+    def _handle_ul_sync_command(self, query: StorageQuery) -> None:
         """Handle the `ul_sync` command: synchronize the registrations with the `location` table.
 
         Rows written by other servers are loaded, and rows that are missing are written.
@@ -415,13 +438,13 @@ class StorageProcess:
         self.database_set.resync_table(LOCATION)
         self._flush_now(query)
 
-    def _sync_dialogs(self, query: StorageQuery) -> None:
+    def _handle_dlg_db_sync_command(self, query: StorageQuery) -> None:
         """Load the rows that other writers added to the `dialog` table (`dlg_db_sync`)."""
         self._flush_all_tables()
         self.database_set.resync_table(DIALOGS)
         self._flush_now(query)
 
-    def _restore_dialogs(self, query: StorageQuery) -> None:
+    def _handle_dlg_restore_db_command(self, query: StorageQuery) -> None:
         """Handle the `dlg_restore_db` command: write all active dialogs to the `dialog` table again
         and delete its other rows.
         """
@@ -429,7 +452,7 @@ class StorageProcess:
         self.database_set.select_active_databases()
         self._flush_now(query)
 
-    def handle_db_set(self, query: StorageQuery) -> None:
+    def handle_db_set_command(self, query: StorageQuery) -> None:
         """Handle the `db_set` command, which enables or disables the use of one database.
 
         The command can also make a database that is down be retried at once.
@@ -439,15 +462,15 @@ class StorageProcess:
         breaker.is_enabled = bool(allowed)
         if again:
             breaker.reset_backoff()
-        self.next_db_selection_at = 0.0
+        self.next_active_db_selection_at = 0.0
         self.publish_status()
 
     def publish_status(self) -> None:
         """Write the storage process's status to shared memory for the `db_status` command."""
-        self.status_page.write(
+        self.shared_status_buffer.write(
             orjson.dumps(
                 {
-                    "mode": self.child.config.storage.mode,
+                    "mode": self.process_context.config.storage.mode,
                     "policy": self.database_set.failover_policy,
                     "loaded": self.database_set.are_tables_loaded(
                         set(self.write_interval_s_by_table)
@@ -458,9 +481,11 @@ class StorageProcess:
                     "flushes": self.flush_count,
                     "pending": self.database_set.pending_write_count,
                     "written": self.last_flush_succeeded,
-                    PERSISTED_REMOVALS_KEY: self.database_set.tombstone_cutoffs(int(time.time())),
+                    PERSISTED_REMOVALS_KEY: self.database_set.tombstone_purge_version_by_table(
+                        int(time.time())
+                    ),
                     "databases": self.database_set.status_per_database(),
-                    IMPAIRMENTS_KEY: self._describe_impairments(),
+                    IMPAIRMENTS_STATUS_KEY: self._describe_impairments(),
                 }
             )
         )
@@ -470,11 +495,11 @@ class StorageProcess:
         explanation.
         """
         found = {}
-        if missing := ", ".join(self.table_check.missing_tables):
+        if missing := ", ".join(self.required_table_checker.missing_tables):
             found["tables"] = f"the database lacks the table {missing}: run `sipherd db create`"
         if (
             self.gateway_loader.load_error
-            and configured_gateway_tables(self.child.config).has_tables
+            and configured_gateway_tables(self.process_context.config).has_tables
         ):
             found["gateways"] = (
                 f"the gateway tables cannot be loaded: {self.gateway_loader.load_error}"
@@ -486,7 +511,7 @@ class StorageProcess:
         return found
 
 
-def mirror_write_intervals(config: Config) -> dict[int, float]:
+def db_write_interval_by_table(config: Config) -> dict[int, float]:
     """Return, by table ID, how often each in-memory table's changes are written to the database.
 
     The interval is in seconds. 0 means at once, and infinity means only at shutdown.
@@ -494,7 +519,9 @@ def mirror_write_intervals(config: Config) -> dict[int, float]:
     storage, dialog = config.storage, config.dialog
     schedule = {}
     if storage.mode in MIRRORED_TO_DB_MODES:
-        schedule[LOCATION] = 0.0 if storage.mode in SYNCHRONOUS_MODES else storage.interval_seconds
+        schedule[LOCATION] = (
+            0.0 if storage.mode in SYNCHRONOUS_WRITE_MODES else storage.interval_seconds
+        )
     if dialog.is_stored_in_database:
         periods = {DIALOG_MODE_DELAYED: float(dialog.db_update_period), DIALOG_MODE_SHUTDOWN: inf}
         schedule[DIALOGS] = periods.get(dialog.db_mode, 0.0)

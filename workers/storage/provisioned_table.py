@@ -45,7 +45,7 @@ class ProvisionedRow(NamedTuple):
     values: ColumnValues
 
 
-class ScannedPage(NamedTuple):
+class ScannedRowRange(NamedTuple):
     """The checksums of one range of table rows, remembered from the previous scan for changes.
 
     The next scan skips the range if its content hash is the same.
@@ -65,7 +65,7 @@ class TableScanResult(NamedTuple):
     checksums: dict[int, int]  # checksums of the records that exist
     keys_by_record_id: dict[int, list[str]]  # keys of the records whose rows were re-read
 
-    def add_page(self, page: ScannedPage) -> None:
+    def add_page(self, page: ScannedRowRange) -> None:
         """Add the record ids and checksums of one scanned range of rows to this result."""
         self.record_ids.update(page.record_ids)
         for number, checksum in zip(page.record_ids, page.checksums, strict=True):
@@ -95,7 +95,7 @@ class ProvisionedTable:
             )
         self.name = name
         self.key_columns = list(key)
-        self.is_unique = name not in RECORD_KEY_COLUMNS
+        self.has_one_row_per_record = name not in RECORD_KEY_COLUMNS
         self.primary_key = identity
         # An auto-increment id differs between databases, so it is not replicated.
         self.columns = [item for item in columns if item in key or item not in identity]
@@ -114,37 +114,39 @@ class ProvisionedTable:
     def scan_for_changed_records(
         self,
         connection: Connection,
-        previous_pages: Mapping[int, ScannedPage],
+        previous_pages: Mapping[int, ScannedRowRange],
         ids_to_recheck: set[int],
-    ) -> tuple[dict[int, ScannedPage], TableScanResult]:
+    ) -> tuple[dict[int, ScannedRowRange], TableScanResult]:
         """Read a provisioned table to find the records that may have changed since the last scan.
 
         Return the checksums of each range of rows (page) and those records. `previous_pages` holds
         the pages of the previous scan. The record IDs in `ids_to_recheck` are always reported.
         """
-        pages: dict[int, ScannedPage] = {}
+        pages: dict[int, ScannedRowRange] = {}
         found = TableScanResult(set(ids_to_recheck), {}, {})
         # skip decoding text, since most pages are unchanged
         if connection.dialect.name == "sqlite":
             driver: Any = connection.connection.driver_connection
             decode, driver.text_factory = driver.text_factory, bytes
             try:
-                self._scan_pages(connection, previous_pages, pages, found)
+                self._scan_row_ranges(connection, previous_pages, pages, found)
             finally:
                 driver.text_factory = decode
         else:
-            self._scan_pages(connection, previous_pages, pages, found)
+            self._scan_row_ranges(connection, previous_pages, pages, found)
         return pages, found
 
-    def _scan_pages(
+    def _scan_row_ranges(
         self,
         connection: Connection,
-        previous_pages: Mapping[int, ScannedPage],
-        pages: dict[int, ScannedPage],
+        previous_pages: Mapping[int, ScannedRowRange],
+        pages: dict[int, ScannedRowRange],
         result: TableScanResult,
     ) -> None:
         seen_ids = set(result.record_ids)
-        for page_number, page_rows in groupby(self._iter_raw_rows(connection), self._page_number):
+        for page_number, page_rows in groupby(
+            self._iter_raw_rows(connection), self._row_range_number
+        ):
             rows = list(page_rows)
             # Hash the repr, because -1 and -2 have the same hash and PostgreSQL arrays and JSON
             # have none.
@@ -152,10 +154,12 @@ class ProvisionedTable:
             if page is not None and page.content_hash == content_hash:
                 pages[page_number] = page
                 # Without a unique key, a record may also have rows in other pages.
-                if self.is_unique and (not seen_ids or seen_ids.isdisjoint(page.record_ids)):
+                if self.has_one_row_per_record and (
+                    not seen_ids or seen_ids.isdisjoint(page.record_ids)
+                ):
                     continue
             else:
-                page = pages[page_number] = self._checksum_page(
+                page = pages[page_number] = self._checksum_row_range(
                     content_hash, rows, result.keys_by_record_id
                 )
             result.add_page(page)
@@ -163,21 +167,21 @@ class ProvisionedTable:
             if pages.get(page_number) is not page:
                 result.record_ids.update(page.record_ids)
 
-    def _checksum_page(
+    def _checksum_row_range(
         self, content_hash: int, rows: Sequence[Sequence[Any]], keys: dict[int, list[str]]
-    ) -> ScannedPage:
-        values = [self._split_row(row).values for row in rows]
+    ) -> ScannedRowRange:
+        values = [self._split_primary_key_and_values(row).values for row in rows]
         names = [self.record_key_of_row(value) for value in values]
         record_ids = [record_id_for_key(self.name, key) for key in names]
         keys.update(zip(record_ids, names, strict=True))
         sums = [row_checksum(self.columns, value) for value in values]
-        return ScannedPage(content_hash, array("Q", record_ids), array("Q", sums))
+        return ScannedRowRange(content_hash, array("Q", record_ids), array("Q", sums))
 
     def iter_rows(self, connection: Connection) -> Iterator[ProvisionedRow]:
         """Iterate over all rows of the table."""
-        return map(self._split_row, self._iter_raw_rows(connection))
+        return map(self._split_primary_key_and_values, self._iter_raw_rows(connection))
 
-    def _page_number(self, row: Sequence[Any]) -> int:
+    def _row_range_number(self, row: Sequence[Any]) -> int:
         return row[0] // ROWS_PER_PAGE if isinstance(row[0], int) else 0
 
     def _iter_raw_rows(self, connection: Connection) -> Iterator[Sequence[Any]]:
@@ -196,7 +200,7 @@ class ProvisionedTable:
                 return
             rows = connection.execute(following, {"after": _decode_if_bytes(rows[-1][0])}).all()
 
-    def _split_row(self, row: Sequence[Any]) -> ProvisionedRow:
+    def _split_primary_key_and_values(self, row: Sequence[Any]) -> ProvisionedRow:
         width = len(self.primary_key)
         values = tuple(map(_decode_if_bytes, row))
         return ProvisionedRow(values[:width], values[width:])
@@ -211,7 +215,7 @@ class ProvisionedTable:
         first = self._table.c[self.key_columns[0]]
         query = self._select_rows.where(first.in_(sorted({key[0] for key in keys})))
         found: dict[int, list[ProvisionedRow]] = defaultdict(list)
-        for row in map(self._split_row, connection.execute(query)):
+        for row in map(self._split_primary_key_and_values, connection.execute(query)):
             if (
                 number := record_id_for_key(self.name, self.record_key_of_row(row.values))
             ) in record_ids:

@@ -18,36 +18,38 @@ from typing import Any, Final
 
 from proxy.storage.queries import StorageQuery
 from proxy.storage.row_messages import (
-    ROOT_ANNOUNCEMENT,
-    SYNC_REQUEST,
+    ROOT_HASH_ANNOUNCEMENT,
+    ROW_SYNC_REQUEST,
     RowSyncResponse,
     decode,
-    encode_root_announcement,
+    encode_root_hash_announcement,
     encode_sync_request,
     encode_sync_response,
     table_names_hash,
 )
 from workers.runtime.child import ChildProcessContext
 from workers.runtime.internal_messages import (
-    CLUSTERER_RECIPIENT,
+    CLUSTERER_PSEUDO_WORKER_INDEX,
     InternalMessage,
     send_internal_message,
 )
 from workers.storage.circuit_breaker import DatabaseUnavailable, ReadOnlyDatabase
 from workers.storage.database import SqlStatementRejected
-from workers.storage.provisioning_state import ChangedKeys, ProvisioningSyncState
+from workers.storage.provisioning_state import ChangedKeysByTable, ProvisioningSyncState
 from workers.storage.row_caches import RowCacheInvalidator
 from workers.system.clocks import wall_ms
 from workers.system.wakeups import signal_eventfd
 
-SCAN_INTERVAL_S: Final = 1.0  # minimum interval between table scans
-SCAN_BACKOFF_FACTOR: Final = 4  # the interval is at least this multiple of the last scan's duration
-ROOT_HASH_ANNOUNCE_INTERVAL_S: Final = 2.0
-SYNC_TIMEOUT_S: Final = 3.0  # time allowed for a sync response
-SYNC_BACKOFF_S: Final = 60.0  # delay before querying a peer again that had nothing new
-ERROR_RETRY_S: Final = 5.0
-MAX_QUEUED_MESSAGES: Final = 64  # further messages are dropped and requested again later
-ALL_NODES: Final = 0
+MIN_TABLE_SCAN_INTERVAL_S: Final = 1.0  # minimum interval between table scans
+# the interval is at least this multiple of the last scan's duration
+SCAN_INTERVAL_TO_DURATION_RATIO: Final = 4
+DATA_HASH_BROADCAST_INTERVAL_S: Final = 2.0
+PEER_SYNC_RESPONSE_TIMEOUT_S: Final = 3.0  # time allowed for a sync response
+# delay before querying a peer again that had nothing new
+UNCHANGED_PEER_SYNC_BACKOFF_S: Final = 60.0
+RETRY_DELAY_AFTER_ERROR_S: Final = 5.0
+MAX_QUEUED_PEER_MESSAGES: Final = 64  # further messages are dropped and requested again later
+BROADCAST_NODE_ID: Final = 0
 
 
 class ProvisioningReplicator:
@@ -60,9 +62,9 @@ class ProvisioningReplicator:
         self, child: ChildProcessContext, readers: RowCacheInvalidator, wake_fd: int
     ) -> None:
         config = child.config
-        self._child, self._cache_invalidator, self._wake_fd = child, readers, wake_fd
+        self._process_context, self._cache_invalidator, self._wake_fd = child, readers, wake_fd
         self._peer_message_queue: queue.SimpleQueue[tuple[int, bytes]] = queue.SimpleQueue()
-        self._thread_output_queue: queue.SimpleQueue[tuple[int, bytes] | ChangedKeys] = (
+        self._thread_output_queue: queue.SimpleQueue[tuple[int, bytes] | ChangedKeysByTable] = (
             queue.SimpleQueue()
         )
         tables = config.cluster.provisioned if config.cluster.is_clustering_enabled else ()
@@ -82,14 +84,14 @@ class ProvisioningReplicator:
 
         The message arrives as a storage query whose query ID holds the peer's node ID.
         """
-        if self._peer_message_queue.qsize() < MAX_QUEUED_MESSAGES:
+        if self._peer_message_queue.qsize() < MAX_QUEUED_PEER_MESSAGES:
             self._peer_message_queue.put((query.query_id, query.fields[0] or b""))
 
-    def _post_to_main_loop(self, output: tuple[int, bytes] | ChangedKeys) -> None:
+    def _post_to_main_loop(self, output: tuple[int, bytes] | ChangedKeysByTable) -> None:
         self._thread_output_queue.put(output)
         signal_eventfd(self._wake_fd)
 
-    def deliver_thread_output(self) -> None:
+    def process_sync_thread_output(self) -> None:
         """Handle, in the main loop, the messages for peers and the row changes that the replication
         thread has queued.
 
@@ -104,7 +106,10 @@ class ProvisioningReplicator:
                 node, message = done
                 data = node.to_bytes(2, "little") + message
                 send_internal_message(
-                    self._child, CLUSTERER_RECIPIENT, InternalMessage.PROVISIONED_ROWS, data
+                    self._process_context,
+                    CLUSTERER_PSEUDO_WORKER_INDEX,
+                    InternalMessage.PROVISIONED_ROWS,
+                    data,
                 )
 
 
@@ -121,20 +126,21 @@ class ProvisioningSyncThread:
         self._log = child.log
         self._peer_message_queue, self._post_to_main_loop = inbound, post_to_loop
         self._urls = cycle(child.config.storage.sql_urls)
-        self._open_sync_state = partial(
-            ProvisioningSyncState, node=child.config.node.id, tables=tables, log=child.log
+        self._sync_state_factory = partial(
+            ProvisioningSyncState, node_id=child.config.node.id, tables=tables, log=child.log
         )
-        self._sync_state = self._open_sync_state(next(self._urls))
+        self._sync_state = self._sync_state_factory(next(self._urls))
         self._table_names_hash = table_names_hash(tables)
-        self._next_scan_at = self._next_announce_at = 0.0
+        self._next_table_scan_at = self._next_data_hash_broadcast_at = 0.0
         self._sync_requested_at_by_peer: dict[int, float] = {}
         # By node: both root hashes when the peer had nothing new, and the time until which it is
         # not queried.
         self._sync_backoff_by_peer: dict[int, tuple[int, int, float]] = {}
-        self._peer_root_hashes: dict[int, int] = {}
-        self._mismatched_nodes: set[int] = set()
+        self._data_hash_by_peer: dict[int, int] = {}
+        self._peers_with_different_table_list: set[int] = set()
         self.failure_reason = ""  # for the health check; the main loop reads it
-        self._has_caught_up = False  # with a peer, since the start or the creation of a table
+        # with a peer, since the start or the creation of a table
+        self._has_caught_up_with_peer = False
         self._last_error = ""  # what has interrupted replication since it last caught up
 
     def run(self) -> None:
@@ -145,45 +151,47 @@ class ProvisioningSyncThread:
         is_loaded = False
         while True:
             try:
-                database = self._sync_state.write_database
+                database = self._sync_state.writable_database
                 if database.is_standby():
                     raise ReadOnlyDatabase(database.last_error)
                 if not is_loaded:
                     self._sync_state.load_replication_state(wall_ms())
                     is_loaded = True
                 self._run_iteration()
-                self.failure_reason = self._find_failure()
+                self.failure_reason = self._replication_failure_reason()
             except ReadOnlyDatabase:
                 self._sync_state.close()
-                self._sync_state, is_loaded = self._open_sync_state(next(self._urls)), False
-                self._pause(ERROR_RETRY_S)
+                self._sync_state, is_loaded = self._sync_state_factory(next(self._urls)), False
+                self._pause(RETRY_DELAY_AFTER_ERROR_S)
             except DatabaseUnavailable as error:
                 self.failure_reason = self._last_error = str(error)
-                self._pause(ERROR_RETRY_S)
+                self._pause(RETRY_DELAY_AFTER_ERROR_S)
             except SqlStatementRejected as error:
                 self._log.error("table replication failed", reason=error)
                 self.failure_reason = self._last_error = str(error)
-                self._pause(SYNC_BACKOFF_S)
+                self._pause(UNCHANGED_PEER_SYNC_BACKOFF_S)
             except Exception as error:  # noqa: BLE001 - nothing would restart this thread
                 self._log.error("table replication failed", reason=repr(error))
                 self.failure_reason = self._last_error = repr(error)
-                self._sync_state.write_database.drop_connection()
-                self._sync_state.read_database.drop_connection()
-                self._pause(ERROR_RETRY_S)
+                self._sync_state.writable_database.drop_connection()
+                self._sync_state.read_only_database.drop_connection()
+                self._pause(RETRY_DELAY_AFTER_ERROR_S)
 
-    def _find_failure(self) -> str:
+    def _replication_failure_reason(self) -> str:
         """Return why this node may lack rows that its peers have, or "" if there is no reason."""
         for reason in self._sync_state.errors.values():
             return reason
-        for node in self._mismatched_nodes:
+        for node in self._peers_with_different_table_list:
             return f"node {node} has a different [cluster] provisioned"
         if all(
             root == self._sync_state.record_index.root_hash
-            for root in self._peer_root_hashes.values()
+            for root in self._data_hash_by_peer.values()
         ):
             return ""
         # A full disk fails only the writes, so the scans in between prove nothing.
-        return self._last_error or ("" if self._has_caught_up else "they are still being copied")
+        return self._last_error or (
+            "" if self._has_caught_up_with_peer else "they are still being copied"
+        )
 
     def _pause(self, seconds: float) -> None:
         """Pause without using the database, discarding messages, which peers will resend."""
@@ -194,27 +202,29 @@ class ProvisioningSyncThread:
 
     def _run_iteration(self) -> None:
         now = time.monotonic()
-        if now >= self._next_scan_at:
+        if now >= self._next_table_scan_at:
             readable = set(self._sync_state.tables)
             if changes := self._sync_state.scan_for_changes(wall_ms()):
                 self._report_changes("local row changes detected", changes)
-                self._next_announce_at = 0.0
+                self._next_data_hash_broadcast_at = 0.0
             if self._sync_state.tables.keys() - readable:  # `sipherd db create` has added a table
                 self._sync_backoff_by_peer.clear()
-                self._has_caught_up = False
+                self._has_caught_up_with_peer = False
             took = time.monotonic() - now
-            self._next_scan_at = now + max(SCAN_INTERVAL_S, SCAN_BACKOFF_FACTOR * took)
-        if now >= self._next_announce_at:
-            self._next_announce_at = now + ROOT_HASH_ANNOUNCE_INTERVAL_S
+            self._next_table_scan_at = now + max(
+                MIN_TABLE_SCAN_INTERVAL_S, SCAN_INTERVAL_TO_DURATION_RATIO * took
+            )
+        if now >= self._next_data_hash_broadcast_at:
+            self._next_data_hash_broadcast_at = now + DATA_HASH_BROADCAST_INTERVAL_S
             self._post_to_main_loop(
                 (
-                    ALL_NODES,
-                    encode_root_announcement(
+                    BROADCAST_NODE_ID,
+                    encode_root_hash_announcement(
                         self._table_names_hash, self._sync_state.record_index.root_hash
                     ),
                 )
             )
-        wait = min(self._next_scan_at, self._next_announce_at) - time.monotonic()
+        wait = min(self._next_table_scan_at, self._next_data_hash_broadcast_at) - time.monotonic()
         with suppress(queue.Empty):
             self._on_message(*self._peer_message_queue.get(timeout=max(wait, 0.0)))
 
@@ -225,15 +235,15 @@ class ProvisioningSyncThread:
             self._log.debug("invalid table replication message", node=node, reason=error)
             return
         if mark != self._table_names_hash:
-            if node not in self._mismatched_nodes:
-                self._mismatched_nodes.add(node)
+            if node not in self._peers_with_different_table_list:
+                self._peers_with_different_table_list.add(node)
                 self._log.error("node replicates different tables", node=node)
             return
-        self._mismatched_nodes.discard(node)
-        if kind == ROOT_ANNOUNCEMENT and isinstance(content, int):
-            self._peer_root_hashes[node] = content
+        self._peers_with_different_table_list.discard(node)
+        if kind == ROOT_HASH_ANNOUNCEMENT and isinstance(content, int):
+            self._data_hash_by_peer[node] = content
             self._sync_if_different(node)
-        elif kind == SYNC_REQUEST and isinstance(content, tuple):
+        elif kind == ROW_SYNC_REQUEST and isinstance(content, tuple):
             self._post_to_main_loop(
                 (
                     node,
@@ -252,14 +262,14 @@ class ProvisioningSyncThread:
         """
         now, roots = (
             time.monotonic(),
-            (self._peer_root_hashes[node], self._sync_state.record_index.root_hash),
+            (self._data_hash_by_peer[node], self._sync_state.record_index.root_hash),
         )
         if roots[0] == roots[1]:
             self._sync_state.clear_record_errors()
-            self._has_caught_up, self._last_error = True, ""
+            self._has_caught_up_with_peer, self._last_error = True, ""
         if (
             roots[0] == roots[1]
-            or now < self._sync_requested_at_by_peer.get(node, 0.0) + SYNC_TIMEOUT_S
+            or now < self._sync_requested_at_by_peer.get(node, 0.0) + PEER_SYNC_RESPONSE_TIMEOUT_S
         ):
             return
         if (
@@ -277,24 +287,24 @@ class ProvisioningSyncThread:
 
     def _on_sync_response(self, node: int, response: RowSyncResponse) -> None:
         self._sync_requested_at_by_peer.pop(node, None)
-        if response.next_bucket:  # the peer prepares the next batch meanwhile
-            self._send_sync_request(node, response.next_bucket)
+        if response.next_bucket_index:  # the peer prepares the next batch meanwhile
+            self._send_sync_request(node, response.next_bucket_index)
         if changes := self._sync_state.apply_sync_response(response):
             self._report_changes("rows received from node", changes, node=node)
-        if response.next_bucket:
+        if response.next_bucket_index:
             return
-        self._has_caught_up, self._last_error = True, ""
+        self._has_caught_up_with_peer, self._last_error = True, ""
         # Any remaining difference is for the peer to fetch, or was rejected here.
-        until = time.monotonic() + SYNC_BACKOFF_S
+        until = time.monotonic() + UNCHANGED_PEER_SYNC_BACKOFF_S
         self._sync_backoff_by_peer[node] = (
-            self._peer_root_hashes.get(node, 0),
+            self._data_hash_by_peer.get(node, 0),
             self._sync_state.record_index.root_hash,
             until,
         )
         if changes:
-            self._next_announce_at = 0.0
+            self._next_data_hash_broadcast_at = 0.0
 
-    def _report_changes(self, event: str, changes: ChangedKeys, **fields: Any) -> None:
+    def _report_changes(self, event: str, changes: ChangedKeysByTable, **fields: Any) -> None:
         counts = {table: len(keys) for table, keys in changes.items()}
         self._log.info(event, **fields, **counts)
         self._post_to_main_loop(changes)

@@ -14,8 +14,8 @@ from sqlalchemy import Connection, bindparam, delete, inspect, or_, select, text
 from proxy.errors import SipherdError
 from proxy.storage import schema
 from proxy.storage.provisioned import (
-    BUCKET_COUNT,
     NODE_BITS,
+    SYNC_BUCKET_COUNT,
     ProvisionedRecordIndex,
     ProvisionedRecordState,
     bucket_id_range,
@@ -38,7 +38,7 @@ from workers.storage.provisioned_table import (
     ROWS_PER_PAGE,
     ProvisionedRow,
     ProvisionedTable,
-    ScannedPage,
+    ScannedRowRange,
     TableScanResult,
 )
 from workers.storage.row_writer import dialect_family, split_into_write_chunks
@@ -46,20 +46,20 @@ from workers.storage.row_writer import dialect_family, split_into_write_chunks
 # how long a deletion is remembered for nodes that are down
 TOMBSTONE_LIFETIME_MS: Final = 90 * 86_400_000
 # a mass deletion is replicated only after it has lasted this long
-MASS_DELETE_DELAY_MS: Final = 60_000
+MASS_DELETE_REPLICATION_DELAY_MS: Final = 60_000
 RECORDS_PER_QUERY: Final = 128
 MAX_RECORD_BYTES: Final = 131_072  # per record, because its message must pass between processes
-UNKNOWN_RECORD: Final = ProvisionedRecordState(0, 0, 0)
+STATE_OF_UNKNOWN_RECORD: Final = ProvisionedRecordState(0, 0, 0)
 
-_UPDATE_TIMES_QUERY: Final = text(
+_TABLE_UPDATE_TIMES_QUERY: Final = text(
     "SELECT table_name, update_time, update_time > NOW() - INTERVAL 2 SECOND AS is_new"
     " FROM information_schema.tables"
     " WHERE table_schema = DATABASE() AND table_name IN :tables ORDER BY table_name"
 ).bindparams(bindparam("tables", expanding=True))
 RecordKeys = list[list[str]]
-ChangedKeys = dict[str, RecordKeys]
-_state_table = schema.provisioned
-_state_columns = _state_table.c
+ChangedKeysByTable = dict[str, RecordKeys]
+_replication_state_table = schema.provisioned
+_replication_state_columns = _replication_state_table.c
 
 
 class ProvisioningSyncState:
@@ -70,47 +70,50 @@ class ProvisioningSyncState:
     restored backup therefore has matching state, and a killed process resumes where it stopped.
     """
 
-    def __init__(self, url: str, node: int, tables: Sequence[str], log: Log) -> None:
-        self.read_database = Database(url, log, is_read_only=True)
-        self.write_database = Database(url, log)
-        self.node, self.log = node, log
+    def __init__(self, url: str, node_id: int, tables: Sequence[str], log: Log) -> None:
+        self.read_only_database = Database(url, log, is_read_only=True)
+        self.writable_database = Database(url, log)
+        self.node_id, self.log = node_id, log
         self.record_index = ProvisionedRecordIndex(tables)
         self.tables: dict[str, ProvisionedTable] = {}
         self._never_scanned_tables: set[str] = set()  # tables that have never been scanned
-        self._mass_delete_seen_at: dict[str, int] = {}
+        self._mass_delete_time_by_table: dict[str, int] = {}
         # why a table (record ID 0) or a record is not replicated, by table name and record ID
         self.errors: dict[tuple[str, int], str] = {}
-        self._last_scan_pages: dict[str, dict[int, ScannedPage]] = {}  # from the last scan
+        # from the last scan
+        self._scanned_row_ranges_by_table: dict[str, dict[int, ScannedRowRange]] = {}
         # records to recheck even if their pages are unchanged
         self._record_ids_to_recheck: dict[str, set[int]] = {}
-        self._change_token: Any = None  # database-specific value that changes on every write
-        self._unreported_changes: ChangedKeys = {}  # changes not yet reported; kept across failures
+        # database-specific value that changes on every write
+        self._last_database_write_marker: Any = None
+        # changes not yet reported; kept across failures
+        self._unreported_changes: ChangedKeysByTable = {}
 
     # -- Replication state -------------------------------------------------------------------------
 
     def load_replication_state(self, now_ms: int) -> None:
         """Load the stored replication state from the database."""
-        self.write_database.run_in_transaction(lambda found: _prepare_state_table(found, now_ms))
+        self.writable_database.run_in_transaction(lambda found: _prepare_state_table(found, now_ms))
         after: int | None = -1
         while after is not None:
-            after = self.read_database.run_in_transaction(
-                partial(self._load_state_page, after_id=after)
+            after = self.read_only_database.run_in_transaction(
+                partial(self._load_replication_state_batch, after_id=after)
             )
         self._never_scanned_tables = {
             name for name, states in self.record_index.tables.items() if not states
         }
 
-    def _load_state_page(self, connection: Connection, after_id: int) -> int | None:
+    def _load_replication_state_batch(self, connection: Connection, after_id: int) -> int | None:
         query = select(
-            _state_columns.id,
-            _state_columns.table_name,
-            _state_columns.version,
-            _state_columns.told,
-            _state_columns.here,
+            _replication_state_columns.id,
+            _replication_state_columns.table_name,
+            _replication_state_columns.version,
+            _replication_state_columns.told,
+            _replication_state_columns.here,
         )
         query = (
-            query.where(_state_columns.id > after_id)
-            .order_by(_state_columns.id)
+            query.where(_replication_state_columns.id > after_id)
+            .order_by(_replication_state_columns.id)
             .limit(10 * ROWS_PER_PAGE)
         )
         rows = connection.execute(query).all()
@@ -119,7 +122,7 @@ class ProvisioningSyncState:
                 self.record_index.set_record_state(table, number, ProvisionedRecordState(*state))
         return rows[-1].id if len(rows) == 10 * ROWS_PER_PAGE else None
 
-    def _store_states(
+    def _store_record_replication_states(
         self,
         connection: Connection,
         states: Sequence[tuple[str, list[str], ProvisionedRecordState]],
@@ -133,8 +136,8 @@ class ProvisioningSyncState:
                 "table_name": table,
                 "row_key": orjson.dumps(key).decode(),
                 "version": state.version,
-                "told": state.origin_checksum,
-                "here": state.local_checksum,
+                "told": state.origin_node_checksum,
+                "here": state.local_database_checksum,
             }
             for table, key, state in states
         ]
@@ -147,12 +150,12 @@ class ProvisioningSyncState:
         and return their keys by table.
         """
         if (
-            not self.read_database.run_in_transaction(self._may_have_changed)
-            and not self._mass_delete_seen_at
+            not self.read_only_database.run_in_transaction(self._tables_may_have_changed)
+            and not self._mass_delete_time_by_table
         ):
             return {}
         # if this scan fails, the next one runs unconditionally
-        traces, self._change_token = self._change_token, None
+        traces, self._last_database_write_marker = self._last_database_write_marker, None
         for name in self.record_index.tables:
             try:
                 self._scan_table(name, now_ms)
@@ -164,29 +167,31 @@ class ProvisioningSyncState:
                 self.errors.pop((name, 0), None)
         # changes may be newer than the token, and undoing them would then go unnoticed
         if not self._unreported_changes:
-            self._change_token = traces
-        return self._pop_changes()
+            self._last_database_write_marker = traces
+        return self._pop_unreported_changes()
 
-    def _pop_changes(self) -> ChangedKeys:
+    def _pop_unreported_changes(self) -> ChangedKeysByTable:
         changes, self._unreported_changes = self._unreported_changes, {}
         return changes
 
-    def _may_have_changed(self, connection: Connection) -> bool:
+    def _tables_may_have_changed(self, connection: Connection) -> bool:
         """Return True if any table may have changed. This runs every second and must be cheap."""
-        traces = _read_change_token(connection, list(self.record_index.tables))
-        is_touched = bool(traces != self._change_token)
-        self._change_token = traces
+        traces = _read_database_write_marker(connection, list(self.record_index.tables))
+        is_touched = bool(traces != self._last_database_write_marker)
+        self._last_database_write_marker = traces
         return is_touched
 
     def _scan_table(self, name: str, now_ms: int) -> None:
         former, numbers = (
-            self._last_scan_pages.pop(name, {}),
+            self._scanned_row_ranges_by_table.pop(name, {}),
             self._record_ids_to_recheck.pop(name, set()),
         )
         if not former:
             numbers.update(self.record_index.tables[name])
-        self.tables[name], (pages, seen) = self.read_database.run_in_transaction(
-            partial(_inspect_and_scan, name=name, previous_pages=former, ids_to_recheck=numbers)
+        self.tables[name], (pages, seen) = self.read_only_database.run_in_transaction(
+            partial(
+                _scan_table_for_changes, name=name, previous_pages=former, ids_to_recheck=numbers
+            )
         )
         changed = self.record_index.changed_record_ids(name, seen.record_ids, seen.checksums)
         gone = {number for number in changed if number not in seen.checksums}
@@ -196,10 +201,11 @@ class ProvisioningSyncState:
             self._record_ids_to_recheck[name] = gone
             changed = [number for number in changed if number in seen.checksums]
         for chunk in split_into_write_chunks(changed):
-            keys = self._update_states(name, chunk, seen, now_ms)
+            keys = self._update_record_replication_states(name, chunk, seen, now_ms)
             self._unreported_changes.setdefault(name, []).extend(keys)
         self._never_scanned_tables.discard(name)
-        self._last_scan_pages[name] = pages  # stored last, so that a failed scan is repeated
+        # stored last, so that a failed scan is repeated
+        self._scanned_row_ranges_by_table[name] = pages
 
     def _is_deletion_deferred(
         self, name: str, deleted_count: int, remaining_count: int, now_ms: int
@@ -210,16 +216,20 @@ class ProvisioningSyncState:
         the number of deleted records and `remaining_count` is the number that remain.
         """
         if not is_mass_deletion(deleted_count, remaining_count):
-            self._mass_delete_seen_at.pop(name, None)
+            self._mass_delete_time_by_table.pop(name, None)
             return False
-        if name not in self._mass_delete_seen_at:
+        if name not in self._mass_delete_time_by_table:
             self.log.notice("many rows are gone", table=name, rows=deleted_count)
-        if now_ms < self._mass_delete_seen_at.setdefault(name, now_ms) + MASS_DELETE_DELAY_MS:
+        if (
+            now_ms
+            < self._mass_delete_time_by_table.setdefault(name, now_ms)
+            + MASS_DELETE_REPLICATION_DELAY_MS
+        ):
             return True
-        del self._mass_delete_seen_at[name]
+        del self._mass_delete_time_by_table[name]
         return False
 
-    def _update_states(
+    def _update_record_replication_states(
         self, table: str, record_ids: Sequence[int], scan_result: TableScanResult, now_ms: int
     ) -> RecordKeys:
         """Update the replication versions of records whose rows changed, and return their keys.
@@ -228,29 +238,29 @@ class ProvisioningSyncState:
         was not written locally: the database was restored from a backup.
         """
         query = select(
-            _state_columns.id,
-            _state_columns.row_key,
-            _state_columns.version,
-            _state_columns.told,
-            _state_columns.here,
+            _replication_state_columns.id,
+            _replication_state_columns.row_key,
+            _replication_state_columns.version,
+            _replication_state_columns.told,
+            _replication_state_columns.here,
         )
         stored_states = {
             number: (orjson.loads(key), ProvisionedRecordState(*state))
-            for number, key, *state in self.read_database.fetch_rows(
-                query.where(_state_columns.id.in_(record_ids))
+            for number, key, *state in self.read_only_database.fetch_rows(
+                query.where(_replication_state_columns.id.in_(record_ids))
             )
         }
         keys: RecordKeys = []
         written: list[tuple[list[str], int, int]] = []
         restored: dict[int, ProvisionedRecordState] = {}
         for number in record_ids:
-            key, state = stored_states.get(number, ([], UNKNOWN_RECORD))
+            key, state = stored_states.get(number, ([], STATE_OF_UNKNOWN_RECORD))
             key, here = (
                 scan_result.keys_by_record_id.get(number, key),
                 scan_result.checksums.get(number, 0),
             )
             keys.append(key)
-            if key and here != state.local_checksum:
+            if key and here != state.local_database_checksum:
                 written.append((key, number, here))
             else:
                 restored[number] = state
@@ -267,15 +277,15 @@ class ProvisioningSyncState:
         states = self.record_index.tables[table]
         new_states = []
         for key, number, checksum in changed_records:
-            version = initial_record_version(self.node)
+            version = initial_record_version(self.node_id)
             if table not in self._never_scanned_tables:
                 previous = states.get(number)
                 version = next_record_version(
-                    now_ms, self.node, previous.version if previous else 0
+                    now_ms, self.node_id, previous.version if previous else 0
                 )
             new_states.append((table, key, ProvisionedRecordState(version, checksum, checksum)))
-        self.write_database.run_in_transaction(
-            lambda connection: self._store_states(connection, new_states)
+        self.writable_database.run_in_transaction(
+            lambda connection: self._store_record_replication_states(connection, new_states)
         )
         for (_, number, _), (_, _, state) in zip(changed_records, new_states, strict=True):
             self.record_index.set_record_state(table, number, state)
@@ -293,17 +303,17 @@ class ProvisioningSyncState:
         records: list[ProvisionedRecord] = []
         size = 0
         # records in an average bucket
-        full = 1 + sum(map(len, self.record_index.tables.values())) // BUCKET_COUNT
+        full = 1 + sum(map(len, self.record_index.tables.values())) // SYNC_BUCKET_COUNT
         at_once = min(max(RECORDS_PER_QUERY // full, 1), RECORDS_PER_QUERY // 2)
         for chunk in split_into_write_chunks(
             list(self.record_index.differing_buckets(peer_checksums, first_bucket)), at_once
         ):
-            found = self.read_database.run_in_transaction(
-                partial(self._read_buckets, buckets=chunk)
+            found = self.read_only_database.run_in_transaction(
+                partial(self._read_records_in_hash_buckets, buckets=chunk)
             )
             for bucket in sorted(found):
                 if size >= SYNC_RESPONSE_TARGET_BYTES:
-                    return self._make_response(records, bucket)
+                    return self._make_sync_response(records, bucket)
                 for record in found[bucket]:
                     if (length := encoded_record_size(record)) > MAX_RECORD_BYTES:
                         reason = f"the rows of {record.key} are too large to replicate"
@@ -313,13 +323,15 @@ class ProvisioningSyncState:
                         continue
                     size += length
                     records.append(record)
-        return self._make_response(records, 0)
+        return self._make_sync_response(records, 0)
 
-    def _make_response(self, records: list[ProvisionedRecord], next_bucket: int) -> RowSyncResponse:
+    def _make_sync_response(
+        self, records: list[ProvisionedRecord], next_bucket: int
+    ) -> RowSyncResponse:
         columns = {item: self.tables[item].columns for item in {r.table for r in records}}
         return RowSyncResponse(columns, records, next_bucket)
 
-    def _read_buckets(
+    def _read_records_in_hash_buckets(
         self, connection: Connection, buckets: Sequence[int]
     ) -> dict[int, list[ProvisionedRecord]]:
         """Read the provisioned records in the given buckets (ranges of record ids that nodes
@@ -327,8 +339,12 @@ class ProvisioningSyncState:
 
         Records that have changed since the last scan are skipped.
         """
-        inside = or_(*(_state_columns.id.between(*bucket_id_range(bucket)) for bucket in buckets))
-        query = select(_state_columns.table_name, _state_columns.row_key).where(inside)
+        inside = or_(
+            *(_replication_state_columns.id.between(*bucket_id_range(bucket)) for bucket in buckets)
+        )
+        query = select(
+            _replication_state_columns.table_name, _replication_state_columns.row_key
+        ).where(inside)
         keys: dict[str, RecordKeys] = defaultdict(list)
         for name, key in connection.execute(query):
             if name in self.tables:
@@ -341,10 +357,12 @@ class ProvisioningSyncState:
                 number = record_id_for_key(name, key)
                 state = self.record_index.tables[name].get(number)
                 record_rows = rows.get(number, [])
-                if state is not None and state.local_checksum == table.record_checksum(record_rows):
+                if state is not None and state.local_database_checksum == table.record_checksum(
+                    record_rows
+                ):
                     values = [list(row.values) for row in record_rows]
                     record = ProvisionedRecord(
-                        name, key, state.version, state.origin_checksum, values
+                        name, key, state.version, state.origin_node_checksum, values
                     )
                     found[record_bucket_index(number)].append(record)
         return found
@@ -364,14 +382,14 @@ class ProvisioningSyncState:
         for name, records in records_by_table.items():
             for chunk in split_into_write_chunks(records, ROWS_PER_PAGE // 2):
                 self._apply_records(self.tables[name], response.columns[name], chunk)
-        return self._pop_changes()
+        return self._pop_unreported_changes()
 
     def _apply_records(
         self, table: ProvisionedTable, columns: list[str], records: Sequence[ProvisionedRecord]
     ) -> None:
         """Write a peer's records in one transaction, or one by one if that is rejected."""
         try:
-            states = self.write_database.run_in_transaction(
+            states = self.writable_database.run_in_transaction(
                 lambda connection: self._write_records(connection, table, columns, records)
             )
         except SqlStatementRejected as error:
@@ -391,7 +409,7 @@ class ProvisioningSyncState:
             # If this write is undone before the next scan, pages and checksums would look
             # unchanged.
             self._record_ids_to_recheck.setdefault(table.name, set()).add(number)
-            self._change_token = None
+            self._last_database_write_marker = None
 
     def _write_records(
         self,
@@ -411,7 +429,7 @@ class ProvisioningSyncState:
                 self.record_index.tables[table.name].get(number),
             )
             # otherwise it was just changed locally
-            if table.record_checksum(rows) == (state.local_checksum if state else 0):
+            if table.record_checksum(rows) == (state.local_database_checksum if state else 0):
                 pairs.append((rows, record.rows))
                 taken.append(record)
         table.replace_records(connection, columns, pairs)
@@ -430,7 +448,7 @@ class ProvisioningSyncState:
                 )
             )
         if notes:
-            self._store_states(connection, notes)
+            self._store_record_replication_states(connection, notes)
         return notes
 
     def _log_not_replicated(self, table: str, record_id: int, reason: object) -> None:
@@ -447,21 +465,21 @@ class ProvisioningSyncState:
 
     def close(self) -> None:
         """Close the database connections."""
-        self.read_database.close()
-        self.write_database.close()
+        self.read_only_database.close()
+        self.writable_database.close()
 
 
-def _inspect_and_scan(
+def _scan_table_for_changes(
     connection: Connection,
     name: str,
-    previous_pages: dict[int, ScannedPage],
+    previous_pages: dict[int, ScannedRowRange],
     ids_to_recheck: set[int],
-) -> tuple[ProvisionedTable, tuple[dict[int, ScannedPage], TableScanResult]]:
+) -> tuple[ProvisionedTable, tuple[dict[int, ScannedRowRange], TableScanResult]]:
     table = ProvisionedTable(connection, name)
     return table, table.scan_for_changed_records(connection, previous_pages, ids_to_recheck)
 
 
-def _read_change_token(connection: Connection, tables: list[str]) -> Any:
+def _read_database_write_marker(connection: Connection, tables: list[str]) -> Any:
     """Return a value that changes whenever one of the tables is written to."""
     if connection.dialect.name == "sqlite":
         # data_version is comparable only within one connection.
@@ -469,7 +487,7 @@ def _read_change_token(connection: Connection, tables: list[str]) -> Any:
         return driver, connection.exec_driver_sql("PRAGMA data_version").scalar()
     if getattr(connection.dialect, "is_mariadb", False):
         # update_time has one-second resolution, so a recent value may hide further writes.
-        rows = connection.execute(_UPDATE_TIMES_QUERY, {"tables": tables}).all()
+        rows = connection.execute(_TABLE_UPDATE_TIMES_QUERY, {"tables": tables}).all()
         return rows if not any(row.is_new for row in rows) else time.monotonic()
     if dialect_family(connection.dialect) == "postgresql":
         existing = inspect(connection).get_table_names()
@@ -485,9 +503,11 @@ def _read_change_token(connection: Connection, tables: list[str]) -> Any:
 
 def _prepare_state_table(connection: Connection, now_ms: int) -> None:
     """Create the replication state table if it is missing, and purge old deletions."""
-    if not inspect(connection).has_table(_state_table.name):
-        _state_table.create(connection)
+    if not inspect(connection).has_table(_replication_state_table.name):
+        _replication_state_table.create(connection)
     forgotten = max(now_ms - TOMBSTONE_LIFETIME_MS, 0) << NODE_BITS
     connection.execute(
-        delete(_state_table).where(_state_columns.told == 0, _state_columns.version < forgotten)
+        delete(_replication_state_table).where(
+            _replication_state_columns.told == 0, _replication_state_columns.version < forgotten
+        )
     )

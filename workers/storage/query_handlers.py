@@ -13,10 +13,10 @@ from sqlalchemy.sql.compiler import SQLCompiler
 from sqlalchemy.sql.expression import Executable
 from sqlalchemy.sql.functions import FunctionElement
 
-from proxy.features.policy_tools.dialplan import COLUMNS as DIALPLAN
+from proxy.features.policy_tools.dialplan import DIALPLAN_TABLE_COLUMNS as DIALPLAN
 from proxy.storage import schema
 from proxy.storage.queries import (
-    Fields,
+    FieldValues,
     QueryKind,
     QueryResultPart,
     QueryStatus,
@@ -46,7 +46,7 @@ _subscriber_columns, _uri_columns, _alias_columns = (
 )
 
 
-def _user_conditions(username: Any, domain: Any, fields: Fields) -> list[Any]:
+def _user_conditions(username: Any, domain: Any, fields: FieldValues) -> list[Any]:
     """Return SQL conditions that match a user. A NULL domain matches any domain."""
     conditions = [username == _decode_field(fields[0])]
     if fields[1] is not None:
@@ -100,7 +100,7 @@ DOMAIN_COLUMNS: Final = ("domain", "attrs", "accept_subdomain")
 ADDRESS_COLUMNS: Final = ("grp", "ip", "mask", "port", "proto", "pattern", "context_info")
 
 
-def _select_subscriber(fields: Fields) -> Executable:
+def _select_subscriber(fields: FieldValues) -> Executable:
     return SELECT_SUBSCRIBERS.where(
         *_user_conditions(_subscriber_columns.username, _subscriber_columns.domain, fields)
     )
@@ -116,13 +116,13 @@ def _select_subscribers_by_name(names: Sequence[str], domain: bytes | None) -> E
     )
 
 
-def _select_uris(fields: Fields) -> Executable:
+def _select_from_uri_table(fields: FieldValues) -> Executable:
     return select(_uri_columns.username, _uri_columns.uri_user).where(
         *_user_conditions(_uri_columns.username, _uri_columns.domain, fields)
     )
 
 
-def _select_aliases(fields: Fields) -> Executable:
+def _select_aliases(fields: FieldValues) -> Executable:
     chosen = select(
         _alias_columns.alias_username,
         _alias_columns.alias_domain,
@@ -136,7 +136,7 @@ def _select_aliases(fields: Fields) -> Executable:
     )
 
 
-def _select_digest_hashes_in_use(_fields: Fields) -> Executable:
+def _select_digest_hashes_in_use(_fields: FieldValues) -> Executable:
     return select(
         exists().where(_subscriber_columns.ha1_sha256 != ""),
         exists().where(_subscriber_columns.ha1_sha512t256 != ""),
@@ -144,12 +144,12 @@ def _select_digest_hashes_in_use(_fields: Fields) -> Executable:
 
 
 # Kamailio has no column for SHA-256 and stores such a hash in `ha1`.
-_SELECT_KAMAILIO_HASH_SUPPORT: Final[Executable] = select(
+_SELECT_KAMAILIO_DIGEST_HASH_TYPES: Final[Executable] = select(
     exists().where(func.length(_subscriber_columns.ha1) == SHA256_HEX_DIGITS), literal_column("0")
 )
 
 
-def build_domains_query(_fields: Fields) -> Executable:
+def build_domains_query(_fields: FieldValues) -> Executable:
     """Build a query for all columns of the `domain` table.
 
     The columns are not named, because the table has fewer of them in OpenSIPS 3.5.
@@ -157,41 +157,41 @@ def build_domains_query(_fields: Fields) -> Executable:
     return select(literal_column("*")).select_from(schema.domain)
 
 
-def _select_addresses(_fields: Fields) -> Executable:
+def _select_addresses(_fields: FieldValues) -> Executable:
     return select(literal_column("*")).select_from(schema.address)
 
 
-def _select_dialplan(_fields: Fields) -> Executable:
+def _select_dialplan(_fields: FieldValues) -> Executable:
     return select(literal_column("*")).select_from(schema.dialplan).order_by(schema.dialplan.c.id)
 
 
-def _select_nodes(_fields: Fields) -> Executable:
+def _select_cluster_nodes(_fields: FieldValues) -> Executable:
     return select(*schema.clusterer.c).order_by(schema.clusterer.c.id)
 
 
-BUILTIN_QUERIES: Final[dict[int, tuple[int, Callable[[Fields], Executable]]]] = {
+BUILTIN_QUERIES: Final[dict[int, tuple[int, Callable[[FieldValues], Executable]]]] = {
     # query type: (minimum number of fields, statement builder)
     QueryKind.SUBSCRIBER: (USER_FIELD_COUNT, _select_subscriber),
-    QueryKind.URIS: (USER_FIELD_COUNT, _select_uris),
+    QueryKind.URIS: (USER_FIELD_COUNT, _select_from_uri_table),
     QueryKind.ALIASES: (0, _select_aliases),
     QueryKind.DOMAINS: (0, build_domains_query),
     QueryKind.ADDRESSES: (0, _select_addresses),
     QueryKind.DIALPLAN: (0, _select_dialplan),
-    QueryKind.NODES: (0, _select_nodes),
+    QueryKind.NODES: (0, _select_cluster_nodes),
     QueryKind.HASHES: (0, _select_digest_hashes_in_use),
 }
 
 # queries whose tables or columns are optional
-OPTIONAL_TABLE_QUERIES: Final = {QueryKind.DIALPLAN, QueryKind.HASHES}
+QUERIES_ON_OPTIONAL_TABLES: Final = {QueryKind.DIALPLAN, QueryKind.HASHES}
 
 
 class StorageQueryHandler:
     """Runs the workers' built-in queries on the databases and sends back the results."""
 
-    def __init__(self, child: ChildProcessContext, database_set: DatabaseSet) -> None:
-        self.child = child
+    def __init__(self, process_context: ChildProcessContext, database_set: DatabaseSet) -> None:
+        self.process_context = process_context
         self.database_set = database_set
-        self.result_sender = RetryingInboxSender(child)
+        self.result_sender = RetryingInboxSender(process_context)
         self.logged_errors: dict[int, str] = {}  # last logged error, by query type
         self.schema_errors: set[int] = set()  # query types that have hit a missing table or column
 
@@ -208,7 +208,7 @@ class StorageQueryHandler:
         except UnsupportedCharacters:  # no row can contain these characters, such as an emoji
             self.send_result(storage_query, QueryStatus.ANSWERED, [])
         except SqlStatementRejected as error:
-            if storage_query.kind in OPTIONAL_TABLE_QUERIES and isinstance(
+            if storage_query.kind in QUERIES_ON_OPTIONAL_TABLES and isinstance(
                 error, SqlSchemaMismatch
             ):
                 self.send_result(storage_query, QueryStatus.ANSWERED, [])
@@ -217,7 +217,7 @@ class StorageQueryHandler:
                 self.schema_errors.add(storage_query.kind)
             if self.logged_errors.get(storage_query.kind) != str(error):
                 self.logged_errors[storage_query.kind] = str(error)
-                self.child.log.error(
+                self.process_context.log.error(
                     "query refused", kind=QueryKind(storage_query.kind).name, error=error
                 )
             self.send_result(storage_query, QueryStatus.FAILED, [])
@@ -233,7 +233,7 @@ class StorageQueryHandler:
         except SqlSchemaMismatch:
             if kind != QueryKind.HASHES:
                 raise
-        return self.database_set.fetch_rows(_SELECT_KAMAILIO_HASH_SUPPORT)
+        return self.database_set.fetch_rows(_SELECT_KAMAILIO_DIGEST_HASH_TYPES)
 
     def handle_subscriber_batch(self, queries: Sequence[StorageQuery]) -> None:
         """Serve a batch of subscriber lookups with one SQL query per domain.
@@ -244,18 +244,22 @@ class StorageQueryHandler:
         for query in queries:
             by_domain[query.fields[1]].append(query)
         for domain, storage_queries in by_domain.items():
-            if len(storage_queries) == 1 or not self._handle_domain_batch(domain, storage_queries):
+            if len(storage_queries) == 1 or not self._look_up_subscribers_of_domain(
+                domain, storage_queries
+            ):
                 for query in storage_queries:
                     self.handle_query(query)
 
-    def _handle_domain_batch(self, domain: bytes | None, queries: list[StorageQuery]) -> bool:
+    def _look_up_subscribers_of_domain(
+        self, domain: bytes | None, queries: list[StorageQuery]
+    ) -> bool:
         """Serve one domain's subscriber lookups together. Return False if that query fails."""
         names = sorted({_decode_field(query.fields[0]) for query in queries})
         try:
             rows = self.database_set.fetch_rows(_select_subscribers_by_name(names, domain))
         except (SqlStatementRejected, DatabaseUnavailable):
             return False
-        found: dict[bytes | None, list[Fields]] = defaultdict(list)
+        found: dict[bytes | None, list[FieldValues]] = defaultdict(list)
         for row in rows:
             fields = row_to_fields(row)
             found[fields[0]].append(fields)
@@ -263,13 +267,13 @@ class StorageQueryHandler:
             self.send_result(query, QueryStatus.ANSWERED, found.get(query.fields[0], []))
         return True
 
-    def send_result(self, query: StorageQuery, status: int, rows: list[Fields]) -> None:
+    def send_result(self, query: StorageQuery, status: int, rows: list[FieldValues]) -> None:
         """Send a query result to the worker, split into parts if it is long."""
         for part in encode_result_messages(query.query_id, status, rows):
             self.result_sender.send(query.sender_worker, InternalMessage.STORAGE_RESULT, part)
 
 
-def encode_result_messages(query_id: int, status: int, rows: list[Fields]) -> Iterator[bytes]:
+def encode_result_messages(query_id: int, status: int, rows: list[FieldValues]) -> Iterator[bytes]:
     """Yield the encoded messages of a query result."""
     for start in range(0, max(len(rows), 1), ROWS_PER_RESULT_MESSAGE):
         chunk = rows[start : start + ROWS_PER_RESULT_MESSAGE]
@@ -278,7 +282,7 @@ def encode_result_messages(query_id: int, status: int, rows: list[Fields]) -> It
         )
 
 
-def row_to_fields(row: Any) -> Fields:
+def row_to_fields(row: Any) -> FieldValues:
     """Convert a database row to the list of fields that is sent to a worker as a query result.
 
     For a row from `SELECT *`, the table is recognized by its columns, and only the columns that

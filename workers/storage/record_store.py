@@ -25,7 +25,7 @@ from workers.storage.documents import LocationDocument
 
 CONNECT_TIMEOUT_S: Final = 2
 # below [workers] hang_seconds, so a hung store does not get the process killed
-CALL_TIMEOUT_S: Final = 4
+STORE_OPERATION_TIMEOUT_S: Final = 4
 
 ResultT = TypeVar("ResultT")
 

@@ -17,10 +17,10 @@ from redis.backoff import NoBackoff
 from redis.retry import Retry
 
 from workers.runtime.logs import Log
-from workers.storage.documents import DOCUMENT_PREFIX, VERSION_DIGITS
+from workers.storage.documents import DOCUMENT_JSON_PREFIX, DOCUMENT_VERSION_HEX_DIGITS
 from workers.storage.record_store import (
-    CALL_TIMEOUT_S,
     CONNECT_TIMEOUT_S,
+    STORE_OPERATION_TIMEOUT_S,
     ChangeFeedBatch,
     ConditionalDocumentWrite,
     KeyValueLocationStore,
@@ -29,10 +29,11 @@ from workers.storage.record_store import (
 
 LOCATION_KEY_PREFIX: Final = b"sipherd:location:"
 CHANGE_STREAM_KEY: Final = "sipherd:changes"
-MAX_STREAM_LENGTH: Final = 100_000  # a node that misses more changes than this re-reads everything
-BATCH_SIZE: Final = 1_000  # stream entries or keys per request
+# a node that misses more changes than this re-reads everything
+MAX_CHANGE_STREAM_ENTRIES: Final = 100_000
+ENTRIES_PER_REDIS_REQUEST: Final = 1_000  # stream entries or keys per request
 STREAM_START_ID: Final = "0-0"
-NOEVICTION: Final = "noeviction"
+NOEVICTION_MEMORY_POLICY: Final = "noeviction"
 
 # KEYS: the stream, then one key per change. ARGV: the maximum stream length, then for each change
 # the AoR, the expected version, the new version, the expiry time (0: never) and the document.
@@ -41,8 +42,8 @@ COMPARE_AND_SET_SCRIPT: Final = f"""
 local others = {{}}
 for i = 2, #KEYS do
   local at = 2 + (i - 2) * 5
-  local found = redis.pcall('GETRANGE', KEYS[i], {len(DOCUMENT_PREFIX)},
-    {len(DOCUMENT_PREFIX) + VERSION_DIGITS - 1})
+  local found = redis.pcall('GETRANGE', KEYS[i], {len(DOCUMENT_JSON_PREFIX)},
+    {len(DOCUMENT_JSON_PREFIX) + DOCUMENT_VERSION_HEX_DIGITS - 1})
   if type(found) ~= 'string' then found = '' end
   if found == ARGV[at + 1] then
     redis.call('XADD', KEYS[1], 'MAXLEN', '~', ARGV[1], '*', ARGV[at], ARGV[at + 2])
@@ -95,7 +96,7 @@ class Store(KeyValueLocationStore):
         whose version differed.
         """
         keys: list[Any] = [CHANGE_STREAM_KEY]
-        values: list[Any] = [MAX_STREAM_LENGTH]
+        values: list[Any] = [MAX_CHANGE_STREAM_ENTRIES]
         for aor, before, (version, text, ends_at) in changes:
             keys.append(LOCATION_KEY_PREFIX + aor)
             values += (aor, before, version, ends_at, text)
@@ -111,7 +112,7 @@ class Store(KeyValueLocationStore):
     def scan_aors(self, cursor: str) -> tuple[list[bytes], str]:
         """Return the next batch of AoRs and the next cursor, using SCAN."""
         after, keys = self._client.scan(
-            int(cursor or 0), match=LOCATION_KEY_PREFIX + b"*", count=BATCH_SIZE
+            int(cursor or 0), match=LOCATION_KEY_PREFIX + b"*", count=ENTRIES_PER_REDIS_REQUEST
         )
         return [key.removeprefix(LOCATION_KEY_PREFIX) for key in keys], str(after) if int(
             after
@@ -136,7 +137,9 @@ class Store(KeyValueLocationStore):
         If the entry at that position has been trimmed from the stream, later ones may be lost too,
         so the batch is marked as incomplete.
         """
-        found = self._client.xrange(CHANGE_STREAM_KEY, min=feed_position, count=BATCH_SIZE + 1)
+        found = self._client.xrange(
+            CHANGE_STREAM_KEY, min=feed_position, count=ENTRIES_PER_REDIS_REQUEST + 1
+        )
         has_all = feed_position == STREAM_START_ID or bool(
             found and found[0][0].decode() == feed_position
         )
@@ -164,7 +167,7 @@ def open_redis_client(url: str) -> Any:
         protocol=2,  # RESP2, which every server and proxy supports
         retry=Retry(NoBackoff(), 0),
         socket_connect_timeout=CONNECT_TIMEOUT_S,
-        socket_timeout=CALL_TIMEOUT_S,
+        socket_timeout=STORE_OPERATION_TIMEOUT_S,
     )
 
 
@@ -180,10 +183,11 @@ def _master_run_id(client: Any) -> str:
 def find_unsafe_redis_settings(info: dict[str, Any]) -> list[str]:
     """Return a message for each setting in the INFO output that is unsafe for registrations."""
     found = []
-    policy = str(info.get("maxmemory_policy", NOEVICTION))
-    if policy != NOEVICTION:
+    policy = str(info.get("maxmemory_policy", NOEVICTION_MEMORY_POLICY))
+    if policy != NOEVICTION_MEMORY_POLICY:
         found.append(
-            f"maxmemory-policy is {policy}, which can evict registrations: it must be {NOEVICTION}"
+            f"maxmemory-policy is {policy}, which can evict registrations: "
+            f"it must be {NOEVICTION_MEMORY_POLICY}"
         )
     if info.get("cluster_enabled"):
         found.append("Redis Cluster is not supported: use a primary with replicas")

@@ -7,7 +7,7 @@ from __future__ import annotations
 from collections.abc import Iterator, Mapping
 from typing import Final
 
-from proxy.features.auth.user_queries import AliasQuery, UrisQuery
+from proxy.features.auth.user_queries import AliasQuery, AllowedUrisQuery
 from proxy.registrar.domains import normalize_domain
 from proxy.storage.queries import QueryKind, StorageQuery
 from workers.runtime.child import ChildProcessContext
@@ -19,56 +19,64 @@ from workers.runtime.user_cache import (
     subscriber_cache_keys,
 )
 from workers.storage.gateway_tables import GatewayTableLoader
-from workers.tables.users import ADDRESSES_LIST, DIALPLAN_LIST, DOMAINS_LIST
+from workers.tables.users import ADDRESS_TABLE_LIST_ID, DIALPLAN_TABLE_LIST_ID, DOMAIN_TABLE_LIST_ID
 
-LIST_IDS: Final = {"domain": DOMAINS_LIST, "address": ADDRESSES_LIST, "dialplan": DIALPLAN_LIST}
+SHARED_LIST_ID_BY_TABLE: Final = {
+    "domain": DOMAIN_TABLE_LIST_ID,
+    "address": ADDRESS_TABLE_LIST_ID,
+    "dialplan": DIALPLAN_TABLE_LIST_ID,
+}
 # number of columns in each table's standard key
 KEY_COLUMN_COUNT_BY_TABLE: Final = {"subscriber": 2, "dbaliases": 2, "uri": 3}
-MAX_SINGLE_INVALIDATIONS: Final = 200  # with more changed users, the whole cache is flushed
+# with more changed users, the whole cache is flushed
+MAX_CHANGED_USERS_BEFORE_FULL_FLUSH: Final = 200
 
-ChangedKeys = Mapping[str, list[list[str]]]
+ChangedKeysByTable = Mapping[str, list[list[str]]]
 
 
 class RowCacheInvalidator:
     """Refreshes this node's caches of provisioned tables after their rows change."""
 
     def __init__(self, child: ChildProcessContext, gateway_loader: GatewayTableLoader) -> None:
-        self._child, self._gateway_loader = child, gateway_loader
+        self._process_context, self._gateway_loader = child, gateway_loader
 
-    def on_rows_changed(self, changes: ChangedKeys) -> None:
+    def on_rows_changed(self, changes: ChangedKeysByTable) -> None:
         """Reload or invalidate this node's cached copies of the database rows that have changed."""
-        for name in LIST_IDS.keys() & changes.keys():
-            worker = self._child.tables.shards.owning_worker(0)  # any active worker will do
-            number = bytes((LIST_IDS[name],))
-            send_internal_message(self._child, worker, InternalMessage.RELOAD_LIST, number)
-        config = self._child.config
+        for name in SHARED_LIST_ID_BY_TABLE.keys() & changes.keys():
+            # any active worker will do
+            worker = self._process_context.tables.shards.owning_worker(0)
+            number = bytes((SHARED_LIST_ID_BY_TABLE[name],))
+            send_internal_message(
+                self._process_context, worker, InternalMessage.RELOAD_CACHED_TABLE, number
+            )
+        config = self._process_context.config
         read = {config.media.table, *(gateway.table for gateway in config.gateways.values())}
         if read & {DR_GATEWAYS_TABLE if name.startswith("dr_") else name for name in changes}:
             self._gateway_loader.request_load(StorageQuery(QueryKind.GATEWAYS, 0, 0, []))
         if KEY_COLUMN_COUNT_BY_TABLE.keys() & changes.keys():
             self._invalidate_users(changes)
 
-    def _invalidate_users(self, changes: ChangedKeys) -> None:
-        tables = self._child.tables.access_tables
+    def _invalidate_users(self, changes: ChangedKeysByTable) -> None:
+        tables = self._process_context.tables.access_tables
         if tables is None:
             return
-        user_cache = get_subscriber_cache(self._child, tables)
+        user_cache = get_subscriber_cache(self._process_context, tables)
         are_usual = [
             len(key) == KEY_COLUMN_COUNT_BY_TABLE[name]
             for name in KEY_COLUMN_COUNT_BY_TABLE
             for key in changes.get(name, ())
         ]
         # a non-standard key does not identify the user
-        if len(are_usual) > MAX_SINGLE_INVALIDATIONS or not all(are_usual):
-            clear_subscriber_cache(self._child, user_cache)
+        if len(are_usual) > MAX_CHANGED_USERS_BEFORE_FULL_FLUSH or not all(are_usual):
+            clear_subscriber_cache(self._process_context, user_cache)
             return
         for key in self._cache_keys(changes):
             user_cache.invalidate(key)
 
-    def _cache_keys(self, changes: ChangedKeys) -> Iterator[bytes]:
+    def _cache_keys(self, changes: ChangedKeysByTable) -> Iterator[bytes]:
         for user, domain in changes.get("subscriber", ()):
-            yield from subscriber_cache_keys(self._child.config, user, domain)
+            yield from subscriber_cache_keys(self._process_context.config, user, domain)
         for user, domain in changes.get("dbaliases", ()):
             yield AliasQuery(user.encode(), normalize_domain(domain.encode())).cache_key
         for user, domain, _ in changes.get("uri", ()):
-            yield UrisQuery(user.encode(), normalize_domain(domain.encode())).cache_key
+            yield AllowedUrisQuery(user.encode(), normalize_domain(domain.encode())).cache_key

@@ -8,8 +8,8 @@ from typing import Final, TypeVar
 
 from sqlalchemy import ClauseElement, Connection, Dialect
 
-from proxy.registrar.row_refreshes import REFRESH_UPDATE_PARAMETERS, RefreshValues
-from proxy.registrar.rows import Row
+from proxy.registrar.row_refreshes import REFRESH_UPDATE_PARAMETERS, RefreshUpdateParameters
+from proxy.registrar.rows import LocationRow
 from proxy.storage import statements
 
 WRITE_CHUNK_ROWS: Final = 500  # rows per statement
@@ -27,7 +27,7 @@ class BulkRowUpserter:
         )
         self._row_to_tuple = itemgetter(*names)
 
-    def upsert_rows(self, connection: Connection, rows: Sequence[Row]) -> None:
+    def upsert_rows(self, connection: Connection, rows: Sequence[LocationRow]) -> None:
         """Insert the rows, or update the existing rows with the same keys."""
         for chunk in split_into_write_chunks(rows):
             connection.exec_driver_sql(self._sql, [self._row_to_tuple(row) for row in chunk])
@@ -40,9 +40,9 @@ class BulkContactRefresher:
         kind = dialect_family(dialect)
         self._sql, names = _compile_positional(statements.update_refreshed_contact(kind), dialect)
         self._row_to_tuple = itemgetter(*map(REFRESH_UPDATE_PARAMETERS.index, names))
-        self._rowcount_per_row = 2 if kind == "mysql" else 1
+        self._expected_rowcount_per_update = 2 if kind == "mysql" else 1
 
-    def refresh_rows(self, connection: Connection, rows: Sequence[RefreshValues]) -> bool:
+    def refresh_rows(self, connection: Connection, rows: Sequence[RefreshUpdateParameters]) -> bool:
         """Update the `location` rows of re-registered contacts in bulk.
 
         Return False if a row did not have its expected version. The transaction must then not be
@@ -52,7 +52,7 @@ class BulkContactRefresher:
         for chunk in split_into_write_chunks(rows):
             values = [self._row_to_tuple(row) for row in chunk]
             counted += connection.exec_driver_sql(self._sql, values).rowcount
-        return counted == self._rowcount_per_row * len(rows)
+        return counted == self._expected_rowcount_per_update * len(rows)
 
 
 def split_into_write_chunks(

@@ -39,12 +39,12 @@ from workers.storage.record_store import store_error_text as store_sentence
 from workers.storage.row_writer import dialect_family
 
 MIGRATION_TIMEOUT_S: Final = 3_600  # adding a column to millions of rows takes long
-MIN_TEXT_WIDTH: Final = COLUMN_WIDTHS["contact"]
-_version_columns: Final = schema.version.c
+MIN_TEXT_COLUMN_WIDTH: Final = COLUMN_WIDTHS["contact"]
+_version_table_columns: Final = schema.version.c
 
 
 PASSWORD_TRIGGER_NAME: Final = "sipherd_one_password"
-SECONDARY_HASH_COLUMNS: Final = ("ha1_sha256", "ha1_sha512t256", "ha1b")
+NON_HA1_DIGEST_HASH_COLUMNS: Final = ("ha1_sha256", "ha1_sha512t256", "ha1b")
 _TRIGGER_EXISTS_SQL: Final = {
     "sqlite": "SELECT 1 FROM sqlite_master WHERE type = 'trigger' AND name = '{name}'",
     "mysql": "SELECT 1 FROM information_schema.triggers"
@@ -71,7 +71,7 @@ def _create_password_trigger(connection: Connection) -> list[str]:
         return []
     have = {column["name"].lower() for column in inspect(connection).get_columns("subscriber")}
     # the trigger would make every password change fail
-    if missing := [name for name in SECONDARY_HASH_COLUMNS if name not in have]:
+    if missing := [name for name in NON_HA1_DIGEST_HASH_COLUMNS if name not in have]:
         return [
             f"trigger {PASSWORD_TRIGGER_NAME} not created, because subscriber lacks {missing[0]}: "
             "`sipherd db upgrade` adds both"
@@ -97,7 +97,7 @@ def password_trigger_sql(dialect_name: str) -> str:
     if dialect_name == "sqlite":
         emptied = ", ".join(
             f"{name} = CASE WHEN NEW.{name} = OLD.{name} THEN '' ELSE {name} END"
-            for name in SECONDARY_HASH_COLUMNS
+            for name in NON_HA1_DIGEST_HASH_COLUMNS
         )
         return (
             f"CREATE TRIGGER {PASSWORD_TRIGGER_NAME} AFTER UPDATE OF "
@@ -107,7 +107,7 @@ def password_trigger_sql(dialect_name: str) -> str:
     if dialect_name == "postgresql":
         emptied = " ".join(
             f"IF NEW.{name} = OLD.{name} THEN NEW.{name} := ''; END IF;"
-            for name in SECONDARY_HASH_COLUMNS
+            for name in NON_HA1_DIGEST_HASH_COLUMNS
         )
         return (
             f"CREATE OR REPLACE FUNCTION {PASSWORD_TRIGGER_NAME}() "
@@ -118,7 +118,7 @@ def password_trigger_sql(dialect_name: str) -> str:
         )
     emptied = ", ".join(
         f"NEW.{name} = IF(NEW.ha1 <> OLD.ha1 AND NEW.{name} = OLD.{name}, '', NEW.{name})"
-        for name in SECONDARY_HASH_COLUMNS
+        for name in NON_HA1_DIGEST_HASH_COLUMNS
     )
     return (
         f"CREATE TRIGGER {PASSWORD_TRIGGER_NAME} BEFORE UPDATE "
@@ -231,7 +231,7 @@ def _create_missing_tables(connection: Connection) -> list[str]:
     schema.METADATA.create_all(connection, tables=made, checkfirst=False)
     for table in made:
         if table in schema.TABLE_VERSIONS and not kamailio.is_kamailio_database:
-            _set_version(connection, table)
+            _set_table_schema_version(connection, table)
     return [f"table {table.name} created" for table in made]
 
 
@@ -264,7 +264,7 @@ def _upgrade_schema(connection: Connection) -> list[str]:
             clause = str(CreateColumn(column).compile(dialect=connection.dialect))
             connection.exec_driver_sql(f"ALTER TABLE {table.name} ADD COLUMN {clause}")
             done.append(f"column {table.name}.{column.name} added")
-    done += _update_versions(connection)
+    done += _update_table_schema_versions(connection)
     if schema.location not in _managed_table_versions(connection):
         return done
     names = {index["name"] for index in inspect(connection).get_indexes(schema.location.name)}
@@ -275,25 +275,28 @@ def _upgrade_schema(connection: Connection) -> list[str]:
     return done
 
 
-def _update_versions(connection: Connection) -> list[str]:
+def _update_table_schema_versions(connection: Connection) -> list[str]:
     """Write the current schema version to the `version` table for each table whose columns have
     compatible types.
     """
     if KamailioTables(connection).is_kamailio_database:
         return []
-    have, versions = set(inspect(connection).get_table_names()), _read_versions(connection)
+    have, versions = (
+        set(inspect(connection).get_table_names()),
+        _read_table_schema_versions(connection),
+    )
     incompatible = {table.name for table, _ in _incompatible_columns(connection)}
     done = []
     for table, number in _managed_table_versions(connection).items():
         least = schema.LEGACY_TABLE_VERSIONS.get(table, number)
         if table.name in have - incompatible and versions.get(table.name, 0) < least:
-            _set_version(connection, table)
+            _set_table_schema_version(connection, table)
             done.append(f"table {table.name} set to version {number}")
     return done
 
 
-def _read_versions(connection: Connection) -> dict[str, int]:
-    query = select(_version_columns.table_name, _version_columns.table_version)
+def _read_table_schema_versions(connection: Connection) -> dict[str, int]:
+    query = select(_version_table_columns.table_name, _version_table_columns.table_version)
     return dict(map(tuple, connection.execute(query).all()))
 
 
@@ -313,14 +316,14 @@ def _schema_problems(connection: Connection) -> list[str]:
     faults += [words for _, words in _incompatible_columns(connection)]
     if schema.version.name not in have:
         return [*faults, "table version is missing"]
-    versions, kamailio = _read_versions(connection), KamailioTables(connection)
+    versions, kamailio = _read_table_schema_versions(connection), KamailioTables(connection)
     for table, number in () if kamailio.is_kamailio_database else own.items():
         fitting = {number, schema.LEGACY_TABLE_VERSIONS.get(table, number)}
         if table.name in have and versions.get(table.name) not in fitting:
             faults.append(
                 f"table {table.name} has version {versions.get(table.name)}, not {number}"
             )
-    if repairs := "\n    ".join(kamailio.repair_statements(versions)):
+    if repairs := "\n    ".join(kamailio.sql_to_restore_original_schema(versions)):
         faults.append(
             "an earlier `sipherd db upgrade` has changed Kamailio's tables. These statements "
             f"repair them:\n    {repairs}\nRun them before you start Kamailio"
@@ -350,7 +353,7 @@ def describe_schema(url: str) -> list[str]:
 def _missing_columns(connection: Connection) -> Sequence[tuple[Table, list[Any]]]:
     inspector = inspect(connection)
     have = set(inspector.get_table_names())
-    versions = _read_versions(connection) if schema.version.name in have else {}
+    versions = _read_table_schema_versions(connection) if schema.version.name in have else {}
     found = []
     for table in _managed_table_versions(connection):
         is_former = versions.get(table.name) == schema.LEGACY_TABLE_VERSIONS.get(table, -1)
@@ -382,18 +385,18 @@ def _type_mismatch(actual_type: TypeEngine[Any], expected_type: TypeEngine[Any])
         return "" if isinstance(actual_type, Numeric | Integer | Float) else "is not numeric"
     width, least = (
         getattr(actual_type, "length", None),
-        getattr(expected_type, "length", None) or MIN_TEXT_WIDTH,
+        getattr(expected_type, "length", None) or MIN_TEXT_COLUMN_WIDTH,
     )
     if isinstance(expected_type, String) and width is not None and width < least:
         return f"holds {width} characters but needs {least}"
     return ""
 
 
-def _set_version(connection: Connection, table: Table) -> None:
+def _set_table_schema_version(connection: Connection, table: Table) -> None:
     number = schema.TABLE_VERSIONS[table]
     done = connection.execute(
         update(schema.version)
-        .where(_version_columns.table_name == table.name)
+        .where(_version_table_columns.table_name == table.name)
         .values(table_version=number)
     )
     if not done.rowcount:

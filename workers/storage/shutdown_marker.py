@@ -17,16 +17,16 @@ from typing import Final
 from sqlalchemy import delete, insert, select
 from sqlalchemy.exc import SQLAlchemyError
 
-from proxy.shm.continuity import last_shutdown, record_shutdown
+from proxy.shm.continuity import last_shutdown, record_clean_shutdown
 from proxy.shm.table import SharedHashTable
 from proxy.storage import schema
 from workers.storage.circuit_breaker import DatabaseUnavailable
 from workers.storage.database import Database, SqlStatementRejected
 
 NEVER_EXPIRES: Final = 0xFFFF_FFFF  # tombstones expire, but the marker does not
-VERSIONS_PER_MS: Final = 1 << 16
+RECORD_VERSIONS_PER_MS: Final = 1 << 16
 
-_marker_table: Final = schema.removed_contacts
+_shutdown_marker_table: Final = schema.removed_contacts
 
 
 def write_shutdown_marker(
@@ -43,15 +43,17 @@ def write_shutdown_marker(
     try:
         for database in databases:
             with database.engine.begin() as connection:
-                _marker_table.create(connection, checkfirst=True)
-                connection.execute(delete(_marker_table).where(_marker_table.c.id == node))
+                _shutdown_marker_table.create(connection, checkfirst=True)
                 connection.execute(
-                    insert(_marker_table).values(**note, version=0, noted_at=NEVER_EXPIRES)
+                    delete(_shutdown_marker_table).where(_shutdown_marker_table.c.id == node)
+                )
+                connection.execute(
+                    insert(_shutdown_marker_table).values(**note, version=0, noted_at=NEVER_EXPIRES)
                 )
     except SQLAlchemyError:
         return  # without a marker, the next start rewrites missing rows
     for table in tables:
-        record_shutdown(table, number, int(time.time()) + 1)
+        record_clean_shutdown(table, number, int(time.time()) + 1)
 
 
 def consume_shutdown_marker(database: Database, node: int, table: SharedHashTable) -> int:
@@ -61,14 +63,14 @@ def consume_shutdown_marker(database: Database, node: int, table: SharedHashTabl
     or 0 if that is unknown. Clearing makes the marker valid for one start only.
     """
     number, left_at = last_shutdown(table)
-    record_shutdown(table, 0, 0)
+    record_clean_shutdown(table, 0, 0)
     if not number:
         return 0
     try:
         found = database.fetch_rows(
-            select(_marker_table.c.record).where(_marker_table.c.id == node)
+            select(_shutdown_marker_table.c.record).where(_shutdown_marker_table.c.id == node)
         )
     except (SqlStatementRejected, DatabaseUnavailable):
         return 0
     is_same = [bytes(row.record) for row in found] == [number.to_bytes(8, "big")]
-    return left_at * 1_000 * VERSIONS_PER_MS if is_same else 0
+    return left_at * 1_000 * RECORD_VERSIONS_PER_MS if is_same else 0

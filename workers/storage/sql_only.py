@@ -36,14 +36,18 @@ from workers.storage.circuit_breaker import DatabaseUnavailable
 from workers.storage.database import SqlSchemaMismatch, SqlStatementRejected, UnsupportedCharacters
 from workers.storage.database_clock import DatabaseClock
 from workers.storage.database_set import DatabaseSet
-from workers.storage.mirror import default_domain, omitted_location_domain, record_version_for_time
+from workers.storage.mirror import (
+    default_domain,
+    domain_omitted_from_location_rows,
+    record_version_for_time,
+)
 from workers.storage.query_handlers import StorageQueryHandler
 from workers.storage.row_writer import BulkRowUpserter, dialect_family
 from workers.system.clocks import wall_ms
-from workers.tables.location import create_private_location
-from workers.tables.users import DOMAINS_LIST
+from workers.tables.location import create_scratch_location_table
+from workers.tables.users import DOMAIN_TABLE_LIST_ID
 
-SWEEP_INTERVAL_S: Final = 10.0
+CONTACT_EXPIRY_SWEEP_INTERVAL_S: Final = 10.0
 
 
 class SqlOnlyRegistrar:
@@ -51,38 +55,38 @@ class SqlOnlyRegistrar:
 
     def __init__(
         self,
-        child: ChildProcessContext,
+        process_context: ChildProcessContext,
         database_set: DatabaseSet,
         query_handler: StorageQueryHandler,
     ) -> None:
-        self.child = child
+        self.process_context = process_context
         self.database_set = database_set
         self.query_handler = query_handler
-        self.counters = child.tables.process_table.counters(child.process_row)
-        self.match_call_id = child.config.registrar.match_call_id
-        self.private_location_table: LocationTable = create_private_location(
-            child.config, f"storage-{child.process_row}"
+        self.counters = process_context.tables.process_table.counters(process_context.process_row)
+        self.match_call_id = process_context.config.registrar.match_call_id
+        self.scratch_location_table: LocationTable = create_scratch_location_table(
+            process_context.config, f"storage-{process_context.process_row}"
         )
         self.apply_settings()
         self.select_contacts = statements.select_user_contacts(lock=False)
         self.select_contacts_for_update = statements.select_user_contacts(lock=True)
-        self.upserters_by_dialect: dict[str, BulkRowUpserter] = {}
-        self.clock_by_dialect: dict[str, DatabaseClock] = {}
+        self.row_upserter_by_sql_dialect: dict[str, BulkRowUpserter] = {}
+        self.db_clock_by_sql_dialect: dict[str, DatabaseClock] = {}
         self.opensips_column_cache = OpensipsDataCache()  # for the rows that were read last
         self.next_expiry_sweep_at = 0.0
 
     def apply_settings(self) -> None:
         """Rebuild the registrar from the current configuration, at startup and after a reload."""
         self.domain, self.omitted_domain = (
-            default_domain(self.child),
-            omitted_location_domain(self.child),
+            default_domain(self.process_context),
+            domain_omitted_from_location_rows(self.process_context),
         )
         rules, witness = (
-            build_registrar_rules(self.child),
-            RegistrationEventLogger(self.child.log).log_change,
+            build_registrar_rules(self.process_context),
+            RegistrationEventLogger(self.process_context.log).log_change,
         )
         self.registrar = Registrar(
-            self.private_location_table, rules, HybridClock(), LocationErrorCounts(), witness
+            self.scratch_location_table, rules, HybridClock(), LocationErrorCounts(), witness
         )
         self.domains_generation = 0  # generation of the `domain` list in use
 
@@ -97,11 +101,11 @@ class SqlOnlyRegistrar:
         except DatabaseUnavailable:
             self.query_handler.send_result(query, QueryStatus.UNAVAILABLE, [])
         except (SqlSchemaMismatch, BadMessage) as error:
-            self.child.log.error("register failed", error=error)
+            self.process_context.log.error("register failed", error=error)
             self.query_handler.send_result(query, QueryStatus.FAILED, [])
         except SqlStatementRejected as error:
             self.counters.add(STORAGE_ROWS_REFUSED)
-            self.child.log.error("row refused", table=location.name, key=aor, error=error)
+            self.process_context.log.error("row refused", table=location.name, key=aor, error=error)
             self.query_handler.send_result(
                 query, QueryStatus.ANSWERED, [[b"500", reason_phrase(500), b""]]
             )
@@ -113,10 +117,13 @@ class SqlOnlyRegistrar:
         """Reload the registrar's local domains from the shared-memory copy of the `domain` table,
         if that has changed.
         """
-        access = self.child.tables.access_tables
-        if access is None or access.row_lists.generation(DOMAINS_LIST) == self.domains_generation:
+        access = self.process_context.tables.access_tables
+        if (
+            access is None
+            or access.row_lists.generation(DOMAIN_TABLE_LIST_ID) == self.domains_generation
+        ):
             return
-        found = access.row_lists.read_rows(DOMAINS_LIST)
+        found = access.row_lists.read_rows(DOMAIN_TABLE_LIST_ID)
         if found is not None:
             self.domains_generation, rows = found
             self.registrar.rules.domains.load_rows(rows)
@@ -143,11 +150,11 @@ class SqlOnlyRegistrar:
         ascii_only: bool = False,
     ) -> RegisterResult:
         stored, known = self._read_bindings(connection, aor, lock_rows=True)
-        self._store_in_private_table(aor, stored)
+        self._store_in_scratch_location_table(aor, stored)
         now_ms = wall_ms()
         result = self.registrar.save(message, address_from_sockaddr(source), listener, now_ms)
-        payload, _ = self.private_location_table.read_with_commit_stamp(aor)
-        self._store_in_private_table(aor, [])
+        payload, _ = self.scratch_location_table.read_with_commit_stamp(aor)
+        self._store_in_scratch_location_table(aor, [])
         if result.is_record_changed:
             bindings = decode(payload) if payload is not None else []
             self._write_changes(connection, aor, known, bindings, ascii_only)
@@ -174,11 +181,11 @@ class SqlOnlyRegistrar:
                 self.opensips_column_cache.store_row(aor, row)
         return bindings, make_known_rows(versions.items())
 
-    def _store_in_private_table(self, aor: bytes, bindings: list[Binding]) -> None:
+    def _store_in_scratch_location_table(self, aor: bytes, bindings: list[Binding]) -> None:
         commit_bindings(
-            self.private_location_table,
+            self.scratch_location_table,
             aor,
-            self.private_location_table.read_with_commit_stamp(aor)[1],
+            self.scratch_location_table.read_with_commit_stamp(aor)[1],
             bindings,
         )
 
@@ -208,8 +215,8 @@ class SqlOnlyRegistrar:
             )
         if change.rows_to_write:
             dialect = connection.dialect
-            if dialect.name not in self.upserters_by_dialect:
-                self.upserters_by_dialect[dialect.name] = BulkRowUpserter(
+            if dialect.name not in self.row_upserter_by_sql_dialect:
+                self.row_upserter_by_sql_dialect[dialect.name] = BulkRowUpserter(
                     statements.LOCATION_VERSION_COLUMN, dialect
                 )
             rows = (
@@ -217,7 +224,7 @@ class SqlOnlyRegistrar:
                 if ascii_only
                 else change.rows_to_write
             )
-            self.upserters_by_dialect[dialect.name].upsert_rows(connection, rows)
+            self.row_upserter_by_sql_dialect[dialect.name].upsert_rows(connection, rows)
 
     def handle_location_lookup(self, query: StorageQuery) -> None:
         """Send the worker an AoR's bindings, encoded as a location table record."""
@@ -234,7 +241,7 @@ class SqlOnlyRegistrar:
         except UnsupportedCharacters:
             self.query_handler.send_result(query, QueryStatus.ANSWERED, [])
         except (SqlStatementRejected, CorruptRecord) as error:
-            self.child.log.error("lookup failed", error=error)
+            self.process_context.log.error("lookup failed", error=error)
             self.query_handler.send_result(query, QueryStatus.FAILED, [])
         else:
             self.query_handler.send_result(query, QueryStatus.ANSWERED, rows)
@@ -243,16 +250,16 @@ class SqlOnlyRegistrar:
         """Delete expired rows periodically. Any number of servers may do this concurrently."""
         if now < self.next_expiry_sweep_at:
             return
-        self.next_expiry_sweep_at = now + SWEEP_INTERVAL_S
+        self.next_expiry_sweep_at = now + CONTACT_EXPIRY_SWEEP_INTERVAL_S
         try:
             for aor, binding in self.database_set.run_in_transaction(self._delete_expired):
-                self.child.log.add_to_history(expiry_event(aor, binding))
+                self.process_context.log.add_to_history(expiry_event(aor, binding))
         except (DatabaseUnavailable, SqlStatementRejected) as error:
-            self.child.log.debug("expired rows not deleted", error=error)
+            self.process_context.log.debug("expired rows not deleted", error=error)
 
     def _delete_expired(self, connection: Connection) -> list[tuple[bytes, Binding]]:
         clock = self._get_database_clock(connection)
-        now = clock.query_time(connection)
+        now = clock.fetch_server_time(connection)
         reader = LocationRowReader(self.domain, clock.to_unix_time, not self.omitted_domain)
         found = connection.execute(statements.select_expired_contacts(), {"now": now}).all()
         delete = statements.delete_expired_contact()
@@ -268,8 +275,8 @@ class SqlOnlyRegistrar:
         There is one per dialect, because the configured databases may be of different types.
         """
         name = connection.dialect.name
-        if name not in self.clock_by_dialect:
+        if name not in self.db_clock_by_sql_dialect:
             clock = DatabaseClock(connection.dialect)
-            clock.query_time(connection)
-            self.clock_by_dialect[name] = clock
-        return self.clock_by_dialect[name]
+            clock.fetch_server_time(connection)
+            self.db_clock_by_sql_dialect[name] = clock
+        return self.db_clock_by_sql_dialect[name]

@@ -42,7 +42,9 @@ class MirroredDatabase:
         written to it.
         """
         database = self.database
-        return bool(database.breaker.failures or (database.is_read_only and self.mirrors))
+        return bool(
+            database.breaker.consecutive_failure_count or (database.is_read_only and self.mirrors)
+        )
 
     def requires_table(self, mirror: MirroredTable[Any]) -> bool:
         """Return True if a failure to write the table of `mirror` should take the whole database
@@ -50,10 +52,10 @@ class MirroredDatabase:
 
         That is the case if the table is essential, or if the database itself is down or read-only.
         """
-        return mirror.is_required_for_database or self.is_unusable
+        return mirror.failure_marks_database_down or self.is_unusable
 
 
-class DatabaseGroup:
+class DatabaseFailoverGroup:
     """A set of alternative databases for the same tables, in order of preference.
 
     The group selects which of them receive writes: the first available one, or all in parallel
@@ -107,9 +109,9 @@ class DatabaseGroup:
                     mirror.enter_standby()
         self.active_databases = active
         if not active:
-            self._load_from_read_only()
+            self._load_from_read_only_database()
 
-    def _load_from_read_only(self) -> None:
+    def _load_from_read_only_database(self) -> None:
         """Load the in-memory tables from a read-only database if no writable one is available at
         startup.
         """
@@ -122,9 +124,9 @@ class DatabaseGroup:
                     and mirror.retry_at <= time.monotonic()
                 ):
                     with suppress(DatabaseUnavailable):
-                        self._load(mirror)
+                        self._load_table_from_database(mirror)
 
-    def _load(self, mirror: MirroredTable[Any]) -> None:
+    def _load_table_from_database(self, mirror: MirroredTable[Any]) -> None:
         changed = mirror.reconcile_with_database()
         self.loaded_tables.add(mirror.table_id)
         names = {"table": mirror.table_name, "database": mirror.database_name}
@@ -137,15 +139,15 @@ class DatabaseGroup:
             if mirror.retry_at > time.monotonic():
                 continue
             try:
-                self._synchronize(mirror)
+                self._sync_table_with_database(mirror)
             except DatabaseUnavailable:
                 if store.requires_table(mirror):
                     return False
         return True
 
-    def _synchronize(self, mirror: MirroredTable[Any]) -> None:
+    def _sync_table_with_database(self, mirror: MirroredTable[Any]) -> None:
         if not mirror.is_in_sync:
-            self._load(mirror)
+            self._load_table_from_database(mirror)
         else:
             # first, because another node may have removed a pending contact
             mirror.poll_remote_changes()
@@ -169,8 +171,8 @@ class DatabaseGroup:
         """
         for store in self.active_databases:
             for mirror in store.mirrors:
-                if mirror.is_in_sync and now >= mirror.next_poll_at:
-                    mirror.next_poll_at = now + mirror.poll_interval_s
+                if mirror.is_in_sync and now >= mirror.next_remote_change_poll_at:
+                    mirror.next_remote_change_poll_at = now + mirror.poll_interval_s
                     with suppress(DatabaseUnavailable):
                         mirror.poll_remote_changes()
 
@@ -186,7 +188,7 @@ class DatabaseGroup:
                     continue
                 try:
                     mirror.flush()
-                    mirror.record_written_until_time(queued_until)
+                    mirror.set_last_fully_written_at(queued_until)
                 except DatabaseUnavailable:
                     written = written and not store.requires_table(mirror)
         if written:

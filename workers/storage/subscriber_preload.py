@@ -24,43 +24,43 @@ from workers.storage.query_handlers import SELECT_SUBSCRIBERS, row_to_fields
 from workers.tables.users import build_query_cache
 
 # individual lookups within BURST_WINDOW_S that trigger a preload
-BURST_LOOKUP_THRESHOLD: Final = 500
-BURST_WINDOW_S: Final = 10.0
+LOOKUP_COUNT_TRIGGERING_PRELOAD: Final = 500
+LOOKUP_COUNT_WINDOW_S: Final = 10.0
 ROWS_PER_PAGE: Final = 1_000
 # share of the cache for users; the rest is for aliases and negative entries
-MAX_CACHE_FRACTION: Final = 3 / 4
+MAX_PRELOADED_SHARE_OF_CACHE: Final = 3 / 4
 # minimum interval between preloads, as a share of the cache TTL
-PRELOAD_INTERVAL_FRACTION: Final = 3 / 4
+PRELOAD_INTERVAL_TO_TTL_RATIO: Final = 3 / 4
 
-_id_column: Final = schema.subscriber.c.id
-_SELECT_PAGE: Final = (
-    SELECT_SUBSCRIBERS.where(_id_column > bindparam("after"))
-    .order_by(_id_column)
+_subscriber_id_column: Final = schema.subscriber.c.id
+_SELECT_SUBSCRIBER_BATCH: Final = (
+    SELECT_SUBSCRIBERS.where(_subscriber_id_column > bindparam("after"))
+    .order_by(_subscriber_id_column)
     .limit(ROWS_PER_PAGE)
 )
-_SELECT_ROW_BEYOND_CAPACITY: Final = (
-    select(_id_column).order_by(_id_column).limit(1).offset(bindparam("room"))
+_SELECT_ROW_BEYOND_CACHE_CAPACITY: Final = (
+    select(_subscriber_id_column).order_by(_subscriber_id_column).limit(1).offset(bindparam("room"))
 )
 
 
 class SubscriberPreloader:
     """Detects bursts of subscriber lookups and preloads all subscribers into the cache."""
 
-    def __init__(self, child: ChildProcessContext, databases: DatabaseSet) -> None:
-        self.child = child
+    def __init__(self, process_context: ChildProcessContext, databases: DatabaseSet) -> None:
+        self.process_context = process_context
         self.databases = databases
         self.lookup_count = 0
-        self.burst_window_started_at = 0.0
+        self.lookup_count_window_started_at = 0.0
         self.next_preload_at = 0.0
         self.last_row_id = -1  # id of the last row read; -1 if no preload is running
 
     def count_lookups(self, user_count: int, now: float) -> None:
         """Count individual subscriber lookups, and start a preload if there is a burst."""
-        if now >= self.burst_window_started_at + BURST_WINDOW_S:
-            self.burst_window_started_at, self.lookup_count = now, 0
+        if now >= self.lookup_count_window_started_at + LOOKUP_COUNT_WINDOW_S:
+            self.lookup_count_window_started_at, self.lookup_count = now, 0
         self.lookup_count += user_count
         if (
-            self.lookup_count >= BURST_LOOKUP_THRESHOLD
+            self.lookup_count >= LOOKUP_COUNT_TRIGGERING_PRELOAD
             and now >= self.next_preload_at
             and self.last_row_id < 0
         ):
@@ -68,15 +68,15 @@ class SubscriberPreloader:
 
     def _start_preload(self, now: float) -> None:
         """Start a preload if all users fit into the cache and `[auth] use_domain` is on."""
-        auth, tables = self.child.config.auth, self.child.tables.access_tables
-        self.next_preload_at = now + auth.cache_ttl * PRELOAD_INTERVAL_FRACTION
+        auth, tables = self.process_context.config.auth, self.process_context.tables.access_tables
+        self.next_preload_at = now + auth.cache_ttl * PRELOAD_INTERVAL_TO_TTL_RATIO
         if tables is None or not auth.enabled or not auth.use_domain:
             return
         self.cache: UserCache = build_query_cache(auth, tables)
         try:
             if not self.databases.fetch_rows(
-                _SELECT_ROW_BEYOND_CAPACITY,
-                room=int(tables.query_cache.capacity * MAX_CACHE_FRACTION),
+                _SELECT_ROW_BEYOND_CACHE_CAPACITY,
+                room=int(tables.query_cache.capacity * MAX_PRELOADED_SHARE_OF_CACHE),
             ):
                 self.last_row_id = 0
         except (DatabaseUnavailable, SqlStatementRejected):
@@ -90,7 +90,7 @@ class SubscriberPreloader:
         if self.last_row_id < 0:
             return False
         try:
-            rows = self.databases.fetch_rows(_SELECT_PAGE, after=self.last_row_id)
+            rows = self.databases.fetch_rows(_SELECT_SUBSCRIBER_BATCH, after=self.last_row_id)
         except (DatabaseUnavailable, SqlStatementRejected):
             rows = []
         for row in rows:
@@ -103,7 +103,10 @@ class SubscriberPreloader:
         fields = row_to_fields(row)
         name, domain = fields[0] or b"", normalize_domain(fields[1] or b"")
         query = SubscriberQuery(
-            name, domain, use_domain=True, calculate_ha1=self.child.config.auth.calculate_ha1
+            name,
+            domain,
+            use_domain=True,
+            calculate_ha1=self.process_context.config.auth.calculate_ha1,
         )
         known = self.cache.get_result(query.cache_key)
         if not self.cache.is_fresh(known, wall) or self.cache.needs_refresh(known, wall):

@@ -26,7 +26,7 @@ from sqlalchemy import (
 from sqlalchemy.dialects import mysql
 
 from proxy.errors import SipherdError
-from proxy.limits.bounds import AOR_BYTES, PASSWORD_BYTES
+from proxy.limits.bounds import MAX_AOR_BYTES, MAX_PASSWORD_BYTES
 from proxy.registrar.domains import Domains, normalize_domain
 from proxy.sip.digest import compute_all_ha1s, compute_ha1
 from proxy.storage import schema
@@ -36,7 +36,8 @@ from workers.storage.query_handlers import SELECT_SUBSCRIBERS, domain_sql_condit
 from workers.storage.row_writer import dialect_family, split_into_write_chunks
 from workers.storage.setup import run_in_db_transaction
 
-HASH_LENGTHS: Final = {"ha1": 32, "ha1_sha256": 64, "ha1_sha512t256": 64, "ha1b": 32}  # hex digits
+# hex digits
+DIGEST_HEX_LENGTH_BY_COLUMN: Final = {"ha1": 32, "ha1_sha256": 64, "ha1_sha512t256": 64, "ha1b": 32}
 MAX_NAME_CHARS: Final = 64  # the width of the columns `username` and `domain`
 ROWS_PER_STATEMENT: Final = 2_000  # per statement
 
@@ -88,7 +89,7 @@ def parse_user_at_domain(user: str, domains: Sequence[str]) -> tuple[str, str]:
     if not at:
         name, domain = domain, domains[0]
     domain = _canonical_domain(domain, tuple(domains))
-    if not name or not domain or len(user.encode()) > AOR_BYTES:
+    if not name or not domain or len(user.encode()) > MAX_AOR_BYTES:
         raise SipherdError(f'"{user}" is not a valid user: write alice@example.com')
     if any(character in name + domain for character in '"\\ ') or not (name + domain).isprintable():
         raise SipherdError(
@@ -138,8 +139,8 @@ def build_password_write(
     Raise SipherdError if the password is empty or too long.
     """
     secret = password.encode()
-    if not 0 < len(secret) <= PASSWORD_BYTES:
-        raise SipherdError(f"a password must have 1 to {PASSWORD_BYTES} bytes")
+    if not 0 < len(secret) <= MAX_PASSWORD_BYTES:
+        raise SipherdError(f"a password must have 1 to {MAX_PASSWORD_BYTES} bytes")
     credentials = _credential_columns(name, domain, realm, secret)
     if store_plaintext:
         credentials["password"] = password
@@ -189,7 +190,7 @@ def write_users(
     `needs_plaintext` is `[auth] calculate_ha1`. `on_progress` receives the number of users done
     and their total. After UserRejected, the caller must roll the transaction back.
     """
-    planner = _WritePlanner(connection, users, needs_plaintext)
+    planner = _SubscriberBatchWriter(connection, users, needs_plaintext)
     outcomes: list[WriteOutcome] = []
     # Work in chunks, because the database ends a transaction that is idle for some seconds.
     for chunk in split_into_write_chunks(users, ROWS_PER_STATEMENT):
@@ -202,31 +203,33 @@ def write_users(
     return outcomes
 
 
-class _WritePlanner:
+class _SubscriberBatchWriter:
     """Compares users with their stored rows, and collects the rows to insert and to update."""
 
     def __init__(
         self, connection: Connection, users: Sequence[UserWrite], needs_plaintext: bool
     ) -> None:
-        self._connection, self._needs_plaintext = connection, needs_plaintext
+        self._connection, self._needs_plaintext_passwords = connection, needs_plaintext
         types = {
             column["name"]: column["type"]
             for column in inspect(connection).get_columns("subscriber")
         }
         # Other schema versions lack some of the credential columns.
-        self._blank_credentials = {
-            name: "" for name in ("password", *HASH_LENGTHS) if name in types
+        self._empty_credential_columns = {
+            name: "" for name in ("password", *DIGEST_HEX_LENGTH_BY_COLUMN) if name in types
         }
         is_unlimited = connection.dialect.name == "sqlite"
-        self._password_width = None if is_unlimited else getattr(types["password"], "length", None)
-        self._is_single_user = len(users) == 1
+        self._password_column_width = (
+            None if is_unlimited else getattr(types["password"], "length", None)
+        )
+        self._is_single_user_batch = len(users) == 1
         self._stored_rows_by_user: dict[tuple[str, str], list[RowMapping]] = {}
         self._casefolded_users: set[tuple[str, str]] = set()
         query = select(
             _subscriber_columns.id,
             _subscriber_columns.username,
             _subscriber_columns.domain,
-            *(_subscriber_columns[n] for n in self._blank_credentials),
+            *(_subscriber_columns[n] for n in self._empty_credential_columns),
         )
         query = query.where(_subscriber_columns.username.in_(bindparam("names", expanding=True)))
         for names in split_into_write_chunks(
@@ -248,7 +251,7 @@ class _WritePlanner:
         given = {
             name: value
             for name, value in user.credentials.items()
-            if name in self._blank_credentials
+            if name in self._empty_credential_columns
         }
         if user.credentials and not given:
             raise UserRejected(index, "ha1", "the table has no column for these hashes")
@@ -257,12 +260,17 @@ class _WritePlanner:
         self._check_credentials(index, given)
         for row in rows:
             identity = {"id": row["id"], "username": row["username"], "domain": row["domain"]}
-            self.updates.append(identity | self._blank_credentials | given)
+            self.updates.append(identity | self._empty_credential_columns | given)
         if rows:
             return WriteOutcome.CHANGED
         self._check_new_name(index, user)
         self.inserts.append(
-            {"username": user.name, "domain": user.domain, **self._blank_credentials, **given}
+            {
+                "username": user.name,
+                "domain": user.domain,
+                **self._empty_credential_columns,
+                **given,
+            }
         )
         return WriteOutcome.ADDED
 
@@ -281,20 +289,20 @@ class _WritePlanner:
         if len(self.updates) > 1 and dialect_family(self._connection.dialect) == "mysql":
             # Its driver sends many INSERTs as one statement, but each UPDATE as a round trip.
             upsert = mysql.insert(schema.subscriber)
-            values = {name: upsert.inserted[name] for name in self._blank_credentials}
+            values = {name: upsert.inserted[name] for name in self._empty_credential_columns}
             return [(upsert.on_duplicate_key_update(values), self.updates), additions]
         change = update(schema.subscriber).where(_subscriber_columns.id == bindparam("row_id"))
         rows = [
-            {"row_id": row["id"], **{n: row[n] for n in self._blank_credentials}}
+            {"row_id": row["id"], **{n: row[n] for n in self._empty_credential_columns}}
             for row in self.updates
         ]
         return [(change, rows), additions]
 
     def _check_credentials(self, index: int, credentials: dict[str, str]) -> None:
-        password, width = credentials.get("password", ""), self._password_width
+        password, width = credentials.get("password", ""), self._password_column_width
         if not credentials:
             raise UserRejected(index, "password", "a new user needs a password or ha1")
-        if self._needs_plaintext and not password and any(credentials.values()):
+        if self._needs_plaintext_passwords and not password and any(credentials.values()):
             raise UserRejected(index, "password", "[auth] calculate_ha1 needs the password itself")
         if width and len(password) > width:
             reason = f"the column password holds at most {width} characters"
@@ -309,7 +317,10 @@ class _WritePlanner:
         differ just in letter case are checked; the unique index catches other conflicts.
         """
         name, domain = user.name, user.domain
-        if not self._is_single_user and (name.casefold(), domain) not in self._casefolded_users:
+        if (
+            not self._is_single_user_batch
+            and (name.casefold(), domain) not in self._casefolded_users
+        ):
             return
         if other := _conflicting_username(self._connection, name, domain):
             reason = f"the database cannot distinguish {name}@{domain} from {other}@{domain}"

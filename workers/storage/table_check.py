@@ -6,7 +6,7 @@ from typing import Final
 
 from sqlalchemy import Table, false, literal_column, select
 
-from proxy.shm.node_conditions import USES_SUBSCRIBER_DB_KEY, read_condition
+from proxy.shm.node_conditions import USES_SUBSCRIBER_DB_KEY, read_health_value
 from proxy.storage import schema
 from proxy.storage.modes import SQL_ONLY
 from proxy.storage.queries import QueryKind
@@ -15,23 +15,23 @@ from workers.storage.circuit_breaker import DatabaseUnavailable
 from workers.storage.database import SqlSchemaMismatch, SqlStatementRejected
 from workers.storage.database_set import DatabaseSet
 
-CHECK_INTERVAL_S: Final = 10.0
-RECHECK_INTERVAL_S: Final = 1.0  # while a table is missing or a query has failed
+TABLE_CHECK_INTERVAL_S: Final = 10.0
+CHECK_INTERVAL_AFTER_FAILURE_S: Final = 1.0  # while a table is missing or a query has failed
 # Only some policies use these tables, so they are checked after a query has failed.
-TABLES_BY_QUERY: Final[dict[int, Table]] = {
+OPTIONAL_TABLE_BY_QUERY_KIND: Final[dict[int, Table]] = {
     QueryKind.SUBSCRIBER: schema.subscriber,
     QueryKind.URIS: schema.uri,
     QueryKind.ALIASES: schema.dbaliases,
 }
 
 
-class RequiredTableCheck:
+class RequiredSqlTableChecker:
     """Periodically checks which of the database tables that this node needs are missing or
     unreadable.
     """
 
     def __init__(self, child: ChildProcessContext, databases: DatabaseSet) -> None:
-        self._child, self._databases = child, databases
+        self._process_context, self._databases = child, databases
         self._checked_tables: list[str] = []
         self._next_check_at = 0.0
         self.missing_tables: list[str] = []
@@ -43,14 +43,21 @@ class RequiredTableCheck:
         `failed_queries` holds the kinds of query that have hit a missing table. A kind is removed
         from it once its table can be read.
         """
-        failed = {kind: TABLES_BY_QUERY[kind] for kind in failed_queries & TABLES_BY_QUERY.keys()}
+        failed = {
+            kind: OPTIONAL_TABLE_BY_QUERY_KIND[kind]
+            for kind in failed_queries & OPTIONAL_TABLE_BY_QUERY_KIND.keys()
+        }
         tables = {item.name: item for item in (*self._required_tables(), *failed.values())}
         is_known = [*tables] == self._checked_tables
         self._checked_tables = [*tables]
-        delay = 0.0 if failed or self.missing_tables else CHECK_INTERVAL_S - RECHECK_INTERVAL_S
+        delay = (
+            0.0
+            if failed or self.missing_tables
+            else TABLE_CHECK_INTERVAL_S - CHECK_INTERVAL_AFTER_FAILURE_S
+        )
         if is_known and now < self._next_check_at + delay:
             return False
-        self._next_check_at = now + RECHECK_INTERVAL_S
+        self._next_check_at = now + CHECK_INTERVAL_AFTER_FAILURE_S
         before = self.missing_tables
         try:
             self.missing_tables = [
@@ -65,9 +72,11 @@ class RequiredTableCheck:
 
     def _required_tables(self) -> list[Table]:
         tables = []
-        if read_condition(self._child.tables.periodic_task_runs, USES_SUBSCRIBER_DB_KEY):
+        if read_health_value(
+            self._process_context.tables.periodic_task_runs, USES_SUBSCRIBER_DB_KEY
+        ):
             tables.append(schema.subscriber)
-        if self._child.config.storage.mode == SQL_ONLY:
+        if self._process_context.config.storage.mode == SQL_ONLY:
             tables.append(schema.location)
         return tables
 

@@ -33,10 +33,10 @@ cdef class StreamConnection(TimerOwner):
     cdef public double partial_message_since
     cdef public bint has_received_message
     cdef public bytes output
-    cdef list extra_output
+    cdef list further_output_chunks
     cdef public bytes unsent
     cdef public double last_request_at
-    cdef public dict ringing_deadlines
+    cdef public dict ringing_deadline_by_branch
     cdef public bint is_half_closed
     @cython.locals(found=list, payload=bytes)
     cpdef list extract_messages(self, bytes data)

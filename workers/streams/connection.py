@@ -16,15 +16,15 @@ if TYPE_CHECKING:
     from workers.streams.websocket_upgrade import WebSocketUpgrade
 
 # Connection states. The handshakes come in this order, and most connections skip some.
-CONNECTING: Final = 0  # outbound TCP connect in progress
-AWAITING_PROXY_HEADER: Final = 1  # waiting for the PROXY protocol header
-TLS_HANDSHAKE: Final = 2  # TLS handshake
-WEBSOCKET_UPGRADE: Final = 3  # HTTP upgrade to WebSocket
-OPEN: Final = 4
-CLOSED: Final = 5
+STATE_CONNECTING: Final = 0  # outbound TCP connect in progress
+STATE_AWAITING_PROXY_HEADER: Final = 1  # waiting for the PROXY protocol header
+STATE_TLS_HANDSHAKE: Final = 2  # TLS handshake
+STATE_WEBSOCKET_UPGRADE: Final = 3  # HTTP upgrade to WebSocket
+STATE_OPEN: Final = 4
+STATE_CLOSED: Final = 5
 PONG: Final = b"\r\n"
 # ringing calls tracked per connection; more would make no difference
-MAX_RINGING_CALLS: Final = 1_024
+MAX_RINGING_CALLS_PER_CONNECTION: Final = 1_024
 
 
 class ConnectionCallbacks:
@@ -58,7 +58,7 @@ class StreamConnection(TimerOwner):
         self.source = source
         self.source_key = 0  # source key for the per-source connection limit
         self.is_outbound = is_outbound
-        self.state = OPEN
+        self.state = STATE_OPEN
         self.tls: TlsLayer | None = None
         self.websocket_upgrade: WebSocketUpgrade | None = None
         self.websocket_reader: WebSocketFrameReader | None = None
@@ -70,11 +70,11 @@ class StreamConnection(TimerOwner):
         self.partial_message_since = 0.0  # start time of an incomplete message; 0: none
         self.has_received_message = False  # a complete message has been received
         self.output = b""  # to be written at the end of the loop iteration
-        self.extra_output: list[bytes] | None = None  # further output chunks
+        self.further_output_chunks: list[bytes] | None = None  # further output chunks
         self.unsent = b""  # bytes that the socket has not accepted yet
         self.last_request_at = 0.0  # time of the last request sent on this connection
         # deadlines of ringing calls, by branch
-        self.ringing_deadlines: dict[bytes, float] | None = None
+        self.ringing_deadline_by_branch: dict[bytes, float] | None = None
         self.is_half_closed = False  # half-closed by the peer, which may still await responses
 
     def on_timer(self, timer: int, now: float) -> None:
@@ -106,32 +106,34 @@ class StreamConnection(TimerOwner):
 
     def track_ringing_call(self, branch: bytes, deadline: float) -> None:
         """Record a call as ringing on this connection until its final response or `deadline`."""
-        if self.ringing_deadlines is None:
-            self.ringing_deadlines = {}
-        if len(self.ringing_deadlines) < MAX_RINGING_CALLS:
-            self.ringing_deadlines[branch] = deadline
+        if self.ringing_deadline_by_branch is None:
+            self.ringing_deadline_by_branch = {}
+        if len(self.ringing_deadline_by_branch) < MAX_RINGING_CALLS_PER_CONNECTION:
+            self.ringing_deadline_by_branch[branch] = deadline
 
     def has_ringing_call(self, now: float) -> bool:
         """Return True if a call is still ringing over this connection."""
-        if self.ringing_deadlines:
-            self.ringing_deadlines = {
-                branch: until for branch, until in self.ringing_deadlines.items() if until > now
+        if self.ringing_deadline_by_branch:
+            self.ringing_deadline_by_branch = {
+                branch: until
+                for branch, until in self.ringing_deadline_by_branch.items()
+                if until > now
             }
-        return bool(self.ringing_deadlines)
+        return bool(self.ringing_deadline_by_branch)
 
-    def take_closing_output(self) -> bytes:
+    def pop_final_bytes_before_close(self) -> bytes:
         """Remove and return the last bytes to send before the connection is closed.
 
         They are the queued output followed, where applicable, by a WebSocket close frame and a TLS
         close_notify.
         """
-        if self.state != OPEN or self.unsent:
+        if self.state != STATE_OPEN or self.unsent:
             return b""
         if (
             self.websocket_reader is not None
-            and self.websocket_reader.close_code != websocket.NORMAL_CLOSURE
+            and self.websocket_reader.close_code != websocket.CLOSE_NORMAL
         ):
-            reason = self.websocket_reader.close_code or websocket.GOING_AWAY
+            reason = self.websocket_reader.close_code or websocket.CLOSE_GOING_AWAY
             self.queue_bytes(
                 websocket.build_frame(websocket.OPCODE_CLOSE, reason.to_bytes(2, "big"))
             )
@@ -161,22 +163,22 @@ class StreamConnection(TimerOwner):
         """Append raw bytes to the output of this loop iteration."""
         if not self.output:
             self.output = data
-        elif self.extra_output is None:
-            self.extra_output = [data]
+        elif self.further_output_chunks is None:
+            self.further_output_chunks = [data]
         else:
-            self.extra_output.append(data)
+            self.further_output_chunks.append(data)
 
     def take_output(self) -> bytes:
         """Remove and return the output that is queued for the socket, encrypted if TLS is used.
 
         Until the connection is in the OPEN state, only handshake data is returned.
         """
-        if self.state != OPEN:
+        if self.state != STATE_OPEN:
             return b"" if self.tls is None else self.tls.encrypt(b"")
         data, self.output = self.output, b""
-        if self.extra_output is not None:
-            data += b"".join(self.extra_output)
-            self.extra_output = None
+        if self.further_output_chunks is not None:
+            data += b"".join(self.further_output_chunks)
+            self.further_output_chunks = None
         return data if self.tls is None else self.tls.encrypt(data)
 
     def free_buffers(self) -> None:
@@ -185,7 +187,7 @@ class StreamConnection(TimerOwner):
         self.input_buffer = self.output = self.unsent = b""
         self.websocket_reader = self.websocket_upgrade = None
         self.tls = None
-        self.extra_output = None
+        self.further_output_chunks = None
 
     def has_output(self) -> bool:
         """Return True if there is output to write."""

@@ -19,10 +19,11 @@ from workers.streams.socket_calls cimport (
     transmit,
 )
 
-cdef int EVENT_FD_MASK, INTERNAL_LISTENER, ACK_METHOD_INITIAL, CANCEL_METHOD_INITIAL
-cdef int PROVISIONAL_FIRST_DIGIT, CLOSED, CONNECTING, OPEN
+cdef int EPOLL_EVENT_FD_BITS_MASK, INTERNAL_MESSAGE_LISTENER_ID, ACK_METHOD_FIRST_BYTE
+cdef int CANCEL_METHOD_FIRST_BYTE
+cdef int PROVISIONAL_STATUS_FIRST_DIGIT, STATE_CLOSED, STATE_CONNECTING, STATE_OPEN
 cdef int EPOLL_WRITABLE
-cdef int BATCH_SIZE, ACCEPTS_PER_ITERATION, STATUS_CODE_OFFSET
+cdef int MAX_EVENTS_PER_ITERATION, ACCEPTS_PER_ITERATION, STATUS_CODE_OFFSET
 cdef int HANDSHAKE_TIMER, IDLE_CHECK_TIMER, PARTIAL_MESSAGE_TIMER
 cdef double FIRST_MESSAGE_TIMEOUT_S, IDLE_CHECK_INTERVAL_S
 cdef bytes KEEPALIVE_PING, PONG
@@ -56,7 +57,9 @@ cdef class StreamLoop(OpenConnections):
     cpdef _queue_worker_messages(self)
     @cython.locals(head=HeaderScan)
     cpdef _track_sent_message(self, StreamConnection connection, bytes data)
-    cpdef _update_ringing(self, StreamConnection connection, HeaderScan head, bytes data)
+    cpdef _track_ringing_from_response(
+        self, StreamConnection connection, HeaderScan head, bytes data
+    )
     cpdef _queue_message(self, StreamConnection connection, bytes message)
     @cython.locals(written=list, output=list, at=Py_ssize_t, connection=StreamConnection)
     cpdef flush(self)

@@ -12,7 +12,7 @@ import time
 from collections import deque
 from typing import TYPE_CHECKING, Final
 
-from proxy.constants import INTERNAL_LISTENER
+from proxy.constants import INTERNAL_MESSAGE_LISTENER_ID
 from proxy.errors import BadMessage
 from proxy.limits import counters as ids
 from proxy.sip.address import uncached_address
@@ -26,10 +26,16 @@ from proxy.streams.header_scan import (
     scan_branch_and_method,
     scan_headers,
 )
-from proxy.streams.websocket import NORMAL_CLOSURE
-from workers.streams.connection import CLOSED, CONNECTING, OPEN, PONG, StreamConnection
+from proxy.streams.websocket import CLOSE_NORMAL
+from workers.streams.connection import (
+    PONG,
+    STATE_CLOSED,
+    STATE_CONNECTING,
+    STATE_OPEN,
+    StreamConnection,
+)
 from workers.streams.open_connections import (
-    HANDSHAKE_STALL_S,
+    HANDSHAKE_STALLED_AFTER_S,
     HANDSHAKE_TIMER,
     IDLE_CHECK_INTERVAL_S,
     IDLE_CHECK_TIMER,
@@ -56,12 +62,13 @@ if TYPE_CHECKING:
     from workers.system.stream_listeners import StreamListener
 
 EPOLL_WRITABLE: Final = select.EPOLLOUT
-EVENT_FD_MASK: Final = 0x7FFFFFFF
-ACK_METHOD_INITIAL: Final = ord("A")  # `HeaderScan.method_kind` of an ACK, which gets no response
-CANCEL_METHOD_INITIAL: Final = ord("C")
+EPOLL_EVENT_FD_BITS_MASK: Final = 0x7FFFFFFF
+# `HeaderScan.method_kind` of an ACK, which gets no response
+ACK_METHOD_FIRST_BYTE: Final = ord("A")
+CANCEL_METHOD_FIRST_BYTE: Final = ord("C")
 STATUS_CODE_OFFSET: Final = len("SIP/2.0 ")  # offset of the status code in a response
-PROVISIONAL_FIRST_DIGIT: Final = ord("1")  # first digit of a provisional response
-BATCH_SIZE: Final = 256  # worker messages, and events, processed per iteration
+PROVISIONAL_STATUS_FIRST_DIGIT: Final = ord("1")  # first digit of a provisional response
+MAX_EVENTS_PER_ITERATION: Final = 256  # worker messages, and events, processed per iteration
 # accepts, and handshakes, per iteration; limits the delay for others
 ACCEPTS_PER_ITERATION: Final = 16
 FIRST_MESSAGE_TIMEOUT_S: Final = 32.0  # idle timeout before the first message
@@ -118,7 +125,7 @@ class StreamLoop(OpenConnections):
         callers: list[StreamListener] = []
         connections: list[StreamConnection] = []
         for event in events:
-            fd, mask = event & EVENT_FD_MASK, event >> 32
+            fd, mask = event & EPOLL_EVENT_FD_BITS_MASK, event >> 32
             connection = self.connections.get(fd)
             if connection is not None:
                 if mask & EPOLL_WRITABLE:
@@ -140,10 +147,12 @@ class StreamLoop(OpenConnections):
             self.accept_connections(listener)
         for _ in range(min(len(self.pending_handshakes), ACCEPTS_PER_ITERATION)):
             self._continue_handshake(self.pending_handshakes.popleft())
-        is_busy = len(self.handshaking) > 0 and self.admission.is_at_handshake_limit
+        is_busy = (
+            len(self.connections_in_handshake) > 0 and self.connection_limiter.is_at_handshake_limit
+        )
         if is_busy:
-            self.exempt_stalled_handshakes()
-            is_busy = self.admission.is_at_handshake_limit
+            self.exempt_stalled_handshakes_from_limit()
+            is_busy = self.connection_limiter.is_at_handshake_limit
         self.set_accepting(not is_busy)
         self.flush()
         self.dispatcher.wake_workers()
@@ -151,8 +160,8 @@ class StreamLoop(OpenConnections):
 
     def wait_for_events(self, timeout_s: float) -> list[int]:
         """Wait up to `timeout_s` for I/O, a worker message or a timer; return the events."""
-        if len(self.handshaking) > 0 and self.admission.is_at_handshake_limit:
-            timeout_s = min(timeout_s, HANDSHAKE_STALL_S)
+        if len(self.connections_in_handshake) > 0 and self.connection_limiter.is_at_handshake_limit:
+            timeout_s = min(timeout_s, HANDSHAKE_STALLED_AFTER_S)
         if self.pending_handshakes or not self.inbox.request_wakeup():
             timeout_s = 0.0
         else:
@@ -168,7 +177,7 @@ class StreamLoop(OpenConnections):
     def accept_connections(self, listener: StreamListener) -> None:
         """Accept new connections within the limits; others stay in the backlog or are rejected."""
         for _ in range(ACCEPTS_PER_ITERATION):
-            if self.admission.is_at_handshake_limit:
+            if self.connection_limiter.is_at_handshake_limit:
                 return
             caller = accept_connection(listener.fd)
             if caller is None:
@@ -177,14 +186,14 @@ class StreamLoop(OpenConnections):
             connection = self.add_connection(caller[0], listener, peer, is_outbound=False)
             if connection is not None:
                 connection.state = self.handshaker.start_inbound_handshake(connection, listener)
-                if connection.state != OPEN:
+                if connection.state != STATE_OPEN:
                     self.begin_handshake(connection, HANDSHAKE_TIMEOUT_S)
                     # the client's first bytes have arrived (see `open_socket`)
                     self._on_readable(connection)
 
     def _on_readable(self, connection: StreamConnection) -> bool:
         """Read from a connection's socket; return True if there is received data to process."""
-        if connection.state == CLOSED:
+        if connection.state == STATE_CLOSED:
             return False
         try:
             data = receive(connection.fd)
@@ -197,7 +206,7 @@ class StreamLoop(OpenConnections):
             self._on_end_of_input(connection)
             return False
         connection.last_received_at = self.now
-        if connection.state == OPEN:
+        if connection.state == STATE_OPEN:
             connection.input_buffer = data
             return True
         connection.input_buffer += data
@@ -208,7 +217,7 @@ class StreamLoop(OpenConnections):
 
     def _continue_handshake(self, connection: StreamConnection) -> None:
         """Continue a connection's PROXY, TLS or WebSocket handshake with its received data."""
-        if connection.state == CLOSED:
+        if connection.state == STATE_CLOSED:
             return
         connection.is_handshake_queued = False
         early, connection.input_buffer = connection.input_buffer, b""
@@ -221,7 +230,7 @@ class StreamLoop(OpenConnections):
             return
         answer = self._take_output(connection)
         self.write(connection, answer)
-        if connection.state == OPEN:
+        if connection.state == STATE_OPEN:
             self.end_handshake(connection)
             if rest:
                 self._process_plaintext(connection, rest)
@@ -297,12 +306,12 @@ class StreamLoop(OpenConnections):
         connection.has_received_message = True
         head = scan_headers(message)
         call = head.call_id_hash
-        if head.branch_start and head.method_kind != ACK_METHOD_INITIAL:
+        if head.branch_start and head.method_kind != ACK_METHOD_FIRST_BYTE:
             if not is_response(message):
-                self.inbound_requests.track_request(connection, head, message, self.now)
+                self.pending_inbound_requests.track_request(connection, head, message, self.now)
             elif connection.last_request_at > 0:
-                self.outbound_requests.on_response(connection, head, message)
-                self._update_ringing(connection, head, message)
+                self.pending_outbound_requests.on_response(connection, head, message)
+                self._track_ringing_from_response(connection, head, message)
         self.dispatcher.dispatch(
             call, connection.listener, connection.source, self.wall_ns, message
         )
@@ -319,7 +328,7 @@ class StreamLoop(OpenConnections):
             connection.queue_message(answer)
         if (
             connection.websocket_reader is None
-            or connection.websocket_reader.close_code != NORMAL_CLOSURE
+            or connection.websocket_reader.close_code != CLOSE_NORMAL
         ):
             self.counters.add(ids.STREAMS_UNREADABLE, 1)
         self.write(connection, self._take_output(connection))
@@ -330,11 +339,11 @@ class StreamLoop(OpenConnections):
     def _queue_worker_messages(self) -> None:
         """Queue the outgoing messages from workers on their connections."""
         inbox = self.inbox
-        for _ in range(BATCH_SIZE):
+        for _ in range(MAX_EVENTS_PER_ITERATION):
             data = inbox.pop_next()
             if data is None:
                 return
-            if inbox.listener == INTERNAL_LISTENER:
+            if inbox.listener == INTERNAL_MESSAGE_LISTENER_ID:
                 self._close_flow(int.from_bytes(data, "little"))
                 continue
             connection = self.find_or_connect(inbox.sockaddr, inbox.listener)
@@ -361,27 +370,31 @@ class StreamLoop(OpenConnections):
         A request is recorded as awaiting a response. A response stops this process from
         retransmitting the matching inbound request to the worker.
         """
-        head = scan_branch_and_method(data, self.inbound_requests.cancel_count > 0)
-        if head.branch_start == 0 or head.method_kind == ACK_METHOD_INITIAL:
+        head = scan_branch_and_method(data, self.pending_inbound_requests.pending_cancel_count > 0)
+        if head.branch_start == 0 or head.method_kind == ACK_METHOD_FIRST_BYTE:
             return
         if is_response(data):
-            self.inbound_requests.on_response(connection, head, data)
-            self._update_ringing(connection, head, data)
+            self.pending_inbound_requests.on_response(connection, head, data)
+            self._track_ringing_from_response(connection, head, data)
         else:
             connection.last_request_at = self.now
-            self.outbound_requests.track_request(connection, head, data, self.now)
+            self.pending_outbound_requests.track_request(connection, head, data, self.now)
 
-    def _update_ringing(self, connection: StreamConnection, head: HeaderScan, data: bytes) -> None:
+    def _track_ringing_from_response(
+        self, connection: StreamConnection, head: HeaderScan, data: bytes
+    ) -> None:
         """Record from a SIP response whether a call is still ringing on this connection.
 
         A provisional response starts the ringing state and a final one ends it. It is tracked
         because such a connection may be silent for minutes and must not be closed as idle.
         """
-        if data[STATUS_CODE_OFFSET] == PROVISIONAL_FIRST_DIGIT:
-            until = self.now + self.admission.limits.ringing_idle_timeout_s
+        if data[STATUS_CODE_OFFSET] == PROVISIONAL_STATUS_FIRST_DIGIT:
+            until = self.now + self.connection_limiter.limits.ringing_call_idle_timeout_s
             connection.track_ringing_call(data[head.branch_start : head.branch_end], until)
-        elif connection.ringing_deadlines and head.method_kind != CANCEL_METHOD_INITIAL:
-            connection.ringing_deadlines.pop(data[head.branch_start : head.branch_end], None)
+        elif connection.ringing_deadline_by_branch and head.method_kind != CANCEL_METHOD_FIRST_BYTE:
+            connection.ringing_deadline_by_branch.pop(
+                data[head.branch_start : head.branch_end], None
+            )
 
     def _queue_message(self, connection: StreamConnection, message: bytes) -> None:
         """Queue a message to be written at the end of this loop iteration."""
@@ -411,7 +424,7 @@ class StreamLoop(OpenConnections):
 
     def write(self, connection: StreamConnection, data: bytes) -> None:
         """Write to the socket and buffer the rest; close the connection on buffer overflow."""
-        if connection.state == CLOSED:
+        if connection.state == STATE_CLOSED:
             return
         if connection.unsent:
             connection.unsent += data
@@ -419,7 +432,10 @@ class StreamLoop(OpenConnections):
             connection.unsent = self._write_to_socket(connection, data)
             if connection.unsent:
                 self._update_epoll_mask(connection)
-        if connection.unsent and len(connection.unsent) > self.admission.limits.max_unsent_bytes:
+        if (
+            connection.unsent
+            and len(connection.unsent) > self.connection_limiter.limits.max_unsent_bytes
+        ):
             self.counters.add(ids.STREAMS_STUCK, 1)
             self.close(connection, "peer is not reading")
 
@@ -434,7 +450,7 @@ class StreamLoop(OpenConnections):
 
     def _on_writable(self, connection: StreamConnection) -> None:
         """Handle a writable socket: complete an outbound connect, or write buffered data."""
-        if connection.state == CONNECTING:
+        if connection.state == STATE_CONNECTING:
             if connect_error(connection.fd):
                 self.close(connection, "connection attempt failed")
                 return
@@ -443,7 +459,7 @@ class StreamLoop(OpenConnections):
             except (ValueError, ssl.SSLError):  # the name from a Via may be invalid
                 self.close(connection, "invalid TLS server name")
                 return
-            if connection.state == OPEN:
+            if connection.state == STATE_OPEN:
                 self.end_handshake(connection)
             self.write(connection, self._take_output(connection))
         elif connection.unsent:
@@ -459,7 +475,7 @@ class StreamLoop(OpenConnections):
         Reading is no longer watched once the peer has half-closed, so that end of input is reported
         only once. Writing is watched while there is unsent data.
         """
-        if connection.state != CLOSED:
+        if connection.state != STATE_CLOSED:
             mask = 0 if connection.is_half_closed else select.EPOLLIN
             self.poller.modify(connection.fd, mask | (EPOLL_WRITABLE if connection.unsent else 0))
 
@@ -472,7 +488,7 @@ class StreamLoop(OpenConnections):
             return
         connection.is_half_closed = True
         self._close_if_drained(connection)
-        if connection.state != CLOSED:
+        if connection.state != STATE_CLOSED:
             self.flows.mark_half_closed(connection.flow_table_slot)
             self.remove_from_address_index(connection)
             self.fail_pending_requests(connection)
@@ -481,13 +497,13 @@ class StreamLoop(OpenConnections):
     def _close_if_drained(self, connection: StreamConnection) -> None:
         """Close a half-closed connection once no responses are outstanding."""
         if not connection.is_handshake_queued and not (
-            connection.state == OPEN and self.is_peer_waiting(connection)
+            connection.state == STATE_OPEN and self.may_peer_expect_more_data(connection)
         ):
             self.close(connection, "closed by the peer")
 
     def on_connection_timer(self, connection: StreamConnection, timer_id: int, now: float) -> None:
         """Handle a connection's partial message, handshake or idle check timer."""
-        if connection.state == CLOSED:
+        if connection.state == STATE_CLOSED:
             return
         if timer_id == PARTIAL_MESSAGE_TIMER:
             if (
@@ -497,7 +513,7 @@ class StreamLoop(OpenConnections):
                 self.close(connection, "timeout on incomplete message")
             return
         if timer_id == HANDSHAKE_TIMER:
-            if connection.state != OPEN:
+            if connection.state != STATE_OPEN:
                 self.close(connection, "handshake timeout")
             return
         if connection.is_half_closed:
@@ -506,10 +522,10 @@ class StreamLoop(OpenConnections):
             return
         idle_s = now - connection.last_received_at
         if self.flows.has_registration(connection.source.flow):
-            timeout_s = self.admission.limits.registered_idle_timeout_s
+            timeout_s = self.connection_limiter.limits.registered_idle_timeout_s
         else:
             timeout_s = (
-                self.admission.limits.idle_timeout_s
+                self.connection_limiter.limits.idle_timeout_s
                 if connection.has_received_message or connection.is_outbound
                 else FIRST_MESSAGE_TIMEOUT_S
             )

@@ -12,10 +12,10 @@ from proxy.streams import websocket
 from proxy.streams.proxy_protocol import ProxyHeaderError, parse_proxy_header
 from proxy.streams.websocket import WebSocketFrameReader
 from workers.streams.connection import (
-    AWAITING_PROXY_HEADER,
-    OPEN,
-    TLS_HANDSHAKE,
-    WEBSOCKET_UPGRADE,
+    STATE_AWAITING_PROXY_HEADER,
+    STATE_OPEN,
+    STATE_TLS_HANDSHAKE,
+    STATE_WEBSOCKET_UPGRADE,
     StreamConnection,
 )
 from workers.streams.tls import TlsLayer
@@ -43,34 +43,34 @@ class ConnectionHandshaker:
     ) -> int:
         """Start the handshake of an inbound connection and return its first state."""
         if connection.source_key in self.trusted_proxies:
-            return AWAITING_PROXY_HEADER
-        return self._after_proxy_header(connection)
+            return STATE_AWAITING_PROXY_HEADER
+        return self._start_tls_if_required(connection)
 
     def start_outbound_handshake(self, connection: StreamConnection) -> int:
         """Start TLS if needed once an outbound connection is established; return its state."""
         if not TRANSPORT_SPECS[connection.source.transport].is_secure:
-            return OPEN
+            return STATE_OPEN
         assert self.certificates is not None
         name = connection.destination.name.decode() if connection.destination else None
         connection.tls = TlsLayer(self.certificates.client, is_server=False, name=name or None)
         connection.tls.do_handshake(b"")
-        return TLS_HANDSHAKE
+        return STATE_TLS_HANDSHAKE
 
-    def _after_proxy_header(self, connection: StreamConnection) -> int:
+    def _start_tls_if_required(self, connection: StreamConnection) -> int:
         if TRANSPORT_SPECS[connection.source.transport].is_secure:
             assert self.certificates is not None
             assert self.certificates.server is not None
             connection.tls = TlsLayer(self.certificates.server, is_server=True)
-            return TLS_HANDSHAKE
-        return self._after_tls(connection)
+            return STATE_TLS_HANDSHAKE
+        return self._start_websocket_if_required(connection)
 
-    def _after_tls(self, connection: StreamConnection) -> int:
+    def _start_websocket_if_required(self, connection: StreamConnection) -> int:
         if TRANSPORT_SPECS[connection.source.transport].is_websocket:
             from workers.streams import websocket_upgrade  # import h11 only if WebSocket is used
 
             connection.websocket_upgrade = websocket_upgrade.WebSocketUpgrade(self.origins)
-            return WEBSOCKET_UPGRADE
-        return OPEN
+            return STATE_WEBSOCKET_UPGRADE
+        return STATE_OPEN
 
     def continue_handshake(self, connection: StreamConnection, data: bytes) -> bytes:
         """Advance a connection's PROXY, TLS or WebSocket handshake with newly received data.
@@ -78,22 +78,22 @@ class ConnectionHandshaker:
         Once all handshakes are complete, return the received bytes that follow them. Raise
         ssl.SSLError or BadMessage if a handshake fails.
         """
-        if connection.state == AWAITING_PROXY_HEADER:
+        if connection.state == STATE_AWAITING_PROXY_HEADER:
             data = self._read_proxy_header(connection, data)
-        if connection.state == TLS_HANDSHAKE:
+        if connection.state == STATE_TLS_HANDSHAKE:
             tls = connection.tls
             assert tls is not None
             rest = tls.do_handshake(data)
             if rest is None:
                 return b""
             # first, because the following data may start another handshake
-            self._attach_peer_names(connection, tls)
+            self._store_peer_certificate_names(connection, tls)
             data = tls.decrypt(rest) if rest else b""
-            connection.state = self._after_tls(connection)
-        elif connection.state == WEBSOCKET_UPGRADE and connection.tls is not None:
+            connection.state = self._start_websocket_if_required(connection)
+        elif connection.state == STATE_WEBSOCKET_UPGRADE and connection.tls is not None:
             data = connection.tls.decrypt(data)
-        if connection.state == WEBSOCKET_UPGRADE:
-            data = self._upgrade(connection, data)
+        if connection.state == STATE_WEBSOCKET_UPGRADE:
+            data = self._continue_websocket_upgrade(connection, data)
         return data
 
     def _read_proxy_header(self, connection: StreamConnection, data: bytes) -> bytes:
@@ -109,17 +109,17 @@ class ConnectionHandshaker:
         size, address = found
         if address is not None:
             connection.loop.set_client_address(connection, address)
-        connection.state = self._after_proxy_header(connection)
+        connection.state = self._start_tls_if_required(connection)
         return data[size:]
 
-    def _attach_peer_names(self, connection: StreamConnection, tls: TlsLayer) -> None:
+    def _store_peer_certificate_names(self, connection: StreamConnection, tls: TlsLayer) -> None:
         """Attach the names in a client's certificate to the connection's source address."""
         source, names = connection.source, tls.peer_names
         if names and not connection.is_outbound:
             name = ",".join(names).encode()
             connection.source = address_with_transport(source, source.transport, source.flow, name)
 
-    def _upgrade(self, connection: StreamConnection, data: bytes) -> bytes:
+    def _continue_websocket_upgrade(self, connection: StreamConnection, data: bytes) -> bytes:
         upgrade = connection.websocket_upgrade
         assert upgrade is not None
         done = upgrade.feed(data) if data else None
@@ -128,7 +128,7 @@ class ConnectionHandshaker:
         if done and upgrade.forwarded_for and connection.source_key in self.trusted_proxies:
             done = self._apply_forwarded_for(connection, upgrade)
         connection.queue_bytes(upgrade.response)
-        connection.state = OPEN  # so that the HTTP response is written
+        connection.state = STATE_OPEN  # so that the HTTP response is written
         if not done:
             raise BadMessage("not a SIP WebSocket handshake")
         connection.websocket_upgrade = None

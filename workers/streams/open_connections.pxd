@@ -12,27 +12,27 @@ from workers.streams.worker_dispatch cimport WorkerDispatcher
 from workers.streams.socket_calls cimport transmit
 
 cdef int IPV4_FAMILY
-cdef double GIVE_UP_AFTER_S
+cdef double RETRANSMIT_TIMEOUT_S
 
 
 cdef class OpenConnections(ConnectionCallbacks):
     cdef readonly FlowTable flows
     cdef readonly WorkerDispatcher dispatcher
     cdef readonly dict listeners_by_id
-    cdef readonly object admission
+    cdef readonly object connection_limiter
     cdef readonly object counters
     cdef readonly object log
     cdef readonly Timers timers
     cdef readonly TimerQueue idle_check_timers
-    cdef readonly StreamRetransmitter inbound_requests
-    cdef readonly StreamRetransmitter outbound_requests
+    cdef readonly StreamRetransmitter pending_inbound_requests
+    cdef readonly StreamRetransmitter pending_outbound_requests
     cdef readonly object poller
     cdef readonly int poll_fd
     cdef readonly dict connections
     cdef readonly list connection_by_slot
-    cdef readonly list free_slots
+    cdef readonly list free_flow_table_slots
     cdef readonly dict connection_by_address
-    cdef readonly dict handshaking
+    cdef readonly dict connections_in_handshake
     cdef readonly dict stalled_handshakes
     cdef dict logged_connect_failures
     cdef readonly double now
@@ -41,7 +41,7 @@ cdef class OpenConnections(ConnectionCallbacks):
     @cython.locals(flow=uint64_t, slot=int, connection=StreamConnection)
     cpdef StreamConnection find_or_connect(self, bytes sockaddr, int listener)
     cpdef bint awaits_response(self, StreamConnection connection, double now) except *
-    cpdef bint is_peer_waiting(self, StreamConnection connection) except *
+    cpdef bint may_peer_expect_more_data(self, StreamConnection connection) except *
     cpdef close(self, StreamConnection connection, str reason)
 
 @cython.locals(p=Bytes, at=int)

@@ -24,12 +24,12 @@ from proxy.sip.address import (
 from proxy.sip.patching import reconnect_address
 from proxy.sip.scanner import datagram_call_id_hash
 from proxy.streams.admission import ConnectionAdmission
-from proxy.streams.retransmission import GIVE_UP_AFTER_S, StreamRetransmitter
+from proxy.streams.retransmission import RETRANSMIT_TIMEOUT_S, StreamRetransmitter
 from proxy.transaction.timers import Timers
 from workers.streams.connection import (
-    CLOSED,
-    CONNECTING,
-    OPEN,
+    STATE_CLOSED,
+    STATE_CONNECTING,
+    STATE_OPEN,
     ConnectionCallbacks,
     StreamConnection,
 )
@@ -48,13 +48,14 @@ if TYPE_CHECKING:
 IDLE_CHECK_INTERVAL_S: Final = 20.0  # interval between idle checks of a connection
 CONNECT_TIMEOUT_S: Final = 4.0
 # idle time after which a handshake stops counting; a distant phone can still finish
-HANDSHAKE_STALL_S: Final = 0.05
+HANDSHAKE_STALLED_AFTER_S: Final = 0.05
 IDLE_CHECK_TIMER: Final = 0  # connection timer IDs
 PARTIAL_MESSAGE_TIMER: Final = 1
 HANDSHAKE_TIMER: Final = 2
 IPV4_FAMILY: Final = int(socket.AF_INET)
-FAILURE_LOG_INTERVAL_S: Final = 300.0  # minimum interval between log lines about the same failure
-MAX_TRACKED_FAILURES: Final = 1_000
+# minimum interval between log lines about the same failure
+CONNECT_FAILURE_LOG_INTERVAL_S: Final = 300.0
+MAX_TRACKED_CONNECT_FAILURES: Final = 1_000
 EPOLL_READ_MASK: Final = select.EPOLLIN
 EPOLL_READ_WRITE_MASK: Final = select.EPOLLIN | select.EPOLLOUT
 
@@ -67,46 +68,50 @@ class OpenConnections(ConnectionCallbacks):
         flows: FlowTable,
         dispatcher: WorkerDispatcher,
         listeners: tuple[StreamListener, ...],
-        admission: ConnectionAdmission,
+        connection_limiter: ConnectionAdmission,
         counters: Counters,
         log: Log,
     ) -> None:
         self.flows = flows
         self.dispatcher = dispatcher
         self.listeners_by_id = {listener.listener_id: listener for listener in listeners}
-        self.admission = admission
+        self.connection_limiter = connection_limiter
         self.counters = counters
         self.log = log
         self.timers = Timers()
         self.idle_check_timers = self.timers.get_queue_for_duration(IDLE_CHECK_INTERVAL_S)
-        max_pending_request_bytes = admission.limits.max_pending_request_bytes
-        self.inbound_requests = StreamRetransmitter(
-            self.timers, max_pending_request_bytes, self._resend_to_worker
+        max_pending_request_bytes = connection_limiter.limits.max_pending_request_bytes
+        self.pending_inbound_requests = StreamRetransmitter(
+            self.timers, max_pending_request_bytes, self._resend_request_to_worker
         )
         # requests that we sent; never retransmitted
-        self.outbound_requests = StreamRetransmitter(
-            self.timers, max_pending_request_bytes, self._resend_to_worker, GIVE_UP_AFTER_S
+        self.pending_outbound_requests = StreamRetransmitter(
+            self.timers,
+            max_pending_request_bytes,
+            self._resend_request_to_worker,
+            RETRANSMIT_TIMEOUT_S,
         )
         self.poller = select.epoll()
         self.poll_fd = self.poller.fileno()
         self.connections: dict[int, StreamConnection] = {}  # by descriptor
         self.connection_by_slot: list[StreamConnection | None] = []
-        self.free_slots: list[int] = []
+        self.free_flow_table_slots: list[int] = []
         # by peer address, for messages without a flow ID
         self.connection_by_address: dict[bytes, StreamConnection] = {}
-        self.handshaking: dict[StreamConnection, None] = {}  # in a handshake, oldest first
+        # in a handshake, oldest first
+        self.connections_in_handshake: dict[StreamConnection, None] = {}
         self.stalled_handshakes: dict[StreamConnection, None] = {}  # stalled in a handshake
         # by destination: (reason, time logged)
         self.logged_connect_failures: dict[bytes, tuple[str, float]] = {}
         self.now = time.monotonic()
         self.wall_ns = time.time_ns()
 
-    def _resend_to_worker(self, connection: StreamConnection, message: bytes) -> bool:
+    def _resend_request_to_worker(self, connection: StreamConnection, message: bytes) -> bool:
         """Pass an inbound SIP request to its worker again, because it has had no response yet.
 
         Return False, sending nothing, if the request's connection has closed.
         """
-        if connection.state == CLOSED:
+        if connection.state == STATE_CLOSED:
             return False
         self.counters.add(ids.STREAMS_REPEATED, 1)
         call = datagram_call_id_hash(message)
@@ -119,14 +124,20 @@ class OpenConnections(ConnectionCallbacks):
     ) -> StreamConnection | None:
         """Register a new connection; close it and return None if a limit is exceeded."""
         counted_as = source_key_from_sockaddr(peer.sockaddr)
-        if self.admission.is_full or not self.admission.try_admit(counted_as):
+        if self.connection_limiter.is_full or not self.connection_limiter.try_admit(counted_as):
             self.counters.add(ids.STREAMS_REFUSED, 1)
             self.log.warning(
-                "connection limit reached", source=peer.hostport, open=self.admission.open_count
+                "connection limit reached",
+                source=peer.hostport,
+                open=self.connection_limiter.open_count,
             )
             os.close(fd)
             return None
-        slot = self.free_slots.pop() if self.free_slots else len(self.connection_by_slot)
+        slot = (
+            self.free_flow_table_slots.pop()
+            if self.free_flow_table_slots
+            else len(self.connection_by_slot)
+        )
         wall_s = self.wall_ns // 1_000_000_000
         number = self.flows.add_connection(
             slot, listener.listener_id, listener.transport, is_outbound, wall_s, peer.sockaddr
@@ -147,34 +158,34 @@ class OpenConnections(ConnectionCallbacks):
         )
         self.timers.start(self.now, IDLE_CHECK_INTERVAL_S, connection, IDLE_CHECK_TIMER)
         self.counters.add(ids.STREAMS_OPENED, 1)
-        self.counters.set(ids.STREAMS_OPEN, self.admission.open_count)
+        self.counters.set(ids.STREAMS_OPEN, self.connection_limiter.open_count)
         return connection
 
     def begin_handshake(self, connection: StreamConnection, timeout_s: float) -> None:
         """Count a connection as handshaking and give it `timeout_s` seconds to finish."""
-        self.handshaking[connection] = None
-        self.admission.pending_handshake_count += 1
+        self.connections_in_handshake[connection] = None
+        self.connection_limiter.pending_handshake_count += 1
         self.timers.start(self.now, timeout_s, connection, HANDSHAKE_TIMER)
 
     def end_handshake(self, connection: StreamConnection) -> None:
         """Stop counting a connection as handshaking, whether it succeeded or not."""
-        if connection in self.handshaking:
-            del self.handshaking[connection]
-            self.admission.pending_handshake_count -= 1
+        if connection in self.connections_in_handshake:
+            del self.connections_in_handshake[connection]
+            self.connection_limiter.pending_handshake_count -= 1
         else:
             self.stalled_handshakes.pop(connection, None)
 
-    def exempt_stalled_handshakes(self) -> None:
+    def exempt_stalled_handshakes_from_limit(self) -> None:
         """Exclude handshakes whose peer is silent from the limit on concurrent handshakes.
 
         Otherwise they could block new connections. They keep their timeout, and the oldest are
         closed if they exceed a tenth of the connection limit.
         """
-        for connection in list(self.handshaking):
-            if self.now - connection.last_received_at >= HANDSHAKE_STALL_S:
+        for connection in list(self.connections_in_handshake):
+            if self.now - connection.last_received_at >= HANDSHAKE_STALLED_AFTER_S:
                 self.end_handshake(connection)
                 self.stalled_handshakes[connection] = None
-        while len(self.stalled_handshakes) > self.admission.limits.max_connections // 10:
+        while len(self.stalled_handshakes) > self.connection_limiter.limits.max_connections // 10:
             self.close(next(iter(self.stalled_handshakes)), "too many idle connections")
 
     def set_client_address(self, connection: StreamConnection, client_address: Address) -> None:
@@ -183,10 +194,10 @@ class OpenConnections(ConnectionCallbacks):
         Raise BadMessage if that address has too many connections.
         """
         counted_as = source_key_from_sockaddr(client_address.sockaddr)
-        if not self.admission.try_admit(counted_as):
+        if not self.connection_limiter.try_admit(counted_as):
             self.counters.add(ids.STREAMS_REFUSED, 1)
             raise BadMessage("too many connections from this source", 503)
-        self.admission.release_connection(connection.source_key)
+        self.connection_limiter.release_connection(connection.source_key)
         source = connection.source
         connection.source_key = counted_as
         self.remove_from_address_index(connection)
@@ -268,7 +279,7 @@ class OpenConnections(ConnectionCallbacks):
             sock.detach(), by, address_with_transport(destination, 0), is_outbound=True
         )
         if connection is not None:
-            connection.state = CONNECTING
+            connection.state = STATE_CONNECTING
             self.connection_by_address[destination.sockaddr] = connection
             connection.destination = destination
             self.begin_handshake(connection, CONNECT_TIMEOUT_S)
@@ -280,24 +291,27 @@ class OpenConnections(ConnectionCallbacks):
         A gateway that is down is retried every second, which would flood the log.
         """
         before, told_at = self.logged_connect_failures.get(destination.sockaddr, ("", 0.0))
-        if reason == before and self.now - told_at < FAILURE_LOG_INTERVAL_S:
+        if reason == before and self.now - told_at < CONNECT_FAILURE_LOG_INTERVAL_S:
             return
-        if len(self.logged_connect_failures) >= MAX_TRACKED_FAILURES:
+        if len(self.logged_connect_failures) >= MAX_TRACKED_CONNECT_FAILURES:
             self.logged_connect_failures.clear()
         self.logged_connect_failures[destination.sockaddr] = reason, self.now
         self.log.warning("connection failed", to=destination.hostport, reason=reason)
 
     def awaits_response(self, connection: StreamConnection, now: float) -> bool:
         """Return True if a request sent on this connection may still get a response."""
-        return connection.last_request_at > 0 and now - connection.last_request_at < GIVE_UP_AFTER_S
+        return (
+            connection.last_request_at > 0
+            and now - connection.last_request_at < RETRANSMIT_TIMEOUT_S
+        )
 
-    def is_peer_waiting(self, connection: StreamConnection) -> bool:
+    def may_peer_expect_more_data(self, connection: StreamConnection) -> bool:
         """Return True if the peer may still be waiting for data on this connection."""
         return (
             connection.has_output()
             or len(connection.unsent) > 0
             or connection.has_ringing_call(self.now)
-            or self.inbound_requests.has_pending_request(connection)
+            or self.pending_inbound_requests.has_pending_request(connection)
         )
 
     def remove_from_address_index(self, connection: StreamConnection) -> None:
@@ -315,38 +329,38 @@ class OpenConnections(ConnectionCallbacks):
         has no response yet.
         """
         if self.awaits_response(connection, self.now):
-            for data in self.outbound_requests.drop_connection(connection):
+            for data in self.pending_outbound_requests.drop_connection(connection):
                 self.dispatcher.report_unsent_request(data)
 
     def close(self, connection: StreamConnection, reason: str) -> None:
         """Close a connection and release its resources; `reason` is logged."""
-        if connection.state == CLOSED:
+        if connection.state == STATE_CLOSED:
             return
         if (
             connection.destination is not None
             and connection.last_request_at
-            and connection.state != OPEN
+            and connection.state != STATE_OPEN
         ):
             self.log_connect_failure(connection.destination, reason)
         else:
             self.log.debug("connection closed", source=connection.source.hostport, why=reason)
         with suppress(OSError):  # the peer may already be gone
-            output = connection.take_closing_output()
+            output = connection.pop_final_bytes_before_close()
             if output:
                 transmit(connection.fd, output)
         self.end_handshake(connection)
-        connection.state = CLOSED
+        connection.state = STATE_CLOSED
         self.flows.mark_connection_closed(connection.flow_table_slot)
         del self.connections[connection.fd]
         self.connection_by_slot[connection.flow_table_slot] = None
-        self.free_slots.append(connection.flow_table_slot)
+        self.free_flow_table_slots.append(connection.flow_table_slot)
         self.remove_from_address_index(connection)
         os.close(connection.fd)  # also removes it from epoll
-        self.admission.release_connection(connection.source_key)
+        self.connection_limiter.release_connection(connection.source_key)
         self.fail_pending_requests(connection)
         connection.free_buffers()
         self.counters.add(ids.STREAMS_CLOSED, 1)
-        self.counters.set(ids.STREAMS_OPEN, self.admission.open_count)
+        self.counters.set(ids.STREAMS_OPEN, self.connection_limiter.open_count)
 
 
 def _flow_id_from_sockaddr(sockaddr: bytes) -> int:

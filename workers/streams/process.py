@@ -13,10 +13,10 @@ from proxy.constants import TRANSPORT_SPECS
 from proxy.errors import SipherdError
 from proxy.limits import counters
 from proxy.limits.source import TrustedNetworks
-from proxy.shm.flows import PROCESS_STOPPED
+from proxy.shm.flows import STREAMS_PROCESS_STOPPED
 from proxy.streams.admission import ConnectionAdmission, StreamLimits
-from proxy.streams.retransmission import GIVE_UP_AFTER_S
-from workers.runtime.child import ChildProcessContext, CommitReload
+from proxy.streams.retransmission import RETRANSMIT_TIMEOUT_S
+from workers.runtime.child import ChildProcessContext, ReloadCommitCallback
 from workers.settings.certificates import TlsContexts
 from workers.settings.sections import Config
 from workers.settings.streams import max_connections_by_rlimit
@@ -31,7 +31,7 @@ HEARTBEAT_INTERVAL_S = 0.1
 GC_THRESHOLD = 50_000  # net allocations between GC runs; freed objects leave no cycles
 BAN_CHECK_INTERVAL_S = 1.0
 CERT_CHECK_INTERVAL_S = 60.0  # interval between checks for renewed certificates
-REGISTRATION_GRACE_S = 60.0  # grace beyond the longest registration, for late refreshes
+LATE_REREGISTER_GRACE_S = 60.0  # grace beyond the longest registration, for late refreshes
 MAX_PENDING_REQUEST_BYTES = 8 << 20
 
 
@@ -52,24 +52,24 @@ class StreamsProcess:
     It runs the event loop, and applies renewed certificates, bans and configuration reloads.
     """
 
-    def __init__(self, child: ChildProcessContext) -> None:
-        assert child.stream_tables is not None
-        self.child = child
-        self.flows = child.stream_tables.flow_tables.tables[child.index]
-        self.dispatcher = WorkerDispatcher(child)
+    def __init__(self, process_context: ChildProcessContext) -> None:
+        assert process_context.stream_tables is not None
+        self.process_context = process_context
+        self.flows = process_context.stream_tables.flow_tables.tables[process_context.index]
+        self.dispatcher = WorkerDispatcher(process_context)
         self.loop = StreamLoop(
             self.flows,
-            child.stream_tables.mailboxes[child.index],
+            process_context.stream_tables.mailboxes[process_context.index],
             self.dispatcher,
-            child.stream_tables.listeners,
-            ConnectionAdmission(build_stream_limits(child.config)),
-            self.build_handshaker(child),
-            child.tables.process_table.counters(child.process_row),
-            child.log,
+            process_context.stream_tables.listeners,
+            ConnectionAdmission(build_stream_limits(process_context.config)),
+            self.build_handshaker(process_context),
+            process_context.tables.process_table.counters(process_context.process_row),
+            process_context.log,
         )
-        self.tls_file_states = stat_tls_files(child.config)
+        self.tls_file_states = stat_tls_files(process_context.config)
         self.update_cert_days_left()
-        child.prepare_reload = self.prepare_reload
+        process_context.prepare_reload = self.prepare_reload
 
     def build_handshaker(self, child: ChildProcessContext) -> ConnectionHandshaker:
         """Build the handshake driver from the configuration; may raise CertificateError."""
@@ -88,25 +88,30 @@ class StreamsProcess:
     def reload_certificates(self) -> None:
         """Update the certificate expiry gauge and load changed certificates if they are valid."""
         self.update_cert_days_left()
-        changed = stat_tls_files(self.child.config)
+        changed = stat_tls_files(self.process_context.config)
         if changed == self.tls_file_states:
             return
         self.tls_file_states = changed
         try:
-            self.loop.handshaker = self.build_handshaker(self.child)
+            self.loop.handshaker = self.build_handshaker(self.process_context)
         except (SipherdError, OSError) as error:
-            self.child.log.error("cannot reload certificate", reason=error)
+            self.process_context.log.error("cannot reload certificate", reason=error)
             return
-        self.child.log.notice("certificate reloaded", days_left=self.update_cert_days_left())
+        self.process_context.log.notice(
+            "certificate reloaded", days_left=self.update_cert_days_left()
+        )
 
     def enforce_bans(self) -> None:
         """Close the connections of sources that the flood guard has banned, and reject new ones."""
-        sources, loop = self.child.tables.flood_sources, self.loop
+        sources, loop = self.process_context.tables.flood_sources, self.loop
         if sources is None:
             return
         now_ms = int(1_000 * loop.now)
         banned = frozenset(source for source, _ in sources.list_bans(now_ms))
-        before, loop.admission.banned_sources = loop.admission.banned_sources, banned
+        before, loop.connection_limiter.banned_sources = (
+            loop.connection_limiter.banned_sources,
+            banned,
+        )
         if banned - before:
             for connection in list(loop.connections.values()):
                 if connection.source_key in banned:
@@ -116,17 +121,17 @@ class StreamsProcess:
         """Update the gauge of days until the first certificate expires, and return that number."""
         certificates = self.loop.handshaker.certificates
         days = 0 if certificates is None else certificates.days_until_expiry
-        if self.child.index == 0:
+        if self.process_context.index == 0:
             self.loop.counters.set(counters.CERTIFICATE_DAYS_LEFT, days)
         return days
 
-    def prepare_reload(self, child: ChildProcessContext) -> CommitReload:
+    def prepare_reload(self, child: ChildProcessContext) -> ReloadCommitCallback:
         """Prepare a configuration reload and return its commit function. Connections stay open."""
         handshaker, bounds = self.build_handshaker(child), build_stream_limits(child.config)
 
         def commit() -> None:
             self.loop.handshaker = handshaker
-            self.loop.admission.limits = bounds
+            self.loop.connection_limiter.limits = bounds
             self.tls_file_states = stat_tls_files(child.config)
             self.update_cert_days_left()
 
@@ -134,8 +139,8 @@ class StreamsProcess:
 
     def serve(self) -> int:
         """Run the event loop until the process is told to stop; return 0."""
-        child, loop = self.child, self.loop
-        for fd in (loop.wake_fd, child.stop_fd, child.parent_fd):
+        child, loop = self.process_context, self.loop
+        for fd in (loop.wake_fd, child.stop_fd, child.supervisor_liveness_fd):
             loop.poller.register(fd, select.EPOLLIN | select.EPOLLET)
         self.flows.reset()
         beaten_at = 0.0
@@ -154,7 +159,7 @@ class StreamsProcess:
                 looked_at = loop.now
                 self.reload_certificates()
             if others:
-                self.flows.set_process_state(PROCESS_STOPPED)
+                self.flows.set_process_state(STREAMS_PROCESS_STOPPED)
                 return 0
             events = loop.wait_for_events(HEARTBEAT_INTERVAL_S)
 
@@ -167,10 +172,10 @@ def stat_tls_files(config: Config) -> tuple[tuple[int, ...], ...]:
         for path in (pair.certificate, pair.key)
         if path
     ]
-    return tuple(map(_file_state, paths))
+    return tuple(map(_file_stat_signature, paths))
 
 
-def _file_state(path: Path) -> tuple[int, ...]:
+def _file_stat_signature(path: Path) -> tuple[int, ...]:
     try:
         found = path.stat()
     except OSError:
@@ -189,7 +194,7 @@ def build_stream_limits(config: Config) -> StreamLimits:
         is_source_exempt=exempt.__contains__,
         max_pending_request_bytes=MAX_PENDING_REQUEST_BYTES,
         max_unsent_bytes=settings.unsent_bytes,
-        registered_idle_timeout_s=config.registrar.max_expires + REGISTRATION_GRACE_S,
-        ringing_idle_timeout_s=config.limits.timer_c_seconds + GIVE_UP_AFTER_S,
+        registered_idle_timeout_s=config.registrar.max_expires + LATE_REREGISTER_GRACE_S,
+        ringing_call_idle_timeout_s=config.limits.timer_c_seconds + RETRANSMIT_TIMEOUT_S,
         idle_timeout_s=settings.idle_seconds,
     )

@@ -1,7 +1,7 @@
 cimport cython
 from libc.stdint cimport uint32_t
 
-from proxy.shm.draining_calls cimport DrainingCalls
+from proxy.shm.draining_calls cimport DrainingWorkerCalls
 from proxy.shm.inbox cimport Inbox
 from proxy.shm.process_table cimport Counters
 from proxy.shm.shards cimport ShardTable
@@ -9,16 +9,16 @@ from proxy.sip.address cimport Address
 from proxy.sip.scanner cimport datagram_call_id_hash
 from workers.system.wakeups cimport wake_inbox_owners
 
-cdef int INTERNAL_LISTENER, HANDED_OFF, INBOX_FULL
-cdef bytes RESPONSE_PREFIX, UNSENT_REQUEST_MARKER
+cdef int INTERNAL_MESSAGE_LISTENER_ID, HANDED_OFF, INBOX_FULL
+cdef bytes SIP_STATUS_LINE_PREFIX, UNSENT_REQUEST_MESSAGE_PREFIX
 
 
 @cython.final
 cdef class WorkerDispatcher:
-    cdef readonly object child
+    cdef readonly object process_context
     cdef readonly object worker_table
     cdef readonly list inboxes
-    cdef readonly ShardTable shards
+    cdef readonly ShardTable call_id_shard_table
     cdef readonly Counters counters
     cdef readonly list draining_workers
     cdef readonly dict inboxes_to_wake
@@ -29,6 +29,6 @@ cdef class WorkerDispatcher:
     @cython.locals(worker_index=int, inbox=Inbox)
     cdef _push_to_worker_inbox(self, uint32_t call_id_hash, int listener, bytes sockaddr,
         long long received_ns, bytes data)
-    @cython.locals(draining_calls=int, kept=DrainingCalls)
+    @cython.locals(draining_calls=int, kept=DrainingWorkerCalls)
     cdef int _find_owning_worker(self, uint32_t call_id_hash) except -1
     cpdef wake_workers(self)

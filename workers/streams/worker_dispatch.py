@@ -4,9 +4,9 @@ from __future__ import annotations
 
 from typing import Final
 
-from proxy.constants import INTERNAL_LISTENER
+from proxy.constants import INTERNAL_MESSAGE_LISTENER_ID
 from proxy.limits.counters import HANDED_OFF, INBOX_FULL
-from proxy.shm.draining_calls import DrainingCalls
+from proxy.shm.draining_calls import DrainingWorkerCalls
 from proxy.shm.inbox import Inbox
 from proxy.sip.address import Address
 from proxy.sip.scanner import datagram_call_id_hash
@@ -14,8 +14,8 @@ from workers.runtime.child import ChildProcessContext
 from workers.runtime.internal_messages import InternalMessage, get_draining_calls, get_worker_inbox
 from workers.system.wakeups import wake_inbox_owners
 
-RESPONSE_PREFIX: Final = b"SIP/2.0 "
-UNSENT_REQUEST_MARKER: Final = bytes([InternalMessage.REQUEST_UNSENT])
+SIP_STATUS_LINE_PREFIX: Final = b"SIP/2.0 "
+UNSENT_REQUEST_MESSAGE_PREFIX: Final = bytes([InternalMessage.REQUEST_UNSENT])
 
 
 class WorkerDispatcher:
@@ -25,13 +25,13 @@ class WorkerDispatcher:
     is draining after a reload or an upgrade.
     """
 
-    def __init__(self, child: ChildProcessContext) -> None:
-        self.child = child
-        self.worker_table = child.tables.worker_table
-        self.inboxes = child.tables.inboxes
-        self.shards = child.tables.shards
-        self.counters = child.tables.process_table.counters(child.process_row)
-        self.draining_workers: list[tuple[int, DrainingCalls]] = []
+    def __init__(self, process_context: ChildProcessContext) -> None:
+        self.process_context = process_context
+        self.worker_table = process_context.tables.worker_table
+        self.inboxes = process_context.tables.inboxes
+        self.call_id_shard_table = process_context.tables.shards
+        self.counters = process_context.tables.process_table.counters(process_context.process_row)
+        self.draining_workers: list[tuple[int, DrainingWorkerCalls]] = []
         self.inboxes_to_wake: dict[int, Inbox] = {}
         self.seen_worker_table_version = -1
 
@@ -41,7 +41,8 @@ class WorkerDispatcher:
         if version != self.seen_worker_table_version:
             self.seen_worker_table_version = version
             self.draining_workers = [
-                (n, get_draining_calls(self.child, n)) for n in self.worker_table.draining_slots()
+                (n, get_draining_calls(self.process_context, n))
+                for n in self.worker_table.draining_slots()
             ]
 
     def dispatch(
@@ -54,16 +55,20 @@ class WorkerDispatcher:
 
     def report_unsent_request(self, data: bytes) -> None:
         """Tell the owning worker that its request could not be sent. Responses are just dropped."""
-        if not data.startswith(RESPONSE_PREFIX):
+        if not data.startswith(SIP_STATUS_LINE_PREFIX):
             self._push_to_worker_inbox(
-                datagram_call_id_hash(data), INTERNAL_LISTENER, b"", 0, UNSENT_REQUEST_MARKER + data
+                datagram_call_id_hash(data),
+                INTERNAL_MESSAGE_LISTENER_ID,
+                b"",
+                0,
+                UNSENT_REQUEST_MESSAGE_PREFIX + data,
             )
 
     def _push_to_worker_inbox(
         self, call_id_hash: int, listener: int, sockaddr: bytes, received_ns: int, data: bytes
     ) -> None:
         worker_index = self._find_owning_worker(call_id_hash)
-        inbox = self.inboxes[worker_index] or get_worker_inbox(self.child, worker_index)
+        inbox = self.inboxes[worker_index] or get_worker_inbox(self.process_context, worker_index)
         if inbox.push(listener, sockaddr, received_ns, data):
             self.counters.add(HANDED_OFF, 1)
             self.inboxes_to_wake[worker_index] = inbox
@@ -74,8 +79,8 @@ class WorkerDispatcher:
         for draining_calls, kept in self.draining_workers:
             if kept.contains_call(call_id_hash):
                 return draining_calls
-        return self.shards.owning_worker(call_id_hash)
+        return self.call_id_shard_table.owning_worker(call_id_hash)
 
     def wake_workers(self) -> None:
         """Wake the workers whose inboxes have received messages, if they are asleep."""
-        wake_inbox_owners(self.inboxes_to_wake, self.child.inbox_eventfds)
+        wake_inbox_owners(self.inboxes_to_wake, self.process_context.inbox_eventfds)

@@ -16,7 +16,7 @@ from typing import TYPE_CHECKING, Final
 from proxy.errors import SipherdError
 from proxy.shm.worker_table import MAX_WORKER_SLOTS, WorkerCommand, WorkerPhase
 from workers.runtime.child import BOOT_DEADLINE_S, ChildSpec
-from workers.runtime.log_levels import FIRST_WORKER_ROW
+from workers.runtime.log_levels import FIRST_WORKER_PROCESS_TABLE_ROW
 from workers.settings.value_types import Endpoint
 from workers.supervisor.slots import (
     NO_DEADLINE,
@@ -34,11 +34,13 @@ if TYPE_CHECKING:
 MAX_WORKERS: Final = 64  # per generation, the maximum of [workers] udp
 MAX_DRAINING_GENERATIONS: Final = 8  # draining generations; each may take minutes to finish
 # time for old workers to publish their calls before the switch is forced
-HANDOVER_TIMEOUT_S: Final = 1.0
-CLOSING_TIMEOUT_S: Final = 2.0  # time for all processes to stop sending to a closing generation
-DRAIN_MARGIN_S: Final = 60.0  # added to Timer C: time an answered or cancelled call still needs
-HANDOVER_POLL_S: Final = 0.002
-DRAIN_POLL_S: Final = 0.1
+WORKER_HANDOVER_TIMEOUT_S: Final = 1.0
+# time for all processes to stop sending to a closing generation
+GENERATION_CLOSE_TIMEOUT_S: Final = 2.0
+# added to Timer C: time an answered or cancelled call still needs
+DRAIN_TIME_BEYOND_TIMER_C_S: Final = 60.0
+WORKER_HANDOVER_POLL_INTERVAL_S: Final = 0.002
+WORKER_DRAIN_POLL_INTERVAL_S: Final = 0.1
 
 
 class WorkerGenerations:
@@ -63,11 +65,11 @@ class WorkerGenerations:
         self._slots = children.slots
         self._spawn_child = spawn
         *self.draining, self.serving = children.generations
-        self.incoming: WorkerGeneration | None = None
+        self.starting_generation: WorkerGeneration | None = None
         self.last_generation_number = max(generation.number for generation in children.generations)
         self.target_worker_count = len(self.serving.slots)
-        self._is_handover_held = False
-        self.abandon_reason = ""  # why the last incoming generation was abandoned
+        self._is_worker_handover_deferred = False
+        self.new_generation_abort_reason = ""  # why the last incoming generation was abandoned
 
     # -- queries -----------------------------------------------------------------------------------
 
@@ -76,7 +78,11 @@ class WorkerGenerations:
         """All generations of worker processes: those draining, the one serving and any that is
         starting up.
         """
-        return [*self.draining, self.serving, *([self.incoming] if self.incoming else [])]
+        return [
+            *self.draining,
+            self.serving,
+            *([self.starting_generation] if self.starting_generation else []),
+        ]
 
     @property
     def can_start_generation(self) -> bool:
@@ -91,7 +97,7 @@ class WorkerGenerations:
             >= MAX_WORKERS
         )
         return (
-            self.incoming is None
+            self.starting_generation is None
             and has_free_slots
             and len(self.draining) < MAX_DRAINING_GENERATIONS
         )
@@ -99,14 +105,17 @@ class WorkerGenerations:
     @property
     def is_new_generation_ready(self) -> bool:
         """True if all newly started workers are ready to take over from the serving ones."""
-        slots = self.incoming.slots if self.incoming is not None else []
+        slots = self.starting_generation.slots if self.starting_generation is not None else []
         return bool(slots) and all(
             slot.pid and self._worker_table.phase(slot.index) for slot in slots
         )
 
     def is_slot_in_new_generation(self, slot: ChildSlot) -> bool:
         """Return True if a child process is one of the new workers that are starting up."""
-        return self.incoming is not None and slot.generation == self.incoming.number
+        return (
+            self.starting_generation is not None
+            and slot.generation == self.starting_generation.number
+        )
 
     @property
     def is_drained(self) -> bool:
@@ -123,9 +132,9 @@ class WorkerGenerations:
 
     def next_deadline(self, now: float) -> float:
         """Return the latest time at which `tick` must be called again."""
-        if self.incoming is not None:
-            return now + HANDOVER_POLL_S
-        return now + DRAIN_POLL_S if self.draining else NO_DEADLINE
+        if self.starting_generation is not None:
+            return now + WORKER_HANDOVER_POLL_INTERVAL_S
+        return now + WORKER_DRAIN_POLL_INTERVAL_S if self.draining else NO_DEADLINE
 
     # -- starting a generation ---------------------------------------------------------------------
 
@@ -159,9 +168,14 @@ class WorkerGenerations:
         )
         for slot in slots:
             slot.respawn_at = now  # retried if the fork below fails
-            self._worker_table.init_slot(slot.index, number, WorkerCommand.PREPARE)
+            self._worker_table.init_slot(slot.index, number, WorkerCommand.INITIALIZE)
         self._slots += slots
-        self.incoming, self.last_generation_number, self.abandon_reason, self._is_handover_held = (
+        (
+            self.starting_generation,
+            self.last_generation_number,
+            self.new_generation_abort_reason,
+            self._is_worker_handover_deferred,
+        ) = (
             incoming,
             number,
             "",
@@ -187,10 +201,10 @@ class WorkerGenerations:
 
     def abandon_new_generation(self, reason: str) -> None:
         """Give up the new generation of workers that is starting; the serving workers continue."""
-        incoming = self.incoming
+        incoming = self.starting_generation
         assert incoming is not None
         self.draining.append(incoming)
-        self.incoming, self.abandon_reason, self.target_worker_count = (
+        self.starting_generation, self.new_generation_abort_reason, self.target_worker_count = (
             None,
             reason,
             len(self.serving.slots),
@@ -207,7 +221,7 @@ class WorkerGenerations:
 
         Do nothing if the hand-over has already started.
         """
-        old, incoming = self.serving, self.incoming
+        old, incoming = self.serving, self.starting_generation
         if incoming is None or incoming.state is not WorkerGenerationState.PREPARING:
             return
         new_endpoints = set(incoming.endpoints)
@@ -237,11 +251,11 @@ class WorkerGenerations:
             slot.was_ever_ready = True  # no way back now: a worker that exits is restarted
         incoming.version = self.publish_worker_commands()
         incoming.state = WorkerGenerationState.TAKING_OVER
-        incoming.deadline = self._system_calls.now() + HANDOVER_TIMEOUT_S
+        incoming.deadline = self._system_calls.now() + WORKER_HANDOVER_TIMEOUT_S
 
     def _complete_handover(self, now: float, command: WorkerCommand = WorkerCommand.SERVE) -> None:
         """Finish the hand-over: the new workers read the sockets and the old ones drain."""
-        old, new = self.serving, self.incoming
+        old, new = self.serving, self.starting_generation
         assert new is not None
         self._resources.bind_sockets(len(new.slots))
         self._resources.tables.shards.distribute_shards([slot.index for slot in new.slots])
@@ -250,11 +264,11 @@ class WorkerGenerations:
         self.publish_worker_commands()
         self._resources.store_sockets_in_systemd()
         ringing_s = self._resources.config.limits.timer_c_seconds
-        deadline = now + ringing_s + DRAIN_MARGIN_S
+        deadline = now + ringing_s + DRAIN_TIME_BEYOND_TIMER_C_S
         self.draining.append(old)
         old.state, old.deadline = WorkerGenerationState.DRAINING, deadline
         new.state, new.deadline = WorkerGenerationState.SERVING, NO_DEADLINE
-        self.serving, self.incoming = new, None
+        self.serving, self.starting_generation = new, None
         self._log.notice("workers serving", generation=new.number, workers=len(new.slots))
 
     # -- timers ------------------------------------------------------------------------------------
@@ -265,7 +279,7 @@ class WorkerGenerations:
         New workers take over once they are ready, and old ones are stopped once they have no calls
         left.
         """
-        incoming = self.incoming
+        incoming = self.starting_generation
         if incoming is not None:
             self._advance_new_generation(incoming, now)
         elif not self.can_start_generation:
@@ -295,9 +309,12 @@ class WorkerGenerations:
 
     def _advance_new_generation(self, generation: WorkerGeneration, now: float) -> None:
         if generation.state is WorkerGenerationState.TAKING_OVER:
-            if self._is_version_acknowledged(generation.version) or now >= generation.deadline:
+            if (
+                self._have_workers_seen_command_version(generation.version)
+                or now >= generation.deadline
+            ):
                 self._complete_handover(now)
-        elif self.is_new_generation_ready and not self._is_handover_held:
+        elif self.is_new_generation_ready and not self._is_worker_handover_deferred:
             self.start_handover()
         elif now >= generation.deadline and not self.is_new_generation_ready:
             self.abandon_new_generation(f"not ready within {BOOT_DEADLINE_S:.0f} s")
@@ -310,7 +327,10 @@ class WorkerGenerations:
             if phases == {WorkerPhase.EMPTY} or now >= generation.deadline:
                 self._begin_closing_generation(generation, now)
         elif generation.state is WorkerGenerationState.CLOSING:
-            if self._is_version_acknowledged(generation.version) or now >= generation.deadline:
+            if (
+                self._have_workers_seen_command_version(generation.version)
+                or now >= generation.deadline
+            ):
                 self._stop_generation(generation, now)
         # abandoned, but the exit command was not sent
         elif generation.state is not WorkerGenerationState.EXITING:
@@ -323,11 +343,11 @@ class WorkerGenerations:
     def _begin_closing_generation(self, generation: WorkerGeneration, now: float) -> None:
         live = sum(self._worker_table.active_calls(slot.index) for slot in generation.running_slots)
         for slot in generation.running_slots:
-            self._worker_table.set_command(slot.index, WorkerCommand.CLOSE)
+            self._worker_table.set_command(slot.index, WorkerCommand.DRAIN_WITHOUT_NEW_MESSAGES)
         generation.version = self.publish_worker_commands()
         generation.state, generation.deadline = (
             WorkerGenerationState.CLOSING,
-            now + CLOSING_TIMEOUT_S,
+            now + GENERATION_CLOSE_TIMEOUT_S,
         )
         if live:
             self._log.warning(
@@ -362,13 +382,16 @@ class WorkerGenerations:
 
     def reject_new_requests(self, now: float) -> None:
         """Begin shutdown: make all workers reject new requests."""
-        if self.incoming is not None and self.incoming.state is WorkerGenerationState.TAKING_OVER:
-            self._complete_handover(now, WorkerCommand.REJECT_NEW)
-        elif self.incoming is not None:
+        if (
+            self.starting_generation is not None
+            and self.starting_generation.state is WorkerGenerationState.TAKING_OVER
+        ):
+            self._complete_handover(now, WorkerCommand.REJECT_NEW_REQUESTS)
+        elif self.starting_generation is not None:
             self.abandon_new_generation("the server is stopping")
         self._worker_table.set_stopping()
         for slot in self.serving.slots:
-            self._worker_table.set_command(slot.index, WorkerCommand.REJECT_NEW)
+            self._worker_table.set_command(slot.index, WorkerCommand.REJECT_NEW_REQUESTS)
         self.serving.version = self.publish_worker_commands()
 
     def stop_all_workers(self) -> None:
@@ -388,13 +411,13 @@ class WorkerGenerations:
             for slot in all_generation.slots:
                 if slot.is_expected_to_exit and not slot.pid:
                     self._worker_table.set_command(slot.index, WorkerCommand.NO_WORKER)
-        version = self._worker_table.announce_change()
+        version = self._worker_table.increment_version()
         for all_generation in self.all_generations:
             for slot in all_generation.running_slots:
                 wake_child(slot)
         return version
 
-    def _is_version_acknowledged(self, version: int) -> bool:
+    def _have_workers_seen_command_version(self, version: int) -> bool:
         """Return True if all serving and draining workers have read the supervisor's commands.
 
         `version` is the version of the shared worker table that contains those commands.
@@ -418,7 +441,7 @@ def create_worker_slot(
     return ChildSlot(
         spec,
         worker_index,
-        FIRST_WORKER_ROW + worker_index,
+        FIRST_WORKER_PROCESS_TABLE_ROW + worker_index,
         generation=generation,
         position_in_generation=position,
     )
@@ -436,12 +459,15 @@ def create_initial_slots(specs: list[ChildSpec], endpoints: tuple[Endpoint, ...]
     Row 0 of the process table is not assigned, because it belongs to the supervisor.
     """
     others = [
-        (spec, index) for spec in specs if not spec.reads_sockets for index in range(spec.count)
+        (spec, index)
+        for spec in specs
+        if not spec.reads_sip_udp_sockets
+        for index in range(spec.count)
     ]
     workers = [
         create_worker_slot(spec, worker_index, 1, worker_index)
         for spec in specs
-        if spec.reads_sockets
+        if spec.reads_sip_udp_sockets
         for worker_index in range(spec.count)
     ]
     slots = [ChildSlot(spec, index, row) for row, (spec, index) in enumerate(others, 1)]

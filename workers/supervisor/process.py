@@ -25,15 +25,15 @@ from workers.supervisor.reload import ReloadProcedure
 from workers.supervisor.resources import SupervisorResources
 from workers.supervisor.restarts import (
     ExpectedExit,
-    RestartChild,
-    StopServer,
+    RestartChildDecision,
+    StopServerDecision,
     decide_restart,
     record_child_failure,
 )
 from workers.supervisor.slots import ChildProcesses, ChildSlot, ProcessExit
 from workers.supervisor.sockets import has_listening_address
-from workers.supervisor.steps import ProcedureSteps, WaitUntil
-from workers.supervisor.system import SYSTEM_ERRORS, SystemCalls, describe_error
+from workers.supervisor.steps import ProcedureGenerator, WaitCondition
+from workers.supervisor.system import RESOURCE_SHORTAGE_ERRORS, SystemCalls, describe_error
 from workers.supervisor.upgrade import LiveUpgradeProcedure
 from workers.supervisor.validation import ValidationProcess
 from workers.system.version import PROGRAM_DIRECTORY, VERSION
@@ -43,14 +43,14 @@ if TYPE_CHECKING:
     from workers.supervisor.resources import SupervisorResources
     from workers.supervisor.system import SystemCalls
 
-ABORT_GRACE_S: Final = 1.0  # time for a hung process to write its traceback
+HUNG_CHILD_TRACEBACK_GRACE_S: Final = 1.0  # time for a hung process to write its traceback
 HEARTBEAT_CHECK_INTERVAL_S: Final = 0.5
 LOG_FLUSH_INTERVAL_S: Final = 0.05
-FORK_RETRY_S: Final = 0.1
-ERROR_PAUSE_S: Final = 0.05  # delay after a failed loop iteration
+FORK_RETRY_DELAY_S: Final = 0.1
+PAUSE_AFTER_LOOP_ERROR_S: Final = 0.05  # delay after a failed loop iteration
 # failed iterations before the pending signals and exits are dropped
-MAX_FAILED_ITERATIONS: Final = 5
-DRAIN_POLL_S: Final = 0.01  # interval for checking whether the workers have drained
+MAX_FAILED_LOOP_ITERATIONS: Final = 5
+WORKER_DRAIN_POLL_INTERVAL_S: Final = 0.01  # interval for checking whether the workers have drained
 
 
 class ReloadUpgradeScheduler:
@@ -78,10 +78,10 @@ class ReloadUpgradeScheduler:
             self._validation_process,
             lambda: self._reload_procedure in self._queue,
         )
-        self._queue: list[Callable[[], ProcedureSteps[None]]] = []
+        self._queue: list[Callable[[], ProcedureGenerator[None]]] = []
         # None: must be started or restarted
-        self._running_procedure: ProcedureSteps[None] | None = None
-        self._wait_condition: WaitUntil
+        self._running_procedure: ProcedureGenerator[None] | None = None
+        self._wait_condition: WaitCondition
         self._wait_deadline: float
 
     def queue_reload(self) -> None:
@@ -92,7 +92,7 @@ class ReloadUpgradeScheduler:
         """Queue a live upgrade to the currently installed program version."""
         self._enqueue(self._upgrade_procedure.dry_run_and_exec)
 
-    def _enqueue(self, procedure: Callable[[], ProcedureSteps[None]]) -> None:
+    def _enqueue(self, procedure: Callable[[], ProcedureGenerator[None]]) -> None:
         if procedure not in self._queue:
             self._queue.append(procedure)
 
@@ -118,11 +118,11 @@ class ReloadUpgradeScheduler:
         """Move any running worker replacement, reload or upgrade on to its next step."""
         self._generations.tick(now)
         if self._running_procedure is None:
-            self._resume(None, now)
+            self._resume_running_procedure(None, now)
         while (condition_met := self._wait_condition.condition()) or now >= self._wait_deadline:
-            self._resume(condition_met, now)
+            self._resume_running_procedure(condition_met, now)
 
-    def _resume(self, condition_met: bool | None, now: float) -> None:
+    def _resume_running_procedure(self, condition_met: bool | None, now: float) -> None:
         """Run the current reload or upgrade until it next has to wait for something.
 
         `condition_met` is True if the awaited condition holds, False on timeout, and None to start
@@ -133,10 +133,10 @@ class ReloadUpgradeScheduler:
         self._wait_deadline = now + self._wait_condition.timeout_s
         self._running_procedure = steps
 
-    def _run_queue(self) -> ProcedureSteps[None]:
+    def _run_queue(self) -> ProcedureGenerator[None]:
         yield from self._upgrade_procedure.finish_in_new_version()
         while True:
-            yield WaitUntil(self._can_start_next_procedure)
+            yield WaitCondition(self._can_start_next_procedure)
             yield from self._queue.pop(0)()
 
     def _can_start_next_procedure(self) -> bool:
@@ -165,7 +165,7 @@ class SupervisorState:
     stage: SupervisorStage = SupervisorStage.STARTING
     stage_deadline: float | None = None
     # the last stage announced to the children and to systemd
-    announced_stage: SupervisorStage | None = None
+    last_announced_lifecycle_stage: SupervisorStage | None = None
     is_finished: bool = False  # a plain flag, because the loop condition must not raise
     exit_status: int = 0
     is_clean_shutdown: bool = True  # no child had to be killed while it was stopping
@@ -183,7 +183,9 @@ class Supervisor:
         # inherited from the previous version in an upgrade
         runs = any(slot.pid for slot in self.slots)
         self.lifecycle = (
-            SupervisorState(SupervisorStage.RUNNING, announced_stage=SupervisorStage.RUNNING)
+            SupervisorState(
+                SupervisorStage.RUNNING, last_announced_lifecycle_stage=SupervisorStage.RUNNING
+            )
             if runs
             else SupervisorState()
         )
@@ -195,7 +197,7 @@ class Supervisor:
         self._heartbeats_checked_at = self._watchdog_pinged_at = system.now()
         # Events read from the kernel are not delivered again, so they stay queued until handled.
         self._pending_signals: deque[int] = deque()
-        self._pending_exits: deque[ProcessExit] = deque()
+        self._unhandled_child_exits: deque[ProcessExit] = deque()
         self._ready_pids: set[int] = set()
         self._failed_iterations = 0  # consecutive failed iterations
 
@@ -219,7 +221,13 @@ class Supervisor:
         """
 
         def turn_of(slot: ChildSlot) -> int:
-            return 0 if slot.spec.starts_before_workers else 1 if slot.spec.reads_sockets else 2
+            return (
+                0
+                if slot.spec.starts_before_workers
+                else 1
+                if slot.spec.reads_sip_udp_sockets
+                else 2
+            )
 
         for slot in sorted(self.slots, key=turn_of):
             self._spawn(slot)
@@ -232,13 +240,13 @@ class Supervisor:
         now = self._system_calls.now()
         # first, so a child that exits right after start-up counts as started
         self._mark_ready_children(now)
-        self._system_calls.reap_children(self._pending_exits)
-        while self._pending_exits:
-            self._on_child_exit(self._pending_exits[0], now)
-            self._pending_exits.popleft()
+        self._system_calls.reap_children(self._unhandled_child_exits)
+        while self._unhandled_child_exits:
+            self._on_child_exit(self._unhandled_child_exits[0], now)
+            self._unhandled_child_exits.popleft()
         self._check_heartbeats(now)
         self._respawn_due_children(now)
-        self._advance_stage(now)
+        self._advance_lifecycle_stage(now)
         if self.lifecycle.stage is SupervisorStage.RUNNING:
             self.reload_scheduler.tick(now)
         self.resources.log_output.sink.flush()
@@ -250,9 +258,9 @@ class Supervisor:
         one of them is the cause.
         """
         self._failed_iterations += 1
-        if self._failed_iterations > MAX_FAILED_ITERATIONS:
+        if self._failed_iterations > MAX_FAILED_LOOP_ITERATIONS:
             self._pending_signals.clear()
-            self._pending_exits.clear()
+            self._unhandled_child_exits.clear()
         with contextlib.suppress(Exception):
             trace = "".join(traceback.format_tb(error.__traceback__))
             self.log.error(
@@ -263,14 +271,14 @@ class Supervisor:
 
     def _seconds_to_next_deadline(self) -> float:
         if self._failed_iterations:
-            return ERROR_PAUSE_S
+            return PAUSE_AFTER_LOOP_ERROR_S
         now = self._system_calls.now()
         due = [self._heartbeats_checked_at + HEARTBEAT_CHECK_INTERVAL_S]
         due += [slot.respawn_at for slot in self.slots if slot.respawn_at is not None]
         if self.lifecycle.stage_deadline is not None:
             due.append(self.lifecycle.stage_deadline)
         if self.lifecycle.stage is SupervisorStage.DRAINING:
-            due.append(now + DRAIN_POLL_S)
+            due.append(now + WORKER_DRAIN_POLL_INTERVAL_S)
         if self.lifecycle.stage is SupervisorStage.RUNNING:
             due.append(self.reload_scheduler.next_deadline(now))
         if self.resources.log_output.sink.has_backlog:
@@ -317,13 +325,13 @@ class Supervisor:
         self.lifecycle.stage_deadline = self._system_calls.now() + grace_s
         self.lifecycle.stage = SupervisorStage.STOPPING
 
-    def _announce_stage(self, now: float) -> None:
+    def _announce_lifecycle_stage(self, now: float) -> None:
         """Tell the children and systemd that the server is now running, draining or stopping.
 
         Each stage is announced once. If that fails, the next loop iteration tries again.
         """
         stage = self.lifecycle.stage
-        if stage in {SupervisorStage.STARTING, self.lifecycle.announced_stage}:
+        if stage in {SupervisorStage.STARTING, self.lifecycle.last_announced_lifecycle_stage}:
             return
         if stage is SupervisorStage.RUNNING:
             self.resources.store_sockets_in_systemd()
@@ -336,7 +344,7 @@ class Supervisor:
                 self.generations.reject_new_requests(now)
             else:
                 self._stop_children()
-        self.lifecycle.announced_stage = stage
+        self.lifecycle.last_announced_lifecycle_stage = stage
 
     def _stop_children(self) -> None:
         self.generations.stop_all_workers()
@@ -372,7 +380,7 @@ class Supervisor:
         if not stopping:
             slot.respawn_at = now  # remains in effect if the code below fails
         slot.pid = 0
-        if isinstance(decision, RestartChild):
+        if isinstance(decision, RestartChildDecision):
             self._restart_child(slot, decision.delay_s, now)
             self.log.warning(
                 "process replaced" if slot.pid else "process ended",
@@ -381,9 +389,11 @@ class Supervisor:
                 lived_s=round(lived_s, 3),
                 wait_s=decision.delay_s,
             )
-        elif isinstance(decision, StopServer) and self.generations.is_slot_in_new_generation(slot):
+        elif isinstance(
+            decision, StopServerDecision
+        ) and self.generations.is_slot_in_new_generation(slot):
             self.generations.abandon_new_generation(decision.reason)
-        elif isinstance(decision, StopServer):
+        elif isinstance(decision, StopServerDecision):
             self.log.error("giving up", reason=decision.reason)
             self.lifecycle.exit_status = 1
             self._enter_stopping_stage(slot.spec.shutdown_grace_s)
@@ -426,21 +436,21 @@ class Supervisor:
 
     def _spawn(self, slot: ChildSlot) -> None:
         now = self._system_calls.now()
-        slot.respawn_at = now + FORK_RETRY_S  # remains in effect if the code below fails
-        slot.ready_at = slot.aborted_at = slot.exit_deadline = None
+        slot.respawn_at = now + FORK_RETRY_DELAY_S  # remains in effect if the code below fails
+        slot.ready_at = slot.sigabrt_sent_at = slot.exit_deadline = None
         try:
             if slot.generation:
                 self.resources.tables.worker_table.reset_phase(slot.index)
             slot.spec.load_entry_point()
             self.resources.open_stop_eventfd(slot)
             pid = self._system_calls.fork(partial(self._child_main, slot))
-        except SYSTEM_ERRORS as error:
+        except RESOURCE_SHORTAGE_ERRORS as error:
             self.log.error("cannot fork", what=slot.process_title, reason=describe_error(error))
             return
         slot.pid, slot.respawn_at = pid, None
         slot.started_at = slot.heartbeat_at = now
         slot.last_heartbeat_value = 0
-        slot.program_number = self.resources.program_history.program_count
+        slot.program_number = self.resources.live_upgrade_history.current_program_number
 
     def _child_main(self, slot: ChildSlot) -> int:
         """Run a child's entry point in the forked process and return its exit status."""
@@ -449,7 +459,7 @@ class Supervisor:
                 slot, self.slots, self.generations.all_generations
             )
             return run_child_entry_point(child, slot.spec)
-        except SYSTEM_ERRORS as error:
+        except RESOURCE_SHORTAGE_ERRORS as error:
             self.log.error(
                 "process failed to start", what=slot.process_title, reason=describe_error(error)
             )
@@ -501,7 +511,7 @@ class Supervisor:
             ).last_heartbeat_at
             if suspended or last_heartbeat_at != slot.last_heartbeat_value:
                 slot.last_heartbeat_value, slot.heartbeat_at = last_heartbeat_at, now
-                slot.is_reported_slow = False
+                slot.is_slow_heartbeat_logged = False
             self._kill_child_if_hung(
                 slot, now, hang_s if slot.ready_at is not None else BOOT_DEADLINE_S
             )
@@ -521,36 +531,40 @@ class Supervisor:
     def _kill_child_if_hung(self, slot: ChildSlot, now: float, hang_timeout_s: float) -> None:
         if slot.exit_deadline is not None and now >= slot.exit_deadline:
             self._system_calls.kill(slot.pid, signal.SIGKILL)
-        elif slot.aborted_at is not None:
-            if now - slot.aborted_at >= ABORT_GRACE_S:
+        elif slot.sigabrt_sent_at is not None:
+            if now - slot.sigabrt_sent_at >= HUNG_CHILD_TRACEBACK_GRACE_S:
                 self._system_calls.kill(slot.pid, signal.SIGKILL)
         elif now - slot.heartbeat_at > hang_timeout_s:
-            slot.aborted_at = now
+            slot.sigabrt_sent_at = now
             self.log.error(
                 "process hangs", what=slot.process_title, silent_s=now - slot.heartbeat_at
             )
             self.resources.tables.process_table.counters(0).add(counters.HANGS)
             self._system_calls.kill(slot.pid, signal.SIGABRT)
-        elif slot.spec.reads_sockets and slot.ready_at is not None and not slot.is_reported_slow:
+        elif (
+            slot.spec.reads_sip_udp_sockets
+            and slot.ready_at is not None
+            and not slot.is_slow_heartbeat_logged
+        ):
             self._dump_stack_if_slow(slot, now - slot.heartbeat_at)
 
     def _dump_stack_if_slow(self, slot: ChildSlot, heartbeat_age_s: float) -> None:
         """Make a slow worker log its stack trace; the cause is usually the policy."""
         if heartbeat_age_s > self.resources.config.workers.slow_seconds:
-            slot.is_reported_slow = True
+            slot.is_slow_heartbeat_logged = True
             self.log.warning("process is slow", what=slot.process_title, silent_s=heartbeat_age_s)
             self.resources.tables.process_table.counters(0).add(counters.SLOW_TURNS)
             self._system_calls.kill(slot.pid, signals.DUMP_STACK_SIGNAL)
 
     # Shutdown
 
-    def _advance_stage(self, now: float) -> None:
-        self._announce_stage(now)
+    def _advance_lifecycle_stage(self, now: float) -> None:
+        self._announce_lifecycle_stage(now)
         if self.lifecycle.stage is SupervisorStage.DRAINING and (
             self.generations.is_drained or now >= (self.lifecycle.stage_deadline or now)
         ):
             self._enter_stopping_stage(self._shutdown_grace_s)
-            self._announce_stage(now)
+            self._announce_lifecycle_stage(now)
         if self.lifecycle.stage is not SupervisorStage.STOPPING:
             return
         living = [slot for slot in self.slots if slot.pid]

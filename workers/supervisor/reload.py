@@ -18,7 +18,7 @@ from proxy.errors import ConfigError, SipherdError
 from proxy.limits import counters
 from workers.runtime.child import ExitCode
 from workers.runtime.reload_outcome import ReloadOutcome
-from workers.runtime.revision import ConfigRevision, ConfigRevisionBoard
+from workers.runtime.revision import ConfigRevision, SharedConfigReloadState
 from workers.settings.file import load_config
 from workers.settings.policy_script import compile_script, run_script
 from workers.settings.reloadable import (
@@ -27,8 +27,8 @@ from workers.settings.reloadable import (
     restart_required_errors,
 )
 from workers.supervisor.slots import ChildSlot
-from workers.supervisor.steps import ProcedureSteps, WaitUntil
-from workers.supervisor.system import SYSTEM_ERRORS, describe_error
+from workers.supervisor.steps import ProcedureGenerator, WaitCondition
+from workers.supervisor.system import RESOURCE_SHORTAGE_ERRORS, describe_error
 from workers.supervisor.validation import EXIT_OUT_OF_MEMORY, MAX_OUTPUT_BYTES, ValidationProcess
 from workers.system import memory, priority
 
@@ -38,12 +38,14 @@ if TYPE_CHECKING:
     from workers.supervisor.resources import SupervisorResources
 
 VALIDATION_TIMEOUT_S: Final = 30.0  # time limit of the validation process
-VALIDATION_IDLE_PRIORITY_S: Final = 3.0  # part of that time during which it runs at idle priority
-PREPARE_TIMEOUT_S: Final = 10.0  # time limit for all processes to prepare
-POLL_INTERVAL_S: Final = 0.02
+# part of that time during which it runs at idle priority
+LOW_PRIORITY_VALIDATION_TIME_S: Final = 3.0
+RELOAD_PREPARE_TIMEOUT_S: Final = 10.0  # time limit for all processes to prepare
+RELOAD_PROGRESS_POLL_INTERVAL_S: Final = 0.02
 MAX_REPORTED_ERRORS: Final = 10
-MAX_ERROR_LENGTH: Final = 400
-MAX_REPORTED_CHANGES: Final = 50  # each gateway set counts as one, and the outcome page is limited
+MAX_ERROR_MESSAGE_CHARS: Final = 400
+# each gateway set counts as one, and the outcome page is limited
+MAX_REPORTED_SETTING_CHANGES: Final = 50
 
 
 @dataclass(frozen=True, slots=True)
@@ -59,7 +61,7 @@ class ReloadProcedure:
     slots: list[ChildSlot]
     validation_process: ValidationProcess
 
-    def run_steps(self) -> ProcedureSteps[None]:
+    def run_steps(self) -> ProcedureGenerator[None]:
         """Run one reload as a generator that yields the conditions it waits for.
 
         The files are validated, the new configuration is offered to all processes, and it is then
@@ -74,24 +76,24 @@ class ReloadProcedure:
             replaces_workers = self._start_workers_if_needed(revision.config)
             yield from self._ask_processes_to_prepare(replaces_workers)
         except ConfigError as error:
-            yield WaitUntil(partial(self._reject, error.errors))
-        except (SipherdError, *SYSTEM_ERRORS) as error:
-            yield WaitUntil(partial(self._reject, [describe_error(error)]))
+            yield WaitCondition(partial(self._reject, error.errors))
+        except (SipherdError, *RESOURCE_SHORTAGE_ERRORS) as error:
+            yield WaitCondition(partial(self._reject, [describe_error(error)]))
         else:
-            yield WaitUntil(partial(self._commit, revision, replaces_workers))
+            yield WaitCondition(partial(self._commit, revision, replaces_workers))
 
-    def _validate(self) -> ProcedureSteps[ConfigRevision]:
+    def _validate(self) -> ProcedureGenerator[ConfigRevision]:
         """Validate the configuration files in a separate process and return the new revision."""
         resources = self.resources
         work = partial(
             validate_config_files,
-            resources.revision_board,
+            resources.config_reload_state,
             resources.config,
             resources.policy_bytecode,
             resources.child_nice_value,
         )
         exit, lines = yield from self.validation_process.run(
-            work, VALIDATION_TIMEOUT_S, VALIDATION_IDLE_PRIORITY_S
+            work, VALIDATION_TIMEOUT_S, LOW_PRIORITY_VALIDATION_TIME_S
         )
         if exit.code == EXIT_OUT_OF_MEMORY:
             raise SipherdError("not enough memory to validate the configuration")
@@ -99,7 +101,7 @@ class ReloadProcedure:
             raise ConfigError(lines or [f"validation failed: {exit}"])
         if exit.code != ExitCode.OK:
             raise SipherdError(f"validation failed: {exit}")
-        return resources.revision_board.load_revision()
+        return resources.config_reload_state.load_revision()
 
     def _start_workers_if_needed(self, config: Config) -> bool:
         """Start new workers if their count or UDP listeners change; return True if so."""
@@ -111,31 +113,31 @@ class ReloadProcedure:
         self.generations.start_generation("reload", count, config.listen.udp, hold_handover=True)
         return True
 
-    def _ask_processes_to_prepare(self, replaces_workers: bool) -> ProcedureSteps[None]:
+    def _ask_processes_to_prepare(self, replaces_workers: bool) -> ProcedureGenerator[None]:
         """Ask all processes to prepare for the new configuration, and wait for their results.
 
         Raise SipherdError if one of them cannot apply it or does not respond in time.
         """
-        self.resources.revision_board.offer_revision()
+        self.resources.config_reload_state.propose_new_config()
         self.resources.wake_all_children()
-        yield WaitUntil(
+        yield WaitCondition(
             lambda: (
                 bool(self._rejection_reason(replaces_workers))
                 or not self._unprepared_process_names(replaces_workers)
             ),
-            PREPARE_TIMEOUT_S,
-            POLL_INTERVAL_S,
+            RELOAD_PREPARE_TIMEOUT_S,
+            RELOAD_PROGRESS_POLL_INTERVAL_S,
         )
         if reason := self._rejection_reason(replaces_workers):
             raise SipherdError(reason)
         if late := self._unprepared_process_names(replaces_workers):
-            raise SipherdError(f"{late} did not respond within {PREPARE_TIMEOUT_S:.0f} s")
+            raise SipherdError(f"{late} did not respond within {RELOAD_PREPARE_TIMEOUT_S:.0f} s")
 
     def _rejection_reason(self, replaces_workers: bool) -> str:
         """Return why a process could not apply the new configuration, or "" if none failed."""
-        if replaces_workers and self.generations.incoming is None:
-            return f"new workers: {self.generations.abandon_reason}"
-        refused = self._process_names_with_vote(False)
+        if replaces_workers and self.generations.starting_generation is None:
+            return f"new workers: {self.generations.new_generation_abort_reason}"
+        refused = self._process_names_with_prepare_result(False)
         return f"{refused} cannot apply the configuration: see its log message" if refused else ""
 
     def _unprepared_process_names(self, replaces_workers: bool) -> str:
@@ -144,9 +146,9 @@ class ReloadProcedure:
         The result is "" if all of them have.
         """
         waits = replaces_workers and not self.generations.is_new_generation_ready
-        return self._process_names_with_vote(None) or ("the new workers" if waits else "")
+        return self._process_names_with_prepare_result(None) or ("the new workers" if waits else "")
 
-    def _process_names_with_vote(self, vote: bool | None) -> str:
+    def _process_names_with_prepare_result(self, vote: bool | None) -> str:
         """Return the comma-separated names of the processes that have accepted, rejected or not yet
         responded to the new configuration, as selected by `vote`.
 
@@ -159,8 +161,8 @@ class ReloadProcedure:
             slot.process_title
             for slot in self.slots
             if slot.pid
-            and slot.program_number == resources.program_history.program_count
-            and resources.revision_board.get_vote(slot.row) is vote
+            and slot.program_number == resources.live_upgrade_history.current_program_number
+            and resources.config_reload_state.can_process_apply_config(slot.row) is vote
         )
 
     def _commit(self, revision: ConfigRevision, replaces_workers: bool) -> bool:
@@ -170,19 +172,21 @@ class ReloadProcedure:
             not is_same_policy_bytecode(resources.policy_bytecode, revision.policy_bytecode),
         )
         resources.apply_revision(revision)
-        resources.revision_board.commit_or_withdraw(should_commit=True)
+        resources.config_reload_state.commit_or_abort_reload(should_commit=True)
         resources.wake_all_children()
         if replaces_workers:
             self.generations.start_handover()
         resources.systemd_notifier.notify_ready(
-            f"running, edition {resources.revision_board.committed_revision_number}"
+            f"running, edition {resources.config_reload_state.committed_revision_number}"
         )
         changed = [f"{section}.{name}" for section, name in changed_settings(old, revision.config)]
-        if omitted := changed[MAX_REPORTED_CHANGES:]:
-            changed[MAX_REPORTED_CHANGES:] = [f"{len(omitted)} more"]
+        if omitted := changed[MAX_REPORTED_SETTING_CHANGES:]:
+            changed[MAX_REPORTED_SETTING_CHANGES:] = [f"{len(omitted)} more"]
         summary = ",".join([*changed, *(["policy"] if changes_policy else [])]) or "nothing"
         resources.log.notice(
-            "reloaded", edition=resources.revision_board.committed_revision_number, changed=summary
+            "reloaded",
+            edition=resources.config_reload_state.committed_revision_number,
+            changed=summary,
         )
         self._publish_outcome(change_summary=summary)
         for slot in self.slots:
@@ -190,7 +194,7 @@ class ReloadProcedure:
                 changed
                 and slot.pid
                 and not slot.is_expected_to_exit
-                and slot.program_number != resources.program_history.program_count
+                and slot.program_number != resources.live_upgrade_history.current_program_number
             ):
                 resources.log.warning("older process keeps its settings", what=slot.process_title)
         # counted last, so the log already has the details
@@ -199,19 +203,19 @@ class ReloadProcedure:
 
     def _reject(self, reasons: list[str]) -> bool:
         resources = self.resources
-        resources.revision_board.commit_or_withdraw(should_commit=False)
-        if self.generations.incoming is not None:
+        resources.config_reload_state.commit_or_abort_reload(should_commit=False)
+        if self.generations.starting_generation is not None:
             self.generations.abandon_new_generation("the reload was rejected")
         resources.systemd_notifier.notify_ready("running, last reload rejected")
         for reason in reasons[:MAX_REPORTED_ERRORS]:
             resources.log.error(
                 "reload refused",
                 reason=reason,
-                edition=resources.revision_board.committed_revision_number,
+                edition=resources.config_reload_state.committed_revision_number,
             )
         self._publish_outcome(
             rejection_reasons=tuple(
-                item[:MAX_ERROR_LENGTH] for item in reasons[:MAX_REPORTED_ERRORS]
+                item[:MAX_ERROR_MESSAGE_CHARS] for item in reasons[:MAX_REPORTED_ERRORS]
             )
         )
         resources.tables.process_table.counters(0).add(counters.RELOADS_REFUSED)
@@ -226,7 +230,7 @@ class ReloadProcedure:
         outcome = ReloadOutcome(
             started_count,
             started_count,
-            resources.revision_board.committed_revision_number,
+            resources.config_reload_state.committed_revision_number,
             change_summary,
             rejection_reasons,
         )
@@ -267,7 +271,7 @@ def load_config_revision(running_config: Config, running_bytecode: bytes) -> Con
 
 
 def validate_config_files(
-    revision_board: ConfigRevisionBoard,
+    config_reload_state: SharedConfigReloadState,
     running_config: Config,
     running_bytecode: bytes,
     nice_value: int,
@@ -282,7 +286,7 @@ def validate_config_files(
         priority.use_idle_scheduling(nice_value)
         signal.alarm(int(VALIDATION_TIMEOUT_S))
         memory.set_memory_limit(running_config.workers.memory_mb)
-        revision_board.store_revision(load_config_revision(running_config, running_bytecode))
+        config_reload_state.store_revision(load_config_revision(running_config, running_bytecode))
     except ConfigError as error:
         errors = error.errors
     except MemoryError:

@@ -17,14 +17,14 @@ from itertools import chain
 from typing import Final
 
 from proxy.limits import counters
-from proxy.shm.changes import MAX_READERS
+from proxy.shm.changes import MAX_RING_READERS
 from proxy.shm.worker_table import MAX_WORKER_SLOTS
 from proxy.sip.address import Address
 from workers.runtime.child import ChildProcessContext, set_process_title
 from workers.runtime.log_levels import LEVEL_NUMBER_BY_NAME, SharedLogLevels
-from workers.runtime.logs import Log, LogPipe, LogSink, LogStyle
+from workers.runtime.logs import Log, LoggerSettings, LogPipe, LogSink
 from workers.runtime.mailbox import Mailbox
-from workers.runtime.revision import ConfigRevision, ConfigRevisionBoard
+from workers.runtime.revision import ConfigRevision, SharedConfigReloadState
 from workers.settings.policy_script import compile_script
 from workers.settings.sections import Config
 from workers.settings.value_types import Endpoint
@@ -38,11 +38,11 @@ from workers.supervisor.sockets import (
 )
 from workers.supervisor.steering import attach_call_id_steering
 from workers.supervisor.systemd import SystemdNotifier, close_unused_fds
-from workers.supervisor.upgrade_state import ProgramHistory
+from workers.supervisor.upgrade_state import LiveUpgradeHistory
 from workers.system import priority
 from workers.system.version import PROGRAM_DIRECTORY, VERSION
 from workers.system.wakeups import signal_eventfd
-from workers.tables.limits import create_configured_pipes
+from workers.tables.limits import create_configured_rate_limit_pipes
 from workers.tables.runtime_dir import (
     load_or_create_node_secret,
     lock_runtime_dir,
@@ -82,7 +82,9 @@ class LogOutput:
 
     def create_supervisor_log(self) -> Log:
         """Create the supervisor's logger, which writes directly to stderr or the log file."""
-        return Log(LogStyle(SUPERVISOR_TITLE, 0, self.is_json), self.log_levels, self.sink.write)
+        return Log(
+            LoggerSettings(SUPERVISOR_TITLE, 0, self.is_json), self.log_levels, self.sink.write
+        )
 
     def create_child_log(self, slot: ChildSlot, count_dropped: Callable[[], object]) -> Log:
         """Create a child's logger, which writes to the pipe and counts dropped lines."""
@@ -93,7 +95,9 @@ class LogOutput:
                 count_dropped()
             return taken
 
-        return Log(LogStyle(slot.process_title, slot.row, self.is_json), self.log_levels, write)
+        return Log(
+            LoggerSettings(slot.process_title, slot.row, self.is_json), self.log_levels, write
+        )
 
     def forward_child_lines(self) -> None:
         """Copy the child processes' pending log lines from the pipe to stderr or the log file."""
@@ -114,7 +118,7 @@ class SupervisorResources:
     lookups_mailbox: Mailbox | None
     clusterer_mailbox: Mailbox | None
     stream_tables: StreamTables | None
-    reader_eventfds: list[int]
+    change_reader_eventfds: list[int]
     tables: SharedTables
     secret: bytes
     # never written to: EOF tells the children that the supervisor is gone
@@ -123,15 +127,15 @@ class SupervisorResources:
     readiness_pipe: tuple[int, int]  # pipe to which each child writes its PID when it is ready
     policy_bytecode: bytes  # the policy, compiled
     # shared state through which a reload offers a configuration revision
-    revision_board: ConfigRevisionBoard
+    config_reload_state: SharedConfigReloadState
     systemd_notifier: SystemdNotifier
-    program_history: ProgramHistory = field(default_factory=ProgramHistory)
+    live_upgrade_history: LiveUpgradeHistory = field(default_factory=LiveUpgradeHistory)
     # wakes all processes of this program version
     wakeup_fd: int = field(default_factory=lambda: _eventfd())
-    _ready_pids_buffer: bytearray = field(
-        default_factory=lambda: bytearray(signals.ALLOCATION_FREE_READ_BYTES)
+    _readiness_pipe_buffer: bytearray = field(
+        default_factory=lambda: bytearray(signals.MAX_READ_BYTES_WITHOUT_ALLOCATION)
     )
-    _ready_pids_unread_bytes: int = 0  # unprocessed bytes in `_ready_pids_buffer`
+    _readiness_buffer_unread_bytes: int = 0  # unprocessed bytes in `_readiness_pipe_buffer`
 
     @classmethod
     def open(
@@ -166,14 +170,14 @@ class SupervisorResources:
             if config.cluster.is_clustering_enabled
             else None,
             stream_tables=StreamTables.open(config),
-            reader_eventfds=[_eventfd() for _ in range(MAX_READERS)],
+            change_reader_eventfds=[_eventfd() for _ in range(MAX_RING_READERS)],
             tables=tables,
             secret=load_or_create_node_secret(config),
             liveness_pipe=os.pipe2(os.O_CLOEXEC),
             child_nice_value=priority.INITIAL_NICE,
             readiness_pipe=os.pipe2(os.O_NONBLOCK | os.O_CLOEXEC),
             policy_bytecode=script,
-            revision_board=ConfigRevisionBoard(),
+            config_reload_state=SharedConfigReloadState(),
             systemd_notifier=systemd,
         )
 
@@ -194,19 +198,19 @@ class SupervisorResources:
         """
         has_more = True
         while has_more:
-            if not self._ready_pids_unread_bytes:
+            if not self._readiness_buffer_unread_bytes:
                 try:
-                    self._ready_pids_unread_bytes = os.readv(
-                        self.readiness_pipe[0], [self._ready_pids_buffer]
+                    self._readiness_buffer_unread_bytes = os.readv(
+                        self.readiness_pipe[0], [self._readiness_pipe_buffer]
                     )
                 except BlockingIOError:
                     return
-            has_more = self._ready_pids_unread_bytes == len(self._ready_pids_buffer)
-            starts = range(0, self._ready_pids_unread_bytes, _PID_STRUCT.size)
+            has_more = self._readiness_buffer_unread_bytes == len(self._readiness_pipe_buffer)
+            starts = range(0, self._readiness_buffer_unread_bytes, _PID_STRUCT.size)
             ready_pids.update(
-                [_PID_STRUCT.unpack_from(self._ready_pids_buffer, start)[0] for start in starts]
+                [_PID_STRUCT.unpack_from(self._readiness_pipe_buffer, start)[0] for start in starts]
             )
-            self._ready_pids_unread_bytes = 0
+            self._readiness_buffer_unread_bytes = 0
 
     def allocate_for_workers(
         self, endpoints: Iterable[Endpoint], worker_indexes: list[int]
@@ -288,28 +292,28 @@ class SupervisorResources:
             config=self.config,
             role=slot.spec.role,
             index=slot.index,
-            is_first_of_role=slot.position_in_generation == 0,
+            is_first_process_of_role=slot.position_in_generation == 0,
             process_row=slot.row,
             sockets=sockets,
-            neighbour_sockets=neighbours,
+            next_worker_sockets=neighbours,
             listeners=[Address.parse(e.host.encode(), e.port) for e in generation.endpoints],
-            draining_listener_maps=_map_listeners_to_old_workers(generation, generations),
+            listener_ids_by_draining_worker=_map_listeners_to_old_workers(generation, generations),
             inbox_eventfds=self.inbox_eventfds,
             lookups_mailbox=self.lookups_mailbox,
             clusterer_mailbox=self.clusterer_mailbox,
             stream_tables=self.stream_tables,
-            reader_eventfds=self.reader_eventfds,
+            change_reader_eventfds=self.change_reader_eventfds,
             wakeup_fd=self.wakeup_fd,
-            previous_heartbeat_at=slot.heartbeat_at if slot.was_ever_ready else 0.0,
+            predecessor_last_heartbeat_at=slot.heartbeat_at if slot.was_ever_ready else 0.0,
             tables=self.tables,
             stop_fd=slot.stop_fd,
-            parent_fd=self.liveness_pipe[0],
+            supervisor_liveness_fd=self.liveness_pipe[0],
             secret=self.secret,
             log=self.log_output.create_child_log(
                 slot, partial(own.add, counters.LOG_LINES_DROPPED)
             ),
             log_levels=self.log_output.log_levels,
-            revision_board=self.revision_board,
+            config_reload_state=self.config_reload_state,
             policy_bytecode=self.policy_bytecode,
         )
 
@@ -319,7 +323,7 @@ class SupervisorResources:
         self.config, self.policy_bytecode = new, revision.policy_bytecode
         if new.log.level != old.log.level:
             self.log_output.log_levels.set_level(LEVEL_NUMBER_BY_NAME[new.log.level])
-        create_configured_pipes(self.tables.pipes, new)
+        create_configured_rate_limit_pipes(self.tables.pipes, new)
 
     def wake_all_children(self) -> None:
         """Wake every child process immediately."""

@@ -9,10 +9,10 @@ from typing import Final
 from workers.runtime.child import BOOT_DEADLINE_S, ExitCode
 from workers.supervisor.slots import ChildSlot, ProcessExit
 
-MAX_UNDELAYED_RESTARTS: Final = 5  # crashes within the window that are restarted without delay
+MAX_RESTARTS_BEFORE_BACKOFF: Final = 5  # crashes within the window that are restarted without delay
 # the same limit for external kills before the child was ready
-MAX_UNDELAYED_STARTUP_KILLS: Final = 20
-FAILURE_WINDOW_S: Final = 10.0
+MAX_STARTUP_KILLS_BEFORE_BACKOFF: Final = 20
+CRASH_COUNT_WINDOW_S: Final = 10.0
 FIRST_RESTART_DELAY_S: Final = 0.1
 MAX_RESTART_DELAY_S: Final = 30.0
 
@@ -23,20 +23,20 @@ class ExpectedExit:
 
 
 @dataclass(frozen=True, slots=True)
-class RestartChild:
+class RestartChildDecision:
     """Restart decision: fork the child again after `delay_s` seconds."""
 
     delay_s: float
 
 
 @dataclass(frozen=True, slots=True)
-class StopServer:
+class StopServerDecision:
     """Restart decision: stop the whole server, logging `reason`."""
 
     reason: str
 
 
-RestartDecision = ExpectedExit | RestartChild | StopServer
+RestartDecision = ExpectedExit | RestartChildDecision | StopServerDecision
 _FATAL_STARTUP_EXIT_CODES: Final = {
     ExitCode.BOOT_FAILED,
     ExitCode.CONFIG_ERROR,
@@ -52,36 +52,43 @@ def decide_restart(
     if stopping:
         return ExpectedExit()
     if not slot.was_ever_ready and exit.code in _FATAL_STARTUP_EXIT_CODES:
-        return StopServer(f"{slot.process_title} could not start")
-    if not slot.was_ever_ready and slot.aborted_at is not None:
-        return StopServer(f"{slot.process_title} did not start within {BOOT_DEADLINE_S:.0f} s")
+        return StopServerDecision(f"{slot.process_title} could not start")
+    if not slot.was_ever_ready and slot.sigabrt_sent_at is not None:
+        return StopServerDecision(
+            f"{slot.process_title} did not start within {BOOT_DEADLINE_S:.0f} s"
+        )
     if _was_killed_externally(exit, slot) and slot.ready_at is not None:
         # an external kill does not suggest that the next process will fail
-        return RestartChild(0.0)
-    recent = 1 + sum(1 for at in slot.failures if now - at <= FAILURE_WINDOW_S)
-    if not slot.was_ever_ready and recent > MAX_UNDELAYED_RESTARTS:
-        return StopServer(f"{slot.process_title} exited {recent} times during startup: {exit}")
-    free = _undelayed_restart_limit(exit, slot)
+        return RestartChildDecision(0.0)
+    recent = 1 + sum(1 for at in slot.failures if now - at <= CRASH_COUNT_WINDOW_S)
+    if not slot.was_ever_ready and recent > MAX_RESTARTS_BEFORE_BACKOFF:
+        return StopServerDecision(
+            f"{slot.process_title} exited {recent} times during startup: {exit}"
+        )
+    free = _max_restarts_before_backoff(exit, slot)
     if recent <= free:
-        return RestartChild(0.0)
-    return RestartChild(
-        min(MAX_RESTART_DELAY_S, FIRST_RESTART_DELAY_S * 2.0 ** (_failure_streak(slot, now) - free))
+        return RestartChildDecision(0.0)
+    return RestartChildDecision(
+        min(
+            MAX_RESTART_DELAY_S,
+            FIRST_RESTART_DELAY_S * 2.0 ** (_consecutive_failure_count(slot, now) - free),
+        )
     )
 
 
 def _was_killed_externally(exit: ProcessExit, slot: ChildSlot) -> bool:
     """Return True if the process was killed externally, not by the supervisor for hanging."""
-    return exit.signal in EXTERNAL_KILL_SIGNALS and slot.aborted_at is None
+    return exit.signal in EXTERNAL_KILL_SIGNALS and slot.sigabrt_sent_at is None
 
 
-def _undelayed_restart_limit(exit: ProcessExit, slot: ChildSlot) -> int:
+def _max_restarts_before_backoff(exit: ProcessExit, slot: ChildSlot) -> int:
     """Return how often a child may fail in quick succession before its restarts are delayed.
 
     The number depends on whether it was killed externally, and on whether it had finished starting.
     """
     if _was_killed_externally(exit, slot):
-        return MAX_UNDELAYED_STARTUP_KILLS  # limited, because it may be the OOM killer
-    return MAX_UNDELAYED_RESTARTS if slot.ready_at is not None else 1
+        return MAX_STARTUP_KILLS_BEFORE_BACKOFF  # limited, because it may be the OOM killer
+    return MAX_RESTARTS_BEFORE_BACKOFF if slot.ready_at is not None else 1
 
 
 def record_child_failure(exit: ProcessExit, slot: ChildSlot, now: float) -> None:
@@ -92,14 +99,14 @@ def record_child_failure(exit: ProcessExit, slot: ChildSlot, now: float) -> None
         slot.failures.append(now)
 
 
-def _failure_streak(slot: ChildSlot, now: float) -> int:
+def _consecutive_failure_count(slot: ChildSlot, now: float) -> int:
     """Return how many times in a row a child process has failed, including this failure.
 
     A long enough period without a failure resets the count.
     """
     streak, later = 1, now
     for at in reversed(slot.failures):
-        if later - at > FAILURE_WINDOW_S + MAX_RESTART_DELAY_S:
+        if later - at > CRASH_COUNT_WINDOW_S + MAX_RESTART_DELAY_S:
             break
         streak, later = streak + 1, at
     return streak

@@ -35,7 +35,7 @@ COMMAND_SIGNALS: Final = (
 SUPERVISOR_SIGNALS: Final = COMMAND_SIGNALS | {signal.SIGCHLD}
 # A child is stopped only through its stop_fd: signals that a terminal or init system sends to the
 # whole process group must not kill a worker that the supervisor wants to stop gracefully.
-IGNORED_BY_CHILDREN: Final = COMMAND_SIGNALS
+SIGNALS_IGNORED_BY_CHILDREN: Final = COMMAND_SIGNALS
 
 # Makes a child dump its stack and continue; no sipherd timer uses this signal.
 DUMP_STACK_SIGNAL: Final = signal.SIGVTALRM
@@ -45,7 +45,7 @@ _SIGSET_BYTES: Final = 128
 _SIGINFO_BYTES: Final = 128
 # Bytes to read at once from a source that cannot be reread. CPython caches integers up to 256; a
 # larger result would need an allocation, which could fail after the data has been consumed.
-ALLOCATION_FREE_READ_BYTES: Final = 256
+MAX_READ_BYTES_WITHOUT_ALLOCATION: Final = 256
 _PR_SET_PDEATHSIG: Final = 1
 
 
@@ -56,7 +56,7 @@ def block_signals() -> None:
 
 def init_child_signals() -> None:
     """Set a child's signal dispositions, then unblock the signals."""
-    for number in IGNORED_BY_CHILDREN:
+    for number in SIGNALS_IGNORED_BY_CHILDREN:
         signal.signal(number, signal.SIG_IGN)
     signal.signal(signal.SIGCHLD, signal.SIG_DFL)
     signal.pthread_sigmask(signal.SIG_UNBLOCK, SUPERVISOR_SIGNALS)
@@ -88,7 +88,7 @@ class SupervisorPoller:
 
     def __init__(self) -> None:
         self.signal_fd = _signal_fd(SUPERVISOR_SIGNALS)
-        self._siginfo_buffer = bytearray(ALLOCATION_FREE_READ_BYTES)
+        self._siginfo_buffer = bytearray(MAX_READ_BYTES_WITHOUT_ALLOCATION)
         self._buffered_bytes = 0
         self._read_callbacks: dict[int, Callable[[], None]] = {}
         self._poll = select.poll()

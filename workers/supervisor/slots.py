@@ -30,8 +30,8 @@ class ChildSlot:
     generation: int = 0  # worker generation; 0 if it is not a worker
     position_in_generation: int = 0  # within its generation
     is_expected_to_exit: bool = False  # it is expected to exit
-    is_reported_slow: bool = False  # already reported as slow since its last heartbeat
-    aborted_at: float | None = None
+    is_slow_heartbeat_logged: bool = False  # already reported as slow since its last heartbeat
+    sigabrt_sent_at: float | None = None
     respawn_at: float | None = None
     # deadline to exit for its successor; it is killed after that
     exit_deadline: float | None = None

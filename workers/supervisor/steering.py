@@ -12,7 +12,7 @@ import errno
 from collections.abc import Iterable, Sequence
 from typing import TYPE_CHECKING, Final, NamedTuple
 
-from proxy.constants import FNV_OFFSET, FNV_PRIME
+from proxy.constants import FNV_OFFSET_BASIS, FNV_PRIME
 from proxy.shm.shards import SHARD_COUNT
 from workers.system import bpf
 
@@ -23,7 +23,7 @@ if TYPE_CHECKING:
 InstructionOrLabel = tuple[int, int | str, int, int | str] | str  # an instruction or a label
 
 
-class BpfSearchLimits(NamedTuple):
+class BpfCallIdSearchLimits(NamedTuple):
     """Limits on the bytes of a SIP message that the BPF program searches for the Call-ID.
 
     The limits are needed because the kernel restricts the length of a BPF program.
@@ -37,69 +37,83 @@ class BpfSearchLimits(NamedTuple):
 
 
 # Linux before 6.7 takes the second
-SEARCH_LIMITS: Final = (BpfSearchLimits(1_024, 512, 96), BpfSearchLimits(576, 128, 56))
-CALL_ID_PREFIX: Final = b"\r\nCall-ID: "
-SEARCH_START_OFFSET: Final = 64  # bytes skipped: the start line and the first Via
-SEARCH_STRIDE_BYTES: Final = 8  # one of any 8 consecutive offsets has four bytes of the header name
-SEARCH_BLOCK_BYTES: Final = 8 * SEARCH_STRIDE_BYTES
+CALL_ID_SEARCH_LIMIT_CHOICES: Final = (
+    BpfCallIdSearchLimits(1_024, 512, 96),
+    BpfCallIdSearchLimits(576, 128, 56),
+)
+CALL_ID_HEADER_PREFIX: Final = b"\r\nCall-ID: "
+CALL_ID_SEARCH_START_OFFSET: Final = 64  # bytes skipped: the start line and the first Via
+# one of any 8 consecutive offsets has four bytes of the header name
+CALL_ID_SEARCH_STRIDE_BYTES: Final = 8
+CALL_ID_SEARCH_BLOCK_BYTES: Final = 8 * CALL_ID_SEARCH_STRIDE_BYTES
 BPF_WORD_BYTES: Final = 4
-SCRATCH_HASH, SCRATCH_HEADER_OFFSET, SCRATCH_CALL_ID_BYTES = range(3)  # BPF scratch memory cells
+# BPF scratch memory cells
+BPF_CELL_CALL_ID_HASH, BPF_CELL_HEADER_OFFSET, BPF_CELL_CALL_ID_BYTES = range(3)
 INVALID_SOCKET_INDEX: Final = 0xFFFF_FFFF  # not a valid socket index, so the kernel chooses
 
-RETURN_KERNEL_CHOICE: Final = (bpf.RETURN, 0, 0, INVALID_SOCKET_INDEX)
-CALL_ID_PREFIX_WORDS: Final = tuple(
-    bpf.bpf_word(CALL_ID_PREFIX[at : at + BPF_WORD_BYTES]) for at in range(SEARCH_STRIDE_BYTES)
+BPF_LET_KERNEL_CHOOSE_SOCKET: Final = (bpf.RETURN, 0, 0, INVALID_SOCKET_INDEX)
+CALL_ID_HEADER_BPF_WORDS: Final = tuple(
+    bpf.bpf_word(CALL_ID_HEADER_PREFIX[at : at + BPF_WORD_BYTES])
+    for at in range(CALL_ID_SEARCH_STRIDE_BYTES)
 )
 
 
 def build_steering_program(
-    worker_count: int, limits: BpfSearchLimits = SEARCH_LIMITS[0]
+    worker_count: int, limits: BpfCallIdSearchLimits = CALL_ID_SEARCH_LIMIT_CHOICES[0]
 ) -> list[bpf.Instruction]:
     """Build the BPF program that hashes a datagram's Call-ID and returns the index of the worker
     that owns the call.
     """
     if worker_count == 1:
-        return [RETURN_KERNEL_CHOICE]  # only one worker to choose from
+        return [BPF_LET_KERNEL_CHOOSE_SOCKET]  # only one worker to choose from
     code: list[InstructionOrLabel] = [
         (bpf.LOAD_LENGTH, 0, 0, 0),
-        (bpf.JUMP_IF_AT_LEAST, 1, 0, SEARCH_START_OFFSET),
+        (bpf.JUMP_IF_AT_LEAST, 1, 0, CALL_ID_SEARCH_START_OFFSET),
     ]
-    code += [RETURN_KERNEL_CHOICE, (bpf.LOAD, 0, 0, 0)]
+    code += [BPF_LET_KERNEL_CHOOSE_SOCKET, (bpf.LOAD, 0, 0, 0)]
     for method_prefix in (b"REGI", b"OPTI"):
-        code += [(bpf.JUMP_IF_EQUAL, 0, 1, bpf.bpf_word(method_prefix)), RETURN_KERNEL_CHOICE]
-    code += [(bpf.SET_INDEX, 0, 0, SEARCH_START_OFFSET - SEARCH_STRIDE_BYTES)]
+        code += [
+            (bpf.JUMP_IF_EQUAL, 0, 1, bpf.bpf_word(method_prefix)),
+            BPF_LET_KERNEL_CHOOSE_SOCKET,
+        ]
+    code += [(bpf.SET_INDEX, 0, 0, CALL_ID_SEARCH_START_OFFSET - CALL_ID_SEARCH_STRIDE_BYTES)]
     for search, bytes_long in (
-        ("first", limits.max_bytes_from_start - SEARCH_START_OFFSET),
+        ("first", limits.max_bytes_from_start - CALL_ID_SEARCH_START_OFFSET),
         ("second", limits.max_bytes_after_false_match),
     ):
-        code += [*_emit_header_search(search, bytes_long), *_emit_header_name_check()]
-    code += [RETURN_KERNEL_CHOICE, "hash", *_emit_call_id_hash(limits.max_call_id_bytes)]
+        code += [*_bpf_search_call_id_header(search, bytes_long), *_bpf_check_call_id_header_name()]
+    code += [BPF_LET_KERNEL_CHOOSE_SOCKET, "hash", *_bpf_hash_call_id(limits.max_call_id_bytes)]
     code += [(bpf.AND, 0, 0, SHARD_COUNT - 1), (bpf.MODULO, 0, 0, worker_count)]
-    return _resolve_labels([*code, (bpf.RETURN_ACCUMULATOR, 0, 0, 0)])
+    return _resolve_bpf_jump_labels([*code, (bpf.RETURN_ACCUMULATOR, 0, 0, 0)])
 
 
-def _emit_header_search(label: str, search_bytes: int) -> list[InstructionOrLabel]:
+def _bpf_search_call_id_header(label: str, search_bytes: int) -> list[InstructionOrLabel]:
     """Return BPF instructions that search a datagram for a four-byte fragment of the header name
     "Call-ID".
 
     They leave the position of the match in the BPF index register.
     """
     code: list[InstructionOrLabel] = []
-    for block in range(search_bytes // SEARCH_BLOCK_BYTES):
+    for block in range(search_bytes // CALL_ID_SEARCH_BLOCK_BYTES):
         code += [(bpf.LOAD_LENGTH, 0, 0, 0), (bpf.SUBTRACT_INDEX, 0, 0, 0)]
         # a load past the end makes the program return 0
-        enough = SEARCH_STRIDE_BYTES + SEARCH_BLOCK_BYTES + len(CALL_ID_PREFIX)
-        code += [(bpf.JUMP_IF_AT_LEAST, 1, 0, enough), RETURN_KERNEL_CHOICE]
+        enough = (
+            CALL_ID_SEARCH_STRIDE_BYTES + CALL_ID_SEARCH_BLOCK_BYTES + len(CALL_ID_HEADER_PREFIX)
+        )
+        code += [(bpf.JUMP_IF_AT_LEAST, 1, 0, enough), BPF_LET_KERNEL_CHOOSE_SOCKET]
         found = f"{label} {block}"
-        for _ in range(SEARCH_BLOCK_BYTES // SEARCH_STRIDE_BYTES):
-            code += [*_emit_advance(SEARCH_STRIDE_BYTES), (bpf.LOAD_AT_INDEX, 0, 0, 0)]
-            code += [(bpf.JUMP_IF_EQUAL, found, 0, word) for word in CALL_ID_PREFIX_WORDS]
+        for _ in range(CALL_ID_SEARCH_BLOCK_BYTES // CALL_ID_SEARCH_STRIDE_BYTES):
+            code += [
+                *_bpf_advance_offset(CALL_ID_SEARCH_STRIDE_BYTES),
+                (bpf.LOAD_AT_INDEX, 0, 0, 0),
+            ]
+            code += [(bpf.JUMP_IF_EQUAL, found, 0, word) for word in CALL_ID_HEADER_BPF_WORDS]
         # conditional jumps reach at most 255 instructions
         code += [(bpf.JUMP, 0, 0, 1), found, (bpf.JUMP, 0, 0, label)]
-    return [*code, RETURN_KERNEL_CHOICE, label]
+    return [*code, BPF_LET_KERNEL_CHOOSE_SOCKET, label]
 
 
-def _emit_advance(byte_count: int) -> list[InstructionOrLabel]:
+def _bpf_advance_offset(byte_count: int) -> list[InstructionOrLabel]:
     """Return BPF instructions that advance the read position (the index register) by `byte_count`
     bytes.
     """
@@ -110,42 +124,46 @@ def _emit_advance(byte_count: int) -> list[InstructionOrLabel]:
     ]
 
 
-def _emit_header_name_check() -> list[InstructionOrLabel]:
+def _bpf_check_call_id_header_name() -> list[InstructionOrLabel]:
     """Return BPF instructions that check whether a partial match is really the Call-ID header.
 
     They move back to the start of the header name and, if the whole name matches, jump to the label
     "hash".
     """
     code: list[InstructionOrLabel] = []
-    for at, item in enumerate(CALL_ID_PREFIX_WORDS):
-        others = 5 * (len(CALL_ID_PREFIX_WORDS) - at - 1)
-        code += [(bpf.JUMP_IF_EQUAL, 0, 4, item), *_emit_advance(-at), (bpf.JUMP, 0, 0, others)]
-    parts = (0, 4, len(CALL_ID_PREFIX) - BPF_WORD_BYTES)
+    for at, item in enumerate(CALL_ID_HEADER_BPF_WORDS):
+        others = 5 * (len(CALL_ID_HEADER_BPF_WORDS) - at - 1)
+        code += [
+            (bpf.JUMP_IF_EQUAL, 0, 4, item),
+            *_bpf_advance_offset(-at),
+            (bpf.JUMP, 0, 0, others),
+        ]
+    parts = (0, 4, len(CALL_ID_HEADER_PREFIX) - BPF_WORD_BYTES)
     for left, at in zip((4, 2, 0), parts, strict=True):
-        part = bpf.bpf_word(CALL_ID_PREFIX[at : at + BPF_WORD_BYTES])
+        part = bpf.bpf_word(CALL_ID_HEADER_PREFIX[at : at + BPF_WORD_BYTES])
         code += [(bpf.LOAD_AT_INDEX, 0, 0, at), (bpf.JUMP_IF_EQUAL, 0, left + 1, part)]
     return [*code, (bpf.JUMP, 0, 0, "hash")]
 
 
-def _emit_call_id_hash(max_bytes: int) -> list[InstructionOrLabel]:
+def _bpf_hash_call_id(max_bytes: int) -> list[InstructionOrLabel]:
     """Return BPF instructions that hash the Call-ID value, up to a space or the end of the line."""
     code: list[InstructionOrLabel] = [
-        (bpf.STORE_INDEX, 0, 0, SCRATCH_HEADER_OFFSET),
-        (bpf.SET_INDEX, 0, 0, FNV_OFFSET),
+        (bpf.STORE_INDEX, 0, 0, BPF_CELL_HEADER_OFFSET),
+        (bpf.SET_INDEX, 0, 0, FNV_OFFSET_BASIS),
     ]
     for at in range(0, max_bytes, BPF_WORD_BYTES):
         code += [
-            (bpf.STORE_INDEX, 0, 0, SCRATCH_HASH),
-            (bpf.LOAD_INDEX, 0, 0, SCRATCH_HEADER_OFFSET),
+            (bpf.STORE_INDEX, 0, 0, BPF_CELL_CALL_ID_HASH),
+            (bpf.LOAD_INDEX, 0, 0, BPF_CELL_HEADER_OFFSET),
         ]
         code += [
-            (bpf.LOAD_AT_INDEX, 0, 0, len(CALL_ID_PREFIX) + at),
-            (bpf.STORE, 0, 0, SCRATCH_CALL_ID_BYTES),
+            (bpf.LOAD_AT_INDEX, 0, 0, len(CALL_ID_HEADER_PREFIX) + at),
+            (bpf.STORE, 0, 0, BPF_CELL_CALL_ID_BYTES),
         ]
-        code += [(bpf.LOAD_INDEX, 0, 0, SCRATCH_HASH)]
+        code += [(bpf.LOAD_INDEX, 0, 0, BPF_CELL_CALL_ID_HASH)]
         for shift in (24, 16, 8, 0):
             code += [
-                (bpf.LOAD_SCRATCH, 0, 0, SCRATCH_CALL_ID_BYTES),
+                (bpf.LOAD_SCRATCH, 0, 0, BPF_CELL_CALL_ID_BYTES),
                 (bpf.SHIFT_RIGHT, 0, 0, shift),
             ]
             code += [(bpf.AND, 0, 0, 0xFF), (bpf.JUMP_IF_ABOVE, 1, 0, ord(" "))]
@@ -153,14 +171,14 @@ def _emit_call_id_hash(max_bytes: int) -> list[InstructionOrLabel]:
             code += [(bpf.MULTIPLY, 0, 0, FNV_PRIME), (bpf.COPY_TO_INDEX, 0, 0, 0)]
     return [
         *code,
-        RETURN_KERNEL_CHOICE,
+        BPF_LET_KERNEL_CHOOSE_SOCKET,
         "hashed",
         (bpf.LOAD_IMMEDIATE, 0, 0, 0),
         (bpf.ADD_INDEX, 0, 0, 0),
     ]
 
 
-def _resolve_labels(code: Sequence[InstructionOrLabel]) -> list[bpf.Instruction]:
+def _resolve_bpf_jump_labels(code: Sequence[InstructionOrLabel]) -> list[bpf.Instruction]:
     """Replace the jump labels in a BPF program with relative offsets, and return the plain
     instructions.
     """
@@ -198,12 +216,12 @@ def _attach_steering_program(fd: int, worker_count: int) -> None:
     If the kernel rejects the program as too large, a version that searches fewer bytes of each
     datagram is tried.
     """
-    for limits in SEARCH_LIMITS:
+    for limits in CALL_ID_SEARCH_LIMIT_CHOICES:
         try:
             bpf.attach_bpf_program(
                 fd, bpf.SO_ATTACH_REUSEPORT_CBPF, build_steering_program(worker_count, limits)
             )
             return
         except OSError as error:
-            if error.errno != errno.ENOMEM or limits is SEARCH_LIMITS[-1]:
+            if error.errno != errno.ENOMEM or limits is CALL_ID_SEARCH_LIMIT_CHOICES[-1]:
                 raise

@@ -14,7 +14,7 @@ T = TypeVar("T")
 
 
 @dataclass(frozen=True, slots=True)
-class WaitUntil:
+class WaitCondition:
     """A condition that a reload or an upgrade waits for by yielding this object.
 
     The generator is resumed with True when the condition holds, or with False on timeout.
@@ -27,4 +27,4 @@ class WaitUntil:
     poll_interval_s: float = NO_DEADLINE  # polling interval if nothing else wakes the supervisor
 
 
-ProcedureSteps = Generator[WaitUntil, bool, T]
+ProcedureGenerator = Generator[WaitCondition, bool, T]

@@ -17,7 +17,7 @@ from workers.supervisor.slots import ProcessExit
 from workers.system import priority
 
 # Exceptions that mean a resource shortage; without memory the interpreter itself may fail.
-SYSTEM_ERRORS: Final = (OSError, MemoryError, SystemError)
+RESOURCE_SHORTAGE_ERRORS: Final = (OSError, MemoryError, SystemError)
 _CRASH_EXIT_STATUS: Final = int(ExitCode.CRASHED)
 
 
@@ -69,7 +69,7 @@ class RealSystemCalls:
                 os.write(ack_write_fd, b"1")
             else:
                 os.close(ack_write_fd)
-                status = _run_after_parent_ack(ack_read_fd, child, parent)
+                status = _run_child_once_parent_confirms(ack_read_fd, child, parent)
         finally:
             if pid == 0:
                 os._exit(status)  # on any exception too: never unwind into the parent's frames
@@ -100,7 +100,7 @@ class RealSystemCalls:
             os.waitpid(found.si_pid, os.WNOHANG)  # reap only after the exit has been recorded
 
 
-def _run_after_parent_ack(ack_fd: int, child: Callable[[], int], parent: int) -> int:
+def _run_child_once_parent_confirms(ack_fd: int, child: Callable[[], int], parent: int) -> int:
     ack = os.read(ack_fd, 1)
     os.close(ack_fd)
     if not ack:

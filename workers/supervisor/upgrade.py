@@ -22,8 +22,8 @@ from workers.runtime.child import BOOT_DEADLINE_S
 from workers.supervisor.generations import wake_child
 from workers.supervisor.reload import target_worker_count
 from workers.supervisor.slots import ChildProcesses, ChildSlot, ProcessExit
-from workers.supervisor.steps import ProcedureSteps, WaitUntil
-from workers.supervisor.system import SYSTEM_ERRORS, describe_error
+from workers.supervisor.steps import ProcedureGenerator, WaitCondition
+from workers.supervisor.system import RESOURCE_SHORTAGE_ERRORS, describe_error
 from workers.supervisor.upgrade_environment import DRY_RUN_ENV_VAR
 from workers.supervisor.upgrade_restore import build_upgrade_state
 from workers.supervisor.upgrade_state import (
@@ -44,7 +44,7 @@ if TYPE_CHECKING:
 DRY_RUN_TIMEOUT_S: Final = 120.0  # dry run timeout; it can be slow on a busy machine
 # generous, because there is no alternative to the rollback
 ROLLBACK_DRY_RUN_TIMEOUT_S: Final = 600.0
-MAX_ERROR_LENGTH: Final = 600
+MAX_ERROR_MESSAGE_CHARS: Final = 600
 
 
 @dataclass(frozen=True, slots=True)
@@ -63,7 +63,7 @@ class LiveUpgradeProcedure:
 
     # -- the old version ---------------------------------------------------------------------------
 
-    def dry_run_and_exec(self) -> ProcedureSteps[None]:
+    def dry_run_and_exec(self) -> ProcedureGenerator[None]:
         """Begin a live upgrade: test the installed program version, then exec it.
 
         The test is a dry run of the takeover in a separate process. If it fails, the error is
@@ -72,21 +72,23 @@ class LiveUpgradeProcedure:
         resources, log = self.resources, self.resources.log
         try:
             version = yield from self._dry_run(
-                resources.program_history.command, self._build_upgrade_state(), DRY_RUN_TIMEOUT_S
+                resources.live_upgrade_history.command,
+                self._build_upgrade_state(),
+                DRY_RUN_TIMEOUT_S,
             )
             log.notice("upgrading", version=VERSION, to=version)
             exec_with_state(
-                resources.program_history.command,
+                resources.live_upgrade_history.command,
                 self._build_upgrade_state(),
                 resources.systemd_notifier.environment,
             )
-        except (SipherdError, *SYSTEM_ERRORS) as error:
+        except (SipherdError, *RESOURCE_SHORTAGE_ERRORS) as error:
             log.error("upgrade refused", reason=describe_error(error), version=VERSION)
             self._increment_counter(counters.UPGRADES_REFUSED)
 
     def _dry_run(
         self, program: ProgramCommand, state: UpgradeState, timeout_s: float
-    ) -> ProcedureSteps[str]:
+    ) -> ProcedureGenerator[str]:
         """Test in a separate process whether another program version could take over this server.
 
         Return the version that it reports, or raise `SipherdError` if the test fails.
@@ -104,14 +106,14 @@ class LiveUpgradeProcedure:
 
     # -- the new version ---------------------------------------------------------------------------
 
-    def finish_in_new_version(self) -> ProcedureSteps[None]:
+    def finish_in_new_version(self) -> ProcedureGenerator[None]:
         """Complete a live upgrade after the exec, by replacing the old version's child processes.
 
         If a new child fails to start, the upgrade is rolled back. Do nothing if this program was
         not started by an upgrade.
         """
-        resources, history = self.resources, self.resources.program_history
-        if history.received_state is None:
+        resources, history = self.resources, self.resources.live_upgrade_history
+        if history.inherited_upgrade_state is None:
             return
         if history.rollback_reason:
             resources.log.error("upgrade failed", reason=history.rollback_reason, version=VERSION)
@@ -129,33 +131,34 @@ class LiveUpgradeProcedure:
                 )
                 self._increment_counter(counters.UPGRADES)
         except SipherdError as error:
-            yield from self._roll_back(history.received_state, str(error))
-        history.received_state = None
+            yield from self._roll_back(history.inherited_upgrade_state, str(error))
+        history.inherited_upgrade_state = None
         if before is not None:
             os.close(before.revision_board_fd)
             # the previous version, which may have needed it, cannot return
             unset_pure_python_env_var()
             resources.systemd_notifier.notify_ready(f"running, version {VERSION}")
 
-    def _replace_all_children(self) -> ProcedureSteps[None]:
+    def _replace_all_children(self) -> ProcedureGenerator[None]:
         """Replace all children with processes of this version.
 
         Roles that are new in this version start first, because they replace nothing. Then come the
         workers, as one generation, and then the other children one at a time.
         """
-        while left := [slot for slot in self.slots if not self._needs_no_replacement(slot)]:
+        while left := [slot for slot in self.slots if not self._is_child_upgrade_done(slot)]:
             slot = min(
-                left, key=lambda slot: (not self._runs_this_version(slot), not slot.generation)
+                left,
+                key=lambda slot: (not self._child_runs_current_version(slot), not slot.generation),
             )
-            if slot.generation and not self._runs_this_version(slot):
+            if slot.generation and not self._child_runs_current_version(slot):
                 yield from self._replace_workers()
             else:
                 yield from self._replace_child(slot)
 
-    def _runs_this_version(self, slot: ChildSlot) -> bool:
-        return slot.program_number == self.resources.program_history.program_count
+    def _child_runs_current_version(self, slot: ChildSlot) -> bool:
+        return slot.program_number == self.resources.live_upgrade_history.current_program_number
 
-    def _needs_no_replacement(self, slot: ChildSlot) -> bool:
+    def _is_child_upgrade_done(self, slot: ChildSlot) -> bool:
         """Return True if a live upgrade does not need to replace this child process, or has already
         done so.
 
@@ -164,23 +167,23 @@ class LiveUpgradeProcedure:
         """
         stays = (
             slot.ready_at is not None
-            if self._runs_this_version(slot)
+            if self._child_runs_current_version(slot)
             else slot.role == STREAMS_ROLE
         )
         return stays or slot.is_expected_to_exit
 
-    def _replace_workers(self) -> ProcedureSteps[None]:
+    def _replace_workers(self) -> ProcedureGenerator[None]:
         """Replace the workers with a new generation of the configured size."""
         generations, config = self.generations, self.resources.config
         # old generations may have to be cut short first
-        yield WaitUntil(lambda: generations.can_start_generation)
+        yield WaitCondition(lambda: generations.can_start_generation)
         count = target_worker_count(config, len(generations.serving.slots))
         generations.start_generation("upgrade", count, config.listen.udp)
-        yield WaitUntil(lambda: generations.incoming is None)
-        if generations.abandon_reason:
-            raise SipherdError(f"new workers: {generations.abandon_reason}")
+        yield WaitCondition(lambda: generations.starting_generation is None)
+        if generations.new_generation_abort_reason:
+            raise SipherdError(f"new workers: {generations.new_generation_abort_reason}")
 
-    def _replace_child(self, slot: ChildSlot) -> ProcedureSteps[None]:
+    def _replace_child(self, slot: ChildSlot) -> ProcedureGenerator[None]:
         """Replace one child process with a process of the new program version, and wait for it.
 
         The old process, if there is one, is stopped first. Raise SipherdError if the new one does
@@ -188,24 +191,24 @@ class LiveUpgradeProcedure:
         """
         grace_s = slot.spec.shutdown_grace_s + slot.spec.upgrade_grace_s
         now = self.validation_process.system.now()
-        if slot.pid and not self._runs_this_version(slot):
+        if slot.pid and not self._child_runs_current_version(slot):
             wake_child(slot)
             slot.exit_deadline = now + grace_s
         # the old process failed; that says nothing about the new one
-        elif not self._runs_this_version(slot):
+        elif not self._child_runs_current_version(slot):
             slot.respawn_at = now
         within_s = grace_s + 2 * BOOT_DEADLINE_S
-        yield WaitUntil(
+        yield WaitCondition(
             lambda: (
-                self._needs_no_replacement(slot)
-                or (self._runs_this_version(slot) and slot.is_in_restart_backoff)
+                self._is_child_upgrade_done(slot)
+                or (self._child_runs_current_version(slot) and slot.is_in_restart_backoff)
             ),
             within_s,
         )
-        if not self._needs_no_replacement(slot):
+        if not self._is_child_upgrade_done(slot):
             raise SipherdError(f"{slot.process_title} could not start")
 
-    def _roll_back(self, received_state: UpgradeState, reason: str) -> ProcedureSteps[None]:
+    def _roll_back(self, received_state: UpgradeState, reason: str) -> ProcedureGenerator[None]:
         """Undo a failed live upgrade by exec'ing the previous program version. Return only if that
         is impossible.
         """
@@ -228,7 +231,7 @@ class LiveUpgradeProcedure:
                     self.resources.tables.process_table.release_row(slot.row)
             state = build_rollback_state(self._build_upgrade_state(), received_state, failure)
             exec_with_state(program, state, self.resources.systemd_notifier.environment)
-        except (SipherdError, *SYSTEM_ERRORS) as error:
+        except (SipherdError, *RESOURCE_SHORTAGE_ERRORS) as error:
             log.error("upgrade not undone", reason=describe_error(error))
 
     def _increment_counter(self, counter_index: int) -> None:
@@ -253,7 +256,7 @@ def parse_dry_run_result(exit: ProcessExit, lines: list[str]) -> str:
     """
     last = lines[-1] if lines else "no output"
     if exit.code != 0:
-        raise SipherdError(f"{last[-MAX_ERROR_LENGTH:]} ({exit})")
+        raise SipherdError(f"{last[-MAX_ERROR_MESSAGE_CHARS:]} ({exit})")
     try:
         return str(orjson.loads(last)["version"])
     except (orjson.JSONDecodeError, KeyError, TypeError):

@@ -16,7 +16,7 @@ from workers.runtime.child import ChildSpec
 from workers.runtime.log_levels import SharedLogLevels
 from workers.runtime.logs import LogPipe, LogSink
 from workers.runtime.mailbox import Mailbox
-from workers.runtime.revision import ConfigRevision, ConfigRevisionBoard
+from workers.runtime.revision import ConfigRevision, SharedConfigReloadState
 from workers.settings.policy_script import compile_script
 from workers.settings.reloadable import restart_only_settings, restart_required_errors
 from workers.settings.sections import Config
@@ -26,13 +26,13 @@ from workers.supervisor.slots import ChildProcesses, ChildSlot, WorkerGeneration
 from workers.supervisor.sockets import ReuseportSocketGroup, adopt_inherited_socket_group
 from workers.supervisor.systemd import SystemdNotifier
 from workers.supervisor.upgrade_state import (
-    BASELINE_COUNTER_NAMES,
+    COUNTER_NAMES_IN_V0_1,
     FORMAT_VERSION,
     IPC_VERSION,
+    LiveUpgradeHistory,
     PreviousProgram,
-    ProgramHistory,
     SavedChild,
-    SavedGeneration,
+    SavedWorkerGeneration,
     UpgradeState,
 )
 from workers.tables.file_specs import SharedFileOpenContext
@@ -40,11 +40,11 @@ from workers.tables.inherited import inherit_tables, mapped_files
 from workers.tables.runtime_dir import load_or_create_node_secret
 from workers.tables.streams import STREAMS_ROLE, StreamTables
 
-LOG_LEVELS_FD_KEY: Final = "levels"
-LOOKUPS_MAILBOX_KEY: Final = "lookups"
-CLUSTERER_MAILBOX_KEY: Final = "orders"
-INBOX_EVENTFDS_KEY: Final = "inboxes"
-READER_EVENTFDS_KEY: Final = "readers"
+LOG_LEVELS_FD_STATE_KEY: Final = "levels"
+LOOKUPS_MAILBOX_STATE_KEY: Final = "lookups"
+CLUSTERER_MAILBOX_STATE_KEY: Final = "orders"
+INBOX_EVENTFDS_STATE_KEY: Final = "inboxes"
+CHANGE_READER_EVENTFDS_STATE_KEY: Final = "readers"
 
 
 def build_rollback_target(resources: SupervisorResources) -> PreviousProgram:
@@ -55,10 +55,10 @@ def build_rollback_target(resources: SupervisorResources) -> PreviousProgram:
     """
     edition = ConfigRevision(resources.config, resources.policy_bytecode)
     return PreviousProgram(
-        program_number=resources.program_history.program_count,
-        command=resources.program_history.resolved_command,
+        program_number=resources.live_upgrade_history.current_program_number,
+        command=resources.live_upgrade_history.resolved_command,
         config_revision=base64.b64encode(edition.to_bytes()).decode(),
-        revision_board_fd=resources.revision_board.fd,
+        revision_board_fd=resources.config_reload_state.fd,
     )
 
 
@@ -68,12 +68,12 @@ def build_upgrade_state(
     """Build the `UpgradeState` to hand over to the next program version."""
     files = {name: arena.descriptor for name, arena in mapped_files(resources.tables).items()}
     events = {
-        INBOX_EVENTFDS_KEY: tuple(resources.inbox_eventfds),
-        READER_EVENTFDS_KEY: tuple(resources.reader_eventfds),
+        INBOX_EVENTFDS_STATE_KEY: tuple(resources.inbox_eventfds),
+        CHANGE_READER_EVENTFDS_STATE_KEY: tuple(resources.change_reader_eventfds),
     }
     for name, mailbox in (
-        (LOOKUPS_MAILBOX_KEY, resources.lookups_mailbox),
-        (CLUSTERER_MAILBOX_KEY, resources.clusterer_mailbox),
+        (LOOKUPS_MAILBOX_STATE_KEY, resources.lookups_mailbox),
+        (CLUSTERER_MAILBOX_STATE_KEY, resources.clusterer_mailbox),
     ):
         if mailbox is not None:
             files[name], eventfd = mailbox.fds
@@ -87,19 +87,19 @@ def build_upgrade_state(
         format_version=FORMAT_VERSION,
         ipc_version=IPC_VERSION,
         pid=os.getpid(),
-        program_number=resources.program_history.program_count + 1,
-        command=resources.program_history.command,
-        rollback_target=resources.program_history.rollback_target
+        program_number=resources.live_upgrade_history.current_program_number + 1,
+        command=resources.live_upgrade_history.command,
+        rollback_target=resources.live_upgrade_history.rollback_target
         or build_rollback_target(resources),
         restored_program=None,
         rollback_reason="",
         is_reload_pending=is_reload_pending,
         settings=restart_only_settings(resources.config),
-        counters=BASELINE_COUNTER_NAMES,
-        revision_number=resources.revision_board.committed_revision_number,
+        counters=COUNTER_NAMES_IN_V0_1,
+        revision_number=resources.config_reload_state.committed_revision_number,
         nice=resources.child_nice_value,
         lock_fd=resources.lock_fd,
-        files={**files, LOG_LEVELS_FD_KEY: log_output.log_levels.fd},
+        files={**files, LOG_LEVELS_FD_STATE_KEY: log_output.log_levels.fd},
         sockets={str(item): tuple(group.fds) for item, group in resources.socket_groups.items()},
         eventfds=events,
         pipes={
@@ -108,7 +108,7 @@ def build_upgrade_state(
             "ready": resources.readiness_pipe,
         },
         children=tuple(map(SavedChild.model_validate, children.slots)),
-        generations=tuple(map(SavedGeneration.model_validate, children.generations)),
+        generations=tuple(map(SavedWorkerGeneration.model_validate, children.generations)),
         log_backlog=log_output.sink.backlog.decode("latin-1"),
         streams={} if streams is None else streams.listener_descriptors(),
     )
@@ -126,46 +126,46 @@ def adopt_inherited_resources(
         raise SipherdError(f"{config.path}: {'; '.join(differences)}")
     log_output = _adopt_log_output(config, upgrade_state)
     log = log_output.create_supervisor_log()
-    board, script = _adopt_revision(config, upgrade_state)
+    board, script = _adopt_config_revision(config, upgrade_state)
     return SupervisorResources(
         config=config,
         log_output=log_output,
         log=log,
         lock_fd=upgrade_state.lock_fd,
         socket_groups=_adopt_socket_groups(upgrade_state),
-        inbox_eventfds=list(upgrade_state.eventfds[INBOX_EVENTFDS_KEY]),
-        lookups_mailbox=_adopt_mailbox(upgrade_state, LOOKUPS_MAILBOX_KEY),
-        clusterer_mailbox=_adopt_mailbox(upgrade_state, CLUSTERER_MAILBOX_KEY),
+        inbox_eventfds=list(upgrade_state.eventfds[INBOX_EVENTFDS_STATE_KEY]),
+        lookups_mailbox=_adopt_mailbox(upgrade_state, LOOKUPS_MAILBOX_STATE_KEY),
+        clusterer_mailbox=_adopt_mailbox(upgrade_state, CLUSTERER_MAILBOX_STATE_KEY),
         stream_tables=_adopt_stream_tables(config, upgrade_state),
-        reader_eventfds=list(upgrade_state.eventfds[READER_EVENTFDS_KEY]),
+        change_reader_eventfds=list(upgrade_state.eventfds[CHANGE_READER_EVENTFDS_STATE_KEY]),
         tables=inherit_tables(upgrade_state.files, SharedFileOpenContext(directory, config, log)),
         secret=load_or_create_node_secret(config),
         liveness_pipe=upgrade_state.pipes["life"],
         child_nice_value=upgrade_state.nice,
         readiness_pipe=upgrade_state.pipes["ready"],
         policy_bytecode=script,
-        revision_board=board,
+        config_reload_state=board,
         systemd_notifier=systemd_notifier,
-        program_history=ProgramHistory.from_upgrade_state(upgrade_state),
+        live_upgrade_history=LiveUpgradeHistory.from_upgrade_state(upgrade_state),
     )
 
 
-def _adopt_revision(
+def _adopt_config_revision(
     config: Config, upgrade_state: UpgradeState
-) -> tuple[ConfigRevisionBoard, bytes]:
+) -> tuple[SharedConfigReloadState, bytes]:
     """Return the shared memory that coordinates reloads, and the compiled policy, after an upgrade
     or rollback.
 
-    Each program version has its own `ConfigRevisionBoard`, so a reload does not affect the children
-    that still run the other version.
+    Each program version has its own `SharedConfigReloadState`, so a reload does not affect the
+    children that still run the other version.
     """
     if upgrade_state.restored_program is not None:
-        return ConfigRevisionBoard(
+        return SharedConfigReloadState(
             fd=upgrade_state.restored_program.revision_board_fd
         ), decode_saved_config_revision(upgrade_state.restored_program).policy_bytecode
-    board = ConfigRevisionBoard(first=upgrade_state.revision_number + 1)
+    board = SharedConfigReloadState(first=upgrade_state.revision_number + 1)
     if upgrade_state.rollback_target is not None:
-        previous_board = ConfigRevisionBoard(fd=upgrade_state.rollback_target.revision_board_fd)
+        previous_board = SharedConfigReloadState(fd=upgrade_state.rollback_target.revision_board_fd)
         # some old children run on for long, with their current revision
         for child in upgrade_state.children:
             board.set_active_revision(child.row, previous_board.get_active_revision(child.row))
@@ -181,7 +181,7 @@ def decode_saved_config_revision(program: PreviousProgram) -> ConfigRevision:
 
 
 def _adopt_log_output(config: Config, upgrade_state: UpgradeState) -> LogOutput:
-    page = SharedLogLevels(fd=upgrade_state.files[LOG_LEVELS_FD_KEY])
+    page = SharedLogLevels(fd=upgrade_state.files[LOG_LEVELS_FD_STATE_KEY])
     sink = LogSink(config.log.file, upgrade_state.log_backlog.encode("latin-1"))
     return LogOutput(page, LogPipe(upgrade_state.pipes["log"]), sink, config.log.format == "json")
 
@@ -236,11 +236,13 @@ def adopt_inherited_children(
         # A failure here rolls back the upgrade (upgrade.py) instead of stopping the server.
         slots.append(ChildSlot(spec, index, new_row, was_ever_ready=True, respawn_at=0.0))
     return ChildProcesses(
-        slots, [_restore_generation(saved, slots) for saved in upgrade_state.generations]
+        slots, [_restore_worker_generation(saved, slots) for saved in upgrade_state.generations]
     )
 
 
-def _restore_generation(saved: SavedGeneration, slots: Sequence[ChildSlot]) -> WorkerGeneration:
+def _restore_worker_generation(
+    saved: SavedWorkerGeneration, slots: Sequence[ChildSlot]
+) -> WorkerGeneration:
     child_slots = [slot for slot in slots if slot.generation == saved.number]
     endpoints = tuple(map(parse_endpoint, saved.endpoints))
     return WorkerGeneration(**{**dict(saved), "endpoints": endpoints}, slots=child_slots)

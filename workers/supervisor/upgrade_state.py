@@ -18,7 +18,7 @@ from pydantic import BaseModel, BeforeValidator, ConfigDict, Field, ValidationEr
 from proxy.errors import SipherdError
 from proxy.limits import counters
 from workers.supervisor.slots import WorkerGenerationState
-from workers.supervisor.upgrade_environment import DRY_RUN_ENV_VAR, HANDOVER_ENV_VAR
+from workers.supervisor.upgrade_environment import DRY_RUN_ENV_VAR, UPGRADE_STATE_FD_ENV_VAR
 from workers.system import priority
 from workers.system.version import VERSION
 
@@ -29,7 +29,7 @@ IPC_VERSION: Final = 2
 MAX_STATE_BYTES: Final = 64 << 20
 # The counters of version 0.1.0. A version refuses to take over if the state names a counter that it
 # lacks.
-BASELINE_COUNTER_NAMES: Final = counters.COUNTER_NAMES[:163]
+COUNTER_NAMES_IN_V0_1: Final = counters.COUNTER_NAMES[:163]
 
 
 class UpgradeStateModel(BaseModel):
@@ -113,7 +113,7 @@ class SavedChild(UpgradeStateModel):
     failures: tuple[float, ...]
 
 
-class SavedGeneration(UpgradeStateModel):
+class SavedWorkerGeneration(UpgradeStateModel):
     """The fields of a `WorkerGeneration` that are handed to the new program in a live upgrade.
 
     Its workers are the `SavedChild` entries whose `generation` equals this object's `number`.
@@ -161,7 +161,7 @@ class UpgradeState(UpgradeStateModel):
     eventfds: Annotated[dict[str, tuple[int, ...]], Field(alias="events")]
     pipes: dict[str, tuple[int, int]]
     children: tuple[SavedChild, ...]
-    generations: tuple[SavedGeneration, ...]  # the serving one is last
+    generations: tuple[SavedWorkerGeneration, ...]  # the serving one is last
     log_backlog: Annotated[str, Field(alias="backlog")]  # unwritten log lines
     streams: dict[str, int] = Field(default_factory=dict)  # stream listeners' descriptors
 
@@ -233,7 +233,12 @@ def exec_with_state(
     made inheritable. The state is passed in a memfd.
     """
     fd, kept_fds = write_upgrade_state(state), [*chain(*state.fds_to_keep_open().values())]
-    variables = {**os.environ, **environment, HANDOVER_ENV_VAR: str(fd), "PYTHONPATH": program.path}
+    variables = {
+        **os.environ,
+        **environment,
+        UPGRADE_STATE_FD_ENV_VAR: str(fd),
+        "PYTHONPATH": program.path,
+    }
     if not program.path:
         del variables["PYTHONPATH"]
     priority.restore_priority(state.nice)  # loading a program is not urgent
@@ -251,7 +256,7 @@ def exec_with_state(
 def read_upgrade_state(environment: MutableMapping[str, str]) -> UpgradeState:
     """Read the upgrade state passed to this process, checking only its format and PID."""
     try:
-        fd = int(environment[HANDOVER_ENV_VAR])
+        fd = int(environment[UPGRADE_STATE_FD_ENV_VAR])
         data = os.pread(fd, MAX_STATE_BYTES, 0)
         handover = UpgradeState.model_validate_json(data)
     except (OSError, ValueError) as error:
@@ -269,7 +274,7 @@ def accept_upgrade_state(
 
     Those that are no longer needed are closed, and the rest are marked close-on-exec again.
     """
-    os.close(int(environment.pop(HANDOVER_ENV_VAR)))
+    os.close(int(environment.pop(UPGRADE_STATE_FD_ENV_VAR)))
     mapped = upgrade_state.files.values()  # mapping these has duplicated their descriptors
     for fd in chain(*upgrade_state.fds_to_keep_open().values()):
         if fd in mapped:
@@ -283,8 +288,8 @@ def build_rollback_state(
 ) -> UpgradeState:
     """Build the state to hand back to the previous program version when an upgrade has failed.
 
-    `received_state` came from the previous version. The result contains only what that version
-    supports: its settings and counters, and its kinds of child process and eventfd.
+    `inherited_upgrade_state` came from the previous version. The result contains only what that
+    version supports: its settings and counters, and its kinds of child process and eventfd.
     """
     before = received_state.rollback_target
     assert before is not None
@@ -305,28 +310,32 @@ def build_rollback_state(
 
 
 @dataclass(slots=True)
-class ProgramHistory:
+class LiveUpgradeHistory:
     """The supervisor's record of live upgrades: the running program and the one it replaced.
 
     It provides the command for the next upgrade and the information needed for a rollback.
     """
 
-    program_count: int = 1  # how many programs have run in this process
+    current_program_number: int = 1  # how many programs have run in this process
     command: ProgramCommand = field(default_factory=ProgramCommand.from_current_process)
     resolved_command: ProgramCommand = field(
         default_factory=lambda: ProgramCommand.from_current_process().with_symlinks_resolved()
     )
     # state handed over, kept until all children are replaced
-    received_state: UpgradeState | None = None
+    inherited_upgrade_state: UpgradeState | None = None
     rollback_reason: str = ""  # reason for a rollback to this version
 
     @property
     def rollback_target(self) -> PreviousProgram | None:
         """The program version to return to if the upgrade fails, or None if there is none."""
-        return None if self.received_state is None else self.received_state.rollback_target
+        return (
+            None
+            if self.inherited_upgrade_state is None
+            else self.inherited_upgrade_state.rollback_target
+        )
 
     @classmethod
-    def from_upgrade_state(cls, state: UpgradeState) -> ProgramHistory:
+    def from_upgrade_state(cls, state: UpgradeState) -> LiveUpgradeHistory:
         """Create the supervisor's record of live upgrades from the state that the previous program
         handed over in an upgrade or rollback.
         """
@@ -339,6 +348,6 @@ class ProgramHistory:
         return cls(
             state.program_number,
             command,
-            received_state=state,
+            inherited_upgrade_state=state,
             rollback_reason=state.rollback_reason,
         )

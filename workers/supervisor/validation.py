@@ -10,8 +10,8 @@ from typing import TYPE_CHECKING, Final
 
 from proxy.errors import SipherdError
 from workers.supervisor import signals
-from workers.supervisor.steps import ProcedureSteps, WaitUntil
-from workers.supervisor.system import SYSTEM_ERRORS, describe_error
+from workers.supervisor.steps import ProcedureGenerator, WaitCondition
+from workers.supervisor.system import RESOURCE_SHORTAGE_ERRORS, describe_error
 
 if TYPE_CHECKING:
     from workers.supervisor.slots import ProcessExit
@@ -38,7 +38,7 @@ class ValidationProcess:
 
     def run(
         self, validate: Callable[[int], int], timeout_s: float, idle_priority_s: float = 0.0
-    ) -> ProcedureSteps[tuple[ProcessExit, list[str]]]:
+    ) -> ProcedureGenerator[tuple[ProcessExit, list[str]]]:
         """Run `validate` in a forked process; return its exit status and the lines it wrote.
 
         The process may run at idle priority for `idle_priority_s`. After `timeout_s` it is killed
@@ -47,11 +47,11 @@ class ValidationProcess:
         output_fd, write = os.pipe2(os.O_CLOEXEC | os.O_NONBLOCK)
         try:
             self._fork(validate, write)
-            if idle_priority_s and not (yield WaitUntil(self._has_exited, idle_priority_s)):
+            if idle_priority_s and not (yield WaitCondition(self._has_exited, idle_priority_s)):
                 self.system.restore_normal_priority(self._pid)
-            if not (yield WaitUntil(self._has_exited, timeout_s - idle_priority_s)):
+            if not (yield WaitCondition(self._has_exited, timeout_s - idle_priority_s)):
                 self.kill()
-                yield WaitUntil(self._has_exited)
+                yield WaitCondition(self._has_exited)
                 raise SipherdError(f"validation timed out after {timeout_s:.0f} s")
             assert self._exit_status is not None
             return self._exit_status, _read_output_lines(output_fd)
@@ -63,7 +63,7 @@ class ValidationProcess:
         self._exit_status = None
         try:
             self._pid = self.system.fork(partial(run_validation, validate, report_fd))
-        except SYSTEM_ERRORS as error:
+        except RESOURCE_SHORTAGE_ERRORS as error:
             reason = f"cannot fork the validation process: {describe_error(error)}"
             raise SipherdError(reason) from None
         finally:

@@ -31,7 +31,7 @@ IFA_ADDRESS: Final = 1
 IFA_LOCAL: Final = 2
 IFA_FLAGS: Final = 8
 UNUSABLE_ADDRESS_FLAGS: Final = 0x08 | 0x40  # IFA_F_DADFAILED, IFA_F_TENTATIVE
-UP_AND_RUNNING: Final = 0x1 | 0x40  # IFF_UP, IFF_RUNNING
+IFF_UP_AND_RUNNING: Final = 0x1 | 0x40  # IFF_UP, IFF_RUNNING
 
 _NLMSGHDR: Final = struct.Struct("=IHHII")  # length, type, flags, sequence, port
 _IFADDRMSG: Final = struct.Struct("=BBBBI")  # family, prefix, flags, scope, interface
@@ -39,8 +39,9 @@ _IFINFOMSG: Final = struct.Struct("=BBHiII")  # family, -, type, interface, flag
 _RTATTR: Final = struct.Struct("=HH")  # length, type
 _DUMP_REQUEST_TYPES: Final = (RTM_GETLINK, RTM_GETADDR)
 RECEIVE_BUFFER_BYTES: Final = 65_536
-MAX_MESSAGES_PER_READ: Final = 64  # maximum read per loop iteration
-MAX_DISCARDED_MESSAGES: Final = 10_000  # maximum number of messages discarded before a dump
+MAX_NETLINK_MESSAGES_PER_READ: Final = 64  # maximum read per loop iteration
+# maximum number of messages discarded before a dump
+MAX_MESSAGES_DISCARDED_BEFORE_DUMP: Final = 10_000
 
 Address = ipaddress.IPv4Address | ipaddress.IPv6Address
 Network = ipaddress.IPv4Network | ipaddress.IPv6Network
@@ -50,23 +51,23 @@ class LocalAddressTable:
     """Local addresses and link states, built from netlink messages; performs no I/O."""
 
     def __init__(self) -> None:
-        self._is_link_up: dict[int, bool] = {}  # interface: is it up and running
+        self._link_state_by_interface: dict[int, bool] = {}  # interface: is it up and running
         # By interface. It may have an address several times, each with another prefix.
-        self._addresses: dict[int, dict[Address, set[int]]] = {}
-        self._pending_dumps: list[int] = []  # pending dumps, the current one first
-        self._sequence = 0
+        self._addresses_by_interface: dict[int, dict[Address, set[int]]] = {}
+        self._pending_netlink_dumps: list[int] = []  # pending dumps, the current one first
+        self._netlink_sequence_number = 0
         self._is_dump_interrupted = False
         self.has_failed = False  # the dump failed and must be requested again
 
-    def start_dump(self) -> None:
+    def start_netlink_dump(self) -> None:
         """Clear the table and prepare to fetch all interfaces and addresses from the kernel again.
 
         The caller must then send the netlink request that `build_dump_request()` returns.
         """
-        self._is_link_up.clear()
-        self._addresses.clear()
-        self._pending_dumps = list(_DUMP_REQUEST_TYPES)
-        self._sequence += 1
+        self._link_state_by_interface.clear()
+        self._addresses_by_interface.clear()
+        self._pending_netlink_dumps = list(_DUMP_REQUEST_TYPES)
+        self._netlink_sequence_number += 1
         self._is_dump_interrupted = self.has_failed = False
 
     @property
@@ -75,32 +76,37 @@ class LocalAddressTable:
 
         Until then, addresses may be missing from the table.
         """
-        return self._sequence > 0 and not self._pending_dumps
+        return self._netlink_sequence_number > 0 and not self._pending_netlink_dumps
 
     def build_dump_request(self) -> bytes:
         """Build the next netlink request for the kernel's list of interfaces or addresses."""
         body = _IFINFOMSG.pack(0, 0, 0, 0, 0, 0)
         length = _NLMSGHDR.size + len(body)
         flags = NLM_F_REQUEST | NLM_F_DUMP
-        return _NLMSGHDR.pack(length, self._pending_dumps[0], flags, self._sequence, 0) + body
+        return (
+            _NLMSGHDR.pack(
+                length, self._pending_netlink_dumps[0], flags, self._netlink_sequence_number, 0
+            )
+            + body
+        )
 
     def has_address(self, address: Address) -> bool:
         """Return True if an address is usable on this machine."""
         return any(
-            address in addresses and self._is_link_up.get(interface, False)
-            for interface, addresses in self._addresses.items()
+            address in addresses and self._link_state_by_interface.get(interface, False)
+            for interface, addresses in self._addresses_by_interface.items()
         )
 
     def interface_index_of_address(self, address: Address) -> int:
         """Return the index of the interface that has an address, or 0 if none has."""
-        for interface, addresses in self._addresses.items():
+        for interface, addresses in self._addresses_by_interface.items():
             if address in addresses:
                 return interface
         return 0
 
     def network_of_address(self, address: Address) -> Network | None:
         """Return the widest network configured for a local address, or None if it is not local."""
-        for addresses in self._addresses.values():
+        for addresses in self._addresses_by_interface.values():
             if address in addresses:
                 return ipaddress.ip_network((address, min(addresses[address])), strict=False)
         return None
@@ -116,7 +122,7 @@ class LocalAddressTable:
             length, kind, flags, sequence, _ = _NLMSGHDR.unpack_from(data, at)
             if not _NLMSGHDR.size <= length <= len(data) - at:
                 break
-            if self._pending_dumps and sequence == self._sequence:
+            if self._pending_netlink_dumps and sequence == self._netlink_sequence_number:
                 self._is_dump_interrupted |= bool(flags & NLM_F_DUMP_INTR)
                 has_more |= kind in (NLMSG_DONE, NLMSG_ERROR) and self._on_dump_done(kind)
             self._apply_message(kind, data[at + _NLMSGHDR.size : at + length])
@@ -131,8 +137,8 @@ class LocalAddressTable:
         if kind == NLMSG_ERROR or self._is_dump_interrupted:
             self.has_failed = True
             return False
-        self._pending_dumps.pop(0)
-        return bool(self._pending_dumps)
+        self._pending_netlink_dumps.pop(0)
+        return bool(self._pending_netlink_dumps)
 
     def _apply_message(self, kind: int, body: bytes) -> None:
         if kind in (RTM_NEWLINK, RTM_DELLINK) and len(body) >= _IFINFOMSG.size:
@@ -140,10 +146,12 @@ class LocalAddressTable:
             if family == socket.AF_BRIDGE:  # describes a bridge port, not the interface itself
                 return
             if kind == RTM_DELLINK:
-                self._is_link_up.pop(interface, None)
-                self._addresses.pop(interface, None)
+                self._link_state_by_interface.pop(interface, None)
+                self._addresses_by_interface.pop(interface, None)
             else:
-                self._is_link_up[interface] = flags & UP_AND_RUNNING == UP_AND_RUNNING
+                self._link_state_by_interface[interface] = (
+                    flags & IFF_UP_AND_RUNNING == IFF_UP_AND_RUNNING
+                )
         elif kind in (RTM_NEWADDR, RTM_DELADDR) and len(body) >= _IFADDRMSG.size:
             self._apply_address_message(kind == RTM_NEWADDR, body)
 
@@ -155,7 +163,7 @@ class LocalAddressTable:
             return
         if len(values.get(IFA_FLAGS, b"")) == 4:
             (flags,) = struct.unpack("=I", values[IFA_FLAGS])
-        addresses = self._addresses.setdefault(interface, {})
+        addresses = self._addresses_by_interface.setdefault(interface, {})
         others = addresses.pop(address, set()) - {prefix}
         if is_new and not flags & UNUSABLE_ADDRESS_FLAGS:
             addresses[address] = {prefix, *others}
@@ -208,7 +216,7 @@ class NetlinkAddressWatcher:
         """Read pending netlink messages into the address table."""
         if self.table.has_failed:
             self._request_dump()
-        for _ in range(MAX_MESSAGES_PER_READ):
+        for _ in range(MAX_NETLINK_MESSAGES_PER_READ):
             try:
                 data, flags, port = self._receive()
             except BlockingIOError:
@@ -227,7 +235,7 @@ class NetlinkAddressWatcher:
 
     def read_until_complete(self) -> None:
         """Read until the address table is complete; the kernel responds immediately."""
-        for _ in range(MAX_MESSAGES_PER_READ):
+        for _ in range(MAX_NETLINK_MESSAGES_PER_READ):
             self.read_pending_messages()
             if self.table.is_complete:
                 return
@@ -241,7 +249,7 @@ class NetlinkAddressWatcher:
 
         Queued change notifications are discarded first, because some of them may have been lost.
         """
-        for _ in range(MAX_DISCARDED_MESSAGES):
+        for _ in range(MAX_MESSAGES_DISCARDED_BEFORE_DUMP):
             try:
                 self._receive()
             except BlockingIOError:
@@ -249,7 +257,7 @@ class NetlinkAddressWatcher:
             except OSError as error:
                 if error.errno != errno.ENOBUFS:
                     raise
-        self.table.start_dump()
+        self.table.start_netlink_dump()
         self._socket.send(self.table.build_dump_request())
 
     def close(self) -> None:

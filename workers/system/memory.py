@@ -14,8 +14,9 @@ from typing import Final
 from workers.system import allocator
 
 MIB: Final = 1 << 20
-MIN_FLOOD_TRANSACTIONS: Final = 5_000  # transactions, about 2 kB each
-FLOOD_END_DIVISOR: Final = 4  # a flood is over when usage drops below a quarter of the peak
+MIN_PEAK_TRANSACTIONS_FOR_TRIM: Final = 5_000  # transactions, about 2 kB each
+# a flood is over when usage drops below a quarter of the peak
+PEAK_TO_CURRENT_RATIO_FOR_TRIM: Final = 4
 
 _malloc_trim: Final[Callable[[int], int]] = getattr(ctypes.CDLL(None), "malloc_trim", int)  # glibc
 
@@ -28,7 +29,7 @@ def set_memory_limit(megabytes: int) -> None:
     resource.setrlimit(resource.RLIMIT_DATA, (soft, hard))
 
 
-def _trim(padding: int) -> int:
+def _release_free_memory(padding: int) -> int:
     """Release the unused memory of the Python object allocator and of malloc to the operating
     system. Return the result of `malloc_trim`.
     """
@@ -42,17 +43,17 @@ class MemoryTrimmer:
     It tracks the number of transactions and trims the heap once when a flood is over.
     """
 
-    def __init__(self, trim: Callable[[int], int] = _trim) -> None:
+    def __init__(self, trim: Callable[[int], int] = _release_free_memory) -> None:
         self._trim = trim
-        self._peak_transactions = 0
+        self._peak_transaction_count = 0
 
     def record_transaction_count(self, transaction_count: int) -> None:
         """Record the current transaction count and trim if a flood is over; call every second."""
-        if transaction_count > self._peak_transactions:
-            self._peak_transactions = transaction_count
+        if transaction_count > self._peak_transaction_count:
+            self._peak_transaction_count = transaction_count
         elif (
-            self._peak_transactions >= MIN_FLOOD_TRANSACTIONS
-            and transaction_count * FLOOD_END_DIVISOR < self._peak_transactions
+            self._peak_transaction_count >= MIN_PEAK_TRANSACTIONS_FOR_TRIM
+            and transaction_count * PEAK_TO_CURRENT_RATIO_FOR_TRIM < self._peak_transaction_count
         ):
-            self._peak_transactions = transaction_count
+            self._peak_transaction_count = transaction_count
             self._trim(0)

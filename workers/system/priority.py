@@ -15,7 +15,7 @@ import os
 from contextlib import suppress
 from typing import Final
 
-PRIORITY_BOOST: Final = 10  # steps of nice
+NICE_VALUE_DECREMENT: Final = 10  # steps of nice
 MIN_NICE: Final = -20
 # the nice value that the program was given
 INITIAL_NICE: Final = os.getpriority(os.PRIO_PROCESS, 0)
@@ -29,7 +29,7 @@ def current_nice() -> int:
 def raise_priority() -> None:
     """Raise this process's priority, which children inherit. Needs CAP_SYS_NICE or LimitNICE."""
     with suppress(PermissionError):
-        os.setpriority(os.PRIO_PROCESS, 0, max(MIN_NICE, INITIAL_NICE - PRIORITY_BOOST))
+        os.setpriority(os.PRIO_PROCESS, 0, max(MIN_NICE, INITIAL_NICE - NICE_VALUE_DECREMENT))
 
 
 def restore_priority(nice: int) -> None:

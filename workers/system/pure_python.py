@@ -1,8 +1,8 @@
 """Ensures that a process runs either all compiled modules or only plain Python.
 
 A compiled module cannot use objects of an uncompiled one. `setup.py` installs
-`LAST_COMPILED_MODULE` after all other modules, so a process that starts without it uses only
-sources, even if modules are compiled in the meantime.
+`BUILD_COMPLETE_MARKER_MODULE` after all other modules, so a process that starts without it uses
+only sources, even if modules are compiled in the meantime.
 """
 
 from __future__ import annotations
@@ -18,8 +18,8 @@ from typing import Final
 
 # environment equivalent of [workers] pure, for ./run while it compiles
 PURE_PYTHON_ENV_VAR: Final = "SIPHERD_PURE"
-LAST_COMPILED_MODULE: Final = "proxy.sip.message"
-ROOT: Final = Path(__file__).resolve().parents[2]
+BUILD_COMPLETE_MARKER_MODULE: Final = "proxy.sip.message"
+SOURCE_ROOT_DIRECTORY: Final = Path(__file__).resolve().parents[2]
 
 
 class SourceOnlyFinder:
@@ -29,7 +29,7 @@ class SourceOnlyFinder:
         self, fullname: str, path: Sequence[str] | None, target: ModuleType | None = None
     ) -> ModuleSpec | None:
         """Return the spec of a module's source file, or None to let Python find a compiled one."""
-        source = ROOT.joinpath(*fullname.split(".")).with_suffix(".py")
+        source = SOURCE_ROOT_DIRECTORY.joinpath(*fullname.split(".")).with_suffix(".py")
         if not fullname.startswith(("proxy.", "workers.")) or not source.exists():
             return None
         return spec_from_file_location(fullname, source)
@@ -37,7 +37,7 @@ class SourceOnlyFinder:
 
 def is_compiled() -> bool:
     """Return True if this process runs the compiled modules."""
-    spec = find_spec(LAST_COMPILED_MODULE)
+    spec = find_spec(BUILD_COMPLETE_MARKER_MODULE)
     return spec is not None and not str(spec.origin).endswith(".py")
 
 

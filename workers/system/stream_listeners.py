@@ -6,19 +6,19 @@ import socket
 from dataclasses import dataclass
 from typing import Final
 
-from proxy.constants import FIRST_STREAM_LISTENER, TCP, TRANSPORT_NAMES, UDP
+from proxy.constants import FIRST_STREAM_LISTENER_ID, TCP, TRANSPORT_NAMES, UDP
 from proxy.errors import SocketError
 from proxy.sip.address import Address, address_with_transport, parse_address
 from workers.settings.sections import Config
 from workers.settings.value_types import Endpoint
 from workers.system.kernel_sockets import IPV6_FREEBIND, create_freebind_socket, describe_bind_error
 
-BACKLOG: Final = 4_096
+TCP_LISTEN_BACKLOG: Final = 4_096
 TCP_KEEPALIVE_IDLE_S: Final = 120  # idle time before the kernel sends TCP keepalive probes
 TCP_KEEPALIVE_INTERVAL_S: Final = 30
 TCP_KEEPALIVE_PROBES: Final = 4
-DEFER_ACCEPT_S: Final = 1  # TCP_DEFER_ACCEPT: how long a silent client waits in the kernel
-USER_TIMEOUT_MS: Final = 30_000  # TCP_USER_TIMEOUT for unacknowledged data
+TCP_DEFER_ACCEPT_S: Final = 1  # TCP_DEFER_ACCEPT: how long a silent client waits in the kernel
+TCP_USER_TIMEOUT_MS: Final = 30_000  # TCP_USER_TIMEOUT for unacknowledged data
 
 
 @dataclass(frozen=True, slots=True)
@@ -79,7 +79,7 @@ def open_stream_listeners(config: Config) -> list[StreamListener]:
     """Open all stream listeners; raise `SocketError` if an address cannot be bound."""
     return [
         StreamListener(
-            FIRST_STREAM_LISTENER + index,
+            FIRST_STREAM_LISTENER_ID + index,
             transport,
             endpoint,
             open_listening_socket(transport, endpoint),
@@ -96,9 +96,9 @@ def open_listening_socket(transport: int, endpoint: Endpoint) -> socket.socket:
         _set_options(sock)  # accepted sockets inherit them
         # the client sends first, so defer accept() until it has, or DEFER_ACCEPT_S passes
         if transport != TCP:
-            sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_DEFER_ACCEPT, DEFER_ACCEPT_S)
+            sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_DEFER_ACCEPT, TCP_DEFER_ACCEPT_S)
         sock.bind((endpoint.host, endpoint.port))
-        sock.listen(BACKLOG)
+        sock.listen(TCP_LISTEN_BACKLOG)
     except OSError as error:
         sock.close()
         name = TRANSPORT_NAMES[transport].decode()
@@ -112,4 +112,4 @@ def _set_options(sock: socket.socket) -> None:
     sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_KEEPIDLE, TCP_KEEPALIVE_IDLE_S)
     sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_KEEPINTVL, TCP_KEEPALIVE_INTERVAL_S)
     sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_KEEPCNT, TCP_KEEPALIVE_PROBES)
-    sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_USER_TIMEOUT, USER_TIMEOUT_MS)
+    sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_USER_TIMEOUT, TCP_USER_TIMEOUT_MS)

@@ -5,7 +5,7 @@ from proxy.shm.changes cimport ChangeRing
 from proxy.shm.inbox cimport Inbox
 
 @cython.final
-cdef class ChangeRingReaders:
+cdef class ChangeRingReaderWaker:
     cdef readonly ChangeRing changes
     cdef readonly list eventfds
     cdef unsigned long long last_wakeup_position

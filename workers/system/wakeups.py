@@ -13,7 +13,7 @@ from proxy.shm.changes import ChangeRing
 from proxy.shm.inbox import Inbox
 
 
-class ChangeRingReaders:
+class ChangeRingReaderWaker:
     """Wakes the processes that follow the change ring, the shared log of table writes.
 
     Each of these readers sleeps on an eventfd of its own.
@@ -38,7 +38,7 @@ class ChangeRingReaders:
                 signal_eventfd(self.eventfds[reader])
 
 
-class WakeupListener:
+class EventfdWakeupListener:
     """Edge-triggered listener on shared eventfds: becomes readable once per write.
 
     The eventfds themselves are never read, so every process sees each write.

@@ -12,7 +12,7 @@ from workers.settings.sections import Config
 from workers.tables.file_specs import (
     SharedFileOpenContext,
     SharedFileSpec,
-    make_inherited_table_wrapper,
+    make_post_upgrade_table_opener,
 )
 
 CLUSTER_STATE_FILE: Final = "cluster.state"
@@ -61,6 +61,6 @@ SHARED_FILE_SPECS: Final = (
         "cluster_status",
         CLUSTER_STATUS_FILE,
         _open_cluster_status,
-        make_inherited_table_wrapper(SharedByteString),
+        make_post_upgrade_table_opener(SharedByteString),
     ),
 )

@@ -15,10 +15,10 @@ from proxy.dialog.deadlines import DialogTimerSettings
 from proxy.dialog.decoded import DialogRecord, decode
 from proxy.dialog.layout import STATE_OFFSET
 from proxy.dialog.profiles import DialogProfiles
-from proxy.dialog.record import dialog_gauge_weight, read_dialog_id
+from proxy.dialog.record import dialog_gauge_increment, read_dialog_id
 from proxy.dialog.states import DialogState
 from proxy.errors import CorruptRecord, TableFull
-from proxy.limits.bounds import MAX_DIALOG_PROFILES, MAX_GATEWAYS
+from proxy.limits.bounds import MAX_GATEWAYS, MAX_PROFILES_PER_DIALOG
 from proxy.shm import table_ids
 from proxy.shm.batch_scan import iter_batches
 from proxy.shm.dialog_table import DialogTable
@@ -29,13 +29,13 @@ from workers.system.clocks import monotonic_ms, wall_ms
 from workers.tables.file_specs import (
     SharedFileOpenContext,
     SharedFileSpec,
-    make_inherited_table_wrapper,
+    make_post_upgrade_table_opener,
 )
 from workers.tables.persistent import open_persistent_table
 
 DIALOGS_FILE: Final = "dialogs.table"
 PROFILES_FILE: Final = "profiles.table"  # its name in an in-place upgrade
-SCAN_BATCH_SIZE: Final = 1_000
+DIALOGS_PER_SCAN_BATCH: Final = 1_000
 
 
 def dialog_intervals(settings: DialogSettings) -> DialogTimerSettings:
@@ -54,11 +54,11 @@ def _open_dialogs(context: SharedFileOpenContext) -> DialogTable | None:
     if not settings.enabled:
         return None
     table = open_persistent_table(
-        context, DIALOGS_FILE, DialogTable, settings.capacity, _packed_dialog_counts
+        context, DIALOGS_FILE, DialogTable, settings.capacity, _pack_early_and_active_counts
     )
     table.arena.cache_as_single_pages()
-    table.begin_id_epoch(int(time.time()))
-    table.set_hash_size(opensips_hash_size(settings))
+    table.begin_dialog_id_epoch(int(time.time()))
+    table.set_opensips_hash_size(opensips_hash_size(settings))
     SteadyClock(table).start(wall_ms(), monotonic_ms())
     return table
 
@@ -68,13 +68,13 @@ def opensips_hash_size(settings: DialogSettings) -> int:
     return 1 << settings.hash_size.bit_length() - 1
 
 
-def _packed_dialog_counts(payload: bytes) -> int:
+def _pack_early_and_active_counts(payload: bytes) -> int:
     """Return an integer that encodes whether a serialized dialog counts as early, as active or as
     neither.
 
     The dialog table sums these integers to count its early and active dialogs.
     """
-    return dialog_gauge_weight(payload[STATE_OFFSET])
+    return dialog_gauge_increment(payload[STATE_OFFSET])
 
 
 def _open_profiles(context: SharedFileOpenContext) -> ProfileTable | None:
@@ -87,11 +87,14 @@ def _open_profiles(context: SharedFileOpenContext) -> ProfileTable | None:
         return None
     settings = config.dialog
     capacity = max(settings.capacity, table.capacity)
-    values = min(len(settings.profiles), MAX_DIALOG_PROFILES)  # the gateway profile has few values
+    # the gateway profile has few values
+    values = min(len(settings.profiles), MAX_PROFILES_PER_DIALOG)
     # also leave space for values used only on peer nodes
     if clusters_sharing_profile_counts(config):
         values *= 2
-    both = min(1 + len(settings.profiles) + len(settings.profiles_no_value), MAX_DIALOG_PROFILES)
+    both = min(
+        1 + len(settings.profiles) + len(settings.profiles_no_value), MAX_PROFILES_PER_DIALOG
+    )
     divided = gateway_quota_cluster_id(config) > 0
     both += divided
     profiles = ProfileTable.create(
@@ -101,16 +104,18 @@ def _open_profiles(context: SharedFileOpenContext) -> ProfileTable | None:
         seed=secrets.randbits(63),
     )
     declared = DialogProfiles(profiles, settings.profiles, settings.profiles_no_value)
-    joined = _rebuild_profiles(profiles, declared, table)
+    joined = _rebuild_dialog_profiles(profiles, declared, table)
     if joined:
         context.log.info("dialog profiles rebuilt", members=joined)
     return profiles
 
 
-def _rebuild_profiles(profiles: ProfileTable, declared: DialogProfiles, table: DialogTable) -> int:
+def _rebuild_dialog_profiles(
+    profiles: ProfileTable, declared: DialogProfiles, table: DialogTable
+) -> int:
     """Add every live dialog to its profiles; return the number of memberships."""
     joined, now = 0, int(time.time())
-    for records in iter_batches(table.scan, SCAN_BATCH_SIZE):
+    for records in iter_batches(table.scan, DIALOGS_PER_SCAN_BATCH):
         for key, payload in records:
             try:
                 record = decode(key, payload)
@@ -136,7 +141,7 @@ def add_dialog_to_profiles(
     """
     joined = 0
     for name, value in record.profiles if record.state != DialogState.DELETED else ():
-        if declared.takes_value_by_name.get(name) == (len(value) > 0):
+        if declared.has_value_by_profile.get(name) == (len(value) > 0):
             try:
                 profiles.join(name + b"\0" + value, did, hash32, 0, now, True)
             except TableFull:
@@ -147,11 +152,11 @@ def add_dialog_to_profiles(
 
 SHARED_FILE_SPECS: Final = (
     SharedFileSpec(
-        *("dialogs", DIALOGS_FILE, _open_dialogs, make_inherited_table_wrapper(DialogTable)),
+        *("dialogs", DIALOGS_FILE, _open_dialogs, make_post_upgrade_table_opener(DialogTable)),
         is_persistent=True,
         change_ring_table_id=table_ids.DIALOGS,
     ),
     SharedFileSpec(
-        "profiles", PROFILES_FILE, _open_profiles, make_inherited_table_wrapper(ProfileTable)
+        "profiles", PROFILES_FILE, _open_profiles, make_post_upgrade_table_opener(ProfileTable)
     ),
 )

@@ -35,14 +35,14 @@ class SharedFileSpec:
     """The declaration of one shared memory file, which says how to obtain its table object.
 
     `open` opens or creates the file at startup, and returns None if the configuration does not need
-    it. `from_inherited` is used in an in-place upgrade instead, and wraps the running server's
+    it. `open_after_upgrade` is used in an in-place upgrade instead, and wraps the running server's
     mapping without modifying it.
     """
 
-    tables_attribute: str  # field name in `SharedTables`
+    shared_tables_field_name: str  # field name in `SharedTables`
     file_name: str
     open: Callable[[SharedFileOpenContext], Any]
-    from_inherited: Callable[[Arena, Config], Any]
+    open_after_upgrade: Callable[[Arena, Config], Any]
     is_persistent: bool = False  # survives a server restart
     # table ID in the change ring, for storage and replication; 0: none
     change_ring_table_id: int = 0
@@ -56,11 +56,11 @@ def declare_transient_file(
         tables_attribute,
         file_name,
         lambda context: table_class.create(context.delete_and_get_path(file_name), *size),
-        make_inherited_table_wrapper(table_class),
+        make_post_upgrade_table_opener(table_class),
     )
 
 
-def make_inherited_table_wrapper(table_class: Any) -> Callable[[Arena, Config], Any]:
+def make_post_upgrade_table_opener(table_class: Any) -> Callable[[Arena, Config], Any]:
     """Return a function that opens a table of class `table_class` during an in-place upgrade.
 
     The function takes the memory mapping inherited from the running server and does not modify it.

@@ -7,21 +7,26 @@ from typing import Final
 from proxy.cluster.merge import extract_record_payload
 from proxy.limits import bounds
 from proxy.shm import table_ids
-from proxy.shm.destination_table import DestinationTable
+from proxy.shm.destination_table import DestinationHealthTable
 from proxy.shm.gateway_table import GatewayTable
 from workers.tables.file_specs import declare_transient_file
 from workers.tables.persistent import declare_persistent_file
 
 
-def _count_gateway_state(body: bytes) -> int:
+def _count_undeleted_gateway_state(body: bytes) -> int:
     """Return 1 for a serialized gateway state, or 0 if the record marks a deleted one."""
     return int(extract_record_payload(body) is not None)
 
 
 SHARED_FILE_SPECS: Final = (
     declare_persistent_file(
-        *("destinations", "destinations.table", DestinationTable, bounds.MAX_GATEWAY_STATES),
-        *(_count_gateway_state, table_ids.GATEWAY_STATES),
+        *(
+            "destinations",
+            "destinations.table",
+            DestinationHealthTable,
+            bounds.MAX_GATEWAY_TABLE_ROWS,
+        ),
+        *(_count_undeleted_gateway_state, table_ids.GATEWAY_STATES),
     ),
     declare_transient_file("gateways", "gateways.table", GatewayTable, bounds.MAX_GATEWAYS),
 )

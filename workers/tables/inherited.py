@@ -13,7 +13,7 @@ from typing import Any
 from proxy.errors import ShmError
 from proxy.limits import measures
 from proxy.shm.arena import Arena
-from proxy.shm.draining_calls import DrainingCalls
+from proxy.shm.draining_calls import DrainingWorkerCalls
 from proxy.shm.inbox import Inbox
 from proxy.shm.process_table import ProcessTable
 from proxy.shm.worker_table import MAX_WORKER_SLOTS
@@ -22,21 +22,23 @@ from workers.tables.script_tables import script_table_file_name
 from workers.tables.shared_files import (
     SHARED_FILE_SPECS,
     SharedTables,
-    assemble_tables,
     draining_calls_file_name,
     inbox_file_name,
+    open_tables_from_specs,
 )
 
 
 def mapped_files(tables: SharedTables) -> dict[str, Arena]:
     """Return the mapping of every shared file, by file name."""
-    found = {file.file_name: getattr(tables, file.tables_attribute) for file in SHARED_FILE_SPECS}
-    further = tables.process_table.extension
+    found = {
+        file.file_name: getattr(tables, file.shared_tables_field_name) for file in SHARED_FILE_SPECS
+    }
+    further = tables.process_table.overflow_table
     for number in count(2):
         if further is None:
             break
         found[_counters_file_name(number)] = further
-        further = further.extension
+        further = further.overflow_table
     found |= {script_table_file_name(name): item for name, item in tables.script_tables.items()}
     found |= {
         inbox_file_name(worker_index): item for worker_index, item in enumerate(tables.inboxes)
@@ -72,29 +74,31 @@ def inherit_tables(fds: Mapping[str, int], context: SharedFileOpenContext) -> Sh
 
     def table_in(file: SharedFileSpec) -> Any:
         if file.file_name in fds:
-            return find(file.file_name, lambda arena: file.from_inherited(arena, context.config))
+            return find(
+                file.file_name, lambda arena: file.open_after_upgrade(arena, context.config)
+            )
         return file.open(context)
 
-    tables = assemble_tables(context, table_in)
+    tables = open_tables_from_specs(context, table_in)
     for index in range(MAX_WORKER_SLOTS):
         if inbox_file_name(index) in fds and draining_calls_file_name(index) in fds:
             tables.inboxes[index] = find(inbox_file_name(index), Inbox.from_arena)
             tables.draining_calls[index] = find(
-                draining_calls_file_name(index), DrainingCalls.from_arena
+                draining_calls_file_name(index), DrainingWorkerCalls.from_arena
             )
     last = tables.process_table
     for number in count(2):
         name, missing = (
             _counters_file_name(number),
-            measures.TOTAL_COLUMNS - tables.process_table.column_count,
+            measures.METRIC_COLUMN_COUNT - tables.process_table.column_count,
         )
         if name in fds:
-            last.extension = find(name, ProcessTable.from_arena)
+            last.overflow_table = find(name, ProcessTable.from_arena)
         elif missing > 0:
-            last.extension = ProcessTable.create(
+            last.overflow_table = ProcessTable.create(
                 context.delete_and_get_path(name), tables.process_table.row_count, missing
             )
         else:
             break
-        last = last.extension
+        last = last.overflow_table
     return tables

@@ -16,11 +16,11 @@ from workers.settings.sections import Config
 from workers.tables.file_specs import (
     SharedFileOpenContext,
     SharedFileSpec,
-    make_inherited_table_wrapper,
+    make_post_upgrade_table_opener,
 )
 
-PIPES_FILE: Final = "limits.table"
-FLOOD_SOURCES_FILE: Final = "sources.table"
+RATE_LIMIT_TABLE_FILE: Final = "limits.table"
+FLOOD_SOURCE_TABLE_FILE: Final = "sources.table"
 # a request count that is never reached in one time unit
 UNLIMITED_REQUEST_COUNT: Final = 0xFFFF_FFFF
 
@@ -28,27 +28,30 @@ UNLIMITED_REQUEST_COUNT: Final = 0xFFFF_FFFF
 def _open_rate_limit_table(context: SharedFileOpenContext) -> RateLimitTable:
     """Create the rate limit table with the pipes declared in the configuration."""
     settings = context.config.ratelimit
-    path, timing = context.delete_and_get_path(PIPES_FILE), build_pipe_timing(settings)
+    path, timing = (
+        context.delete_and_get_path(RATE_LIMIT_TABLE_FILE),
+        build_rate_limit_timing(settings),
+    )
     pipes = RateLimitTable.create(path, settings.capacity, timing, seed=secrets.randbits(63))
     pipe_view.set_pid_gains(pipes, PidGains())
-    create_configured_pipes(pipes, context.config)
+    create_configured_rate_limit_pipes(pipes, context.config)
     return pipes
 
 
-def build_pipe_timing(settings: RatelimitSettings) -> PipeTiming:
+def build_rate_limit_timing(settings: RatelimitSettings) -> PipeTiming:
     """Build the timing parameters of the rate limits, in milliseconds, from the `[ratelimit]`
     settings.
     """
     return PipeTiming(
-        timer_interval=settings.timer_interval * 1_000,
-        window_size=settings.window_size * 1_000,
-        slot_period=settings.slot_period,
-        limit_per_interval=settings.limit_per_interval,
-        expire_time=settings.expire_time * 1_000,
+        timer_interval_ms=settings.timer_interval * 1_000,
+        window_size_ms=settings.window_size * 1_000,
+        slot_period_ms=settings.slot_period,
+        is_limit_per_interval=settings.limit_per_interval,
+        idle_expiry_ms=settings.expire_time * 1_000,
     )
 
 
-def create_configured_pipes(pipes: RateLimitTable, config: Config) -> None:
+def create_configured_rate_limit_pipes(pipes: RateLimitTable, config: Config) -> None:
     """Create the rate limits (pipes) that `[ratelimit]` declares."""
     settings = config.ratelimit
     for pipe in settings.pipes:
@@ -62,7 +65,7 @@ def _open_flood_source_table(context: SharedFileOpenContext) -> FloodSourceTable
     if not settings.can_ban:
         return None
     return FloodSourceTable.create(
-        context.delete_and_get_path(FLOOD_SOURCES_FILE),
+        context.delete_and_get_path(FLOOD_SOURCE_TABLE_FILE),
         settings.capacity,
         sampling_interval_ms=settings.sampling_time_unit * 1_000,
         max_datagrams_per_interval=settings.reqs_density_per_unit
@@ -74,12 +77,15 @@ def _open_flood_source_table(context: SharedFileOpenContext) -> FloodSourceTable
 
 SHARED_FILE_SPECS: Final = (
     SharedFileSpec(
-        "pipes", PIPES_FILE, _open_rate_limit_table, make_inherited_table_wrapper(RateLimitTable)
+        "pipes",
+        RATE_LIMIT_TABLE_FILE,
+        _open_rate_limit_table,
+        make_post_upgrade_table_opener(RateLimitTable),
     ),
     SharedFileSpec(
         "flood_sources",
-        FLOOD_SOURCES_FILE,
+        FLOOD_SOURCE_TABLE_FILE,
         _open_flood_source_table,
-        make_inherited_table_wrapper(FloodSourceTable),
+        make_post_upgrade_table_opener(FloodSourceTable),
     ),
 )

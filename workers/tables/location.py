@@ -4,29 +4,30 @@ from __future__ import annotations
 
 from typing import Final
 
-from proxy.registrar.record import binding_count, location_gauge_weight
+from proxy.registrar.record import binding_count, location_gauge_increment
 from proxy.shm import table_ids
 from proxy.shm.location_table import LocationTable
 from workers.settings.sections import Config
 from workers.tables.persistent import declare_persistent_file
 
 LOCATION_FILE: Final = "location.table"
-SLOTS_PER_STORED_REQUEST: Final = 4  # a stored request needs the space of this many registrations
+# a stored request needs the space of this many registrations
+TABLE_SLOTS_PER_STORED_REQUEST: Final = 4
 # ringing calls stored for worker recovery if push is not used
 DEFAULT_MAX_RINGING_CALLS: Final = 2_500
-PRIVATE_TABLE_CAPACITY: Final = 4_096
+SCRATCH_LOCATION_TABLE_CAPACITY: Final = 4_096
 
 
 def _count_contacts(payload: bytes) -> int:
     """Return the number of registered contacts in the serialized record of an AoR."""
-    return location_gauge_weight(payload, binding_count(payload))
+    return location_gauge_increment(payload, binding_count(payload))
 
 
-def create_private_location(config: Config, name: str) -> LocationTable:
+def create_scratch_location_table(config: Config, name: str) -> LocationTable:
     """Create a small process-private location table for records fetched from a database."""
     path = config.node.runtime_dir / f"{name}.private"
     path.unlink(missing_ok=True)
-    table = LocationTable.create(str(path), PRIVATE_TABLE_CAPACITY, bytes_per_record=2_048)
+    table = LocationTable.create(str(path), SCRATCH_LOCATION_TABLE_CAPACITY, bytes_per_record=2_048)
     path.unlink()
     return table
 
@@ -42,7 +43,7 @@ def _stored_request_capacity(config: Config) -> int:
     A request is stored there while a push notification wakes the phone, and while a call rings, so
     that the call survives a worker crash.
     """
-    return SLOTS_PER_STORED_REQUEST * (
+    return TABLE_SLOTS_PER_STORED_REQUEST * (
         config.push.calls if config.push.supported_providers else DEFAULT_MAX_RINGING_CALLS
     )
 
@@ -58,7 +59,7 @@ SHARED_FILE_SPECS: Final = (
     ),
     declare_persistent_file(
         *(
-            "waking",
+            "stored_requests",
             "waking.table",
             LocationTable,
             _stored_request_capacity,

@@ -12,16 +12,16 @@ from typing import Final, TypeVar
 from proxy.errors import ShmError, ShmUnavailable, TableFull
 from proxy.shm.attach import FileTable
 from proxy.shm.batch_scan import iter_batches
-from proxy.shm.continuity import copy_completeness_state, init_complete_since
+from proxy.shm.continuity import copy_record_loss_state, init_no_records_lost_since
 from workers.settings.sections import Config
 from workers.tables.file_specs import (
     SharedFileOpenContext,
     SharedFileSpec,
-    make_inherited_table_wrapper,
+    make_post_upgrade_table_opener,
 )
 
 MAX_QUARANTINED_FILES: Final = 3
-COPY_BATCH_SIZE: Final = 1_000
+RECORDS_PER_COPY_BATCH: Final = 1_000
 FileT = TypeVar("FileT")
 TableType = TypeVar("TableType", bound=FileTable)
 RecordCountFunction = Callable[[bytes], int]  # returns the units that a record adds to its table
@@ -51,7 +51,7 @@ def declare_persistent_file(
         tables_attribute,
         file_name,
         opened,
-        make_inherited_table_wrapper(table_class),
+        make_post_upgrade_table_opener(table_class),
         is_persistent=True,
         change_ring_table_id=change_table_id,
     )
@@ -70,7 +70,7 @@ def open_persistent_table(
     new or damaged one gets the current time.
     """
     table = open_and_resize_table(context, name, table_class, capacity, count_record)
-    init_complete_since(table, time.time())
+    init_no_records_lost_since(table, time.time())
     return table
 
 
@@ -88,7 +88,7 @@ def open_and_resize_table(
     )
     if table is None:
         return create_table_file(context, table_class, capacity, str(path))
-    loaded = table.recovery_result
+    loaded = table.crash_recovery_result
     log.info("table attached", file=path, **({} if loaded is None else loaded._asdict()))
     if table.capacity == capacity:
         return table
@@ -100,7 +100,7 @@ def open_and_resize_table(
     new_path.unlink(missing_ok=True)
     resized = create_table_file(context, table_class, capacity, str(new_path))
     try:
-        for records in iter_batches(table.scan, COPY_BATCH_SIZE):
+        for records in iter_batches(table.scan, RECORDS_PER_COPY_BATCH):
             for key, payload in records:
                 resized.commit(key, 0, payload, table.expires_at(key), count_record(payload))
     except TableFull:
@@ -109,7 +109,7 @@ def open_and_resize_table(
         reason, have = "the records are too large", table.count
         log.warning("table not resized", reason=reason, file=path, have=have, want=capacity)
         return table
-    copy_completeness_state(table, resized)
+    copy_record_loss_state(table, resized)
     log.info("table resized", file=path, records=resized.count, capacity=capacity)
     table.close()
     new_path.rename(path)

@@ -16,17 +16,17 @@ if TYPE_CHECKING:  # keeps control clients from importing the configuration vali
 
 LOCK_FILE: Final = "sipherd.lock"
 CONTROL_SOCKET: Final = "control.sock"
-HISTORY_FILE: Final = "history.ring"
+EVENT_HISTORY_FILE: Final = "history.ring"
 DAILY_STATS_FILE: Final = "day.json"  # statistics of the last 24 hours
 TRACED_MESSAGES_FILE: Final = "messages.ring"  # traced messages for the status page
-WEBHOOK_FILE: Final = "webhook.ring"  # events queued for `[webhook] url`
-LOCK_WAIT_S: Final = 2.0  # time for the children of a killed supervisor to exit
+WEBHOOK_OUTBOX_FILE: Final = "webhook.ring"  # events queued for `[webhook] url`
+RUNTIME_DIR_LOCK_TIMEOUT_S: Final = 2.0  # time for the children of a killed supervisor to exit
 
 
 class RuntimeDirInUse(ShmError):
     """Another server is using the runtime directory."""
 
-    exit_status = ExitStatus.IN_USE
+    exit_status = ExitStatus.RUNTIME_DIR_IN_USE
 
 
 def prepare_runtime_dir(directory: Path) -> None:
@@ -52,7 +52,7 @@ def lock_runtime_dir(directory: Path) -> int:
             f"{directory} contains files of another user, probably from a start as root: fix their "
             "owner with `chown -R`."
         ) from None
-    deadline = time.monotonic() + LOCK_WAIT_S
+    deadline = time.monotonic() + RUNTIME_DIR_LOCK_TIMEOUT_S
     while True:
         try:
             fcntl.flock(fd, fcntl.LOCK_EX | fcntl.LOCK_NB)
@@ -108,7 +108,7 @@ def read_boot_id() -> bytes:
     return bytes.fromhex(text.strip().replace("-", ""))
 
 
-SECRET_FILE: Final = "secret"
+NODE_SECRET_FILE: Final = "secret"
 
 
 def load_or_create_node_secret(config: Config) -> bytes:
@@ -119,7 +119,7 @@ def load_or_create_node_secret(config: Config) -> bytes:
 
     if config.node.secret is not None:
         return blake2b(config.node.secret.encode(), digest_size=32).digest()
-    path = config.node.runtime_dir / SECRET_FILE
+    path = config.node.runtime_dir / NODE_SECRET_FILE
     try:
         stored = path.read_bytes()
         if len(stored) == 32:

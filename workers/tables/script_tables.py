@@ -21,7 +21,7 @@ from workers.tables.file_specs import SharedFileSpec
 from workers.tables.persistent import declare_persistent_file
 
 BANS_TABLE_NAME: Final = ""  # name of the flood guard's ban table
-SCAN_BATCH_SIZE: Final = 1_000
+RECORDS_PER_TABLE_SCAN_BATCH: Final = 1_000
 
 
 def declare_script_table_files(config: Config) -> list[SharedFileSpec]:
@@ -57,7 +57,7 @@ def restore_bans(
     if sources is None:
         return
     trusted = TrustedNetworks(config.flood.trusted)
-    for records in iter_batches(scripts[BANS_TABLE_NAME].scan, SCAN_BATCH_SIZE):
+    for records in iter_batches(scripts[BANS_TABLE_NAME].scan, RECORDS_PER_TABLE_SCAN_BATCH):
         for name, body in records:
             times = time.time_ns() // 1_000_000, time.monotonic_ns() // 1_000_000
             apply_ban_record(sources, trusted, name, body, *times)
@@ -65,4 +65,4 @@ def restore_bans(
 
 def _count_script_record(body: bytes) -> int:
     """Return 1 if a stored script record has a value, or 0 if it is a tombstone."""
-    return int(len(decode_or_empty(body).parts) > 0)
+    return int(len(decode_or_empty(body).node_values) > 0)

@@ -20,9 +20,9 @@ from proxy.errors import ShmError
 from proxy.limits import measures
 from proxy.limits.bounds import MAX_PERIODIC_JOBS, MAX_POLICY_METRICS
 from proxy.shm.changes import ChangeRing
-from proxy.shm.destination_table import DestinationTable
+from proxy.shm.destination_table import DestinationHealthTable
 from proxy.shm.dialog_table import DialogTable
-from proxy.shm.draining_calls import DrainingCalls
+from proxy.shm.draining_calls import DrainingWorkerCalls
 from proxy.shm.flood_sources import FloodSourceTable
 from proxy.shm.gateway_table import GatewayTable
 from proxy.shm.inbox import Inbox
@@ -39,7 +39,7 @@ from proxy.shm.shared_byte_string import SharedByteString
 from proxy.shm.shared_cluster_state import SharedClusterState
 from proxy.shm.shared_row_lists import SharedRowLists
 from proxy.shm.worker_table import MAX_WORKER_SLOTS, WorkerCommand, WorkerTable
-from workers.runtime.log_levels import MAX_PROCESS_ROWS
+from workers.runtime.log_levels import MAX_PROCESS_TABLE_ROWS
 from workers.runtime.logs import Log
 from workers.runtime.reload_outcome import RELOAD_STATE_FILE
 from workers.settings.sections import Config
@@ -55,16 +55,17 @@ from workers.tables.file_specs import (
     SharedFileOpenContext,
     SharedFileSpec,
     declare_transient_file,
-    make_inherited_table_wrapper,
+    make_post_upgrade_table_opener,
 )
 from workers.tables.script_tables import declare_script_table_files, restore_bans
-from workers.tables.users import AccessTables
+from workers.tables.users import AccessControlTables
 
-CHANGE_RING_UNITS: Final = 65_536
-QUERY_RING_BYTES: Final = 4 << 20
-TRACE_RING_BYTES: Final = 8 << 20  # queue of traced messages; unused space takes no memory
-EVENT_RING_BYTES: Final = 1 << 23
-EVENTS_FILE: Final = "events.ring"
+CHANGE_RING_CAPACITY_UNITS: Final = 65_536
+STORAGE_QUERY_QUEUE_BYTES: Final = 4 << 20
+# queue of traced messages; unused space takes no memory
+TRACED_MESSAGE_QUEUE_BYTES: Final = 8 << 20
+HISTORY_EVENT_QUEUE_BYTES: Final = 1 << 23
+HISTORY_EVENT_QUEUE_FILE: Final = "events.ring"
 PROCESS_TABLE_FILE: Final = "processes.table"
 
 
@@ -72,7 +73,7 @@ def _open_process_table(context: SharedFileOpenContext) -> ProcessTable:
     """Create the process table, which holds the supervisor's children and their counters."""
     path = context.delete_and_get_path(PROCESS_TABLE_FILE)
     return ProcessTable.create(
-        path, MAX_PROCESS_ROWS, measures.TOTAL_COLUMNS, boot_id=context.boot_id
+        path, MAX_PROCESS_TABLE_ROWS, measures.METRIC_COLUMN_COUNT, boot_id=context.boot_id
     )
 
 
@@ -84,11 +85,13 @@ def _open_event_queue(context: SharedFileOpenContext) -> Inbox | None:
     if context.config.control.history_hours == 0 and not context.config.webhook.url:
         return None
     with suppress(ShmError):
-        events = Inbox.attach(str(context.directory / EVENTS_FILE))
-        if events.size == EVENT_RING_BYTES:
+        events = Inbox.attach(str(context.directory / HISTORY_EVENT_QUEUE_FILE))
+        if events.size == HISTORY_EVENT_QUEUE_BYTES:
             return events
         events.arena.close()
-    return Inbox.create(context.delete_and_get_path(EVENTS_FILE), EVENT_RING_BYTES)
+    return Inbox.create(
+        context.delete_and_get_path(HISTORY_EVENT_QUEUE_FILE), HISTORY_EVENT_QUEUE_BYTES
+    )
 
 
 SHARED_FILE_SPECS: Final[tuple[SharedFileSpec, ...]] = (
@@ -102,7 +105,7 @@ SHARED_FILE_SPECS: Final[tuple[SharedFileSpec, ...]] = (
         "process_table",
         PROCESS_TABLE_FILE,
         _open_process_table,
-        make_inherited_table_wrapper(ProcessTable),
+        make_post_upgrade_table_opener(ProcessTable),
     ),
     declare_transient_file("worker_table", "workers.table", WorkerTable),
     declare_transient_file("shards", "shards.table", ShardTable, 1),
@@ -112,19 +115,19 @@ SHARED_FILE_SPECS: Final[tuple[SharedFileSpec, ...]] = (
     declare_transient_file(
         "policy_counters", "figures.state", NamedSharedIntegers, 4 * MAX_POLICY_METRICS
     ),
-    declare_transient_file("changes", "changes.ring", ChangeRing, CHANGE_RING_UNITS),
-    declare_transient_file("storage_queries", "questions.ring", Inbox, QUERY_RING_BYTES),
+    declare_transient_file("changes", "changes.ring", ChangeRing, CHANGE_RING_CAPACITY_UNITS),
+    declare_transient_file("storage_queries", "questions.ring", Inbox, STORAGE_QUERY_QUEUE_BYTES),
     declare_transient_file("storage_status", "storage.state", SharedByteString),
     declare_transient_file("rejected_writes", "refusals.state", SharedByteString),
     declare_transient_file("reload_outcome", RELOAD_STATE_FILE, SharedByteString),
     declare_transient_file("traces", "traces.state", SharedByteString),
-    declare_transient_file("traced_messages", "traced.ring", Inbox, TRACE_RING_BYTES),
+    declare_transient_file("traced_messages", "traced.ring", Inbox, TRACED_MESSAGE_QUEUE_BYTES),
     declare_transient_file("trace_disabled_revision", "trace-off.state", SharedByteString),
     SharedFileSpec(
         "events",
-        EVENTS_FILE,
+        HISTORY_EVENT_QUEUE_FILE,
         _open_event_queue,
-        make_inherited_table_wrapper(Inbox),
+        make_post_upgrade_table_opener(Inbox),
         is_persistent=True,
     ),
 )
@@ -152,8 +155,8 @@ class SharedTables:
     cluster_status: SharedByteString | None  # status of the clusterer; None: no [cluster]
     cluster: SharedClusterState | None  # sharing tag states and sync status
     gateways: GatewayTable
-    destinations: DestinationTable  # gateway states set by nodes and operators
-    waking: LocationTable  # stored requests that wait for phones
+    destinations: DestinationHealthTable  # gateway states set by nodes and operators
+    stored_requests: LocationTable  # stored requests that wait for phones
     traces: SharedByteString  # the active traces
     traced_messages: Inbox  # traced messages and commands for the tracer
     # configuration revision in which a command disabled [trace] hep, if any
@@ -166,17 +169,19 @@ class SharedTables:
     extra_row_lists: SharedRowLists | None
     nonces: NonceTable | None  # None: authentication is disabled
     inboxes: list[Inbox | None]  # per worker slot, created on first use
-    draining_calls: list[DrainingCalls | None]
+    draining_calls: list[DrainingWorkerCalls | None]
     script_tables: dict[str, ScriptRecordStore]  # script tables by name
 
     @property
-    def access_tables(self) -> AccessTables | None:
+    def access_tables(self) -> AccessControlTables | None:
         """The shared copies of database data on users, domains and addresses; None if no database
         is used.
         """
         if self.query_cache is None or self.row_lists is None or self.extra_row_lists is None:
             return None
-        return AccessTables(self.query_cache, self.row_lists, self.extra_row_lists, self.nonces)
+        return AccessControlTables(
+            self.query_cache, self.row_lists, self.extra_row_lists, self.nonces
+        )
 
     def prepare_worker_slot(self, worker_index: int, directory: Path, inbox_bytes: int) -> None:
         """Create or reset the per-worker shared files for a new worker with the index
@@ -190,7 +195,7 @@ class SharedTables:
             self.inboxes[worker_index] = Inbox.create(
                 str(directory / inbox_file_name(worker_index)), inbox_bytes
             )
-            self.draining_calls[worker_index] = DrainingCalls.create(
+            self.draining_calls[worker_index] = DrainingWorkerCalls.create(
                 str(directory / draining_calls_file_name(worker_index))
             )
         else:
@@ -210,7 +215,7 @@ class SharedTables:
         """
         lasting = (
             *(self.location, self.dialogs, self.subscriptions, self.destinations),
-            *(self.query_cache, self.waking, *self.script_tables.values()),
+            *(self.query_cache, self.stored_requests, *self.script_tables.values()),
         )
         for table in lasting:
             if table is not None:
@@ -247,7 +252,7 @@ def open_shared_tables(config: Config, log: Log) -> SharedTables:
         ),
     ]:
         path.unlink(missing_ok=True)
-    tables = assemble_tables(context, lambda file: file.open(context))
+    tables = open_tables_from_specs(context, lambda file: file.open(context))
     restore_bans(config, tables.script_tables, tables.flood_sources)
     workers = range(config.workers.udp)
     tables.shards.distribute_shards(list(workers))
@@ -257,7 +262,7 @@ def open_shared_tables(config: Config, log: Log) -> SharedTables:
     return tables
 
 
-def assemble_tables(
+def open_tables_from_specs(
     context: SharedFileOpenContext, open_file: Callable[[SharedFileSpec], Any]
 ) -> SharedTables:
     """Open each declared shared-memory file by calling `open_file`, and return the resulting
@@ -268,16 +273,16 @@ def assemble_tables(
     """
     opened = context.opened_tables
     for file in SHARED_FILE_SPECS:
-        opened[file.tables_attribute] = open_file(file)
+        opened[file.shared_tables_field_name] = open_file(file)
     for file in SHARED_FILE_SPECS:
-        if file.change_ring_table_id and opened[file.tables_attribute] is not None:
-            opened[file.tables_attribute].enable_change_log(
+        if file.change_ring_table_id and opened[file.shared_tables_field_name] is not None:
+            opened[file.shared_tables_field_name].enable_change_log(
                 opened["changes"], file.change_ring_table_id
             )
     scripts = {}
     for file in declare_script_table_files(context.config):
-        scripts[file.tables_attribute] = open_file(file)
-        scripts[file.tables_attribute].enable_change_log(
+        scripts[file.shared_tables_field_name] = open_file(file)
+        scripts[file.shared_tables_field_name].enable_change_log(
             opened["changes"], file.change_ring_table_id
         )
     return SharedTables(

@@ -16,8 +16,8 @@ from workers.settings.sections import Config
 from workers.system.stream_listeners import StreamListener, open_stream_listeners, stream_endpoints
 
 STREAMS_ROLE: Final = "streams"  # role name of the streams processes
-MAX_STREAMS_SLOTS: Final = 8  # slots for streams processes, both serving and exiting
-TICKET_KEY_BYTES: Final = 80  # OpenSSL's format: key name, HMAC key and AES key
+MAX_STREAMS_PROCESSES: Final = 8  # slots for streams processes, both serving and exiting
+TLS_TICKET_KEY_BYTES: Final = 80  # OpenSSL's format: key name, HMAC key and AES key
 OUTGOING_QUEUE_BYTES: Final = 16 << 20  # queue of outgoing messages per streams process
 
 
@@ -32,7 +32,7 @@ class StreamTables:
     listeners: tuple[StreamListener, ...]
     mailboxes: tuple[Mailbox, ...]
     flow_tables: FlowTables
-    tls_ticket_key: bytes = field(default_factory=lambda: secrets.token_bytes(TICKET_KEY_BYTES))
+    tls_ticket_key: bytes = field(default_factory=lambda: secrets.token_bytes(TLS_TICKET_KEY_BYTES))
 
     @classmethod
     def open(cls, config: Config) -> StreamTables | None:
@@ -45,11 +45,11 @@ class StreamTables:
             return None
         return cls(
             tuple(listeners),
-            tuple(Mailbox.open(OUTGOING_QUEUE_BYTES) for _ in range(MAX_STREAMS_SLOTS)),
+            tuple(Mailbox.open(OUTGOING_QUEUE_BYTES) for _ in range(MAX_STREAMS_PROCESSES)),
             FlowTables(
                 [
                     FlowTable.create(index, secrets.randbits(32))
-                    for index in range(MAX_STREAMS_SLOTS)
+                    for index in range(MAX_STREAMS_PROCESSES)
                 ]
             ),
         )

@@ -19,25 +19,25 @@ from workers.settings.phones import AuthSettings
 from workers.tables.file_specs import (
     SharedFileOpenContext,
     SharedFileSpec,
-    make_inherited_table_wrapper,
+    make_post_upgrade_table_opener,
 )
 from workers.tables.persistent import attach_existing_file, create_table_file
 
-QUERY_CACHE_FILE: Final = "answers.table"
+DB_QUERY_CACHE_FILE: Final = "answers.table"
 NONCES_FILE: Final = "nonces.table"
-LISTS_FILE: Final = "lists.page"
-EXTRA_LISTS_FILE: Final = "dialplan.page"  # lists added in later versions
-DOMAINS_LIST: Final = 0
-ADDRESSES_LIST: Final = 1
-MAIN_FILE_LIST_COUNT: Final = 2
-DIALPLAN_LIST: Final = 2
-EXTRA_FILE_LIST_COUNT: Final = 1
+DOMAIN_AND_ADDRESS_LISTS_FILE: Final = "lists.page"
+DIALPLAN_LIST_FILE: Final = "dialplan.page"  # lists added in later versions
+DOMAIN_TABLE_LIST_ID: Final = 0
+ADDRESS_TABLE_LIST_ID: Final = 1
+LISTS_IN_DOMAIN_AND_ADDRESS_FILE: Final = 2
+DIALPLAN_TABLE_LIST_ID: Final = 2
+LISTS_IN_DIALPLAN_FILE: Final = 1
 
 FileT = TypeVar("FileT", QueryCacheTable, NonceTable, SharedRowLists)
 
 
 @dataclass(frozen=True, slots=True)
-class AccessTables:
+class AccessControlTables:
     """The workers' shared copies of database data on users, domains and addresses."""
 
     query_cache: QueryCacheTable
@@ -45,18 +45,18 @@ class AccessTables:
     extra_row_lists: SharedRowLists
     nonces: NonceTable | None  # None: authentication is disabled
 
-    def locate_row_list(self, list_id: int) -> tuple[SharedRowLists, int]:
+    def locate_shared_table_copy(self, list_id: int) -> tuple[SharedRowLists, int]:
         """Return where the shared copy of a small database table is stored.
 
-        `list_id` identifies the table, such as `DOMAINS_LIST`. The result is the shared file and
-        the table's index within it.
+        `list_id` identifies the table, such as `DOMAIN_TABLE_LIST_ID`. The result is the shared
+        file and the table's index within it.
         """
-        if list_id < MAIN_FILE_LIST_COUNT:
+        if list_id < LISTS_IN_DOMAIN_AND_ADDRESS_FILE:
             return self.row_lists, list_id
-        return self.extra_row_lists, list_id - MAIN_FILE_LIST_COUNT
+        return self.extra_row_lists, list_id - LISTS_IN_DOMAIN_AND_ADDRESS_FILE
 
 
-def build_query_cache(settings: AuthSettings, tables: AccessTables) -> UserCache:
+def build_query_cache(settings: AuthSettings, tables: AccessControlTables) -> UserCache:
     """Build the database query cache with the configured TTLs."""
     return UserCache(
         tables.query_cache,
@@ -74,7 +74,7 @@ def _open_query_cache(context: SharedFileOpenContext) -> QueryCacheTable | None:
     attach = partial(QueryCacheTable.open_and_recover, boot_id=context.boot_id)
     create = partial(create_table_file, context, QueryCacheTable, capacity)
     return _reuse_or_create_file(
-        context, QUERY_CACHE_FILE, attach, create, lambda table: table.capacity == capacity
+        context, DB_QUERY_CACHE_FILE, attach, create, lambda table: table.capacity == capacity
     )
 
 
@@ -114,11 +114,11 @@ def _open_nonces(context: SharedFileOpenContext) -> NonceTable | None:
         NONCES_FILE,
         NonceTable.open_and_recover,
         create,
-        lambda table: _matches_settings(table, auth),
+        lambda table: _nonce_table_matches_settings(table, auth),
     )
 
 
-def _matches_settings(nonces: NonceTable, auth: AuthSettings) -> bool:
+def _nonce_table_matches_settings(nonces: NonceTable, auth: AuthSettings) -> bool:
     """Return True if a nonce table has the configured capacity and nonce lifetime."""
     half_too_large = nonces.capacity >= 2 * max(auth.nonces, 10)
     same = nonces.lifetime_ms == auth.nonce_lifetime * 1_000
@@ -148,24 +148,24 @@ def _reuse_or_create_file(
 SHARED_FILE_SPECS: Final = (
     SharedFileSpec(
         "query_cache",
-        QUERY_CACHE_FILE,
+        DB_QUERY_CACHE_FILE,
         _open_query_cache,
-        make_inherited_table_wrapper(QueryCacheTable),
+        make_post_upgrade_table_opener(QueryCacheTable),
         is_persistent=True,
     ),
     SharedFileSpec(
         "row_lists",
-        LISTS_FILE,
-        partial(_open_row_lists, LISTS_FILE, MAIN_FILE_LIST_COUNT),
-        make_inherited_table_wrapper(SharedRowLists),
+        DOMAIN_AND_ADDRESS_LISTS_FILE,
+        partial(_open_row_lists, DOMAIN_AND_ADDRESS_LISTS_FILE, LISTS_IN_DOMAIN_AND_ADDRESS_FILE),
+        make_post_upgrade_table_opener(SharedRowLists),
         is_persistent=True,
     ),
     SharedFileSpec(
         *(
             "extra_row_lists",
-            EXTRA_LISTS_FILE,
-            partial(_open_row_lists, EXTRA_LISTS_FILE, EXTRA_FILE_LIST_COUNT),
-            make_inherited_table_wrapper(SharedRowLists),
+            DIALPLAN_LIST_FILE,
+            partial(_open_row_lists, DIALPLAN_LIST_FILE, LISTS_IN_DIALPLAN_FILE),
+            make_post_upgrade_table_opener(SharedRowLists),
         ),
         is_persistent=True,
     ),
@@ -173,7 +173,7 @@ SHARED_FILE_SPECS: Final = (
         "nonces",
         NONCES_FILE,
         _open_nonces,
-        make_inherited_table_wrapper(NonceTable),
+        make_post_upgrade_table_opener(NonceTable),
         is_persistent=True,
     ),
 )

@@ -26,7 +26,7 @@ from proxy.script_tables.table import ScriptTable
 from proxy.shm.gateway_table import GatewayTable
 from proxy.shm.location_table import LocationTable
 from proxy.shm.named_integers import NamedSharedIntegers
-from proxy.shm.periodic_task_runs import PeriodicTaskRuns
+from proxy.shm.periodic_task_runs import PeriodicTaskCoordinator
 from proxy.shm.pipes import RateLimitTable
 from proxy.shm.script_records import ScriptRecordStore
 from proxy.transaction.timers import TimerOwner
@@ -40,7 +40,7 @@ from workers.settings.routing_rules import (
 )
 from workers.settings.script_tables import TableSettings
 from workers.settings.sections import Config
-from workers.tables.limits import build_pipe_timing
+from workers.tables.limits import build_rate_limit_timing
 from workers.testing.fake_certificates import enable_stir_shaken
 from workers.testing.fake_worker import FakeWorker
 
@@ -76,7 +76,7 @@ def apply_config(
     worker = fake_worker.worker
     apply_worker_limits(config, worker)
     pipes = RateLimitTable.create(
-        None, RATE_LIMIT_PIPE_CAPACITY, build_pipe_timing(config.ratelimit)
+        None, RATE_LIMIT_PIPE_CAPACITY, build_rate_limit_timing(config.ratelimit)
     )
     worker.features[Ratelimit] = build_rate_limiter(config, pipes, worker.counters)
     files = {
@@ -100,7 +100,7 @@ def apply_config(
 
 def start_periodic_tasks(fake_worker: FakeWorker) -> None:
     """Make a policy's periodic tasks run as the simulated clock advances."""
-    runs = PeriodicTaskRuns(NamedSharedIntegers.create(None, 2 * MAX_PERIODIC_JOBS), 0)
+    runs = PeriodicTaskCoordinator(NamedSharedIntegers.create(None, 2 * MAX_PERIODIC_JOBS), 0)
     jobs = PeriodicJobs(fake_worker.worker, runs, lambda row: True, lambda tag: True)
     jobs.set_jobs(fake_worker.script.periodic_tasks)
     if fake_worker.script.periodic_tasks:

@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING, Any, Final
 
 import orjson
 
-from proxy.dialog.profiles import GATEWAY_PROFILE
+from proxy.dialog.profiles import GATEWAY_CALLS_PROFILE
 from proxy.errors import SipherdError
 from proxy.features.gateways.addresses import GatewayAddresses
 from proxy.features.gateways.failover import Gateways
@@ -74,13 +74,18 @@ class FakeGateways:
             self._set_call_count(name, calls)
 
     def _set_call_count(self, name: str, calls: int) -> None:
-        self._fake_worker.worker.features[Gateways].loads.clear()
-        tracker = self._fake_worker.worker.dialogs
+        self._fake_worker.worker.features[Gateways].call_estimates.clear()
+        tracker = self._fake_worker.worker.dialog_tracker
         if tracker is None:
             raise SipherdError("counting calls needs profiles=[...]")
         members, wall = tracker.store.profiles.table, self._fake_worker.worker.wall
         members.store_peer_count(
-            GATEWAY_PROFILE + b"\0" + name.encode(), OTHER_NODE_ID, 1, calls, NEVER_EXPIRES, wall
+            GATEWAY_CALLS_PROFILE + b"\0" + name.encode(),
+            OTHER_NODE_ID,
+            1,
+            calls,
+            NEVER_EXPIRES,
+            wall,
         )
 
 

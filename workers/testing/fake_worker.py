@@ -108,7 +108,7 @@ class FakeWorker:
         **rules: Any,
     ) -> None:
         self.location = LocationTable.create(str(directory / "location.table"), 1000)
-        self.process_table = ProcessTable.create(None, 4, measures.TOTAL_COLUMNS)
+        self.process_table = ProcessTable.create(None, 4, measures.METRIC_COLUMN_COUNT)
         self.counters = self.process_table.counters(3)
         self.pipes = RateLimitTable.create(None, 64, PipeTiming())
         self.dialogs = dialogs
@@ -118,7 +118,7 @@ class FakeWorker:
             self.dialog_table = DialogTable.create(
                 str(directory / "dialogs.table"), dialogs.capacity
             )
-            self.dialog_table.begin_id_epoch(1)
+            self.dialog_table.begin_dialog_id_epoch(1)
             self.profile_table = ProfileTable.create(None, 1_000, 1_000)
             self.subscription_table = LocationTable.create(
                 str(directory / "subscriptions.table"), 2_000
@@ -177,7 +177,9 @@ class FakeWorker:
         )
         if self.dialogs is not None:
             tracker = self._create_tracker(self.dialogs, self.worker)
-            tracker.subscriptions = Subscriptions(self.subscription_table, self.worker.clock)
+            tracker.subscriptions = Subscriptions(
+                self.subscription_table, self.worker.version_clock
+            )
             set_dialog_tracker(self.worker, tracker)
             self.bridge_manager = enable_bridging(self.worker, tracker)
         configure_for_policy(
@@ -189,7 +191,7 @@ class FakeWorker:
         )
         self.worker.trying_delay_s = self.trying_delay_s
         self.cores.append(ProxyCore(self.worker, self.script.on_request))
-        self.core.rewrites_caller = self.script.may_rewrite_from_header
+        self.core.policy_rewrites_caller_id = self.script.may_rewrite_from_header
         if self.dialogs is not None:
             self.bridge_manager.resume_transfer = partial(resume_transfer, self.core)
         self.sync_clock()
@@ -207,7 +209,7 @@ class FakeWorker:
         profiles = DialogProfiles(self.profile_table, settings.profiles, settings.profiles_no_value)
         rules = build_dialog_rules(settings, node=self.node, timer_c=181)
         store = DialogStore(
-            self.dialog_table, profiles, rules, worker.clock, self.counters, self.cluster
+            self.dialog_table, profiles, rules, worker.version_clock, self.counters, self.cluster
         )
         return DialogTracker(store)
 

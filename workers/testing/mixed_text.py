@@ -42,7 +42,7 @@ class MixedTextChecker:
     def __init__(self, path: Path) -> None:
         self.report: Callable[[str, str], None] | None = None
         self._path = path
-        self._reported: set[tuple[int, str]] = set()
+        self._reported_problems: set[tuple[int, str]] = set()
 
     def compare(self, line: int, name: str, left: object, right: Any) -> object:
         """Evaluate a comparison in the policy, and report it if it compares bytes with str."""
@@ -68,8 +68,8 @@ class MixedTextChecker:
         return left % right
 
     def _report_once(self, line: int, problem: str) -> None:
-        if self.report is not None and (line, problem) not in self._reported:
-            self._reported.add((line, problem))
+        if self.report is not None and (line, problem) not in self._reported_problems:
+            self._reported_problems.add((line, problem))
             self.report(f"{self._path}:{line}", problem)
 
 

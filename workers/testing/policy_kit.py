@@ -63,7 +63,7 @@ from proxy.sip.headers import parse_contacts
 from proxy.sip.message import Message, parse
 from proxy.sip.patching import build_ack, build_cancel
 from proxy.sip.uri import parse_uri
-from proxy.storage.queries import Fields, QueryKind, QueryStatus, column_to_field
+from proxy.storage.queries import FieldValues, QueryKind, QueryStatus, column_to_field
 from workers.runtime.storage_client import StorageResult
 from workers.settings.file import load_config
 from workers.settings.routing_rules import build_auth_rules
@@ -100,7 +100,7 @@ class FakeDatabase:
         """Run SQL statements such as CREATE TABLE and INSERT to fill the database."""
         self.connection.executescript(statements)
 
-    def ask(self, kind: int, fields: Fields, pending: Pending, seconds: float) -> None:
+    def ask(self, kind: int, fields: FieldValues, pending: Pending, seconds: float) -> None:
         """Record a policy's SQL query and complete the future `pending` with its result at once."""
         _, statement, values = decode_sql_query(fields)
         self.asked.append((statement, dict(values)))
@@ -120,7 +120,7 @@ class FakeDatabase:
         try:
             found = self.connection.execute(statement, values)
             if changes:
-                count: Fields = [b"%d" % found.rowcount]
+                count: FieldValues = [b"%d" % found.rowcount]
                 return StorageResult(QueryStatus.ANSWERED, [[b"count"], count])
             rows = found.fetchmany(MAX_SQL_ROWS + 1)
         except sqlite3.Error:
@@ -128,7 +128,7 @@ class FakeDatabase:
         if len(rows) > MAX_SQL_ROWS:
             return StorageResult(QueryStatus.TOO_LARGE, [])
         encode = column_to_typed_field if is_typed else column_to_field
-        names: Fields = [column[0].encode() for column in found.description]
+        names: FieldValues = [column[0].encode() for column in found.description]
         return StorageResult(
             QueryStatus.ANSWERED,
             [names, *([encode(item) for item in row] for row in rows)],
@@ -182,12 +182,14 @@ def enable_authentication(
     table = QueryCacheTable.create(str(directory / "answers.table"), TABLE_ENTRIES)
     user_cache = UserCache(table, ttl=600, negative_ttl=30, stale_seconds=86_400)
     worker.features[PolicyServices].find_password = fake_worker.script.find_password
-    ask = PolicyPasswords(worker, users.ask).send_query
+    ask = PolicyPasswords(worker, users.ask).send_user_query
     worker.features[UserLookup] = UserLookup(worker, user_cache, ask, lambda key: None)
     lifetime_ms = settings.nonce_lifetime * 1_000
     worker.features[Authentication] = Authentication(
         build_auth_rules(config, worker.identity.default_host),
-        DigestNonceIssuer(SECRET, 1, lifetime_ms=lifetime_ms, binds_source=settings.bind_source),
+        DigestNonceIssuer(
+            SECRET, 1, lifetime_ms=lifetime_ms, binds_nonce_to_source=settings.bind_source
+        ),
         NonceTable.create(None, TABLE_ENTRIES, lifetime_ms, WALL_MS - lifetime_ms),
         worker.features[UserLookup],
     )

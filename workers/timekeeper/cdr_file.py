@@ -18,7 +18,7 @@ if not cython.compiled:
     from proxy.sip.grammar import find_text
 
 CDR_TAIL_READ_BYTES: Final = 1 << 20  # more than can be written before the dialogs are removed
-MAX_REMEMBERED_CDRS: Final = 20_000  # dialog IDs remembered as already written
+MAX_CDRS_IN_DUPLICATE_FILTER: Final = 20_000  # dialog IDs remembered as already written
 READ_CHUNK_BYTES: Final = 65_536
 CDR_FILE_MODE: Final = 0o640
 
@@ -35,15 +35,15 @@ class CdrFile:
         self.path = path
         self.write_error = ""  # why the last line could not be written
         self._fd = -1
-        self._recent_fingerprints: set[bytes] = set()  # see `_cdr_fingerprint`
-        self._fingerprint_order: deque[bytes] = deque()  # the oldest first
+        self._recent_cdr_fingerprints: set[bytes] = set()  # see `_cdr_fingerprint`
+        self._cdr_fingerprints_oldest_first: deque[bytes] = deque()  # the oldest first
 
     def has_recent_cdr(self, line: bytes) -> bool:
         """Return True if this CDR line was written recently, so writing it would be a duplicate.
 
         A line that corrects an earlier CDR of the same call is not a duplicate.
         """
-        return _cdr_fingerprint(line) in self._recent_fingerprints
+        return _cdr_fingerprint(line) in self._recent_cdr_fingerprints
 
     def open(self) -> bool:
         """Open the CDR file, or reopen it if it has been rotated.
@@ -60,7 +60,7 @@ class CdrFile:
             )
             _truncate_partial_line(self._fd)
             if first:
-                self._load_recent_fingerprints()
+                self._load_duplicate_filter()
         except OSError as error:
             self.close()
             self.write_error = error.strerror or repr(error)
@@ -85,7 +85,7 @@ class CdrFile:
             self.close()
             return False
         self.write_error = ""
-        self._remember_written_cdrs(lines)
+        self._add_to_duplicate_filter(lines)
         return True
 
     def close(self) -> None:
@@ -103,20 +103,20 @@ class CdrFile:
         opened = os.fstat(self._fd)
         return (named.st_dev, named.st_ino) == (opened.st_dev, opened.st_ino)
 
-    def _load_recent_fingerprints(self) -> None:
+    def _load_duplicate_filter(self) -> None:
         """Find out which CDRs were written last before this process started, to avoid duplicates.
 
         Their dialog IDs are read from the end of the CDR file and of its rotated copies.
         """
         for path in list_recent_rotated_files(self.path):
-            self._remember_written_cdrs(read_last_cdr_lines(path))
+            self._add_to_duplicate_filter(read_last_cdr_lines(path))
 
-    def _remember_written_cdrs(self, lines: list[bytes]) -> None:
-        recent, order = self._recent_fingerprints, self._fingerprint_order
+    def _add_to_duplicate_filter(self, lines: list[bytes]) -> None:
+        recent, order = self._recent_cdr_fingerprints, self._cdr_fingerprints_oldest_first
         written = [_cdr_fingerprint(line) for line in lines]
         recent.update(written)
         order.extend(written)
-        for _ in range(len(order) - MAX_REMEMBERED_CDRS):
+        for _ in range(len(order) - MAX_CDRS_IN_DUPLICATE_FILTER):
             recent.discard(order.popleft())
 
 

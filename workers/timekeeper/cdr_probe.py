@@ -10,13 +10,13 @@ from pathlib import Path
 from typing import Final
 
 from proxy.limits.counters import CDR_FAILURES, CDR_WRITTEN
-from proxy.shm.node_conditions import CDR_FILE_ERRNO, publish_condition
+from proxy.shm.node_conditions import CDR_FILE_ERRNO_KEY, publish_health_value
 from workers.runtime.child import ChildProcessContext
 
-MIN_FREE_BYTES: Final = 65_536
+MIN_FREE_DISK_BYTES: Final = 65_536
 # How long a failed write counts if no later one shows a recovery. A node that has handed over the
 # virtual IP makes no further attempts.
-WRITE_FAILURE_HOLD_S: Final = 60.0
+UNHEALTHY_AFTER_WRITE_FAILURE_S: Final = 60.0
 
 
 def predict_write_error(path: Path) -> int:
@@ -33,38 +33,40 @@ def predict_write_error(path: Path) -> int:
     if not os.access(existing, os.W_OK, effective_ids=True):
         return errno.EROFS if disk.f_flag & os.ST_RDONLY else errno.EACCES
     free_blocks = disk.f_bavail if os.geteuid() else disk.f_bfree
-    is_full = disk.f_blocks and free_blocks * disk.f_frsize < MIN_FREE_BYTES
+    is_full = disk.f_blocks and free_blocks * disk.f_frsize < MIN_FREE_DISK_BYTES
     lacks_inode = existing != path and disk.f_files and not disk.f_favail
     return errno.ENOSPC if is_full or lacks_inode else 0
 
 
-class CdrFileProbe:
+class CdrFileHealthCheck:
     """Publishes once a second whether the CDR file is writable."""
 
     def __init__(self, child: ChildProcessContext) -> None:
-        self._child = child
+        self._process_context = child
         self._counters = child.tables.process_table.counters(child.process_row)
-        self._last_write_counts = self._read_write_counts()
-        self._failing_until = 0.0
+        self._last_failed_and_written_counts = self._get_failed_and_written_counts()
+        self._unhealthy_until = 0.0
 
-    def _read_write_counts(self) -> tuple[int, int]:
+    def _get_failed_and_written_counts(self) -> tuple[int, int]:
         return self._counters.get(CDR_FAILURES), self._counters.get(CDR_WRITTEN)
 
     def tick(self, now: float) -> None:
         """Check whether the CDR file is writable, judging by the file system and by recent write
         failures, and publish the result for the health check.
         """
-        (failures, written), self._last_write_counts = (
-            self._last_write_counts,
-            self._read_write_counts(),
+        (failures, written), self._last_failed_and_written_counts = (
+            self._last_failed_and_written_counts,
+            self._get_failed_and_written_counts(),
         )
-        if self._last_write_counts[0] > failures:
-            self._failing_until = now + WRITE_FAILURE_HOLD_S
-        elif self._last_write_counts[1] > written:
-            self._failing_until = 0.0
-        dialog, error = self._child.config.dialog, 0
+        if self._last_failed_and_written_counts[0] > failures:
+            self._unhealthy_until = now + UNHEALTHY_AFTER_WRITE_FAILURE_S
+        elif self._last_failed_and_written_counts[1] > written:
+            self._unhealthy_until = 0.0
+        dialog, error = self._process_context.config.dialog, 0
         if dialog.enabled and dialog.cdr_file is not None:
             error = predict_write_error(dialog.cdr_file)
-        if not error and now < self._failing_until:
+        if not error and now < self._unhealthy_until:
             error = errno.EIO  # the log has the exact reason
-        publish_condition(self._child.tables.periodic_task_runs, CDR_FILE_ERRNO, error)
+        publish_health_value(
+            self._process_context.tables.periodic_task_runs, CDR_FILE_ERRNO_KEY, error
+        )

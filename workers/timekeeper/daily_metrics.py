@@ -9,10 +9,10 @@ from typing import Final
 import orjson
 
 from workers.runtime.child import ChildProcessContext
-from workers.runtime.day_samples import DAY_S, SAMPLE_INTERVAL_S, load_metric_samples
+from workers.runtime.day_samples import DAY_S, METRIC_SAMPLE_INTERVAL_S, load_metric_samples
 from workers.tables.runtime_dir import DAILY_STATS_FILE
 
-UPDATE_INTERVAL_S: Final = 10
+SAMPLE_UPDATE_INTERVAL_S: Final = 10
 
 
 class DailyMetricsSampler:
@@ -22,7 +22,7 @@ class DailyMetricsSampler:
     """
 
     def __init__(self, child: ChildProcessContext) -> None:
-        self._child = child
+        self._process_context = child
         self._path: Path = child.config.node.runtime_dir / DAILY_STATS_FILE
         self._samples = load_metric_samples(self._path)
         self._next_update_at = 0
@@ -31,17 +31,17 @@ class DailyMetricsSampler:
     def tick(self, wall: int) -> None:
         """Write the call, registration and failure counts into the latest five-minute sample.
 
-        This is done every `UPDATE_INTERVAL_S` seconds. Samples that are older than a day or dated
-        in the future are dropped.
+        This is done every `SAMPLE_UPDATE_INTERVAL_S` seconds. Samples that are older than a day or
+        dated in the future are dropped.
         """
-        if self._next_update_at - UPDATE_INTERVAL_S <= wall < self._next_update_at:
+        if self._next_update_at - SAMPLE_UPDATE_INTERVAL_S <= wall < self._next_update_at:
             return
-        self._next_update_at = wall + UPDATE_INTERVAL_S
-        tables = self._child.tables
+        self._next_update_at = wall + SAMPLE_UPDATE_INTERVAL_S
+        tables = self._process_context.tables
         calls = 0 if tables.dialogs is None else sum(tables.dialogs.count_early_and_active())
         now = [calls, tables.location.count_aors_and_bindings()[0]]
         samples = [item for item in self._samples if wall - DAY_S < item[0] <= wall]
-        if samples and wall < samples[-1][0] + SAMPLE_INTERVAL_S:
+        if samples and wall < samples[-1][0] + METRIC_SAMPLE_INTERVAL_S:
             sample_time, *_, failures = samples.pop()
             sample = [sample_time, *now, failures + self.failures_since_update]
         else:
@@ -58,4 +58,6 @@ class DailyMetricsSampler:
             path.write_bytes(orjson.dumps(self._samples))
             os.replace(path, self._path)
         except OSError as error:
-            self._child.log.warning("cannot write status page graphs", reason=error.strerror)
+            self._process_context.log.warning(
+                "cannot write status page graphs", reason=error.strerror
+            )

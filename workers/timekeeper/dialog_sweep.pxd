@@ -8,15 +8,15 @@ from proxy.dialog.sweep cimport DialogSweep
 
 
 cdef class DialogExpirySweep(DialogSweep):
-    cdef object _history, _child, _log, _cdr_file
+    cdef object _event_history_writer, _process_context, _log, _cdr_file
     cdef DialogStore _dialog_store
     cdef tuple _cdr_variables
     cdef long long _cdr_retry_at
     cdef list _ended_dialogs
-    cdef Py_ssize_t _ended_dialog_bytes
+    cdef Py_ssize_t _queued_ended_dialog_bytes
 
     @cython.locals(payload=bytes, store=DialogStore)
-    cpdef on_ended_dialog_due(self, Dialog dialog)
+    cpdef on_ended_dialog_timer(self, Dialog dialog)
     @cython.locals(dialog=Dialog, lines=list)
     cdef bint _finalize_dialogs(self, list ended) except -1
     cdef bytes _format_cdr(self, Dialog dialog)

@@ -19,12 +19,12 @@ from proxy.dialog.sweep import DialogSweep
 from proxy.dialog.tracker import DialogTracker
 from proxy.limits import counters
 from workers.runtime.child import ChildProcessContext
-from workers.runtime.internal_messages import InternalMessage, send_to_call_owner
+from workers.runtime.internal_messages import InternalMessage, send_to_worker_of_call
 from workers.timekeeper.cdr_file import CdrFile
 from workers.timekeeper.history import EventHistoryWriter
 
-CDR_RETRY_S: Final = 5  # retry delay after a failed CDR write
-RECORD_BYTES_PER_WRITE: Final = 1 << 17  # some 300 calls
+CDR_WRITE_RETRY_DELAY_S: Final = 5  # retry delay after a failed CDR write
+ENDED_DIALOG_BYTES_PER_CDR_WRITE: Final = 1 << 17  # some 300 calls
 
 
 class DialogExpirySweep(DialogSweep):
@@ -43,61 +43,63 @@ class DialogExpirySweep(DialogSweep):
         history: EventHistoryWriter | None = None,
     ) -> None:
         super().__init__(tracker)
-        self._history = history
-        self._child = child
+        self._event_history_writer = history
+        self._process_context = child
         self._log = child.log
         self._dialog_store = tracker.store
         self._cdr_file = file
         self._cdr_variables = tuple(name.encode() for name in variables)
         self._cdr_retry_at = 0
         self._ended_dialogs: list[Dialog] = []
-        self._ended_dialog_bytes = 0
+        self._queued_ended_dialog_bytes = 0
 
-    def _webhook_needs_calls(self) -> bool:
+    def _webhook_reports_ended_calls(self) -> bool:
         """Return True if ended calls must be passed to the webhook before they are removed."""
-        webhook = None if self._history is None else self._history.webhook
+        webhook = None if self._event_history_writer is None else self._event_history_writer.webhook
         return webhook is not None and (webhook.reports_calls or not webhook.is_ready)
 
-    def on_live_dialog_due(self, dialog: Dialog) -> None:
+    def on_live_dialog_timer(self, dialog: Dialog) -> None:
         """Notify the worker that owns the Call-ID that a timer is due in a live dialog."""
-        send_to_call_owner(self._child, dialog.call_id, InternalMessage.DIALOG_DUE, dialog.key)
+        send_to_worker_of_call(
+            self._process_context, dialog.call_id, InternalMessage.DIALOG_DUE, dialog.key
+        )
 
-    def on_cleanup_due(self, dialog: Dialog) -> None:
+    def on_call_cleanup_due(self, dialog: Dialog) -> None:
         """Tell the worker that owns an ended call to send any pending BYEs, release the media
         session and end the call bridged to it.
         """
-        self.on_live_dialog_due(dialog)
+        self.on_live_dialog_timer(dialog)
 
-    def on_ended_dialog_due(self, dialog: Dialog) -> None:
+    def on_ended_dialog_timer(self, dialog: Dialog) -> None:
         """Queue an ended dialog so that its CDR is written and it is removed. If its worker still
         has cleanup to do, notify the worker instead.
         """
         payload, store = dialog.encoded_record, self._dialog_store
-        if self._history is not None:
-            self._history.record_ended_call(dialog.key, payload)
+        if self._event_history_writer is not None:
+            self._event_history_writer.record_ended_call(dialog.key, payload)
         if is_dialog_removable(payload, store.wall, store.rules.delete_delay):
             self._ended_dialogs.append(dialog)
-            self._ended_dialog_bytes += len(payload)
+            self._queued_ended_dialog_bytes += len(payload)
         else:
-            self.on_cleanup_due(dialog)
+            self.on_call_cleanup_due(dialog)
 
     def on_batch_done(self) -> None:
         """Write the queued CDRs once enough have accumulated to justify a disk sync, then yield the
         CPU. Called after each batch of the dialog scan.
         """
-        if self._history is not None:
-            self._history.replicate_calls()
-        if self._ended_dialog_bytes >= RECORD_BYTES_PER_WRITE:
+        if self._event_history_writer is not None:
+            self._event_history_writer.replicate_calls()
+        if self._queued_ended_dialog_bytes >= ENDED_DIALOG_BYTES_PER_CDR_WRITE:
             self.on_sweep_done()
-        self._child.heartbeat_and_yield()
+        self._process_context.heartbeat_and_yield()
 
     def on_sweep_done(self) -> None:
         """Write the CDRs of the ended dialogs that the scan has found, and remove those dialogs."""
-        ended, self._ended_dialogs, self._ended_dialog_bytes = self._ended_dialogs, [], 0
+        ended, self._ended_dialogs, self._queued_ended_dialog_bytes = self._ended_dialogs, [], 0
         now = self._dialog_store.wall
-        is_waiting = now < self._cdr_retry_at <= now + CDR_RETRY_S
+        is_waiting = now < self._cdr_retry_at <= now + CDR_WRITE_RETRY_DELAY_S
         if ended and not is_waiting and not self._finalize_dialogs(ended):
-            self._cdr_retry_at = now + CDR_RETRY_S
+            self._cdr_retry_at = now + CDR_WRITE_RETRY_DELAY_S
 
     def _finalize_dialogs(self, ended: list[Dialog]) -> bool:
         """Write the CDRs of ended dialogs, then remove those dialogs from the table.
@@ -105,7 +107,10 @@ class DialogExpirySweep(DialogSweep):
         Return False, leaving them in the table, if the CDR file or the webhook cannot take their
         CDRs now.
         """
-        is_reported, is_logged = self._webhook_needs_calls(), self._log.is_level_enabled("debug")
+        is_reported, is_logged = (
+            self._webhook_reports_ended_calls(),
+            self._log.is_level_enabled("debug"),
+        )
         if self._cdr_file is not None or is_reported or is_logged:
             ended = finalize_ended_dialogs(ended)
             lines = [self._format_cdr(item) for item in ended]
@@ -116,9 +121,11 @@ class DialogExpirySweep(DialogSweep):
             for line in lines if is_logged else ():
                 self._log.debug("call ended", **orjson.loads(line))
         else:  # nothing needs a CDR, so only those with unfinished cleanup are left
-            ended = [item for item in ended if not self._dialog_store.release_if_finished(item.key)]
+            ended = [
+                item for item in ended if not self._dialog_store.remove_dialog_if_finished(item.key)
+            ]
         for dialog in ended:
-            self._dialog_store.release_ended_dialog(
+            self._dialog_store.remove_ended_dialog(
                 dialog.key, dialog.commit_stamp, dialog.encoded_record
             )
         return True
@@ -128,8 +135,8 @@ class DialogExpirySweep(DialogSweep):
 
     def _queue_webhook_cdrs(self, lines: list[bytes]) -> bool:
         """Pass CDRs to the webhook; return False if it cannot take them yet."""
-        assert self._history is not None
-        webhook = self._history.webhook
+        assert self._event_history_writer is not None
+        webhook = self._event_history_writer.webhook
         for cdr in map(orjson.loads, lines if webhook.is_ready else ()):
             answered_ms, ended_ms = round((cdr["answer"] or 0) * 1_000), round(cdr["end"] * 1_000)
             webhook.queue_call_ended(cdr, answered_ms, ended_ms)

@@ -12,20 +12,21 @@ from proxy.shm.table_ids import DIALOGS
 from proxy.storage.modes import DIALOG_MODE_DELAYED, DIALOG_MODE_REALTIME
 from proxy.storage.status import persisted_removal_version
 from proxy.versions.hlc import HybridClock
-from workers.runtime.child import ChildProcessContext, CommitReload
+from workers.runtime.child import ChildProcessContext, ReloadCommitCallback
 from workers.runtime.dialogs import create_dialog_tracker, dialog_rules_from_config
 from workers.timekeeper.cdr_file import CdrFile
 from workers.timekeeper.dialog_sweep import DialogExpirySweep
 from workers.timekeeper.history import EventHistoryWriter
-from workers.timekeeper.sweep_schedule import SweepSchedule
+from workers.timekeeper.sweep_schedule import ExpirySweepSchedule
 from workers.timekeeper.webhook import AnsweredCallReporter
 
 # sweep rate: a large table is swept less often than a small one
 SWEEP_RECORDS_PER_SECOND: Final = 20_000
 MAX_SWEEP_INTERVAL_S: Final = 5.0
-LEAK_CHECK_SLOTS_PER_TICK: Final = 1_000
-SCAN_CHUNKS_PER_SECOND: Final = 10  # chunks per second in which a long table scan is done
-FAILOVER_SETTLE_S: Final = 1.0  # time for changes begun by the previously active node to replicate
+SLOTS_CHECKED_FOR_LEAKS_PER_TICK: Final = 1_000
+TABLE_SCAN_CHUNKS_PER_SECOND: Final = 10  # chunks per second in which a long table scan is done
+# time for changes begun by the previously active node to replicate
+REPLICATION_WAIT_AFTER_FAILOVER_S: Final = 1.0
 
 
 class DialogMaintenance:
@@ -38,27 +39,29 @@ class DialogMaintenance:
     def __init__(
         self, child: ChildProcessContext, history: EventHistoryWriter | None = None
     ) -> None:
-        self._child = child
-        self._tracker = create_dialog_tracker(child, HybridClock())
+        self._process_context = child
+        self._dialog_tracker = create_dialog_tracker(child, HybridClock())
         self._expiry_sweep: DialogExpirySweep | None = None
-        if self._tracker is not None:
+        if self._dialog_tracker is not None:
             path = child.config.dialog.cdr_file
             file = None if path is None else CdrFile(path)
             variables = child.config.dialog.cdr_variables
-            self._expiry_sweep = DialogExpirySweep(child, self._tracker, file, variables, history)
+            self._expiry_sweep = DialogExpirySweep(
+                child, self._dialog_tracker, file, variables, history
+            )
         self._answered_call_reporter: AnsweredCallReporter | None = None
-        if self._tracker is not None:
-            self._sweep_schedule = SweepSchedule(child, self._tracker.store.table)
-        if self._tracker is not None and history is not None:
+        if self._dialog_tracker is not None:
+            self._sweep_schedule = ExpirySweepSchedule(child, self._dialog_tracker.store.table)
+        if self._dialog_tracker is not None and history is not None:
             self._answered_call_reporter = AnsweredCallReporter(
-                child, self._tracker.store, history.webhook
+                child, self._dialog_tracker.store, history.webhook
             )
         self._next_sweep_at = 0.0
         self._cluster_state = child.tables.cluster
         self._sharing_tag_change_count = 0
         child.prepare_reload = self.prepare_reload
 
-    def prepare_reload(self, child: ChildProcessContext) -> CommitReload:
+    def prepare_reload(self, child: ChildProcessContext) -> ReloadCommitCallback:
         """Prepare the dialog settings of a reloaded configuration, without applying them yet.
 
         Return the function that applies them.
@@ -66,8 +69,8 @@ class DialogMaintenance:
         rules = dialog_rules_from_config(child)
 
         def commit() -> None:
-            if self._tracker is not None:
-                self._tracker.store.rules = rules
+            if self._dialog_tracker is not None:
+                self._dialog_tracker.store.rules = rules
 
         return commit
 
@@ -83,18 +86,18 @@ class DialogMaintenance:
 
     def tick(self, now: float, wall_ms: int) -> None:
         """Run the once-per-second dialog sweep and clean up tombstones and profiles."""
-        if self._tracker is None or self._expiry_sweep is None:
+        if self._dialog_tracker is None or self._expiry_sweep is None:
             return
-        store = self._tracker.store
+        store = self._dialog_tracker.store
         store.set_time(wall_ms, now)
         SteadyClock(store.table).save_clock_step(wall_ms, int(now * 1_000))
-        recovered = reclaim_leaked_slots(store.table, LEAK_CHECK_SLOTS_PER_TICK)
-        self._child.heartbeat_and_yield()
+        recovered = reclaim_leaked_slots(store.table, SLOTS_CHECKED_FOR_LEAKS_PER_TICK)
+        self._process_context.heartbeat_and_yield()
         if recovered:
             store.counters.add(SLOTS_SCAVENGED, recovered)
         self._check_sharing_tags(now)
         is_over = self._sweep_schedule.is_sweep_needed(store.wall)
-        stretches = SCAN_CHUNKS_PER_SECOND if is_over else 1
+        stretches = TABLE_SCAN_CHUNKS_PER_SECOND if is_over else 1
         if is_over and now >= self._next_sweep_at:
             period_s = min(MAX_SWEEP_INTERVAL_S, store.table.count / SWEEP_RECORDS_PER_SECOND)
             self._next_sweep_at = now + period_s
@@ -102,25 +105,30 @@ class DialogMaintenance:
         if self._cluster_state is not None and store.rules.replicated and store.table.count:
             replicated = self._cluster_state.fully_replicated_version()
             before = max(replicated, self._cluster_state.expiry_cutoffs()[2])
-            if self._child.config.dialog.db_mode in {DIALOG_MODE_REALTIME, DIALOG_MODE_DELAYED}:
+            if self._process_context.config.dialog.db_mode in {
+                DIALOG_MODE_REALTIME,
+                DIALOG_MODE_DELAYED,
+            }:
                 before = min(
                     before,
-                    persisted_removal_version(self._child.tables.storage_status.read(), DIALOGS),
+                    persisted_removal_version(
+                        self._process_context.tables.storage_status.read(), DIALOGS
+                    ),
                 )
             at_once = SWEEP_RECORDS_PER_SECOND // TOMBSTONE_BATCH_SIZE
             for _ in range(at_once if self._expiry_sweep.is_table_nearly_full else stretches):
                 self._expiry_sweep.sweep_tombstones(before, replicated)
-                self._child.heartbeat_and_yield()
+                self._process_context.heartbeat_and_yield()
                 if self._expiry_sweep.tombstone_cursor == 0:
                     break
         removed = 0
         for _ in range(stretches):
             removed += self._expiry_sweep.remove_stale_profile_members()
-            self._child.heartbeat_and_yield()
+            self._process_context.heartbeat_and_yield()
             if self._expiry_sweep.profile_member_cursor == 0:
                 break
         if removed:
-            self._child.log.debug("stale profile members removed", members=removed)
+            self._process_context.log.debug("stale profile members removed", members=removed)
 
     def _check_sharing_tags(self, now: float) -> None:
         """Schedule an early scan of the dialogs if a sharing tag has changed state.
@@ -130,7 +138,7 @@ class DialogMaintenance:
         """
         if (
             self._cluster_state is not None
-            and self._cluster_state.tag_change_count() != self._sharing_tag_change_count
+            and self._cluster_state.sharing_tag_change_count() != self._sharing_tag_change_count
         ):
-            self._sharing_tag_change_count = self._cluster_state.tag_change_count()
-            self._next_sweep_at = now + FAILOVER_SETTLE_S
+            self._sharing_tag_change_count = self._cluster_state.sharing_tag_change_count()
+            self._next_sweep_at = now + REPLICATION_WAIT_AFTER_FAILOVER_S

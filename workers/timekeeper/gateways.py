@@ -13,8 +13,8 @@ from typing import Final
 import orjson
 
 from proxy.cluster.destinations import (
-    HEALTH_RECORD,
-    NODE_SITE_RECORD,
+    RECORD_KIND_GATEWAY_HEALTH,
+    RECORD_KIND_NODE_SITE,
     GatewayStateRecord,
     GatewayStateStore,
 )
@@ -22,11 +22,11 @@ from proxy.errors import ShmError
 from proxy.gateways import health
 from proxy.gateways.gateway import PROBE_NEVER, PROBE_WHILE_DOWN, GatewayEntry
 from proxy.limits.counters import LOCK_TIMEOUTS
-from proxy.shm.flows import PROCESS_ACCEPTING
+from proxy.shm.flows import STREAMS_PROCESS_ACCEPTING
 from proxy.shm.gateway_table import (
-    CONSECUTIVE_TIMEOUTS,
+    CONSECUTIVE_TIMEOUTS_FIELD,
     IS_DOWN_FIELD,
-    LAST_RESPONSE_AT,
+    LAST_RESPONSE_AT_FIELD,
     STATE_CHANGED_AT_FIELD,
     GatewayTable,
 )
@@ -35,19 +35,19 @@ from proxy.versions.hlc import HybridClock
 from workers.runtime.child import ChildProcessContext
 from workers.runtime.gateways import (
     GatewayDefinitionSource,
-    find_superseded_overrides,
+    find_outdated_enable_overrides,
     sync_gateway_disabled_flags,
     unique_gateway_entries,
 )
-from workers.runtime.internal_messages import InternalMessage, send_to_call_owner
+from workers.runtime.internal_messages import InternalMessage, send_to_worker_of_call
 from workers.runtime.recurrence import TimerecFlagUpdater
 from workers.timekeeper.history import EventHistoryWriter
 from workers.timekeeper.registrations import OutboundRegisterScheduler
 
-HEALTH_SHARE_INTERVAL_S: Final = 1.0
-SUSPECT_PING_INTERVAL_S: Final = 1.0  # ping interval for a gateway that has not responded
-DOWN_PING_INTERVAL_S: Final = 10.0  # ping interval for a gateway that has been down for long
-PINGS_BEFORE_SLOW_INTERVAL: Final = 60  # unanswered pings before the slower interval applies
+HEALTH_REPLICATION_INTERVAL_S: Final = 1.0
+UNRESPONSIVE_PING_INTERVAL_S: Final = 1.0  # ping interval for a gateway that has not responded
+LONG_OUTAGE_PING_INTERVAL_S: Final = 10.0  # ping interval for a gateway that has been down for long
+FAILED_PINGS_BEFORE_LONG_OUTAGE: Final = 60  # unanswered pings before the slower interval applies
 MAX_PINGS_PER_TICK: Final = 100  # maximum pings per loop iteration
 
 
@@ -59,27 +59,28 @@ class GatewayHealthMonitor:
     ) -> None:
         tables = child.tables
         self._history_writer = history
-        self._child = child
+        self._process_context = child
         self._gateway_table: GatewayTable = tables.gateways
         self._gateway_definitions = GatewayDefinitionSource(
             child.config.node.runtime_dir, tables.gateways
         )
-        self._node = child.config.node.id
+        self._node_id = child.config.node.id
         self._site = child.config.node.site.encode()
-        self._state_store = GatewayStateStore(tables.destinations, self._node, HybridClock())
+        self._state_store = GatewayStateStore(tables.destinations, self._node_id, HybridClock())
         # per gateway: the down state last shared within the site
-        self._last_shared_down_states: dict[str, int] = {}
-        self._shared_state_versions: dict[
+        self._replicated_down_flag_by_gateway: dict[str, int] = {}
+        self._health_record_version_by_gateway: dict[
             str, int
         ] = {}  # per gateway: the version of that shared state
-        self._superseded_overrides: set[GatewayStateRecord] = set()  # superseded operator overrides
+        # superseded operator overrides
+        self._outdated_enable_overrides: set[GatewayStateRecord] = set()
         self._last_ping_at: dict[str, float] = {}
         # pings since the last response
         self._unanswered_pings: defaultdict[str, int] = defaultdict(int)
-        self._ping_serial = 0
-        self._next_health_share_at = 0.0
-        self._is_pinging_node = self._is_tcp_tls_ready = False
-        self._timerec_updater = TimerecFlagUpdater()
+        self._ping_sequence_number = 0
+        self._next_health_replication_at = 0.0
+        self._this_node_sends_pings = self._is_tcp_tls_ready = False
+        self._time_condition_updater = TimerecFlagUpdater()
         self._register_scheduler = OutboundRegisterScheduler(child)
 
     def tick(self, now: float, wall_ms: int) -> None:
@@ -91,27 +92,31 @@ class GatewayHealthMonitor:
         self._is_tcp_tls_ready = self._is_tcp_tls_ready or self._can_open_connections()
         if not self._is_tcp_tls_ready:
             return
-        self._gateway_definitions.reload_if_changed(self._child.config.gateways)
-        if now >= self._next_health_share_at:
-            self._next_health_share_at = now + HEALTH_SHARE_INTERVAL_S
+        self._gateway_definitions.reload_if_changed(self._process_context.config.gateways)
+        if now >= self._next_health_replication_at:
+            self._next_health_replication_at = now + HEALTH_REPLICATION_INTERVAL_S
             try:
-                self._share_health(wall_ms)
+                self._sync_health_with_cluster(wall_ms)
             except ShmError:  # retried in the next iteration
-                self._child.tables.process_table.counters(self._child.process_row).add(
-                    LOCK_TIMEOUTS
-                )
-            self._timerec_updater.update_active_flags(self._gateway_definitions, wall_ms // 1_000)
-            self._register_scheduler.start_due_registrations(
-                self._gateway_definitions.gateway_sets, self._is_pinging_node, wall_ms // 1_000
+                self._process_context.tables.process_table.counters(
+                    self._process_context.process_row
+                ).add(LOCK_TIMEOUTS)
+            self._time_condition_updater.update_active_flags(
+                self._gateway_definitions, wall_ms // 1_000
             )
-        if self._is_pinging_node:
+            self._register_scheduler.start_due_registrations(
+                self._gateway_definitions.gateway_sets,
+                self._this_node_sends_pings,
+                wall_ms // 1_000,
+            )
+        if self._this_node_sends_pings:
             self._send_due_pings(now)
 
     def _can_open_connections(self) -> bool:
         """Return True once TCP/TLS connections can be made; earlier pings would wrongly fail."""
-        streams = self._child.stream_tables
+        streams = self._process_context.stream_tables
         return streams is None or any(
-            table.state == PROCESS_ACCEPTING for table in streams.flow_tables.tables
+            table.state == STREAMS_PROCESS_ACCEPTING for table in streams.flow_tables.tables
         )
 
     # -- OPTIONS pings ------------------------------------------------------------------------
@@ -135,48 +140,52 @@ class GatewayHealthMonitor:
         last_ping_at = self._last_ping_at.get(entry.name, -1e9)
         is_suspect = (
             self._gateway_table.read_u32(row, IS_DOWN_FIELD)
-            or self._gateway_table.read_u32(row, CONSECUTIVE_TIMEOUTS)
-            >= health.FAILURES_FOR_FAST_PING
+            or self._gateway_table.read_u32(row, CONSECUTIVE_TIMEOUTS_FIELD)
+            >= health.FAILURES_BEFORE_FASTER_PINGS
         )
         if not is_suspect:
             self._unanswered_pings[entry.name] = 0
         if entry.probing == PROBE_NEVER or (entry.probing == PROBE_WHILE_DOWN and not is_suspect):
             return False
         if is_suspect:
-            patient = self._unanswered_pings[entry.name] >= PINGS_BEFORE_SLOW_INTERVAL
+            patient = self._unanswered_pings[entry.name] >= FAILED_PINGS_BEFORE_LONG_OUTAGE
             return now - last_ping_at >= min(
-                interval, DOWN_PING_INTERVAL_S if patient else SUSPECT_PING_INTERVAL_S
+                interval, LONG_OUTAGE_PING_INTERVAL_S if patient else UNRESPONSIVE_PING_INTERVAL_S
             )
         if entry.our_name:  # such a gateway expects pings even while calls are flowing
             return now - last_ping_at >= interval
-        last_response_at = self._gateway_table.read_u64(row, LAST_RESPONSE_AT) / 1_000
+        last_response_at = self._gateway_table.read_u64(row, LAST_RESPONSE_AT_FIELD) / 1_000
         return now - max(last_ping_at, last_response_at) >= interval
 
     def _send_ping(self, entry: GatewayEntry, now: float) -> None:
-        self._ping_serial += 1
-        call_id = f"probe-{self._ping_serial}-{int(now * 1_000):x}@node{self._node}".encode()
+        self._ping_sequence_number += 1
+        call_id = (
+            f"probe-{self._ping_sequence_number}-{int(now * 1_000):x}@node{self._node_id}".encode()
+        )
         message = call_id + b"\0" + entry.name.encode()
-        if send_to_call_owner(self._child, call_id, InternalMessage.PROBE_GATEWAY, message):
+        if send_to_worker_of_call(
+            self._process_context, call_id, InternalMessage.PROBE_GATEWAY, message
+        ):
             self._last_ping_at[entry.name] = now
             self._unanswered_pings[entry.name] += 1
 
     # -- other nodes --------------------------------------------------------------------------
 
-    def _share_health(self, wall_ms: int) -> None:
+    def _sync_health_with_cluster(self, wall_ms: int) -> None:
         known = self._state_store
-        self._superseded_overrides = find_superseded_overrides(
-            self._gateway_definitions, known, self._superseded_overrides, wall_ms
+        self._outdated_enable_overrides = find_outdated_enable_overrides(
+            self._gateway_definitions, known, self._outdated_enable_overrides, wall_ms
         )
         sync_gateway_disabled_flags(self._gateway_definitions, self._gateway_table, known)
         if not self._gateway_definitions.gateway_sets:
-            self._is_pinging_node = False
+            self._this_node_sends_pings = False
             return
-        known.write_state(NODE_SITE_RECORD, b"%d" % self._node, self._site, wall_ms)
-        self._is_pinging_node = self._should_ping_for_site()
+        known.write_state(RECORD_KIND_NODE_SITE, b"%d" % self._node_id, self._site, wall_ms)
+        self._this_node_sends_pings = self._should_ping_for_site()
         found = {
-            item.subject[-1]: item
-            for item in known.records_of_kind(HEALTH_RECORD)
-            if item.subject[0] == self._site
+            item.gateway_or_node_key[-1]: item
+            for item in known.records_of_kind(RECORD_KIND_GATEWAY_HEALTH)
+            if item.gateway_or_node_key[0] == self._site
         }
         for entry in unique_gateway_entries(self._gateway_definitions.gateway_sets):
             name = entry.name.encode()
@@ -185,23 +194,26 @@ class GatewayHealthMonitor:
                 continue
             down = self._gateway_table.read_u32(row, IS_DOWN_FIELD)
             other = found.get(name)
-            is_newer = other is not None and other.version > self._shared_state_versions.get(
-                entry.name, 0
+            is_newer = (
+                other is not None
+                and other.version > self._health_record_version_by_gateway.get(entry.name, 0)
             )
             # after a restart, adopt the previously shared state
-            is_first = entry.name not in self._last_shared_down_states
-            if other is not None and is_newer and (is_first or other.writer_node != self._node):
-                self._adopt_shared_state(entry.name, row, other, wall_ms)
+            is_first = entry.name not in self._replicated_down_flag_by_gateway
+            if other is not None and is_newer and (is_first or other.writer_node != self._node_id):
+                self._apply_replicated_health_state(entry.name, row, other, wall_ms)
                 down = self._gateway_table.read_u32(row, IS_DOWN_FIELD)
-            elif down != self._last_shared_down_states.get(entry.name, 0):
+            elif down != self._replicated_down_flag_by_gateway.get(entry.name, 0):
                 # first, so that it is repeated if this process is killed here
                 self._record_state_change(name, row, down)
                 payload = bytes((down,)) + self._gateway_table.down_reason(row)
-                known.write_state(HEALTH_RECORD, self._site + b"\0" + name, payload, wall_ms)
-                other = known.get(HEALTH_RECORD, self._site + b"\0" + name)
+                known.write_state(
+                    RECORD_KIND_GATEWAY_HEALTH, self._site + b"\0" + name, payload, wall_ms
+                )
+                other = known.get(RECORD_KIND_GATEWAY_HEALTH, self._site + b"\0" + name)
             if other is not None:
-                self._shared_state_versions[entry.name] = other.version
-            self._last_shared_down_states[entry.name] = down
+                self._health_record_version_by_gateway[entry.name] = other.version
+            self._replicated_down_flag_by_gateway[entry.name] = down
 
     def _record_state_change(self, name: bytes, row: int, is_down: int) -> None:
         """Record a gateway-down or gateway-up event in the history."""
@@ -211,7 +223,7 @@ class GatewayHealthMonitor:
             at_ms = self._gateway_table.read_u64(row, STATE_CHANGED_AT_FIELD) * 1_000
             self._history_writer.record_event(HistoryEvent(kind, at_ms, name, phrase=reason))
 
-    def _adopt_shared_state(
+    def _apply_replicated_health_state(
         self, name: str, row: int, record: GatewayStateRecord, wall_ms: int
     ) -> None:
         """Mark a gateway as up or down according to the replicated health check result for this
@@ -224,31 +236,34 @@ class GatewayHealthMonitor:
             state = "gateway is down" if down else "gateway is up again"
             by = (
                 "this node, before its restart"
-                if record.writer_node == self._node
+                if record.writer_node == self._node_id
                 else "another node"
             )
-            self._child.log.notice(state, gateway=name, reason=reason, found_by=by)
+            self._process_context.log.notice(state, gateway=name, reason=reason, found_by=by)
 
     def _should_ping_for_site(self) -> bool:
         """Return True if this node is the one in its site (data centre) that sends OPTIONS pings to
         the gateways.
         """
-        page, tag = self._child.tables.cluster, self._child.config.dialog.sharing_tag.encode()
+        page, tag = (
+            self._process_context.tables.cluster,
+            self._process_context.config.dialog.sharing_tag.encode(),
+        )
         if page is None:
             return True
-        if page.has_tag(tag):
+        if page.has_sharing_tag(tag):
             return page.is_active_for_tag(tag)
         sites = {
-            int(item.subject[0]): item.payload
-            for item in self._state_store.records_of_kind(NODE_SITE_RECORD)
+            int(item.gateway_or_node_key[0]): item.payload
+            for item in self._state_store.records_of_kind(RECORD_KIND_NODE_SITE)
         }
         return not any(
-            node < self._node and sites.get(node) == self._site for node in self._live_peers()
+            node < self._node_id and sites.get(node) == self._site for node in self._live_peers()
         )
 
     def _live_peers(self) -> set[int]:
         """Return the IDs of the other nodes that are up, from the clusterer's last status."""
-        page = self._child.tables.cluster_status
+        page = self._process_context.tables.cluster_status
         status = page.read() if page is not None else b""
         if not status:
             return set()

@@ -3,4 +3,4 @@ from proxy.shm.history_codec cimport add_answered_call, is_answered_call
 from proxy.shm.packed cimport get_u16, get_u32, get_u64
 
 cdef int CREATED_MS_OFFSET, FLAGS_OFFSET, NODE_ID_OFFSET
-cdef unsigned int BYES_PENDING, CDR_STARTED
+cdef unsigned int BYE_PENDING_FLAGS, FLAG_CDR_WRITE_STARTED

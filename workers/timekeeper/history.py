@@ -8,7 +8,12 @@ from typing import Final
 import cython
 
 from proxy.dialog.ended_call import encode_call_event
-from proxy.dialog.layout import BYES_PENDING, CDR_STARTED, CREATED_MS_OFFSET, FLAGS_OFFSET
+from proxy.dialog.layout import (
+    BYE_PENDING_FLAGS,
+    CREATED_MS_OFFSET,
+    FLAG_CDR_WRITE_STARTED,
+    FLAGS_OFFSET,
+)
 from proxy.errors import ShmError
 from proxy.limits.counters import EVENTS_LOST
 from proxy.registrar.binding import decode as bindings_in
@@ -21,23 +26,23 @@ from proxy.shm.history import EventCategory, History, HistoryEvent
 from proxy.shm.history_codec import NODE_ID_OFFSET, add_answered_call, is_answered_call, join_events
 from workers.runtime.child import ChildProcessContext
 from workers.runtime.internal_messages import InternalMessage
-from workers.tables.runtime_dir import HISTORY_FILE
+from workers.tables.runtime_dir import EVENT_HISTORY_FILE
 from workers.timekeeper.daily_metrics import DailyMetricsSampler
 from workers.timekeeper.event_files import open_event_file
-from workers.timekeeper.webhook import MAX_OPEN_FAILURES, WebhookOutboxWriter
+from workers.timekeeper.webhook import MAX_OUTBOX_OPEN_FAILURES, WebhookOutboxWriter
 
 if not cython.compiled:
     from proxy.shm.little_endian import get_u16, get_u32, get_u64
 
-REOPEN_DELAY_S: Final = 5.0  # retry delay if the file cannot be opened
-EXPIRY_BATCH_SIZE: Final = 1_000
+FILE_OPEN_RETRY_DELAY_S: Final = 5.0  # retry delay if the file cannot be opened
+EXPIRED_EVENTS_PER_BATCH: Final = 1_000
 MAX_EVENTS_PER_TICK: Final = 20_000
 EVENTS_PER_CPU_YIELD: Final = 64
 # rejections may fill at most 1/4 of the file per retention period
-REJECTION_BUDGET_DIVISOR: Final = 4
+FILE_SIZE_TO_REJECTION_QUOTA_RATIO: Final = 4
 TYPICAL_EVENT_BYTES: Final = 160
 STATUS_OK: Final = 200
-MAX_REMEMBERED_CALLS: Final = 20_000  # ended calls remembered as already recorded
+MAX_CALLS_IN_DUPLICATE_FILTER: Final = 20_000  # ended calls remembered as already recorded
 CALL_EVENTS_PER_MESSAGE: Final = 40  # the longest events then stay below 64 KiB
 HOUR_MS: Final = 3_600_000
 HISTORY_BYTES_PER_PHONE: Final = 640  # four events per day
@@ -47,10 +52,10 @@ class EventHistoryWriter:
     """Writer of the history file; expires events older than `[control] history_hours`."""
 
     def __init__(self, child: ChildProcessContext) -> None:
-        self._child = child
+        self._process_context = child
         settings = child.config.control
-        self._path = child.config.node.runtime_dir / HISTORY_FILE
-        self._node = child.config.node.id
+        self._path = child.config.node.runtime_dir / EVENT_HISTORY_FILE
+        self._node_id = child.config.node.id
         self._retention_hours = settings.history_hours
         file_bytes = (
             settings.history_bytes or HISTORY_BYTES_PER_PHONE * child.config.location.capacity
@@ -59,14 +64,16 @@ class EventHistoryWriter:
         self.webhook = WebhookOutboxWriter(child)
         self.daily_metrics = DailyMetricsSampler(child)
         self._history: History | None = None
-        self._next_open_attempt_at = self._last_tick_at = 0.0
+        self._next_file_open_attempt_at = self._last_tick_at = 0.0
         self._file_open_failure_count = 0
         self._recorded_calls: OrderedDict[tuple[bytes, int], None] = (
             OrderedDict()
         )  # ended calls, the oldest first
-        self._calls_to_replicate: list[bytes] = []
+        self._call_events_to_replicate: list[bytes] = []
         # A flood of rejected requests with made-up user names must not displace useful events.
-        self._rejection_budget_bytes = self._file_size_bytes / REJECTION_BUDGET_DIVISOR
+        self._rejected_request_quota_bytes = (
+            self._file_size_bytes / FILE_SIZE_TO_REJECTION_QUOTA_RATIO
+        )
 
     def tick(self, now: float, wall_ms: int) -> None:
         """Open the files, record queued events and expire old ones; called once a second."""
@@ -74,28 +81,30 @@ class EventHistoryWriter:
         self.daily_metrics.tick(wall_ms // 1_000)
         if self._retention_hours == 0:
             self._path.unlink(missing_ok=True)
-        elif self._history is None and now >= self._next_open_attempt_at:
-            self._next_open_attempt_at = now + REOPEN_DELAY_S
+        elif self._history is None and now >= self._next_file_open_attempt_at:
+            self._next_file_open_attempt_at = now + FILE_OPEN_RETRY_DELAY_S
             try:
-                complain = self._child.log.error
+                complain = self._process_context.log.error
                 self._history = open_event_file(
                     History, self._path, self._file_size_bytes, complain
                 )
             except ShmError as error:  # the previous version's timekeeper may still be writing
                 self._file_open_failure_count += 1
-                self._child.log.warning("cannot write history", reason=error)
+                self._process_context.log.warning("cannot write history", reason=error)
         self._drain_event_queue()
         if self._history is not None:
-            share = self._file_size_bytes / REJECTION_BUDGET_DIVISOR
+            share = self._file_size_bytes / FILE_SIZE_TO_REJECTION_QUOTA_RATIO
             refill = share * (now - self._last_tick_at) / (self._retention_hours * 3_600)
-            self._rejection_budget_bytes = min(share, self._rejection_budget_bytes + refill)
+            self._rejected_request_quota_bytes = min(
+                share, self._rejected_request_quota_bytes + refill
+            )
             self._last_tick_at = now
             self._history.delete_older_than(
-                wall_ms - self._retention_hours * HOUR_MS, EXPIRY_BATCH_SIZE
+                wall_ms - self._retention_hours * HOUR_MS, EXPIRED_EVENTS_PER_BATCH
             )
 
     @property
-    def _is_ready(self) -> bool:
+    def _can_record_events(self) -> bool:
         """True once events can be recorded, because no output file is still waiting to be opened.
 
         The history file and the webhook outbox must each be open, disabled, or abandoned after
@@ -104,7 +113,7 @@ class EventHistoryWriter:
         is_settled = (
             self._history is not None
             or self._retention_hours == 0
-            or self._file_open_failure_count > MAX_OPEN_FAILURES
+            or self._file_open_failure_count > MAX_OUTBOX_OPEN_FAILURES
         )
         return is_settled and self.webhook.is_ready
 
@@ -114,10 +123,10 @@ class EventHistoryWriter:
         While either file is still being opened, the events stay queued unless the queue is half
         full.
         """
-        events = self._child.tables.events
+        events = self._process_context.tables.events
         if events is None:
             return
-        if not self._is_ready and events.used_bytes < events.size // 2:
+        if not self._can_record_events and events.used_bytes < events.size // 2:
             return
         for number in range(MAX_EVENTS_PER_TICK):
             body = events.peek()
@@ -137,7 +146,7 @@ class EventHistoryWriter:
             finally:
                 events.consume_peeked()
             if number % EVENTS_PER_CPU_YIELD == 0:
-                self._child.heartbeat_and_yield()
+                self._process_context.heartbeat_and_yield()
 
     def close(self) -> None:
         """Close the history file."""
@@ -147,20 +156,20 @@ class EventHistoryWriter:
 
     def record_event(self, event: HistoryEvent) -> None:
         """Record one of the timekeeper's own events, or queue it if the files are not ready."""
-        if self._is_ready:
+        if self._can_record_events:
             self._dispatch_event(event)
         else:
-            self._child.log.add_to_history(event)
+            self._process_context.log.add_to_history(event)
 
     def _dispatch_event(self, event: HistoryEvent) -> None:
         """Store an event in the history. If it occurred on this node, also pass it to the webhook
         and to the other nodes.
         """
-        if event.node == 0 and self._is_not_repeated(event):
+        if event.node == 0 and self._is_not_duplicate_rejection(event):
             self.webhook.queue_event(event)
         self._store_event(event)
 
-    def _is_not_repeated(self, event: HistoryEvent) -> bool:
+    def _is_not_duplicate_rejection(self, event: HistoryEvent) -> bool:
         """Return True unless the event is a duplicate of a rejected-request event that is already
         in the history.
         """
@@ -177,31 +186,35 @@ class EventHistoryWriter:
         if self._history is None:
             return
         is_refusal = event.code not in (0, STATUS_OK)
-        if is_refusal and self._rejection_budget_bytes <= 0:
+        if is_refusal and self._rejected_request_quota_bytes <= 0:
             return
         if event.node == 0:
-            event = event._replace(node=self._child.config.node.id)
+            event = event._replace(node=self._process_context.config.node.id)
             self._replicate_event(event.encode())
         if self._history.add(event) and is_refusal:
-            self._rejection_budget_bytes -= TYPICAL_EVENT_BYTES
+            self._rejected_request_quota_bytes -= TYPICAL_EVENT_BYTES
 
     def _replicate_event(self, body: bytes) -> None:
-        mailbox = self._child.clusterer_mailbox
+        mailbox = self._process_context.clusterer_mailbox
         if mailbox is not None and not mailbox.put(bytes((InternalMessage.HISTORY_EVENT,)) + body):
-            self._child.tables.process_table.counters(self._child.process_row).add(EVENTS_LOST)
+            self._process_context.tables.process_table.counters(
+                self._process_context.process_row
+            ).add(EVENTS_LOST)
 
     def record_ended_call(self, key: bytes, payload: bytes) -> None:
         """Add an ended call to the event history, unless it is already there.
 
         A call is recorded once its BYEs are done, and before its CDR is written.
         """
-        if self._history is None or get_u32(payload, FLAGS_OFFSET) & (BYES_PENDING | CDR_STARTED):
+        if self._history is None or get_u32(payload, FLAGS_OFFSET) & (
+            BYE_PENDING_FLAGS | FLAG_CDR_WRITE_STARTED
+        ):
             return
-        body = encode_call_event(key, payload, self._node)
+        body = encode_call_event(key, payload, self._node_id)
         if is_answered_call(body):
             if add_answered_call(self._history.ring, body):
-                self._calls_to_replicate.append(body)
-        elif self._is_call_unrecorded((key, get_u64(payload, CREATED_MS_OFFSET))):
+                self._call_events_to_replicate.append(body)
+        elif self._mark_call_recorded_if_new((key, get_u64(payload, CREATED_MS_OFFSET))):
             event = HistoryEvent.decode(body)
             # a challenged INVITE is sent again
             if event.rejected_by or event.code not in (401, 407):
@@ -209,18 +222,18 @@ class EventHistoryWriter:
 
     def replicate_calls(self) -> None:
         """Send the newly recorded history events of answered calls to the other cluster nodes."""
-        calls, self._calls_to_replicate = self._calls_to_replicate, []
-        mailbox = self._child.clusterer_mailbox
+        calls, self._call_events_to_replicate = self._call_events_to_replicate, []
+        mailbox = self._process_context.clusterer_mailbox
         if mailbox is None:
             return
         for at in range(0, len(calls), CALL_EVENTS_PER_MESSAGE):
             batch = calls[at : at + CALL_EVENTS_PER_MESSAGE]
             if not mailbox.put(bytes((InternalMessage.HISTORY_EVENTS,)) + join_events(batch)):
-                self._child.tables.process_table.counters(self._child.process_row).add(
-                    EVENTS_LOST, len(batch)
-                )
+                self._process_context.tables.process_table.counters(
+                    self._process_context.process_row
+                ).add(EVENTS_LOST, len(batch))
 
-    def _is_call_unrecorded(self, call: tuple[bytes, int]) -> bool:
+    def _mark_call_recorded_if_new(self, call: tuple[bytes, int]) -> bool:
         """Return True if an unanswered call is not in the event history yet, and mark it as
         recorded.
 
@@ -229,7 +242,7 @@ class EventHistoryWriter:
         if call in self._recorded_calls:
             return False
         self._recorded_calls[call] = None
-        if len(self._recorded_calls) > MAX_REMEMBERED_CALLS:
+        if len(self._recorded_calls) > MAX_CALLS_IN_DUPLICATE_FILTER:
             self._recorded_calls.popitem(last=False)
         return True
 

@@ -16,7 +16,7 @@ from proxy.limits import algorithms, counters
 from proxy.limits.feedback import PidControllerState, pid_state_from_drop_rate, run_pid_step
 from proxy.shm import pipe_view
 from workers.runtime.child import ChildProcessContext
-from workers.runtime.log_levels import FIRST_WORKER_ROW
+from workers.runtime.log_levels import FIRST_WORKER_PROCESS_TABLE_ROW
 from workers.system.kernel_sockets import (
     PROC_NET_UDP_FILES,
     format_proc_net_address,
@@ -24,11 +24,14 @@ from workers.system.kernel_sockets import (
     receive_queue_bytes,
 )
 
-QUEUE_SAMPLE_INTERVAL_S: Final = 0.2  # queues fill and empty in less than a second
+SOCKET_QUEUE_SAMPLE_INTERVAL_S: Final = 0.2  # queues fill and empty in less than a second
 CPU_SAMPLE_INTERVAL_S: Final = 1.0
 # the pipe algorithms that use these samples
-LOAD_BASED_ALGORITHMS: Final = (algorithms.NETWORK, algorithms.FEEDBACK)
-PIPE_EXPIRY_INTERVAL_S: Final = 10.0
+LOAD_BASED_RATE_LIMIT_ALGORITHMS: Final = (
+    algorithms.ALGORITHM_NETWORK_LOAD,
+    algorithms.ALGORITHM_CPU_FEEDBACK,
+)
+RATE_LIMIT_EXPIRY_INTERVAL_S: Final = 10.0
 PROC_STAT_PATH: Final = Path("/proc/stat")
 
 
@@ -63,33 +66,36 @@ class SystemLoadSampler:
 
     def __init__(self, child: ChildProcessContext) -> None:
         self._rate_limit_table = child.tables.pipes
-        self._child = child
+        self._process_context = child
         self._last_cpu_ticks = parse_cpu_ticks(read_proc_file(PROC_STAT_PATH))
         self._cpu_load = 0.0
         self._next_cpu_sample_at = 0.0
-        self._next_pipe_expiry_at = 0.0
+        self._next_rate_limit_expiry_at = 0.0
         self._pid_controller_states: dict[bytes, PidControllerState] = {}
-        self.has_load_based_pipes = False
+        self.has_load_based_rate_limits = False
 
     def tick(self, now: float) -> None:
         """Sample the sockets' receive queues and, once a second, the CPU load, if a rate limit
         depends on them.
         """
-        if now >= self._next_pipe_expiry_at:
-            self._next_pipe_expiry_at = now + PIPE_EXPIRY_INTERVAL_S
+        if now >= self._next_rate_limit_expiry_at:
+            self._next_rate_limit_expiry_at = now + RATE_LIMIT_EXPIRY_INTERVAL_S
             self._rate_limit_table.remove_idle_pipes(int(now * 1_000))
         if now >= self._next_cpu_sample_at:
-            self.has_load_based_pipes = any(
+            self.has_load_based_rate_limits = any(
                 pipe_view.has_pipe_with_algorithm(self._rate_limit_table, algorithm)
-                for algorithm in LOAD_BASED_ALGORITHMS
+                for algorithm in LOAD_BASED_RATE_LIMIT_ALGORITHMS
             )
-            if not self.has_load_based_pipes:
+            if not self.has_load_based_rate_limits:
                 self._next_cpu_sample_at = now + CPU_SAMPLE_INTERVAL_S
-        if self.has_load_based_pipes:
+        if self.has_load_based_rate_limits:
             self._sample(now)
 
     def _sample(self, now: float) -> None:
-        names = {format_proc_net_address(listener) for listener in self._child.config.listen.udp}
+        names = {
+            format_proc_net_address(listener)
+            for listener in self._process_context.config.listen.udp
+        }
         waiting = sum(
             receive_queue_bytes(read_proc_file(path), names) for path in PROC_NET_UDP_FILES
         )
@@ -98,19 +104,21 @@ class SystemLoadSampler:
             ticks = parse_cpu_ticks(read_proc_file(PROC_STAT_PATH))
             self._cpu_load = cpu_load_between(self._last_cpu_ticks, ticks)
             self._last_cpu_ticks = ticks
-            self.update_feedback_pipes(self._cpu_load, int(now * 1_000))
+            self.update_feedback_rate_limits(self._cpu_load, int(now * 1_000))
         pipe_view.store_load_sample(
             self._rate_limit_table, self._cpu_load, waiting, int(now * 1_000)
         )
 
-    def update_feedback_pipes(self, load: float, now_ms: int) -> None:
+    def update_feedback_rate_limits(self, load: float, now_ms: int) -> None:
         """Adjust the share of requests that each FEEDBACK rate limit pipe rejects.
 
         One step of a PID controller moves the CPU load towards the pipe's configured limit.
         """
         gains = pipe_view.get_pid_gains(self._rate_limit_table)
         pid_states: dict[bytes, PidControllerState] = {}
-        for pipe in pipe_view.list_pipes(self._rate_limit_table, now_ms, algorithms.FEEDBACK):
+        for pipe in pipe_view.list_pipes(
+            self._rate_limit_table, now_ms, algorithms.ALGORITHM_CPU_FEEDBACK
+        ):
             state = self._pid_controller_states.get(pipe.name) or pid_state_from_drop_rate(
                 gains, pipe.drop_rate
             )
@@ -120,8 +128,8 @@ class SystemLoadSampler:
 
 
 PROCESS_SAMPLE_INTERVAL_S: Final = 1.0
-TEN_MINUTE_SAMPLES: Final = 600  # periods
-ONE_MINUTE_SAMPLES: Final = 60
+SAMPLES_PER_TEN_MINUTES: Final = 600  # periods
+SAMPLES_PER_MINUTE: Final = 60
 
 
 class CpuUsage(NamedTuple):
@@ -138,7 +146,7 @@ class CpuUsageAverage:
         self.gauge_columns = workers, all  # the gauges that publish it
         self._window_size = window_size
         self._samples: deque[CpuUsage] = deque()
-        self._sums = [0.0, 0.0]
+        self._cpu_percent_sums = [0.0, 0.0]
 
     def add_sample(self, usage: CpuUsage) -> None:
         """Add a sample, dropping the oldest one if the window is full."""
@@ -148,12 +156,14 @@ class CpuUsageAverage:
             else CpuUsage(0.0, 0.0)
         )
         self._samples.append(usage)
-        self._sums = [a + b - c for a, b, c in zip(self._sums, usage, cpu_usage, strict=True)]
+        self._cpu_percent_sums = [
+            a + b - c for a, b, c in zip(self._cpu_percent_sums, usage, cpu_usage, strict=True)
+        ]
 
     @property
     def percentages(self) -> list[int]:
         """The current averages in whole percent: workers, then all processes."""
-        return [round(item / max(len(self._samples), 1)) for item in self._sums]
+        return [round(item / max(len(self._samples), 1)) for item in self._cpu_percent_sums]
 
 
 def cpu_time_ns(pid: int) -> int:
@@ -176,15 +186,15 @@ class ProcessCpuSampler:
     def __init__(
         self, child: ChildProcessContext, time_of: Callable[[int], int] = cpu_time_ns
     ) -> None:
-        self._child = child
+        self._process_context = child
         self._read_cpu_time_ns = time_of
         self._process_table = child.tables.process_table
         self._counters = self._process_table.counters(child.process_row)
         self._cpu_ns_by_pid: dict[int, int] = {}  # CPU time by PID
         self._averages = (
             CpuUsageAverage(1, counters.LOAD, counters.LOAD_ALL),
-            CpuUsageAverage(ONE_MINUTE_SAMPLES, counters.LOAD1M, counters.LOAD1M_ALL),
-            CpuUsageAverage(TEN_MINUTE_SAMPLES, counters.LOAD10M, counters.LOAD10M_ALL),
+            CpuUsageAverage(SAMPLES_PER_MINUTE, counters.LOAD1M, counters.LOAD1M_ALL),
+            CpuUsageAverage(SAMPLES_PER_TEN_MINUTES, counters.LOAD10M, counters.LOAD10M_ALL),
         )
         self._last_sample_at = 0.0
 
@@ -198,7 +208,7 @@ class ProcessCpuSampler:
         for average in self._averages:
             for column, value in zip(average.gauge_columns, average.percentages, strict=True):
                 self._counters.set(column, value)
-        used = self._child.tables.location.used_bytes
+        used = self._process_context.tables.location.used_bytes
         if used > self._counters.get(counters.SHMEM_MAX_USED_SIZE):
             self._counters.set(counters.SHMEM_MAX_USED_SIZE, used)
 
@@ -215,7 +225,7 @@ class ProcessCpuSampler:
                 continue
             share = 100 * (used - before[pid]) / 1e9 / elapsed_s
             all_processes.append(share)
-            if row >= FIRST_WORKER_ROW:
+            if row >= FIRST_WORKER_PROCESS_TABLE_ROW:
                 workers.append(share)
         if all_processes:
             share_now = CpuUsage(mean(workers), mean(all_processes))

@@ -32,21 +32,26 @@ from proxy.storage.modes import MIRRORED_TO_DB_MODES
 from proxy.storage.status import persisted_removal_version
 from workers.runtime.child import ChildProcessContext
 from workers.runtime.periodic_loop import run_periodic_loop
-from workers.settings.contents import DESTINATIONS, TABLES
-from workers.timekeeper.cdr_probe import CdrFileProbe
+from workers.settings.contents import GATEWAY_STATES_DATA_NAME, SCRIPT_TABLES_DATA_NAME
+from workers.timekeeper.cdr_probe import CdrFileHealthCheck
 from workers.timekeeper.dialogs import DialogMaintenance
 from workers.timekeeper.gateways import GatewayHealthMonitor
 from workers.timekeeper.history import EventHistoryWriter, expired_binding_events
-from workers.timekeeper.load import QUEUE_SAMPLE_INTERVAL_S, ProcessCpuSampler, SystemLoadSampler
-from workers.timekeeper.sweep_schedule import SweepSchedule
+from workers.timekeeper.load import (
+    SOCKET_QUEUE_SAMPLE_INTERVAL_S,
+    ProcessCpuSampler,
+    SystemLoadSampler,
+)
+from workers.timekeeper.sweep_schedule import ExpirySweepSchedule
 
 TICK_INTERVAL_S: Final = 1.0
-SWEEP_BATCH_SIZE: Final = 64  # keys per chunk
-TOMBSTONE_BATCH_SIZE: Final = 200  # records per chunk; they must be copied to be inspected
+EXPIRED_KEYS_PER_BATCH: Final = 64  # keys per chunk
+# records per chunk; they must be copied to be inspected
+RECORDS_PER_TOMBSTONE_SCAN_BATCH: Final = 200
 # sweep rate: a large table is swept less often than a small one
 SWEEP_RECORDS_PER_SECOND: Final = 20_000
 MAX_SWEEP_INTERVAL_S: Final = 10.0
-LEAK_CHECK_SLOTS_PER_TICK: Final = 1_000
+SLOTS_CHECKED_FOR_LEAKS_PER_TICK: Final = 1_000
 # version horizon when nothing has to be replicated
 MAX_RECORD_VERSION: Final = 0xFFFF_FFFF_FFFF_FFFF
 ERROR_LOG_INTERVAL_S: Final = 60.0  # minimum interval between log lines about the same condition
@@ -58,7 +63,7 @@ def run(child: ChildProcessContext) -> int:
     sweeper = TableSweeper(child, history)
     dialogs = DialogMaintenance(child, history)
     gateways = GatewayHealthMonitor(child, history)
-    cdr_probe = CdrFileProbe(child)
+    cdr_probe = CdrFileHealthCheck(child)
     gauge = SystemLoadSampler(child)
     load = ProcessCpuSampler(child)
     next_turn = time.monotonic() + TICK_INTERVAL_S
@@ -77,8 +82,8 @@ def run(child: ChildProcessContext) -> int:
             dialogs.tick(now, wall_ms)
             cdr_probe.tick(now)
         has_gateways = child.config.gateways or child.tables.gateways.snapshot_generation
-        if gauge.has_load_based_pipes or has_gateways or dialogs.reports_answered_calls:
-            return int(QUEUE_SAMPLE_INTERVAL_S * 1_000)
+        if gauge.has_load_based_rate_limits or has_gateways or dialogs.reports_answered_calls:
+            return int(SOCKET_QUEUE_SAMPLE_INTERVAL_S * 1_000)
         return max(1, ceil(1_000 * (next_turn - time.monotonic())))
 
     return run_periodic_loop(child, turn)
@@ -90,32 +95,32 @@ class TableSweeper:
     def __init__(
         self, child: ChildProcessContext, history: EventHistoryWriter | None = None
     ) -> None:
-        self._child = child
-        self._history = history
+        self._process_context = child
+        self._event_history_writer = history
         self._location_table: LocationTable = child.tables.location
         self._counters = child.tables.process_table.counters(child.process_row)
         self._is_location_replicated = child.config.is_content_replicated("location")
         self._tombstone_collector = TombstoneCollector(self._location_table)
-        self._sweep_schedule = SweepSchedule(child, self._location_table)
+        self._sweep_schedule = ExpirySweepSchedule(child, self._location_table)
         self._next_sweep_at = self._next_tombstone_sweep_at = 0.0
         self._error_logger = ErrorCounterLogger(child)
 
     def tick(self, now: float, now_wall: int) -> None:
         """Remove expired records from the shared tables and log errors; runs once a second."""
-        recovered = reclaim_leaked_slots(self._location_table, LEAK_CHECK_SLOTS_PER_TICK)
-        self._child.heartbeat_and_yield()
+        recovered = reclaim_leaked_slots(self._location_table, SLOTS_CHECKED_FOR_LEAKS_PER_TICK)
+        self._process_context.heartbeat_and_yield()
         if recovered:
             self._counters.add(counters.SLOTS_SCAVENGED, recovered)
             # Not only after a crash: a freed slot whose list is locked is also left to the
             # scavenger.
-            self._child.log.debug("table slots reclaimed", slots=recovered)
-        dialogs = self._child.tables.dialogs
+            self._process_context.log.debug("table slots reclaimed", slots=recovered)
+        dialogs = self._process_context.tables.dialogs
         repairs = self._location_table.recovered_lock_count + (
             0 if dialogs is None else dialogs.recovered_lock_count
         )
         self._counters.set(counters.REPAIRS, repairs)
         self._error_logger.tick(now)
-        self._child.heartbeat_and_yield()
+        self._process_context.heartbeat_and_yield()
         if now >= self._next_sweep_at:
             period_s = min(
                 MAX_SWEEP_INTERVAL_S, self._location_table.count / SWEEP_RECORDS_PER_SECOND
@@ -127,7 +132,7 @@ class TableSweeper:
             if is_over or now >= self._next_tombstone_sweep_at:
                 self._next_tombstone_sweep_at = now + MAX_SWEEP_INTERVAL_S
                 self.sweep_tombstones(now_wall)
-                self._sweep_gateway_states(now_wall)
+                self._purge_deleted_gateway_states(now_wall)
             self.expire_lookup_cache(now_wall)
             self.sweep_script_tables()
 
@@ -135,21 +140,24 @@ class TableSweeper:
         """Purge the deletion markers (tombstones) of removed registrations if they take up too much
         of the location table.
         """
-        before = self._expiry_cutoffs(now_wall).tombstone_cutoff
-        for _ in range(SWEEP_RECORDS_PER_SECOND // TOMBSTONE_BATCH_SIZE):
-            self._tombstone_collector.scan_next_batch(before, TOMBSTONE_BATCH_SIZE)
-            self._child.heartbeat_and_yield()
+        before = self._binding_expiry_cutoffs(now_wall).tombstone_cutoff
+        for _ in range(SWEEP_RECORDS_PER_SECOND // RECORDS_PER_TOMBSTONE_SCAN_BATCH):
+            self._tombstone_collector.scan_next_batch(before, RECORDS_PER_TOMBSTONE_SCAN_BATCH)
+            self._process_context.heartbeat_and_yield()
             if not self._tombstone_collector.is_scanning:
                 break
-        if self._tombstone_collector.unreplicated_drop_count:
+        if self._tombstone_collector.deleted_unreplicated_count:
             self._counters.add(
-                counters.REMOVALS_FORGOTTEN, self._tombstone_collector.unreplicated_drop_count
+                counters.REMOVALS_FORGOTTEN, self._tombstone_collector.deleted_unreplicated_count
             )
-            self._tombstone_collector.unreplicated_drop_count = 0
+            self._tombstone_collector.deleted_unreplicated_count = 0
 
-    def _sweep_gateway_states(self, now_wall: int) -> None:
+    def _purge_deleted_gateway_states(self, now_wall: int) -> None:
         """Purge deleted gateway state records once every node has received the deletion."""
-        tables, before = self._child.tables, self._fully_replicated_version(DESTINATIONS)
+        tables, before = (
+            self._process_context.tables,
+            self._version_received_by_all_nodes(GATEWAY_STATES_DATA_NAME),
+        )
         try:
             destinations.sweep_tombstones(tables.destinations, now_wall, before)
         except LockTimeout:  # the next sweep finds them again
@@ -157,43 +165,46 @@ class TableSweeper:
 
     def sweep_script_tables(self) -> None:
         """Remove expired entries from the policies' script tables."""
-        tables = self._child.tables
-        me, grace_s = self._child.config.node.id, 0
+        tables = self._process_context.tables
+        me, grace_s = self._process_context.config.node.id, 0
         if tables.cluster is not None:
             me, grace_s, _ = tables.cluster.expiry_cutoffs()
-        cutoffs = me, grace_s, self._fully_replicated_version(TABLES)
+        cutoffs = me, grace_s, self._version_received_by_all_nodes(SCRIPT_TABLES_DATA_NAME)
         for records in tables.script_tables.values():
             try:
                 script_table.delete_expired_records(
-                    records, cutoffs, time.time_ns() // 1_000_000, self._child.heartbeat_and_yield
+                    records,
+                    cutoffs,
+                    time.time_ns() // 1_000_000,
+                    self._process_context.heartbeat_and_yield,
                 )
             except LockTimeout:  # the next sweep finds them again
                 self._counters.add(counters.LOCK_TIMEOUTS)
-            reclaim_leaked_slots(records, LEAK_CHECK_SLOTS_PER_TICK)
+            reclaim_leaked_slots(records, SLOTS_CHECKED_FOR_LEAKS_PER_TICK)
 
-    def _fully_replicated_version(self, data_kind: str) -> int:
+    def _version_received_by_all_nodes(self, data_kind: str) -> int:
         """Return the record version up to which all cluster nodes have received a table's changes.
 
         `data_kind` names the replicated table. Only tombstones below this version may be purged;
         otherwise a node could bring back a deleted entry that has no expiry.
         """
-        nodes = self._child.tables.cluster
-        if nodes is None or not self._child.config.is_content_replicated(data_kind):
+        nodes = self._process_context.tables.cluster
+        if nodes is None or not self._process_context.config.is_content_replicated(data_kind):
             return MAX_RECORD_VERSION
         return min(nodes.fully_replicated_version(), nodes.expiry_cutoffs()[2])
 
     def expire_lookup_cache(self, now_wall: int) -> None:
         """Remove expired entries from the cache of database lookups."""
-        access = self._child.tables.access_tables
+        access = self._process_context.tables.access_tables
         if access is None:
             return
         for keys in iter_batches(
-            partial(access.query_cache.scan_expired, now_wall), SWEEP_BATCH_SIZE
+            partial(access.query_cache.scan_expired, now_wall), EXPIRED_KEYS_PER_BATCH
         ):
             for key in keys:
                 self._expire_cache_entry(access.query_cache, key, now_wall)
-            self._child.heartbeat_and_yield()
-        reclaim_leaked_slots(access.query_cache, LEAK_CHECK_SLOTS_PER_TICK)
+            self._process_context.heartbeat_and_yield()
+        reclaim_leaked_slots(access.query_cache, SLOTS_CHECKED_FOR_LEAKS_PER_TICK)
 
     def _expire_cache_entry(self, cache: QueryCacheTable, key: bytes, now_wall: int) -> None:
         commit_stamp = cache.read_with_commit_stamp(key)[1]
@@ -206,24 +217,24 @@ class TableSweeper:
     def remove_expired_bindings(self, now_wall: int) -> int:
         """Remove all expired bindings and return how many there were."""
         expired = 0
-        cutoffs = self._expiry_cutoffs(now_wall)
+        cutoffs = self._binding_expiry_cutoffs(now_wall)
         for keys in iter_batches(
-            partial(self._location_table.scan_expired, now_wall), SWEEP_BATCH_SIZE
+            partial(self._location_table.scan_expired, now_wall), EXPIRED_KEYS_PER_BATCH
         ):
             for key in keys:
                 expired += self._expire_aor_bindings(key, cutoffs)
-            self._child.heartbeat_and_yield()
+            self._process_context.heartbeat_and_yield()
         self._counters.add(counters.USRLOC_LOCATION_EXPIRES, expired)
         return expired
 
-    def _expiry_cutoffs(self, now_wall: int) -> BindingExpiryCutoffs:
+    def _binding_expiry_cutoffs(self, now_wall: int) -> BindingExpiryCutoffs:
         """Return the thresholds that decide which expired bindings and deletion markers
         (tombstones) may be purged from the location table.
 
         Bindings may be purged once they have expired, and tombstones once every node and database
         has received them.
         """
-        config, tables = self._child.config, self._child.tables
+        config, tables = self._process_context.config, self._process_context.tables
         cutoffs = standalone_expiry_cutoffs(config.node.id, now_wall)
         if tables.cluster is not None and self._is_location_replicated:
             node, grace, before = tables.cluster.expiry_cutoffs(
@@ -240,9 +251,9 @@ class TableSweeper:
 
     def _expire_aor_bindings(self, key: bytes, cutoffs: BindingExpiryCutoffs) -> int:
         # first, so that it is repeated if this process is killed here
-        if self._history is not None:
+        if self._event_history_writer is not None:
             for event in expired_binding_events(key, self._location_table.read(key), cutoffs):
-                self._history.record_event(event)
+                self._event_history_writer.record_event(event)
         try:
             return expire_bindings(self._location_table, key, cutoffs)
         except LockTimeout:  # the next sweep finds it again
@@ -277,24 +288,24 @@ class ErrorCounterLogger:
     def tick(self, now: float) -> None:
         """Log each error, such as "location table full", whose counter has increased."""
         log, table = self._log, self._location_table
-        if refused := self._unreported_increase(counters.TABLE_FULL, now):
+        if refused := self._increase_since_last_logged(counters.TABLE_FULL, now):
             users, _ = table.count_aors_and_bindings()
             fields = {"registered": users, "removed": table.count - users}
             log.error("location table full", refused=refused, **fields, capacity=table.capacity)
-        if refused := self._unreported_increase(counters.TRANSACTIONS_REFUSED, now):
+        if refused := self._increase_since_last_logged(counters.TRANSACTIONS_REFUSED, now):
             log.error("too many transactions", refused=refused)
-        if lost := self._unreported_increase(counters.INBOX_FULL, now):
+        if lost := self._increase_since_last_logged(counters.INBOX_FULL, now):
             log.error("inbox full", lost=lost)
-        if lost := self._unreported_increase(counters.RECEIVE_DROPS, now):
+        if lost := self._increase_since_last_logged(counters.RECEIVE_DROPS, now):
             log.error("receive queue full", lost=lost)
-        if damaged := self._unreported_increase(counters.CORRUPT_RECORDS, now):
+        if damaged := self._increase_since_last_logged(counters.CORRUPT_RECORDS, now):
             log.error("record unreadable", times=damaged)
-        if forgotten := self._unreported_increase(counters.REMOVALS_FORGOTTEN, now):
+        if forgotten := self._increase_since_last_logged(counters.REMOVALS_FORGOTTEN, now):
             log.warning("tombstones dropped early", records=forgotten, capacity=table.capacity)
-        if refused := self._unreported_increase(counters.PIPES_FULL, now):
+        if refused := self._increase_since_last_logged(counters.PIPES_FULL, now):
             log.error("pipe table full", refused=refused)
 
-    def _unreported_increase(self, column: int, now: float) -> int:
+    def _increase_since_last_logged(self, column: int, now: float) -> int:
         """Return by how much an error counter has grown since it was last logged.
 
         Return 0 if it was logged less than a minute ago. A nonzero result counts as logged.

@@ -12,32 +12,32 @@ from typing import Final
 import orjson
 
 from proxy.features.gateways.registration import (
-    CSEQS_PER_REGISTRATION,
-    FAILED_STATES,
-    NOT_REGISTERED,
-    REGISTERED,
-    REGISTERING,
-    UNREGISTERING,
+    CSEQS_RESERVED_PER_REGISTRATION,
+    FAILED_REGISTRATION_STATES,
+    STATE_NOT_REGISTERED,
+    STATE_REGISTERED,
+    STATE_REGISTERING,
+    STATE_UNREGISTERING,
     UNREGISTERING_STATES,
     GatewayRegistration,
 )
 from proxy.gateways.gateway import GatewayEntry
 from proxy.shm.gateway_table import (
-    REGISTER_CSEQ,
-    REGISTERED_AT,
-    REGISTERED_UNTIL,
-    REGISTRATION_HASH,
-    REGISTRATION_STATE,
+    REGISTER_CSEQ_FIELD,
+    REGISTERED_AT_FIELD,
+    REGISTERED_UNTIL_FIELD,
+    REGISTRATION_ACCOUNT_HASH_FIELD,
+    REGISTRATION_STATE_FIELD,
 )
 from workers.runtime.child import ChildProcessContext
 from workers.runtime.gateways import GatewaySetsByName, unique_gateway_entries
-from workers.runtime.internal_messages import InternalMessage, send_to_call_owner
+from workers.runtime.internal_messages import InternalMessage, send_to_worker_of_call
 
 # fraction of the lifetime left when a registration is refreshed
 REFRESH_MARGIN_FRACTION: Final = 0.1
-RETRY_DELAY_S: Final = 60  # retry delay after a failure
+REGISTER_RETRY_DELAY_S: Final = 60  # retry delay after a failure
 # longer than two transactions, so the sending worker must have died
-IN_PROGRESS_TIMEOUT_S: Final = 80
+PENDING_REGISTER_TIMEOUT_S: Final = 80
 MAX_REGISTERS_PER_TICK: Final = 50
 
 
@@ -45,7 +45,7 @@ class OutboundRegisterScheduler:
     """Checks once a second which outbound registrations are due, and starts them."""
 
     def __init__(self, child: ChildProcessContext) -> None:
-        self._child = child
+        self._process_context = child
         self._gateway_table = child.tables.gateways
         # by gateway: registrations that may be active
         self._sent_registrations: dict[str, GatewayRegistration] = {}
@@ -64,19 +64,19 @@ class OutboundRegisterScheduler:
             row = self._gateway_table.find_row(entry.name.encode())
             if row < 0 or not left:
                 continue
-            if not self._is_responsible(entry, is_active_node):
-                self._gateway_table.write_u32(row, REGISTRATION_STATE, NOT_REGISTERED)
+            if not self._should_this_node_register(entry, is_active_node):
+                self._gateway_table.write_u32(row, REGISTRATION_STATE_FIELD, STATE_NOT_REGISTERED)
                 self._sent_registrations.pop(entry.name, None)
             elif self._gateway_table.is_disabled(row):
                 left -= self._unregister(entry, row, wall)
             else:
                 left -= self._register(entry, row, wall)
 
-    def _is_responsible(self, entry: GatewayEntry, is_active_node: bool) -> bool:
-        page, tag = self._child.tables.cluster, entry.tag.encode()
+    def _should_this_node_register(self, entry: GatewayEntry, is_active_node: bool) -> bool:
+        page, tag = self._process_context.tables.cluster, entry.tag.encode()
         return (
             page.is_active_for_tag(tag)
-            if page is not None and page.has_tag(tag)
+            if page is not None and page.has_sharing_tag(tag)
             else is_active_node
         )
 
@@ -90,48 +90,58 @@ class OutboundRegisterScheduler:
             self._sent_registrations.get(entry.name),
             self._build_registration(entry),
         )
-        is_new = self._gateway_table.read_u64(row, REGISTRATION_HASH) != _account_hash(
-            registration.entry
-        )
+        is_new = self._gateway_table.read_u64(
+            row, REGISTRATION_ACCOUNT_HASH_FIELD
+        ) != _carrier_account_settings_hash(registration.entry)
         if not is_new and not self._is_register_due(row, wall):
             return False
-        if before is not None and before.binding_identity != registration.binding_identity:
+        if (
+            before is not None
+            and before.registrar_aor_and_contact != registration.registrar_aor_and_contact
+        ):
             self._unregister_old_account(before)
         has_failed = (
             before is not None
-            and self._gateway_table.read_u32(row, REGISTRATION_STATE) in FAILED_STATES
+            and self._gateway_table.read_u32(row, REGISTRATION_STATE_FIELD)
+            in FAILED_REGISTRATION_STATES
         )
         attempt = 1 + before.attempt if before is not None and has_failed and not is_new else 1
-        self._send_register(registration._replace(attempt=attempt), row, REGISTERING, wall)
+        self._send_register(registration._replace(attempt=attempt), row, STATE_REGISTERING, wall)
         return True
 
     def _is_register_due(self, row: int, wall: int) -> bool:
-        state = self._gateway_table.read_u32(row, REGISTRATION_STATE)
-        sent_at = self._gateway_table.read_u64(row, REGISTERED_AT)
-        if state in {NOT_REGISTERED, *UNREGISTERING_STATES}:
+        state = self._gateway_table.read_u32(row, REGISTRATION_STATE_FIELD)
+        sent_at = self._gateway_table.read_u64(row, REGISTERED_AT_FIELD)
+        if state in {STATE_NOT_REGISTERED, *UNREGISTERING_STATES}:
             return True
-        if state == REGISTERED:
-            until = self._gateway_table.read_u64(row, REGISTERED_UNTIL)
+        if state == STATE_REGISTERED:
+            until = self._gateway_table.read_u64(row, REGISTERED_UNTIL_FIELD)
             whole = until - sent_at
             return wall >= until - max(int(REFRESH_MARGIN_FRACTION * whole), min(2, whole // 2))
         return wall >= sent_at + (
-            RETRY_DELAY_S if state in FAILED_STATES else IN_PROGRESS_TIMEOUT_S
+            REGISTER_RETRY_DELAY_S
+            if state in FAILED_REGISTRATION_STATES
+            else PENDING_REGISTER_TIMEOUT_S
         )
 
     def _unregister(self, entry: GatewayEntry, row: int, wall: int) -> bool:
         """Unregister a disabled gateway, retrying until it succeeds or the binding expires."""
-        state = self._gateway_table.read_u32(row, REGISTRATION_STATE)
-        if state == NOT_REGISTERED:
+        state = self._gateway_table.read_u32(row, REGISTRATION_STATE_FIELD)
+        if state == STATE_NOT_REGISTERED:
             return False
-        if state != REGISTERED:
-            wait_s = RETRY_DELAY_S if state in FAILED_STATES else IN_PROGRESS_TIMEOUT_S
-            if wall < self._gateway_table.read_u64(row, REGISTERED_AT) + wait_s:
+        if state != STATE_REGISTERED:
+            wait_s = (
+                REGISTER_RETRY_DELAY_S
+                if state in FAILED_REGISTRATION_STATES
+                else PENDING_REGISTER_TIMEOUT_S
+            )
+            if wall < self._gateway_table.read_u64(row, REGISTERED_AT_FIELD) + wait_s:
                 return False
-            if wall >= self._gateway_table.read_u64(row, REGISTERED_UNTIL):
-                self._gateway_table.write_u32(row, REGISTRATION_STATE, NOT_REGISTERED)
+            if wall >= self._gateway_table.read_u64(row, REGISTERED_UNTIL_FIELD):
+                self._gateway_table.write_u32(row, REGISTRATION_STATE_FIELD, STATE_NOT_REGISTERED)
                 return False
         registration = self._sent_registrations.get(entry.name) or self._build_registration(entry)
-        self._send_register(registration.unregistration, row, UNREGISTERING, wall)
+        self._send_register(registration.as_unregistration, row, STATE_UNREGISTERING, wall)
         return True
 
     def _unregister_old_account(self, previous: GatewayRegistration) -> None:
@@ -140,17 +150,16 @@ class OutboundRegisterScheduler:
         There is no retry: if the request fails, the binding at the carrier simply expires.
         """
         row = self._gateway_table.find_row(previous.entry.name.encode())
-        cseq = previous.cseq + CSEQS_PER_REGISTRATION
+        cseq = previous.cseq + CSEQS_RESERVED_PER_REGISTRATION
         if row >= 0:
-            self._gateway_table.write_u32(row, REGISTER_CSEQ, cseq)
-            self._gateway_table.write_u32(row, REGISTRATION_STATE, NOT_REGISTERED)
-        self._send_to_worker(previous.unregistration._replace(cseq=cseq))
+            self._gateway_table.write_u32(row, REGISTER_CSEQ_FIELD, cseq)
+            self._gateway_table.write_u32(row, REGISTRATION_STATE_FIELD, STATE_NOT_REGISTERED)
+        self._send_to_worker(previous.as_unregistration._replace(cseq=cseq))
 
     def _build_registration(self, entry: GatewayEntry) -> GatewayRegistration:
-        started = self._child.tables.process_table.read_row(0).started_at
-        call_id = (
-            f"register-{started:x}-{entry.name.encode().hex()}@node{self._child.config.node.id}"
-        )
+        started = self._process_context.tables.process_table.read_row(0).started_at
+        node_id = self._process_context.config.node.id
+        call_id = f"register-{started:x}-{entry.name.encode().hex()}@node{node_id}"
         entry = entry._replace(registrar=entry.registrar or entry.uri)
         return GatewayRegistration(call_id, 0, 1, entry)
 
@@ -162,28 +171,35 @@ class OutboundRegisterScheduler:
         The registration state is set first, so that it cannot overwrite the worker's result.
         """
         table = self._gateway_table
-        before = table.read_u32(row, REGISTRATION_STATE)
+        before = table.read_u32(row, REGISTRATION_STATE_FIELD)
         registration = registration._replace(
-            cseq=table.read_u32(row, REGISTER_CSEQ) + CSEQS_PER_REGISTRATION
+            cseq=table.read_u32(row, REGISTER_CSEQ_FIELD) + CSEQS_RESERVED_PER_REGISTRATION
         )
-        table.write_u32(row, REGISTER_CSEQ, registration.cseq)
-        table.write_u32(row, REGISTRATION_STATE, state)
+        table.write_u32(row, REGISTER_CSEQ_FIELD, registration.cseq)
+        table.write_u32(row, REGISTRATION_STATE_FIELD, state)
         if not self._send_to_worker(registration):
-            table.write_u32(row, REGISTRATION_STATE, before)
+            table.write_u32(row, REGISTRATION_STATE_FIELD, before)
             return
-        table.write_u64(row, REGISTERED_AT, wall)
+        table.write_u64(row, REGISTERED_AT_FIELD, wall)
         if registration.entry.register:
-            table.write_u64(row, REGISTRATION_HASH, _account_hash(registration.entry))
+            table.write_u64(
+                row,
+                REGISTRATION_ACCOUNT_HASH_FIELD,
+                _carrier_account_settings_hash(registration.entry),
+            )
             self._sent_registrations[registration.entry.name] = registration
 
     def _send_to_worker(self, registration: GatewayRegistration) -> bool:
         call_id = registration.call_id.encode()
-        return send_to_call_owner(
-            self._child, call_id, InternalMessage.REGISTER_TRUNK, registration.encoded_message
+        return send_to_worker_of_call(
+            self._process_context,
+            call_id,
+            InternalMessage.REGISTER_TRUNK,
+            registration.encoded_message,
         )
 
 
-def _account_hash(entry: GatewayEntry) -> int:
+def _carrier_account_settings_hash(entry: GatewayEntry) -> int:
     """Return a hash of a gateway's account settings that is stable across restarts."""
     text = orjson.dumps(entry.registration_values)
     return int.from_bytes(blake2b(text, digest_size=8).digest(), "little")

@@ -4,16 +4,16 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, Final
 
-from proxy.shm.earliest_expiry import NEVER, earliest_expiry
+from proxy.shm.earliest_expiry import NO_EXPIRY, earliest_expiry
 
 if TYPE_CHECKING:
     from proxy.shm.table import SharedHashTable
     from workers.runtime.child import ChildProcessContext
 
-BUCKETS_PER_CHUNK: Final = 4_096  # hash buckets scanned per chunk
+HASH_BUCKETS_PER_SCAN_CHUNK: Final = 4_096  # hash buckets scanned per chunk
 
 
-class SweepSchedule:
+class ExpirySweepSchedule:
     """Decides whether a table must be scanned for expired records, to avoid needless sweeps.
 
     A sweep is needed only if the change ring (R10) shows a change or the earliest known deadline
@@ -21,9 +21,9 @@ class SweepSchedule:
     """
 
     def __init__(self, child: ChildProcessContext, table: SharedHashTable) -> None:
-        self._child = child
+        self._process_context = child
         self._table = table
-        self._last_change_position = -1  # change ring position at the last check
+        self._last_seen_table_change_position = -1  # change ring position at the last check
         self._earliest_expiry_at = -1  # earliest record deadline; -1 if unknown
 
     def is_sweep_needed(self, now: int) -> bool:
@@ -31,18 +31,20 @@ class SweepSchedule:
 
         `now` must be in the same time unit as the table's expiry times.
         """
-        head = self._child.tables.changes.head_position
-        if head != self._last_change_position:
-            self._last_change_position, self._earliest_expiry_at = head, -1
+        head = self._process_context.tables.changes.head_position
+        if head != self._last_seen_table_change_position:
+            self._last_seen_table_change_position, self._earliest_expiry_at = head, -1
             return True
         if self._earliest_expiry_at < 0:
             self._earliest_expiry_at = self._earliest_deadline()
         return now >= self._earliest_expiry_at
 
     def _earliest_deadline(self) -> int:
-        first, cursor = NEVER, -1
+        first, cursor = NO_EXPIRY, -1
         while cursor:
-            found, cursor = earliest_expiry(self._table, max(cursor, 0), BUCKETS_PER_CHUNK)
+            found, cursor = earliest_expiry(
+                self._table, max(cursor, 0), HASH_BUCKETS_PER_SCAN_CHUNK
+            )
             first = min(first, found)
-            self._child.heartbeat_and_yield()
+            self._process_context.heartbeat_and_yield()
         return first

@@ -13,7 +13,7 @@ from typing import TYPE_CHECKING, Any, Final
 
 import orjson
 
-from proxy.dialog.call_detail import build_cdr, decode_for_json, ms_to_seconds
+from proxy.dialog.call_detail import build_cdr, decode_utf8_for_json, ms_to_seconds
 from proxy.dialog.cdr_fields import CallDetailRecord
 from proxy.dialog.decoded import decode
 from proxy.dialog.layout import ANSWERED_MS_OFFSET
@@ -24,32 +24,34 @@ from proxy.errors import ShmError
 from proxy.limits.counters import WEBHOOK_DROPPED
 from proxy.shm.batch_scan import iter_batches
 from proxy.shm.change_reader import ChangeReader
-from proxy.shm.changes import ENTRY_OVERWRITTEN, ENTRY_RECORD_CHANGED, NO_ENTRY_YET
+from proxy.shm.changes import ENTRY_NOT_YET_WRITTEN, ENTRY_OVERWRITTEN, ENTRY_RECORD_CHANGED
 from proxy.shm.history import EventKind, HistoryEvent
 from proxy.shm.little_endian import get_u64
-from proxy.shm.outbox import ID_BYTES, EventOutbox
+from proxy.shm.outbox import EVENT_ID_BYTES, EventOutbox
 from proxy.shm.table_ids import DIALOGS
 from proxy.shm.wanted_events import read_wanted_events
-from workers.runtime.internal_messages import InternalMessage, send_to_call_owner
-from workers.tables.runtime_dir import WEBHOOK_FILE
+from workers.runtime.internal_messages import InternalMessage, send_to_worker_of_call
+from workers.tables.runtime_dir import WEBHOOK_OUTBOX_FILE
 from workers.timekeeper.event_files import open_event_file
 
 if TYPE_CHECKING:
     from workers.runtime.child import ChildProcessContext
 
-REOPEN_DELAY_S: Final = 5.0  # retry delay if the file cannot be opened
-MAX_OPEN_FAILURES: Final = 12  # failed attempts after which events are dropped
-MAX_CHANGES_PER_TICK: Final = 100_000  # change ring entries per tick: more than the ring holds
-SCAN_BATCH_SIZE: Final = 500  # records read per chunk
+OUTBOX_OPEN_RETRY_DELAY_S: Final = 5.0  # retry delay if the file cannot be opened
+MAX_OUTBOX_OPEN_FAILURES: Final = 12  # failed attempts after which events are dropped
+# change ring entries per tick: more than the ring holds
+MAX_TABLE_CHANGES_PER_TICK: Final = 100_000
+DIALOGS_PER_SCAN_BATCH: Final = 500  # records read per chunk
 # per tick, so that floods of rejected requests do not displace other events
-MAX_REJECTIONS_PER_TICK: Final = 200
-MAX_REMEMBERED_EVENTS: Final = 20_000  # IDs of the events that the policy has got
-MAX_ANSWER_DETECTION_MS: Final = 10_000  # maximum delay between a call's answer and its detection
+MAX_REJECTED_REQUEST_EVENTS_PER_TICK: Final = 200
+MAX_EVENTS_IN_DUPLICATE_FILTER: Final = 20_000  # IDs of the events that the policy has got
+# maximum delay between a call's answer and its detection
+MAX_ANSWER_DETECTION_DELAY_MS: Final = 10_000
 
 BINDING_FIELDS: Final = {"aor": "user", "source": "source", "user_agent": "phrase"}
 RESPONSE_FIELDS: Final = {"code": "code", "refused_by": "rejected_by", "phrase": "phrase"}
 # Per event kind: the webhook event name, and its fields mapped to `HistoryEvent` attributes.
-EVENT_FORMATS: Final[dict[int, tuple[str, dict[str, str]]]] = {
+NAME_AND_FIELDS_BY_EVENT_KIND: Final[dict[int, tuple[str, dict[str, str]]]] = {
     EventKind.REGISTERED: ("registered", BINDING_FIELDS),
     EventKind.MOVED: ("moved", BINDING_FIELDS),
     EventKind.UNREGISTERED: ("unregistered", BINDING_FIELDS),
@@ -84,14 +86,14 @@ class WebhookOutboxWriter:
     """
 
     def __init__(self, child: ChildProcessContext) -> None:
-        self._child = child
-        self._path = child.config.node.runtime_dir / WEBHOOK_FILE
-        self._next_open_attempt_at = 0.0
+        self._process_context = child
+        self._path = child.config.node.runtime_dir / WEBHOOK_OUTBOX_FILE
+        self._next_outbox_open_attempt_at = 0.0
         self._counters = child.tables.process_table.counters(child.process_row)
         self._file_open_failure_count = 0
-        self._rejections_this_tick = 0  # rejection events since the last tick
+        self._rejected_request_events_this_tick = 0  # rejection events since the last tick
         self.outbox: EventOutbox | None = None
-        self._policy_event_names: frozenset[str] = frozenset()
+        self._events_handled_by_policy: frozenset[str] = frozenset()
         self._event_ids_sent_to_policy: dict[str, None] = {}  # event IDs, the oldest first
         self._processed_until_ms = 0  # without an outbox, which would store it
 
@@ -99,20 +101,22 @@ class WebhookOutboxWriter:
         """Open the webhook's outbox file if a webhook URL is configured; otherwise delete the
         file.
         """
-        settings = self._child.config.webhook
-        self._rejections_this_tick = 0
-        self._policy_event_names = read_wanted_events(self._child.tables.periodic_task_runs)
+        settings = self._process_context.config.webhook
+        self._rejected_request_events_this_tick = 0
+        self._events_handled_by_policy = read_wanted_events(
+            self._process_context.tables.periodic_task_runs
+        )
         if not settings.url:
             self._path.unlink(missing_ok=True)
-        elif self.outbox is None and now >= self._next_open_attempt_at:
-            self._next_open_attempt_at = now + REOPEN_DELAY_S
+        elif self.outbox is None and now >= self._next_outbox_open_attempt_at:
+            self._next_outbox_open_attempt_at = now + OUTBOX_OPEN_RETRY_DELAY_S
             try:
                 self.outbox = open_event_file(
-                    EventOutbox, self._path, settings.queue_bytes, self._child.log.error
+                    EventOutbox, self._path, settings.queue_bytes, self._process_context.log.error
                 )
             except ShmError as error:  # the previous version's timekeeper may still be writing
                 self._file_open_failure_count += 1
-                self._child.log.warning("cannot queue webhook events", reason=error)
+                self._process_context.log.warning("cannot queue webhook events", reason=error)
 
     @property
     def is_ready(self) -> bool:
@@ -121,12 +125,12 @@ class WebhookOutboxWriter:
         They need not wait when the outbox file is open, is not used, or could not be opened and has
         been given up on.
         """
-        is_open = self.outbox is not None or not self._child.config.webhook.url
-        return is_open or self._file_open_failure_count > MAX_OPEN_FAILURES
+        is_open = self.outbox is not None or not self._process_context.config.webhook.url
+        return is_open or self._file_open_failure_count > MAX_OUTBOX_OPEN_FAILURES
 
     def is_subscribed_to_event(self, name: str) -> bool:
         """Return True if the webhook or the policy subscribes to this event type."""
-        return name in self._policy_event_names or self._is_for_webhook(name)
+        return name in self._events_handled_by_policy or self._does_webhook_want_event(name)
 
     @property
     def processed_until_ms(self) -> int:
@@ -139,12 +143,12 @@ class WebhookOutboxWriter:
         if self.outbox is not None:
             self.outbox.processed_until_ms = wall_ms
 
-    def _is_for_webhook(self, name: str) -> bool:
+    def _does_webhook_want_event(self, name: str) -> bool:
         return self.outbox is not None and name in self._webhook_event_names
 
     @property
     def _webhook_event_names(self) -> tuple[str, ...]:
-        return self._child.config.webhook.events
+        return self._process_context.config.webhook.events
 
     @property
     def reports_calls(self) -> bool:
@@ -155,21 +159,24 @@ class WebhookOutboxWriter:
         """Queue one of this node's history events for the webhook, if the webhook subscribes to
         that event type.
         """
-        name, fields = EVENT_FORMATS.get(event.kind, ("", {}))
+        name, fields = NAME_AND_FIELDS_BY_EVENT_KIND.get(event.kind, ("", {}))
         if not self.is_subscribed_to_event(name):
             return
-        self._rejections_this_tick += event.code > 0
-        if event.code and self._rejections_this_tick > MAX_REJECTIONS_PER_TICK:
+        self._rejected_request_events_this_tick += event.code > 0
+        if (
+            event.code
+            and self._rejected_request_events_this_tick > MAX_REJECTED_REQUEST_EVENTS_PER_TICK
+        ):
             self._counters.add(WEBHOOK_DROPPED)
         else:
             found = ((key, getattr(event, field)) for key, field in fields.items())
             data = {
-                key: decode_for_json(item) if isinstance(item, bytes) else item
+                key: decode_utf8_for_json(item) if isinstance(item, bytes) else item
                 for key, item in found
             }
             # another node may report the same expiry; keep the IDs equal
             if event.kind != EventKind.EXPIRED:
-                event = event._replace(node=self._child.config.node.id)
+                event = event._replace(node=self._process_context.config.node.id)
             self._publish_event(name, event.encode(), event.at_ms, data)
 
     def queue_call_started(self, cdr: CallDetailRecord, at_ms: int) -> None:
@@ -181,7 +188,7 @@ class WebhookOutboxWriter:
         """Queue a `call_ended` or `call_failed` event from a call's CDR."""
         name = "call_ended" if cdr["answer"] else "call_failed"
         # the answer may not have been reported yet
-        is_new = answered_ms > self.processed_until_ms - MAX_ANSWER_DETECTION_MS
+        is_new = answered_ms > self.processed_until_ms - MAX_ANSWER_DETECTION_DELAY_MS
         if answered_ms and is_new and self.is_subscribed_to_event("call_started"):
             self.queue_call_started(cdr, answered_ms)
         if self.is_subscribed_to_event(name):
@@ -190,23 +197,30 @@ class WebhookOutboxWriter:
     def _publish_event(
         self, name: str, identity: bytes, at_ms: int, data: Mapping[str, object]
     ) -> None:
-        event_id = blake2b(name.encode() + b"\0" + identity, digest_size=ID_BYTES // 2).hexdigest()
-        node = self._child.config.node.id
+        event_id = blake2b(
+            name.encode() + b"\0" + identity, digest_size=EVENT_ID_BYTES // 2
+        ).hexdigest()
+        node = self._process_context.config.node.id
         event: dict[str, Any] = {
             "type": name,
             "time": ms_to_seconds(at_ms),
             "node": node,
             "data": data,
         }
-        if self.outbox is not None and self._is_for_webhook(name):
+        if self.outbox is not None and self._does_webhook_want_event(name):
             self.outbox.add(event_id.encode(), orjson.dumps(event))
-        if name in self._policy_event_names and event_id not in self._event_ids_sent_to_policy:
+        if (
+            name in self._events_handled_by_policy
+            and event_id not in self._event_ids_sent_to_policy
+        ):
             self._event_ids_sent_to_policy[event_id] = None
-            if len(self._event_ids_sent_to_policy) > MAX_REMEMBERED_EVENTS:
+            if len(self._event_ids_sent_to_policy) > MAX_EVENTS_IN_DUPLICATE_FILTER:
                 del self._event_ids_sent_to_policy[next(iter(self._event_ids_sent_to_policy))]
             # One worker gets all events of a call or a user, and so gets them in order.
             key = str(data.get("call_id") or data.get("aor") or "").encode()
-            send_to_call_owner(self._child, key, InternalMessage.POLICY_EVENT, orjson.dumps(event))
+            send_to_worker_of_call(
+                self._process_context, key, InternalMessage.POLICY_EVENT, orjson.dumps(event)
+            )
 
 
 class AnsweredCallReporter:
@@ -219,14 +233,15 @@ class AnsweredCallReporter:
     def __init__(
         self, child: ChildProcessContext, store: DialogStore, writer: WebhookOutboxWriter
     ) -> None:
-        self._child = child
+        self._process_context = child
         self._dialog_store = store
         self._webhook_writer = writer
         self._cdr_variables = [name.encode() for name in child.config.dialog.cdr_variables]
-        self._change_reader = ChangeReader(child.tables.changes)
-        self._has_scanned_table = False  # the whole table was scanned; only changes matter now
+        self._table_change_reader = ChangeReader(child.tables.changes)
+        # the whole table was scanned; only changes matter now
+        self._has_scanned_all_dialogs = False
         self._sharing_tag_change_count = 0
-        self._report_since_ms = 0
+        self._min_answer_time_to_report_ms = 0
         self._reported_answer_times: dict[
             bytes, int
         ] = {}  # answer times of the calls already reported
@@ -239,40 +254,40 @@ class AnsweredCallReporter:
     def tick(self, now: float, wall_ms: int) -> None:
         """Report the calls answered since the last tick."""
         if not self.is_enabled:
-            self._has_scanned_table = False
+            self._has_scanned_all_dialogs = False
             return
-        cluster = self._child.tables.cluster
-        tags = 0 if cluster is None else cluster.tag_change_count()
-        is_whole = self._has_scanned_table and tags == self._sharing_tag_change_count
+        cluster = self._process_context.tables.cluster
+        tags = 0 if cluster is None else cluster.sharing_tag_change_count()
+        is_whole = self._has_scanned_all_dialogs and tags == self._sharing_tag_change_count
         self._sharing_tag_change_count = tags
-        self._report_since_ms = (
+        self._min_answer_time_to_report_ms = (
             self._webhook_writer.processed_until_ms or wall_ms
-        ) - MAX_ANSWER_DETECTION_MS
+        ) - MAX_ANSWER_DETECTION_DELAY_MS
         self._reported_answer_times = {
             key: at
             for key, at in self._reported_answer_times.items()
-            if at >= self._report_since_ms
+            if at >= self._min_answer_time_to_report_ms
         }
-        if not (is_whole and self._check_changes(now)):
-            self._change_reader.skip_to_ring_head()
-            for records in iter_batches(self._dialog_store.table.scan, SCAN_BATCH_SIZE):
+        if not (is_whole and self._check_changed_dialogs(now)):
+            self._table_change_reader.skip_to_ring_head()
+            for records in iter_batches(self._dialog_store.table.scan, DIALOGS_PER_SCAN_BATCH):
                 for key, payload in records:
                     self._report_if_answered(key, payload)
-                self._child.heartbeat_and_yield()
-        self._has_scanned_table = True
+                self._process_context.heartbeat_and_yield()
+        self._has_scanned_all_dialogs = True
         self._webhook_writer.processed_until_ms = wall_ms
 
-    def _check_changes(self, now: float) -> bool:
+    def _check_changed_dialogs(self, now: float) -> bool:
         """Report newly answered calls among the dialogs that have changed since the last check.
 
         Return False if some changes were missed, in which case the whole dialog table must be
         scanned.
         """
-        ring = self._change_reader.ring
+        ring = self._table_change_reader.ring
         changed: dict[bytes, None] = {}
-        for _ in range(MAX_CHANGES_PER_TICK):
-            state = self._change_reader.read_next_entry(int(now * 1_000))
-            if state == NO_ENTRY_YET:
+        for _ in range(MAX_TABLE_CHANGES_PER_TICK):
+            state = self._table_change_reader.read_next_entry(int(now * 1_000))
+            if state == ENTRY_NOT_YET_WRITTEN:
                 break
             if state == ENTRY_OVERWRITTEN or (
                 state != ENTRY_RECORD_CHANGED and ring.table == DIALOGS
@@ -289,7 +304,7 @@ class AnsweredCallReporter:
             return
         answered_ms = get_u64(payload, ANSWERED_MS_OFFSET)
         is_late = (
-            answered_ms < self._report_since_ms
+            answered_ms < self._min_answer_time_to_report_ms
             or self._reported_answer_times.get(key) == answered_ms
         )
         if not is_late and self._dialog_store.is_responsible_for(payload):

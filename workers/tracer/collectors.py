@@ -16,23 +16,23 @@ from typing import Final
 from proxy.tracing.traces import STATUS_PAGE_COLLECTOR, Trace
 
 MAX_BUFFERED_BYTES: Final = 4 << 20  # buffer for a collector that is slow or not yet connected
-ON_DEMAND_RETRY_S: Final = 0.1  # connect retry interval for an on-demand trace
-ON_DEMAND_TIMEOUT_S: Final = 5.0  # how long those retries continue
+ON_DEMAND_TRACE_CONNECT_RETRY_S: Final = 0.1  # connect retry interval for an on-demand trace
+ON_DEMAND_TRACE_CONNECT_TIMEOUT_S: Final = 5.0  # how long those retries continue
 RECONNECT_INTERVAL_S: Final = 5.0  # reconnect interval for the configured collector
-IN_PROGRESS_ERRNOS: Final = {errno.EINPROGRESS, errno.EALREADY}
+CONNECT_IN_PROGRESS_ERRNOS: Final = {errno.EINPROGRESS, errno.EALREADY}
 CONNECTED_ERRNOS: Final = {0, errno.EISCONN}
 
 
 class TraceCollector:
     """Base class for the destination of a SIP trace, such as a HEP server.
 
-    Once the trace is over, `end_reason` says why.
+    Once the trace is over, `trace_end_reason` says why.
     """
 
     def __init__(self, trace: Trace, socket_family_and_type: int = socket.SOCK_DGRAM) -> None:
         self.trace = trace
         self.dropped_packets = 0  # dropped packets not yet added to the counter
-        self.end_reason = ""
+        self.trace_end_reason = ""
         self.sock: socket.socket | None = None
         # status page traces are only stored by the tracer
         if trace.collector == STATUS_PAGE_COLLECTOR:
@@ -84,7 +84,7 @@ class UdpHepCollector(TraceCollector):
             except ConnectionRefusedError:
                 self.dropped_packets += 1
                 if self.trace.ends_at:
-                    self.end_reason = "the collector is not listening"
+                    self.trace_end_reason = "the collector is not listening"
             except OSError as error:  # buffer full or no route
                 self.dropped_packets += 1
                 if error.errno != errno.EAGAIN:  # connect() may have failed
@@ -103,7 +103,7 @@ class TcpHepCollector(TraceCollector):
         self.buffered_bytes = 0  # total buffered bytes
         self.is_connected = False
         self.next_connect_at = now
-        self.connect_deadline = now + ON_DEMAND_TIMEOUT_S
+        self.connect_deadline = now + ON_DEMAND_TRACE_CONNECT_TIMEOUT_S
 
     def send(self, packet: bytes) -> None:
         """Queue a HEP packet until `poll()`, or drop it if the buffer is full."""
@@ -134,7 +134,7 @@ class TcpHepCollector(TraceCollector):
         found = self.sock.connect_ex(self.address)
         if found in CONNECTED_ERRNOS:
             self.is_connected = True
-        elif found not in IN_PROGRESS_ERRNOS:
+        elif found not in CONNECT_IN_PROGRESS_ERRNOS:
             raise OSError(found, os.strerror(found))
 
     def _check_peer_closed(self) -> None:
@@ -164,10 +164,10 @@ class TcpHepCollector(TraceCollector):
             self.buffered_bytes -= len(self.unsent_bytes)
             self.unsent_bytes = b""
         if self.trace.ends_at and (self.is_connected or now >= self.connect_deadline):
-            self.end_reason = reason
+            self.trace_end_reason = reason
         self.is_connected = False
         self.next_connect_at = now + (
-            ON_DEMAND_RETRY_S if self.trace.ends_at else RECONNECT_INTERVAL_S
+            ON_DEMAND_TRACE_CONNECT_RETRY_S if self.trace.ends_at else RECONNECT_INTERVAL_S
         )
 
 

@@ -13,13 +13,13 @@ from typing import TYPE_CHECKING, Final
 
 import orjson
 
-from proxy.constants import INTERNAL_LISTENER
+from proxy.constants import INTERNAL_MESSAGE_LISTENER_ID
 from proxy.limits import bounds
 from proxy.limits.counters import TRACE_DROPS, TRACED
 from proxy.tracing import hep
 from proxy.tracing.traces import (
-    CONFIGURED_TRACE_NAME,
-    OUTGOING_FLAG,
+    CONFIG_FILE_TRACE_NAME,
+    OUTGOING_MESSAGE_FLAG,
     STATUS_PAGE_COLLECTOR,
     Trace,
     decode_traces,
@@ -31,14 +31,14 @@ from workers.tracer.collectors import TraceCollector, create_trace_collector
 from workers.tracer.trace_store import TracedMessageRecorder
 
 if TYPE_CHECKING:
-    from workers.runtime.child import ChildProcessContext, CommitReload
+    from workers.runtime.child import ChildProcessContext, ReloadCommitCallback
 
 MESSAGES_PER_BATCH: Final = 500  # messages per loop iteration
-BATCH_INTERVAL_MS: Final = 20  # time for messages to accumulate
+MESSAGE_BATCH_INTERVAL_MS: Final = 20  # time for messages to accumulate
 IDLE_SLEEP_MS: Final = 2_000  # sleep while no trace is active; starting one wakes the process
-NICENESS: Final = 5  # call processing has priority
-TRACE_BIT_COUNT: Final = 14  # bits available for traces; a new trace gets a long-unused one
-CONFIGURED_TRACE_BIT: Final = 0  # the bit of [trace] hep
+TRACER_NICE_VALUE: Final = 5  # call processing has priority
+TRACE_MASK_BIT_COUNT: Final = 14  # bits available for traces; a new trace gets a long-unused one
+PERMANENT_HEP_TRACE_MASK_BIT: Final = 0  # the bit of [trace] hep
 IPV6_FAMILY_BYTE: Final = 10  # first byte of an IPv6 sockaddr (AF_INET6)
 
 
@@ -46,7 +46,7 @@ def run(child: ChildProcessContext) -> int:
     """Run the tracer until told to stop; return the exit code."""
     tracer = Tracer(child)
     child.heartbeat()
-    os.nice(NICENESS)
+    os.nice(TRACER_NICE_VALUE)
     return run_periodic_loop(child, tracer.run_iteration)
 
 
@@ -54,24 +54,25 @@ class Tracer:
     """Manages this node's active traces and forwards traced messages to their collectors."""
 
     def __init__(self, child: ChildProcessContext) -> None:
-        self._child = child
-        self._active_traces_page, self._traced_message_ring = (
+        self._process_context = child
+        self._shared_active_trace_list, self._traced_message_ring = (
             child.tables.traces,
             child.tables.traced_messages,
         )
         self._counters = child.tables.process_table.counters(child.process_row)
         self._collectors: dict[int, TraceCollector] = {}  # by trace bit number
-        self._is_configured_trace_on = (
+        self._is_permanent_hep_trace_enabled = (
             child.tables.trace_disabled_revision.read() != self._config_revision
         )  # [trace] hep
-        self._last_trace_bit = CONFIGURED_TRACE_BIT  # the bit of the last trace that began
+        # the bit of the last trace that began
+        self._last_allocated_trace_mask_bit = PERMANENT_HEP_TRACE_MASK_BIT
         # left by a previous tracer, whose TCP connections are gone
-        for trace in decode_traces(self._active_traces_page.read()):
+        for trace in decode_traces(self._shared_active_trace_list.read()):
             if trace.ends_at and trace.collector.startswith(("udp:", STATUS_PAGE_COLLECTOR)):
                 self._collectors[trace.number] = create_trace_collector(trace, time.monotonic())
-                self._last_trace_bit = trace.number
-        self._recorder = TracedMessageRecorder(child)
-        self._set_configured_collector(child.config.trace.hep)
+                self._last_allocated_trace_mask_bit = trace.number
+        self._traced_message_recorder = TracedMessageRecorder(child)
+        self._set_permanent_hep_collector(child.config.trace.hep)
         child.prepare_reload = self._prepare_reload
 
     @property
@@ -81,14 +82,16 @@ class Tracer:
         It is stored when an operator runs `trace mode=off`, so that the pause ends at the next
         reload.
         """
-        return b"%d" % self._child.revision_board.get_active_revision(self._child.process_row)
+        return b"%d" % self._process_context.config_reload_state.get_active_revision(
+            self._process_context.process_row
+        )
 
-    def _prepare_reload(self, child: ChildProcessContext) -> CommitReload:
+    def _prepare_reload(self, child: ChildProcessContext) -> ReloadCommitCallback:
         hep_address = child.config.trace.hep
 
         def commit() -> None:
-            self._is_configured_trace_on = True
-            self._set_configured_collector(hep_address)
+            self._is_permanent_hep_trace_enabled = True
+            self._set_permanent_hep_collector(hep_address)
 
         return commit
 
@@ -96,24 +99,24 @@ class Tracer:
         """Forward pending messages; return the milliseconds until the next iteration."""
         messages, wall = self._traced_message_ring.pop_batch(MESSAGES_PER_BATCH), wall_ms // 1_000
         for trace_mask, addresses, moment_ns, data in messages:
-            if trace_mask == INTERNAL_LISTENER:
+            if trace_mask == INTERNAL_MESSAGE_LISTENER_ID:
                 self._on_command(data, now)
             else:
-                self._forward_message(trace_mask, addresses, moment_ns, data)
+                self._send_message_to_collectors(trace_mask, addresses, moment_ns, data)
         for collector in list(self._collectors.values()):
             collector.poll(now)
             self._counters.add(TRACE_DROPS, collector.dropped_packets)
             collector.dropped_packets = 0
             if 0 < collector.trace.ends_at <= wall:
-                collector.end_reason = "time limit reached"
-            if collector.end_reason:
+                collector.trace_end_reason = "time limit reached"
+            if collector.trace_end_reason:
                 self._end_trace(collector)
-        self._recorder.tick(now, wall)
+        self._traced_message_recorder.tick(now, wall)
         if len(messages) == MESSAGES_PER_BATCH:
             return 0
-        return BATCH_INTERVAL_MS if self._collectors else IDLE_SLEEP_MS
+        return MESSAGE_BATCH_INTERVAL_MS if self._collectors else IDLE_SLEEP_MS
 
-    def _forward_message(
+    def _send_message_to_collectors(
         self, trace_mask: int, addresses: bytes, timestamp_ns: int, data: bytes
     ) -> None:
         collectors = [
@@ -123,14 +126,14 @@ class Tracer:
             return
         size = 28 if addresses[0] == IPV6_FAMILY_BYTE else 16
         local, remote = addresses[:size], addresses[size:]
-        source, to = (local, remote) if trace_mask & OUTGOING_FLAG else (remote, local)
+        source, to = (local, remote) if trace_mask & OUTGOING_MESSAGE_FLAG else (remote, local)
         is_stream = len(remote) > size
         message = hep.redact_secrets(data)
-        node = self._child.config.node.id
+        node = self._process_context.config.node.id
         packet = hep.encode_hep(source, to, is_stream, timestamp_ns, node, message)
         for collector in collectors:
             collector.send(packet)
-        self._recorder.store_message(source, to, timestamp_ns // 1_000, message)
+        self._traced_message_recorder.store_message(source, to, timestamp_ns // 1_000, message)
         self._counters.add(TRACED, 1)
 
     # -- starting and stopping traces --------------------------------------------------------------
@@ -142,55 +145,65 @@ class Tracer:
         """
         fields = orjson.loads(command)
         if "begin" in fields:
-            if len(self._collectors) < bounds.MAX_TRACES:
-                self._start_trace(Trace(number=self._allocate_trace_bit(), **fields["begin"]), now)
+            if len(self._collectors) < bounds.MAX_CONCURRENT_SIP_TRACES:
+                self._start_trace(
+                    Trace(number=self._allocate_trace_mask_bit(), **fields["begin"]), now
+                )
         elif "end" in fields:
             for collector in list(self._collectors.values()):
                 if collector.trace.name == fields["end"]:
-                    collector.end_reason = "stopped by command"
+                    collector.trace_end_reason = "stopped by command"
                     self._end_trace(collector)
         else:
-            self._is_configured_trace_on = fields["on"]
-            self._set_configured_collector(self._child.config.trace.hep)
+            self._is_permanent_hep_trace_enabled = fields["on"]
+            self._set_permanent_hep_collector(self._process_context.config.trace.hep)
 
-    def _allocate_trace_bit(self) -> int:
-        number = self._last_trace_bit
-        while number in {*self._collectors, CONFIGURED_TRACE_BIT, self._last_trace_bit}:
-            number = number % TRACE_BIT_COUNT + 1
-        self._last_trace_bit = number
+    def _allocate_trace_mask_bit(self) -> int:
+        number = self._last_allocated_trace_mask_bit
+        while number in {
+            *self._collectors,
+            PERMANENT_HEP_TRACE_MASK_BIT,
+            self._last_allocated_trace_mask_bit,
+        }:
+            number = number % TRACE_MASK_BIT_COUNT + 1
+        self._last_allocated_trace_mask_bit = number
         return number
 
     def _start_trace(self, trace: Trace, now: float) -> None:
         self._collectors[trace.number] = create_trace_collector(trace, now)
-        self._child.log.notice("trace started", name=trace.name, collector=trace.collector)
+        self._process_context.log.notice(
+            "trace started", name=trace.name, collector=trace.collector
+        )
         self._publish_active_traces()
 
     def _end_trace(self, collector: TraceCollector) -> None:
         collector.close()
         del self._collectors[collector.trace.number]
-        self._child.log.notice(
-            "trace ended", name=collector.trace.name, reason=collector.end_reason
+        self._process_context.log.notice(
+            "trace ended", name=collector.trace.name, reason=collector.trace_end_reason
         )
         self._publish_active_traces()
 
-    def _set_configured_collector(self, hep_address: str | None) -> None:
+    def _set_permanent_hep_collector(self, hep_address: str | None) -> None:
         """Start, change or stop the trace to the `[trace] hep` collector."""
-        self._child.tables.trace_disabled_revision.write(
-            b"" if self._is_configured_trace_on else self._config_revision
+        self._process_context.tables.trace_disabled_revision.write(
+            b"" if self._is_permanent_hep_trace_enabled else self._config_revision
         )
-        before = self._collectors.get(CONFIGURED_TRACE_BIT)
+        before = self._collectors.get(PERMANENT_HEP_TRACE_MASK_BIT)
         if before is not None and (
-            not self._is_configured_trace_on or before.trace.collector != hep_address
+            not self._is_permanent_hep_trace_enabled or before.trace.collector != hep_address
         ):
             before.close()
-            del self._collectors[CONFIGURED_TRACE_BIT]
+            del self._collectors[PERMANENT_HEP_TRACE_MASK_BIT]
         if (
             hep_address is not None
-            and self._is_configured_trace_on
-            and CONFIGURED_TRACE_BIT not in self._collectors
+            and self._is_permanent_hep_trace_enabled
+            and PERMANENT_HEP_TRACE_MASK_BIT not in self._collectors
         ):
-            trace = Trace(CONFIGURED_TRACE_BIT, CONFIGURED_TRACE_NAME, hep_address)
-            self._collectors[CONFIGURED_TRACE_BIT] = create_trace_collector(trace, time.monotonic())
+            trace = Trace(PERMANENT_HEP_TRACE_MASK_BIT, CONFIG_FILE_TRACE_NAME, hep_address)
+            self._collectors[PERMANENT_HEP_TRACE_MASK_BIT] = create_trace_collector(
+                trace, time.monotonic()
+            )
         self._publish_active_traces()
 
     def _publish_active_traces(self) -> None:
@@ -198,7 +211,7 @@ class Tracer:
 
         The workers also check the list once a second.
         """
-        self._active_traces_page.write(
+        self._shared_active_trace_list.write(
             encode_traces([collector.trace for collector in self._collectors.values()])
         )
-        broadcast_to_workers(self._child, InternalMessage.TRACES_CHANGED, b"")
+        broadcast_to_workers(self._process_context, InternalMessage.TRACES_CHANGED, b"")

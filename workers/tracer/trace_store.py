@@ -12,8 +12,8 @@ from workers.runtime.child import ChildProcessContext
 from workers.tables.runtime_dir import TRACED_MESSAGES_FILE
 
 TRACE_FILE_BYTES: Final = 16 << 20
-EXPIRY_INTERVAL_S: Final = 10.0  # interval between expiry checks
-EXPIRY_BATCH_SIZE: Final = 1_000
+MESSAGE_EXPIRY_CHECK_INTERVAL_S: Final = 10.0  # interval between expiry checks
+EXPIRED_MESSAGES_PER_BATCH: Final = 1_000
 HOUR_US: Final = 3_600_000_000
 
 
@@ -24,19 +24,19 @@ class TracedMessageRecorder:
     """
 
     def __init__(self, child: ChildProcessContext) -> None:
-        self._child = child
+        self._process_context = child
         self._path = child.config.node.runtime_dir / TRACED_MESSAGES_FILE
         self._file: TracedMessageStore | None = None
-        self._next_expiry_at = 0.0
-        self._has_failed = False
+        self._next_expiry_check_at = 0.0
+        self._has_file_error = False
         if self._path.exists():
             self._open()
 
     def store_message(self, source: bytes, destination: bytes, at_us: int, message: bytes) -> None:
         """Store a traced message with its source and destination sockaddrs."""
-        if self._child.config.control.history_hours == 0:
+        if self._process_context.config.control.history_hours == 0:
             return
-        if self._file is None and not self._has_failed:
+        if self._file is None and not self._has_file_error:
             self._open()
         found = find_call_id_offsets(message)
         if self._file is None or found <= 0:
@@ -52,17 +52,19 @@ class TracedMessageRecorder:
 
     def tick(self, now: float, wall_s: int) -> None:
         """Remove the stored messages that are older than `[control] history_hours`."""
-        if now < self._next_expiry_at:
+        if now < self._next_expiry_check_at:
             return
-        self._next_expiry_at = now + EXPIRY_INTERVAL_S
-        self._has_failed = False
-        hours = self._child.config.control.history_hours
+        self._next_expiry_check_at = now + MESSAGE_EXPIRY_CHECK_INTERVAL_S
+        self._has_file_error = False
+        hours = self._process_context.config.control.history_hours
         if self._file is not None and hours == 0:
             self._file.close()
             self._file = None
             self._path.unlink(missing_ok=True)
         elif self._file is not None:
-            self._file.delete_older_than(wall_s * 1_000_000 - hours * HOUR_US, EXPIRY_BATCH_SIZE)
+            self._file.delete_older_than(
+                wall_s * 1_000_000 - hours * HOUR_US, EXPIRED_MESSAGES_PER_BATCH
+            )
 
     def _open(self) -> None:
         try:
@@ -70,8 +72,8 @@ class TracedMessageRecorder:
                 TracedMessageStore.create(str(self._path), TRACE_FILE_BYTES).close()
             self._file = TracedMessageStore.open_exclusive(str(self._path))
         except (ShmError, OSError) as error:
-            self._has_failed = True
-            self._child.log.warning("cannot store traced messages", reason=error)
+            self._has_file_error = True
+            self._process_context.log.warning("cannot store traced messages", reason=error)
             # ShmRefused: a previous tracer still owns the file
             if not isinstance(error, ShmUnavailable):
                 self._path.unlink(missing_ok=True)

@@ -20,9 +20,9 @@ import re
 from typing import TYPE_CHECKING, Final
 
 from proxy.core.request import ServerRequest
-from proxy.dialog.layout import INVITE_CSEQ_OFFSET, NODE_OFFSET, OWNER_NODE_OFFSET
+from proxy.dialog.layout import DIALOG_ID_NODE_OFFSET, INVITE_CSEQ_OFFSET, OWNER_NODE_OFFSET
 from proxy.dialog.states import DialogState
-from proxy.dialog.topology_hiding import restore_hiding_parameters
+from proxy.dialog.topology_hiding import move_user_part_to_parameters
 from proxy.errors import SipherdError
 from proxy.features.stored_requests.request_store import stored_request_key
 from proxy.features.topology_hiding.b2bua_tags import decode_b2bua_tag
@@ -32,28 +32,32 @@ from proxy.shm.little_endian import get_u16, get_u32
 from proxy.sip.message import Message, parse
 from proxy.sip.patching import reason_header_lines
 from proxy.transaction.timers import TimerOwner
-from workers.runtime.anycast_messages import ANYCAST_COPY, ANYCAST_DATAGRAM, AnycastDatagram
-from workers.runtime.internal_messages import CLUSTERER_RECIPIENT, send_internal_message
+from workers.runtime.anycast_messages import (
+    ANYCAST_COPY_MESSAGE_TYPE,
+    ANYCAST_DATAGRAM_MESSAGE_TYPE,
+    AnycastDatagram,
+)
+from workers.runtime.internal_messages import CLUSTERER_PSEUDO_WORKER_INDEX, send_internal_message
 
 if TYPE_CHECKING:
     from proxy.core.context import WorkerContext
     from proxy.dialog.dialog import Dialog
     from workers.runtime.child import ChildProcessContext
 
-RESPONSE_PREFIX: Final = b"SIP/2.0 "
+SIP_STATUS_LINE_PREFIX: Final = b"SIP/2.0 "
 INVITE_RELATED_METHODS: Final = (b"CANCEL ", b"ACK ", b"INVITE ")
 DIALOG_ID_PARAM: Final = b";did="  # in this server's Route header
 TOPOLOGY_HIDING_PARAM: Final = b";th="  # in a Contact rewritten by topology hiding
 BRANCH_PARAM: Final = b";branch="
 STATUS_REQUEST_TERMINATED: Final = 487
-OWNER_UNKNOWN: Final = -1  # pseudo node ID: the owner is not known yet
-OWNER_POLL_INTERVAL_S: Final = 0.02
-MAX_OWNER_POLLS: Final = 15  # polls; covers the replication delay
-MAX_HELD_REQUESTS: Final = 1_000
-MAX_REMOTE_INVITES: Final = 10_000
+OWNER_NODE_UNKNOWN: Final = -1  # pseudo node ID: the owner is not known yet
+DIALOG_REPLICATION_POLL_INTERVAL_S: Final = 0.02
+MAX_DIALOG_REPLICATION_POLLS: Final = 15  # polls; covers the replication delay
+MAX_REQUESTS_AWAITING_DIALOG: Final = 1_000
+MAX_TRACKED_PEER_NODE_INVITES: Final = 10_000
 MAX_NODE_ID_DIGITS: Final = 5  # maximum digits of a node ID
 # Matches the node ID in a nonce (proxy/features/auth/nonce.py), but not in a cnonce.
-NONCE_NODE_PATTERN: Final = re.compile(
+NODE_ID_IN_NONCE_PATTERN: Final = re.compile(
     rb'nonce(?<!cnonce)\s*=\s*"[0-9a-f]{12}([0-9a-f]{4})[0-9a-f]{28}"'
 )
 
@@ -61,14 +65,16 @@ NONCE_NODE_PATTERN: Final = re.compile(
 class AnycastRouter:
     """Decides which anycast node owns a datagram, before this node processes it."""
 
-    def __init__(self, child: ChildProcessContext, worker: WorkerContext) -> None:
-        self.child = child
+    def __init__(self, process_context: ChildProcessContext, worker: WorkerContext) -> None:
+        self.process_context = process_context
         self.worker = worker
-        self.node_id = child.config.node.id
-        self.held_request_count = 0  # number of requests waiting for their dialog to replicate
+        self.node_id = process_context.config.node.id
+        # number of requests waiting for their dialog to replicate
+        self.requests_awaiting_dialog_count = 0
         # INVITEs waiting in another node's policy, and that node
-        self.node_by_remote_invite: dict[bytes, int] = {}
-        self.cluster_via_prefixes: list[bytes] = []  # this node's Via values, up to the node ID
+        self.owner_node_by_pending_invite: dict[bytes, int] = {}
+        # this node's Via values, up to the node ID
+        self.via_prefixes_without_node_id: list[bytes] = []
 
     def update_via_prefixes(self) -> None:
         """Recompute the Via header prefixes that identify a response to a request sent by any node
@@ -78,24 +84,26 @@ class AnycastRouter:
         have been set or changed.
         """
         own_end = len(b"%d" % self.node_id + BRANCH_PARAM)
-        self.cluster_via_prefixes = [via[5:-own_end] for via in self.worker.identity.via_prefixes]
+        self.via_prefixes_without_node_id = [
+            via[5:-own_end] for via in self.worker.identity.via_prefixes
+        ]
 
-    def divert_if_not_local(self, listener: int, sockaddr: bytes, data: bytes) -> bool:
+    def forward_if_owned_by_other_node(self, listener: int, sockaddr: bytes, data: bytes) -> bool:
         """Pass a received datagram to the anycast node that owns it, if that is another node.
 
         Return True if this node must not process the datagram now: it was passed on, or it is held
         until its owner is known.
         """
-        is_response = data.startswith(RESPONSE_PREFIX)
+        is_response = data.startswith(SIP_STATUS_LINE_PREFIX)
         node = (
-            self._response_owner(listener, data)
+            self._response_owner_node(listener, data)
             if is_response
             else self.find_request_owner_node(data)
         )
         if node in (0, self.node_id):
             return False
         datagram = AnycastDatagram(listener, sockaddr, data)
-        if node == OWNER_UNKNOWN:
+        if node == OWNER_NODE_UNKNOWN:
             return RequestAwaitingDialog(self, datagram).start_waiting()
         return self.send_to_node(node, datagram)
 
@@ -106,16 +114,23 @@ class AnycastRouter:
         clusterer's inbox is full.
         """
         message = node.to_bytes(2, "little") + datagram.encode()
-        return send_internal_message(self.child, CLUSTERER_RECIPIENT, ANYCAST_DATAGRAM, message)
+        return send_internal_message(
+            self.process_context,
+            CLUSTERER_PSEUDO_WORKER_INDEX,
+            ANYCAST_DATAGRAM_MESSAGE_TYPE,
+            message,
+        )
 
-    def broadcast_copy_to_peers(self, data: bytes) -> None:
+    def broadcast_message_to_peers(self, data: bytes) -> None:
         """Send a copy of a SIP message to all other anycast nodes.
 
         This is done for a request that is waiting on this node, and for a duplicate response.
         """
-        send_internal_message(self.child, CLUSTERER_RECIPIENT, ANYCAST_COPY, data)
+        send_internal_message(
+            self.process_context, CLUSTERER_PSEUDO_WORKER_INDEX, ANYCAST_COPY_MESSAGE_TYPE, data
+        )
 
-    def on_copy_from_peer(self, node_and_message: bytes) -> None:
+    def on_message_broadcast_by_peer(self, node_and_message: bytes) -> None:
         """Handle a copy of a SIP message that another anycast node has sent to all nodes.
 
         For an INVITE, remember that the sending node is handling it. A CANCEL ends the matching
@@ -126,15 +141,15 @@ class AnycastRouter:
             self.worker.transaction_layer.match_received_message(message, self.worker.now)
             return
         if message.method == "CANCEL":
-            self._on_remote_cancel(message)
+            self._on_cancel_from_peer_node(message)
             return
-        if len(self.node_by_remote_invite) == MAX_REMOTE_INVITES:
-            del self.node_by_remote_invite[next(iter(self.node_by_remote_invite))]
-        self.node_by_remote_invite[stored_request_key(message)] = int.from_bytes(
+        if len(self.owner_node_by_pending_invite) == MAX_TRACKED_PEER_NODE_INVITES:
+            del self.owner_node_by_pending_invite[next(iter(self.owner_node_by_pending_invite))]
+        self.owner_node_by_pending_invite[stored_request_key(message)] = int.from_bytes(
             node_and_message[:2], "little"
         )
 
-    def _on_remote_cancel(self, cancel: Message) -> None:
+    def _on_cancel_from_peer_node(self, cancel: Message) -> None:
         """Handle a CANCEL from another anycast node: cancel the branches that this node has
         forwarded for the same INVITE, without responding to the caller.
 
@@ -147,12 +162,12 @@ class AnycastRouter:
             else None
         )
         if fork is not None and not fork.final_status:
-            fork.cancel_reason = reason_header_lines(cancel)
+            fork.cancel_reason_headers = reason_header_lines(cancel)
             fork.end_without_response(STATUS_REQUEST_TERMINATED, self.worker.now)
 
-    def _response_owner(self, listener: int, response: bytes) -> int:
+    def _response_owner_node(self, listener: int, response: bytes) -> int:
         """Return the ID of the node named in a response's Via, or 0 if there is none."""
-        via = self.cluster_via_prefixes[listener]
+        via = self.via_prefixes_without_node_id[listener]
         at = response.find(via)
         if at < 0:
             return 0
@@ -162,20 +177,24 @@ class AnycastRouter:
     def find_request_owner_node(self, request: bytes) -> int:
         """Return the ID of the anycast node that must handle a request.
 
-        Return 0 if any node can handle it, and `OWNER_UNKNOWN` if its dialog has not been
+        Return 0 if any node can handle it, and `OWNER_NODE_UNKNOWN` if its dialog has not been
         replicated to this node yet.
         """
         try:
-            node = self._invite_owner(request) if request.startswith(INVITE_RELATED_METHODS) else 0
+            node = (
+                self._invite_owner_node(request)
+                if request.startswith(INVITE_RELATED_METHODS)
+                else 0
+            )
             if (
                 node == 0
                 and self.worker.features[TopologyHiding].used_by_policy
                 and self._awaits_topology_hiding_dialog(request)
             ):
-                return OWNER_UNKNOWN
+                return OWNER_NODE_UNKNOWN
         except SipherdError:  # the core reports the error; raising here would crash the worker
             node = 0
-        return node or _nonce_issuer(request)
+        return node or _nonce_issuer_node_id(request)
 
     def _awaits_topology_hiding_dialog(self, request: bytes) -> bool:
         """Return True if a request belongs to a topology hiding dialog that has not been replicated
@@ -184,18 +203,18 @@ class AnycastRouter:
         message = parse(request)
         if not message.to_tag:
             return False
-        names_us = TOPOLOGY_HIDING_PARAM in restore_hiding_parameters(
+        names_us = TOPOLOGY_HIDING_PARAM in move_user_part_to_parameters(
             message.request_uri
         ) or decode_b2bua_tag(self.worker.signer, message.to_tag)
         return bool(names_us) and unhide_request(self.worker, message) is None
 
-    def _invite_owner(self, request: bytes) -> int:
+    def _invite_owner_node(self, request: bytes) -> int:
         """Return the ID of the node that has the INVITE transaction for an INVITE, CANCEL or ACK.
 
-        Return 0 if any node can handle the request, and `OWNER_UNKNOWN` if its dialog has not been
-        replicated to this node yet.
+        Return 0 if any node can handle the request, and `OWNER_NODE_UNKNOWN` if its dialog has not
+        been replicated to this node yet.
         """
-        tracker = self.worker.dialogs
+        tracker = self.worker.dialog_tracker
         if tracker is None:
             return 0
         message = parse(request)
@@ -206,15 +225,19 @@ class AnycastRouter:
                 return 0
         if found is None:
             node = (
-                self.node_by_remote_invite.get(stored_request_key(message), 0)
-                if self.node_by_remote_invite
+                self.owner_node_by_pending_invite.get(stored_request_key(message), 0)
+                if self.owner_node_by_pending_invite
                 else 0
             )
-            return node or (OWNER_UNKNOWN if self._awaits_dialog(message) else 0)
+            return node or (
+                OWNER_NODE_UNKNOWN if self._is_dialog_not_yet_replicated(message) else 0
+            )
         by_owner = found.state in (DialogState.EARLY, DialogState.DELETED)
-        return get_u16(found.encoded_record, OWNER_NODE_OFFSET if by_owner else NODE_OFFSET)
+        return get_u16(
+            found.encoded_record, OWNER_NODE_OFFSET if by_owner else DIALOG_ID_NODE_OFFSET
+        )
 
-    def _awaits_dialog(self, message: Message) -> bool:
+    def _is_dialog_not_yet_replicated(self, message: Message) -> bool:
         """Return True if a CANCEL or re-INVITE belongs to a dialog that has not been replicated to
         this node yet.
         """
@@ -232,26 +255,30 @@ class RequestAwaitingDialog(TimerOwner):
         self.router = router
         self.datagram = datagram
         self.poll_count = 0
-        self.max_polls = MAX_OWNER_POLLS
+        self.max_polls = MAX_DIALOG_REPLICATION_POLLS
         if datagram.data.startswith(
             b"CANCEL "
         ):  # an INVITE is only announced after waiting this long
-            self.max_polls += round(router.worker.trying_delay_s / OWNER_POLL_INTERVAL_S)
+            self.max_polls += round(
+                router.worker.trying_delay_s / DIALOG_REPLICATION_POLL_INTERVAL_S
+            )
 
     def start_waiting(self) -> bool:
         """Hold the request until its dialog has been replicated. Return False if too many requests
         are already held.
         """
-        if self.router.held_request_count >= MAX_HELD_REQUESTS:
+        if self.router.requests_awaiting_dialog_count >= MAX_REQUESTS_AWAITING_DIALOG:
             return False
-        self.router.held_request_count += 1
+        self.router.requests_awaiting_dialog_count += 1
         self._schedule_check(self.router.worker.now)
         return True
 
     def _schedule_check(self, now: float) -> None:
         """Start the timer for the next check of which anycast node owns the held request."""
         self.poll_count += 1
-        self.router.worker.transaction_layer.timers.start(now, OWNER_POLL_INTERVAL_S, self, 0)
+        self.router.worker.transaction_layer.timers.start(
+            now, DIALOG_REPLICATION_POLL_INTERVAL_S, self, 0
+        )
 
     def on_timer(self, timer: int, now: float) -> None:
         """Check again which anycast node owns the waiting request's dialog, and forward the request
@@ -260,10 +287,10 @@ class RequestAwaitingDialog(TimerOwner):
         If the owner is still unknown after the last attempt, this node handles the request itself.
         """
         node = self.router.find_request_owner_node(self.datagram.data)
-        if node == OWNER_UNKNOWN and self.poll_count < self.max_polls:
+        if node == OWNER_NODE_UNKNOWN and self.poll_count < self.max_polls:
             self._schedule_check(now)
             return
-        self.router.held_request_count -= 1
+        self.router.requests_awaiting_dialog_count -= 1
         self.router.send_to_node(node if node > 0 else self.router.node_id, self.datagram)
 
 
@@ -273,9 +300,9 @@ def _is_initial_ack(message: Message, call: Dialog) -> bool:
     return message.method == "ACK" and call.from_caller and message.cseq == first
 
 
-def _nonce_issuer(request: bytes) -> int:
+def _nonce_issuer_node_id(request: bytes) -> int:
     """Return the ID of the node that issued the nonce in a request's credentials, or 0."""
-    found = None if request.startswith(b"ACK ") else NONCE_NODE_PATTERN.search(request)
+    found = None if request.startswith(b"ACK ") else NODE_ID_IN_NONCE_PATTERN.search(request)
     return 0 if found is None else int(found[1], 16)
 
 
@@ -289,6 +316,8 @@ def setup_anycast_router(
         return None
     router = existing_router or AnycastRouter(child, worker)
     router.update_via_prefixes()
-    worker.send_to_anycast_peers = router.broadcast_copy_to_peers
-    worker.internal_messages[ANYCAST_COPY] = router.on_copy_from_peer
+    worker.send_to_anycast_peers = router.broadcast_message_to_peers
+    worker.internal_message_handlers[ANYCAST_COPY_MESSAGE_TYPE] = (
+        router.on_message_broadcast_by_peer
+    )
     return router

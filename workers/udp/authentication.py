@@ -24,8 +24,8 @@ from proxy.features.auth.nonce import DigestNonceIssuer
 from proxy.features.auth.user_lookup import UserLookup
 from proxy.features.auth.user_queries import (
     ALIAS_QUERY_KIND,
+    ALLOWED_URIS_QUERY_KIND,
     SUBSCRIBER_QUERY_KIND,
-    URIS_QUERY_KIND,
     ColumnValue,
 )
 from proxy.features.policy_tools.dialplan import Dialplan
@@ -39,38 +39,41 @@ from workers.runtime.worker_sync import confirm_sync
 from workers.settings.phones import AuthSettings
 from workers.settings.routing_rules import build_auth_rules
 from workers.tables.users import (
-    ADDRESSES_LIST,
-    DIALPLAN_LIST,
-    DOMAINS_LIST,
-    AccessTables,
+    ADDRESS_TABLE_LIST_ID,
+    DIALPLAN_TABLE_LIST_ID,
+    DOMAIN_TABLE_LIST_ID,
+    AccessControlTables,
     build_query_cache,
 )
 
 WORKER_IDS_PER_NODE: Final = 1_024  # spacing of worker IDs, so that two nodes' nonces never collide
-QUERY_KIND_BY_LIST: Final = {
-    DOMAINS_LIST: QueryKind.DOMAINS,
-    ADDRESSES_LIST: QueryKind.ADDRESSES,
-    DIALPLAN_LIST: QueryKind.DIALPLAN,
+QUERY_KIND_BY_LIST_ID: Final = {
+    DOMAIN_TABLE_LIST_ID: QueryKind.DOMAINS,
+    ADDRESS_TABLE_LIST_ID: QueryKind.ADDRESSES,
+    DIALPLAN_TABLE_LIST_ID: QueryKind.DIALPLAN,
 }
 USER_QUERY_KINDS: Final = {
     SUBSCRIBER_QUERY_KIND: QueryKind.SUBSCRIBER,
     ALIAS_QUERY_KIND: QueryKind.ALIASES,
-    URIS_QUERY_KIND: QueryKind.URIS,
+    ALLOWED_URIS_QUERY_KIND: QueryKind.URIS,
 }
-TABLE_NAME_BY_LIST: Final = {ADDRESSES_LIST: "address", DIALPLAN_LIST: "dialplan"}
-QUERY_RETRY_S: Final = 5.0
+TABLE_NAME_BY_LIST_ID: Final = {
+    ADDRESS_TABLE_LIST_ID: "address",
+    DIALPLAN_TABLE_LIST_ID: "dialplan",
+}
+QUERY_RETRY_DELAY_S: Final = 5.0
 # retry delay after a timeout; the late result is still accepted
-RETRY_AFTER_TIMEOUT_S: Final = 60.0
-TASK_STEP_INTERVAL_S: Final = 0.01
-ROWS_PER_STEP: Final = 500
+TIMED_OUT_QUERY_RETRY_DELAY_S: Final = 60.0
+INCREMENTAL_TASK_STEP_INTERVAL_S: Final = 0.01
+ROWS_PACKED_PER_TASK_STEP: Final = 500
 MISSING_TABLE_RETRY_S: Final = 300.0  # a missing table will not appear within five seconds
 # interval between checks of which digest hashes the users have
-ALGORITHM_QUERY_INTERVAL_S: Final = 300.0
+DIGEST_ALGORITHM_QUERY_INTERVAL_S: Final = 300.0
 
 StorageQueryFunction = Callable[[int, list[ColumnValue], Pending], None]
 
 
-class DatabaseListLoader:
+class DatabaseTableCacheLoader:
     """Keeps a worker's copies of the `domain`, `address` and `dialplan` tables up to date.
 
     One worker queries the database and writes the rows to shared memory, from which all workers
@@ -79,30 +82,30 @@ class DatabaseListLoader:
 
     def __init__(
         self,
-        child: ChildProcessContext,
-        tables: AccessTables,
+        process_context: ChildProcessContext,
+        tables: AccessControlTables,
         worker: WorkerContext,
         send_query: StorageQueryFunction,
     ) -> None:
-        self.child = child
+        self.process_context = process_context
         self.tables = tables
         self.worker = worker
         self.send_query = send_query
-        self.applied_list_generations = dict.fromkeys(QUERY_KIND_BY_LIST, 0)
-        self.next_query_at = dict.fromkeys(
-            QUERY_KIND_BY_LIST, 0.0 if child.is_first_of_role else float("inf")
+        self.applied_version_by_table = dict.fromkeys(QUERY_KIND_BY_LIST_ID, 0)
+        self.next_query_at_by_table = dict.fromkeys(
+            QUERY_KIND_BY_LIST_ID, 0.0 if process_context.is_first_process_of_role else float("inf")
         )
-        self.next_algorithm_query_at = 0.0
+        self.next_digest_algorithm_query_at = 0.0
         self.has_digest_algorithms = False
         # available hashes: MD5, SHA-256, SHA-512-256
         self.available_digest_hashes: tuple[bool, bool, bool] | None = None
-        self.is_serving = False
-        self.applied_content_hashes: dict[int, int] = {}  # content hashes of the lists in use
-        self.lists_being_applied: set[int] = set()
-        self.list_load_count = 0  # number of list loads by this worker
+        self.is_worker_serving = False
+        self.content_hash_by_table: dict[int, int] = {}  # content hashes of the lists in use
+        self.tables_being_applied: set[int] = set()
+        self.table_load_count = 0  # number of list loads by this worker
         # per list: the last load that was published
-        self.published_load_number_by_list: dict[int, int] = {}
-        self.unpublished_load_count = 0  # number of loads that are not yet published
+        self.last_shared_load_by_table: dict[int, int] = {}
+        self.loads_not_yet_in_shared_memory = 0  # number of loads that are not yet published
 
     def tick(self) -> None:
         """Run the once-per-second update of the domain, address and dialplan lists.
@@ -110,26 +113,30 @@ class DatabaseListLoader:
         Start any database query whose scheduled time has come, and load the lists that have changed
         in shared memory.
         """
-        self.is_serving = True
-        for number in QUERY_KIND_BY_LIST:
-            if self.worker.now >= self.next_query_at[number]:
-                self.query_list(number)
-        if self.worker.now >= self.next_algorithm_query_at:
+        self.is_worker_serving = True
+        for number in QUERY_KIND_BY_LIST_ID:
+            if self.worker.now >= self.next_query_at_by_table[number]:
+                self.query_table(number)
+        if self.worker.now >= self.next_digest_algorithm_query_at:
             self.query_digest_algorithms()
-        self.apply_published_lists()
+        self.apply_updates_from_shared_memory()
 
     @property
     def is_initial_load_done(self) -> bool:
         """True once all data needed to handle requests is loaded, or all databases are down."""
-        status = orjson.loads(self.child.tables.storage_status.read() or b"{}")
+        status = orjson.loads(self.process_context.tables.storage_status.read() or b"{}")
         if all(database["state"] == "down" for database in status.get("databases", ())):
             return bool(status)
         # The storage process of version 0.1.0, replaced after the workers in an upgrade, does not
         # report hashes.
         has_looked = self.has_digest_algorithms or "away" not in status
         # It does not support the dialplan query either.
-        known = {DOMAINS_LIST, ADDRESSES_LIST, *(QUERY_KIND_BY_LIST if "lists" in status else ())}
-        seen = [self.applied_list_generations[number] for number in known]
+        known = {
+            DOMAIN_TABLE_LIST_ID,
+            ADDRESS_TABLE_LIST_ID,
+            *(QUERY_KIND_BY_LIST_ID if "lists" in status else ()),
+        }
+        seen = [self.applied_version_by_table[number] for number in known]
         return has_looked and all(seen) and status["loaded"]
 
     def query_digest_algorithms(self) -> None:
@@ -139,22 +146,22 @@ class DatabaseListLoader:
         Only those algorithms are offered in challenges. The query is skipped if the policy supplies
         the passwords, because the `subscriber` table need not exist then.
         """
-        self.next_algorithm_query_at = self.worker.now + ALGORITHM_QUERY_INTERVAL_S
+        self.next_digest_algorithm_query_at = self.worker.now + DIGEST_ALGORITHM_QUERY_INTERVAL_S
         auth = self.worker.features.get(Authentication)
         if auth is not None and auth.uses_policy_passwords:
             self.has_digest_algorithms = True
             return
         pending = Pending()
-        pending.waiter = CallbackWaiter(self.on_digest_algorithms)
+        pending.waiter = QueryCallbackAdapter(self.on_digest_algorithm_query_result)
         self.send_query(QueryKind.HASHES, [], pending)
 
-    def on_digest_algorithms(self, pending: Pending) -> None:
+    def on_digest_algorithm_query_result(self, pending: Pending) -> None:
         """Handle the result of the query for which digest algorithms the subscribers have password
         hashes. Retry later if it failed.
         """
         result = pending.result
         if not result or result.status == QueryStatus.UNAVAILABLE:
-            self.next_algorithm_query_at = self.worker.now + QUERY_RETRY_S
+            self.next_digest_algorithm_query_at = self.worker.now + QUERY_RETRY_DELAY_S
             return
         self.has_digest_algorithms = True
         if result.rows:
@@ -169,13 +176,13 @@ class DatabaseListLoader:
         if self.available_digest_hashes is not None and Authentication in self.worker.features:
             self.worker.features[Authentication].set_available_hashes(self.available_digest_hashes)
 
-    def apply_published_lists(self) -> None:
+    def apply_updates_from_shared_memory(self) -> None:
         """Load each domain, address or dialplan list that has a newer version in shared memory."""
-        for number in QUERY_KIND_BY_LIST:
-            page, list_index = self.tables.locate_row_list(number)
-            is_new = page.generation(list_index) != self.applied_list_generations[number]
-            if is_new and number not in self.lists_being_applied:
-                self._run_in_steps(self._apply_list(number))
+        for number in QUERY_KIND_BY_LIST_ID:
+            page, list_index = self.tables.locate_shared_table_copy(number)
+            is_new = page.generation(list_index) != self.applied_version_by_table[number]
+            if is_new and number not in self.tables_being_applied:
+                self._run_incrementally(self._apply_table_rows(number))
 
     def on_sync_request(self, reply_address: bytes) -> None:
         """Handle a request to confirm that this worker uses the latest database contents.
@@ -186,125 +193,127 @@ class DatabaseListLoader:
         """
 
         def on_result(_result: Any) -> None:
-            StepwiseTask(self.worker, self._confirm_when_lists_applied(reply_address)).on_timer(
-                0, self.worker.now
-            )
+            IncrementalTaskTimer(
+                self.worker, self._confirm_when_tables_applied(reply_address)
+            ).on_timer(0, self.worker.now)
 
-        self.send_query(QueryKind.SUBSCRIBER, [b"", b""], PendingListQuery(on_result))
+        self.send_query(QueryKind.SUBSCRIBER, [b"", b""], PendingTableQuery(on_result))
 
-    def _confirm_when_lists_applied(self, reply_address: bytes) -> Iterator[None]:
-        self.apply_published_lists()
-        while self.unpublished_load_count or self.lists_being_applied:
+    def _confirm_when_tables_applied(self, reply_address: bytes) -> Iterator[None]:
+        self.apply_updates_from_shared_memory()
+        while self.loads_not_yet_in_shared_memory or self.tables_being_applied:
             yield
-            self.apply_published_lists()
-        confirm_sync(self.child, reply_address)
+            self.apply_updates_from_shared_memory()
+        confirm_sync(self.process_context, reply_address)
 
-    def _run_in_steps(self, steps: Iterator[None]) -> None:
+    def _run_incrementally(self, steps: Iterator[None]) -> None:
         """Run a long task, given as a generator, without delaying SIP messages.
 
         Once the worker is serving, a timer runs one step at a time. During startup, the task runs
         to completion at once.
         """
-        if self.is_serving:
-            StepwiseTask(self.worker, steps).on_timer(0, self.worker.now)
+        if self.is_worker_serving:
+            IncrementalTaskTimer(self.worker, steps).on_timer(0, self.worker.now)
         else:
             for _ in steps:
                 pass
 
-    def reload_all_lists(self) -> None:
+    def reload_all_tables(self) -> None:
         """Query all lists (domains, addresses, dialplan) from the database again.
 
         The current domain list is first applied to the worker's newly created objects.
         """
-        self.applied_list_generations[DOMAINS_LIST] = 0
+        self.applied_version_by_table[DOMAIN_TABLE_LIST_ID] = 0
         self.apply_digest_algorithms()
-        self.next_algorithm_query_at = self.worker.now
-        if self.child.is_first_of_role:
-            self.next_query_at = dict.fromkeys(QUERY_KIND_BY_LIST, self.worker.now)
-        self.apply_published_lists()
+        self.next_digest_algorithm_query_at = self.worker.now
+        if self.process_context.is_first_process_of_role:
+            self.next_query_at_by_table = dict.fromkeys(QUERY_KIND_BY_LIST_ID, self.worker.now)
+        self.apply_updates_from_shared_memory()
 
-    def query_list(self, list_id: int) -> None:
+    def query_table(self, list_id: int) -> None:
         """Query the database for the domain, address or dialplan list, and schedule a retry in case
         no result arrives.
         """
-        self.next_query_at[list_id] = self.worker.now + QUERY_RETRY_S
+        self.next_query_at_by_table[list_id] = self.worker.now + QUERY_RETRY_DELAY_S
         self.send_query(
-            QUERY_KIND_BY_LIST[list_id], [], PendingListQuery(partial(self.on_list_loaded, list_id))
+            QUERY_KIND_BY_LIST_ID[list_id],
+            [],
+            PendingTableQuery(partial(self.on_table_loaded, list_id)),
         )
 
-    def on_list_loaded(self, list_id: int, result: Any) -> None:
+    def on_table_loaded(self, list_id: int, result: Any) -> None:
         """Handle the result of a query for the domain, address or dialplan list: rows, a failure or
         a timeout.
         """
         if isinstance(result, TimedOut):
-            self.next_query_at[list_id] = self.worker.now + RETRY_AFTER_TIMEOUT_S
+            self.next_query_at_by_table[list_id] = self.worker.now + TIMED_OUT_QUERY_RETRY_DELAY_S
         if result and result.status == QueryStatus.FAILED:
-            self.next_query_at[list_id] = self.worker.now + MISSING_TABLE_RETRY_S
-            page, list_index = self.tables.locate_row_list(list_id)
+            self.next_query_at_by_table[list_id] = self.worker.now + MISSING_TABLE_RETRY_S
+            page, list_index = self.tables.locate_shared_table_copy(list_id)
             if not page.generation(list_index):
                 page.publish_rows(list_index, [])  # a missing table counts as an empty list
         if result and result.status == QueryStatus.ANSWERED:
-            self.next_query_at[list_id] = float("inf")
-            self._run_in_steps(self.publish_list(list_id, result.rows))
+            self.next_query_at_by_table[list_id] = float("inf")
+            self._run_incrementally(self.write_table_to_shared_memory(list_id, result.rows))
 
-    def publish_list(self, list_id: int, rows: list[Row]) -> Iterator[None]:
+    def write_table_to_shared_memory(self, list_id: int, rows: list[Row]) -> Iterator[None]:
         """Write the rows of a domain, address or dialplan list to shared memory for all workers.
 
         This generator yields between chunks of rows, so that SIP messages can be handled. It writes
         nothing if a more recent query result has been written in the meantime.
         """
-        reading = self.list_load_count = self.list_load_count + 1
+        reading = self.table_load_count = self.table_load_count + 1
         data = [len(rows).to_bytes(4, "little")]
-        self.unpublished_load_count += 1
-        for start in range(0, len(rows), ROWS_PER_STEP):
-            data.append(pack_row_chunk(rows[start : start + ROWS_PER_STEP]))
+        self.loads_not_yet_in_shared_memory += 1
+        for start in range(0, len(rows), ROWS_PACKED_PER_TASK_STEP):
+            data.append(pack_row_chunk(rows[start : start + ROWS_PACKED_PER_TASK_STEP]))
             yield
-        self.unpublished_load_count -= 1
-        if reading < self.published_load_number_by_list.get(list_id, 0):
+        self.loads_not_yet_in_shared_memory -= 1
+        if reading < self.last_shared_load_by_table.get(list_id, 0):
             return
-        self.published_load_number_by_list[list_id] = reading
+        self.last_shared_load_by_table[list_id] = reading
         try:
-            page, start = self.tables.locate_row_list(list_id)
+            page, start = self.tables.locate_shared_table_copy(list_id)
             page.publish_encoded_rows(start, b"".join(data))
         except ShmError as error:
-            self.child.log.error("list too long", reason=error)
+            self.process_context.log.error("list too long", reason=error)
 
-    def _apply_list(self, list_id: int) -> Iterator[None]:
+    def _apply_table_rows(self, list_id: int) -> Iterator[None]:
         """Load a domain, address or dialplan list from shared memory into this worker.
 
         This is a generator, so that SIP messages can be handled while a long list is loaded.
         """
-        page, list_index = self.tables.locate_row_list(list_id)
+        page, list_index = self.tables.locate_shared_table_copy(list_id)
         found = page.read_encoded_rows(list_index)
         if found is None:
             return  # it is being published right now
         generation, data = found
-        if list_id == DOMAINS_LIST:
+        if list_id == DOMAIN_TABLE_LIST_ID:
             rows = list(unpack_rows(data))
             self.worker.identity.domains.load_rows(rows)
             self.worker.registrar.rules.domains.load_rows(rows)
-        elif hash(data) != self.applied_content_hashes.get(list_id):
+        elif hash(data) != self.content_hash_by_table.get(list_id):
             rules: AddressGroups | Dialplan = self.worker.features[PolicyServices].dialplan
-            if list_id == ADDRESSES_LIST:
+            if list_id == ADDRESS_TABLE_LIST_ID:
                 rules = self.worker.features[AddressGroups]
-            self.lists_being_applied.add(list_id)
+            self.tables_being_applied.add(list_id)
             yield from rules.replace_rules_in_steps(unpack_rows(data))
-            self.lists_being_applied.discard(list_id)
-            self.applied_content_hashes[list_id] = hash(data)
-            if self.child.is_first_of_role:
-                self._log_invalid_rows(TABLE_NAME_BY_LIST[list_id], rules)
-        self.applied_list_generations[list_id] = generation
+            self.tables_being_applied.discard(list_id)
+            self.content_hash_by_table[list_id] = hash(data)
+            if self.process_context.is_first_process_of_role:
+                self._log_invalid_rows(TABLE_NAME_BY_LIST_ID[list_id], rules)
+        self.applied_version_by_table[list_id] = generation
 
     def _log_invalid_rows(self, table: str, rules: AddressGroups | Dialplan) -> None:
         """Log the invalid rows of an address or dialplan table."""
-        log = self.child.log
-        for reason in rules.errors:
+        log = self.process_context.log
+        for reason in rules.bad_row_errors:
             log.warning("row ignored", table=table, reason=reason)
         if rules.bad_rows:
             log.warning("rows ignored", table=table, rows=rules.bad_rows)
 
 
-class StepwiseTask(TimerOwner):
+class IncrementalTaskTimer(TimerOwner):
     """Timer that runs a long task one step at a time, so the worker can handle messages."""
 
     def __init__(self, worker: WorkerContext, steps: Iterator[None]) -> None:
@@ -314,11 +323,13 @@ class StepwiseTask(TimerOwner):
     def on_timer(self, timer: int, now: float) -> None:
         """Run the next step and schedule the following one, unless the task is finished."""
         for _ in self.steps:
-            self.worker.transaction_layer.timers.start(now, TASK_STEP_INTERVAL_S, self, timer)
+            self.worker.transaction_layer.timers.start(
+                now, INCREMENTAL_TASK_STEP_INTERVAL_S, self, timer
+            )
             return
 
 
-class PendingListQuery(Pending):
+class PendingTableQuery(Pending):
     """A pending database query for the domain, address or dialplan list, whose result is used even
     if it arrives after the timeout.
     """
@@ -335,7 +346,7 @@ class PendingListQuery(Pending):
         self.callback(result)
 
 
-class CallbackWaiter:
+class QueryCallbackAdapter:
     """Adapter that calls a callback when a `Pending` (the worker's future) finishes."""
 
     def __init__(self, callback: Callable[[Pending], None]) -> None:
@@ -348,7 +359,7 @@ class CallbackWaiter:
 
 def setup_database_access(
     child: ChildProcessContext, worker: WorkerContext, send_query: StorageQueryFunction
-) -> DatabaseListLoader | None:
+) -> DatabaseTableCacheLoader | None:
     """Set up a worker's user lookup, authentication and cached `domain`, `address` and `dialplan`
     tables. Return the loader of those tables, or None if no database is used.
     """
@@ -361,7 +372,7 @@ def setup_database_access(
     def ask_kind(kind: bytes, fields: list[ColumnValue], pending: Pending) -> None:
         send_query(USER_QUERY_KINDS[kind], fields, pending)
 
-    ask_policy = PolicyPasswords(worker, ask_kind).send_query
+    ask_policy = PolicyPasswords(worker, ask_kind).send_user_query
     worker.features[UserLookup] = UserLookup(
         worker, user_cache, ask_policy, partial(broadcast_credentials_result, child)
     )
@@ -370,15 +381,17 @@ def setup_database_access(
         worker.features[Authentication] = Authentication(
             rules, nonces, tables.nonces, worker.features[UserLookup]
         )
-    lists = DatabaseListLoader(child, tables, worker, send_query)
-    worker.internal_messages[int(InternalMessage.CREDENTIALS_RESULT)] = worker.features[
+    lists = DatabaseTableCacheLoader(child, tables, worker, send_query)
+    worker.internal_message_handlers[int(InternalMessage.CREDENTIALS_RESULT)] = worker.features[
         UserLookup
     ].on_worker_notification
-    worker.internal_messages[int(InternalMessage.RELOAD_LIST)] = lambda data: lists.query_list(
-        data[0]
+    worker.internal_message_handlers[int(InternalMessage.RELOAD_CACHED_TABLE)] = lambda data: (
+        lists.query_table(data[0])
     )
-    worker.internal_messages[int(InternalMessage.SYNC_LISTS)] = lists.on_sync_request
-    lists.apply_published_lists()
+    worker.internal_message_handlers[int(InternalMessage.APPLY_AND_CONFIRM_CACHED_TABLES)] = (
+        lists.on_sync_request
+    )
+    lists.apply_updates_from_shared_memory()
     return lists
 
 
@@ -392,8 +405,11 @@ def apply_auth_settings(child: ChildProcessContext, worker: WorkerContext) -> No
     users.cache = build_query_cache(settings, tables)
     if known is None:
         return
-    nonces = known.nonces
-    nonces.lifetime_ms, nonces.binds_source = settings.nonce_lifetime * 1_000, settings.bind_source
+    nonces = known.nonce_issuer
+    nonces.lifetime_ms, nonces.binds_nonce_to_source = (
+        settings.nonce_lifetime * 1_000,
+        settings.bind_source,
+    )
     worker.features[Authentication] = Authentication(
         auth_rules_for_child(child), nonces, known.used_nonces, users
     )
@@ -407,7 +423,7 @@ def create_nonces(child: ChildProcessContext, settings: AuthSettings) -> DigestN
         child.secret,
         child.config.node.id * WORKER_IDS_PER_NODE + child.index,
         lifetime_ms=settings.nonce_lifetime * 1_000,
-        binds_source=settings.bind_source,
+        binds_nonce_to_source=settings.bind_source,
         node=child.config.node.id if child.config.cluster.anycast else 0,
     )
 

@@ -21,15 +21,15 @@ if TYPE_CHECKING:
 # A column of TransactionLayer.tallies and the counter it goes into.
 TRANSACTION_COUNTERS: Final = (
     *(
-        (TransactionStat.COMPLETED_BY_CLASS + digit, ids.TM_CLASS_TRANSACTIONS + digit)
+        (TransactionStat.SENT_BY_STATUS_CLASS + digit, ids.TM_CLASS_TRANSACTIONS + digit)
         for digit in range(2, 7)
     ),
-    (TransactionStat.RESENT_T1, ids.TM_RETRANSMISSION_REQ_T1_1),
-    (TransactionStat.RESENT_T1 + 1, ids.TM_RETRANSMISSION_REQ_T1_2),
-    (TransactionStat.RESENT_T1 + 2, ids.TM_RETRANSMISSION_REQ_T1_3),
-    (TransactionStat.RESENT_T2, ids.TM_RETRANSMISSION_REQ_T2),
+    (TransactionStat.REQUESTS_RESENT_AFTER_T1, ids.TM_RETRANSMISSION_REQ_T1_1),
+    (TransactionStat.REQUESTS_RESENT_AFTER_T1 + 1, ids.TM_RETRANSMISSION_REQ_T1_2),
+    (TransactionStat.REQUESTS_RESENT_AFTER_T1 + 2, ids.TM_RETRANSMISSION_REQ_T1_3),
+    (TransactionStat.REQUESTS_RESENT_AFTER_T2, ids.TM_RETRANSMISSION_REQ_T2),
     (TransactionStat.RESPONSE_RESENT, ids.TM_RETRANSMISSION_RPL_T2),
-    (TransactionStat.UNANSWERED, ids.TM_TIMEOUT_FINALRESPONSE),
+    (TransactionStat.CLIENT_TIMEOUTS, ids.TM_TIMEOUT_FINALRESPONSE),
 )
 DNS_AND_LOCATION_COUNTERS: Final = (
     ids.DNS_QUERIES,
@@ -44,7 +44,7 @@ PUBLISHED_COUNTERS: Final = (
     *(counter for _, counter in TRANSACTION_COUNTERS),
     *DNS_AND_LOCATION_COUNTERS,
 )
-DROP_COUNTER_MODULUS: Final = 1 << 32  # the kernel's per-socket drop counter wraps here
+KERNEL_DROP_COUNTER_MODULUS: Final = 1 << 32  # the kernel's per-socket drop counter wraps here
 
 
 class WorkerCounterPublisher:
@@ -63,10 +63,11 @@ class WorkerCounterPublisher:
         self._counters = counters
         self._transaction_layer = transactions
         self._resolver = resolver
-        self._location_errors = location_errors
+        self._location_table_error_counts = location_errors
         self._sockets = sockets
         self._published_counts = [0] * len(PUBLISHED_COUNTERS)
-        self._drop_baseline: int | None = None  # None while this worker does not own the sockets
+        # None while this worker does not own the sockets
+        self._kernel_drop_count_baseline: int | None = None
 
     def publish_counts(self) -> None:
         """Copy this worker's transaction, DNS, location and socket statistics to shared memory.
@@ -86,21 +87,21 @@ class WorkerCounterPublisher:
             ids.TM_INUSE_TRANSACTIONS,
             len(transactions.server_transactions) + len(transactions.client_transactions),
         )
-        if self._drop_baseline is not None:
+        if self._kernel_drop_count_baseline is not None:
             unread = counters.get(ids.SHED_UNREAD)  # dropped on purpose by the overload filter
             columns = (
                 self._kernel_drop_total()
-                - self._drop_baseline
+                - self._kernel_drop_count_baseline
                 - unread
                 - counters.get(ids.RECEIVE_DROPS)
             )
             counters.add(
                 ids.RECEIVE_DROPS,
-                (columns + DROP_COUNTER_MODULUS // 2) % DROP_COUNTER_MODULUS
-                - DROP_COUNTER_MODULUS // 2,
+                (columns + KERNEL_DROP_COUNTER_MODULUS // 2) % KERNEL_DROP_COUNTER_MODULUS
+                - KERNEL_DROP_COUNTER_MODULUS // 2,
             )
 
-    def start_counting_drops(self, drop_baseline: int | None) -> int:
+    def start_counting_kernel_drops(self, drop_baseline: int | None) -> int:
         """Start counting the datagrams that the kernel drops on this worker's sockets.
 
         The kernel's counters are per socket, and sockets outlive workers, so drops are counted from
@@ -110,21 +111,24 @@ class WorkerCounterPublisher:
         if drop_baseline is None:
             counted = self._counters.get(ids.RECEIVE_DROPS) + self._counters.get(ids.SHED_UNREAD)
             drop_baseline = self._kernel_drop_total() - counted
-        self._drop_baseline = drop_baseline
+        self._kernel_drop_count_baseline = drop_baseline
         return drop_baseline
 
-    def stop_counting_drops(self) -> None:
+    def stop_counting_kernel_drops(self) -> None:
         """Stop counting the datagrams that the kernel drops on this worker's sockets, because
         another worker now reads them.
         """
         self.publish_counts()
-        self._drop_baseline = None
+        self._kernel_drop_count_baseline = None
 
     def _kernel_drop_total(self) -> int:
         return sum(socket.kernel_drop_count() for socket in self._sockets)
 
     def _current_counts(self) -> list[int]:
-        tallies, location_errors = self._transaction_layer.get_stats(), self._location_errors
+        tallies, location_errors = (
+            self._transaction_layer.get_stats(),
+            self._location_table_error_counts,
+        )
         return [
             *(tallies[column] for column, _ in TRANSACTION_COUNTERS),
             self._resolver.query_count,

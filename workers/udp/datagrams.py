@@ -19,21 +19,22 @@ from proxy.sip.address import Address, parse_address
 from proxy.sip.scanner import datagram_call_id_hash, is_stateless_request
 from proxy.transaction.layer import Transaction
 from workers.udp.dispatch import CallDispatcher
-from workers.udp.loop_io import BatchSocket, Incoming, Poller
+from workers.udp.loop_io import BatchSocket, IncomingDatagram, Poller
 
-Outgoing = tuple[bytes, Address, int, Transaction | None]
+OutgoingDatagram = tuple[bytes, Address, int, Transaction | None]
 
-BATCH_SIZE: Final = 64
-BACKLOG: Final = 3  # consecutive full batches that mean this worker is overloaded
+MAX_DATAGRAMS_PER_READ: Final = 64
+# consecutive full batches that mean this worker is overloaded
+FULL_BATCHES_MEANING_OVERLOAD: Final = 3
 MAX_DATAGRAM_BYTES: Final = 65_536
 MAX_DISCARDED_DATAGRAMS: Final = 65_536
 # bytes of a banned source's datagram checked for an emergency call
-EMERGENCY_CHECK_BYTES: Final = 2_048
+BYTES_SCANNED_FOR_EMERGENCY_CALL: Final = 2_048
 SEND_TIMEOUT_MS: Final = 20
 SO_TIMESTAMPNS: Final = 35  # asm-generic/socket.h
 SO_MEMINFO: Final = 55
-MEMINFO: Final = struct.Struct("9I")  # linux/sock_diag.h; the last is SK_MEMINFO_DROPS
-TIMESPEC: Final = struct.Struct("qq")
+SO_MEMINFO_STRUCT: Final = struct.Struct("9I")  # linux/sock_diag.h; the last is SK_MEMINFO_DROPS
+TIMESPEC_STRUCT: Final = struct.Struct("qq")
 # Harmless receive errors: nothing to read, or an ICMP error for an earlier datagram.
 HARMLESS_RECEIVE_ERRORS: Final = (BlockingIOError, InterruptedError, ConnectionRefusedError)
 
@@ -42,7 +43,9 @@ def is_dropped_by_flood_guard(guard: FloodGuard, sockaddr: bytes, data: bytes) -
     """Return True if the flood guard drops a datagram; responses are exempt and not counted."""
     if data.startswith(b"SIP/2.0") or not guard.should_drop(source_key_from_sockaddr(sockaddr)):
         return False
-    if guard.admit_emergency_check() and guard.is_emergency_exempt(data[:EMERGENCY_CHECK_BYTES]):
+    if guard.may_check_for_emergency_call() and guard.is_allowed_emergency_call(
+        data[:BYTES_SCANNED_FOR_EMERGENCY_CALL]
+    ):
         return False
     guard.count_drop()
     return True
@@ -88,7 +91,7 @@ class DatagramSocket(BatchSocket):
         dispatch: CallDispatcher,
         now_ns: int,
         max_wait_ns: int,
-        batch: list[Incoming],
+        batch: list[IncomingDatagram],
         limit: int,
     ) -> int:
         """Receive up to `limit` datagrams and return how many were read.
@@ -96,16 +99,17 @@ class DatagramSocket(BatchSocket):
         Datagrams that this worker handles are appended to `batch`. The others are passed to the
         worker that owns their call.
         """
-        found = self._read_datagrams(min(limit, BATCH_SIZE), now_ns)
+        found = self._read_datagrams(min(limit, MAX_DATAGRAMS_PER_READ), now_ns)
         self.waited_ns = min(max(now_ns - found[0][0], 0), max_wait_ns) if found else 0
         received_ns = now_ns - self.waited_ns
         self._full_batches = self._full_batches + 1 if len(found) == limit else 0
-        spread = self._full_batches >= BACKLOG
+        spread = self._full_batches >= FULL_BATCHES_MEANING_OVERLOAD
         for _, source, data in found:
             if self.guard is not None and is_dropped_by_flood_guard(self.guard, source, data):
                 continue
-            if self.anycast_router is not None and self.anycast_router.divert_if_not_local(
-                self.listener, source, data
+            if (
+                self.anycast_router is not None
+                and self.anycast_router.forward_if_owned_by_other_node(self.listener, source, data)
             ):
                 continue
             if (
@@ -116,7 +120,7 @@ class DatagramSocket(BatchSocket):
                 continue
             datagram = (self.listener, source, received_ns, data)
             if spread or not is_stateless_request(data):
-                if dispatch.pass_to_owner(*datagram):
+                if dispatch.pass_to_owner_worker(*datagram):
                     continue
             elif dispatch.pass_to_draining_worker(datagram_call_id_hash(data), *datagram):
                 continue
@@ -134,7 +138,9 @@ class DatagramSocket(BatchSocket):
             except HARMLESS_RECEIVE_ERRORS:
                 break
             stamp = notes[0][2] if notes else b""
-            seconds, ns = TIMESPEC.unpack(stamp) if len(stamp) == TIMESPEC.size else (0, now_ns)
+            seconds, ns = (
+                TIMESPEC_STRUCT.unpack(stamp) if len(stamp) == TIMESPEC_STRUCT.size else (0, now_ns)
+            )
             found.append((seconds * 1_000_000_000 + ns, _to_raw_sockaddr(name), data))
         return found
 
@@ -142,17 +148,17 @@ class DatagramSocket(BatchSocket):
         """Discard up to `MAX_DISCARDED_DATAGRAMS` queued datagrams and return their number."""
         discarded = 0
         while discarded < MAX_DISCARDED_DATAGRAMS and (
-            found := self._read_datagrams(BATCH_SIZE, 0)
+            found := self._read_datagrams(MAX_DATAGRAMS_PER_READ, 0)
         ):
             discarded += len(found)
         return discarded
 
     def kernel_drop_count(self) -> int:
         """Return the number of datagrams the kernel dropped because the receive buffer was full."""
-        values = self._socket.getsockopt(socket.SOL_SOCKET, SO_MEMINFO, MEMINFO.size)
-        return int(MEMINFO.unpack(values)[-1])
+        values = self._socket.getsockopt(socket.SOL_SOCKET, SO_MEMINFO, SO_MEMINFO_STRUCT.size)
+        return int(SO_MEMINFO_STRUCT.unpack(values)[-1])
 
-    def send(self, outbox: list[Outgoing], failed: list[Outgoing]) -> None:
+    def send(self, outbox: list[OutgoingDatagram], failed: list[OutgoingDatagram]) -> None:
         """Send each outbox entry; append those that fail permanently to `failed`."""
         for entry in outbox:
             try:

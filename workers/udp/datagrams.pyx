@@ -1,6 +1,6 @@
 """Batched UDP I/O with recvmmsg and sendmmsg, and hand-off to the worker that owns a call.
 
-One system call receives up to BATCH_SIZE datagrams. Outgoing ones are sorted by destination and
+One system call receives a batch of datagrams. Outgoing datagrams are sorted by destination and
 size, and runs of equal size to one destination (a trunk, a load balancer) pass through the kernel
 once (UDP_SEGMENT); each still arrives as a separate datagram. The receiving worker reads only the
 Call-ID: if another worker owns it, the bytes go to that worker's inbox.
@@ -90,7 +90,7 @@ cdef extern from "poll.h":
     int POLLOUT
 
 cdef enum:
-    BATCH_SIZE = 64
+    MAX_DATAGRAMS_PER_READ = 64
     MAX_EPOLL_EVENTS = 16  # as in loop_io.py
     ROOM = 65536 + 1088  # not a power of two, or all buffers would share a few cache lines
     RUN = 64  # UDP_MAX_SEGMENTS of every kernel that has the option
@@ -98,14 +98,14 @@ cdef enum:
     SEGMENT = 1400  # a larger datagram may exceed the path's MTU, which segments must not
     VECTORS = 512
     WINDOW = 256  # entries sorted at a time: rank and index must each fit in one byte
-    BACKLOG = 3  # consecutive full batches that mean this worker is overloaded
+    FULL_BATCHES_MEANING_OVERLOAD = 3  # consecutive ones
     MAX_DISCARDED_DATAGRAMS = 65536
     CONTROL = 32
     SEND_TIMEOUT_MS = 20
     MOST_PLAIN = 65536  # maximum datagrams sent singly after segmentation fails repeatedly
     SOL_UDP = 17
     UDP_SEGMENT = 103  # linux/udp.h
-    EMERGENCY_CHECK_BYTES = 2048  # how much of a banned datagram is checked for an emergency
+    BYTES_SCANNED_FOR_EMERGENCY_CALL = 2048  # of a datagram from a banned source
     STAMP = 64  # buffer for the kernel's receive timestamp
     SO_TIMESTAMPNS = 35  # asm-generic/socket.h
     SO_MEMINFO = 55  # asm-generic/socket.h
@@ -121,9 +121,10 @@ cdef bint is_stopped(FloodGuard guard, const unsigned char *sockaddr, const char
         return False
     if not guard.should_drop(source_number(sockaddr)):
         return False
-    size = min(size, <size_t>EMERGENCY_CHECK_BYTES)
-    if guard.admit_emergency_check() and guard.is_emergency_exempt(PyBytes_FromStringAndSize(data,
-        size)):
+    size = min(size, <size_t>BYTES_SCANNED_FOR_EMERGENCY_CALL)
+    if guard.may_check_for_emergency_call() and guard.is_allowed_emergency_call(
+        PyBytes_FromStringAndSize(data, size)
+    ):
         return False
     guard.count_drop()
     return True
@@ -231,13 +232,13 @@ cdef class DatagramSocket(BatchSocket):
         self.listener = listener
         self.last_source = b""
         self.guard = self.anycast_router = None
-        self.incoming = <mmsghdr *>calloc(BATCH_SIZE, sizeof(mmsghdr))
-        self.outgoing = <mmsghdr *>calloc(BATCH_SIZE, sizeof(mmsghdr))
-        self.into = <iovec *>calloc(BATCH_SIZE, sizeof(iovec))
+        self.incoming = <mmsghdr *>calloc(MAX_DATAGRAMS_PER_READ, sizeof(mmsghdr))
+        self.outgoing = <mmsghdr *>calloc(MAX_DATAGRAMS_PER_READ, sizeof(mmsghdr))
+        self.into = <iovec *>calloc(MAX_DATAGRAMS_PER_READ, sizeof(iovec))
         self.pieces = <iovec *>calloc(VECTORS, sizeof(iovec))
-        self.sources = <sockaddr_storage *>calloc(BATCH_SIZE, sizeof(sockaddr_storage))
-        self.buffers = <char *>calloc(BATCH_SIZE, ROOM)
-        self.controls = <char *>calloc(BATCH_SIZE, CONTROL)
+        self.sources = <sockaddr_storage *>calloc(MAX_DATAGRAMS_PER_READ, sizeof(sockaddr_storage))
+        self.buffers = <char *>calloc(MAX_DATAGRAMS_PER_READ, ROOM)
+        self.controls = <char *>calloc(MAX_DATAGRAMS_PER_READ, CONTROL)
         self.stamp = <char *>calloc(1, STAMP)
         if (not self.incoming or not self.outgoing or not self.into or not self.pieces
                 or not self.sources or not self.buffers or not self.controls or not self.stamp):
@@ -245,13 +246,13 @@ cdef class DatagramSocket(BatchSocket):
         cdef int i
         cdef int on = 1
         setsockopt(fd, SOL_SOCKET, SO_TIMESTAMPNS, &on, sizeof(on))
-        for i in range(BATCH_SIZE):
+        for i in range(MAX_DATAGRAMS_PER_READ):
             self.into[i].iov_base = self.buffers + i * ROOM
             self.into[i].iov_len = ROOM
             self.incoming[i].msg_hdr.msg_iov = &self.into[i]
             self.incoming[i].msg_hdr.msg_iovlen = 1
             self.incoming[i].msg_hdr.msg_name = &self.sources[i]
-        self.written = BATCH_SIZE
+        self.written = MAX_DATAGRAMS_PER_READ
         self.incoming[0].msg_hdr.msg_control = self.stamp
 
     def __dealloc__(self):
@@ -284,7 +285,7 @@ cdef class DatagramSocket(BatchSocket):
         cdef object moment  # received_ns as one Python object shared by the batch
         self.waited_ns = 0
         self.incoming[0].msg_hdr.msg_controllen = STAMP
-        limit = min(limit, BATCH_SIZE)
+        limit = min(limit, MAX_DATAGRAMS_PER_READ)
         for i in range(self.written):
             self.incoming[i].msg_hdr.msg_namelen = sizeof(sockaddr_storage)
         count = recvmmsg(self.fd, self.incoming, limit, MSG_DONTWAIT, NULL)
@@ -297,13 +298,13 @@ cdef class DatagramSocket(BatchSocket):
         self.waited_ns = min(max(now_ns - self.stamped_ns(now_ns), 0), max_wait_ns)
         moment = received_ns = now_ns - self.waited_ns
         self.full_batches = self.full_batches + 1 if count == limit else 0
-        spread = self.full_batches >= BACKLOG
+        spread = self.full_batches >= FULL_BATCHES_MEANING_OVERLOAD
         for i in range(count):
             if guard is not None and is_stopped(guard, <const unsigned char *>&self.sources[i],
                                                 self.buffers + i * ROOM, self.incoming[i].msg_len):
                 continue
             data = PyBytes_FromStringAndSize(self.buffers + i * ROOM, self.incoming[i].msg_len)
-            if siblings is not None and siblings.divert_if_not_local(self.listener,
+            if siblings is not None and siblings.forward_if_owned_by_other_node(self.listener,
                 self.source_of(i), data):
                 continue
             if pongs is not None and (pong := parse_ping_response(data)) >= 0:
@@ -311,7 +312,7 @@ cdef class DatagramSocket(BatchSocket):
                 continue
             source = self.source_of(i)
             if spread or not is_stateless_request(data):
-                if dispatch.pass_to_owner(self.listener, source, received_ns, data):
+                if dispatch.pass_to_owner_worker(self.listener, source, received_ns, data):
                     continue
             elif dispatch.draining_workers is not None and dispatch.pass_to_draining_worker(
                 datagram_call_id_hash(data), self.listener, source, received_ns, data
@@ -332,11 +333,11 @@ cdef class DatagramSocket(BatchSocket):
 
     def discard_queued(self):
         """Discard up to MAX_DISCARDED_DATAGRAMS queued datagrams and return how many there were."""
-        cdef int count = BATCH_SIZE
+        cdef int count = MAX_DATAGRAMS_PER_READ
         cdef int discarded = 0
-        self.written = BATCH_SIZE
-        while count == BATCH_SIZE and discarded < MAX_DISCARDED_DATAGRAMS:
-            count = recvmmsg(self.fd, self.incoming, BATCH_SIZE, MSG_DONTWAIT, NULL)
+        self.written = MAX_DATAGRAMS_PER_READ
+        while count == MAX_DATAGRAMS_PER_READ and discarded < MAX_DISCARDED_DATAGRAMS:
+            count = recvmmsg(self.fd, self.incoming, MAX_DATAGRAMS_PER_READ, MSG_DONTWAIT, NULL)
             if count > 0:
                 discarded += count
         return discarded
@@ -405,7 +406,7 @@ cdef class DatagramSocket(BatchSocket):
         cdef int used = 0
         cdef int run
         cdef msghdr *header
-        while at < end and messages < BATCH_SIZE and used + RUN <= VECTORS:
+        while at < end and messages < MAX_DATAGRAMS_PER_READ and used + RUN <= VECTORS:
             header = &self.outgoing[messages].msg_hdr
             run = self.load_run(outbox, at, end, &self.pieces[used], messages >= self.plain)
             header.msg_iov = &self.pieces[used]

@@ -2,21 +2,21 @@ cimport cython
 from libc.stdint cimport uint32_t, uint64_t
 
 from proxy.shm.inbox cimport Inbox
-from proxy.shm.draining_calls cimport DrainingCalls
+from proxy.shm.draining_calls cimport DrainingWorkerCalls
 from proxy.shm.shards cimport ShardTable
 from proxy.shm.process_table cimport Counters
 from proxy.sip.scanner cimport datagram_call_id_hash
 from workers.system.wakeups cimport wake_inbox_owners
 
-cdef int FIRST_STREAM_LISTENER, HANDED_OFF_COUNTER, INBOX_FULL_COUNTER
+cdef int FIRST_STREAM_LISTENER_ID, HANDED_OFF_COUNTER, INBOX_FULL_COUNTER
 
 
 @cython.final
 cdef class DrainingWorker:
     cdef readonly int worker_index
-    cdef readonly DrainingCalls calls
+    cdef readonly DrainingWorkerCalls calls
     cdef readonly Inbox inbox
-    cdef readonly tuple listener_number_map
+    cdef readonly tuple old_listener_id_by_current_id
 
 
 @cython.final
@@ -29,9 +29,11 @@ cdef class CallDispatcher:
     cdef readonly dict workers_to_wake
     cdef readonly list draining_workers
     cdef public list keepalive_responses
-    cpdef bint hand_over_stateful_request(self, int listener, bytes sockaddr, bytes data) except *
+    cpdef bint pass_stateful_request_to_owner_worker(
+        self, int listener, bytes sockaddr, bytes data
+    ) except *
     @cython.locals(call_id_hash="uint32_t", owner=int)
-    cpdef bint pass_to_owner(
+    cpdef bint pass_to_owner_worker(
         self, int listener, bytes sockaddr, uint64_t received_ns, bytes data
     ) except *
     @cython.locals(item=DrainingWorker, number=int)

@@ -1,16 +1,16 @@
 """Hands each datagram to the inbox of the worker that owns its Call-ID.
 
 Requests that probably need no state stay with the receiving worker, which saves a hand-off and a
-wake-up; if one does need state, `hand_over_stateful_request` passes it on later. Under a backlog
-they go to their owner too, to spread the load. Calls in progress when new workers took over stay
-with the draining worker.
+wake-up; if one does need state, `pass_stateful_request_to_owner_worker` passes it on later. Under a
+backlog they go to their owner too, to spread the load. Calls in progress when new workers took over
+stay with the draining worker.
 """
 
 from __future__ import annotations
 
 from proxy import constants
 from proxy.limits import counters as ids
-from proxy.shm.draining_calls import DrainingCalls
+from proxy.shm.draining_calls import DrainingWorkerCalls
 from proxy.shm.inbox import Inbox
 from proxy.shm.process_table import Counters
 from proxy.shm.shards import ShardTable
@@ -19,28 +19,28 @@ from workers.system.wakeups import wake_inbox_owners
 
 HANDED_OFF_COUNTER = ids.HANDED_OFF
 INBOX_FULL_COUNTER = ids.INBOX_FULL
-FIRST_STREAM_LISTENER = constants.FIRST_STREAM_LISTENER
+FIRST_STREAM_LISTENER_ID = constants.FIRST_STREAM_LISTENER_ID
 
 
 class DrainingWorker:
     """An old worker that is finishing its calls after new workers have taken over.
 
-    The object holds that worker's remaining calls and its inbox. `listener_number_map` maps each
-    listener of the current worker to the old worker's listener number, or to -1 if it has no such
-    listener.
+    The object holds that worker's remaining calls and its inbox. `old_listener_id_by_current_id`
+    maps each listener of the current worker to the old worker's listener number, or to -1 if it has
+    no such listener.
     """
 
     def __init__(
         self,
         worker_index: int,
-        calls: DrainingCalls,
+        calls: DrainingWorkerCalls,
         inbox: Inbox,
-        listener_number_map: tuple[int, ...],
+        old_listener_id_by_current_id: tuple[int, ...],
     ) -> None:
         self.worker_index = worker_index
         self.calls = calls
         self.inbox = inbox
-        self.listener_number_map = listener_number_map
+        self.old_listener_id_by_current_id = old_listener_id_by_current_id
 
 
 class CallDispatcher:
@@ -76,18 +76,22 @@ class CallDispatcher:
         """
         self.draining_workers = draining_workers or None
 
-    def hand_over_stateful_request(self, listener: int, sockaddr: bytes, data: bytes) -> bool:
+    def pass_stateful_request_to_owner_worker(
+        self, listener: int, sockaddr: bytes, data: bytes
+    ) -> bool:
         """Pass a request to the worker that owns its Call-ID, because this worker has found that it
         cannot be handled statelessly.
 
         That worker is woken. Return False if the current worker is the owner.
         """
-        if not self.pass_to_owner(listener, sockaddr, 0, data):
+        if not self.pass_to_owner_worker(listener, sockaddr, 0, data):
             return False
         self.wake_sleeping_workers()
         return True
 
-    def pass_to_owner(self, listener: int, sockaddr: bytes, received_ns: int, data: bytes) -> bool:
+    def pass_to_owner_worker(
+        self, listener: int, sockaddr: bytes, received_ns: int, data: bytes
+    ) -> bool:
         """Pass a datagram to the worker that owns its call; return False if that is this worker."""
         call_id_hash = datagram_call_id_hash(data)
         if self.draining_workers is not None and self.pass_to_draining_worker(
@@ -111,8 +115,8 @@ class CallDispatcher:
             if item.calls.contains_call(call_id_hash):
                 number = (
                     listener
-                    if listener >= FIRST_STREAM_LISTENER
-                    else item.listener_number_map[listener]
+                    if listener >= FIRST_STREAM_LISTENER_ID
+                    else item.old_listener_id_by_current_id[listener]
                 )
                 if number >= 0:
                     self.push_to_inbox(

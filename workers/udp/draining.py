@@ -2,19 +2,19 @@
 
 from __future__ import annotations
 
-from proxy.shm.draining_calls import DrainingCalls
+from proxy.shm.draining_calls import DrainingWorkerCalls
 from proxy.sip.scanner import datagram_call_id_hash
 from proxy.transaction.layer import OutboxEntry, TransactionLayer
 
 
-class DrainingCallPublisher:
+class DrainingCallIdPublisher:
     """Publishes the Call-IDs that an old worker is still handling after being replaced.
 
     The new workers, which now read the sockets, pass datagrams of these calls back to it.
     """
 
-    def __init__(self, published: DrainingCalls, transaction_layer: TransactionLayer) -> None:
-        self.shared_call_set = published
+    def __init__(self, published: DrainingWorkerCalls, transaction_layer: TransactionLayer) -> None:
+        self.shared_call_id_hash_set = published
         self.transaction_layer = transaction_layer
         self.published_call_id_hashes: set[int] = set()
         for call_id_hash in transaction_layer.call_id_hashes():
@@ -25,7 +25,7 @@ class DrainingCallPublisher:
 
         If the set is full, the call's messages are recognized by their Via branches instead (R4).
         """
-        if call_id_hash not in self.published_call_id_hashes and self.shared_call_set.add(
+        if call_id_hash not in self.published_call_id_hashes and self.shared_call_id_hash_set.add(
             call_id_hash
         ):
             self.published_call_id_hashes.add(call_id_hash)
@@ -47,5 +47,5 @@ class DrainingCallPublisher:
         """
         ended = self.published_call_id_hashes - self.transaction_layer.call_id_hashes()
         for call_id_hash in ended:
-            self.shared_call_set.remove(call_id_hash)
+            self.shared_call_id_hash_set.remove(call_id_hash)
         self.published_call_id_hashes -= ended

@@ -10,14 +10,15 @@ from workers.udp.dispatch cimport CallDispatcher
 from workers.udp.loop_io cimport BatchSocket, Poller
 from workers.udp.stream_sender cimport StreamSender
 from workers.udp.traffic cimport TrafficStats
-from workers.system.wakeups cimport ChangeRingReaders
+from workers.system.wakeups cimport ChangeRingReaderWaker
 
 cdef int HANDED_IN, INBOX_WAKEUPS, NEIGHBOUR_DATAGRAMS, RECEIVED_DATAGRAMS
 cdef int SEND_ERRORS, SENT_DATAGRAMS, STALE_DATAGRAMS, TURNS
-cdef int MAX_BATCH_DATAGRAMS, NOT_POLLED, TRANSPORT_ERROR
-cdef double TIMER_SLACK_S, KEEPALIVE_BATCH_SLEEP_S, TIMEOUT_CHECK_INTERVAL_S, ONE_SECOND_S
-cdef double DISCARD_QUEUES_AFTER_STALL_S
-cdef double BUSY_POLL_INTERVAL_S, LONG_ITERATION_S, _HEARTBEAT_INTERVAL_S
+cdef int MAX_BATCH_DATAGRAMS, EPOLL_NOT_CALLED, TRANSPORT_ERROR
+cdef double TIMER_SLACK_S, KEEPALIVE_RESPONSE_BATCHING_SLEEP_S, TIMEOUT_CHECK_INTERVAL_S
+cdef double ONE_SECOND_S
+cdef double STALL_TIME_TO_DISCARD_DATAGRAMS_S
+cdef double EPOLL_INTERVAL_UNDER_LOAD_S, MAX_WORK_BEFORE_SENDING_S, _HEARTBEAT_INTERVAL_S
 cdef Py_ssize_t MIN_BATCH_DATAGRAMS
 
 @cython.final
@@ -29,36 +30,36 @@ cdef class WorkerEventLoop:
     cdef readonly list sockets
     cdef public list sockets_being_read
     cdef public Poller poller
-    cdef int ready_count
+    cdef int ready_epoll_event_count
     cdef readonly dict socket_by_listener
     cdef readonly CallDispatcher dispatcher
     cdef readonly Inbox inbox
     cdef readonly int wake_fd
-    cdef readonly ChangeRingReaders change_ring_readers
+    cdef readonly ChangeRingReaderWaker change_ring_reader_waker
     cdef readonly object resolver
     cdef dict dns_lookups, dns_queries
     cdef readonly FloodGuard flood_guard
-    cdef readonly list timeout_checks
+    cdef readonly list timeout_check_callbacks
     cdef double next_timeout_check_at
     cdef readonly list once_per_second_tasks
-    cdef double next_second_tick_at
+    cdef double next_once_per_second_run_at
     cdef public double last_iteration_at
     cdef double sockets_emptied_at
     cdef readonly TrafficStats traffic_stats
     cdef readonly long long queue_delay_ns
-    cdef readonly long long backlog_delay_ns
+    cdef readonly long long backlogged_queue_delay_ns
     cdef readonly double last_received_at
     cdef double last_timers_run_at
     cdef public double max_sleep_s
     cdef public StreamSender stream_sender
-    cdef public object draining_publisher
-    cdef Py_ssize_t keepalive_responses
-    cdef bint may_sleep_for_keepalives, has_backlog
-    cdef double next_busy_poll_at
+    cdef public object draining_call_id_publisher
+    cdef Py_ssize_t pending_keepalive_response_count
+    cdef bint may_sleep_to_batch_keepalives, has_backlog
+    cdef double next_epoll_under_load_at
     cdef readonly Py_ssize_t batch_size
-    cdef double cpu_time_at_full_batch
-    cdef public dict neighbour_sockets
-    cdef public list ready_neighbour_sockets
+    cdef double cpu_time_after_last_full_batch
+    cdef public dict next_worker_sockets
+    cdef public list readable_next_worker_sockets
     cdef readonly dict read_handler_by_fd
     cdef list ready_read_handlers
     @cython.locals(others=list, now=double)
@@ -68,7 +69,7 @@ cdef class WorkerEventLoop:
     cpdef bint run_iteration(self) except *
     cdef _run_ready_handlers(self)
     @cython.locals(pongs=Py_ssize_t)
-    cdef _plan_keepalive_batching(self, Py_ssize_t count, bint has_backlog)
+    cdef _decide_sleep_to_batch_keepalives(self, Py_ssize_t count, bint has_backlog)
     @cython.locals(count=Py_ssize_t, received=Py_ssize_t, now=double, max_wait_ns="long long",
                    sock=BatchSocket)
     cdef Py_ssize_t receive_batch(self, long long now_ns, list batch) except -1
@@ -82,7 +83,7 @@ cdef class WorkerEventLoop:
     @cython.locals(wall_ns="long long")
     cdef long long _update_clocks(self) except? 0
     @cython.locals(count=Py_ssize_t, sock=BatchSocket)
-    cdef Py_ssize_t _read_neighbour_sockets(
+    cdef Py_ssize_t _read_next_worker_sockets(
         self, long long now_ns, long long max_wait_ns, list batch
     ) except -1
     @cython.locals(count=Py_ssize_t)

@@ -11,7 +11,7 @@ import time
 from collections.abc import Callable
 from typing import TYPE_CHECKING
 
-from proxy.constants import INTERNAL_LISTENER, TRANSPORT_NAMES
+from proxy.constants import INTERNAL_MESSAGE_LISTENER_ID, TRANSPORT_NAMES
 from proxy.core.proxy_core import ProxyCore
 from proxy.limits.counters import (
     HANDED_IN,
@@ -28,32 +28,34 @@ from proxy.shm.inbox import Inbox
 from proxy.sip.address import Address
 from proxy.transaction.layer import OutboxEntry
 from proxy.transaction.states import Stimulus
-from workers.system.wakeups import ChangeRingReaders
-from workers.udp.loop_io import BatchSocket, Incoming, Poller
+from workers.system.wakeups import ChangeRingReaderWaker
+from workers.udp.loop_io import BatchSocket, IncomingDatagram, Poller
 from workers.udp.stream_sender import StreamSender
 from workers.udp.traffic import TrafficStats
 
 if TYPE_CHECKING:
     from workers.udp.datagrams import DatagramSocket
     from workers.udp.dispatch import CallDispatcher
-    from workers.udp.draining import DrainingCallPublisher
+    from workers.udp.draining import DrainingCallIdPublisher
     from workers.udp.resolver import DnsResolver
 
 EpollEvent = tuple[int, int]  # a descriptor and its epoll event mask
 
 MAX_BATCH_DATAGRAMS = 64
 MIN_BATCH_DATAGRAMS = 8  # minimum batch size, however slow each message is
-LONG_ITERATION_S = 0.002  # seconds of work after which responses should be sent
+MAX_WORK_BEFORE_SENDING_S = 0.002  # seconds of work after which responses should be sent
 HEARTBEAT_INTERVAL_S = 0.1  # maximum sleep between heartbeats while the worker is busy
 _HEARTBEAT_INTERVAL_S = HEARTBEAT_INTERVAL_S  # a C constant for compiled code
-DISCARD_QUEUES_AFTER_STALL_S = 2.0  # after a stall this long, queued datagrams are considered stale
+# after a stall this long, queued datagrams are considered stale
+STALL_TIME_TO_DISCARD_DATAGRAMS_S = 2.0
 ONE_SECOND_S = 1.0
 # seconds to let NAT keepalive responses accumulate, saving wake-ups
-KEEPALIVE_BATCH_SLEEP_S = 0.002
+KEEPALIVE_RESPONSE_BATCHING_SLEEP_S = 0.002
 TIMEOUT_CHECK_INTERVAL_S = 0.05  # seconds between timeout checks
 TIMER_SLACK_S = 0.01  # seconds that timers may be delayed to share a wake-up
-BUSY_POLL_INTERVAL_S = 0.005  # poll interval for DNS and media relay sockets under constant load
-NOT_POLLED = -1
+# poll interval for DNS and media relay sockets under constant load
+EPOLL_INTERVAL_UNDER_LOAD_S = 0.005
+EPOLL_NOT_CALLED = -1
 LOGGED_MESSAGE_BYTES = 80  # bytes of a message shown in the log
 TRANSPORT_ERROR = int(Stimulus.TRANSPORT_ERROR)
 
@@ -68,7 +70,7 @@ class WorkerEventLoop:
         dispatcher: CallDispatcher,
         inbox: Inbox,
         wake_fd: int,
-        change_ring_readers: ChangeRingReaders,
+        change_ring_reader_waker: ChangeRingReaderWaker,
         resolver: DnsResolver,
         poller: Poller,
     ) -> None:
@@ -79,48 +81,53 @@ class WorkerEventLoop:
         self.sockets = sockets
         self.sockets_being_read: list[DatagramSocket] = []  # the sockets currently being read
         self.poller = poller
-        self.ready_count = NOT_POLLED  # events in the poller that the next iteration is to handle
+        # events in the poller that the next iteration is to handle
+        self.ready_epoll_event_count = EPOLL_NOT_CALLED
         self.socket_by_listener = {sock.listener: sock for sock in reversed(sockets)}
         self.dispatcher = dispatcher
         self.inbox = inbox
         self.wake_fd = wake_fd
-        self.change_ring_readers = change_ring_readers
+        self.change_ring_reader_waker = change_ring_reader_waker
         self.resolver = resolver
-        self.dns_lookups, self.dns_queries = resolver.active_lookups, resolver.lookups_by_query
+        self.dns_lookups, self.dns_queries = (
+            resolver.active_lookups,
+            resolver.waiting_lookups_by_dns_query,
+        )
         # the next worker's sockets, read when epoll reports them
-        self.neighbour_sockets: dict[int, DatagramSocket] = {}
+        self.next_worker_sockets: dict[int, DatagramSocket] = {}
         # the next worker's sockets that were found readable
-        self.ready_neighbour_sockets: list[DatagramSocket] = []
+        self.readable_next_worker_sockets: list[DatagramSocket] = []
         # by descriptor: called in the iteration after epoll has found it readable
         self.read_handler_by_fd: dict[int, Callable[[], None]] = {}
         self.ready_read_handlers: list[Callable[[], None]] = []
         self.flood_guard: FloodGuard | None = None
         # timeout checks, called with the current time
-        self.timeout_checks: list[Callable[[float], None]] = []
+        self.timeout_check_callbacks: list[Callable[[float], None]] = []
         # time of the next timeout check; iterations may be much shorter
         self.next_timeout_check_at = 0.0
         self.once_per_second_tasks: list[Callable[[], None]] = []
-        self.next_second_tick_at = 0.0
+        self.next_once_per_second_run_at = 0.0
         # start of the last iteration; 0 if no stale data can be queued
         self.last_iteration_at = 0.0
         self.sockets_emptied_at = 0.0  # start of the last iteration that emptied the sockets
         self.traffic_stats = TrafficStats(self.counters)
         self.queue_delay_ns = 0  # queueing time of the oldest datagram in this iteration
-        self.backlog_delay_ns = 0  # the same, counting only queues that were not emptied
+        self.backlogged_queue_delay_ns = 0  # the same, counting only queues that were not emptied
         self.last_received_at = 0.0  # time of the last received message
         self.last_timers_run_at = 0.0  # time when timers were last run
         # maximum duration of the next sleep; reset after each sleep
         self.max_sleep_s = _HEARTBEAT_INTERVAL_S
         self.stream_sender: StreamSender | None = None  # None if only UDP is configured
-        self.keepalive_responses = 0  # NAT keepalive responses not yet processed by the pinger
+        # NAT keepalive responses not yet processed by the pinger
+        self.pending_keepalive_response_count = 0
         # only NAT keepalive responses arrived, and more will follow
-        self.may_sleep_for_keepalives = False
+        self.may_sleep_to_batch_keepalives = False
         # set while draining: publishes calls before sending
-        self.draining_publisher: DrainingCallPublisher | None = None
+        self.draining_call_id_publisher: DrainingCallIdPublisher | None = None
         self.has_backlog = False  # the last iteration left datagrams in a socket
-        self.next_busy_poll_at = 0.0
+        self.next_epoll_under_load_at = 0.0
         self.batch_size = MAX_BATCH_DATAGRAMS  # current batch size
-        self.cpu_time_at_full_batch = 0.0  # CPU time after the last full batch
+        self.cpu_time_after_last_full_batch = 0.0  # CPU time after the last full batch
 
     def run_until_event(self, last_heartbeat_at: float) -> list[EpollEvent]:
         """Run the event loop until epoll reports a descriptor that the caller must handle, or until
@@ -133,9 +140,12 @@ class WorkerEventLoop:
         while True:
             others = None if self.has_backlog else self.wait_for_events()
             now = self.worker.now
-            if self.ready_count == NOT_POLLED and now >= self.next_busy_poll_at:
+            if (
+                self.ready_epoll_event_count == EPOLL_NOT_CALLED
+                and now >= self.next_epoll_under_load_at
+            ):
                 # Under overload the queues never empty, so epoll would never be polled.
-                self.next_busy_poll_at = now + BUSY_POLL_INTERVAL_S
+                self.next_epoll_under_load_at = now + EPOLL_INTERVAL_UNDER_LOAD_S
                 others = self._poll(0.0)
             if others is not None:
                 return others
@@ -149,16 +159,16 @@ class WorkerEventLoop:
         """
         received_ns = self._update_clocks()
         stalled_s = self.worker.now - self.last_iteration_at
-        if stalled_s > DISCARD_QUEUES_AFTER_STALL_S and self.last_iteration_at > 0:
+        if stalled_s > STALL_TIME_TO_DISCARD_DATAGRAMS_S and self.last_iteration_at > 0:
             self._discard_stale_datagrams(stalled_s)
         if self.sockets_emptied_at <= 0:
             self.sockets_emptied_at = (
                 self.last_iteration_at if self.last_iteration_at > 0 else self.worker.now
             )
         self.last_iteration_at = self.worker.now
-        batch: list[Incoming] = []
+        batch: list[IncomingDatagram] = []
         count = self.receive_batch(received_ns, batch)
-        is_full = self.has_backlog = self.backlog_delay_ns > 0
+        is_full = self.has_backlog = self.backlogged_queue_delay_ns > 0
         handed_in = self.inbox.pop_batch(self.batch_size)
         if handed_in:
             self.counters.add(HANDED_IN, len(handed_in))
@@ -174,7 +184,7 @@ class WorkerEventLoop:
             self.last_received_at = self.last_iteration_at
             self.counters.add(RECEIVED_DATAGRAMS, count)
             self.counters.add(TURNS, 1)
-            self._plan_keepalive_batching(count, is_full)
+            self._decide_sleep_to_batch_keepalives(count, is_full)
             return is_full  # only keepalive responses or handed-off datagrams: nothing to do
         self.last_timers_run_at = self.worker.now
         if self.ready_read_handlers:
@@ -186,7 +196,7 @@ class WorkerEventLoop:
             self.traffic_stats.count_received(batch)
             self.core.receive_batch(batch)
         self.run_timers(self.worker.now)
-        self.change_ring_readers.wake()
+        self.change_ring_reader_waker.wake()
         if self.transaction_layer.outbox:
             self.send_outbox()
         if count or handed_in:
@@ -195,7 +205,7 @@ class WorkerEventLoop:
             self.counters.add(TURNS, 1)
             took_s = self.poller.monotonic() - self.worker.now
             self.traffic_stats.record_latency(self.queue_delay_ns, int(took_s * 1e9))
-        self._adapt_batch_size(self.backlog_delay_ns > 0)
+        self._adapt_batch_size(self.backlogged_queue_delay_ns > 0)
         return is_full
 
     def _run_ready_handlers(self) -> None:
@@ -206,42 +216,44 @@ class WorkerEventLoop:
             except Exception as error:  # noqa: BLE001 - one call must not end a worker
                 self.core.log_internal_error(error)
 
-    def _plan_keepalive_batching(self, count: int, has_backlog: bool) -> None:
+    def _decide_sleep_to_batch_keepalives(self, count: int, has_backlog: bool) -> None:
         """Decide whether the worker may sleep briefly so that NAT keepalive responses accumulate.
 
         It may if this iteration received nothing else. Handling these responses in batches saves
         wake-ups.
         """
         pongs = len(self.dispatcher.keepalive_responses or ())
-        self.may_sleep_for_keepalives = (
-            not has_backlog and pongs == self.keepalive_responses + count
+        self.may_sleep_to_batch_keepalives = (
+            not has_backlog and pongs == self.pending_keepalive_response_count + count
         )
-        self.keepalive_responses = pongs
+        self.pending_keepalive_response_count = pongs
 
-    def process_internal_messages(self) -> list[Incoming]:
+    def process_internal_messages(self) -> list[IncomingDatagram]:
         """Process the inter-process messages in this worker's inbox during start-up. Return the SIP
         datagrams found there, unprocessed.
         """
         self._update_clocks()
         messages = self.inbox.pop_batch(MAX_BATCH_DATAGRAMS)
-        self.core.receive_batch([item for item in messages if item[0] == INTERNAL_LISTENER])
+        self.core.receive_batch(
+            [item for item in messages if item[0] == INTERNAL_MESSAGE_LISTENER_ID]
+        )
         self.run_timers(self.worker.now)
-        return [item for item in messages if item[0] != INTERNAL_LISTENER]
+        return [item for item in messages if item[0] != INTERNAL_MESSAGE_LISTENER_ID]
 
     def _adapt_batch_size(self, is_full: bool) -> None:
         """Adapt the number of datagrams per batch to the CPU time that a batch takes.
 
         No output is sent until the whole batch is processed, so long batches add latency.
         """
-        before = self.cpu_time_at_full_batch
-        self.cpu_time_at_full_batch = time.thread_time() if is_full else 0.0
-        took = self.cpu_time_at_full_batch - before if before > 0 else 0.0
-        if took > LONG_ITERATION_S:
+        before = self.cpu_time_after_last_full_batch
+        self.cpu_time_after_last_full_batch = time.thread_time() if is_full else 0.0
+        took = self.cpu_time_after_last_full_batch - before if before > 0 else 0.0
+        if took > MAX_WORK_BEFORE_SENDING_S:
             self.batch_size = max(self.batch_size // 2, MIN_BATCH_DATAGRAMS)
-        elif took < LONG_ITERATION_S / 4:
+        elif took < MAX_WORK_BEFORE_SENDING_S / 4:
             self.batch_size = min(self.batch_size * 2, MAX_BATCH_DATAGRAMS)
 
-    def receive_batch(self, now_ns: int, batch: list[Incoming]) -> int:
+    def receive_batch(self, now_ns: int, batch: list[IncomingDatagram]) -> int:
         """Read datagrams from the readable sockets, and append to `batch` those that this worker
         must process itself.
 
@@ -251,7 +263,7 @@ class WorkerEventLoop:
         # Cap queueing times, because the wall clock may have been changed.
         max_wait_ns = int((now - self.sockets_emptied_at) * 1e9)
         count = 0
-        self.queue_delay_ns = self.backlog_delay_ns = 0
+        self.queue_delay_ns = self.backlogged_queue_delay_ns = 0
         for sock in self.sockets_being_read:
             if not self._may_be_readable(sock):
                 continue
@@ -259,21 +271,21 @@ class WorkerEventLoop:
             if received:
                 count += received
                 self._record_queue_delay(sock.waited_ns, received == self.batch_size)
-        self.ready_count = NOT_POLLED
-        if self.backlog_delay_ns == 0:
+        self.ready_epoll_event_count = EPOLL_NOT_CALLED
+        if self.backlogged_queue_delay_ns == 0:
             self.sockets_emptied_at = now
-        if self.ready_neighbour_sockets:
-            count += self._read_neighbour_sockets(now_ns, max_wait_ns, batch)
+        if self.readable_next_worker_sockets:
+            count += self._read_next_worker_sockets(now_ns, max_wait_ns, batch)
         if len(batch) < count:
             self.dispatcher.wake_sleeping_workers()
         return count
 
     def _may_be_readable(self, sock: BatchSocket) -> bool:
         """Return False if epoll has just been polled and has not reported this socket."""
-        for index in range(self.ready_count):
+        for index in range(self.ready_epoll_event_count):
             if self.poller.ready_fds[index] == sock.fd:
                 return True
-        return self.ready_count == NOT_POLLED
+        return self.ready_epoll_event_count == EPOLL_NOT_CALLED
 
     def _record_queue_delay(self, waited_ns: int, is_full: bool) -> None:
         """Record how long the oldest message of a received batch had been queued.
@@ -283,25 +295,27 @@ class WorkerEventLoop:
         """
         self.queue_delay_ns = max(self.queue_delay_ns, waited_ns)
         if is_full:
-            self.backlog_delay_ns = max(self.backlog_delay_ns, waited_ns, 1)
+            self.backlogged_queue_delay_ns = max(self.backlogged_queue_delay_ns, waited_ns, 1)
 
     def _report_queue_delay(self, now_ns: int) -> None:
         """Tell overload control how long messages are currently waiting in this worker's queues."""
         shedder = self.worker.load_shedder
-        waited, standing = self.queue_delay_ns / 1e9, self.backlog_delay_ns / 1e9
+        waited, standing = self.queue_delay_ns / 1e9, self.backlogged_queue_delay_ns / 1e9
         shedder.observe_queue_delay(waited, standing, self.worker.now)
         shedder.set_age_cutoffs(waited, standing, now_ns)
 
-    def _read_neighbour_sockets(self, now_ns: int, max_wait_ns: int, batch: list[Incoming]) -> int:
+    def _read_next_worker_sockets(
+        self, now_ns: int, max_wait_ns: int, batch: list[IncomingDatagram]
+    ) -> int:
         """Read datagrams from the next worker's sockets, which this worker also watches while it is
         idle.
 
         Append those for this worker to `batch`, and return the number read.
         """
         count = 0
-        for sock in self.ready_neighbour_sockets:
+        for sock in self.readable_next_worker_sockets:
             count += sock.receive(self.dispatcher, now_ns, max_wait_ns, batch, MAX_BATCH_DATAGRAMS)
-        self.ready_neighbour_sockets = []
+        self.readable_next_worker_sockets = []
         self.counters.add(NEIGHBOUR_DATAGRAMS, count)
         return count
 
@@ -313,7 +327,7 @@ class WorkerEventLoop:
         would undo newer registrations.
         """
         count = 0
-        for sock in (*self.sockets_being_read, *self.neighbour_sockets.values()):
+        for sock in (*self.sockets_being_read, *self.next_worker_sockets.values()):
             count += sock.discard_queued()
         self.counters.add(STALE_DATAGRAMS, count)
         self.worker.log.warning("stood still", seconds=round(stalled_s, 1), dropped=count)
@@ -321,7 +335,7 @@ class WorkerEventLoop:
     def set_flood_guard(self, guard: FloodGuard | None) -> None:
         """Install a new flood guard on all sockets, after a configuration change."""
         self.flood_guard = guard
-        for sock in (*self.sockets, *self.neighbour_sockets.values()):
+        for sock in (*self.sockets, *self.next_worker_sockets.values()):
             sock.guard = guard
 
     def _update_clocks(self) -> int:
@@ -343,12 +357,12 @@ class WorkerEventLoop:
                 self.resolver.process_timeouts()
             if now >= self.next_timeout_check_at:
                 self.next_timeout_check_at = now + TIMEOUT_CHECK_INTERVAL_S
-                for expire in self.timeout_checks:
+                for expire in self.timeout_check_callbacks:
                     expire(now)
         except Exception as error:  # noqa: BLE001 - one transaction must not end a worker
             self.core.log_internal_error(error)
-        if now >= self.next_second_tick_at:
-            self.next_second_tick_at = now + ONE_SECOND_S
+        if now >= self.next_once_per_second_run_at:
+            self.next_once_per_second_run_at = now + ONE_SECOND_S
             for act in self.once_per_second_tasks:
                 act()
 
@@ -356,8 +370,8 @@ class WorkerEventLoop:
         """Send all queued outgoing messages, each through the socket of its listener."""
         outbox = self.transaction_layer.outbox
         self.transaction_layer.outbox = []
-        if self.draining_publisher is not None:
-            self.draining_publisher.publish_outgoing_calls(outbox)
+        if self.draining_call_id_publisher is not None:
+            self.draining_call_id_publisher.publish_outgoing_calls(outbox)
         failed: list[OutboxEntry] = []
         datagrams = (
             outbox
@@ -407,9 +421,9 @@ class WorkerEventLoop:
 
     def wait_for_events(self) -> list[EpollEvent] | None:
         """Sleep until an event arrives; return the events this loop does not handle, if any."""
-        if self.may_sleep_for_keepalives:
-            self.may_sleep_for_keepalives = False
-            time.sleep(KEEPALIVE_BATCH_SLEEP_S)
+        if self.may_sleep_to_batch_keepalives:
+            self.may_sleep_to_batch_keepalives = False
+            time.sleep(KEEPALIVE_RESPONSE_BATCHING_SLEEP_S)
         if not self.inbox.request_wakeup():
             return None
         others = self._poll(self.poll_timeout_s())
@@ -421,9 +435,9 @@ class WorkerEventLoop:
         """Call epoll and record which of this loop's descriptors are readable. Return the events of
         all other descriptors, or None if there are none.
         """
-        self.ready_count = self.poller.wait(timeout_s)
+        self.ready_epoll_event_count = self.poller.wait(timeout_s)
         others: list[EpollEvent] | None = None
-        for index in range(self.ready_count):
+        for index in range(self.ready_epoll_event_count):
             fd = self.poller.ready_fds[index]
             if self._is_socket_being_read(fd):
                 continue
@@ -431,8 +445,8 @@ class WorkerEventLoop:
                 self.counters.add(INBOX_WAKEUPS, 1)
             elif fd in self.read_handler_by_fd:
                 self.ready_read_handlers.append(self.read_handler_by_fd[fd])
-            elif fd in self.neighbour_sockets:
-                self.ready_neighbour_sockets.append(self.neighbour_sockets[fd])
+            elif fd in self.next_worker_sockets:
+                self.readable_next_worker_sockets.append(self.next_worker_sockets[fd])
             else:
                 others = others or []
                 others.append((fd, self.poller.ready_masks[index]))
@@ -451,7 +465,7 @@ class WorkerEventLoop:
         wait = self.max_sleep_s
         now = self.poller.monotonic()
         if wait > _HEARTBEAT_INTERVAL_S:
-            wait = min(wait, self.next_second_tick_at - now)
+            wait = min(wait, self.next_once_per_second_run_at - now)
         # delay timers slightly: a message will probably wake the worker anyway
         wait = min(wait, max(self.transaction_layer.timers.next_wakeup_time() - now, TIMER_SLACK_S))
         return max(wait, 0.0)

@@ -16,7 +16,7 @@ from workers.runtime.gateways import (
     sync_gateway_disabled_flags,
 )
 from workers.runtime.internal_messages import InternalMessage
-from workers.runtime.media_relays import RELAYS_SNAPSHOT_KEY, build_media_relay_sets
+from workers.runtime.media_relays import RTPENGINE_ROWS_SNAPSHOT_KEY, build_media_relay_sets
 from workers.runtime.worker_sync import confirm_sync
 from workers.settings.sections import Config
 from workers.udp.media import MediaRelayUpdater
@@ -32,22 +32,26 @@ class GatewayUpdater:
         media_relay_updater: MediaRelayUpdater | None,
     ) -> None:
         tables = child.tables
-        self._child = child
+        self._process_context = child
         self._worker = worker
         self._media_relay_updater = media_relay_updater
         self._config: Config | None = None  # configuration at the last refresh
-        self._definitions = GatewayDefinitionSource(child.config.node.runtime_dir, tables.gateways)
-        self._state_store = GatewayStateStore(
-            tables.destinations, child.config.node.id, worker.clock
+        self._gateway_definitions = GatewayDefinitionSource(
+            child.config.node.runtime_dir, tables.gateways
+        )
+        self._gateway_state_store = GatewayStateStore(
+            tables.destinations, child.config.node.id, worker.version_clock
         )
         self._addresses = GatewayAddresses(worker)
-        worker.internal_messages[int(InternalMessage.PROBE_GATEWAY)] = GatewayProber(
+        worker.internal_message_handlers[int(InternalMessage.PROBE_GATEWAY)] = GatewayProber(
             worker
         ).start_probe
-        worker.internal_messages[int(InternalMessage.REGISTER_TRUNK)] = (
+        worker.internal_message_handlers[int(InternalMessage.REGISTER_TRUNK)] = (
             self._start_outbound_registration
         )
-        worker.internal_messages[int(InternalMessage.SYNC_GATEWAYS)] = self._on_sync_request
+        worker.internal_message_handlers[int(InternalMessage.APPLY_AND_CONFIRM_GATEWAYS)] = (
+            self._on_gateway_reload_request
+        )
         self.tick()
 
     @property
@@ -57,40 +61,46 @@ class GatewayUpdater:
 
         The tables are then loaded, possibly from an old snapshot, or have proved unreadable.
         """
-        table_sets = {name for name, item in self._child.config.gateways.items() if item.table}
-        read = self._definitions.table_data  # an old snapshot lacks newly configured sets
-        has_engines = RELAYS_SNAPSHOT_KEY in read or not self._child.config.media.table
+        table_sets = {
+            name for name, item in self._process_context.config.gateways.items() if item.table
+        }
+        read = self._gateway_definitions.table_data  # an old snapshot lacks newly configured sets
+        has_engines = (
+            RTPENGINE_ROWS_SNAPSHOT_KEY in read or not self._process_context.config.media.table
+        )
         is_there = has_engines and table_sets <= read.get("groups", {}).keys()
-        return is_there or self._child.tables.gateways.db_load_attempts > 0
+        return is_there or self._process_context.tables.gateways.db_load_attempts > 0
 
     def tick(self) -> None:
         """Refresh the gateways and their addresses; called once a second and after a reload."""
-        self.apply_published_lists()
+        self.apply_updates_from_shared_memory()
         self._addresses.refresh_addresses()
 
-    def apply_published_lists(self) -> None:
+    def apply_updates_from_shared_memory(self) -> None:
         """Rebuild the worker's gateways and media relays if their definitions have changed."""
-        table, config = self._child.tables.gateways, self._child.config
-        is_new = self._definitions.reload_if_changed(config.gateways)
+        table, config = self._process_context.tables.gateways, self._process_context.config
+        is_new = self._gateway_definitions.reload_if_changed(config.gateways)
         if is_new:
-            self._worker.features[Gateways] = gateways = build_gateways(self._definitions, table)
+            self._worker.features[Gateways] = gateways = build_gateways(
+                self._gateway_definitions, table
+            )
             gateways.load_timeouts(config.gateways)
-            sync_gateway_disabled_flags(self._definitions, table, self._state_store)
+            sync_gateway_disabled_flags(self._gateway_definitions, table, self._gateway_state_store)
             # their addresses are protected from the first request on
             self._addresses.refresh_addresses()
         if is_new or config is not self._config:  # a reload resets the worker's local host names
             self._config = config
-            register_advertised_hostnames(self._worker, self._definitions.gateway_sets)
+            register_advertised_hostnames(self._worker, self._gateway_definitions.gateway_sets)
             if self._media_relay_updater is not None:
                 self._media_relay_updater.set_relays_and_hold_music(
-                    build_media_relay_sets(config.media, self._definitions.table_data),
+                    build_media_relay_sets(config.media, self._gateway_definitions.table_data),
                     config.media.music,
                 )
 
-    def _on_sync_request(self, reply_address: bytes) -> None:
+    def _on_gateway_reload_request(self, reply_address: bytes) -> None:
         """Load the latest gateway definitions now, and confirm this to the process that asked."""
-        self.apply_published_lists()
-        confirm_sync(self._child, reply_address)
+        self.apply_updates_from_shared_memory()
+        confirm_sync(self._process_context, reply_address)
 
     def _start_outbound_registration(self, data: bytes) -> None:
         """Start an outbound registration with a carrier, as requested by the timekeeper."""

@@ -21,7 +21,7 @@ from proxy.features.sql_location.delayed_responses import DelayedRegisterRespons
 from proxy.limits.counters import REFUSED_STOPPING
 from proxy.shm.worker_table import WorkerCommand, WorkerPhase
 from proxy.transaction.states import TransactionState
-from workers.udp.draining import DrainingCallPublisher
+from workers.udp.draining import DrainingCallIdPublisher
 
 if TYPE_CHECKING:
     from proxy.api.request import Policy
@@ -34,13 +34,15 @@ if TYPE_CHECKING:
 HEARTBEAT_INTERVAL_MS: Final = 100
 # wait for responses at shutdown; calls still ringing continue elsewhere
 SHUTDOWN_RESPONSE_WAIT_S: Final = 3.0
-ACK_WAIT_S: Final = 1.0  # time to wait for the ACK of a 200 that was just sent
+SHUTDOWN_ACK_WAIT_S: Final = 1.0  # time to wait for the ACK of a 200 that was just sent
 RETRY_AFTER_RANGE_S: Final = (
     5,
     15,
 )  # seconds; by then another node has the address, or this one is back
-TIMESPEC: Final = struct.Struct("qq")
-DRAINING_COMMANDS: Final = frozenset({WorkerCommand.DRAIN, WorkerCommand.CLOSE})
+TIMESPEC_STRUCT: Final = struct.Struct("qq")
+DRAINING_COMMANDS: Final = frozenset(
+    {WorkerCommand.DRAIN, WorkerCommand.DRAIN_WITHOUT_NEW_MESSAGES}
+)
 
 
 class WorkerLifecycle:
@@ -48,30 +50,31 @@ class WorkerLifecycle:
 
     def __init__(
         self,
-        child: ChildProcessContext,
+        process_context: ChildProcessContext,
         event_loop: WorkerEventLoop,
         poller: select.epoll,
         counter_publisher: WorkerCounterPublisher,
         draining_workers: list[DrainingWorker],
-        reinstall_policy: Callable[[], None],
+        reinstall_policy_callback: Callable[[], None],
     ) -> None:
-        self.child = child
+        self.process_context = process_context
         self.counter_publisher = counter_publisher
         self.draining_workers = draining_workers
-        self.worker_table = child.tables.worker_table
-        self.worker_index = child.index
+        self.worker_table = process_context.tables.worker_table
+        self.worker_index = process_context.index
         self.event_loop = event_loop
         self.worker = event_loop.worker
         self.poller = poller
-        self.supervisor_poll = select.poll()
-        for fd in (child.stop_fd, child.parent_fd):
-            self.supervisor_poll.register(fd, select.POLLIN)
-        self.current_command = WorkerCommand.PREPARE
-        self.seen_table_version = -1
+        self.supervisor_fd_poller = select.poll()
+        for fd in (process_context.stop_fd, process_context.supervisor_liveness_fd):
+            self.supervisor_fd_poller.register(fd, select.POLLIN)
+        self.current_command = WorkerCommand.INITIALIZE
+        self.seen_worker_table_version = -1
         # times of the shutdown command and the last final INVITE response
-        self.reject_started_at = self.last_final_invite_response_at = 0.0
-        self.open_invite_count = 0  # INVITEs without a final response
-        self.reinstall_policy = reinstall_policy  # called when rejecting starts or stops
+        self.rejecting_requests_since = self.last_final_invite_response_at = 0.0
+        self.pending_invite_count = 0  # INVITEs without a final response
+        # called when rejecting starts or stops
+        self.reinstall_policy_callback = reinstall_policy_callback
 
     # -- before serving ----------------------------------------------------------------------------
 
@@ -84,16 +87,16 @@ class WorkerLifecycle:
         while True:
             order = self.worker_table.get_command(self.worker_index)
             # after reading the command, so a committed revision is applied before serving
-            self.child.heartbeat()
-            if order is not WorkerCommand.PREPARE:
+            self.process_context.heartbeat()
+            if order is not WorkerCommand.INITIALIZE:
                 return order is not WorkerCommand.EXIT
             if not self.wait_for_supervisor(HEARTBEAT_INTERVAL_MS):
                 return False
 
     def wait_for_supervisor(self, timeout_ms: int) -> bool:
         """Wait up to `timeout_ms` for a wake-up from the supervisor; return False if it is gone."""
-        for fd, _ in self.supervisor_poll.poll(timeout_ms):
-            if fd == self.child.parent_fd:
+        for fd, _ in self.supervisor_fd_poller.poll(timeout_ms):
+            if fd == self.process_context.supervisor_liveness_fd:
                 return False
             self.clear_wakeup()
         return True
@@ -101,7 +104,7 @@ class WorkerLifecycle:
     def clear_wakeup(self) -> None:
         """Reset the eventfd through which the supervisor signals new commands."""
         with suppress(BlockingIOError):
-            os.eventfd_read(self.child.stop_fd)
+            os.eventfd_read(self.process_context.stop_fd)
 
     # -- commands ----------------------------------------------------------------------------------
 
@@ -112,43 +115,43 @@ class WorkerLifecycle:
         version, order = self.worker_table.version, self.worker_table.get_command(self.worker_index)
         if order is not self.current_command:
             before, self.current_command = self.current_command, order
-            if before is WorkerCommand.PREPARE and order is not WorkerCommand.EXIT:
+            if before is WorkerCommand.INITIALIZE and order is not WorkerCommand.EXIT:
                 self._start_serving()
             if order in DRAINING_COMMANDS and before not in DRAINING_COMMANDS:
                 self._drain()
-            elif order is WorkerCommand.REJECT_NEW:
-                self.reject_started_at = self.worker.now
-                self.reinstall_policy()
-        if version != self.seen_table_version:
+            elif order is WorkerCommand.REJECT_NEW_REQUESTS:
+                self.rejecting_requests_since = self.worker.now
+                self.reinstall_policy_callback()
+        if version != self.seen_worker_table_version:
             self.on_worker_table_change()
         if order is WorkerCommand.EXIT:
             return False
         if self.current_command is not WorkerCommand.SERVE:
-            self._report_progress()
-        if version != self.seen_table_version:
-            self.seen_table_version = version
+            self._report_drain_progress()
+        if version != self.seen_worker_table_version:
+            self.seen_worker_table_version = version
             self.worker_table.acknowledge_version(self.worker_index, version)
         return True
 
     def _start_serving(self) -> None:
         """Start reading this worker's sockets and enter the serving phase."""
-        self._set_read_sockets(self.event_loop.sockets)
+        self._set_sockets_to_read(self.event_loop.sockets)
         # a restart: the loop discards datagrams that have been queued too long
-        if self.child.previous_heartbeat_at:
+        if self.process_context.predecessor_last_heartbeat_at:
             waited_s = max(
                 (_oldest_datagram_age_s(socket.fd) for socket in self.event_loop.sockets),
                 default=0.0,
             )
             self.event_loop.last_iteration_at = max(
-                self.child.previous_heartbeat_at, time.monotonic() - waited_s
+                self.process_context.predecessor_last_heartbeat_at, time.monotonic() - waited_s
             )
-        before = self.counter_publisher.start_counting_drops(
+        before = self.counter_publisher.start_counting_kernel_drops(
             self.worker_table.socket_drop_baseline(self.worker_index)
         )
         self.worker_table.set_socket_drop_baseline(self.worker_index, before)
         self.worker_table.report_phase(self.worker_index, WorkerPhase.SERVING)
 
-    def _set_read_sockets(self, sockets: list[Any]) -> None:
+    def _set_sockets_to_read(self, sockets: list[Any]) -> None:
         """Make the worker read from these sockets and no others, by updating the epoll set."""
         wanted_fds = {socket.fd for socket in sockets}
         before = {socket.fd for socket in self.event_loop.sockets_being_read}
@@ -163,17 +166,17 @@ class WorkerLifecycle:
         """Start draining: hand this worker's sockets to the new workers and keep handling only the
         calls in progress.
         """
-        self.counter_publisher.stop_counting_drops()
+        self.counter_publisher.stop_counting_kernel_drops()
         dispatch = self.event_loop.dispatcher
         # keep the old mapping; the shared one now belongs to the new workers
         dispatch.shard_table = dispatch.shard_table.copy()
-        draining_calls = self.child.tables.draining_calls[self.worker_index]
+        draining_calls = self.process_context.tables.draining_calls[self.worker_index]
         assert draining_calls is not None
-        self.event_loop.draining_publisher = DrainingCallPublisher(
+        self.event_loop.draining_call_id_publisher = DrainingCallIdPublisher(
             draining_calls, self.worker.transaction_layer
         )
         self.event_loop.once_per_second_tasks.append(
-            self.event_loop.draining_publisher.unpublish_finished_calls
+            self.event_loop.draining_call_id_publisher.unpublish_finished_calls
         )
 
     def on_worker_table_change(self) -> None:
@@ -196,14 +199,14 @@ class WorkerLifecycle:
         )
         if self.current_command in DRAINING_COMMANDS:
             ours = worker_table.retained_listeners(self.worker_index)
-            self._set_read_sockets(
+            self._set_sockets_to_read(
                 [item for item in self.event_loop.sockets if ours >> item.listener & 1]
             )
-            self.reinstall_policy()
+            self.reinstall_policy_callback()
 
     # -- remaining work ----------------------------------------------------------------------------
 
-    def _report_progress(self) -> None:
+    def _report_drain_progress(self) -> None:
         """Report the draining phase and the number of unfinished requests to the supervisor."""
         unfinished = self.count_unfinished_requests()
         has_more = bool(unfinished) or self.expects_more_messages()
@@ -221,7 +224,7 @@ class WorkerLifecycle:
         parked = 0 if delayed is None else len(delayed.queue)
         waits = (
             not self.worker_table.is_stopping
-            or worker.now - self.reject_started_at < SHUTDOWN_RESPONSE_WAIT_S
+            or worker.now - self.rejecting_requests_since < SHUTDOWN_RESPONSE_WAIT_S
         )
         return (
             worker.pending_operations.count
@@ -241,17 +244,17 @@ class WorkerLifecycle:
             for transaction in layer.server_transactions.list_by_method("INVITE")
             if transaction.state < TransactionState.COMPLETED
         ]
-        before, self.open_invite_count = self.open_invite_count, len(open_invites)
-        if self.open_invite_count < before:
+        before, self.pending_invite_count = self.pending_invite_count, len(open_invites)
+        if self.pending_invite_count < before:
             self.last_final_invite_response_at = worker.now
         return (
             self.last_final_invite_response_at > 0
-            and worker.now - self.last_final_invite_response_at < ACK_WAIT_S
+            and worker.now - self.last_final_invite_response_at < SHUTDOWN_ACK_WAIT_S
         )
 
     def wrap_policy_for_draining(self, policy: Policy) -> Policy:
         """Return the policy to run, wrapped to reject new requests while stopping or draining."""
-        if self.current_command is WorkerCommand.REJECT_NEW:
+        if self.current_command is WorkerCommand.REJECT_NEW_REQUESTS:
             return reject_new_requests(policy, None, self.worker.counters)
         if self.current_command in DRAINING_COMMANDS and self.event_loop.sockets_being_read:
             closing = frozenset(item.listener for item in self.event_loop.sockets_being_read)
@@ -262,11 +265,11 @@ class WorkerLifecycle:
 def _oldest_datagram_age_s(fd: int) -> float:
     """Return how many seconds the oldest datagram has been queued in a socket, or 0."""
     with suppress(OSError), socket.socket(fileno=os.dup(fd)) as sock:
-        ancillary_bytes = socket.CMSG_SPACE(TIMESPEC.size)
+        ancillary_bytes = socket.CMSG_SPACE(TIMESPEC_STRUCT.size)
         for *_, commit_stamp in sock.recvmsg(
             0, ancillary_bytes, socket.MSG_PEEK | socket.MSG_DONTWAIT
         )[1]:
-            seconds, nanoseconds = TIMESPEC.unpack(commit_stamp)
+            seconds, nanoseconds = TIMESPEC_STRUCT.unpack(commit_stamp)
             return max(time.time() - float(seconds + nanoseconds / 1e9), 0.0)
     return 0.0
 

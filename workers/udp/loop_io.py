@@ -18,7 +18,7 @@ if TYPE_CHECKING:
     from proxy.transaction.layer import OutboxEntry
     from workers.udp.dispatch import CallDispatcher
 
-Incoming = tuple[int, bytes, int, bytes]  # listener, sockaddr, receive time in ns, data
+IncomingDatagram = tuple[int, bytes, int, bytes]  # listener, sockaddr, receive time in ns, data
 MAX_EPOLL_EVENTS = 16  # per call; the size of the arrays in loop_io.pxd
 
 
@@ -61,7 +61,7 @@ class BatchSocket:
         dispatch: CallDispatcher,
         now_ns: int,
         max_wait_ns: int,
-        batch: list[Incoming],
+        batch: list[IncomingDatagram],
         limit: int,
     ) -> int:
         """Read up to `limit` datagrams, add this worker's to `batch`; return the number read."""

@@ -23,7 +23,7 @@ from workers.runtime.media_relays import (
     is_relay_enabled_in_any_set,
     iter_media_relays,
 )
-from workers.settings.media import NG_PORT
+from workers.settings.media import DEFAULT_RTPENGINE_NG_PORT
 from workers.settings.value_types import parse_endpoint
 from workers.udp.datagrams import receive_datagram, send_datagram
 
@@ -50,7 +50,7 @@ class MediaRelaySockets:
         send_datagram(fd, datagram)
 
     def _open_socket(self, relay_address: str) -> int:
-        where = parse_endpoint(relay_address, NG_PORT)
+        where = parse_endpoint(relay_address, DEFAULT_RTPENGINE_NG_PORT)
         family = socket.AF_INET6 if ":" in where.host else socket.AF_INET
         opened = socket.socket(family, socket.SOCK_DGRAM | socket.SOCK_NONBLOCK)
         try:
@@ -87,9 +87,9 @@ class MediaRelayUpdater:
         self._gateway_table = child.tables.gateways
         self._relay_sets: MediaRelaySets = {}
         # (set, relay) pairs disabled in that set but enabled in another
-        self._relays_disabled_per_set: set[tuple[int, str]] | None = None
+        self._relays_disabled_in_some_sets: set[tuple[int, str]] | None = None
         self._state_store = GatewayStateStore(
-            child.tables.destinations, child.config.node.id, worker.clock
+            child.tables.destinations, child.config.node.id, worker.version_clock
         )
         name = f"{child.config.node.id:x}.{os.getpid():x}.{time.time_ns():x}"
         self._relay_client = MediaRelayClient(worker, self._gateway_table, sockets.send, name)
@@ -101,7 +101,7 @@ class MediaRelayUpdater:
         self._media_anchor.music_file = music
         self._media_anchor.relays_with_playback_error.clear()
         self._relay_sets = sets
-        self._relays_disabled_per_set = None
+        self._relays_disabled_in_some_sets = None
         self.tick()
 
     def tick(self) -> None:
@@ -117,8 +117,8 @@ class MediaRelayUpdater:
             if not is_relay_enabled(number, entry, known)
             and is_relay_enabled_in_any_set(sets, entry, known)
         }
-        if unused != self._relays_disabled_per_set:
-            self._relays_disabled_per_set = unused
+        if unused != self._relays_disabled_in_some_sets:
+            self._relays_disabled_in_some_sets = unused
             self._relay_client.set_relays(build_relay_gateways(sets, self._gateway_table), unused)
         for entry in iter_media_relays(sets):
             row = self._gateway_table.find_row(entry.name.encode())

@@ -18,8 +18,9 @@ if TYPE_CHECKING:
     from workers.udp.event_loop import WorkerEventLoop
 
 TICK_INTERVAL_S: Final = 0.2
-RESPONSES_PER_MESSAGE: Final = 4_096  # ping numbers per internal message
-MAX_CALL_ID_ATTEMPTS: Final = 1_000  # each try succeeds with probability 1 / number of workers
+PING_RESPONSES_PER_IPC_MESSAGE: Final = 4_096  # ping numbers per internal message
+# each try succeeds with probability 1 / number of workers
+MAX_CALL_ID_GENERATION_ATTEMPTS: Final = 1_000
 
 
 class NatPinger:
@@ -30,9 +31,9 @@ class NatPinger:
     """
 
     def __init__(
-        self, child: ChildProcessContext, worker: WorkerContext, loop: WorkerEventLoop
+        self, process_context: ChildProcessContext, worker: WorkerContext, loop: WorkerEventLoop
     ) -> None:
-        self.child = child
+        self.process_context = process_context
         self.worker = worker
         self.dispatcher, self.traffic_stats = loop.dispatcher, loop.traffic_stats
         self.next_tick_at = 0.0
@@ -42,20 +43,20 @@ class NatPinger:
             registrar.table,
             LocationEditor(registrar.table, registrar.rules, registrar.version_clock),
             worker.identity.listener_by_socket,
-            child.tables.cluster,
+            process_context.tables.cluster,
         )
-        worker.nat_pings = self.ping_scheduler
-        worker.internal_messages[int(InternalMessage.NAT_PING_RESPONSES)] = (
-            self._on_forwarded_responses
+        worker.nat_ping_scheduler = self.ping_scheduler
+        worker.internal_message_handlers[int(InternalMessage.NAT_PING_RESPONSES)] = (
+            self._on_responses_from_other_worker
         )
 
     def tick(self, now: float) -> None:
         """Process collected keepalive responses and send the NAT pings that are due."""
-        interval = self.child.config.nat.ping
+        interval = self.process_context.config.nat.ping
         if now < self.next_tick_at:
             return
         self.next_tick_at = now + TICK_INTERVAL_S
-        workers = self.child.tables.worker_table.active_slots()
+        workers = self.process_context.tables.worker_table.active_slots()
         # while tracing, responses must take the normal path to be seen
         is_enabled = interval and self.traffic_stats.tap is None
         responses, self.dispatcher.keepalive_responses = (
@@ -66,10 +67,10 @@ class NatPinger:
             self._on_keepalive_responses(responses, workers)
         if not interval or not self.worker.registrar.table.count:
             return
-        if self.child.index not in workers:
+        if self.process_context.index not in workers:
             return  # this worker is draining
         self._apply_config()
-        share, call_id = workers.index(self.child.index), self._generate_ping_call_id()
+        share, call_id = workers.index(self.process_context.index), self._generate_ping_call_id()
         if not call_id:
             return  # other workers already own its calls
         due = self.ping_scheduler.due_pings(
@@ -86,15 +87,15 @@ class NatPinger:
         self.traffic_stats.count_keepalive_responses(responses)
         self.worker.counters.add(RCV_REPLIES, len(responses))
         others = self.ping_scheduler.record_ping_responses(responses, self.worker.wall_ms)
-        for at in range(0, len(others), RESPONSES_PER_MESSAGE):
-            payload = array("I", others[at : at + RESPONSES_PER_MESSAGE]).tobytes()
+        for at in range(0, len(others), PING_RESPONSES_PER_IPC_MESSAGE):
+            payload = array("I", others[at : at + PING_RESPONSES_PER_IPC_MESSAGE]).tobytes()
             for worker in workers:
-                if worker != self.child.index:
+                if worker != self.process_context.index:
                     send_internal_message(
-                        self.child, worker, InternalMessage.NAT_PING_RESPONSES, payload
+                        self.process_context, worker, InternalMessage.NAT_PING_RESPONSES, payload
                     )
 
-    def _on_forwarded_responses(self, data: bytes) -> None:
+    def _on_responses_from_other_worker(self, data: bytes) -> None:
         """Record keepalive responses that another worker received and passed on."""
         self.ping_scheduler.record_ping_responses(array("I", data).tolist(), self.worker.wall_ms)
 
@@ -102,7 +103,7 @@ class NatPinger:
         """Apply the current configuration to the NAT pings."""
         self.ping_scheduler.location_editor.rules = self.worker.registrar.rules
         self.ping_scheduler.listeners = self.worker.identity.listener_by_socket
-        config = self.child.config
+        config = self.process_context.config
         self.ping_scheduler.via_node_parameter = (
             b";node=%d" % config.node.id if config.cluster.anycast else b""
         )
@@ -112,11 +113,11 @@ class NatPinger:
 
         Random Call-IDs are tried until one hashes to this worker. Return b"" if none is found.
         """
-        shards = self.child.tables.shards
-        for _ in range(MAX_CALL_ID_ATTEMPTS):
+        shards = self.process_context.tables.shards
+        for _ in range(MAX_CALL_ID_GENERATION_ATTEMPTS):
             if (
                 self.call_id
-                and shards.owning_worker(hash_call_id(self.call_id)) == self.child.index
+                and shards.owning_worker(hash_call_id(self.call_id)) == self.process_context.index
             ):
                 return self.call_id
             self.call_id = b"nat-" + secrets.token_hex(8).encode()

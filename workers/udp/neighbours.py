@@ -13,16 +13,17 @@ import select
 from typing import TYPE_CHECKING, Final
 
 from proxy.limits.counters import RECEIVED_DATAGRAMS, TURNS
-from proxy.limits.measures import METHODS, RECEIVED_BY_METHOD_COLUMN
+from proxy.limits.measures import COUNTED_SIP_METHODS, RECEIVED_BY_METHOD_COLUMN
 
 if TYPE_CHECKING:
     from workers.udp.datagrams import DatagramSocket
     from workers.udp.event_loop import WorkerEventLoop
 
-STOP_WATCH_ABOVE_DATAGRAMS: Final = 4  # datagrams per iteration above which helping stops
-START_WATCH_UP_TO_DATAGRAMS: Final = 2  # datagrams per iteration at or below which helping starts
+DATAGRAMS_PER_LOOP_TO_STOP_HELPING: Final = 4  # datagrams per iteration above which helping stops
+# datagrams per iteration at or below which helping starts
+MAX_DATAGRAMS_PER_LOOP_TO_START_HELPING: Final = 2
 STATELESS_METHOD_COUNTERS: Final = tuple(
-    RECEIVED_BY_METHOD_COLUMN + METHODS.index(each) for each in ("OPTIONS", "REGISTER")
+    RECEIVED_BY_METHOD_COLUMN + COUNTED_SIP_METHODS.index(each) for each in ("OPTIONS", "REGISTER")
 )
 
 
@@ -39,9 +40,11 @@ class NextWorkerSocketWatcher:
         self.sockets = {socket.fd: socket for socket in sockets}
         self.loop = loop
         self.poller = poller
-        self.last_datagram_count = self.last_iteration_count = self.last_stateless_count = 0
+        self.last_datagram_count = self.last_loop_iteration_count = (
+            self.last_stateless_request_count
+        ) = 0
 
-    def update_watch(self, is_serving: bool) -> None:
+    def start_or_stop_watching(self, is_serving: bool) -> None:
         """Decide from recent traffic whether this worker also reads the next worker's sockets.
 
         It does so only at low traffic, to reduce latency. This is called on each heartbeat, and
@@ -51,26 +54,30 @@ class NextWorkerSocketWatcher:
         iterations, datagrams = counters.get(TURNS), counters.get(RECEIVED_DATAGRAMS)
         stateless_requests = sum(counters.get(counter) for counter in STATELESS_METHOD_COUNTERS)
         should_watch = is_serving and should_watch_next_worker(
-            bool(self.loop.neighbour_sockets),
-            iterations - self.last_iteration_count,
+            bool(self.loop.next_worker_sockets),
+            iterations - self.last_loop_iteration_count,
             datagrams - self.last_datagram_count,
-            stateless_requests - self.last_stateless_count,
+            stateless_requests - self.last_stateless_request_count,
         )
-        self.last_iteration_count, self.last_datagram_count, self.last_stateless_count = (
+        (
+            self.last_loop_iteration_count,
+            self.last_datagram_count,
+            self.last_stateless_request_count,
+        ) = (
             iterations,
             datagrams,
             stateless_requests,
         )
-        if should_watch and not self.loop.neighbour_sockets:
+        if should_watch and not self.loop.next_worker_sockets:
             for fd, sock in self.sockets.items():
                 sock.guard = self.loop.flood_guard
                 sock.anycast_router = self.loop.sockets[0].anycast_router
                 self.poller.register(fd, select.EPOLLIN | select.EPOLLEXCLUSIVE)
-            self.loop.neighbour_sockets = self.sockets
-        elif not should_watch and self.loop.neighbour_sockets:
+            self.loop.next_worker_sockets = self.sockets
+        elif not should_watch and self.loop.next_worker_sockets:
             for fd in self.sockets:
                 self.poller.unregister(fd)
-            self.loop.neighbour_sockets, self.loop.ready_neighbour_sockets = {}, []
+            self.loop.next_worker_sockets, self.loop.readable_next_worker_sockets = {}, []
 
 
 def should_watch_next_worker(
@@ -84,6 +91,11 @@ def should_watch_next_worker(
     """
     return (
         datagrams
-        <= (STOP_WATCH_ABOVE_DATAGRAMS if is_watching else START_WATCH_UP_TO_DATAGRAMS) * iterations
+        <= (
+            DATAGRAMS_PER_LOOP_TO_STOP_HELPING
+            if is_watching
+            else MAX_DATAGRAMS_PER_LOOP_TO_START_HELPING
+        )
+        * iterations
         and datagrams <= 2 * stateless_requests
     )

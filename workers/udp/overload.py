@@ -11,7 +11,8 @@ from proxy.shm.process_table import Counters
 from workers.runtime.logs import Log
 from workers.settings.sections import Config
 
-OVERLOAD_END_DELAY_S: Final = 5  # seconds without load shedding after which the overload is over
+# seconds without load shedding after which the overload is over
+OVERLOAD_ENDS_AFTER_NO_SHEDDING_S: Final = 5
 
 
 def build_overload_rules(config: Config) -> OverloadRules:
@@ -34,7 +35,7 @@ class OverloadLogger:
     """Logs when a worker starts and stops rejecting requests because of overload."""
 
     def __init__(self, shedder: LoadShedder, counters: Counters, log: Log) -> None:
-        self._shedder = shedder
+        self._load_shedder = shedder
         self._counters = counters
         self._log = log
         self._overload_duration_s = 0  # duration of the current overload
@@ -42,20 +43,20 @@ class OverloadLogger:
 
     def tick(self) -> None:
         """Check the shedding rate and log the start or end of an overload; call once a second."""
-        pressure = self._shedder.shed_fraction
+        pressure = self._load_shedder.shed_fraction
         if not self._overload_duration_s:
             if pressure > 0:
                 self._overload_duration_s = 1
                 self._counters.add(OVERLOADS, 1)
                 self._log.warning(
                     "overloaded",
-                    delay_ms=round(self._shedder.standing_queue_delay_s * 1_000),
+                    delay_ms=round(self._load_shedder.standing_queue_delay_s * 1_000),
                     turned_away=f"{pressure:.0%}",
                 )
             return
         self._overload_duration_s += 1
         self._seconds_without_shedding = 0 if pressure > 0 else self._seconds_without_shedding + 1
-        if self._seconds_without_shedding >= OVERLOAD_END_DELAY_S:
+        if self._seconds_without_shedding >= OVERLOAD_ENDS_AFTER_NO_SHEDDING_S:
             self._log.notice(
                 "overload ended", seconds=self._overload_duration_s - self._seconds_without_shedding
             )

@@ -28,21 +28,21 @@ from proxy.features.lookups.sql_query import PolicySqlClient
 from proxy.features.media.anchoring import MediaAnchor
 from proxy.features.push.wake_up import PushNotifier
 from proxy.features.sql_location.delayed_responses import DelayedRegisterResponses
-from proxy.features.sql_location.sql_only import SqlOnlyClient
+from proxy.features.sql_location.sql_only import SqlOnlyLocationClient
 from proxy.features.stored_requests.request_store import RequestStore
 from proxy.limits.counters import INBOX_FULL
 from proxy.shm.location_table import LocationTable
-from proxy.shm.node_conditions import USES_SUBSCRIBER_DB_KEY, publish_condition
-from proxy.shm.periodic_task_runs import PeriodicTaskRuns
+from proxy.shm.node_conditions import USES_SUBSCRIBER_DB_KEY, publish_health_value
+from proxy.shm.periodic_task_runs import PeriodicTaskCoordinator
 from proxy.shm.process_table import Counters
-from proxy.shm.table_ids import READER_STORAGE
+from proxy.shm.table_ids import STORAGE_CHANGE_READER
 from proxy.shm.wanted_events import publish_wanted_events
 from proxy.shm.worker_table import WorkerCommand
-from proxy.storage.modes import SQL_ONLY, SYNCHRONOUS_MODES
-from proxy.storage.rejected_writes import RejectedWrites
+from proxy.storage.modes import SQL_ONLY, SYNCHRONOUS_WRITE_MODES
+from proxy.storage.rejected_writes import RejectedWritesCache
 from proxy.transaction.layer import TransactionLayer
 from proxy.transaction.timers import TimerConfig
-from workers.runtime.child import ChildProcessContext, CommitReload
+from workers.runtime.child import ChildProcessContext, ReloadCommitCallback
 from workers.runtime.dialogs import enable_dialog_tracking
 from workers.runtime.internal_messages import InternalMessage
 from workers.runtime.mailbox import Mailbox
@@ -50,7 +50,7 @@ from workers.runtime.storage_client import StorageClient, wait_for_storage_ready
 from workers.settings.policy_script import RoutingScript, run_script
 from workers.system import allocator, memory, priority
 from workers.system.memory import MemoryTrimmer
-from workers.tables.location import create_private_location
+from workers.tables.location import create_scratch_location_table
 from workers.udp.authentication import setup_database_access
 from workers.udp.counter_publisher import WorkerCounterPublisher
 from workers.udp.datagrams import DatagramSocket, SystemPoller
@@ -72,13 +72,14 @@ from workers.udp.stream_sender import StreamSender, on_request_unsent
 from workers.udp.tracing import TraceTapInstaller
 
 MAX_SHUTDOWN_ITERATIONS = 1_000
-LONG_SLEEP_AFTER_IDLE_S = 1.0  # idle time after which the worker sleeps longer
+IDLE_TIME_BEFORE_LONG_SLEEP_S = 1.0  # idle time after which the worker sleeps longer
 # that longer sleep; one second without a heartbeat counts as frozen (health.py)
 LONG_IDLE_SLEEP_S = 0.5
-INITIAL_LOAD_TIMEOUT_S = 20.0  # database wait at start-up; less than the supervisor's boot deadline
-RESTART_LOAD_TIMEOUT_S = 1.0  # the same wait for a restarted worker, whose calls are waiting
-STARTUP_POLL_MS = 5
-MAX_DEFERRED_DATAGRAMS = 1_000  # datagrams from other workers buffered during start-up
+# database wait at start-up; less than the supervisor's boot deadline
+INITIAL_DATA_LOAD_TIMEOUT_S = 20.0
+RESTART_DATA_LOAD_TIMEOUT_S = 1.0  # the same wait for a restarted worker, whose calls are waiting
+STARTUP_POLL_INTERVAL_MS = 5
+MAX_DATAGRAMS_BUFFERED_AT_STARTUP = 1_000  # datagrams from other workers buffered during start-up
 
 
 class UdpWorker:
@@ -87,31 +88,35 @@ class UdpWorker:
     With the default `poller_class`, a simulation can replace the clocks of the `time` module.
     """
 
-    def __init__(self, child: ChildProcessContext, poller_class: type[Poller] = Poller) -> None:
-        self.child = child
-        revision = WorkerConfigRevision(child, load_initial_policy(child))
-        counters = child.tables.process_table.counters(child.process_row)
+    def __init__(
+        self, process_context: ChildProcessContext, poller_class: type[Poller] = Poller
+    ) -> None:
+        self.process_context = process_context
+        revision = WorkerConfigRevision(process_context, load_initial_policy(process_context))
+        counters = process_context.tables.process_table.counters(process_context.process_row)
         self.memory_trimmer = MemoryTrimmer()
-        sockets = wrap_datagram_sockets(child.sockets)
-        dispatch = _create_dispatcher(child, counters)
+        sockets = wrap_datagram_sockets(process_context.sockets)
+        dispatch = _create_dispatcher(process_context, counters)
         self.poller = select.epoll()
-        self.resolver = create_resolver(child, self.watch_socket)
+        self.resolver = create_resolver(process_context, self.watch_socket)
         self.watched_fds: set[int] = set()
-        timers = TimerConfig(timer_c=float(child.config.limits.timer_c_seconds))
-        self.transaction_layer = TransactionLayer(timers, child.config.limits.transactions)
+        timers = TimerConfig(timer_c=float(process_context.config.limits.timer_c_seconds))
+        self.transaction_layer = TransactionLayer(
+            timers, process_context.config.limits.transactions
+        )
         self.worker = create_worker_context(
             self.transaction_layer,
-            Signer(child.secret),
+            Signer(process_context.secret),
             revision.server_identity,
-            _select_location_table(child),
+            _select_location_table(process_context),
             revision.registrar_rules,
             counters,
-            child.log,
+            process_context.log,
             self.resolver.resolve,
             timers.timer_c,
         )
-        self.dialog_state_logger = enable_dialog_tracking(child, self.worker)
-        self.worker.hand_over_to_owner = dispatch.hand_over_stateful_request
+        self.dialog_state_logger = enable_dialog_tracking(process_context, self.worker)
+        self.worker.hand_over_to_call_id_owner = dispatch.pass_stateful_request_to_owner_worker
         self._setup_http_lookups()
         self.policy_script = revision.policy_script
         self.replaced_policy_scripts: list[RoutingScript] = []
@@ -119,9 +124,9 @@ class UdpWorker:
             ProxyCore(self.worker, self.policy_script.on_request),
             sockets,
             dispatch,
-            child.tables.inbox(child.index),
-            child.inbox_eventfds[child.index],
-            child.change_ring_readers,
+            process_context.tables.inbox(process_context.index),
+            process_context.inbox_eventfds[process_context.index],
+            process_context.change_ring_reader_waker,
             self.resolver,
             poller_class(self.poller),
         )
@@ -133,43 +138,45 @@ class UdpWorker:
             sockets,
         )
         self.lifecycle = WorkerLifecycle(
-            child,
+            process_context,
             self.loop,
             self.poller,
             self.counter_publisher,
-            _find_draining_workers(child),
+            _find_draining_workers(process_context),
             self._install_policy,
         )
-        neighbours = wrap_datagram_sockets(child.neighbour_sockets)
-        self.next_worker_watcher = NextWorkerSocketWatcher(neighbours, self.loop, self.poller)
+        neighbours = wrap_datagram_sockets(process_context.next_worker_sockets)
+        self.next_worker_socket_watcher = NextWorkerSocketWatcher(
+            neighbours, self.loop, self.poller
+        )
         self._setup_features(revision)
-        child.prepare_reload = self.prepare_reload
+        process_context.prepare_reload = self.prepare_reload
 
     def _setup_features(self, revision: WorkerConfigRevision) -> None:
         """Set up overload control, dialogs, media relays, storage, gateways and the worker's other
         components, with their periodic tasks.
         """
-        self._setup_housekeeping()
+        self._schedule_once_per_second_tasks()
         self._setup_overload_control()
         self._setup_dialog_tasks()
         self._setup_media_relays()
-        self._setup_contact_reachability()
+        self._setup_nat_push_and_home_routing()
         self._setup_storage()
         self._setup_policy_tasks()
-        self._apply_revision(revision)
+        self._apply_config_revision(revision)
         self._setup_gateways()
 
     def _setup_http_lookups(self) -> None:
         """Connect the worker to the lookups process, if the node has one."""
-        child = self.child
+        child = self.process_context
         if child.lookups_mailbox is not None:
             self.worker.features[HttpLookupClient] = create_http_lookups(
                 child, child.lookups_mailbox, self.worker
             )
 
-    def _setup_housekeeping(self) -> None:
+    def _schedule_once_per_second_tasks(self) -> None:
         """Schedule the once-a-second tasks that every worker has."""
-        tracing = TraceTapInstaller(self.child, self.worker, self.loop.traffic_stats)
+        tracing = TraceTapInstaller(self.process_context, self.worker, self.loop.traffic_stats)
         self.loop.once_per_second_tasks.extend(
             [
                 self.counter_publisher.publish_counts,
@@ -181,25 +188,27 @@ class UdpWorker:
 
     def _setup_gateways(self) -> None:
         """Set up the once-per-second update of the gateways and their state."""
-        self.gateways = GatewayUpdater(self.child, self.worker, self.engines)
+        self.gateways = GatewayUpdater(self.process_context, self.worker, self.engines)
         self.loop.once_per_second_tasks.append(self.gateways.tick)
 
     def _setup_overload_control(self) -> None:
         """Set up overload control: load shedding, its logging and the socket filter."""
-        child, loop, shedder = self.child, self.loop, self.worker.load_shedder
+        child, loop, shedder = self.process_context, self.loop, self.worker.load_shedder
         shedder.hash_salt = random_shedding_salt()
         loop.once_per_second_tasks.append(OverloadLogger(shedder, loop.counters, child.log).tick)
         early = LoadSheddingSocketFilter(
             shedder, lambda: loop.sockets_being_read, loop.counters, child.log
         )
-        loop.timeout_checks.append(early.update_filters)
+        loop.timeout_check_callbacks.append(early.update_filters)
 
     def _setup_media_relays(self) -> None:
         """Set up the media relay sockets and updater; requires dialog tracking."""
         self.media_relay_sockets = MediaRelaySockets(self._watch_media_relay_socket)
         self.engines: MediaRelayUpdater | None = None
         if CallTracker in self.worker.features:
-            self.engines = MediaRelayUpdater(self.child, self.worker, self.media_relay_sockets)
+            self.engines = MediaRelayUpdater(
+                self.process_context, self.worker, self.media_relay_sockets
+            )
             self.loop.once_per_second_tasks.append(self.engines.tick)
 
     def _watch_media_relay_socket(self, fd: int) -> None:
@@ -210,47 +219,51 @@ class UdpWorker:
         )
         self.poller.register(fd, select.EPOLLIN)
 
-    def _setup_contact_reachability(self) -> None:
+    def _setup_nat_push_and_home_routing(self) -> None:
         """Set up the features that reach phones behind NAT, on other nodes or by push.
 
         These are NAT keepalives, routing via a contact's home node, push notifications, and sending
         over TCP, TLS and WebSocket connections.
         """
-        self.loop.timeout_checks.append(NatPinger(self.child, self.worker, self.loop).tick)
-        self.worker.features[HomeNodeRouter] = build_home_nodes(self.child, self.worker.signer)
-        self.stored_requests = self.worker.features[RequestStore] = RequestStore(
-            self.worker, self.child.tables.waking, os.getpid()
+        self.loop.timeout_check_callbacks.append(
+            NatPinger(self.process_context, self.worker, self.loop).tick
         )
-        if self.child.config.push.supported_providers:
+        self.worker.features[HomeNodeRouter] = build_home_node_router(
+            self.process_context, self.worker.signer
+        )
+        self.stored_requests = self.worker.features[RequestStore] = RequestStore(
+            self.worker, self.process_context.tables.stored_requests, os.getpid()
+        )
+        if self.process_context.config.push.supported_providers:
             self.worker.features[PushNotifier] = PushNotifier(self.worker, self.stored_requests)
-        streams = self.child.stream_tables
+        streams = self.process_context.stream_tables
         if streams is not None:
-            self.worker.flows = streams.flow_tables
-            limit = self.child.config.streams.udp_bytes
+            self.worker.flow_tables = streams.flow_tables
+            limit = self.process_context.config.streams.udp_bytes
             if limit and TRANSPORT_NAMES[TCP] in self.worker.identity.transports:
-                self.worker.large_request_selector = LargeRequestTcpSelector(limit)
+                self.worker.large_request_tcp_selector = LargeRequestTcpSelector(limit)
             self.loop.stream_sender = StreamSender(streams)
             unsent = partial(on_request_unsent, self.worker)
-            self.worker.internal_messages[int(InternalMessage.REQUEST_UNSENT)] = unsent
+            self.worker.internal_message_handlers[int(InternalMessage.REQUEST_UNSENT)] = unsent
 
     def _setup_storage(self) -> None:
         """Set up the storage client and the configured features that depend on the database."""
-        child, worker, loop = self.child, self.worker, self.loop
+        child, worker, loop = self.process_context, self.worker, self.loop
         self.storage_client = StorageClient(child, worker, os.getpid() << 16)
         worker.features[PolicySqlClient] = PolicySqlClient(
             self.storage_client.query, worker.counters, worker.log
         )
         remote = _setup_sql_only_client(child, worker, self.storage_client)
         if remote is not None:
-            loop.timeout_checks.append(remote.expire_fetched_records)
+            loop.timeout_check_callbacks.append(remote.expire_fetched_records)
         self.database_lists = setup_database_access(child, worker, self.storage_client.query)
         if self.database_lists is not None:
             loop.once_per_second_tasks.append(self.database_lists.tick)
-        delayed_answers = setup_delayed_responses(child, worker)
+        delayed_answers = setup_delayed_register_responses(child, worker)
         if delayed_answers is not None:
-            loop.timeout_checks.append(delayed_answers.reject_timed_out_registers)
+            loop.timeout_check_callbacks.append(delayed_answers.reject_timed_out_registers)
 
-    def prepare_reload(self, child: ChildProcessContext) -> CommitReload:
+    def prepare_reload(self, child: ChildProcessContext) -> ReloadCommitCallback:
         """Prepare a new configuration revision; return the function that applies it.
 
         Requests in progress continue with the settings and the policy they started with.
@@ -261,25 +274,29 @@ class UdpWorker:
 
         def commit() -> None:
             self.replaced_policy_scripts.append(self.policy_script)
-            self._apply_revision(revision)
+            self._apply_config_revision(revision)
             self.gateways.tick()
             if self.database_lists is not None:
-                self.database_lists.reload_all_lists()
+                self.database_lists.reload_all_tables()
             self.policy_tasks.run_start_handlers()
 
         return commit
 
-    def _apply_revision(self, revision: WorkerConfigRevision) -> None:
+    def _apply_config_revision(self, revision: WorkerConfigRevision) -> None:
         """Switch the worker to the settings and policy of a configuration revision."""
         self.policy_script = revision.policy_script
         self.periodic_tasks.set_jobs(self.policy_script.periodic_tasks)
         self.policy_tasks.set_handlers(self.policy_script.on_start, self.policy_script.on_event)
-        publish_wanted_events(self.child.tables.periodic_task_runs, self.policy_script.on_event)
-        reads_subscribers = (
-            self.child.config.auth.enabled and self.policy_script.find_password is None
+        publish_wanted_events(
+            self.process_context.tables.periodic_task_runs, self.policy_script.on_event
         )
-        publish_condition(
-            self.child.tables.periodic_task_runs, USES_SUBSCRIBER_DB_KEY, reads_subscribers
+        reads_subscribers = (
+            self.process_context.config.auth.enabled and self.policy_script.find_password is None
+        )
+        publish_health_value(
+            self.process_context.tables.periodic_task_runs,
+            USES_SUBSCRIBER_DB_KEY,
+            reads_subscribers,
         )
         revision.apply(self.worker, self.loop)
         self._install_policy()
@@ -291,14 +308,16 @@ class UdpWorker:
         self.loop.core.policy = self.lifecycle.wrap_policy_for_draining(
             self.policy_script.on_request
         )
-        self.loop.core.rewrites_caller = self.policy_script.may_rewrite_from_header
+        self.loop.core.policy_rewrites_caller_id = self.policy_script.may_rewrite_from_header
 
     def _setup_policy_tasks(self) -> None:
         """Set up the policy's handlers that have no request: timers, start-up and events."""
-        self.periodic_tasks = create_task_scheduler(self.child, self.worker)
+        self.periodic_tasks = create_task_scheduler(self.process_context, self.worker)
         self.loop.once_per_second_tasks.append(self._run_periodic_tasks)
         self.policy_tasks = PolicyTasks(self.worker)
-        self.worker.internal_messages[InternalMessage.POLICY_EVENT] = self.policy_tasks.on_event
+        self.worker.internal_message_handlers[InternalMessage.POLICY_EVENT] = (
+            self.policy_tasks.on_event
+        )
 
     def _run_periodic_tasks(self) -> None:
         """Start the policy's due periodic tasks, unless the worker is draining."""
@@ -311,15 +330,15 @@ class UdpWorker:
             self.replaced_policy_scripts = [
                 old_script
                 for old_script in self.replaced_policy_scripts
-                if not old_script.release_if_idle()
+                if not old_script.unload_if_no_handler_running()
             ]
 
     def serve(self) -> int:
         """Run the main loop until told to exit; return the exit code 0."""
-        child, loop, lifecycle = self.child, self.loop, self.lifecycle
+        child, loop, lifecycle = self.process_context, self.loop, self.lifecycle
         # Edge-triggered, so the eventfd's counter never needs to be read.
         self.poller.register(loop.wake_fd, select.EPOLLIN | select.EPOLLET)
-        for fd in (child.stop_fd, child.parent_fd):
+        for fd in (child.stop_fd, child.supervisor_liveness_fd):
             self.poller.register(fd, select.EPOLLIN)
         self.counter_publisher.publish_counts()
         last_checked_at = -HEARTBEAT_INTERVAL_S
@@ -328,7 +347,7 @@ class UdpWorker:
             return 0
         waiting = StoredRequestRecovery(child, loop.core, self.stored_requests)
         waiting.resume_orphaned_requests()
-        loop.timeout_checks.append(waiting.tick)
+        loop.timeout_check_callbacks.append(waiting.tick)
         scheduling = SchedulingSwitch(loop.counters, set_batch_mode)
         loop.run_iteration()
         while True:
@@ -337,7 +356,7 @@ class UdpWorker:
                 child.heartbeat()
                 scheduling.update()
                 stays = lifecycle.poll_command()
-                self.next_worker_watcher.update_watch(
+                self.next_worker_socket_watcher.start_or_stop_watching(
                     lifecycle.current_command is WorkerCommand.SERVE
                 )
                 if not stays:
@@ -345,7 +364,7 @@ class UdpWorker:
                 loop.max_sleep_s = self.max_sleep_s()
             ready = loop.run_until_event(last_checked_at)
             for fd, events in ready:
-                if fd == child.parent_fd:
+                if fd == child.supervisor_liveness_fd:
                     return 0
                 if fd == child.stop_fd:
                     lifecycle.clear_wakeup()
@@ -357,16 +376,18 @@ class UdpWorker:
 
     def max_sleep_s(self) -> float:
         """Return the maximum idle sleep in seconds; it is longer when no timeouts are pending."""
-        worker, config = self.worker, self.child.config
+        worker, config = self.worker, self.process_context.config
         table, delayed = worker.registrar.table, worker.features.get(DelayedRegisterResponses)
         is_busy = (
-            worker.now - self.loop.last_received_at < LONG_SLEEP_AFTER_IDLE_S
+            worker.now - self.loop.last_received_at < IDLE_TIME_BEFORE_LONG_SLEEP_S
             or self.lifecycle.current_command is not WorkerCommand.SERVE
             or worker.pending_operations.count
             or self.resolver.active_lookups
-            or SqlOnlyClient in worker.features
+            or SqlOnlyLocationClient in worker.features
             or (delayed is not None and delayed.queue)
-            or (worker.dialogs is not None and worker.dialogs.store.retry_queue)
+            or (
+                worker.dialog_tracker is not None and worker.dialog_tracker.store.commit_retry_queue
+            )
             or (config.nat.ping and table.count)
         )
         if is_busy:
@@ -388,7 +409,9 @@ class UdpWorker:
         database. SIP messages are buffered meanwhile.
         """
         longest = (
-            RESTART_LOAD_TIMEOUT_S if self.child.previous_heartbeat_at else INITIAL_LOAD_TIMEOUT_S
+            RESTART_DATA_LOAD_TIMEOUT_S
+            if self.process_context.predecessor_last_heartbeat_at
+            else INITIAL_DATA_LOAD_TIMEOUT_S
         )
         until = time.monotonic() + longest
         waiting: list[tuple[int, bytes, int, bytes]] = []
@@ -396,11 +419,12 @@ class UdpWorker:
         while not all(source.is_initial_load_done for source in sources):
             waiting += self.loop.process_internal_messages()
             for source in sources:
-                source.apply_published_lists()  # now, rather than at the next once-per-second check
-            if len(waiting) > MAX_DEFERRED_DATAGRAMS:
-                self.loop.counters.add(INBOX_FULL, len(waiting) - MAX_DEFERRED_DATAGRAMS)
-                del waiting[MAX_DEFERRED_DATAGRAMS:]
-            if not self.lifecycle.wait_for_supervisor(STARTUP_POLL_MS):
+                # now, rather than at the next once-per-second check
+                source.apply_updates_from_shared_memory()
+            if len(waiting) > MAX_DATAGRAMS_BUFFERED_AT_STARTUP:
+                self.loop.counters.add(INBOX_FULL, len(waiting) - MAX_DATAGRAMS_BUFFERED_AT_STARTUP)
+                del waiting[MAX_DATAGRAMS_BUFFERED_AT_STARTUP:]
+            if not self.lifecycle.wait_for_supervisor(STARTUP_POLL_INTERVAL_MS):
                 return
             if (
                 self.lifecycle.worker_table.get_command(self.lifecycle.worker_index)
@@ -408,10 +432,10 @@ class UdpWorker:
             ):
                 return
             if time.monotonic() > until:
-                self.child.log.warning("serving before the database is fully loaded")
+                self.process_context.log.warning("serving before the database is fully loaded")
                 break
         # in case something was published since the last check
-        self.gateways.apply_published_lists()
+        self.gateways.apply_updates_from_shared_memory()
         self.worker.set_time(time.monotonic(), time.time_ns() // 1_000_000)
         self.policy_tasks.run_start_handlers()
         self.loop.core.receive_batch(waiting)
@@ -426,13 +450,13 @@ class UdpWorker:
 
     def _trim_memory(self) -> None:
         """Return memory to the system after a traffic flood."""
-        self.memory_trimmer.record_transaction_count(self.transaction_layer.slots_used)
+        self.memory_trimmer.record_transaction_count(self.transaction_layer.capacity_slots_used)
 
     def _setup_dialog_tasks(self) -> None:
         """Register the periodic tasks of dialog tracking, if it is enabled."""
-        tracker = self.worker.dialogs
+        tracker = self.worker.dialog_tracker
         if tracker is not None:
-            self.loop.timeout_checks.append(tracker.store.retry_failed_commits)
+            self.loop.timeout_check_callbacks.append(tracker.store.retry_failed_commits)
             self.loop.once_per_second_tasks.append(
                 partial(self.dialog_state_logger.sync_with_log_level, tracker)
             )
@@ -456,7 +480,7 @@ def load_initial_policy(child: ChildProcessContext) -> RoutingScript:
     file = child.config.routing.script
     script = run_script(child.policy_bytecode, file)
     # skip the slow check when a worker is restarted
-    if child.is_first_of_role and not child.previous_heartbeat_at:
+    if child.is_first_process_of_role and not child.predecessor_last_heartbeat_at:
         from workers.settings.script_lint import reject_missing_awaits
 
         reject_missing_awaits(child.policy_bytecode, script, file)
@@ -470,7 +494,7 @@ def create_task_scheduler(child: ChildProcessContext, worker: WorkerContext) -> 
     def acts(tag: str) -> bool:
         return page is None or page.is_active_for_tag(tag.encode())
 
-    runs = PeriodicTaskRuns(child.tables.periodic_task_runs, child.process_row)
+    runs = PeriodicTaskCoordinator(child.tables.periodic_task_runs, child.process_row)
     return PeriodicJobs(worker, runs, lambda row: slots.read_row(row).pid > 0, acts)
 
 
@@ -488,11 +512,11 @@ def _create_dispatcher(child: ChildProcessContext, counters: Counters) -> CallDi
 def _select_location_table(child: ChildProcessContext) -> LocationTable:
     """Return the location table: the shared one, or a private cache in sql-only mode."""
     if child.config.storage.mode == SQL_ONLY:
-        return create_private_location(child.config, f"worker-{child.index + 1}")
+        return create_scratch_location_table(child.config, f"worker-{child.index + 1}")
     return child.tables.location
 
 
-def build_home_nodes(child: ChildProcessContext, signer: Signer) -> HomeNodeRouter | None:
+def build_home_node_router(child: ChildProcessContext, signer: Signer) -> HomeNodeRouter | None:
     """Create the router that forwards requests via the node through which a phone registered.
 
     That node is the contact's home node. Return None if every node can reach every contact
@@ -513,7 +537,7 @@ def _find_draining_workers(child: ChildProcessContext) -> list[DrainingWorker]:
     inboxes, draining_calls = child.tables.inboxes, child.tables.draining_calls
     return [
         DrainingWorker(worker_index, calls, inbox, listeners)
-        for worker_index, listeners in child.draining_listener_maps.items()
+        for worker_index, listeners in child.listener_ids_by_draining_worker.items()
         if (calls := draining_calls[worker_index]) is not None
         and (inbox := inboxes[worker_index]) is not None
     ]
@@ -526,16 +550,16 @@ def _retry_after_header(child: ChildProcessContext) -> bytes:
 
 def _setup_sql_only_client(
     child: ChildProcessContext, worker: WorkerContext, storage_client: StorageClient
-) -> SqlOnlyClient | None:
+) -> SqlOnlyLocationClient | None:
     """Set up the database client for sql-only mode; return None in other modes."""
     if child.config.storage.mode != SQL_ONLY:
         return None
-    remote = SqlOnlyClient(worker, storage_client.query, _retry_after_header(child))
-    worker.features[SqlOnlyClient] = remote
+    remote = SqlOnlyLocationClient(worker, storage_client.query, _retry_after_header(child))
+    worker.features[SqlOnlyLocationClient] = remote
     return remote
 
 
-def setup_delayed_responses(
+def setup_delayed_register_responses(
     child: ChildProcessContext, worker: WorkerContext
 ) -> DelayedRegisterResponses | None:
     """Set up the queue that holds back REGISTER responses until the binding is in the database.
@@ -543,20 +567,20 @@ def setup_delayed_responses(
     Return None if the storage mode does not wait for database writes.
     """
     settings = child.config.storage
-    if settings.mode not in SYNCHRONOUS_MODES:
+    if settings.mode not in SYNCHRONOUS_WRITE_MODES:
         return None
     delayed_answers = DelayedRegisterResponses(
         child.tables.changes,
-        READER_STORAGE,
+        STORAGE_CHANGE_READER,
         settings.wait_seconds,
         settings.parked,
         _retry_after_header(child),
         child.tables.process_table.counters(child.process_row),
-        worker.clock,
-        RejectedWrites(child.tables.rejected_writes),
+        worker.version_clock,
+        RejectedWritesCache(child.tables.rejected_writes),
     )
     worker.features[DelayedRegisterResponses] = delayed_answers
-    worker.internal_messages[int(InternalMessage.WRITES_COMMITTED)] = (
+    worker.internal_message_handlers[int(InternalMessage.DATABASE_WRITES_COMMITTED)] = (
         delayed_answers.send_responses_once_stored
     )
     return delayed_answers
@@ -570,7 +594,7 @@ def create_http_lookups(
     lookups = HttpLookupClient(
         child.index, first, mailbox.put, worker.pending_operations, worker.counters, worker.log
     )
-    worker.internal_messages[int(InternalMessage.HTTP_RESULT)] = lookups.on_result
+    worker.internal_message_handlers[int(InternalMessage.HTTP_RESULT)] = lookups.on_result
     return lookups
 
 

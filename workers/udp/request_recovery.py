@@ -24,14 +24,14 @@ from proxy.registrar.expire import BindingExpiryCutoffs, standalone_expiry_cutof
 from proxy.sip.address import address_from_sockaddr, parse_address
 from proxy.sip.message import parse
 from proxy.sip.scanner import datagram_call_id_hash
-from workers.runtime.internal_messages import find_call_owner
+from workers.runtime.internal_messages import worker_index_for_call
 
 if TYPE_CHECKING:
     from proxy.core.proxy_core import ProxyCore
     from workers.runtime.child import ChildProcessContext
 
 EXPIRY_SWEEP_INTERVAL_S: Final = 10.0
-MAX_SYNC_WAIT_S: Final = 10.0  # a node whose peers are down may never become synced
+MAX_CLUSTER_SYNC_WAIT_S: Final = 10.0  # a node whose peers are down may never become synced
 
 
 class StoredRequestRecovery:
@@ -41,28 +41,30 @@ class StoredRequestRecovery:
     """
 
     def __init__(
-        self, child: ChildProcessContext, core: ProxyCore, request_store: RequestStore
+        self, process_context: ChildProcessContext, core: ProxyCore, request_store: RequestStore
     ) -> None:
-        self.child = child
+        self.process_context = process_context
         self.core = core
         self.request_store = request_store
-        self.cluster_state = child.tables.cluster
-        self.sharing_tag = child.config.location.sharing_tag.encode()
+        self.cluster_state = process_context.tables.cluster
+        self.sharing_tag = process_context.config.location.sharing_tag.encode()
         self.last_expiry_sweep_at = 0.0
         self.cluster_sync_deadline = 0.0  # until then, a node that is not synced resumes nothing
         self.is_waiting_for_cluster_sync = False
         self.virtual_ip_watcher: VirtualIpWatcher | None = None
         if self.cluster_state is not None:
-            addresses = _virtual_ips(child)
+            addresses = _virtual_ips(process_context)
             self.virtual_ip_watcher = VirtualIpWatcher(
-                core, self.cluster_state, addresses, self._on_tag_change
+                core, self.cluster_state, addresses, self._on_sharing_tag_change
             )
         self.call_takeover: CallTakeover | None = None
         if CallTracker in core.worker.features:
             core.worker.features[CallTracker].bridge_manager.resume_transfer = partial(
                 resume_transfer, core
             )
-            self.call_takeover = CallTakeover(core, request_store.pid, self._handles_call)
+            self.call_takeover = CallTakeover(
+                core, request_store.pid, self._is_call_owned_by_this_worker
+            )
             self.call_takeover.virtual_ip_watcher = self.virtual_ip_watcher
 
     def tick(self, now: float = 0.0) -> None:
@@ -72,7 +74,7 @@ class StoredRequestRecovery:
         if self.virtual_ip_watcher is not None:
             self.virtual_ip_watcher.poll()
             if self.is_waiting_for_cluster_sync:
-                self._on_tag_change()
+                self._on_sharing_tag_change()
             if self.call_takeover is not None:
                 self.call_takeover.tick()
         if self.core.worker.now >= self.last_expiry_sweep_at + EXPIRY_SWEEP_INTERVAL_S:
@@ -86,16 +88,16 @@ class StoredRequestRecovery:
         Each worker takes those whose Call-ID it owns.
         """
         self.core.worker.set_time(time.monotonic(), time.time_ns() // 1_000_000)
-        self.cluster_sync_deadline = self.core.worker.now + MAX_SYNC_WAIT_S
-        self._on_tag_change()
+        self.cluster_sync_deadline = self.core.worker.now + MAX_CLUSTER_SYNC_WAIT_S
+        self._on_sharing_tag_change()
 
-    def _on_tag_change(self) -> None:
+    def _on_sharing_tag_change(self) -> None:
         """Resume the requests left by a failed node after a sharing tag has changed. After a
         restart, wait until this node's replicated data is in sync.
         """
         page = self.cluster_state
         is_synced = page is None or all(
-            page.is_synced(cluster.id) for cluster in self.child.config.cluster.clusters
+            page.is_synced(cluster.id) for cluster in self.process_context.config.cluster.clusters
         )
         self.is_waiting_for_cluster_sync = (
             not is_synced and self.core.worker.now < self.cluster_sync_deadline
@@ -107,22 +109,26 @@ class StoredRequestRecovery:
         for row in (
             self.request_store.list_stored_requests() if self.request_store.table.count else ()
         ):
-            if self._is_orphaned(row) and self._handles_call(datagram_call_id_hash(row.data)):
+            if self._is_orphaned(row) and self._is_call_owned_by_this_worker(
+                datagram_call_id_hash(row.data)
+            ):
                 try:
                     request, source = parse(row.data), address_from_sockaddr(row.sockaddr)
-                    until = self.request_store.stored_until(stored_request_key(request))
+                    until = self.request_store.stored_request_expiry(stored_request_key(request))
                     resume_stored_request(self.core, request, source, row.listener, until)
                 except Exception as error:  # noqa: BLE001 - one request must not cost the others
                     self.core.log_internal_error(error)
 
-    def _handles_call(self, call_id_hash: int) -> bool:
-        return find_call_owner(self.child, call_id_hash) == self.child.index
+    def _is_call_owned_by_this_worker(self, call_id_hash: int) -> bool:
+        return (
+            worker_index_for_call(self.process_context, call_id_hash) == self.process_context.index
+        )
 
     def _is_orphaned(self, row: StoredRequest) -> bool:
         """Return True if this node is responsible for a stored request and no other running worker
         of this node is handling it.
         """
-        is_own_node = row.owner_node == self.child.config.node.id
+        is_own_node = row.owner_node == self.process_context.config.node.id
         if self.cluster_state is None:
             is_responsible = is_own_node
         else:
@@ -133,7 +139,7 @@ class StoredRequestRecovery:
     def _expiry_cutoffs(self) -> BindingExpiryCutoffs:
         now = int(time.time())
         if self.cluster_state is None:
-            return standalone_expiry_cutoffs(self.child.config.node.id, now)
+            return standalone_expiry_cutoffs(self.process_context.config.node.id, now)
         node, grace, before = self.cluster_state.expiry_cutoffs(self.sharing_tag)
         return BindingExpiryCutoffs(node, now, grace, before)
 

@@ -31,14 +31,14 @@ from proxy.core.next_hop.locate import (
     NextHop,
     NextHopLookup,
     NextHopResult,
+    address_if_ip_literal,
     hop_address_if_ip_literal,
     is_dns_name,
-    literal_address,
     locate_sip_server,
     static_addresses,
 )
 from proxy.errors import ConfigError
-from proxy.limits.measures import SLOW_THRESHOLD_US
+from proxy.limits.measures import SLOW_OPERATION_THRESHOLD_US
 from workers.settings.hosts_file import HOSTS_FILE, read_hosts_file
 
 DNS_PORT = 53
@@ -46,7 +46,7 @@ DEFAULT_TTL_S = 60  # c-ares does not report a TTL for every record type
 NO_SOCKET = -1
 MAX_SEARCH_DOMAINS = 16  # maximum search domains tried for a short name
 FILE_CHECK_INTERVAL_S = 1.0  # interval between checks for file changes
-SLOW_QUERY_S = SLOW_THRESHOLD_US / 1_000_000
+SLOW_QUERY_THRESHOLD_S = SLOW_OPERATION_THRESHOLD_US / 1_000_000
 _CARES_QUERY_TYPES = {
     "A": pycares.QUERY_TYPE_A,
     "AAAA": pycares.QUERY_TYPE_AAAA,
@@ -62,11 +62,20 @@ SocketWatcher = Callable[[int, bool, bool], object]
 class _ActiveLookup:
     """State of one RFC 3263 lookup in progress: its callbacks and pending DNS answers."""
 
-    __slots__ = ("callbacks", "deadline", "hop", "lookup_steps", "pending_query_count", "results")
+    __slots__ = (
+        "callbacks",
+        "deadline",
+        "hop",
+        "pending_query_count",
+        "results",
+        "rfc3263_lookup_generator",
+    )
 
-    def __init__(self, hop: NextHop, lookup_steps: NextHopLookup, deadline: float) -> None:
+    def __init__(
+        self, hop: NextHop, rfc3263_lookup_generator: NextHopLookup, deadline: float
+    ) -> None:
         self.hop = hop
-        self.lookup_steps = lookup_steps
+        self.rfc3263_lookup_generator = rfc3263_lookup_generator
         self.deadline = deadline
         self.callbacks: list[LookupCallback] = []
         self.results: list[DnsResult] = []
@@ -127,7 +136,7 @@ class DnsResolver:
         self._max_outstanding_queries = outstanding
         self._address_families = tuple(families)
         self._transports = tuple(transports)
-        self._on_socket = on_socket
+        self._socket_watch_callback = on_socket
         self._hosts_file = WatchedFile(hosts_file)
         self._hosts = read_hosts_file(hosts_file)
         self._nameservers_file = WatchedFile(servers_file)
@@ -137,11 +146,11 @@ class DnsResolver:
         self._random_fraction = random_float
         self._cache = DnsCache() if cache is None else cache
         self._cares_channel: Any = None
-        self._channel_opened_at = 0.0
+        self._cares_channel_opened_at = 0.0
         self._is_closed = False
         self._watched_fds: dict[int, tuple[bool, bool]] = {}
         self.active_lookups: dict[NextHop, _ActiveLookup] = {}
-        self.lookups_by_query: dict[DnsQuery, list[tuple[_ActiveLookup, int]]] = {}
+        self.waiting_lookups_by_dns_query: dict[DnsQuery, list[tuple[_ActiveLookup, int]]] = {}
         self._undelivered_results: deque[tuple[DnsQuery, Any, int | None]] = deque()
         self._query_sent_at: dict[DnsQuery, float] = {}
         self.query_count = 0
@@ -152,7 +161,7 @@ class DnsResolver:
     @property
     def outstanding_query_count(self) -> int:
         """The number of DNS queries that are awaiting a response."""
-        return len(self.lookups_by_query)
+        return len(self.waiting_lookups_by_dns_query)
 
     def sockets_to_watch(self) -> dict[int, tuple[bool, bool]]:
         """Return the sockets to watch, as descriptor -> (readable, writable)."""
@@ -173,7 +182,7 @@ class DnsResolver:
         if listed:
             callback(NextHopResult(static_addresses(hop, listed)))
             return
-        self._resolve_first_existing(
+        self._resolve_first_existing_host(
             [NextHop(name, port, transport) for name in self._candidate_names(host)], callback
         )
 
@@ -190,7 +199,7 @@ class DnsResolver:
         longer = [name + b"." + domain for domain in self._search_list.domains]
         return [name, *longer] if dots else [*longer, name]
 
-    def _resolve_first_existing(self, hops: list[NextHop], callback: LookupCallback) -> None:
+    def _resolve_first_existing_host(self, hops: list[NextHop], callback: LookupCallback) -> None:
         """Resolve the first of several candidate host names that exists in DNS.
 
         The candidates in `hops` are tried in order, and `callback` gets the result.
@@ -198,7 +207,7 @@ class DnsResolver:
 
         def found(result: NextHopResult) -> None:
             if result.failure_reason == NO_SUCH_HOST:
-                self._resolve_first_existing(hops[1:], callback)
+                self._resolve_first_existing_host(hops[1:], callback)
             else:
                 callback(result)
 
@@ -220,7 +229,9 @@ class DnsResolver:
         lookup.callbacks.append(callback)
         self.active_lookups[hop] = lookup
         self._advance_lookup(
-            lookup, None, may_query=len(self.lookups_by_query) < self._max_outstanding_queries
+            lookup,
+            None,
+            may_query=len(self.waiting_lookups_by_dns_query) < self._max_outstanding_queries,
         )
         self._deliver_results()
 
@@ -240,7 +251,7 @@ class DnsResolver:
         now = self._clock()
         late = [lookup for lookup in self.active_lookups.values() if lookup.deadline <= now]
         for lookup in late:
-            lookup.lookup_steps.close()
+            lookup.rfc3263_lookup_generator.close()
             self._finish_lookup(lookup, NextHopResult((), DNS_TIMEOUT))
 
     def close(self) -> None:
@@ -251,11 +262,11 @@ class DnsResolver:
         """
         self._is_closed = True
         for lookup in list(self.active_lookups.values()):
-            lookup.lookup_steps.close()
+            lookup.rfc3263_lookup_generator.close()
             self._finish_lookup(lookup, NextHopResult((), RESOLVER_CLOSED))
-        self.lookups_by_query.clear()
+        self.waiting_lookups_by_dns_query.clear()
         self._query_sent_at.clear()
-        self._close_channel()
+        self._close_cares_channel()
 
     def _advance_lookup(
         self, lookup: _ActiveLookup, results: tuple[DnsResult, ...] | None, may_query: bool = True
@@ -266,9 +277,9 @@ class DnsResolver:
         while True:
             try:
                 queries = (
-                    next(lookup.lookup_steps)
+                    next(lookup.rfc3263_lookup_generator)
                     if results is None
-                    else lookup.lookup_steps.send(results)
+                    else lookup.rfc3263_lookup_generator.send(results)
                 )
             except StopIteration as end:
                 self._finish_lookup(lookup, end.value)
@@ -292,11 +303,11 @@ class DnsResolver:
                 lookup.results[index] = known
                 continue
             lookup.pending_query_count += 1
-            waiting = self.lookups_by_query.get(query)
+            waiting = self.waiting_lookups_by_dns_query.get(query)
             if waiting is not None:
                 waiting.append((lookup, index))
                 continue
-            self.lookups_by_query[query] = [(lookup, index)]
+            self.waiting_lookups_by_dns_query[query] = [(lookup, index)]
             self._send_query(query)
 
     def _send_query(self, query: DnsQuery) -> None:
@@ -304,9 +315,9 @@ class DnsResolver:
         now = self._query_sent_at[query] = self._clock()
         has_others = not self._nameservers and self._nameservers_file.has_changed(now)
         # c-ares caches negative results for a fixed hour, so reopen the channel to clear them.
-        if has_others or now - self._channel_opened_at >= self._cache.negative_ttl:
-            self._close_channel()
-            for lookup in self.lookups_by_query:  # includes this query
+        if has_others or now - self._cares_channel_opened_at >= self._cache.negative_ttl:
+            self._close_cares_channel()
+            for lookup in self.waiting_lookups_by_dns_query:  # includes this query
                 self._submit_query(lookup)
         else:
             self._submit_query(query)
@@ -317,13 +328,13 @@ class DnsResolver:
             self._undelivered_results.append((query, result, error))
 
         if self._cares_channel is None:
-            self._cares_channel = self._open_channel()
-            self._channel_opened_at = self._clock()
+            self._cares_channel = self._open_cares_channel()
+            self._cares_channel_opened_at = self._clock()
         self._cares_channel.query(
             query.name.decode("ascii"), _CARES_QUERY_TYPES[query.record_type], arrived
         )
 
-    def _close_channel(self) -> None:
+    def _close_cares_channel(self) -> None:
         """Close the c-ares channel and its sockets, leaving open queries without a result."""
         channel, self._cares_channel = self._cares_channel, None
         if channel is None:
@@ -335,7 +346,7 @@ class DnsResolver:
             self._on_socket_state_change(fd, False, False)
         channel.close()
 
-    def _open_channel(self) -> Any:
+    def _open_cares_channel(self) -> Any:
         return pycares.Channel(
             timeout=self._query_timeout_s,
             tries=self._tries_per_query,
@@ -351,8 +362,8 @@ class DnsResolver:
             self._watched_fds[fd] = (bool(readable), bool(writable))
         elif self._watched_fds.pop(fd, None) is None:
             return
-        if self._on_socket is not None:
-            self._on_socket(fd, bool(readable), bool(writable))
+        if self._socket_watch_callback is not None:
+            self._socket_watch_callback(fd, bool(readable), bool(writable))
 
     def _deliver_results(self) -> None:
         """Pass the results reported by c-ares to the lookups that are waiting for them."""
@@ -360,10 +371,12 @@ class DnsResolver:
             query, result, error = self._undelivered_results.popleft()
             answer = make_dns_result(query.record_type, result, error)
             now = self._clock()
-            self.slow_query_count += now - self._query_sent_at.pop(query, now) > SLOW_QUERY_S
+            self.slow_query_count += (
+                now - self._query_sent_at.pop(query, now) > SLOW_QUERY_THRESHOLD_S
+            )
             self.failure_count += answer.failed
             self._cache.put(query, answer, now)
-            for lookup, index in self.lookups_by_query.pop(query, ()):
+            for lookup, index in self.waiting_lookups_by_dns_query.pop(query, ()):
                 if self.active_lookups.get(lookup.hop) is not lookup:
                     continue  # this lookup has timed out
                 lookup.results[index] = answer
@@ -450,7 +463,7 @@ def parse_nameservers(nameservers: Iterable[str]) -> tuple[list[str], int]:
     errors: list[str] = []
     for text in nameservers:
         host, port = _split_port(text)
-        address = literal_address(host.encode("ascii", "replace"), port) if port else None
+        address = address_if_ip_literal(host.encode("ascii", "replace"), port) if port else None
         if address is None:
             errors.append(f"{text!r} is not the address of a name server")
         else:

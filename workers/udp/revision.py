@@ -48,19 +48,21 @@ class WorkerConfigRevision:
     then installs them.
     """
 
-    def __init__(self, child: ChildProcessContext, policy_script: RoutingScript) -> None:
-        self.child = child
+    def __init__(self, process_context: ChildProcessContext, policy_script: RoutingScript) -> None:
+        self.process_context = process_context
         self.policy_script = policy_script
-        self.server_identity = build_server_identity(child)
-        self.registrar_rules = build_registrar_rules(child)
-        counters = child.tables.process_table.counters(child.process_row)
-        self.rate_limiter = build_rate_limiter(child.config, child.tables.pipes, counters)
-        self.ban_manager = create_ban_manager(child)
-        self.flood_guard = create_flood_guard(child, self.ban_manager)
+        self.server_identity = build_server_identity(process_context)
+        self.registrar_rules = build_registrar_rules(process_context)
+        counters = process_context.tables.process_table.counters(process_context.process_row)
+        self.rate_limiter = build_rate_limiter(
+            process_context.config, process_context.tables.pipes, counters
+        )
+        self.ban_manager = create_ban_manager(process_context)
+        self.flood_guard = create_flood_guard(process_context, self.ban_manager)
 
     def apply(self, worker: WorkerContext, loop: WorkerEventLoop) -> None:
         """Install this revision's settings and policy hooks in a worker and its event loop."""
-        child, config = self.child, self.child.config
+        child, config = self.process_context, self.process_context.config
         worker.identity, worker.registrar.rules = self.server_identity, self.registrar_rules
         worker.features[Ratelimit] = self.rate_limiter
         apply_stir_settings(config.stir, worker, child.secret)
@@ -86,8 +88,8 @@ class WorkerConfigRevision:
         siblings = setup_anycast_router(child, worker, loop.sockets[0].anycast_router)
         for sock in loop.sockets:
             sock.anycast_router = siblings
-        if worker.dialogs is not None:
-            worker.dialogs.store.rules = dialog_rules_from_config(child)
+        if worker.dialog_tracker is not None:
+            worker.dialog_tracker.store.rules = dialog_rules_from_config(child)
         apply_auth_settings(child, worker)
 
 

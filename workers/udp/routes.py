@@ -13,7 +13,7 @@ import time
 from collections.abc import Callable, Mapping, Sequence
 from typing import Final, NamedTuple
 
-from proxy.constants import FIRST_STREAM_LISTENER
+from proxy.constants import FIRST_STREAM_LISTENER_ID
 from proxy.sip.address import Address
 from workers.system.kernel_addresses import (
     NETLINK_ROUTE,
@@ -33,8 +33,9 @@ _NETLINK_HEADER: Final = struct.Struct("=IHHII")
 _RTMSG: Final = struct.Struct("=BBBBBBBBI")
 NETLINK_BUFFER_BYTES: Final = 4_096
 
-ROUTE_CACHE_S: Final = 10.0  # cache lifetime; routes rarely change, and changes are not monitored
-MAX_CACHED_ROUTES: Final = 10_000
+# cache lifetime; routes rarely change, and changes are not monitored
+KERNEL_ROUTE_CACHE_TTL_S: Final = 10.0
+MAX_CACHED_KERNEL_ROUTES: Final = 10_000
 
 IpAddress = ipaddress.IPv4Address | ipaddress.IPv6Address
 
@@ -64,28 +65,31 @@ class ListenerSelector:
         self._listener_hosts = {
             number: _parse_ip_address(address.host) for number, address in listeners.items()
         }
-        self._query_route = query_route
+        self._query_kernel_route = query_route
         self._read_local_addresses = own_addresses
         self._clock = clock
         self._local_addresses = LocalAddressTable()
-        self._listener_mask_cache: dict[bytes, int] = {}
+        self._listener_bitmask_by_destination: dict[bytes, int] = {}
         self._cache_expires_at = 0.0
 
     def __call__(self, address: Address) -> int:
         """Return the bitmask of the listeners that can reach `address`, with caching."""
         now = self._clock()
-        if now >= self._cache_expires_at or len(self._listener_mask_cache) >= MAX_CACHED_ROUTES:
+        if (
+            now >= self._cache_expires_at
+            or len(self._listener_bitmask_by_destination) >= MAX_CACHED_KERNEL_ROUTES
+        ):
             self._local_addresses = self._read_local_addresses()
-            self._listener_mask_cache.clear()
-            self._cache_expires_at = now + ROUTE_CACHE_S
-        found = self._listener_mask_cache.get(address.host)
+            self._listener_bitmask_by_destination.clear()
+            self._cache_expires_at = now + KERNEL_ROUTE_CACHE_TTL_S
+        found = self._listener_bitmask_by_destination.get(address.host)
         if found is None:
-            found = self._listener_mask_cache[address.host] = self._listeners_on_route(
-                self._query_route(address.host)
+            found = self._listener_bitmask_by_destination[address.host] = (
+                self._listeners_for_kernel_route(self._query_kernel_route(address.host))
             )
         return found
 
-    def _listeners_on_route(self, route: KernelRoute) -> int:
+    def _listeners_for_kernel_route(self, route: KernelRoute) -> int:
         local_addresses = self._local_addresses
         here = [
             number
@@ -170,7 +174,7 @@ def create_listener_selector(
 
     Return None if no address family has more than one listener IP address, so there is no choice.
     """
-    ours = dict([*enumerate(listeners), *enumerate(streams, FIRST_STREAM_LISTENER)])
+    ours = dict([*enumerate(listeners), *enumerate(streams, FIRST_STREAM_LISTENER_ID)])
     v4 = {listener.host for listener in ours.values() if not listener.is_v6}
     v6 = {listener.host for listener in ours.values() if listener.is_v6}
     if len(v4) < 2 and len(v6) < 2:

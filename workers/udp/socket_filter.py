@@ -13,7 +13,12 @@ from collections.abc import Callable, Sequence
 from typing import TYPE_CHECKING, Final
 
 from proxy.limits.counters import SHED_UNREAD
-from proxy.limits.overload import HASH_MULTIPLIER, HASHED_PREFIX_BYTES, REFRESH, LoadShedder
+from proxy.limits.overload import (
+    HASH_MULTIPLIER,
+    HASHED_MESSAGE_PREFIX_BYTES,
+    KIND_REGISTER_REFRESH,
+    LoadShedder,
+)
 from proxy.shm.process_table import Counters
 from workers.system import bpf
 
@@ -23,9 +28,10 @@ if TYPE_CHECKING:
 
 ACCEPT_PACKET: Final = 0xFFFFFFFF
 UDP_PAYLOAD_OFFSET: Final = 8  # offset after the UDP header
-REGISTER_METHOD_WORDS: Final = tuple(map(bpf.bpf_word, (b"REGI", b"STER")))
+REGISTER_METHOD_BPF_WORDS: Final = tuple(map(bpf.bpf_word, (b"REGI", b"STER")))
 FILTER_UPDATE_INTERVAL_S: Final = 0.1
-MIN_FILTER_THRESHOLD: Final = 1_024  # out of 65,536; below this the filter costs more than it saves
+# out of 65,536; below this the filter costs more than it saves
+MIN_DROP_THRESHOLD_FOR_BPF_FILTER: Final = 1_024
 
 
 def build_shedding_filter(salt: int, drop_threshold: int) -> list[bpf.Instruction]:
@@ -37,17 +43,17 @@ def build_shedding_filter(salt: int, drop_threshold: int) -> list[bpf.Instructio
     accept = (bpf.RETURN, 0, 0, ACCEPT_PACKET)
     code: list[bpf.Instruction] = [
         (bpf.LOAD_LENGTH, 0, 0, 0),
-        (bpf.JUMP_IF_AT_LEAST, 1, 0, UDP_PAYLOAD_OFFSET + HASHED_PREFIX_BYTES),
+        (bpf.JUMP_IF_AT_LEAST, 1, 0, UDP_PAYLOAD_OFFSET + HASHED_MESSAGE_PREFIX_BYTES),
         accept,
     ]
-    for index, part in enumerate(REGISTER_METHOD_WORDS):
+    for index, part in enumerate(REGISTER_METHOD_BPF_WORDS):
         code += [
             (bpf.LOAD, 0, 0, UDP_PAYLOAD_OFFSET + 4 * index),
             (bpf.JUMP_IF_EQUAL, 1, 0, part),
             accept,
         ]
     code.append((bpf.SET_INDEX, 0, 0, salt))
-    for at in range(UDP_PAYLOAD_OFFSET, UDP_PAYLOAD_OFFSET + HASHED_PREFIX_BYTES, 4):
+    for at in range(UDP_PAYLOAD_OFFSET, UDP_PAYLOAD_OFFSET + HASHED_MESSAGE_PREFIX_BYTES, 4):
         code += [
             (bpf.LOAD, 0, 0, at),
             (bpf.XOR_INDEX, 0, 0, 0),
@@ -99,10 +105,10 @@ class LoadSheddingSocketFilter:
         counters: Counters,
         log: Log,
     ) -> None:
-        self._shedder = shedder
+        self._load_shedder = shedder
         self._counters = counters
         self._log = log
-        self._get_read_sockets = reading
+        self._get_sockets_being_read = reading
         self._updated_at = 0.0
         self._drop_threshold = 0  # threshold of the attached filters
         self._last_drop_count = 0
@@ -115,19 +121,24 @@ class LoadSheddingSocketFilter:
             return
         self._updated_at = now
         self._count_filtered_drops()
-        shedder = self._shedder
-        drop_threshold = int(shedder.shedding_threshold(REFRESH) * shedder.silent_drop_fraction)
-        if drop_threshold < MIN_FILTER_THRESHOLD:
-            if self._drop_threshold or self._get_read_sockets() is not self._unfiltered_sockets:
+        shedder = self._load_shedder
+        drop_threshold = int(
+            shedder.shedding_threshold(KIND_REGISTER_REFRESH) * shedder.silent_drop_fraction
+        )
+        if drop_threshold < MIN_DROP_THRESHOLD_FOR_BPF_FILTER:
+            if (
+                self._drop_threshold
+                or self._get_sockets_being_read() is not self._unfiltered_sockets
+            ):
                 self.remove_filters()
-        elif abs(drop_threshold - self._drop_threshold) >= MIN_FILTER_THRESHOLD:
+        elif abs(drop_threshold - self._drop_threshold) >= MIN_DROP_THRESHOLD_FOR_BPF_FILTER:
             self._attach_filters(drop_threshold)
 
     def remove_filters(self) -> None:
         """Remove all filters, including any left by a previous reader of these sockets."""
         self._count_filtered_drops()
         self._drop_threshold = 0
-        self._unfiltered_sockets = self._get_read_sockets()
+        self._unfiltered_sockets = self._get_sockets_being_read()
         for unfiltered_socket in self._unfiltered_sockets:
             detach_socket_filter(unfiltered_socket.fd)
 
@@ -135,9 +146,9 @@ class LoadSheddingSocketFilter:
         if not self._drop_threshold:
             self._last_drop_count = self._kernel_drop_total()
         self._drop_threshold = drop_threshold
-        code = build_shedding_filter(self._shedder.hash_salt, drop_threshold)
+        code = build_shedding_filter(self._load_shedder.hash_salt, drop_threshold)
         try:
-            for socket in self._get_read_sockets():
+            for socket in self._get_sockets_being_read():
                 attach_socket_filter(socket.fd, code)
         except OSError as error:  # the worker then drops them itself, as time allows
             self._log.warning("cannot attach overload filter", reason=error)
@@ -146,8 +157,8 @@ class LoadSheddingSocketFilter:
         if self._drop_threshold:
             before, self._last_drop_count = self._last_drop_count, self._kernel_drop_total()
             unread = max(self._last_drop_count - before, 0)  # the worker may now read fewer sockets
-            self._shedder.count_kernel_drops(unread)
+            self._load_shedder.count_kernel_drops(unread)
             self._counters.add(SHED_UNREAD, unread)
 
     def _kernel_drop_total(self) -> int:
-        return sum(socket.kernel_drop_count() for socket in self._get_read_sockets())
+        return sum(socket.kernel_drop_count() for socket in self._get_sockets_being_read())

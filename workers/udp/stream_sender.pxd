@@ -7,7 +7,7 @@ from proxy.sip.address cimport Address
 from proxy.streams.header_scan cimport is_response
 from workers.system.wakeups cimport wake_inbox_owners
 
-cdef int PROCESS_STATE_OPEN
+cdef int STREAMS_PROCESS_ACCEPTING
 
 
 @cython.final

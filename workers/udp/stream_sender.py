@@ -19,7 +19,7 @@ from workers.system.wakeups import wake_inbox_owners
 if TYPE_CHECKING:
     from workers.tables.streams import StreamTables
 
-PROCESS_STATE_OPEN = states.PROCESS_ACCEPTING
+STREAMS_PROCESS_ACCEPTING = states.STREAMS_PROCESS_ACCEPTING
 TRANSPORT_ERROR = int(Stimulus.TRANSPORT_ERROR)
 
 
@@ -111,7 +111,9 @@ class StreamSender:
         The choice is stable, so that one connection is reused.
         """
         tables: list[FlowTable] = self.flow_tables.tables
-        taking = [table.process_index for table in tables if table.state == PROCESS_STATE_OPEN]
+        taking = [
+            table.process_index for table in tables if table.state == STREAMS_PROCESS_ACCEPTING
+        ]
         return taking[hash(address.sockaddr) % len(taking)] if taking else -1
 
 

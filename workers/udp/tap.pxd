@@ -5,8 +5,9 @@ from proxy.shm.process_table cimport Counters
 from proxy.sip.address cimport Address
 from proxy.tracing.selection cimport TraceSelector
 
-cdef int MIN_SIP_FIRST_BYTE, INTERNAL_LISTENER, OUTGOING_FLAG, TRACE_DROPS_COUNTER
-cdef long long SECOND_NS, TIMESTAMP_STEP_NS
+cdef int LOWEST_FIRST_BYTE_OF_SIP_MESSAGE, INTERNAL_MESSAGE_LISTENER_ID, OUTGOING_MESSAGE_FLAG
+cdef int TRACE_DROPS_COUNTER
+cdef long long SECOND_NS, MIN_TIMESTAMP_INCREMENT_NS
 
 @cython.final
 cdef class TraceTap:

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import time
 
-from proxy.constants import INTERNAL_LISTENER
+from proxy.constants import INTERNAL_MESSAGE_LISTENER_ID
 from proxy.limits import counters as ids
 from proxy.shm.inbox import Inbox
 from proxy.shm.process_table import Counters
@@ -13,10 +13,10 @@ from proxy.tracing import traces
 from proxy.tracing.selection import TraceSelector
 from proxy.transaction.layer import Transaction
 
-OUTGOING_FLAG = traces.OUTGOING_FLAG
+OUTGOING_MESSAGE_FLAG = traces.OUTGOING_MESSAGE_FLAG
 TRACE_DROPS_COUNTER = ids.TRACE_DROPS
-MIN_SIP_FIRST_BYTE = ord("A")  # below it: keep-alives, STUN
-TIMESTAMP_STEP_NS = 1_000
+LOWEST_FIRST_BYTE_OF_SIP_MESSAGE = ord("A")  # below it: keep-alives, STUN
+MIN_TIMESTAMP_INCREMENT_NS = 1_000
 SECOND_NS = 1_000_000_000
 
 
@@ -46,7 +46,11 @@ class TraceTap:
         """
         dropped = 0
         for listener, sockaddr, received_ns, data in batch:
-            if listener == INTERNAL_LISTENER or len(data) == 0 or data[0] < MIN_SIP_FIRST_BYTE:
+            if (
+                listener == INTERNAL_MESSAGE_LISTENER_ID
+                or len(data) == 0
+                or data[0] < LOWEST_FIRST_BYTE_OF_SIP_MESSAGE
+            ):
                 continue
             trace_mask = self.trace_selector.matching_trace_mask(data, sockaddr)
             if trace_mask == 0 or received_ns == 0:
@@ -62,13 +66,13 @@ class TraceTap:
         dropped = 0
         now_ns = time.time_ns()
         for data, address, listener, _ in outbox:
-            if data[0] < MIN_SIP_FIRST_BYTE:
+            if data[0] < LOWEST_FIRST_BYTE_OF_SIP_MESSAGE:
                 continue
             trace_mask = self.trace_selector.matching_trace_mask(data, address.sockaddr)
             if trace_mask == 0:
                 continue
             if dropped or not self.queue_copy_for_tracer(
-                trace_mask | OUTGOING_FLAG, listener, address.sockaddr, now_ns, data
+                trace_mask | OUTGOING_MESSAGE_FLAG, listener, address.sockaddr, now_ns, data
             ):
                 dropped += 1
         self.counters.add(TRACE_DROPS_COUNTER, dropped)
@@ -83,7 +87,7 @@ class TraceTap:
         to precede its request.
         """
         if 0 <= self.last_timestamp_ns - timestamp_ns < SECOND_NS:
-            timestamp_ns = self.last_timestamp_ns + TIMESTAMP_STEP_NS
+            timestamp_ns = self.last_timestamp_ns + MIN_TIMESTAMP_INCREMENT_NS
         self.last_timestamp_ns = timestamp_ns
         return self.tracer_inbox.push(
             trace_mask, self.listener_sockaddrs[listener] + remote_sockaddr, timestamp_ns, data

@@ -30,8 +30,10 @@ class TraceTapInstaller:
         self.active_traces, self.tracer_inbox = child.tables.traces, child.tables.traced_messages
         self.worker = worker
         self.traffic_stats = traffic_stats
-        self.applied_traces_version: tuple[int, ServerIdentity | None] = (0, None)
-        worker.internal_messages[int(InternalMessage.TRACES_CHANGED)] = self._on_traces_changed
+        self.applied_trace_list_version: tuple[int, ServerIdentity | None] = (0, None)
+        worker.internal_message_handlers[int(InternalMessage.TRACES_CHANGED)] = (
+            self._on_traces_changed
+        )
 
     def _on_traces_changed(self, data: bytes) -> None:
         """Handle the notification from the tracer process that a SIP trace has started or ended."""
@@ -43,16 +45,16 @@ class TraceTapInstaller:
         The `TraceTap` is rebuilt only if the active traces or the listeners have changed.
         """
         identity = self.worker.identity
-        if self.applied_traces_version == (self.active_traces.change_serial, identity):
+        if self.applied_trace_list_version == (self.active_traces.write_count, identity):
             return
-        self.applied_traces_version = (self.active_traces.change_serial, identity)
+        self.applied_trace_list_version = (self.active_traces.write_count, identity)
         traces, before = decode_traces(self.active_traces.read()), self.traffic_stats.tap
         if not traces:
             self.traffic_stats.tap = None
             return
         selection = TraceSelector(traces)
         if before is not None:
-            selection.inherit_followed_calls(before.trace_selector)
+            selection.inherit_traced_calls(before.trace_selector)
         own = tuple(
             listener.sockaddr[: 28 if listener.is_v6 else 16] for listener in identity.listeners
         )

@@ -4,15 +4,15 @@ from workers.udp.tap cimport TraceTap
 
 ctypedef const unsigned char *Bytes
 
-cdef int INTERNAL_LISTENER
-cdef int RECEIVED_METHOD_COLUMN_BASE, SENT_METHOD_COLUMN_BASE, RECEIVED_STATUS_COLUMN_BASE
-cdef int SENT_STATUS_COLUMN_BASE
+cdef int INTERNAL_MESSAGE_LISTENER_ID
+cdef int RECEIVED_METHOD_COUNTER_OFFSET, SENT_METHOD_COUNTER_OFFSET, RECEIVED_STATUS_COUNTER_OFFSET
+cdef int SENT_STATUS_COUNTER_OFFSET
 cdef int QUEUE_TIME_COLUMN
 cdef int PROCESSING_TIME_COLUMN
-cdef int MESSAGE_CLASS_COUNT, HISTOGRAM_COLUMNS, BUCKET_COUNT, OTHER_METHOD_INDEX
-cdef int OTHER_REQUEST_CLASS
-cdef int RESPONSE_MESSAGE_CLASS, BYTE_VALUE_COUNT
-cdef int MAX_METHOD_BYTES
+cdef int MESSAGE_CLASS_COUNT, COLUMNS_PER_HISTOGRAM, HISTOGRAM_BUCKET_COUNT, OTHER_METHOD_INDEX
+cdef int OTHER_REQUEST_MESSAGE_CLASS
+cdef int RESPONSE_MESSAGE_CLASS, POSSIBLE_BYTE_VALUES
+cdef int MAX_METHOD_NAME_BYTES
 cdef int FIRST_OF[256]
 cdef int FIRST[14]
 cdef int SECOND[14]
@@ -32,7 +32,7 @@ cpdef int histogram_bucket(long long time_us) except -1
 cdef class TrafficStats:
     cdef readonly Counters counters
     cdef public TraceTap tap
-    cdef int received_per_message_class[5]
+    cdef int received_count_by_message_class[5]
     @cython.locals(listener=int, data=bytes, code=int, method=int)
     cpdef count_received(self, list batch)
     @cython.locals(pong="long long")

@@ -8,45 +8,50 @@ from __future__ import annotations
 
 import cython
 
-from proxy.constants import INTERNAL_LISTENER
+from proxy.constants import INTERNAL_MESSAGE_LISTENER_ID
 from proxy.limits import measures
 from proxy.shm.process_table import Counters
 from proxy.sip.address import Address
 from proxy.transaction.layer import Transaction
 from workers.udp.tap import TraceTap
 
-RECEIVED_METHOD_COLUMN_BASE = measures.RECEIVED_BY_METHOD_COLUMN
-SENT_METHOD_COLUMN_BASE = measures.SENT_BY_METHOD_COLUMN
-RECEIVED_STATUS_COLUMN_BASE = measures.RECEIVED_BY_STATUS_COLUMN - measures.FIRST_STATUS_CODE
-SENT_STATUS_COLUMN_BASE = measures.SENT_BY_STATUS_COLUMN - measures.FIRST_STATUS_CODE
+RECEIVED_METHOD_COUNTER_OFFSET = measures.RECEIVED_BY_METHOD_COLUMN
+SENT_METHOD_COUNTER_OFFSET = measures.SENT_BY_METHOD_COLUMN
+RECEIVED_STATUS_COUNTER_OFFSET = measures.RECEIVED_BY_STATUS_COLUMN - measures.FIRST_STATUS_CODE
+SENT_STATUS_COUNTER_OFFSET = measures.SENT_BY_STATUS_COLUMN - measures.FIRST_STATUS_CODE
 QUEUE_TIME_COLUMN = measures.QUEUE_TIME_COLUMN
 PROCESSING_TIME_COLUMN = measures.PROCESSING_TIME_COLUMN
 MESSAGE_CLASS_COUNT = measures.MESSAGE_CLASS_COUNT
-HISTOGRAM_COLUMNS = measures.HISTOGRAM_COLUMNS
-BUCKET_COUNT = measures.BUCKET_COUNT
-OTHER_METHOD_INDEX = measures.METHOD_COUNT - 1
-OTHER_REQUEST_CLASS = measures.MESSAGE_CLASSES.index("other request")
-RESPONSE_MESSAGE_CLASS = measures.MESSAGE_CLASSES.index("response")
-MAX_METHOD_BYTES = 12  # longest method name in bytes, plus a margin
-BYTE_VALUE_COUNT = 256
+COLUMNS_PER_HISTOGRAM = measures.COLUMNS_PER_HISTOGRAM
+HISTOGRAM_BUCKET_COUNT = measures.HISTOGRAM_BUCKET_COUNT
+OTHER_METHOD_INDEX = measures.SIP_METHOD_COUNT - 1
+OTHER_REQUEST_MESSAGE_CLASS = measures.HISTOGRAM_MESSAGE_CLASSES.index("other request")
+RESPONSE_MESSAGE_CLASS = measures.HISTOGRAM_MESSAGE_CLASSES.index("response")
+MAX_METHOD_NAME_BYTES = 12  # longest method name in bytes, plus a margin
+POSSIBLE_BYTE_VALUES = 256
 if not cython.compiled:
-    FIRST_OF, LENGTH = [OTHER_METHOD_INDEX] * BYTE_VALUE_COUNT, [0] * OTHER_METHOD_INDEX
+    FIRST_OF, LENGTH = [OTHER_METHOD_INDEX] * POSSIBLE_BYTE_VALUES, [0] * OTHER_METHOD_INDEX
     FIRST, SECOND, THIRD = (
         [0] * OTHER_METHOD_INDEX,
         [0] * OTHER_METHOD_INDEX,
         [0] * OTHER_METHOD_INDEX,
     )
-    CLASS_OF, ENDS_US = [OTHER_REQUEST_CLASS] * (OTHER_METHOD_INDEX + 1), [0] * BUCKET_COUNT
-for byte in range(BYTE_VALUE_COUNT):
+    CLASS_OF, ENDS_US = (
+        [OTHER_REQUEST_MESSAGE_CLASS] * (OTHER_METHOD_INDEX + 1),
+        [0] * HISTOGRAM_BUCKET_COUNT,
+    )
+for byte in range(POSSIBLE_BYTE_VALUES):
     FIRST_OF[byte] = OTHER_METHOD_INDEX
 for place in range(OTHER_METHOD_INDEX - 1, -1, -1):
-    word = measures.METHODS[place].encode()
+    word = measures.COUNTED_SIP_METHODS[place].encode()
     FIRST_OF[word[0]], LENGTH[place] = place, len(word)
     FIRST[place], SECOND[place], THIRD[place] = word[0], word[1], word[2]
-for place, method in enumerate(measures.METHODS):
-    known = method in measures.MESSAGE_CLASSES
-    CLASS_OF[place] = measures.MESSAGE_CLASSES.index(method) if known else OTHER_REQUEST_CLASS
-for place, end_us in enumerate(measures.BUCKET_BOUNDS_US):
+for place, method in enumerate(measures.COUNTED_SIP_METHODS):
+    known = method in measures.HISTOGRAM_MESSAGE_CLASSES
+    CLASS_OF[place] = (
+        measures.HISTOGRAM_MESSAGE_CLASSES.index(method) if known else OTHER_REQUEST_MESSAGE_CLASS
+    )
+for place, end_us in enumerate(measures.HISTOGRAM_BUCKET_BOUNDS_US):
     ENDS_US[place] = end_us
 
 
@@ -56,7 +61,7 @@ def method_index(data: bytes) -> int:
     The method is recognized by its first three letters and its length.
     """
     p = data
-    if len(data) < MAX_METHOD_BYTES:
+    if len(data) < MAX_METHOD_NAME_BYTES:
         return OTHER_METHOD_INDEX
     at = FIRST_OF[p[0]]
     while at < OTHER_METHOD_INDEX and FIRST[at] == p[0]:
@@ -80,7 +85,7 @@ def status_code_of(data: bytes) -> int:
 def histogram_bucket(time_us: int) -> int:
     """Return the histogram bucket for a duration in microseconds."""
     step = 0
-    while step < BUCKET_COUNT - 1 and time_us > ENDS_US[step]:
+    while step < HISTOGRAM_BUCKET_COUNT - 1 and time_us > ENDS_US[step]:
         step += 1
     return step
 
@@ -92,9 +97,9 @@ class TrafficStats:
         self.counters = counters
         self.tap: TraceTap | None = None  # set while a trace is active
         if not cython.compiled:
-            self.received_per_message_class = [0] * MESSAGE_CLASS_COUNT
+            self.received_count_by_message_class = [0] * MESSAGE_CLASS_COUNT
         for kind in range(MESSAGE_CLASS_COUNT):
-            self.received_per_message_class[kind] = 0
+            self.received_count_by_message_class[kind] = 0
 
     def count_received(self, batch: list[tuple[int, bytes, int, bytes]]) -> None:
         """Count a batch of received SIP messages, and copy them to the tracer if a trace is
@@ -103,28 +108,28 @@ class TrafficStats:
         for listener, _, _, data in batch:
             code = status_code_of(data)
             if code:
-                self.counters.add(RECEIVED_STATUS_COLUMN_BASE + code, 1)
-                self.received_per_message_class[RESPONSE_MESSAGE_CLASS] += 1
-            elif listener != INTERNAL_LISTENER:
+                self.counters.add(RECEIVED_STATUS_COUNTER_OFFSET + code, 1)
+                self.received_count_by_message_class[RESPONSE_MESSAGE_CLASS] += 1
+            elif listener != INTERNAL_MESSAGE_LISTENER_ID:
                 method = method_index(data)
-                self.counters.add(RECEIVED_METHOD_COLUMN_BASE + method, 1)
-                self.received_per_message_class[CLASS_OF[method]] += 1
+                self.counters.add(RECEIVED_METHOD_COUNTER_OFFSET + method, 1)
+                self.received_count_by_message_class[CLASS_OF[method]] += 1
         if self.tap is not None:
             self.tap.trace_received(batch)
 
     def count_keepalive_responses(self, responses: list[int]) -> None:
         """Count NAT keepalive responses; each entry has the status code in its upper 32 bits."""
         for pong in responses:
-            self.counters.add(RECEIVED_STATUS_COLUMN_BASE + (pong >> 32), 1)
+            self.counters.add(RECEIVED_STATUS_COUNTER_OFFSET + (pong >> 32), 1)
 
     def count_sent(self, outbox: list[tuple[bytes, Address, int, Transaction | None]]) -> None:
         """Count the outgoing SIP messages, and copy them to the tracer if a trace is active."""
         for data, _, _, _ in outbox:
             code = status_code_of(data)
             if code:
-                self.counters.add(SENT_STATUS_COLUMN_BASE + code, 1)
+                self.counters.add(SENT_STATUS_COUNTER_OFFSET + code, 1)
             else:
-                self.counters.add(SENT_METHOD_COLUMN_BASE + method_index(data), 1)
+                self.counters.add(SENT_METHOD_COUNTER_OFFSET + method_index(data), 1)
         if self.tap is not None:
             self.tap.trace_sent(outbox)
 
@@ -132,12 +137,12 @@ class TrafficStats:
         """Record the queueing and total latency of the messages of the finished loop iteration."""
         total = 0
         for kind in range(MESSAGE_CLASS_COUNT):
-            count = self.received_per_message_class[kind]
+            count = self.received_count_by_message_class[kind]
             if count:
                 total += count
-                self.received_per_message_class[kind] = 0
+                self.received_count_by_message_class[kind] = 0
                 self._add_to_histogram(
-                    PROCESSING_TIME_COLUMN + kind * HISTOGRAM_COLUMNS,
+                    PROCESSING_TIME_COLUMN + kind * COLUMNS_PER_HISTOGRAM,
                     count,
                     (waited_ns + processing_ns) // 1_000,
                 )
@@ -146,4 +151,4 @@ class TrafficStats:
     def _add_to_histogram(self, first_column: int, count: int, time_us: int) -> None:
         """Add `count` observations of `time_us` to a histogram."""
         self.counters.add(first_column + histogram_bucket(time_us), count)
-        self.counters.add(first_column + BUCKET_COUNT, count * time_us)
+        self.counters.add(first_column + HISTOGRAM_BUCKET_COUNT, count * time_us)

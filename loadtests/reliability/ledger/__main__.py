@@ -38,12 +38,24 @@ from loadtests.reliability.ledger.traffic import VIRTUAL_IP, Call, Traffic
 from loadtests.results.command import Report, build_option_parser, run_and_report
 
 DEFAULT_FAULTS: Final = "calm,move,workers,kill,isolate,drain,spool,wipe,split"
+INJECTOR_BY_FAULT_NAME: Final = {
+    "calm": ProviderPair.run_without_fault,
+    "move": ProviderPair.inject_virtual_ip_move,
+    "kill": ProviderPair.inject_power_loss,
+    "workers": ProviderPair.inject_worker_crashes,
+    "drain": ProviderPair.inject_graceful_shutdown,
+    "spool": ProviderPair.inject_unwritable_cdr_file,
+    "wipe": ProviderPair.inject_disk_wipe,
+    "isolate": ProviderPair.inject_node_isolation,
+    "split": ProviderPair.inject_split_brain,
+}
 MAX_REPLICATION_LAG_S: Final = 0.2  # on a busy machine, replication can lag this much
-SOCKET_LIFETIME_S: Final = 240.0  # of a phone; longer than any call
+PHONE_SOCKET_LIFETIME_S: Final = 240.0  # of a phone; longer than any call
 CALL_DRAIN_TIMEOUT_S: Final = 120.0  # after the last fault
 MAX_PRINTED_CALL_TRACES: Final = 20  # failed calls whose messages are printed
 PHONE_NUMBERS_PER_CALL: Final = 3
-MAX_FAULT_OVERRUN_S: Final = 30.0  # beyond its planned duration, to estimate the number of users
+# beyond its planned duration, to estimate the number of users
+MAX_EXTRA_FAULT_DURATION_S: Final = 30.0
 
 
 class AgentNetwork:
@@ -66,7 +78,7 @@ class AgentNetwork:
         while not is_done():
             until = time.monotonic() + 0.5
             while (now := time.monotonic()) < until:
-                ready = self._selector.select(min(self.scheduler.next_time, until) - now)
+                ready = self._selector.select(min(self.scheduler.next_due_time, until) - now)
                 self.scheduler.run_until(time.monotonic())
                 for key, _ in ready:
                     self._receive(key.data)
@@ -82,7 +94,7 @@ class AgentNetwork:
         sock.bind(agent.address)
         self._selector.register(sock, selectors.EVENT_READ, agent)
         if agent.role == "phone":
-            self.scheduler.call_later(SOCKET_LIFETIME_S, self._close_socket, agent)
+            self.scheduler.call_later(PHONE_SOCKET_LIFETIME_S, self._close_socket, agent)
 
     def _close_socket(self, agent: Agent) -> None:
         with self._sockets.pop(agent) as sock:
@@ -106,7 +118,7 @@ class AgentNetwork:
         )
 
 
-def find_leftovers(pair: ProviderPair) -> Iterator[str]:
+def find_leftover_call_state(pair: ProviderPair) -> Iterator[str]:
     """Yield the dialogs and call counts that the nodes still have."""
     for node in pair.nodes:
         for dialog in node.ctl("dlg_list")["Dialogs"]:
@@ -149,7 +161,7 @@ def inject_faults(pair: ProviderPair, names: list[str], seconds: float) -> None:
             file=sys.stderr,
             flush=True,
         )
-        getattr(pair, f"inject_{name}")(seconds)
+        INJECTOR_BY_FAULT_NAME[name](pair, seconds)
         pair.wait_until_stable()
 
 
@@ -165,7 +177,7 @@ def place_calls(network: AgentNetwork, pair: ProviderPair, args: argparse.Namesp
     def is_finished() -> bool:
         if not all(call.has_ended for call in network.traffic.calls.values()):
             return False
-        return not audit_calls(network, pair).lacks_cdrs and not any(find_leftovers(pair))
+        return not audit_calls(network, pair).lacks_cdrs and not any(find_leftover_call_state(pair))
 
     with ThreadPoolExecutor(1) as thread:
         faults = thread.submit(inject_faults, pair, args.faults.split(","), args.seconds)
@@ -177,7 +189,7 @@ def place_calls(network: AgentNetwork, pair: ProviderPair, args: argparse.Namesp
 
 
 def run_load_test(args: argparse.Namespace, directory: Path) -> tuple[Report, bool]:
-    longest_s = (args.faults.count(",") + 1) * (args.seconds + MAX_FAULT_OVERRUN_S)
+    longest_s = (args.faults.count(",") + 1) * (args.seconds + MAX_EXTRA_FAULT_DURATION_S)
     with (
         NamespaceNetwork() as network,
         closing(ProviderPair(network, directory, args.keepalived)) as pair,
@@ -191,7 +203,7 @@ def run_load_test(args: argparse.Namespace, directory: Path) -> tuple[Report, bo
         started.result()
         place_calls(board, pair, args)
         verdict = audit_calls(board, pair)
-        problems = [*map(str, verdict.violations), *find_leftovers(pair)]
+        problems = [*map(str, verdict.violations), *find_leftover_call_state(pair)]
         problems += [
             f"bug: see the log of node {x.node_number}" for x in pair.nodes if x.count_tracebacks()
         ]
@@ -208,8 +220,8 @@ def run_load_test(args: argparse.Namespace, directory: Path) -> tuple[Report, bo
     report = {
         "calls": len(calls),
         "answered": sum(bool(call.answered_legs) for call in calls),
-        "excused": verdict.tolerated_failed_calls,
-        "superseded_cdrs": verdict.superseded_cdrs,
+        "excused": verdict.permitted_call_failure_count,
+        "superseded_cdrs": verdict.cdrs_dropped_by_merge,
         "violations": Counter(violation.text.partition(":")[0] for violation in verdict.violations),
         "problems": problems[:20],
     }

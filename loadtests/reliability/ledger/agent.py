@@ -15,7 +15,7 @@ from loadtests.reliability.ledger.scheduler import Scheduler
 DOMAIN: Final = "example.com"
 PASSWORD: Final = "ledger"
 TIMEOUT_PSEUDO_STATUS: Final = 1  # pseudo status: no final response arrived
-MAX_CHALLENGES: Final = 3
+MAX_DIGEST_CHALLENGES: Final = 3
 # Without REFER, the server carries out transfers itself.
 ALLOW_HEADER: Final = "Allow: INVITE, ACK, CANCEL, BYE, OPTIONS, NOTIFY, UPDATE\r\n"
 CHALLENGE_HEADER: Final = (
@@ -32,19 +32,19 @@ class Leg:
 
     agent: Agent
     call_id: str
-    local_party: str  # the From header of this side's requests
-    remote_party: str
-    target: str
+    from_header: str  # the From header of this side's requests
+    to_header: str
+    remote_target: str
     started_at: float
-    route: list[str] = field(default_factory=list)
+    route_set: list[str] = field(default_factory=list)
     local_cseq: int = 0
     remote_cseq: int = 0
-    status: int = 0  # of the initial INVITE
+    invite_final_status: int = 0  # of the initial INVITE
     final_response_at: float = 0.0
     acked_at: float = 0.0
     last_acked_at: float = 0.0  # later than that if the 2xx was retransmitted
     ended_at: float = 0.0
-    ended_by: str = ""  # "own BYE", "BYE", "CANCEL", "rejection" or "no ACK"
+    end_cause: str = ""  # "own BYE", "BYE", "CANCEL", "rejection" or "no ACK"
     bye_status: int = 0  # the response to its own BYE
     bye_completed_at: float = 0.0
     received_reinvite_count: int = 0  # received
@@ -55,12 +55,12 @@ class Leg:
     @property
     def is_up(self) -> bool:
         """True from the 2xx until the dialog ends."""
-        return self.status == 200 and not self.ended_at
+        return self.invite_final_status == 200 and not self.ended_at
 
     def end(self, cause: str) -> None:
         """Record the end of the leg, unless it has already ended."""
         if not self.ended_at:
-            self.ended_at, self.ended_by = self.agent.scheduler.now, cause
+            self.ended_at, self.end_cause = self.agent.scheduler.now, cause
             self.on_event("ended")
 
 
@@ -90,14 +90,14 @@ class Agent:
     ) -> None:
         self.role, self.user, self.address, self.scheduler = role, user, address, scheduler
         self.challenges_calls = False
-        self.is_dead = False
+        self.is_offline = False
         self.on_incoming_call: Callable[[Leg, Packet], object] = lambda leg, _: (
             self.send_final_response(leg, 404)
         )
         self._send = send
         self._hostport = "{}:{}".format(*address)
         self._contact = f"Contact: <sip:{user}@{self._hostport}>\r\n"
-        self._unique_ids = count(1)
+        self._unique_id_counter = count(1)
         self._client_transactions: dict[tuple[str, str], Transaction] = {}  # by branch and method
         self._server_transactions: dict[tuple[str, str], Transaction] = {}
         self._legs: dict[tuple[str, str], Leg] = {}  # by Call-ID and local tag
@@ -106,7 +106,7 @@ class Agent:
 
     def receive(self, data: bytes) -> None:
         """Process one datagram."""
-        if self.is_dead:
+        if self.is_offline:
             return
         message = Packet(data)
         if message.status:
@@ -131,8 +131,8 @@ class Agent:
     def dial(self, number: str, host: str, headers: str = "") -> Leg:
         """Send an INVITE and return the caller's leg."""
         leg = self._new_leg(f"<sip:{number}@{host}>", f"sip:{number}@{host}")
-        self._legs[leg.call_id, leg.local_party.rpartition("=")[2]] = leg
-        self.request(leg, "INVITE", partial(self._on_call_response, leg), headers)
+        self._legs[leg.call_id, leg.from_header.rpartition("=")[2]] = leg
+        self.request(leg, "INVITE", partial(self._on_invite_response, leg), headers)
         return leg
 
     def cancel(self, leg: Leg) -> None:
@@ -179,10 +179,12 @@ class Agent:
             credentials = Credentials(self.user, PASSWORD)
             if (
                 response
-                and challenge_count < MAX_CHALLENGES
+                and challenge_count < MAX_DIGEST_CHALLENGES
                 and credentials.store_challenge(response)
             ):
-                proof = credentials.authorization_header(method, leg.target, self._new_token())
+                proof = credentials.authorization_header(
+                    method, leg.remote_target, self._new_token()
+                )
                 self.request(leg, method, on_response, headers, proof, challenge_count + 1)
             else:
                 on_response(status, response)
@@ -190,12 +192,12 @@ class Agent:
         leg.local_cseq += 1
         data = self._build_request(leg, method, leg.local_cseq, headers + authorization)
         client = Transaction(Packet(data), leg, on_response=on_any_response)
-        if method == "INVITE" and not leg.status:
+        if method == "INVITE" and not leg.invite_final_status:
             leg.invite = client
         self._start_client_transaction(client)
 
     def _new_token(self) -> str:
-        return f"{self.user.lstrip('+')}-{next(self._unique_ids)}"
+        return f"{self.user.lstrip('+')}-{next(self._unique_id_counter)}"
 
     def _new_leg(self, remote: str, target: str) -> Leg:
         host = DOMAIN if self.role == "phone" else self.address[0]
@@ -203,12 +205,12 @@ class Agent:
         return Leg(self, f"id-{self._new_token()}", local, remote, target, self.scheduler.now)
 
     def _build_request(self, leg: Leg, method: str, cseq: int, headers: str = "") -> bytes:
-        route = "".join(f"Route: {item}\r\n" for item in leg.route)
+        route = "".join(f"Route: {item}\r\n" for item in leg.route_set)
         contact = "" if method in ("ACK", "BYE") else self._contact
         return (
-            f"{method} {leg.target} SIP/2.0\r\n"
+            f"{method} {leg.remote_target} SIP/2.0\r\n"
             f"Via: SIP/2.0/UDP {self._hostport};branch=z9hG4bK{self._new_token()};rport\r\n"
-            f"Max-Forwards: 70\r\n{route}From: {leg.local_party}\r\nTo: {leg.remote_party}\r\n"
+            f"Max-Forwards: 70\r\n{route}From: {leg.from_header}\r\nTo: {leg.to_header}\r\n"
             f"Call-ID: {leg.call_id}\r\nCSeq: {cseq} {method}\r\n"
             f"{contact}{headers}{_build_body_with_headers(has_sdp=method == 'INVITE')}"
         ).encode()
@@ -249,7 +251,7 @@ class Agent:
         transmit(T1)
 
     def _transmit(self, data: bytes) -> None:
-        if data and not self.is_dead:
+        if data and not self.is_offline:
             self._send(self, data)
 
     def _on_response(self, response: Packet) -> None:
@@ -279,21 +281,29 @@ class Agent:
             return
         is_unwanted = False
         if not transaction.request.tag("to"):
-            if is_unwanted := bool(leg.status):
-                leg = Leg(self, leg.call_id, leg.local_party, "", "", leg.started_at, status=200)
+            if is_unwanted := bool(leg.invite_final_status):
+                leg = Leg(
+                    self,
+                    leg.call_id,
+                    leg.from_header,
+                    "",
+                    "",
+                    leg.started_at,
+                    invite_final_status=200,
+                )
                 leg.local_cseq = int(_cseq(response))
-            leg.remote_party, leg.route = response.get("to"), response.route[::-1]
-        leg.target = response.target or leg.target
+            leg.to_header, leg.route_set = response.get("to"), response.route[::-1]
+        leg.remote_target = response.target or leg.remote_target
         transaction.ack_by_to_tag[tag] = self._build_request(leg, "ACK", int(_cseq(response)))
         self._transmit(transaction.ack_by_to_tag[tag])
         if is_unwanted:
             self.hang_up(leg)
 
-    def _on_call_response(self, leg: Leg, status: int, _: Packet | None) -> None:
+    def _on_invite_response(self, leg: Leg, status: int, _: Packet | None) -> None:
         if 100 <= status < 200:
             leg.on_event("ringing" if status > 100 else "trying")
-        elif not leg.status:
-            leg.status, leg.final_response_at = status, self.scheduler.now
+        elif not leg.invite_final_status:
+            leg.invite_final_status, leg.final_response_at = status, self.scheduler.now
             if status == 200:
                 leg.acked_at = leg.final_response_at
                 leg.on_event("answered")
@@ -304,13 +314,13 @@ class Agent:
 
     def ring(self, leg: Leg) -> None:
         """Send 180 for an incoming call that has no final response yet."""
-        if leg.invite is not None and not leg.status:
+        if leg.invite is not None and not leg.invite_final_status:
             self._respond(leg.invite, 180)
 
     def send_final_response(self, leg: Leg, status: int) -> None:
         """Answer or reject an incoming call that has no final response yet."""
-        if leg.invite is not None and not leg.status:
-            leg.status, leg.final_response_at = status, self.scheduler.now
+        if leg.invite is not None and not leg.invite_final_status:
+            leg.invite_final_status, leg.final_response_at = status, self.scheduler.now
             self._respond(leg.invite, status)
             if status != 200:
                 leg.end("CANCEL" if status == 487 else "rejection")
@@ -343,7 +353,7 @@ class Agent:
         tag = self._new_token()
         local, remote = f"{request.get('to')};tag={tag}", request.get("from")
         leg = Leg(self, request.get("call-id"), local, remote, request.target, self.scheduler.now)
-        leg.route, leg.remote_cseq, leg.invite = request.route, int(_cseq(request)), transaction
+        leg.route_set, leg.remote_cseq, leg.invite = request.route, int(_cseq(request)), transaction
         transaction.leg = self._legs[leg.call_id, tag] = leg
         self._respond(transaction, 100)
         self.on_incoming_call(leg, request)
@@ -351,7 +361,7 @@ class Agent:
     def _on_in_dialog_request(self, transaction: Transaction) -> None:
         request, cseq = transaction.request, int(_cseq(transaction.request))
         leg = self._legs.get((request.get("call-id"), request.tag("to")))
-        if leg is None or (leg.ended_at and (leg.bye_completed_at or leg.ended_by != "own BYE")):
+        if leg is None or (leg.ended_at and (leg.bye_completed_at or leg.end_cause != "own BYE")):
             self._respond(transaction, 481)
         elif cseq < leg.remote_cseq:  # RFC 3261 §12.2.2
             self._respond(transaction, 500)
@@ -361,8 +371,8 @@ class Agent:
             leg.remote_cseq, transaction.leg = cseq, leg
             if request.method == "INVITE":
                 self._invite_transactions[_invite_key(request)] = transaction
-                leg.target, leg.received_reinvite_count = (
-                    request.target or leg.target,
+                leg.remote_target, leg.received_reinvite_count = (
+                    request.target or leg.remote_target,
                     leg.received_reinvite_count + 1,
                 )
             self._respond(transaction, 200)
@@ -390,7 +400,7 @@ class Agent:
         is_invite = request.method == "INVITE"
         to = request.get("to")
         if status > 100 and not request.tag("to"):
-            to = f"{to};tag={self._new_token()}" if leg is None else leg.local_party
+            to = f"{to};tag={self._new_token()}" if leg is None else leg.from_header
         copied = ("via", "record-route", "from", "call-id", "cseq")
         lines = "".join(f"{name}: {value}\r\n" for name, value in request.headers if name in copied)
         contact = self._contact if is_invite and 100 < status < 300 else ""

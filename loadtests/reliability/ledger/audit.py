@@ -12,13 +12,13 @@ from typing import Any, Final, NamedTuple
 
 from loadtests.reliability.ledger.agent import DOMAIN, Leg
 from loadtests.reliability.ledger.traffic import CALL_KINDS, Call, Traffic
-from proxy.dialog.supersession import call_identity_of_cdr, cdr_rank
+from proxy.dialog.supersession import call_key_of_cdr, cdr_precedence
 
 RING_TIMEOUT_S: Final = 25.0  # as in the tutorial's policy
 # The longest that a failover may delay a message: the outage and the next retransmission.
 MAX_FAILOVER_DELAY_S: Final = 10.0
-DURATION_TOLERANCE_S: Final = 1.0
-CDR_MISSING: Final = "CDR missing"
+CDR_DURATION_TOLERANCE_S: Final = 1.0
+MISSING_CDR_VIOLATION_TEXT: Final = "CDR missing"
 
 Cdr = Mapping[str, Any]
 
@@ -44,13 +44,13 @@ class AuditResult(NamedTuple):
     """The result of comparing the test calls with their planned outcomes and their CDRs."""
 
     violations: list[Violation]
-    tolerated_failed_calls: int  # calls that went wrong in a way that the manual allows
-    superseded_cdrs: int  # that `sipherd cdr merge` drops in favour of a different one
+    permitted_call_failure_count: int  # calls that went wrong in a way that the manual allows
+    cdrs_dropped_by_merge: int  # that `sipherd cdr merge` drops in favour of a different one
 
     @property
     def lacks_cdrs(self) -> bool:
         """True if a call has no CDR, perhaps because it has not been written yet."""
-        return any(violation.text == CDR_MISSING for violation in self.violations)
+        return any(violation.text == MISSING_CDR_VIOLATION_TEXT for violation in self.violations)
 
 
 def audit_traffic(
@@ -71,17 +71,19 @@ def audit_traffic(
             retransmitted 2xx.
     """
     written, cdrs = read_cdrs(cdr_files), defaultdict(list)
-    merged = {call_identity_of_cdr(cdr): cdr for cdr in sorted(written, key=cdr_rank)}
+    merged = {call_key_of_cdr(cdr): cdr for cdr in sorted(written, key=cdr_precedence)}
     for cdr in merged.values():
-        cdrs[traffic.find_call(cdr["callee"])].append(cdr)
+        cdrs[traffic.find_call_by_dialled_uri(cdr["callee"])].append(cdr)
     violations, excused = [], 0
     for call in traffic.calls.values():
         first = call.transferred_call or call
         has_failed = any(
-            any(find_call_faults(x)) for x in (first, first.transfer_target_call) if x is not None
+            any(find_call_violations(x))
+            for x in (first, first.transfer_target_call)
+            if x is not None
         )
-        call_faults = [*find_call_faults(call)]
-        cdr_faults = [*find_cdr_faults(call, cdrs[call], has_failed, was_in_split_brain(first))]
+        call_faults = [*find_call_violations(call)]
+        cdr_faults = [*find_cdr_violations(call, cdrs[call], has_failed, was_in_split_brain(first))]
         found = call_faults + cdr_faults
         if found and was_unreplicated(first):
             found, excused = [], excused + 1
@@ -91,25 +93,25 @@ def audit_traffic(
     return AuditResult(violations, excused, len(written) - len(merged))
 
 
-def find_call_faults(call: Call) -> Iterator[str]:
+def find_call_violations(call: Call) -> Iterator[str]:
     """Yield the ways in which a call did not go as planned for its parties."""
     yield from (f"failed: {complaint}" for complaint in call.problems)
     if call.problems or (call.transferred_call is not None and call.transferred_call.problems):
         return
     kind, answered = CALL_KINDS[call.kind], call.answered_legs
-    expected = 200 if kind.answered_by else kind.callee_status or 487
-    if call.caller is not None and call.caller.status != expected:
-        yield f"failed: the caller got {call.caller.status} instead of {expected}"
-    elif len(answered) != bool(kind.answered_by):
+    expected = 200 if kind.allowed_answering_roles else kind.callee_response_status or 487
+    if call.caller is not None and call.caller.invite_final_status != expected:
+        yield f"failed: the caller got {call.caller.invite_final_status} instead of {expected}"
+    elif len(answered) != bool(kind.allowed_answering_roles):
         yield f"failed: answered by {[leg.agent.role for leg in answered]}"
-    elif answered and answered[0].agent.role not in kind.answered_by:
+    elif answered and answered[0].agent.role not in kind.allowed_answering_roles:
         yield f"failed: answered by {answered[0].agent.role}"
     elif answered:
-        yield from _find_teardown_faults(call, answered[0])
-    yield from _find_ringing_faults(call)
+        yield from _find_teardown_violations(call, answered[0])
+    yield from _find_ringing_violations(call)
 
 
-def _find_teardown_faults(call: Call, callee: Leg) -> Iterator[str]:
+def _find_teardown_violations(call: Call, callee: Leg) -> Iterator[str]:
     first = call.transferred_call or call
     for name, leg in (("caller", call.caller), ("callee", callee)):
         if leg is None:
@@ -117,9 +119,9 @@ def _find_teardown_faults(call: Call, callee: Leg) -> Iterator[str]:
         is_transferor = call.transfer_target_call is not None and leg is callee
         if not leg.ended_at:
             yield f"failed: the {name} never got a BYE"
-        elif leg.ended_by == "no ACK":
+        elif leg.end_cause == "no ACK":
             yield f"failed: the {name} never got an ACK"
-        elif leg.ended_by == "own BYE" and leg.bye_status != 200:
+        elif leg.end_cause == "own BYE" and leg.bye_status != 200:
             yield f"failed: the BYE of the {name} got {leg.bye_status}"
         elif not is_transferor and not 0 < first.hung_up_at <= leg.ended_at:
             yield f"failed: the {name} was cut off"
@@ -131,12 +133,12 @@ def _find_teardown_faults(call: Call, callee: Leg) -> Iterator[str]:
         yield "failed: the transferee was never connected to the target"
 
 
-def _find_ringing_faults(call: Call) -> Iterator[str]:
+def _find_ringing_violations(call: Call) -> Iterator[str]:
     caller_done_at = call.cancelled_at or (call.caller.final_response_at if call.caller else 0.0)
     for leg in call.callees:
         limit = max(caller_done_at, leg.started_at) + MAX_FAILOVER_DELAY_S
-        if not leg.status or (
-            leg.status == 487 and caller_done_at and leg.final_response_at > limit
+        if not leg.invite_final_status or (
+            leg.invite_final_status == 487 and caller_done_at and leg.final_response_at > limit
         ):
             yield f"left ringing: {leg.agent.role}"
     if call.kind == "unanswered" and len(call.callees) > 1:
@@ -149,7 +151,7 @@ def _find_ringing_faults(call: Call) -> Iterator[str]:
             yield f"ring timeout wrong: voicemail was called after {rang_s:.0f} s"
 
 
-def find_cdr_faults(
+def find_cdr_violations(
     call: Call, cdrs: Sequence[Cdr], has_failed: bool, is_split: bool = False
 ) -> Iterator[str]:
     """Yield the ways in which a call's CDRs, merged from all nodes, differ from what its parties
@@ -161,17 +163,17 @@ def find_cdr_faults(
     if len(cdrs) > 1:
         yield f"CDRs conflict: {[_summarize_cdr(item) for item in cdrs]}"
     elif not cdrs and call.callees:
-        yield CDR_MISSING
+        yield MISSING_CDR_VIOLATION_TEXT
     elif cdrs and not has_failed:
         cdr, answered = cdrs[0], call.answered_legs
-        status = 200 if call.caller is None else call.caller.status
+        status = 200 if call.caller is None else call.caller.invite_final_status
         if cdr["code"] != status:
             yield f"CDR wrong: the caller got {status}, but it says {_summarize_cdr(cdr)}"
         elif answered:
-            yield from _find_billing_faults(call, answered[0], cdr, is_split)
+            yield from _find_billing_violations(call, answered[0], cdr, is_split)
 
 
-def _find_billing_faults(call: Call, callee: Leg, cdr: Cdr, is_split: bool) -> Iterator[str]:
+def _find_billing_violations(call: Call, callee: Leg, cdr: Cdr, is_split: bool) -> Iterator[str]:
     first = call.transferred_call or call
     legs = [first.caller, *(first.transfer_target_call or first).answered_legs]
     last_at = max(max(leg.ended_at, leg.bye_completed_at) for leg in legs if leg is not None)
@@ -179,7 +181,11 @@ def _find_billing_faults(call: Call, callee: Leg, cdr: Cdr, is_split: bool) -> I
     if is_split:  # the node that writes the CDR may have seen only a retransmission
         confirmed_at = max(confirmed_at, callee.last_acked_at)
     shortest, longest = first.hung_up_at - confirmed_at, last_at - callee.final_response_at
-    if not shortest - DURATION_TOLERANCE_S <= cdr["duration"] <= longest + DURATION_TOLERANCE_S:
+    if (
+        not shortest - CDR_DURATION_TOLERANCE_S
+        <= cdr["duration"]
+        <= longest + CDR_DURATION_TOLERANCE_S
+    ):
         expected = f"{shortest:.1f} to {longest:.1f} s"
         yield f"duration wrong: {expected}, but it says {_summarize_cdr(cdr)}"
     role = callee.agent.role

@@ -15,7 +15,12 @@ from loadtests.nodes import keepalived
 from loadtests.nodes.servers import NO_LOAD_SHEDDING_TOML, ServerFailed, Sipherd, wait_until
 from loadtests.reliability.ledger import setup
 from loadtests.reliability.ledger.agent import DOMAIN, PASSWORD
-from loadtests.reliability.ledger.traffic import GATEWAYS, PHONES_IP, SUBSCRIBER_PREFIX, VIRTUAL_IP
+from loadtests.reliability.ledger.traffic import (
+    GATEWAY_IP_BY_ROLE,
+    PHONES_IP,
+    SUBSCRIBER_PREFIX,
+    VIRTUAL_IP,
+)
 from workers.clusterer.keys import generate_key_pair
 from workers.control.health import HealthStatus, check_health
 from workers.storage.setup import create_tables, run_in_db_transaction
@@ -104,7 +109,7 @@ class ProviderNode(Sipherd):
             "br0",
         )
 
-    def set_switch_port(self, *options: str) -> None:
+    def configure_bridge_port(self, *options: str) -> None:
         """Reconfigure the node's port on the Linux network bridge with `ip link set` options, for
         example to unplug it.
         """
@@ -162,7 +167,7 @@ class ProviderPair:
         network.run_ip_command(
             PHONES_NAMESPACE, "link", "set", "br0", "address", "02:00:00:00:00:01"
         )
-        for address in (f"{ROUTER_IP}/24", PHONES_IP, *GATEWAYS.values()):
+        for address in (f"{ROUTER_IP}/24", PHONES_IP, *GATEWAY_IP_BY_ROLE.values()):
             network.run_ip_command(PHONES_NAMESPACE, "addr", "add", address, "dev", "br0")
         self.nodes = [
             ProviderNode(network, directory / str(node_ip), node_ip) for node_ip in setup.NODE_IPS
@@ -203,7 +208,7 @@ class ProviderPair:
         self.active, self.standby = sorted(self.nodes, key=lambda node: not node.has_virtual_ip)
 
     def _boot(self, node: ProviderNode) -> None:
-        node.set_switch_port("master", "br0")
+        node.configure_bridge_port("master", "br0")
         node.spawn()
         if self._uses_keepalived:
             node.start_keepalived()
@@ -213,93 +218,93 @@ class ProviderPair:
             item.set_virtual_ip(item is node)
         node.announce_virtual_ip()
 
-    def _act_as_keepalived(self, holder: ProviderNode, delay_s: float = 0.0) -> None:
+    def _simulate_keepalived_failover(self, holder: ProviderNode, delay_s: float = 0.0) -> None:
         if not self._uses_keepalived:
             time.sleep(delay_s)
             self._move_virtual_ip_to(holder)
 
     def _power_off(self, node: ProviderNode, successor: ProviderNode) -> None:
-        node.set_switch_port("nomaster")
+        node.configure_bridge_port("nomaster")
         self.replication_cut_times.append(time.monotonic())
         node.freeze()  # killing takes seconds on a busy machine
-        self._act_as_keepalived(successor, 0.8)
+        self._simulate_keepalived_failover(successor, 0.8)
         node.stop_keepalived(is_clean=False)
         node.kill_all_processes()
         node.set_virtual_ip(False)
 
     # -- Faults; each lasts about `seconds` --------------------------------------------------------
 
-    def inject_calm(self, seconds: float) -> None:
+    def run_without_fault(self, seconds: float) -> None:
         """Wait for `seconds` without injecting a fault, as a baseline."""
         time.sleep(seconds)
 
-    def inject_move(self, seconds: float) -> None:
+    def inject_virtual_ip_move(self, seconds: float) -> None:
         """Move the virtual IP, while both servers keep running."""
         self.active.stop_keepalived(is_clean=True)
-        self._act_as_keepalived(self.standby)
+        self._simulate_keepalived_failover(self.standby)
         time.sleep(seconds)
         if self._uses_keepalived:
             self.active.start_keepalived()
 
-    def inject_kill(self, seconds: float) -> None:
+    def inject_power_loss(self, seconds: float) -> None:
         """Cut the power of the active node."""
         self._power_off(self.active, self.standby)
         time.sleep(seconds)
         self._boot(self.active)
 
-    def inject_workers(self, seconds: float) -> None:
+    def inject_worker_crashes(self, seconds: float) -> None:
         """Kill each worker of the active node."""
         for pid in self.active.worker_pids():
             processes.kill_tree(pid)
             time.sleep(seconds / 2)
 
-    def inject_drain(self, seconds: float) -> None:
+    def inject_graceful_shutdown(self, seconds: float) -> None:
         """Stop the active server cleanly. As under systemd, the virtual IP leaves first."""
         self.active.stop_keepalived(is_clean=True)
-        self._act_as_keepalived(self.standby)
+        self._simulate_keepalived_failover(self.standby)
         self.active.stop(WAIT_TIMEOUT_S)
         time.sleep(seconds)
         self._boot(self.active)
 
-    def inject_wipe(self, seconds: float) -> None:
+    def inject_disk_wipe(self, seconds: float) -> None:
         """Erase the standby's disk, as if it had been replaced."""
         self._power_off(self.standby, self.active)
         self.standby.erase_disk()
         time.sleep(seconds)
         self._boot(self.standby)
 
-    def inject_isolate(self, seconds: float) -> None:
+    def inject_node_isolation(self, seconds: float) -> None:
         """Disconnect the standby node from the network for `seconds`, so that it also claims the
         virtual IP.
         """
-        self.standby.set_switch_port("nomaster")
+        self.standby.configure_bridge_port("nomaster")
         time.sleep(0.8)
         if not self._uses_keepalived:
             self.standby.set_virtual_ip(True)
         time.sleep(seconds)
-        self.standby.set_switch_port("master", "br0")
-        self._act_as_keepalived(self.active, 0.3)
+        self.standby.configure_bridge_port("master", "br0")
+        self._simulate_keepalived_failover(self.active, 0.3)
 
-    def inject_split(self, seconds: float) -> None:
+    def inject_split_brain(self, seconds: float) -> None:
         """Cause a split brain: cut the link between the nodes while the router sends traffic to
         each in turn.
         """
         began_at = time.monotonic()
         self.replication_cut_times.append(began_at)
         for node in self.nodes:
-            node.set_switch_port("type", "bridge_slave", "isolated", "on")
+            node.configure_bridge_port("type", "bridge_slave", "isolated", "on")
         for node in (self.standby, self.active, self.standby):
             if not self._uses_keepalived:
                 node.set_virtual_ip(True)
                 node.announce_virtual_ip()
             time.sleep(seconds / 3)
         for node in self.nodes:
-            node.set_switch_port("type", "bridge_slave", "isolated", "off")
-        self._act_as_keepalived(self.active, 0.3)
+            node.configure_bridge_port("type", "bridge_slave", "isolated", "off")
+        self._simulate_keepalived_failover(self.active, 0.3)
         self.wait_until_stable()
         self.split_brain_periods.append((began_at, time.monotonic()))
 
-    def inject_spool(self, seconds: float) -> None:
+    def inject_unwritable_cdr_file(self, seconds: float) -> None:
         """Make the active node's CDR file unwritable. keepalived must move the virtual IP."""
         file = self.active.cdr_file
         file.touch()

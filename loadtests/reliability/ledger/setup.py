@@ -12,7 +12,7 @@ from loadtests.reliability.ledger.traffic import HIDE_TOPOLOGY_HEADER, VIRTUAL_I
 NODE_IPS: Final = {1: "192.0.2.10", 2: "192.0.2.11"}
 PING_INTERVAL_S: Final = 8  # short, so that most calls are pinged
 CDR_FILE: Final = "cdr.jsonl"
-_ROUTING_LINE: Final = "    if number.startswith(OURS):\n"
+_TOPOLOGY_HIDING_ANCHOR_LINE: Final = "    if number.startswith(OURS):\n"
 _TOPOLOGY_HIDING_LINES: Final = (
     f'    if "{HIDE_TOPOLOGY_HEADER}" in request.headers:\n        request.hide_topology()\n'
 )
@@ -24,7 +24,7 @@ def _read_tutorial(language: str) -> list[str]:
     )
 
 
-def _replace(text: str, *changes: tuple[str, str]) -> str:
+def _apply_regex_replacements(text: str, *changes: tuple[str, str]) -> str:
     for pattern, replacement in changes:
         text, found = re.subn(pattern, replacement, text)
         assert found, f"docs/provider.md no longer has {pattern!r}"
@@ -35,9 +35,12 @@ def build_policy() -> str:
     """Return the policy of docs/provider.md, extended to hide the topology of calls that request it
     with a header.
     """
-    return _replace(
+    return _apply_regex_replacements(
         _read_tutorial("python")[0],
-        (re.escape(_ROUTING_LINE), _TOPOLOGY_HIDING_LINES + _ROUTING_LINE),
+        (
+            re.escape(_TOPOLOGY_HIDING_ANCHOR_LINE),
+            _TOPOLOGY_HIDING_LINES + _TOPOLOGY_HIDING_ANCHOR_LINE,
+        ),
     )
 
 
@@ -53,14 +56,14 @@ def build_config(node: int, directory: Path, peer_key: str = "", is_anycast: boo
     peer = 3 - node
     secure = [("peer_keys = .*", f'peer_keys = {{ {peer} = "{peer_key}" }}')]
     insecure = [("peer_keys = .*\nkey_file = .*", "insecure = true"), ("provisioned = .*", "")]
-    return _replace(
+    return _apply_regex_replacements(
         server,
         ("id = 1", f"id = {node}"),
         (r"tls = .*\n\n\[tls\]\n.*\n.*\n", ""),
         (NODE_IPS[1], VIRTUAL_IP),
         ("/var/lib/sipherd", str(directory / "var")),
         (r"\[dialog\]\n", f"[dialog]\n{dialog}"),
-    ) + _replace(
+    ) + _apply_regex_replacements(
         cluster,
         ("bind = .*", f'bind = "tcp://{NODE_IPS[node]}:5555"'),
         ("peers = .*", f'peers = {{ {peer} = "tcp://{NODE_IPS[peer]}:5555" }}'),

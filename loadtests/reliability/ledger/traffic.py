@@ -20,7 +20,7 @@ from loadtests.reliability.ledger.scheduler import Scheduler
 
 VIRTUAL_IP: Final = "192.0.2.100"
 PHONES_IP: Final = "198.51.100.1"
-GATEWAYS: Final = {"north": "203.0.113.1", "south": "203.0.113.2", "box": "192.0.2.20"}
+GATEWAY_IP_BY_ROLE: Final = {"north": "203.0.113.1", "south": "203.0.113.2", "box": "192.0.2.20"}
 SUBSCRIBER_PREFIX, LANDLINE_PREFIX, MOBILE_PREFIX = "+4930555", "+4940777", "+4917777"
 FIRST_PORT: Final = 10_000
 NO_FINAL_RESPONSE: Final = 0  # as a final status: the callee lets it ring
@@ -34,15 +34,15 @@ class CallKind(NamedTuple):
 
     weight: int
     prefix: str  # of the dialled number
-    callee_status: int  # how the phone or the carrier responds
-    answered_by: tuple[str, ...]  # the roles that may answer; empty if the call fails
-    is_incoming: bool = False  # the caller is a carrier
+    callee_response_status: int  # how the phone or the carrier responds
+    allowed_answering_roles: tuple[str, ...]  # the roles that may answer; empty if the call fails
+    is_from_carrier: bool = False  # the caller is a carrier
 
 
 CARRIERS: Final = ("north", "south")
 CALL_KINDS: Final = {
     "local": CallKind(4, SUBSCRIBER_PREFIX, 200, ("phone",)),
-    "incoming": CallKind(3, SUBSCRIBER_PREFIX, 200, ("phone",), is_incoming=True),
+    "incoming": CallKind(3, SUBSCRIBER_PREFIX, 200, ("phone",), is_from_carrier=True),
     "outgoing": CallKind(5, LANDLINE_PREFIX, 200, CARRIERS),
     "mobile": CallKind(1, MOBILE_PREFIX, 200, ("south",)),
     "overflow": CallKind(2, LANDLINE_PREFIX, 200, ("south",)),  # north responds 503
@@ -51,7 +51,7 @@ CALL_KINDS: Final = {
     "unanswered": CallKind(2, SUBSCRIBER_PREFIX, NO_FINAL_RESPONSE, ("box",)),
     "cancelled": CallKind(2, SUBSCRIBER_PREFIX, NO_FINAL_RESPONSE, ()),
     "outgoing cancelled": CallKind(2, LANDLINE_PREFIX, NO_FINAL_RESPONSE, ()),
-    "transferred": CallKind(3, SUBSCRIBER_PREFIX, 200, ("phone",), is_incoming=True),
+    "transferred": CallKind(3, SUBSCRIBER_PREFIX, 200, ("phone",), is_from_carrier=True),
     # the callee loses power during the call
     "dead": CallKind(1, SUBSCRIBER_PREFIX, 200, ("phone",)),
     "transfer to phone": CallKind(0, SUBSCRIBER_PREFIX, 200, ("phone",)),
@@ -81,7 +81,7 @@ class Call:
     @property
     def answered_legs(self) -> list[Leg]:
         """The callees' legs that sent a 2xx."""
-        return [leg for leg in self.callees if leg.status == 200]
+        return [leg for leg in self.callees if leg.invite_final_status == 200]
 
     @property
     def has_ended(self) -> bool:
@@ -91,7 +91,7 @@ class Call:
             self.caller is not None or self.transferred_call is not None or bool(self.problems)
         )
         return has_begun and all(
-            leg.ended_at and (leg.bye_completed_at or leg.ended_by != "own BYE") for leg in legs
+            leg.ended_at and (leg.bye_completed_at or leg.end_cause != "own BYE") for leg in legs
         )
 
 
@@ -107,14 +107,14 @@ class Traffic:
         self.agents: dict[Address, Agent] = {}
         self._call_by_phone: dict[Agent, Call] = {}
         self.on_new_agent: Callable[[Agent], object] = lambda _: None
-        self._last_number_suffix = 0
+        self._last_phone_number_suffix = 0
         self.gateways = {
             role: self._add_agent(role, f"+498900{at}", (host, 5060))
-            for at, (role, host) in enumerate(GATEWAYS.items())
+            for at, (role, host) in enumerate(GATEWAY_IP_BY_ROLE.items())
         }
         self.gateways["north"].challenges_calls = True
 
-    def find_call(self, uri: str) -> Call | None:
+    def find_call_by_dialled_uri(self, uri: str) -> Call | None:
         """Return the call to the number in a URI, if there is one."""
         match = _DIALLED_NUMBER_PATTERN.search(uri)
         return self.calls.get(match[1]) if match else None
@@ -144,10 +144,10 @@ class Traffic:
                 call,
                 call.number,
             )
-        if CALL_KINDS[kind].is_incoming:
+        if CALL_KINDS[kind].is_from_carrier:
             caller = self.gateways[self._random.choice(CARRIERS)]
         else:
-            caller = self._add_phone(call, self._new_number(SUBSCRIBER_PREFIX))
+            caller = self._add_phone(call, self._new_phone_number(SUBSCRIBER_PREFIX))
             call.billed_user = caller.user
         phones = [
             self._add_phone(call, item.number)
@@ -157,12 +157,12 @@ class Traffic:
         self._register_then_dial(call, caller, phones)
         return call
 
-    def _new_number(self, prefix: str) -> str:
-        self._last_number_suffix += 1
-        return f"{prefix}{self._last_number_suffix:05}"
+    def _new_phone_number(self, prefix: str) -> str:
+        self._last_phone_number_suffix += 1
+        return f"{prefix}{self._last_phone_number_suffix:05}"
 
     def _plan_call(self, kind: str, hides_topology: bool) -> Call:
-        number, between = self._new_number(CALL_KINDS[kind].prefix), self._random.uniform
+        number, between = self._new_phone_number(CALL_KINDS[kind].prefix), self._random.uniform
         call = Call(
             kind, number, hides_topology, between(0.3, 6), between(1, 14), self.scheduler.now
         )
@@ -211,12 +211,12 @@ class Traffic:
             self.scheduler.call_later(call.talk_s / 2, self._run_mid_call_actions, call, leg)
 
     def _cancel(self, call: Call, leg: Leg) -> None:
-        if not leg.status and not call.cancelled_at:
+        if not leg.invite_final_status and not call.cancelled_at:
             call.cancelled_at = self.scheduler.now
             leg.agent.cancel(leg)
 
     def _cancel_if_unanswered(self, call: Call, leg: Leg) -> None:
-        if not leg.status:
+        if not leg.invite_final_status:
             call.problems.append("the caller got no final response")
             self._cancel(call, leg)
             self.scheduler.call_later(5.0, leg.end, "CANCEL")
@@ -231,7 +231,7 @@ class Traffic:
         elif not callee.acked_at:  # a callee may send no request before the ACK
             self.scheduler.call_later(1.0, self._run_mid_call_actions, call, caller)
         elif call.kind == "dead" and callee.agent.role == "phone":
-            call.hung_up_at, callee.agent.is_dead = self.scheduler.now, True
+            call.hung_up_at, callee.agent.is_offline = self.scheduler.now, True
             callee.end("power failure")
         elif call.transfer_target_call is not None:
             self._transfer(call, caller, callee)
@@ -281,7 +281,7 @@ class Traffic:
 
     def _on_incoming_call(self, leg: Leg, invite: Packet) -> None:
         agent, later = leg.agent, self.scheduler.call_later
-        call = self.find_call(invite.get("to"))
+        call = self.find_call_by_dialled_uri(invite.get("to"))
         if call is None:
             agent.send_final_response(leg, 404)
             return
@@ -292,5 +292,5 @@ class Traffic:
             later(call.ring_s / 4, agent.send_final_response, leg, 503)
         else:
             later(0.05 if agent.role == "phone" else call.ring_s / 5, agent.ring, leg)
-            if status := CALL_KINDS[call.kind].callee_status:
+            if status := CALL_KINDS[call.kind].callee_response_status:
                 later(call.ring_s, agent.send_final_response, leg, status)

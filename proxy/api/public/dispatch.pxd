@@ -6,12 +6,12 @@ from proxy.api.request cimport Request as InternalRequest
 cdef int ROUTE
 
 @cython.final
-cdef class InitialHandler:
+cdef class InitialRequestHandler:
     cdef object function
-    cdef bint record_route, preloaded_route
+    cdef bint adds_record_route, allows_preloaded_route
 
 @cython.final
-cdef class DefaultAction:
+cdef class UnhandledRequestAction:
     cdef InternalRequest request
     cdef int status
     cdef str reason
@@ -20,22 +20,22 @@ cdef class DefaultAction:
 @cython.final
 cdef class Dispatcher:
     cdef dict _initial_handlers, _in_dialog_handlers
-    cdef InitialHandler _fallback_initial_handler
-    cdef object _fallback_in_dialog_handler, _on_reply
+    cdef InitialRequestHandler _fallback_initial_handler
+    cdef object _fallback_in_dialog_handler, _reply_handler
     cdef bint _accepts_quality_reports
     cdef bytes _allow_header
     cpdef object route(self, InternalRequest request)
-    @cython.locals(method=str, handler=InitialHandler, has_route=bint, is_ping=bint)
+    @cython.locals(method=str, handler=InitialRequestHandler, has_route=bint, is_ping=bint)
     cdef object _route_initial(self, InternalRequest request)
     cdef object _route_in_dialog(self, InternalRequest request)
 
 @cython.final
-cdef class EveryRequestHandler:
+cdef class EveryRequestDispatcher:
     cdef object _function
     cpdef object route(self, InternalRequest request)
 
 cdef object _default_in_dialog_action(InternalRequest request)
-@cython.locals(action=DefaultAction)
-cdef DefaultAction _make_default_action(
+@cython.locals(action=UnhandledRequestAction)
+cdef UnhandledRequestAction _make_default_action(
     InternalRequest request, int status, str reason=*, bytes headers=*
 )

@@ -22,21 +22,25 @@ DIALOG_FORMING_METHODS = ("INVITE", "SUBSCRIBE", "REFER")
 ANY_METHOD = "*"  # the key of a handler for all methods that have none of their own
 
 
-class InitialHandler:
+class InitialRequestHandler:
     """An `on_request` handler for one SIP method, with its Record-Route and Route options."""
 
     def __init__(
-        self, method: str, function: Callable[..., Any], record_route: bool, preloaded_route: bool
+        self,
+        method: str,
+        function: Callable[..., Any],
+        adds_record_route: bool,
+        allows_preloaded_route: bool,
     ) -> None:
         self.function = function
-        self.record_route = record_route and method in DIALOG_FORMING_METHODS
-        self.preloaded_route = preloaded_route
+        self.adds_record_route = adds_record_route and method in DIALOG_FORMING_METHODS
+        self.allows_preloaded_route = allows_preloaded_route
 
 
 @cython.no_gc
 @cython.freelist(8)
 @cython.cclass
-class DefaultAction:
+class UnhandledRequestAction:
     """The awaitable that handles a request for which the policy has no handler. It replies with
     `status`, or relays the request if that is 0.
 
@@ -48,7 +52,7 @@ class DefaultAction:
     reason: str
     headers: bytes
 
-    def __await__(self) -> DefaultAction:
+    def __await__(self) -> UnhandledRequestAction:
         return self
 
     def __next__(self) -> None:
@@ -64,7 +68,7 @@ class Dispatcher:
 
     def __init__(
         self,
-        initial: dict[str, InitialHandler],
+        initial: dict[str, InitialRequestHandler],
         in_dialog: dict[str, Callable[..., Any]],
         on_reply: Any,
         accepts_quality_reports: bool,
@@ -73,24 +77,24 @@ class Dispatcher:
         self._fallback_in_dialog_handler = in_dialog.get(ANY_METHOD)
         self._initial_handlers = initial
         self._in_dialog_handlers = in_dialog
-        self._on_reply = on_reply
+        self._reply_handler = on_reply
         self._accepts_quality_reports = accepts_quality_reports
         self._allow_header = build_allow_header(initial)
 
     def route(self, request: InternalRequest) -> Any:
         """Choose the policy's handler for a request, and return the awaitable that runs it."""
         try:
-            if request.last_hop and not _needs_no_further_hop(request):
+            if request.last_hop and not _is_local_register_or_options(request):
                 return _make_default_action(request, 483)
             if request.in_dialog:
                 return self._route_in_dialog(request)
             return self._route_initial(request)
         except BadMessage as error:
-            return _raise_when_awaited([error])
+            return _raise_parse_error_on_await([error])
 
     def call_on_reply(self, request: InternalRequest, reply: Any) -> None:
         """Pass a response to the `on_reply` handler."""
-        self._on_reply(wrap_request(request), wrap_reply(request, reply))
+        self._reply_handler(wrap_request(request), wrap_reply(request, reply))
 
     def _route_initial(self, request: InternalRequest) -> Any:
         method = request.method
@@ -103,17 +107,17 @@ class Dispatcher:
             if is_ping and not request._parsed_uri().user:
                 return _make_default_action(request, 200)
             handler = self._fallback_initial_handler
-        if has_route and (handler is None or not handler.preloaded_route):
+        if has_route and (handler is None or not handler.allows_preloaded_route):
             return _make_default_action(request, 403, "Preload Route denied")
         if handler is None:
             return _make_default_action(request, 405, "", self._allow_header)
-        if handler.record_route:
+        if handler.adds_record_route:
             request.relay_state.record_route = True
         return handler.function(wrap_request(request))
 
     def _route_in_dialog(self, request: InternalRequest) -> Any:
-        if not request.own_route:
-            return _handle_without_own_route(request, self._accepts_quality_reports)
+        if not request.has_own_route:
+            return _handle_missing_own_route(request, self._accepts_quality_reports)
         if not self._in_dialog_handlers:
             return _default_in_dialog_action(request)
         handler = self._in_dialog_handlers.get(request.method, self._fallback_in_dialog_handler)
@@ -124,7 +128,7 @@ class Dispatcher:
         )
 
 
-class EveryRequestHandler:
+class EveryRequestDispatcher:
     """The dispatcher of a policy that passes all requests to its `on_every_request` handler."""
 
     def __init__(self, function: Callable[..., Any]) -> None:
@@ -144,7 +148,7 @@ def build_allow_header(methods: Collection[str]) -> bytes:
     return f"Allow: {', '.join(calls + others)}\r\n".encode()
 
 
-def _needs_no_further_hop(request: InternalRequest) -> bool:
+def _is_local_register_or_options(request: InternalRequest) -> bool:
     """Return True for a REGISTER or OPTIONS to this server, which may have Max-Forwards 0. See RFC
     3261 §16.3 step 3.
     """
@@ -164,12 +168,12 @@ def _default_in_dialog_action(request: InternalRequest) -> Any:
 async def _run_in_dialog_handler(handler: Callable[..., Any], request: InternalRequest) -> None:
     """Run an `on_in_dialog` handler; apply the default if it did not reply, relay or drop."""
     await handler(wrap_request(request))
-    is_decided = request.final_status or request.dropped or request.fallback_status
+    is_decided = request.final_status or request.dropped or request.fallback_response_status
     if not is_decided and request.outcome is None:
         await _default_in_dialog_action(request)
 
 
-async def _handle_without_own_route(
+async def _handle_missing_own_route(
     request: InternalRequest, accepts_quality_reports: bool
 ) -> None:
     """Reject an in-dialog request without our signed Route, unless it is for the server itself."""
@@ -179,7 +183,7 @@ async def _handle_without_own_route(
         request.reply(404, "Not here")
 
 
-async def _raise_when_awaited(errors: list[BadMessage]) -> None:
+async def _raise_parse_error_on_await(errors: list[BadMessage]) -> None:
     """Raise the parse error of a malformed request when awaited, so that the request is rejected
     with that error's status code. The error is passed in a list to avoid a reference cycle.
     """
@@ -189,7 +193,7 @@ async def _raise_when_awaited(errors: list[BadMessage]) -> None:
 def _make_default_action(
     request: InternalRequest, status: int, reason: str = "", headers: bytes = b""
 ) -> Any:
-    action = DefaultAction.__new__(DefaultAction)
+    action = UnhandledRequestAction.__new__(UnhandledRequestAction)
     action.request = request
     action.status = status
     action.reason = reason

@@ -12,8 +12,8 @@ from proxy.api.public.dispatch import (
     ANY_METHOD,
     DIALOG_FORMING_METHODS,
     Dispatcher,
-    EveryRequestHandler,
-    InitialHandler,
+    EveryRequestDispatcher,
+    InitialRequestHandler,
 )
 from proxy.api.public.records import Event
 from proxy.api.public.request import wrap_request
@@ -41,7 +41,7 @@ class Handlers:
         namespace: dict[str, object],
         used_names: Collection[str],
     ) -> None:
-        _reject_duplicates(registrations)
+        _reject_duplicate_handlers(registrations)
         self.registrations = registrations
         by_method = {
             method: item
@@ -51,7 +51,7 @@ class Handlers:
         if ANY_METHOD in by_method:  # these need entries of their own, which add Record-Route
             by_method = dict.fromkeys(DIALOG_FORMING_METHODS, by_method[ANY_METHOD]) | by_method
         initial = {
-            method: InitialHandler(method, item.function, **item.options)
+            method: InitialRequestHandler(method, item.function, **item.options)
             for method, item in by_method.items()
         }
         in_dialog = {
@@ -66,27 +66,27 @@ class Handlers:
         dispatcher = Dispatcher(initial, in_dialog, on_reply, "accept_quality_report" in used_names)
         on_every = self._single_handler_of_kind("on_every_request")
         namespace[POLICY_ATTRIBUTE] = (
-            dispatcher.route if on_every is None else EveryRequestHandler(on_every).route
+            dispatcher.route if on_every is None else EveryRequestDispatcher(on_every).route
         )
-        self.handles_calls = "INVITE" in initial or on_every is not None
+        self.handles_invites = "INVITE" in initial or on_every is not None
         self.on_reply = None if on_reply is None else dispatcher.call_on_reply
         self.on_branch: BranchHandler | None = on_branch and partial(_call_on_branch, on_branch)
         source = self._single_handler_of_kind("password_source")
-        self.find_password = source and _adapt_task_handler(
+        self.find_password = source and _wrap_requestless_handler(
             source, namespace, _decode_password_arguments
         )
         self.on_start = [
-            _adapt_task_handler(item.function, namespace)
+            _wrap_requestless_handler(item.function, namespace)
             for item in self._registrations_of_kind("on_start")
         ]
         self.periodic_jobs = [
-            item.options["schedule"](_adapt_task_handler(item.function, namespace))
+            item.options["schedule"](_wrap_requestless_handler(item.function, namespace))
             for item in self._registrations_of_kind("every")
         ]
         self.on_event: dict[str, list[Callable[..., Any]]] = {}
         for item in self._registrations_of_kind("on_event"):
             for name in item.methods_or_events:
-                task = _adapt_task_handler(item.function, namespace, _build_event_arguments)
+                task = _wrap_requestless_handler(item.function, namespace, _build_event_arguments)
                 self.on_event.setdefault(name, []).append(task)
 
     def _registrations_of_kind(self, kind: str) -> list[HandlerRegistration]:
@@ -98,7 +98,7 @@ class Handlers:
         )
 
 
-def _reject_duplicates(registrations: Sequence[HandlerRegistration]) -> None:
+def _reject_duplicate_handlers(registrations: Sequence[HandlerRegistration]) -> None:
     """Raise ConfigError if two handlers claim the same messages, or two jobs share a name."""
     first: dict[tuple[str, str], HandlerRegistration] = {}
     every = next(
@@ -140,7 +140,7 @@ def _call_on_branch(
     handler(wrap_request(request), wrap_branch(target, gateway))
 
 
-def _adapt_task_handler(
+def _wrap_requestless_handler(
     handler: Callable[..., Any],
     namespace: dict[str, object],
     convert: Callable[..., Sequence[object]] = lambda: (),

@@ -7,13 +7,13 @@ from proxy.sip.headers cimport split_commas
 from proxy.sip.message cimport Message
 
 cdef dict _HEADER_ID_CACHE
-cdef Py_ssize_t _MAX_CACHED_NAMES
+cdef Py_ssize_t _MAX_CACHED_HEADER_NAMES
 
 @cython.final
 cdef class Headers:
     cdef Relay _relay
     cdef Reply _reply
-    cdef Message _received
+    cdef Message _received_message
     cdef Message _message(self)
     cdef HeaderChanges _changes(self)
     cdef HeaderChanges _writable_changes(self)

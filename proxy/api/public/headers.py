@@ -24,7 +24,7 @@ if TYPE_CHECKING:  # in place of `@overload`, which a compiled class does not su
 # headers for a message that the policy creates; pairs allow a name to repeat
 NewHeaders = Mapping[str, str] | Iterable[tuple[str, str]]
 _HEADER_ID_CACHE: dict[str, int] = {}
-_MAX_CACHED_NAMES = 256
+_MAX_CACHED_HEADER_NAMES = 256
 _CONTROL_CHARS_TO_SPACE = bytes.maketrans(bytes([*range(32), 127]), b" " * 33)  # unfolds a value
 
 
@@ -52,13 +52,13 @@ class Headers:
         del request.headers["User-Agent"]
     """
 
-    __slots__ = ("_received", "_relay", "_reply")
+    __slots__ = ("_received_message", "_relay", "_reply")
 
     def __init__(self) -> None:
         # exactly one of the three is set
         self._relay: Relay | None
         self._reply: Reply | None
-        self._received: Any
+        self._received_message: Any
         raise TypeError("headers come from a message, as in request.headers")
 
     def get(self, name: str, default: T = None) -> str | T:  # type: ignore[assignment]
@@ -145,8 +145,8 @@ class Headers:
             custom = [(name, value) for name, value in request.headers.items() if name[:2] == "X-"]
         """
         message, changes = self._message(), self._changes()
-        edits = {} if changes is None else dict(changes.edits)
-        lines = [] if changes is None else [line.split(b":", 1) for line in changes.lines]
+        edits = {} if changes is None else dict(changes.line_edits)
+        lines = [] if changes is None else [line.split(b":", 1) for line in changes.lines_to_insert]
         for index in range(message.header_count):
             value = edits.get(index, message.value(index))
             if value is not None:
@@ -181,7 +181,7 @@ class Headers:
     def _message(self) -> Message:
         if self._relay is not None:
             return self._relay.message
-        return self._received if self._reply is None else self._reply.outgoing_message
+        return self._received_message if self._reply is None else self._reply.outgoing_message
 
     def _changes(self) -> HeaderChanges | None:
         if self._relay is not None:
@@ -192,7 +192,7 @@ class Headers:
         if self._relay is not None:
             return self._relay.header_changes()
         if self._reply is None:
-            if self._received.status:
+            if self._received_message.status:
                 raise TypeError("this response is read-only: change it in an on_reply handler")
             raise TypeError("a snapshot is read-only: change request.headers")
         return self._reply.changes
@@ -208,14 +208,14 @@ class Headers:
 
     def _values(self, name: bytes) -> list[bytes]:
         message, changes = self._message(), self._changes()
-        if changes is None or not (changes.lines or changes.edits):
+        if changes is None or not (changes.lines_to_insert or changes.line_edits):
             return message.named(name)
         found: list[bytes] = []
-        for line in changes.lines:
+        for line in changes.lines_to_insert:
             added_name, _, added_value = line.partition(b":")
             if header_name_key(added_name) == header_name_key(name):
                 found.append(added_value.strip())
-        edits = dict(changes.edits)
+        edits = dict(changes.line_edits)
         for index in message.header_indexes_by_name(name):
             value = edits.get(index, message.value(index))
             if value is not None:
@@ -230,7 +230,7 @@ def wrap_headers(relay: Relay | None, reply: Reply | None, received: Message | N
     view = Headers.__new__(Headers)
     view._relay = relay
     view._reply = reply
-    view._received = received
+    view._received_message = received
     return view
 
 
@@ -252,6 +252,6 @@ def _cached_header_id(name: str) -> int:
     found = _HEADER_ID_CACHE.get(name)
     if found is None:
         found = header_id(encode_text(name))
-        if len(_HEADER_ID_CACHE) < _MAX_CACHED_NAMES:
+        if len(_HEADER_ID_CACHE) < _MAX_CACHED_HEADER_NAMES:
             _HEADER_ID_CACHE[name] = found
     return found

@@ -12,7 +12,7 @@ from proxy.dialog.dialog import Dialog as InternalDialog
 from proxy.dialog.states import DialogState
 from proxy.script_tables.table import ScriptTable
 
-T = TypeVar("T")
+DefaultValueT = TypeVar("DefaultValueT")
 _MAX_CALL_TIMEOUT_S = 315_360_000
 _DIALOG_STATE_NAMES = {
     DialogState.UNCONFIRMED: "trying",
@@ -118,10 +118,10 @@ class Dialog:
                 f"a call's timeout must be 1 to {_MAX_CALL_TIMEOUT_S} s, not {seconds}"
             )
         now = self._dialog.store.wall
-        return self._dialog.edit_record(partial(_set_call_timeout, seconds=seconds, now=now))
+        return self._dialog.edit_record(partial(_set_dialog_lifetime, seconds=seconds, now=now))
 
 
-def _set_call_timeout(record: DialogRecord, seconds: int, now: int) -> bool:
+def _set_dialog_lifetime(record: DialogRecord, seconds: int, now: int) -> bool:
     if record.state == DialogState.DELETED:
         return False
     record.lifetime_s = seconds
@@ -150,7 +150,7 @@ class Table:
     @overload
     def get(self, key: str) -> str | int | None: ...
     @overload
-    def get(self, key: str, default: T) -> str | int | T: ...
+    def get(self, key: str, default: DefaultValueT) -> str | int | DefaultValueT: ...
     def get(self, key: str, default: Any = None) -> Any:
         """Return the value of `key`, or `default` if it is absent or has expired.
 

@@ -10,7 +10,7 @@ from proxy.core.runner cimport PolicyRunner
 from proxy.sip.message cimport Message, parse
 
 cdef class Response:
-    cdef Message _received
+    cdef Message _received_message
     cdef InternalReply _reply
     cdef object _worker, _fork
     cpdef Message _message(self)

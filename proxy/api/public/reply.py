@@ -41,10 +41,10 @@ class Response:
             request.log("call failed", reason=result.response.headers.get("Reason"))
     """
 
-    __slots__ = ("_fork", "_received", "_reply", "_worker")
+    __slots__ = ("_fork", "_received_message", "_reply", "_worker")
 
     def __init__(self) -> None:
-        self._received: Message
+        self._received_message: Message
         self._reply: Any  # the internal reply; None if the response is read-only
         self._worker: Any
         self._fork: Any  # None for a response to `send_request`
@@ -63,12 +63,12 @@ class Response:
     @property
     def method(self) -> str:
         """The method of the request that this response belongs to."""
-        return self._received.cseq_method
+        return self._received_message.cseq_method
 
     @property
     def headers(self) -> Headers:
         """The headers by name."""
-        return wrap_headers(None, self._reply, self._received)
+        return wrap_headers(None, self._reply, self._received_message)
 
     @property
     def body(self) -> bytes:
@@ -83,7 +83,7 @@ class Response:
     @property
     def received(self) -> Snapshot:
         """The response as it arrived, without the policy's changes."""
-        return wrap_snapshot(self._received)
+        return wrap_snapshot(self._received_message)
 
     @property
     def source(self) -> Address | None:
@@ -91,7 +91,7 @@ class Response:
 
         It is None if the response's transaction and branch are no longer known.
         """
-        message = self._received
+        message = self._received_message
         client = self._worker.transaction_layer.find_client_transaction(
             message.branch, message.cseq_method
         )
@@ -106,7 +106,7 @@ class Response:
         return f"<{type(self).__name__} {self.status} {self.reason}>"
 
     def _message(self) -> Message:
-        return self._received if self._reply is None else self._reply.outgoing_message
+        return self._received_message if self._reply is None else self._reply.outgoing_message
 
 
 @cython.no_gc
@@ -144,7 +144,7 @@ class Reply(Response):
             if reply.status == 603:
                 reply.change_status(486)
         """
-        old = self._received.status
+        old = self._received_message.status
         low, high = (101, 199) if old < 200 else (200, 299) if old < 300 else (300, 699)
         if not low <= status <= high:
             raise ValueError(f"a {old} response can only become {low} to {high}, not {status}")
@@ -247,7 +247,7 @@ class RelayResult:
         if self.ok or self._outcome.response is not None:
             return True
         branches = () if self._fork is None else self._fork.branches[self._first_branch_index :]
-        return any(branch.has_provisional for branch in branches)
+        return any(branch.has_provisional_response for branch in branches)
 
     @property
     def gateway(self) -> Gateway | None:
@@ -276,7 +276,7 @@ class RelayResult:
 def wrap_reply(request: ServerRequest, reply: InternalReply) -> Reply:
     """Return the `sipherd.Reply` for a response that is about to be forwarded."""
     view = Reply.__new__(Reply)
-    view._received = reply.message
+    view._received_message = reply.message
     view._reply = reply
     view._worker = request.worker
     view._fork = request.fork
@@ -285,7 +285,7 @@ def wrap_reply(request: ServerRequest, reply: InternalReply) -> Reply:
 
 def _wrap_response(result: RelayResult, message: Message) -> Response:
     view = Response.__new__(Response)
-    view._received = message
+    view._received_message = message
     view._reply = None
     view._worker = result._worker
     view._fork = result._fork
@@ -300,7 +300,7 @@ def wrap_result(runner: PolicyRunner, outcome: Any) -> RelayResult:
     view._fork, view._first_branch_index = None, 0
     if isinstance(runner, ServerRequest):
         request = runner
-        view._fork, view._first_branch_index = request.fork, request.earlier_branch_count
+        view._fork, view._first_branch_index = request.fork, request.branch_count_before_last_relay
     return view
 
 

@@ -2,7 +2,7 @@ cimport cython
 from proxy.api.public.headers cimport header_lines
 from proxy.api.public.reply cimport RelayResult, unwrap_result, wrap_result
 from proxy.api.public.request_editor cimport RequestEditor
-from proxy.api.public.server cimport ConvertingAwaitable
+from proxy.api.public.server cimport ResultConvertingAwaitable
 from proxy.api.public.values cimport (
     checked_next_hop,
     checked_uri,
@@ -29,8 +29,8 @@ cdef class Request(RequestEditor):
 cdef class Authorization:
     cdef InternalRequest _request
     cdef bytes _realm
-    cdef object _www
-    cdef bint _check_user
+    cdef object _uses_www_authenticate
+    cdef bint _requires_matching_user
 
 @cython.locals(view=Request)
 cpdef Request wrap_request(InternalRequest request)
@@ -45,5 +45,5 @@ cdef list _set_next_hop_and_socket(
     InternalRequest request, list targets, object next_hop, object socket
 )
 @cython.locals(outcome=Outcome)
-cdef Outcome _fail_without_targets(InternalRequest request)
+cdef Outcome _result_for_empty_targets(InternalRequest request)
 cdef object _unwrap_gateways(object gateways)

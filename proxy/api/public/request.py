@@ -14,7 +14,7 @@ from proxy.api.public.headers import NewHeaders, header_lines
 from proxy.api.public.records import Dialog
 from proxy.api.public.reply import RelayResult, unwrap_result, wrap_result
 from proxy.api.public.request_editor import RequestEditor
-from proxy.api.public.server import ConvertingAwaitable
+from proxy.api.public.server import ResultConvertingAwaitable
 from proxy.api.public.trusted_peers import find_trusted_peer
 from proxy.api.public.values import (
     Gateway,
@@ -34,9 +34,9 @@ from proxy.api.public.values import (
 from proxy.api.request import Request as InternalRequest
 from proxy.api.request import follow_if_redirected, try_authenticate_fast
 from proxy.core.outcome import Outcome
-from proxy.core.policy_usage import CheckedAwaitable
+from proxy.core.policy_usage import MustAwaitWrapper
 from proxy.core.proxy_request import ProxyRequest
-from proxy.dialog.rejection_sources import NO_PHONE
+from proxy.dialog.rejection_sources import REJECTED_NO_REGISTERED_PHONE
 from proxy.dialog.validation import Validity
 from proxy.features.auth.address_groups import AddressRow
 from proxy.features.auth.sender import authenticate
@@ -108,7 +108,9 @@ class Request(RequestEditor):
         if password is not None:
             secret = encode_text(password)
             authenticating = authenticate(self._request, encoded_realm, www, check_user, secret)
-            return ConvertingAwaitable(CheckedAwaitable("authorize", authenticating), wrap_user)
+            return ResultConvertingAwaitable(
+                MustAwaitWrapper("authorize", authenticating), wrap_user
+            )
         return _make_authorization(self._request, encoded_realm, www, check_user)
 
     def challenge(self, realm: str | None = None, *, www: bool | None = None) -> None:
@@ -154,7 +156,7 @@ class Request(RequestEditor):
             if await request.check_trusted() or await request.authorize():
                 await request.relay_to("carriers")
         """
-        return CheckedAwaitable("check_trusted", find_trusted_peer(self))
+        return MustAwaitWrapper("check_trusted", find_trusted_peer(self))
 
     # -- finding targets ---------------------------------------------------------------------------
 
@@ -341,7 +343,7 @@ class Request(RequestEditor):
             chosen = _set_next_hop_and_socket(request, None, None, None)
         is_empty = chosen is not None and len(chosen) == 0
         if is_empty and (request.fork is None or not request.fork.open_branch_count):
-            return wrap_result(request, _fail_without_targets(request))
+            return wrap_result(request, _result_for_empty_targets(request))
         outcome = request.relay(chosen, timeout, response_timeout, continue_on_6xx)
         return wrap_result(request, outcome)
 
@@ -407,7 +409,7 @@ class Request(RequestEditor):
         """
         fork = self._request.fork
         if fork is not None and not fork.open_branch_count:
-            fork.discarded_branch_count = len(fork.branches)
+            fork.ignored_failure_count = len(fork.branches)
 
     def follow_redirect(
         self, result: RelayResult, *, max_redirects: int = 5
@@ -428,8 +430,8 @@ class Request(RequestEditor):
             result = await request.follow_redirect(await request.relay(request.lookup()))
         """
         following = follow_if_redirected(self._request, unwrap_result(result), max_redirects)
-        return ConvertingAwaitable(
-            CheckedAwaitable("follow_redirect", following), self._wrap_result
+        return ResultConvertingAwaitable(
+            MustAwaitWrapper("follow_redirect", following), self._wrap_result
         )
 
     # -- dialogs ----------------------------------------------------------------------------------
@@ -444,7 +446,7 @@ class Request(RequestEditor):
         """True if the request has the signed Route entry that this server added with Record-Route,
         which proves that it belongs to a dialog set up through this server.
         """
-        return self._request.own_route
+        return self._request.has_own_route
 
     @property
     def from_caller(self) -> bool:
@@ -579,7 +581,7 @@ class Request(RequestEditor):
         """
         on_leave = "cancel" if cancel_on_hang_up else "go on"
         transferring = transfer_call(self._request, on_leave, notify, music, renegotiate)
-        return CheckedAwaitable("transfer", transferring)
+        return MustAwaitWrapper("transfer", transferring)
 
     def park(
         self, slot: str, *, timeout: int = 120, recall_to: str | Uri | None = None, music: str = ""
@@ -616,7 +618,7 @@ class Request(RequestEditor):
                 request.reply(404)
         """
         retrieving = retrieve_parked_call(self._request, encode_text(slot), other_domains)
-        return CheckedAwaitable("unpark", retrieving)
+        return MustAwaitWrapper("unpark", retrieving)
 
     def pick_up(self, user: str, *, other_domains: bool = False) -> Awaitable[bool]:
         """Connect this INVITE to a call that is ringing at another user (call pickup).
@@ -658,7 +660,7 @@ class Request(RequestEditor):
             if not await request.accept_subscription():
                 request.reply(489)
         """
-        return CheckedAwaitable(
+        return MustAwaitWrapper(
             "accept_subscription", handle_blf_subscribe(self._request, other_domains)
         )
 
@@ -686,30 +688,34 @@ class Authorization:
 
     _request: InternalRequest
     _realm: bytes | None
-    _www: bool | None
-    _check_user: bool
+    _uses_www_authenticate: bool | None
+    _requires_matching_user: bool
 
     def __await__(self) -> Generator[Any, Any, User | None]:
-        user = try_authenticate_fast(self._request, self._realm, self._www, self._check_user)
+        user = try_authenticate_fast(
+            self._request, self._realm, self._uses_www_authenticate, self._requires_matching_user
+        )
         if user is not NotImplemented:
             return known(wrap_user(user))
-        authenticating = authenticate(self._request, self._realm, self._www, self._check_user)
-        return _await_public_user(authenticating)
+        authenticating = authenticate(
+            self._request, self._realm, self._uses_www_authenticate, self._requires_matching_user
+        )
+        return _await_and_wrap_user(authenticating)
 
 
-def _await_public_user(authenticating: Awaitable[Any]) -> Generator[Any, Any, User | None]:
+def _await_and_wrap_user(authenticating: Awaitable[Any]) -> Generator[Any, Any, User | None]:
     return wrap_user((yield from authenticating.__await__()))
 
 
 def _make_authorization(
     request: InternalRequest, realm: bytes | None, www: bool | None, check_user: bool
 ) -> Authorization:
-    request.auth_unawaited = True
+    request.has_unawaited_authorize = True
     awaitable = Authorization.__new__(Authorization)
     awaitable._request = request
     awaitable._realm = realm
-    awaitable._www = www
-    awaitable._check_user = check_user
+    awaitable._uses_www_authenticate = www
+    awaitable._requires_matching_user = check_user
     return awaitable
 
 
@@ -764,10 +770,10 @@ def _set_next_hop_and_socket(
     """
     if targets is None:
         # As in `forward`, the toll-fraud check of a REFER must precede the choice of the target.
-        for feature in request.worker.features.before_relay:
+        for feature in request.worker.features.before_relay_hooks:
             feature.before_relay(request, None)
         request._dialog()
-        targets = [default_target(request.relay_state, request.own_route)]
+        targets = [default_target(request.relay_state, request.has_own_route)]
     for target in targets:
         if next_hop is not None:
             target.next_hop = checked_next_hop(next_hop)
@@ -778,13 +784,13 @@ def _set_next_hop_and_socket(
     return targets
 
 
-def _fail_without_targets(request: InternalRequest) -> Outcome:
+def _result_for_empty_targets(request: InternalRequest) -> Outcome:
     """Return a failed result (480) for a `relay` with an empty list of targets. The caller gets the
     480 only if the handler does not reply or relay again.
     """
     request.count_policy_operation()
-    request.fallback_status = 480
-    request.rejected_by = NO_PHONE
+    request.fallback_response_status = 480
+    request.rejected_by = REJECTED_NO_REGISTERED_PHONE
     outcome = Outcome()
     outcome.end(487 if request.cancelled else 480)
     return outcome

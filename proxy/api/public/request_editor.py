@@ -16,7 +16,7 @@ from proxy.api.public.values import (
     encode_text,
     unwrap_target,
 )
-from proxy.dialog.layout import USES_MEDIA_RELAY
+from proxy.dialog.layout import FLAG_USES_MEDIA_RELAY
 from proxy.features.stir_shaken.verdict import Verdict
 from proxy.sip.header_ids import ROUTE
 
@@ -150,7 +150,7 @@ class RequestEditor(RequestFields):
             return
         relay.get_loop_hash()  # it covers the Route as received
         relay.own_route_count = len(relay.message.values(ROUTE))
-        relay.drop_last_route = False
+        relay.drops_last_route_value = False
         relay.remaining_routes = []
 
     def remove_identity(self) -> int:
@@ -298,6 +298,6 @@ class RequestEditor(RequestFields):
             request.anchor_media(caller="webrtc", callee="rtp")
         """
         dialog = None if self._request.fork is None else self._request._dialog()
-        if dialog is not None and dialog.record().flags & USES_MEDIA_RELAY:
+        if dialog is not None and dialog.record().flags & FLAG_USES_MEDIA_RELAY:
             return True  # the options of the first relay stay
         return self._request.anchor_media(caller, callee, networks, record, relay_set, codecs)

@@ -126,7 +126,7 @@ class RequestFields(Server):
         """The SDP in the body, for reading and editing. The object is falsy if the request has no
         SDP.
         """
-        return Sdp(self._forwarded_message, self._request.replace_body)
+        return Sdp(self._message_to_forward, self._request.replace_body)
 
     @property
     def received(self) -> Snapshot:
@@ -272,7 +272,7 @@ class RequestFields(Server):
         self._request._dialog()  # a tracked dialog knows the real address of a party behind NAT
         return wrap_uri(relay.next_hop(target_for_request_uri(relay)))
 
-    def _forwarded_message(self) -> Message:
+    def _message_to_forward(self) -> Message:
         return self._request.relay_state.message
 
     def _name_addr(self, header: int) -> NameAddr:

@@ -6,7 +6,7 @@ from proxy.sip.message cimport Message
 
 @cython.final
 cdef class SavedChanges:
-    cdef Message _received_message, _changed_message
+    cdef Message _received_message, _message_with_policy_body
     cdef bytes _request_uri
     cdef list _added_header_lines
     cdef tuple _header_edits
@@ -16,4 +16,4 @@ cpdef SavedChanges capture_changes(Relay relay, Message received)
 @cython.locals(changes=HeaderChanges)
 cpdef bytes undo_changes(Relay relay, Message received, SavedChanges saved, Target target)
 cdef _restore_headers(Relay relay, HeaderChanges changes, SavedChanges saved, bint keeps_from_to)
-cdef _copy_changes_to_target(HeaderChanges changes, SavedChanges saved, Target target)
+cdef _copy_header_changes_to_target(HeaderChanges changes, SavedChanges saved, Target target)

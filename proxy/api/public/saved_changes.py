@@ -41,15 +41,15 @@ class SavedChanges:
 
     __slots__ = (
         "_added_header_lines",
-        "_changed_message",
         "_header_edits",
+        "_message_with_policy_body",
         "_received_message",
         "_request_uri",
     )
 
     def __init__(self) -> None:
         self._received_message: Message
-        self._changed_message: Message  # with the policy's body
+        self._message_with_policy_body: Message  # with the policy's body
         self._request_uri: bytes
         self._added_header_lines: list[bytes]
         self._header_edits: tuple[tuple[int, bytes | None], ...]
@@ -63,10 +63,10 @@ def capture_changes(relay: Relay, received: Message) -> SavedChanges:
     changes = relay.pending_header_changes
     saved = SavedChanges.__new__(SavedChanges)
     saved._received_message = received
-    saved._changed_message = relay.message
+    saved._message_with_policy_body = relay.message
     saved._request_uri = relay.request_uri
-    saved._added_header_lines = [] if changes is None else list(changes.lines)
-    saved._header_edits = () if changes is None else changes.edits
+    saved._added_header_lines = [] if changes is None else list(changes.lines_to_insert)
+    saved._header_edits = () if changes is None else changes.line_edits
     return saved
 
 
@@ -83,13 +83,14 @@ def undo_changes(
         raise ValueError("these changes were saved from another request")
     changes = relay.pending_header_changes
     if changes is not None and (
-        changes.lines != saved._added_header_lines or changes.edits != saved._header_edits
+        changes.lines_to_insert != saved._added_header_lines
+        or changes.line_edits != saved._header_edits
     ):
         if target is not None:
-            _copy_changes_to_target(changes, saved, target)
+            _copy_header_changes_to_target(changes, saved, target)
         _restore_headers(relay, changes, saved, target is not None)
     if target is None:
-        relay.message = saved._changed_message
+        relay.message = saved._message_with_policy_body
     return saved._request_uri
 
 
@@ -97,24 +98,26 @@ def _restore_headers(
     relay: Relay, changes: HeaderChanges, saved: SavedChanges, keeps_from_to: bool
 ) -> None:
     edits = dict(saved._header_edits)
-    for index, value in changes.edits:
+    for index, value in changes.line_edits:
         header = header_id(_header_name(changes.message, index))
         if header in _NEVER_RESTORED_HEADERS or (keeps_from_to and header in (FROM, TO)):
             edits[index] = value
         elif header in (FROM, TO):  # earlier branches still need their responses rewritten
             edits.setdefault(index, changes.message.value(index))
-            relay.caller_route_params = None
-    changes.lines = list(saved._added_header_lines)
-    changes.edits = tuple(edits.items())
+            relay.cached_caller_route_params = None
+    changes.lines_to_insert = list(saved._added_header_lines)
+    changes.line_edits = tuple(edits.items())
 
 
-def _copy_changes_to_target(changes: HeaderChanges, saved: SavedChanges, target: Target) -> None:
+def _copy_header_changes_to_target(
+    changes: HeaderChanges, saved: SavedChanges, target: Target
+) -> None:
     """Apply the header changes made since `saved` to the request for `target` only."""
-    changed_lines = {*changes.lines} ^ {*saved._added_header_lines}
+    changed_lines = {*changes.lines_to_insert} ^ {*saved._added_header_lines}
     names = [line.partition(b":")[0] for line in sorted(changed_lines)]
     names += [
         _header_name(changes.message, index)
-        for index, _ in {*changes.edits} - {*saved._header_edits}
+        for index, _ in {*changes.line_edits} - {*saved._header_edits}
     ]
     for key, name in {header_name_key(item): item for item in names}.items():
         if key not in _NEVER_RESTORED_HEADERS and key not in (FROM, TO):

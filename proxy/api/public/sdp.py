@@ -8,7 +8,7 @@ from functools import lru_cache
 from proxy.api.public.values import decode_text, encode_text
 from proxy.sip.message import Message
 from proxy.sip.sdp import MediaStream, extract_sdp, parse_sdp, with_sdp
-from proxy.sip.sdp_editing import AUXILIARY_FORMATS, disable_streams, filter_codecs
+from proxy.sip.sdp_editing import NON_CODEC_PAYLOAD_FORMATS, disable_streams, filter_codecs
 
 _parse_sdp_cached = lru_cache(1)(parse_sdp)  # a policy often reads several properties of one SDP
 
@@ -92,7 +92,7 @@ class Sdp:
             if not request.sdp.keep_codecs("PCMA", "PCMU"):
                 request.reply(488)
         """
-        kept_codecs = AUXILIARY_FORMATS | _normalize_codec_names(names)
+        kept_codecs = NON_CODEC_PAYLOAD_FORMATS | _normalize_codec_names(names)
         return self._apply_filtered_sdp(filter_codecs(self.text, media, kept_codecs.__contains__))
 
     def remove_codecs(self, *names: str) -> bool:

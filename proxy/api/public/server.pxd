@@ -6,9 +6,9 @@ from proxy.api.request cimport Request as InternalRequest
 from proxy.core.runner cimport PolicyRunner
 
 @cython.final
-cdef class ConvertingAwaitable:
+cdef class ResultConvertingAwaitable:
     cdef object _awaitable
-    cdef object _convert
+    cdef object _convert_result
 
 cdef class Server:
     cdef PolicyRunner _runner

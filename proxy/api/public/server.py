@@ -29,18 +29,18 @@ from proxy.features.lookups.sql_query import SqlChange
 from proxy.features.lookups.typed_columns import typed_field_to_column
 
 SqlValue = str | bytes | int | float | None
-_DIRECTLY_LOGGED_TYPES = (str, bytes, int, float, type(None), list, tuple, dict)
+_TYPES_LOGGED_UNCONVERTED = (str, bytes, int, float, type(None), list, tuple, dict)
 
 
-class ConvertingAwaitable:
+class ResultConvertingAwaitable:
     """An awaitable that wraps another one and passes its result through a conversion function."""
 
     def __init__(self, awaitable: Awaitable[Any], convert: Callable[[Any], Any]) -> None:
         self._awaitable = awaitable
-        self._convert = convert
+        self._convert_result = convert
 
     def __await__(self) -> Generator[Any, Any, Any]:
-        return self._convert((yield from self._awaitable.__await__()))
+        return self._convert_result((yield from self._awaitable.__await__()))
 
     def __bool__(self) -> bool:
         return bool(self._awaitable)
@@ -90,7 +90,7 @@ class Server:
         if not self._runner._is_logged(level):
             return
         for name, value in fields.items():
-            if not isinstance(value, _DIRECTLY_LOGGED_TYPES):
+            if not isinstance(value, _TYPES_LOGGED_UNCONVERTED):
                 fields[name] = str(value)
         self._runner.log(event, level, **fields)
 
@@ -240,7 +240,7 @@ class Server:
         Example:
             result = await request.sql_query("SELECT * FROM blocked WHERE number = :n", n=number)
         """
-        return ConvertingAwaitable(
+        return ResultConvertingAwaitable(
             self._runner._start_sql_query(statement, values, timeout, True), _to_public_sql_result
         )
 
@@ -305,7 +305,7 @@ class Server:
             caller=None if from_uri is None else checked_uri(from_uri).raw,
             timeout=timeout,
         )
-        return ConvertingAwaitable(sending, self._wrap_result)
+        return ResultConvertingAwaitable(sending, self._wrap_result)
 
     def table(self, name: str) -> Table:
         """Return the key-value table `[tables.NAME]`, which all workers and nodes share.

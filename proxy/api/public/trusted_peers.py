@@ -7,7 +7,7 @@ from typing import Any, Final
 
 from proxy.features.auth.address_groups import AddressRow
 
-_TRUSTED_TABLE_QUERY: Final = (
+_SELECT_TRUSTED_PEERS_SQL: Final = (
     "SELECT proto, from_pattern, ruri_pattern, tag FROM trusted WHERE src_ip = :address "
     "ORDER BY priority, id"
 )
@@ -20,7 +20,7 @@ async def find_trusted_peer(request: Any) -> AddressRow | None:
     if request.transferred_by is not None:  # its source address is that of another party
         return None
     host, transport = request.source.host, request.transport
-    result = await request.sql_query(_TRUSTED_TABLE_QUERY, address=host)
+    result = await request.sql_query(_SELECT_TRUSTED_PEERS_SQL, address=host)
     if not result.ok:
         request.log("cannot read table trusted", level="error", reason=result.failure)
     caller, called = str(request.received.from_uri), str(request.original_uri)

@@ -13,8 +13,8 @@ from proxy.constants import TRANSPORT_NAMES
 from proxy.core.header_changes import HeaderChanges
 from proxy.core.user import User as InternalUser
 from proxy.errors import BadMessage
-from proxy.limits.bounds import ADDED_HEADERS_BYTES
-from proxy.registrar.layout import BEHIND_NAT
+from proxy.limits.bounds import MAX_ADDED_HEADERS_BYTES
+from proxy.registrar.layout import FLAG_BEHIND_NAT
 from proxy.registrar.lookup import Target as InternalTarget
 from proxy.registrar.lookup import target_for
 from proxy.registrar.methods import METHOD_BITS, OTHER_METHOD_BIT
@@ -389,7 +389,7 @@ class Target:
     @property
     def behind_nat(self) -> bool:
         """True for a registered contact that is reached at the source address of its REGISTER."""
-        return self._target.flags & BEHIND_NAT > 0
+        return self._target.flags & FLAG_BEHIND_NAT > 0
 
     def supports(self, method: str) -> bool:
         """Return True if this is a registered contact whose REGISTER allowed `method`.
@@ -409,8 +409,8 @@ class Target:
             target.add_header("Alert-Info", "<urn:alert:source:internal>")
         """
         lines = self._target.headers + header_line(name, value)
-        if len(lines) > ADDED_HEADERS_BYTES:
-            raise ValueError(f"at most {ADDED_HEADERS_BYTES} bytes of headers may be added")
+        if len(lines) > MAX_ADDED_HEADERS_BYTES:
+            raise ValueError(f"at most {MAX_ADDED_HEADERS_BYTES} bytes of headers may be added")
         self._target.headers = lines
 
     def remove_header(self, name: str) -> None:

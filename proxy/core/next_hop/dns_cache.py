@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import NamedTuple
 
-from proxy.limits.bounds import DNS_CACHE_ENTRIES
+from proxy.limits.bounds import MAX_DNS_CACHE_ENTRIES
 
 # Reasons for a failed lookup.
 NO_SUCH_HOST = "no such host"
@@ -58,7 +58,7 @@ class DnsCache:
 
     def __init__(
         self,
-        capacity: int = DNS_CACHE_ENTRIES,
+        capacity: int = MAX_DNS_CACHE_ENTRIES,
         max_ttl: int = 3600,
         negative_ttl: int = 30,
         failure_ttl: int = 2,

@@ -15,7 +15,7 @@ cpdef bint is_reachable(WorkerContext worker, Target target) except -1
 @cython.locals(user=bytes, phones=list, phone=Target)
 cpdef switch_to_current_flow(WorkerContext worker, bytes aor, Target target)
 @cython.locals(target=Target)
-cpdef bytes current_received_address(WorkerContext worker, bytes aor, bytes contact,
+cpdef bytes current_party_address(WorkerContext worker, bytes aor, bytes contact,
     bytes real_address)
 @cython.locals(flows=FlowTables, found=Address)
 cpdef Address current_phone_address(WorkerContext worker, Message request, Address address)

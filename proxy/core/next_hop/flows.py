@@ -8,7 +8,7 @@ connection (R4).
 from __future__ import annotations
 
 from proxy.core.context import WorkerContext
-from proxy.core.next_hop.locate import literal_address
+from proxy.core.next_hop.locate import address_if_ip_literal
 from proxy.registrar.lookup import Target, target_for
 from proxy.shm.flows import FlowTables
 from proxy.sip.address import Address, address_from_uri_target
@@ -20,14 +20,14 @@ from proxy.sip.uri import parse_uri
 
 def filter_reachable_targets(worker: WorkerContext, targets: list[Target]) -> list[Target]:
     """Return the targets, omitting those whose connection has closed."""
-    if worker.flows is None:
+    if worker.flow_tables is None:
         return targets
     return [target for target in targets if is_reachable(worker, target)]
 
 
 def is_reachable(worker: WorkerContext, target: Target) -> bool:
     """Return False if a target needs a TCP, TLS or WebSocket connection that has closed."""
-    flows: FlowTables | None = worker.flows
+    flows: FlowTables | None = worker.flow_tables
     if flows is None or not target.received:
         return True
     address: Address | None = worker.address_cache.get(target.received)
@@ -56,7 +56,7 @@ def switch_to_current_flow(worker: WorkerContext, aor: bytes, target: Target) ->
             return
 
 
-def current_received_address(
+def current_party_address(
     worker: WorkerContext, aor: bytes, contact: bytes, real_address: bytes
 ) -> bytes:
     """Return the address at which a caller or callee can be reached now, which changes if its phone
@@ -80,25 +80,25 @@ def current_phone_address(
 
     The phone may have reconnected since. The result is None if it is no longer connected.
     """
-    flows: FlowTables | None = worker.flows
+    flows: FlowTables | None = worker.flow_tables
     if flows is None or not address.flow or flows.is_open(address.flow):
         return address
-    reach = current_received_address(
+    reach = current_party_address(
         worker, request.to_addr.uri, request.request_uri, address.uri_target
     )
     if b";flow=" not in reach:
         uri = parse_uri(b"sip:" + reach)
-        return literal_address(uri.host, uri.port)
+        return address_if_ip_literal(uri.host, uri.port)
     found = address_from_uri_target(reach)
     return None if found is None or not flows.is_open(found.flow) else found
 
 
 def format_connection_id(source: Address) -> bytes:
     """Return the ID of a request's connection, for the `i` parameter of this server's Via."""
-    if not source.via_flow_text:
+    if not source.via_flow_param:
         transport_suffix = source.uri_target[len(source.hostport) + len(b";transport=") :]
-        source.via_flow_text = transport_suffix.replace(b";flow=", b"-")
-    return source.via_flow_text
+        source.via_flow_param = transport_suffix.replace(b";flow=", b"-")
+    return source.via_flow_param
 
 
 def response_destination(our_via: Via, next_via: Via) -> tuple[Address | None, bytes]:

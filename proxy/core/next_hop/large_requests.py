@@ -29,7 +29,7 @@ class LargeRequestTcpSelector:
         # next hops without TCP, and when that entry expires
         self._tcp_unavailable_until: dict[Address, float] = {}
 
-    def tcp_address(
+    def tcp_address_if_large(
         self, message: Message, target: Target, address: Address, now: float
     ) -> Address | None:
         """Return the TCP address to try first for a large request, or None to use UDP."""

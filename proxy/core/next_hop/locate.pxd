@@ -16,4 +16,4 @@ cdef class NextHop:
 cpdef Uri with_default_transport(Uri uri, bytes transport)
 cpdef NextHop next_hop(Uri uri, tuple supported_transports)
 cpdef Address hop_address_if_ip_literal(NextHop hop)
-cpdef Address literal_address(bytes host, int port)
+cpdef Address address_if_ip_literal(bytes host, int port)

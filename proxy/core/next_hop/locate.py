@@ -14,8 +14,8 @@ import cython
 
 from proxy.constants import SIP_PORT, TRANSPORT_NAMES, TRANSPORT_SPECS, UDP
 from proxy.core.next_hop.dns_cache import DNS_TIMEOUT, NO_SUCH_HOST, DnsQuery, DnsResult, Naptr, Srv
-from proxy.errors import LocateError
-from proxy.limits.bounds import DNS_NAME_BYTES, MAX_DNS_RECORDS, MAX_RESOLVED_TARGETS
+from proxy.errors import NextHopUnreachable
+from proxy.limits.bounds import MAX_DNS_NAME_BYTES, MAX_DNS_RECORDS, MAX_RESOLVED_TARGETS
 from proxy.sip.address import Address, address_with_transport, parse_address
 from proxy.sip.uri import Uri, parse_uri
 
@@ -67,7 +67,7 @@ NextHopLookup: TypeAlias = Generator[tuple[DnsQuery, ...], tuple[DnsResult, ...]
 SrvLookup: TypeAlias = Generator[tuple[DnsQuery, ...], tuple[DnsResult, ...], tuple[int, list[Srv]]]
 
 
-class NextHopLookupError(LocateError):
+class NextHopLookupError(NextHopUnreachable):
     """Raised to end a next-hop lookup that cannot succeed; the message gives the reason."""
 
 
@@ -83,24 +83,26 @@ def next_hop(uri: Uri, supported_transports: tuple[bytes, ...]) -> NextHop:
     transport = uri.transport
     if uri.scheme == b"sips":
         if transport == b"udp":
-            raise LocateError("sips requires TLS and cannot use UDP")
+            raise NextHopUnreachable("sips requires TLS and cannot use UDP")
         transport = b"wss" if transport in (b"ws", b"wss") else b"tls"  # §26.2.2
         if transport not in supported_transports:
-            raise LocateError("sips requires a TLS listener")
+            raise NextHopUnreachable("sips requires a TLS listener")
     elif uri.scheme != b"sip":
-        raise LocateError(f"cannot send to a {uri.scheme.decode('ascii', 'replace')} URI")
+        raise NextHopUnreachable(f"cannot send to a {uri.scheme.decode('ascii', 'replace')} URI")
     elif transport and transport not in supported_transports:
-        raise LocateError(f"no listener for transport {transport.decode('ascii', 'replace')}")
+        raise NextHopUnreachable(
+            f"no listener for transport {transport.decode('ascii', 'replace')}"
+        )
     return NextHop(uri.maddr or uri.host, uri.port, transport)
 
 
 def hop_address_if_ip_literal(hop: NextHop) -> Address | None:
     """Return the address of a next hop whose host is an IP literal, else None."""
     if hop.transport in (b"", b"udp"):
-        return literal_address(hop.host, hop.port)
+        return address_if_ip_literal(hop.host, hop.port)
     transport = TRANSPORT_NAMES.index(hop.transport)
-    return _with_transport(
-        literal_address(hop.host, hop.port or TRANSPORT_SPECS[transport].default_port),
+    return _address_with_transport(
+        address_if_ip_literal(hop.host, hop.port or TRANSPORT_SPECS[transport].default_port),
         transport,
         hop.host,
     )
@@ -110,11 +112,16 @@ def static_addresses(hop: NextHop, hosts: Sequence[bytes]) -> tuple[Address, ...
     """Return a next hop's addresses from the configured IP addresses `hosts`, without DNS."""
     transport = TRANSPORT_NAMES.index(hop.transport) if hop.transport else UDP
     port = hop.port or TRANSPORT_SPECS[transport].default_port
-    found = [_with_transport(literal_address(host, port), transport, hop.host) for host in hosts]
+    found = [
+        _address_with_transport(address_if_ip_literal(host, port), transport, hop.host)
+        for host in hosts
+    ]
     return tuple(address for address in found if address is not None)
 
 
-def _with_transport(address: Address | None, transport: int, domain: bytes) -> Address | None:
+def _address_with_transport(
+    address: Address | None, transport: int, domain: bytes
+) -> Address | None:
     """Return a copy of `address` with the given transport. For TLS, `domain` is recorded as the
     name that the server's certificate must have.
     """
@@ -125,7 +132,7 @@ def _with_transport(address: Address | None, transport: int, domain: bytes) -> A
     )
 
 
-def literal_address(host: bytes, port: int) -> Address | None:
+def address_if_ip_literal(host: bytes, port: int) -> Address | None:
     """Return the address if `host` is an IP literal (§4.2), else None.
 
     Broadcast and multicast addresses give None too, so that a request cannot target a whole
@@ -170,10 +177,10 @@ def _normalize_dns_name(host: bytes) -> bytes:
 
 def is_dns_name(name: bytes) -> bool:
     """Return True if the lower-case `name` is a valid DNS host name."""
-    if not 0 < len(name) <= DNS_NAME_BYTES or not _DNS_NAME_CHARACTERS.issuperset(name):
+    if not 0 < len(name) <= MAX_DNS_NAME_BYTES or not _DNS_NAME_CHARACTERS.issuperset(name):
         return False
     labels = name.split(b".")
-    # an IP address that `literal_address` rejected, or an unusual spelling of one
+    # an IP address that `address_if_ip_literal` rejected, or an unusual spelling of one
     if labels[-1].isdigit():
         return False
     return all(0 < len(label) <= MAX_DNS_LABEL_BYTES for label in labels)
@@ -295,7 +302,7 @@ def _resolve_srv_targets(
         failed = failed or answer.failed
         for text in cast("tuple[bytes, ...]", answer.records[:MAX_DNS_RECORDS]):
             port = srv_targets[index // len(ip_versions)].port
-            address = _with_transport(literal_address(text, port), transport, domain)
+            address = _address_with_transport(address_if_ip_literal(text, port), transport, domain)
             if address is not None and address not in targets:
                 targets.append(address)
     if targets:

@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING, Any, Final
 
 from proxy.core.next_hop.locate import NextHop, NextHopResult, next_hop
 from proxy.core.pending import Pending
-from proxy.errors import LocateError
+from proxy.errors import NextHopUnreachable
 from proxy.registrar.domains import is_ip_address
 from proxy.sip.headers import parse_name_addr
 from proxy.sip.uri import parse_uri
@@ -27,16 +27,16 @@ MAX_PENDING_LOOKUPS: Final = 32  # limit on pending lookups, because any sender 
 class RouteNameLookup(Pending):
     """A pending DNS lookup of a Route entry's host name."""
 
-    pending_count = 0
+    pending_lookup_count = 0
 
     def start_lookup(self, request: ServerRequest, hop: NextHop) -> None:
         """Start the lookup; it completes at once if the result is cached."""
-        RouteNameLookup.pending_count += 1
+        RouteNameLookup.pending_lookup_count += 1
         request.worker.resolve(hop.host, hop.port, hop.transport, self.on_resolved)
 
     def on_resolved(self, dns_result: NextHopResult) -> None:
         """Complete the lookup with the resolver's result."""
-        RouteNameLookup.pending_count -= 1
+        RouteNameLookup.pending_lookup_count -= 1
         self.finish(dns_result)
 
 
@@ -47,14 +47,14 @@ def _top_route_hop_to_resolve(request: ServerRequest) -> NextHop | None:
     URI with a user part.
     """
     routes = request.relay_state.get_remaining_routes()
-    if not routes or RouteNameLookup.pending_count >= MAX_PENDING_LOOKUPS:
+    if not routes or RouteNameLookup.pending_lookup_count >= MAX_PENDING_LOOKUPS:
         return None
     uri = parse_uri(parse_name_addr(routes[0]).uri)
     if uri.user or is_ip_address(uri.host):
         return None
     try:
         return next_hop(uri, request.worker.identity.transports)
-    except LocateError:
+    except NextHopUnreachable:
         return None
 
 
@@ -88,7 +88,7 @@ def pop_cached_local_routes(request: ServerRequest) -> RouteNameLookup | None:
     return None
 
 
-async def resolve_routes_then_run(
+async def resolve_routes_then_run_policy(
     policy: Callable[[Any], Coroutine[Any, Any, None]], request: ServerRequest
 ) -> None:
     """Resolve and remove Route entries that name this server, then run the policy."""

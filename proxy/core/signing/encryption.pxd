@@ -1,13 +1,13 @@
 cimport cython
 
 from proxy.core.signing.signer cimport Signer
-from proxy.shm.packed cimport frozen_copy, mutable_copy, zeroed_buffer
+from proxy.shm.packed cimport immutable_copy, mutable_copy, zeroed_buffer
 from proxy.sip.bytes_builder cimport BytesBuilder
 from proxy.sip.grammar cimport slice_equals
 
 cdef int TOKEN_CACHE_SIZE, MAC_BYTES
-cdef bytes UNCOMPRESSED_MARKER, URLSAFE_TO_STANDARD_BASE64, MAC_PLACEHOLDER, BASE64_DIGITS
-cdef bytes STARTS_DICTIONARY_ENTRY
+cdef bytes UNCOMPRESSED_MARKER, URLSAFE_TO_STANDARD_BASE64, ZEROED_MAC_FIELD, BASE64_DIGITS
+cdef bytes DICTIONARY_FIRST_BYTE_FLAGS
 cdef tuple COMPRESSION_DICTIONARY
 cdef BytesBuilder _token_buffer
 

@@ -15,11 +15,11 @@ from proxy.core.signing.signer import Signer
 from proxy.sip.bytes_builder import BytesBuilder
 
 if not cython.compiled:
-    from proxy.shm.little_endian import frozen_copy, mutable_copy, zeroed_buffer
+    from proxy.shm.little_endian import immutable_copy, mutable_copy, zeroed_buffer
     from proxy.sip.grammar import slice_equals
 
 MAC_BYTES = 8
-MAC_PLACEHOLDER = bytes(MAC_BYTES)
+ZEROED_MAC_FIELD = bytes(MAC_BYTES)
 TOKEN_CACHE_SIZE = 16_384  # cached tokens; ringing calls get theirs back in responses
 # RFC 4648 §5: characters that are allowed in a URI parameter
 BASE64_DIGITS = b"ABCDEFGHIJKLMNOPQRSTUVWXYZabcdefghijklmnopqrstuvwxyz0123456789-_"
@@ -36,7 +36,7 @@ COMPRESSION_DICTIONARY = (
     (b";lr;did=", b"\x87"),
     (b";k=", b"\x88"),
 )
-STARTS_DICTIONARY_ENTRY = bytes(
+DICTIONARY_FIRST_BYTE_FLAGS = bytes(
     any(word[0] == byte for word, _ in COMPRESSION_DICTIONARY) for byte in range(256)
 )
 UNCOMPRESSED_MARKER = b"\xff"  # prefix of uncompressed text that has non-ASCII bytes
@@ -56,11 +56,11 @@ def encrypt_token(
     if compress:
         text = _compress_headers(text)
     mac = signer.token_mac(context, text)
-    whole = mutable_copy(MAC_PLACEHOLDER + text)
+    whole = mutable_copy(ZEROED_MAC_FIELD + text)
     _xor_word(whole, 0, mac)
     _apply_keystream(signer, mac, whole)
     token = _encode_base64(whole)
-    put_in_bounded_cache(signer.token_cache, token, (context, plaintexts))
+    put_in_bounded_cache(signer.decrypted_token_cache, token, (context, plaintexts))
     return token
 
 
@@ -68,7 +68,7 @@ def decrypt_token(
     signer: Signer, context: bytes, token: bytes, is_compressed: bool = False
 ) -> list[bytes]:
     """Decrypt a token into its strings; return [] if it is forged or made for another `context`."""
-    known = signer.token_cache.get(token)
+    known = signer.decrypted_token_cache.get(token)
     if known is not None and known[0] == context:
         return known[1]
     try:
@@ -79,11 +79,11 @@ def decrypt_token(
         return []
     mac = int.from_bytes(whole[:MAC_BYTES], "big")
     _apply_keystream(signer, mac, whole)
-    found = frozen_copy(whole)[MAC_BYTES:]
+    found = immutable_copy(whole)[MAC_BYTES:]
     if signer.token_mac(context, found) != mac:
         return []
     texts = (_decompress_headers(found) if is_compressed else found).split(b"\0")
-    put_in_bounded_cache(signer.token_cache, token, (context, texts))
+    put_in_bounded_cache(signer.decrypted_token_cache, token, (context, texts))
     return texts
 
 
@@ -111,7 +111,7 @@ def _encode_base64(raw: bytearray) -> bytes:
         q[offset], q[offset + 1] = digits[group >> 18], digits[group >> 12 & 63]
         q[offset + 2], q[offset + 3] = digits[group >> 6 & 63], digits[group & 63]
         offset += 4
-    return frozen_copy(text)[: (4 * size + 2) // 3]
+    return immutable_copy(text)[: (4 * size + 2) // 3]
 
 
 def _apply_keystream(signer: Signer, mac: int, token: bytearray) -> int:
@@ -137,7 +137,7 @@ def _compress_headers(text: bytes) -> bytes:
     draft = _token_buffer
     draft.reset()
     start = offset = 0
-    end, begins_word = len(text), STARTS_DICTIONARY_ENTRY
+    end, begins_word = len(text), DICTIONARY_FIRST_BYTE_FLAGS
     while offset < end:
         if begins_word[p[offset]]:
             for word, byte in COMPRESSION_DICTIONARY:

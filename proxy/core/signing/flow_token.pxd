@@ -8,7 +8,7 @@ from proxy.sip.message cimport Message
 from proxy.sip.uri cimport Uri, parse_uri, uri_with
 
 cdef int MAC_HEX_DIGITS, RECORD_ROUTE, SIP_PORT
-cdef bytes COOKIE_PARAM
+cdef bytes ROUTE_SIGNATURE_PARAM
 
 cdef inline char *put_place(char *room, Bytes p, Py_ssize_t size, bint is_read) noexcept:
     """Copy an address, escaping `;` and `=` for a URI parameter, or unescaping if `is_read`."""

@@ -38,10 +38,10 @@ if not cython.compiled:
         return tokens[start:end].translate(UNESCAPE_TABLE)
 
 
-CALLER_PARAM = b";caller="
-CALLEE_PARAM = b";callee="
-CALLEE_CONTACT_PARAM = b";callee-contact="
-COOKIE_PARAM = b";k="
+CALLER_FLOW_TOKEN_PARAM = b";caller="
+CALLEE_FLOW_TOKEN_PARAM = b";callee="
+CALLEE_CONTACT_TOKEN_PARAM = b";callee-contact="
+ROUTE_SIGNATURE_PARAM = b";k="
 MAC_HEX_DIGITS = 16
 TRANSPORT_PARAMS_PATTERN = re.compile(rb";(?:transport|flow)=[^;@]*(?=;|$)", re.IGNORECASE)
 
@@ -115,8 +115,8 @@ def callee_token_edits(
     if not slice_equals(response.data, start, start + len(route), route):
         return ()
     value = response.value(index)
-    token = flow_token(signer, CALLEE_PARAM, response.call_id, contact, real_address)
-    offset = find_text(value, COOKIE_PARAM)
+    token = flow_token(signer, CALLEE_FLOW_TOKEN_PARAM, response.call_id, contact, real_address)
+    offset = find_text(value, ROUTE_SIGNATURE_PARAM)
     if offset < 0 or token in value:
         return ()
     return ((index, value[:offset] + token + value[offset:]),)
@@ -128,8 +128,10 @@ def callee_contact_token(signer: Signer, message: Message, contact: bytes, host:
 
     `message` is that 2xx, or a later request of the caller. Only the Contact's user is signed.
     """
-    signed = b"%b%b %b" % (CALLEE_CONTACT_PARAM, parse_uri(contact).user, host)
-    return CALLEE_CONTACT_PARAM + signer.route_cookie(message.call_id, message.from_tag, signed)
+    signed = b"%b%b %b" % (CALLEE_CONTACT_TOKEN_PARAM, parse_uri(contact).user, host)
+    return CALLEE_CONTACT_TOKEN_PARAM + signer.route_cookie(
+        message.call_id, message.from_tag, signed
+    )
 
 
 def contact_with_address(contact: bytes, real_address: bytes) -> bytes:

@@ -12,12 +12,12 @@ from proxy.core.signing.signer import Signer
 from proxy.errors import BadMessage
 from proxy.sip.headers import parse_contacts
 
-FROM_TO_PARAM = b";names="
-CALLER_CONTACT_PARAM = b";caller-at="
+FROM_TO_TOKEN_PARAM = b";names="
+CALLER_CONTACT_TOKEN_PARAM = b";caller-at="
 
 
 def encode_from_to_token(
-    signer: Signer, call_id: bytes, values: list[bytes], param_prefix: bytes = FROM_TO_PARAM
+    signer: Signer, call_id: bytes, values: list[bytes], param_prefix: bytes = FROM_TO_TOKEN_PARAM
 ) -> bytes:
     """Return a Record-Route URI parameter that carries the values `values`, encrypted.
 
@@ -28,7 +28,7 @@ def encode_from_to_token(
 
 
 def decode_from_to_token(
-    signer: Signer, call_id: bytes, route_params: bytes, param_prefix: bytes = FROM_TO_PARAM
+    signer: Signer, call_id: bytes, route_params: bytes, param_prefix: bytes = FROM_TO_TOKEN_PARAM
 ) -> list[bytes]:
     """Decrypt the From and To values that `encode_from_to_token` put into a parameter of this
     server's Route entry; return [] if the parameter is missing or forged.

@@ -34,10 +34,12 @@ cdef inline bint matches_hex16(
     put_digits(digits, number)
     return memcmp(p + offset, digits, 16) == 0
 
-cdef unsigned long long LOW_32_BITS, MAC_DOMAIN_ROUTE_COOKIE, MAC_DOMAIN_FLOW_TOKEN
-cdef unsigned long long MAC_DOMAIN_TOKEN, MAC_DOMAIN_KEYSTREAM, MAC_DOMAIN_TO_TAG
-cdef unsigned long long MAC_DOMAIN_OWN_BRANCH
-cdef Py_ssize_t BRANCH_BYTES
+cdef unsigned long long LOW_32_BITS, ROUTE_COOKIE_MAC_DOMAIN_SEPARATOR
+cdef unsigned long long FLOW_TOKEN_MAC_DOMAIN_SEPARATOR
+cdef unsigned long long TOKEN_MAC_DOMAIN_SEPARATOR, KEYSTREAM_DOMAIN_SEPARATOR
+cdef unsigned long long TO_TAG_MAC_DOMAIN_SEPARATOR
+cdef unsigned long long OWN_BRANCH_MAC_DOMAIN_SEPARATOR
+cdef Py_ssize_t OWN_VIA_BRANCH_BYTES
 cdef bytes MAGIC_COOKIE
 cdef SipHash _shared_hasher
 
@@ -54,7 +56,7 @@ cpdef bytes hex_digits(unsigned long long value, int width)
 @cython.final
 cdef class Signer:
     cdef readonly unsigned long long mac_key0, mac_key1, hash_key0, hash_key1
-    cdef readonly dict masked_id_cache, token_cache
+    cdef readonly dict masked_call_id_and_tag_cache, decrypted_token_cache
     @cython.locals(hasher=SipHash)
     cpdef unsigned long long loop_hash(
         self, Message request, bytes request_uri, bytes routes

@@ -14,7 +14,7 @@ from __future__ import annotations
 
 import cython
 
-from proxy.constants import BRANCH_BYTES, BRANCH_COOKIE
+from proxy.constants import OWN_VIA_BRANCH_BYTES, VIA_BRANCH_MAGIC_COOKIE
 from proxy.core.signing.siphash import SipHash, siphash
 from proxy.sip.message import Message
 
@@ -22,7 +22,7 @@ if not cython.compiled:
 
     def _format_branch(mac: int, suffix: int) -> bytes:
         """Format a Via branch from its MAC and suffix."""
-        return BRANCH_COOKIE + b"%016x%016x" % (mac, suffix)
+        return VIA_BRANCH_MAGIC_COOKIE + b"%016x%016x" % (mac, suffix)
 
     def _hex16(number: int) -> bytes:
         """Return a 64-bit number as sixteen hex digits."""
@@ -36,13 +36,13 @@ if not cython.compiled:
 # When compiled, a literal of more than 31 bits would be a slow Python integer.
 LOW_32_BITS = 0xFFFFFFFF
 # Domain separation bits, placed above the length fields; a branch MAC has none of them.
-MAC_DOMAIN_ROUTE_COOKIE = 1 << 62
-MAC_DOMAIN_FLOW_TOKEN = 1 << 62 | 1 << 61
-MAC_DOMAIN_TOKEN = 2 << 62 | 1 << 61
-MAC_DOMAIN_KEYSTREAM = 3 << 62 | 1 << 61
-MAC_DOMAIN_TO_TAG = 2 << 62
-MAC_DOMAIN_OWN_BRANCH = 3 << 62
-MAGIC_COOKIE = BRANCH_COOKIE
+ROUTE_COOKIE_MAC_DOMAIN_SEPARATOR = 1 << 62
+FLOW_TOKEN_MAC_DOMAIN_SEPARATOR = 1 << 62 | 1 << 61
+TOKEN_MAC_DOMAIN_SEPARATOR = 2 << 62 | 1 << 61
+KEYSTREAM_DOMAIN_SEPARATOR = 3 << 62 | 1 << 61
+TO_TAG_MAC_DOMAIN_SEPARATOR = 2 << 62
+OWN_BRANCH_MAC_DOMAIN_SEPARATOR = 3 << 62
+MAGIC_COOKIE = VIA_BRANCH_MAGIC_COOKIE
 _shared_hasher = SipHash()
 
 
@@ -68,8 +68,8 @@ class Signer:
         self.hash_key0 = siphash(0x627A6E6368, 3, 0, secret)
         self.hash_key1 = siphash(0x627A6E6368, 4, 0, secret)
         # Caches for a call's later messages: masked Call-IDs and tags, and decrypted tokens.
-        self.masked_id_cache: dict[bytes, bytes] = {}
-        self.token_cache: dict[bytes, tuple[bytes, list[bytes]]] = {}
+        self.masked_call_id_and_tag_cache: dict[bytes, bytes] = {}
+        self.decrypted_token_cache: dict[bytes, tuple[bytes, list[bytes]]] = {}
 
     def loop_hash(self, request: Message, request_uri: bytes, routes: bytes) -> int:
         """Return a 32-bit hash of the request fields that determine routing, for loop detection
@@ -125,7 +125,7 @@ class Signer:
         `next_branch` is the branch of the second Via, and `origin` identifies the host from which
         the request came. Both are covered by the signature.
         """
-        if len(branch) != BRANCH_BYTES:
+        if len(branch) != OWN_VIA_BRANCH_BYTES:
             return False
         try:
             suffix = int(branch[23:], 16)
@@ -164,7 +164,7 @@ class Signer:
     def _route_cookie_mac(self, call_id: bytes, caller_tag: bytes, did: bytes) -> int:
         hasher = _shared_hasher
         hasher.reset_with_key(self.mac_key0, self.mac_key1, False)
-        hasher.add_number(MAC_DOMAIN_ROUTE_COOKIE | len(call_id) | len(caller_tag) << 24)
+        hasher.add_number(ROUTE_COOKIE_MAC_DOMAIN_SEPARATOR | len(call_id) | len(caller_tag) << 24)
         hasher.add_bytes(call_id)
         hasher.add_bytes(caller_tag)
         if did:
@@ -179,7 +179,9 @@ class Signer:
         """
         hasher = _shared_hasher
         hasher.reset_with_key(self.mac_key0, self.mac_key1, False)
-        hasher.add_number(MAC_DOMAIN_FLOW_TOKEN | port | len(call_id) << 16 | len(host) << 40)
+        hasher.add_number(
+            FLOW_TOKEN_MAC_DOMAIN_SEPARATOR | port | len(call_id) << 16 | len(host) << 40
+        )
         hasher.add_bytes(call_id)
         hasher.add_bytes(host)
         hasher.add_bytes(real_address)
@@ -192,7 +194,7 @@ class Signer:
         """
         hasher = _shared_hasher
         hasher.reset_with_key(self.mac_key0, self.mac_key1, False)
-        hasher.add_number(MAC_DOMAIN_TOKEN | len(call_id) | len(plaintext) << 24)
+        hasher.add_number(TOKEN_MAC_DOMAIN_SEPARATOR | len(call_id) | len(plaintext) << 24)
         hasher.add_bytes(call_id)
         hasher.add_bytes(plaintext)
         return hasher.finalize()
@@ -204,7 +206,7 @@ class Signer:
         """
         hasher = _shared_hasher
         hasher.reset_with_key(self.mac_key0, self.mac_key1, False)
-        hasher.add_number(MAC_DOMAIN_KEYSTREAM | block_index)
+        hasher.add_number(KEYSTREAM_DOMAIN_SEPARATOR | block_index)
         hasher.add_number(mac)
         return hasher.finalize()
 
@@ -217,11 +219,13 @@ class Signer:
         hasher = _shared_hasher
         if request.data[request.start] != ord("I") and request.data[request.start] != ord("A"):
             hasher.reset_with_key(self.hash_key0, self.hash_key1, True)
-            hasher.add_number(MAC_DOMAIN_TO_TAG | len(request.call_id))
+            hasher.add_number(TO_TAG_MAC_DOMAIN_SEPARATOR | len(request.call_id))
             hasher.add_bytes(request.call_id)
             return _hex16(hasher.finalize())
         hasher.reset_with_key(self.mac_key0, self.mac_key1, False)
-        hasher.add_number(MAC_DOMAIN_TO_TAG | len(request.call_id) | len(request.from_tag) << 24)
+        hasher.add_number(
+            TO_TAG_MAC_DOMAIN_SEPARATOR | len(request.call_id) | len(request.from_tag) << 24
+        )
         hasher.add_bytes(request.call_id)
         hasher.add_bytes(request.from_tag)
         hasher.add_bytes(request.branch)
@@ -234,5 +238,5 @@ class Signer:
         resent after a crash thus looks like a retransmission.
         """
         return MAGIC_COOKIE + _hex16(
-            siphash(self.mac_key0, self.mac_key1, MAC_DOMAIN_OWN_BRANCH, request_id)
+            siphash(self.mac_key0, self.mac_key1, OWN_BRANCH_MAC_DOMAIN_SEPARATOR, request_id)
         )

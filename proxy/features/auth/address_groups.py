@@ -46,13 +46,13 @@ class AddressGroups(Feature):
     def __init__(self) -> None:
         self.entries: list[AddressRow] = []
         self.bad_rows = 0
-        self.errors: list[str] = []  # error messages for the first invalid rows
+        self.bad_row_errors: list[str] = []  # error messages for the first invalid rows
         # (version, prefix length) -> network number -> entries; longest prefixes first
         self._networks_by_prefix_length: list[tuple[int, int, dict[int, list[AddressRow]]]] = []
 
-    def is_trusted(self, address: Address) -> bool:
+    def is_in_trust_domain(self, address: Address) -> bool:
         """Return True if the address is in any group."""
-        return self.group_of(address) >= 0
+        return self.group_id_for_address(address) >= 0
 
     def replace_entries(self, rows: Iterable[DatabaseRow]) -> None:
         """Replace all entries with `rows`, counting and skipping invalid rows.
@@ -84,7 +84,7 @@ class AddressGroups(Feature):
             entries.append(entry)
             networks = prefixes.setdefault((entry.mask, version), {})
             networks.setdefault(number, []).append(entry)
-        self.entries[:], self.bad_rows, self.errors = entries, bad, errors
+        self.entries[:], self.bad_rows, self.bad_row_errors = entries, bad, errors
         self._networks_by_prefix_length = [
             (version, mask, networks)
             for (mask, version), networks in sorted(prefixes.items(), reverse=True)
@@ -94,18 +94,18 @@ class AddressGroups(Feature):
         self, group: int, ip: str, port: int = ANY_PORT, proto: str = ANY_PROTO, pattern: str = ""
     ) -> AddressRow | None:
         """Return the group's entry that matches an address, or None. Group or port 0 means any."""
-        return _first_match(self._entries_for_ip_string(ip), group, port, proto, pattern)
+        return _first_matching_entry(self._entries_for_ip_string(ip), group, port, proto, pattern)
 
     def find_source_entry(self, group: int, source: Address, pattern: str) -> AddressRow | None:
         """Return the group's entry that matches a source's host, port and transport, or None."""
         entries, proto = self.entries_for_host(source), _TRANSPORT_NAMES[source.transport]
-        return _first_match(entries, group, source.port, proto, pattern)
+        return _first_matching_entry(entries, group, source.port, proto, pattern)
 
-    def group_of(self, address: Address) -> int:
+    def group_id_for_address(self, address: Address) -> int:
         """Return the group ID of the most specific entry that matches an address's host and port;
         -1 if no entry matches.
         """
-        return _first_group(self.entries_for_host(address), address.port)
+        return _first_group_id_for_port(self.entries_for_host(address), address.port)
 
     def entries_for_host(self, address: Address) -> list[AddressRow]:
         """Return the entries whose network contains an address's host, longest prefix first."""
@@ -140,7 +140,7 @@ class AddressGroups(Feature):
         return found
 
 
-def _first_match(
+def _first_matching_entry(
     entries: list[AddressRow], group: int, port: int, proto: str, pattern: str
 ) -> AddressRow | None:
     """Return the first entry that matches a group, port, transport and pattern, or None."""
@@ -155,7 +155,7 @@ def _first_match(
     return None
 
 
-def _first_group(entries: list[AddressRow], port: int) -> int:
+def _first_group_id_for_port(entries: list[AddressRow], port: int) -> int:
     """Return the group ID of the first `address` table entry that matches a port; -1 if none
     does.
     """
@@ -227,4 +227,4 @@ def source_group(request: ServerRequest) -> int:
     if request.forwarded_by is not None:
         return -1
     groups: AddressGroups = request.worker.features[AddressGroups]
-    return groups.group_of(request.source)
+    return groups.group_id_for_address(request.source)

@@ -4,7 +4,7 @@ from proxy.core.user cimport User
 from proxy.sip.address cimport Address
 from proxy.registrar.domains cimport Domains
 from proxy.features.auth.result_cache cimport CachedResult
-from proxy.features.auth.user_queries cimport AliasQuery, SubscriberQuery, UrisQuery
+from proxy.features.auth.user_queries cimport AliasQuery, SubscriberQuery, AllowedUrisQuery
 from proxy.features.auth.subscriber cimport get_ha1, has_ha1
 from proxy.core.request cimport ServerRequest
 from proxy.features.auth.user_lookup cimport UserLookup
@@ -20,7 +20,8 @@ from proxy.sip.uri cimport Uri, parse_uri, unescape_user, uri_equal
 cdef int AUTH_ACCEPTED, AUTH_CHALLENGES, AUTH_NO_HASH, AUTH_NOT_OWNER, AUTH_REPLAYS, AUTH_STALE
 cdef int AUTH_OTHER_URI
 cdef int AUTH_UNAVAILABLE, AUTH_WRONG, LOCK_TIMEOUTS, NONCES_EVICTED
-cdef int AUTHORIZATION, PROXY_AUTHORIZATION, ACCEPTED, ACCEPTED_WITH_EVICTION, RESULT_FOUND
+cdef int AUTHORIZATION, PROXY_AUTHORIZATION, NONCE_ACCEPTED, NONCE_ACCEPTED_WITH_EVICTION
+cdef int RESULT_FOUND
 cdef int MAX_AUTH_HEADERS, USER_AGENT
 cdef tuple HASH_BY_ALGORITHM
 
@@ -35,16 +36,16 @@ cdef class AuthenticationRules:
 
 cdef class Authentication(Feature):
     cdef readonly AuthenticationRules rules
-    cdef readonly DigestNonceIssuer nonces
+    cdef readonly DigestNonceIssuer nonce_issuer
     cdef readonly NonceTable used_nonces
     cdef readonly UserLookup user_lookup
     cdef readonly DigestVerifier verifier
-    cdef public object fast_path
+    cdef public object digest_fast_path
     cdef readonly tuple offered_algorithms
 
     cpdef bint serves_realm(self, bytes realm) except -1
     @cython.locals(index=int, credentials=Credentials, made_ms="long long")
-    cpdef bint is_challenge_response(
+    cpdef bint responds_to_recent_challenge(
         self, Message request, Address source, long long now_ms) except -1
     @cython.locals(domains=Domains)
     cpdef bytes realm_for_uri(self, ServerRequest request, Uri uri)
@@ -83,7 +84,7 @@ cdef bint _supports_only_md5(Message message) except -1
 cpdef request_credentials(
     ServerRequest request, Authentication auth, bytes realm, bint as_registrar, bint check_user)
 @cython.locals(message=Message)
-cpdef Uri _claimed_uri(ServerRequest request, bint as_registrar)
+cpdef Uri _uri_user_must_own(ServerRequest request, bint as_registrar)
 cpdef _reply_auth_unavailable(ServerRequest request)
 
 @cython.locals(plain=bytes)

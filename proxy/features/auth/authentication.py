@@ -15,14 +15,18 @@ from proxy.core.hooks import Feature
 from proxy.core.privacy import claimed_caller_uri, is_anonymous_uri
 from proxy.core.request import ServerRequest
 from proxy.core.user import User
-from proxy.dialog.rejection_sources import DATABASE, OTHER_USER, PASSWORD
+from proxy.dialog.rejection_sources import (
+    REJECTED_AS_WRONG_USER,
+    REJECTED_BY_AUTHENTICATION,
+    REJECTED_DATABASE_FAILURE,
+)
 from proxy.errors import BadMessage, LockTimeout
 from proxy.features.auth.nonce import DigestNonceIssuer, nonce_serial
 from proxy.features.auth.policy_password import subscriber_with_password
 from proxy.features.auth.result_cache import RESULT_FOUND, CachedResult
 from proxy.features.auth.subscriber import get_ha1, has_ha1
 from proxy.features.auth.user_lookup import UserLookup
-from proxy.features.auth.user_queries import AliasQuery, SubscriberQuery, UrisQuery
+from proxy.features.auth.user_queries import AliasQuery, AllowedUrisQuery, SubscriberQuery
 from proxy.features.policy_tools.toolbox import PolicyServices
 from proxy.limits import bounds
 from proxy.limits.counters import (
@@ -38,7 +42,7 @@ from proxy.limits.counters import (
     LOCK_TIMEOUTS,
     NONCES_EVICTED,
 )
-from proxy.shm.nonce_table import ACCEPTED, ACCEPTED_WITH_EVICTION, NonceTable
+from proxy.shm.nonce_table import NONCE_ACCEPTED, NONCE_ACCEPTED_WITH_EVICTION, NonceTable
 from proxy.sip.address import Address
 from proxy.sip.credentials import Credentials, parse_credentials
 from proxy.sip.digest import DigestVerifier, build_challenge
@@ -87,17 +91,17 @@ class Authentication(Feature):
     def __init__(
         self,
         rules: AuthenticationRules,
-        nonces: DigestNonceIssuer,
+        nonce_issuer: DigestNonceIssuer,
         used_nonces: NonceTable,
         user_lookup: UserLookup,
     ) -> None:
         self.rules = rules
-        self.nonces = nonces
+        self.nonce_issuer = nonce_issuer
         self.used_nonces = used_nonces
         self.user_lookup = user_lookup
         self.verifier = DigestVerifier()
         # the compiled fast path (`DigestFastPath`), created on first use
-        self.fast_path: Any = None
+        self.digest_fast_path: Any = None
         # the algorithms for which at least one user has an HA1
         self.offered_algorithms = rules.algorithms
 
@@ -105,7 +109,7 @@ class Authentication(Feature):
         """Return True if `realm` is the digest realm that is set in the configuration."""
         return self.rules.realm == realm
 
-    def is_challenge_response(self, request: Message, source: Address, now_ms: int) -> bool:
+    def responds_to_recent_challenge(self, request: Message, source: Address, now_ms: int) -> bool:
         """Return True if a request's first Authorization header has an unexpired nonce that this
         cluster issued.
 
@@ -115,10 +119,10 @@ class Authentication(Feature):
         credentials = parse_credentials(request.value(index)) if index >= 0 else None
         if credentials is None:
             return False
-        made_ms = self.nonces.verified_issue_time_ms(
+        made_ms = self.nonce_issuer.verified_issue_time_ms(
             credentials.nonce, credentials.realm, credentials.algorithm, source.host
         )
-        return made_ms > 0 and bool(self.nonces.is_fresh(made_ms, now_ms))
+        return made_ms > 0 and bool(self.nonce_issuer.is_fresh(made_ms, now_ms))
 
     # -- realm, credentials, challenge ----------------------------------------------------------
 
@@ -167,7 +171,7 @@ class Authentication(Feature):
         With `as_registrar` (401) it is the realm of the To URI, otherwise that of the
         caller's URI.
         """
-        return self.realm_for_uri(request, _claimed_uri(request, as_registrar))
+        return self.realm_for_uri(request, _uri_user_must_own(request, as_registrar))
 
     def _credentials_for_realm(
         self, request: ServerRequest, header: int, realm: bytes
@@ -215,7 +219,7 @@ class Authentication(Feature):
         for algorithm in offered:
             if weaker_than and HASH_BY_ALGORITHM[algorithm] >= HASH_BY_ALGORITHM[weaker_than]:
                 continue
-            nonce = self.nonces.generate(
+            nonce = self.nonce_issuer.generate(
                 request.worker.wall_ms, realm, algorithm, request.source.host
             )
             value = build_challenge(realm, nonce, algorithm, self.rules.qop, stale)
@@ -263,7 +267,7 @@ class Authentication(Feature):
         if weaker:
             self.challenge(request, as_registrar, credentials.realm, True, credentials.algorithm)
             return
-        uri = _claimed_uri(request, as_registrar)
+        uri = _uri_user_must_own(request, as_registrar)
         again = credentials.realm == realm != uri.host and self._is_legacy_realm(
             request, uri, realm
         )
@@ -300,7 +304,7 @@ class Authentication(Feature):
             uri = parse_uri(digest_uri)
         except BadMessage:
             return False
-        if request.own_route and request.relay_state.topology_hiding is not None:
+        if request.has_own_route and request.relay_state.topology_hiding is not None:
             return request.worker.identity.is_ours(uri)
         if not uri.is_sip or not request_uri.is_sip:
             return uri_equal(uri, request_uri)
@@ -319,11 +323,11 @@ class Authentication(Feature):
         All algorithms are tried, because a phone without algorithm support uses the nonce of the
         first challenge with MD5.
         """
-        found = self.nonces.verified_issue_time_ms(
+        found = self.nonce_issuer.verified_issue_time_ms(
             credentials.nonce, realm, credentials.algorithm, source
         )
         for algorithm in self.rules.algorithms if found == 0 else ():
-            found = found or self.nonces.verified_issue_time_ms(
+            found = found or self.nonce_issuer.verified_issue_time_ms(
                 credentials.nonce, realm, algorithm, source
             )
         return found
@@ -386,7 +390,7 @@ class Authentication(Feature):
 
         See docs/authentication.md#brute-force-protection.
         """
-        request.rejected_by = PASSWORD
+        request.rejected_by = REJECTED_BY_AUTHENTICATION
         if not self._has_only_weaker_ha1(cached_result, credentials):
             bans = request.worker.features[PolicyServices].bans
             if bans is not None:
@@ -404,9 +408,9 @@ class Authentication(Feature):
     ) -> int:
         """Record one use of a nonce. Return 1 if accepted, 0 for a replay, -1 on lock timeout."""
         worker = request.worker
-        if not self.nonces.is_tracked_locally(credentials.nonce):
+        if not self.nonce_issuer.is_tracked_locally(credentials.nonce):
             return 0  # the issuing node is unreachable, or the phone has a new connection
-        request_hash = self.nonces.retransmission_hash(
+        request_hash = self.nonce_issuer.retransmission_hash(
             request.message.data, request.source.hostport
         )
         nc = credentials.nc if credentials.nc else 1
@@ -417,9 +421,9 @@ class Authentication(Feature):
         except LockTimeout:
             worker.counters.add(LOCK_TIMEOUTS, 1)
             return -1
-        if verdict == ACCEPTED_WITH_EVICTION:
+        if verdict == NONCE_ACCEPTED_WITH_EVICTION:
             worker.counters.add(NONCES_EVICTED, 1)
-        return 1 if verdict in (ACCEPTED, ACCEPTED_WITH_EVICTION) else 0
+        return 1 if verdict in (NONCE_ACCEPTED, NONCE_ACCEPTED_WITH_EVICTION) else 0
 
     def next_subscriber_query(
         self, credentials: Credentials, domain: bytes, tried_count: int
@@ -496,7 +500,7 @@ class Authentication(Feature):
         if not uri.user or not self._is_in_user_realm(request, user, uri):
             # no user owns a bare domain, and the `uri` table has no names of other domains
             return False
-        uris = await self.user_lookup.lookup(UrisQuery(user.name, user.domain))
+        uris = await self.user_lookup.lookup(AllowedUrisQuery(user.name, user.domain))
         if uris is not None and unescape_user(uri.user) in uris.body.split(b"\0"):
             return True
         return None if alias is None or uris is None else False
@@ -516,7 +520,7 @@ def _user_part_equals(user: bytes, name: bytes) -> bool:
     return plain == unescape_user(escape_user(name))  # ü is %C3%BC in a URI, and % is %25
 
 
-def _claimed_uri(request: ServerRequest, as_registrar: bool) -> Uri:
+def _uri_user_must_own(request: ServerRequest, as_registrar: bool) -> Uri:
     """Return the URI that the authenticating user must own. That is the To URI if the server acts
     as a registrar, and otherwise the caller's URI.
     """
@@ -538,7 +542,7 @@ def request_credentials(
     A REGISTER for a foreign domain gets 404 instead, because after a challenge the phone would
     report a wrong password.
     """
-    uri, domains = _claimed_uri(request, as_registrar), request.worker.registrar.rules.domains
+    uri, domains = _uri_user_must_own(request, as_registrar), request.worker.registrar.rules.domains
     must_be_local = check_user and not realm and request.method == "REGISTER"
     if must_be_local and not domains.is_local_host(uri.host):
         request.reject(404)
@@ -556,7 +560,7 @@ async def authorize(
 ) -> User | None:
     """Authenticate a request and return its user, or None after replying 401, 407, 403 or 503."""
     worker = request.worker
-    uri = _claimed_uri(request, as_registrar)
+    uri = _uri_user_must_own(request, as_registrar)
     domain = realm or b""  # a realm named by the policy is also the domain of its users
     realm = realm or auth.realm_for_uri(request, uri)
     header = AUTHORIZATION if as_registrar else PROXY_AUTHORIZATION
@@ -570,7 +574,9 @@ async def authorize(
         auth.challenge(request, as_registrar, realm, False)
         return None
     # A resumed request has passed the nonce checks before, possibly on another node.
-    if not request.is_resumed and not auth.nonces.is_fresh(issued_ms, worker.wall_ms):
+    if not request.is_resumed_after_takeover and not auth.nonce_issuer.is_fresh(
+        issued_ms, worker.wall_ms
+    ):
         worker.counters.add(AUTH_STALE, 1)
         auth.challenge(request, as_registrar, realm, True)
         return None
@@ -580,11 +586,15 @@ async def authorize(
     else:
         user = _verify_policy_password(request, auth, credentials, domain, password)
     if user is None:
-        if not _is_request_handled(request):
+        if not _is_replied_or_handed_off(request):
             worker.counters.add(AUTH_WRONG, 1)
             auth.rechallenge(request, credentials, as_registrar, asked_in)
         return None
-    used = 1 if request.is_resumed else auth.record_nonce_use(request, credentials, issued_ms)
+    used = (
+        1
+        if request.is_resumed_after_takeover
+        else auth.record_nonce_use(request, credentials, issued_ms)
+    )
     if used < 0:
         _reply_auth_unavailable(request)
         return None
@@ -603,7 +613,7 @@ async def authorize(
     return user
 
 
-def _is_request_handled(request: ServerRequest) -> bool:
+def _is_replied_or_handed_off(request: ServerRequest) -> bool:
     """Return True if the request has a final response or was handed to another worker."""
     return request.final_status > 0 or request.dropped
 
@@ -615,11 +625,11 @@ async def _verify_stored_password(
     report it and return None.
     """
     user = await _authenticate_user(request, auth, credentials, domain, False)
-    if user is not None or _is_request_handled(request):
+    if user is not None or _is_replied_or_handed_off(request):
         return user
     if auth.should_refetch_user(credentials, domain):
         user = await _authenticate_user(request, auth, credentials, domain, True)
-    if user is None and not _is_request_handled(request):
+    if user is None and not _is_replied_or_handed_off(request):
         auth.report_auth_failure(request, credentials, auth._cached_subscriber(credentials, domain))
     return user
 
@@ -684,7 +694,7 @@ async def _require_alias_owner(
         _reply_auth_unavailable(request)
     elif not owner:
         request.worker.counters.add(AUTH_NOT_OWNER, 1)
-        request.rejected_by = OTHER_USER
+        request.rejected_by = REJECTED_AS_WRONG_USER
         request.send_response(403, b"Forbidden auth ID", b"", b"")
     return owner is True
 
@@ -692,5 +702,5 @@ async def _require_alias_owner(
 def _reply_auth_unavailable(request: ServerRequest) -> None:
     """Reply 503 with Retry-After, so that the phone does not treat its password as wrong."""
     request.worker.counters.add(AUTH_UNAVAILABLE, 1)
-    request.rejected_by = DATABASE
+    request.rejected_by = REJECTED_DATABASE_FAILURE
     request.reject(503, RETRY_AFTER_HEADER)

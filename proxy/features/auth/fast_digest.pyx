@@ -21,7 +21,7 @@ from proxy.core.request cimport ServerRequest
 from proxy.core.signing.siphash cimport siphash
 from proxy.core.context cimport WorkerContext
 from proxy.shm.packed cimport get_u32
-from proxy.sip.grammar cimport TOKEN, Bytes, find_byte, word_at
+from proxy.sip.grammar cimport TOKEN_CHARS, Bytes, find_byte, word_at
 from proxy.sip.message cimport Message
 from proxy.sip.uri cimport parse_uri
 from proxy.sip.fast_address cimport is_port_transport_suffix
@@ -40,8 +40,8 @@ cdef int AUTHORIZATION = header_ids.AUTHORIZATION
 cdef int PROXY_AUTHORIZATION = header_ids.PROXY_AUTHORIZATION
 cdef int AUTH_ACCEPTED = counters.AUTH_ACCEPTED
 cdef int NONCES_EVICTED = counters.NONCES_EVICTED
-cdef int ACCEPTED = nonce_table.ACCEPTED
-cdef int ACCEPTED_WITH_EVICTION = nonce_table.ACCEPTED_WITH_EVICTION
+cdef int ACCEPTED = nonce_table.NONCE_ACCEPTED
+cdef int ACCEPTED_WITH_EVICTION = nonce_table.NONCE_ACCEPTED_WITH_EVICTION
 cdef int MD5 = digest_algorithms.MD5
 cdef int SHA_256 = digest_algorithms.SHA_256
 cdef int FOUND = result_cache.RESULT_FOUND
@@ -106,7 +106,7 @@ cdef bint read_parameters(Bytes p, int at, int end, Parameters *found) noexcept:
             stop = find_byte(p, start, end, c'"')
             at = stop + 1
         else:
-            while TOKEN[p[at]]:
+            while TOKEN_CHARS[p[at]]:
                 at += 1
             stop = at
         if stop < 0 or stop - start > LONGEST or (at < end and p[at] != c","):
@@ -199,9 +199,9 @@ cpdef User authenticate_fast(ServerRequest request, Authentication auth, bint is
     The credentials are removed from any request but a REGISTER (RFC 3261 §22.3). Return None,
     without side effects, if the general path in `authorize` must decide.
     """
-    cdef DigestFastPath usual = auth.fast_path
+    cdef DigestFastPath usual = auth.digest_fast_path
     if usual is None:
-        usual = auth.fast_path = DigestFastPath(auth)
+        usual = auth.digest_fast_path = DigestFastPath(auth)
     return usual.authenticate(request, auth, is_register)
 
 
@@ -216,7 +216,7 @@ cdef class DigestFastPath:
             rules.use_domain
             and not rules.realm
             and b"auth" in rules.offered_qops
-            and not auth.nonces.binds_source
+            and not auth.nonce_issuer.binds_nonce_to_source
         )
 
     cdef User authenticate(self, ServerRequest request, Authentication auth, bint is_register):
@@ -224,11 +224,11 @@ cdef class DigestFastPath:
         cdef Message message = request.message
         cdef Parameters found
         cdef int header = AUTHORIZATION if is_register else PROXY_AUTHORIZATION
-        cdef int index = message._first_line_by_id[header] - 1
+        cdef int index = message._first_line_by_header_id[header] - 1
         cdef int *party = &message.to_offsets[0] if is_register else &message.from_offsets[0]
         cdef int algorithm
         cdef User user
-        if not self.applies or index < 0 or message._next_line_by_line[index] != 0:
+        if not self.applies or index < 0 or message._next_line_of_same_header[index] != 0:
             return None
         if not is_register and message.has(AUTHORIZATION):  # may have to be removed too
             return None
@@ -320,7 +320,7 @@ cdef class DigestFastPath:
         self, ServerRequest request, Authentication auth, Parameters *found, int algorithm
     ):
         """Verify nonce and response, then record the nonce use; return the user or None."""
-        cdef DigestNonceIssuer nonces = auth.nonces
+        cdef DigestNonceIssuer nonces = auth.nonce_issuer
         cdef WorkerContext worker = request.worker
         cdef Bytes p = request.message.data
         cdef Bytes given = p + found.at[NONCE]
@@ -336,7 +336,9 @@ cdef class DigestFastPath:
         memcpy(head + 29, PyBytes_AS_STRING(self.home), found.size[REALM])
         bound = PyBytes_FromStringAndSize(<char *>head, 29 + found.size[REALM])
         if (
-            not matches_hex16(given, 28, siphash(nonces.key1, nonces.key0, algorithm, bound))
+            not matches_hex16(
+                given, 28, siphash(nonces.siphash_key1, nonces.siphash_key0, algorithm, bound)
+            )
             or nc < 1
             or not nonces.is_fresh(issued_ms, worker.wall_ms)
             or not self.verify_response(

@@ -22,13 +22,13 @@ cdef SipHash _mac_hasher
 
 @cython.final
 cdef class DigestNonceIssuer:
-    cdef readonly unsigned long long key0
-    cdef readonly unsigned long long key1
+    cdef readonly unsigned long long siphash_key0
+    cdef readonly unsigned long long siphash_key1
     cdef readonly unsigned long long issuer_id
     cdef public long long lifetime_ms
-    cdef public bint binds_source
+    cdef public bint binds_nonce_to_source
     cdef readonly unsigned long long node
-    cdef unsigned long long _issued_count, _page_bits
+    cdef unsigned long long _issued_count, _nonce_table_page_bits
 
     @cython.locals(head=bytes)
     cpdef bytes generate(self, unsigned long long now_ms, bytes realm, int algorithm, bytes source)

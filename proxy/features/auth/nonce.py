@@ -43,18 +43,18 @@ class DigestNonceIssuer:
         issuer_id: int,
         *,
         lifetime_ms: int,
-        binds_source: bool = False,
+        binds_nonce_to_source: bool = False,
         node: int = 0,
     ) -> None:
         if len(secret) < 16:
             raise ValueError("the secret must have at least 16 bytes")
-        self.key0 = siphash(0x6E6F6E6365, 1, 0, secret)
-        self.key1 = siphash(0x6E6F6E6365, 2, 0, secret)
+        self.siphash_key0 = siphash(0x6E6F6E6365, 1, 0, secret)
+        self.siphash_key1 = siphash(0x6E6F6E6365, 2, 0, secret)
         self.issuer_id = issuer_id  # different for each worker of each node
         self.lifetime_ms = lifetime_ms
-        self.binds_source = binds_source
+        self.binds_nonce_to_source = binds_nonce_to_source
         self.node = node  # this node's ID if its nonces can reach other nodes, else 0
-        self._issued_count = self._page_bits = 0
+        self._issued_count = self._nonce_table_page_bits = 0
 
     def generate(self, now_ms: int, realm: bytes, algorithm: int, source: bytes) -> bytes:
         """Return a new nonce for a realm and algorithm."""
@@ -68,7 +68,7 @@ class DigestNonceIssuer:
         Its low bits select a set of the nonce table. A few consecutive nonces share the bits that
         select the memory page, because writing to a page that is not dirty yet costs a page fault.
         """
-        _mac_hasher.reset_with_key(self.key0, self.key1, False)
+        _mac_hasher.reset_with_key(self.siphash_key0, self.siphash_key1, False)
         _mac_hasher.add_number(now_ms)
         _mac_hasher.add_number(self.issuer_id)
         _mac_hasher.add_number(self._issued_count)
@@ -76,9 +76,9 @@ class DigestNonceIssuer:
         if self.node:
             serial = self.node << 48 | serial >> 16
         if self._issued_count % _CONSECUTIVE_NONCES_PER_PAGE == 0:
-            self._page_bits = serial & _NONCE_TABLE_PAGE_MASK
+            self._nonce_table_page_bits = serial & _NONCE_TABLE_PAGE_MASK
         self._issued_count += 1
-        return serial & ~_NONCE_TABLE_PAGE_MASK | self._page_bits
+        return serial & ~_NONCE_TABLE_PAGE_MASK | self._nonce_table_page_bits
 
     def verified_issue_time_ms(
         self, nonce: bytes, realm: bytes, algorithm: int, source: bytes
@@ -112,11 +112,11 @@ class DigestNonceIssuer:
         """
         p = data
         whole = len(data) & -16
-        mark = self.key0
+        mark = self.siphash_key0
         # a sixth of the cost of SipHash; the value is never exposed
         for offset in range(0, whole, 16):
-            mark = folded(mark ^ word_at(p, offset), self.key1 ^ word_at(p, offset + 8))
-        _mac_hasher.reset_with_key(self.key0, self.key1, True)
+            mark = folded(mark ^ word_at(p, offset), self.siphash_key1 ^ word_at(p, offset + 8))
+        _mac_hasher.reset_with_key(self.siphash_key0, self.siphash_key1, True)
         _mac_hasher.add_number(mark)
         _mac_hasher.add_bytes(slice_bytes(data, whole, len(data)))
         _mac_hasher.add_bytes(hostport)
@@ -124,9 +124,9 @@ class DigestNonceIssuer:
 
     def _mac(self, time_and_serial: bytes, realm: bytes, algorithm: int, source: bytes) -> int:
         bound = time_and_serial + b"\0" + realm
-        if self.binds_source:
+        if self.binds_nonce_to_source:
             bound += b"\0" + source
-        return siphash(self.key1, self.key0, algorithm, bound)
+        return siphash(self.siphash_key1, self.siphash_key0, algorithm, bound)
 
 
 def nonce_serial(nonce: bytes) -> int:

@@ -12,7 +12,7 @@ from proxy.features.auth.result_cache import (
     make_cached_result,
 )
 from proxy.features.auth.subscriber import pack_ha1s
-from proxy.limits.bounds import PASSWORD_BYTES
+from proxy.limits.bounds import MAX_PASSWORD_BYTES
 from proxy.sip.digest import compute_all_ha1s
 
 _HEX_HA1_PATTERN: Final = re.compile(rb"0x([0-9a-fA-F]{32}|[0-9a-fA-F]{64})")
@@ -23,8 +23,8 @@ def ha1_columns(username: bytes, realm: bytes, password: bytes) -> Ha1Columns:
     """Return the digest HA1 for each supported hash algorithm. `password` is either plain text, or
     a ready HA1 in hex with the prefix "0x".
     """
-    if not 0 < len(password) <= PASSWORD_BYTES:
-        raise ValueError(f"a password must have 1 to {PASSWORD_BYTES} bytes")
+    if not 0 < len(password) <= MAX_PASSWORD_BYTES:
+        raise ValueError(f"a password must have 1 to {MAX_PASSWORD_BYTES} bytes")
     if match := _HEX_HA1_PATTERN.fullmatch(password):
         return (match[1], None, None) if len(match[1]) == 32 else (None, match[1], None)
     return compute_all_ha1s(username, realm, password)

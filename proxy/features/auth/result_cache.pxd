@@ -3,15 +3,15 @@ cimport cython
 from proxy.shm.query_cache_table cimport QueryCacheTable
 from proxy.shm.packed cimport get_u32
 
-cdef int _RESULT_FOUND, _RESULT_NOT_FOUND, _RESULT_UNKNOWN, _HEADER_BYTES
+cdef int _RESULT_FOUND, _RESULT_NOT_FOUND, _RESULT_PENDING, _HEADER_BYTES
 cdef long long _QUERY_RETRY_SECONDS
 
 
 @cython.final
 cdef class CachedResult:
     cdef readonly int state
-    cdef readonly long long fetched_at
-    cdef readonly long long queried_at
+    cdef readonly long long result_received_at
+    cdef readonly long long last_query_sent_at
     cdef readonly bytes body
     cdef readonly unsigned long long record_version
 
@@ -25,8 +25,8 @@ cdef class UserCache:
     cdef readonly long long ttl
     cdef readonly long long negative_ttl
     cdef readonly long long stale_seconds
-    cdef long long _negative_count
-    cdef long long _negatives_counted_at
+    cdef long long _negative_result_count
+    cdef long long _negative_results_counted_at
 
     @cython.locals(payload=bytes, cached_result=CachedResult, p="const unsigned char *")
     cpdef CachedResult get_result(self, bytes key)

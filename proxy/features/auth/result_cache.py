@@ -4,9 +4,9 @@ Record layout:
 
     <state: 1> <fetched: 4, wall seconds> <asked: 4, wall seconds> <body>
 
-`CachedResult.fetched_at` is when the database returned the result, `CachedResult.queried_at` when
-it was last queried. A process updates the query time before it queries. Only one concurrent update
-succeeds, so each query runs once per node.
+`CachedResult.result_received_at` is when the database returned the result,
+`CachedResult.last_query_sent_at` when it was last queried. A process updates the query time before
+it queries. Only one concurrent update succeeds, so each query runs once per node.
 """
 
 from __future__ import annotations
@@ -21,10 +21,10 @@ if not cython.compiled:
 
 RESULT_FOUND = 1
 RESULT_NOT_FOUND = 2
-RESULT_UNKNOWN = 3  # queried, no result yet
+RESULT_PENDING = 3  # queried, no result yet
 _RESULT_FOUND = RESULT_FOUND
 _RESULT_NOT_FOUND = RESULT_NOT_FOUND
-_RESULT_UNKNOWN = RESULT_UNKNOWN
+_RESULT_PENDING = RESULT_PENDING
 _HEADER_BYTES = 9
 QUERY_RETRY_SECONDS = 3  # a query without a result is retried after this time
 _QUERY_RETRY_SECONDS = QUERY_RETRY_SECONDS
@@ -37,11 +37,11 @@ MAX_COMMIT_ATTEMPTS = 5
 class CachedResult:
     """A snapshot of one cached database result."""
 
-    __slots__ = ("body", "fetched_at", "queried_at", "record_version", "state")
+    __slots__ = ("body", "last_query_sent_at", "record_version", "result_received_at", "state")
 
     state: int
-    fetched_at: int
-    queried_at: int
+    result_received_at: int
+    last_query_sent_at: int
     body: bytes
     record_version: int
 
@@ -51,7 +51,7 @@ def make_cached_result(state: int, body: bytes, now: int) -> CachedResult:
     cached_result = CachedResult.__new__(CachedResult)
     cached_result.state = state
     cached_result.body = body
-    cached_result.fetched_at = cached_result.queried_at = now
+    cached_result.result_received_at = cached_result.last_query_sent_at = now
     cached_result.record_version = 0
     return cached_result
 
@@ -66,36 +66,36 @@ class UserCache:
         self.ttl = ttl
         self.negative_ttl = negative_ttl
         self.stale_seconds = stale_seconds
-        self._negative_count = 0
-        self._negatives_counted_at = -1
+        self._negative_result_count = 0
+        self._negative_results_counted_at = -1
 
     def get_result(self, key: bytes) -> CachedResult:
-        """Return the cached result for a key; its state is `RESULT_UNKNOWN` if there is none."""
+        """Return the cached result for a key; its state is `RESULT_PENDING` if there is none."""
         payload, commit_stamp = self.table.read_with_commit_stamp(key)
         cached_result = CachedResult.__new__(CachedResult)
         cached_result.record_version = commit_stamp
         cached_result.body = b""
-        cached_result.state = _RESULT_UNKNOWN
-        cached_result.fetched_at = cached_result.queried_at = 0
+        cached_result.state = _RESULT_PENDING
+        cached_result.result_received_at = cached_result.last_query_sent_at = 0
         if (
             payload is not None
             and len(payload) >= _HEADER_BYTES
-            and 0 < payload[0] <= _RESULT_UNKNOWN
+            and 0 < payload[0] <= _RESULT_PENDING
         ):
             p = payload
             cached_result.state = p[0]
-            cached_result.fetched_at = get_u32(p, 1)
-            cached_result.queried_at = get_u32(p, 5)
+            cached_result.result_received_at = get_u32(p, 1)
+            cached_result.last_query_sent_at = get_u32(p, 5)
             cached_result.body = payload[_HEADER_BYTES:]
         return cached_result
 
     def is_fresh(self, cached_result: CachedResult, now: int) -> bool:
         """Return True if a cached result is still within its TTL."""
         if cached_result.state == _RESULT_FOUND:
-            return now < cached_result.fetched_at + self.ttl
+            return now < cached_result.result_received_at + self.ttl
         return (
             cached_result.state == _RESULT_NOT_FOUND
-            and now < cached_result.fetched_at + self.negative_ttl
+            and now < cached_result.result_received_at + self.negative_ttl
         )
 
     def needs_refresh(self, cached_result: CachedResult, now: int) -> bool:
@@ -104,26 +104,26 @@ class UserCache:
         """
         if (
             cached_result.state != _RESULT_FOUND
-            or now < cached_result.fetched_at + self.ttl - self.ttl // 4
+            or now < cached_result.result_received_at + self.ttl - self.ttl // 4
         ):
             return False
-        return now >= cached_result.queried_at + _QUERY_RETRY_SECONDS
+        return now >= cached_result.last_query_sent_at + _QUERY_RETRY_SECONDS
 
     def is_usable_while_db_down(self, cached_result: CachedResult, now: int) -> bool:
         """Return True if an expired positive result may be used while the database is down."""
         return (
             cached_result.state == _RESULT_FOUND
-            and now < cached_result.fetched_at + self.stale_seconds
+            and now < cached_result.result_received_at + self.stale_seconds
         )
 
-    def claim_query(self, key: bytes, cached_result: CachedResult, now: int) -> bool:
+    def try_reserve_query(self, key: bytes, cached_result: CachedResult, now: int) -> bool:
         """Reserve the right to query the database for a key, so that only one process does so.
 
         Return True if this process should send the query, and False if another is already running
         it.
         """
-        is_open = cached_result.fetched_at < cached_result.queried_at
-        if now < cached_result.queried_at + _QUERY_RETRY_SECONDS and (
+        is_open = cached_result.result_received_at < cached_result.last_query_sent_at
+        if now < cached_result.last_query_sent_at + _QUERY_RETRY_SECONDS and (
             is_open or self.is_fresh(cached_result, now)
         ):
             return False
@@ -134,7 +134,7 @@ class UserCache:
                 key,
                 cached_result.record_version,
                 cached_result.state,
-                cached_result.fetched_at,
+                cached_result.result_received_at,
                 now,
                 cached_result.body,
             )
@@ -173,10 +173,10 @@ class UserCache:
 
         They are limited because any sender can make up user names.
         """
-        if now != self._negatives_counted_at:
-            self._negatives_counted_at = now
-            self._negative_count = self.table.gauge_total
-        return self._negative_count * NEGATIVE_CACHE_SIZE_DIVISOR >= self.table.capacity
+        if now != self._negative_results_counted_at:
+            self._negative_results_counted_at = now
+            self._negative_result_count = self.table.gauge_total
+        return self._negative_result_count * NEGATIVE_CACHE_SIZE_DIVISOR >= self.table.capacity
 
     def _commit(
         self,
@@ -192,6 +192,6 @@ class UserCache:
             expires_at = fetched_at + self.stale_seconds
         else:
             expires_at = max(fetched_at + self.negative_ttl, queried_at + _QUERY_RETRY_SECONDS)
-            self._negative_count += 1
+            self._negative_result_count += 1
         units = 0 if state == _RESULT_FOUND else 1
         return self.table.commit(key, commit_stamp, head + body, expires_at, units)

@@ -6,4 +6,4 @@ from proxy.features.auth.authentication cimport Authentication
 
 cpdef bint needs_authentication(ProxyRequest request) except -1
 @cython.locals(relay=Relay)
-cpdef record_account(ProxyRequest request, User user)
+cpdef record_billing_account(ProxyRequest request, User user)

@@ -36,14 +36,14 @@ async def authenticate(
     as_registrar = request.method == "REGISTER" if www is None else www
     user = await authorize(request, auth, realm, as_registrar, must_own_uri, password)
     if user is not None:
-        record_account(request, user)
+        record_billing_account(request, user)
     return user
 
 
-def record_account(request: ProxyRequest, user: User) -> None:
+def record_billing_account(request: ProxyRequest, user: User) -> None:
     """Record the authenticated sender of an INVITE, REFER or MESSAGE as the account to bill."""
     relay = request.relay_state
     if relay.is_invite or request.method in ("REFER", "MESSAGE"):
-        relay.account = user.aor
+        relay.authenticated_caller = user.aor
     if relay.is_invite and relay.dialog is not None and not request.in_dialog:
-        relay.dialog.set_extension(b"account", relay.account)
+        relay.dialog.set_extension(b"account", relay.authenticated_caller)

@@ -5,7 +5,7 @@ from proxy.core.context cimport WorkerContext
 from proxy.core.pending cimport Pending
 
 cdef double USER_FETCH_TIMEOUT_SECONDS, DB_DOWN_PAUSE_SECONDS
-cdef int MAX_WAITERS, MAX_REFRESHES_PER_S, QUERY_RETRY_SECONDS
+cdef int MAX_WAITERS_PER_QUERY, MAX_FORCED_REFRESHES_PER_S, QUERY_RETRY_SECONDS
 
 
 cdef class PendingUserQuery(Pending):
@@ -20,18 +20,18 @@ cdef class UserLookup:
     cdef public UserCache cache
     cdef readonly object send_query
     cdef readonly object notify_workers
-    cdef readonly dict waiters
-    cdef readonly set own_query_keys
+    cdef readonly dict waiters_by_cache_key
+    cdef readonly set keys_queried_by_this_worker
     cdef readonly bint is_db_down
-    cdef readonly double paused_until
+    cdef readonly double queries_paused_until
     cdef readonly double last_result_at
-    cdef long long refresh_window_start
-    cdef int refresh_count
+    cdef long long forced_refresh_second
+    cdef int forced_refresh_count
 
     @cython.locals(now="long long", answer=CachedResult)
     cpdef CachedResult get_cached(self, UserQuery query)
-    cpdef _query_if_unclaimed(self, UserQuery query, CachedResult cached_result)
-    cpdef bint _claim_query(self, bytes key) except *
+    cpdef _query_unless_in_progress(self, UserQuery query, CachedResult cached_result)
+    cpdef bint _try_reserve_query(self, bytes key) except *
     cpdef _start_query(self, UserQuery query)
     cpdef on_query_result(self, bytes key, bytes body)
     cpdef on_query_failed(self, bytes key, int failure_code)

@@ -16,7 +16,7 @@ from proxy.features.auth.result_cache import (
     QUERY_RETRY_SECONDS,
     RESULT_FOUND,
     RESULT_NOT_FOUND,
-    RESULT_UNKNOWN,
+    RESULT_PENDING,
     CachedResult,
     UserCache,
     make_cached_result,
@@ -28,11 +28,11 @@ from proxy.sip.uri import Uri, escape_user, parse_uri, unescape_user
 from proxy.storage.queries import QueryStatus
 
 USER_FETCH_TIMEOUT_SECONDS = bounds.USER_FETCH_TIMEOUT_SECONDS
-MAX_WAITERS = bounds.MAX_USER_FETCH_WAITERS
-MAX_REFRESHES_PER_S = 20  # per second
+MAX_WAITERS_PER_QUERY = bounds.MAX_USER_FETCH_WAITERS
+MAX_FORCED_REFRESHES_PER_S = 20  # per second
 DB_DOWN_PAUSE_SECONDS = 1.0  # pause before querying an unresponsive database again
-QUERY_REJECTED = 4  # status for other workers: the database rejected the query
-QUERY_SLOW = 5  # status for other workers: the query timed out, but the database is up
+FAILURE_QUERY_REJECTED = 4  # status for other workers: the database rejected the query
+FAILURE_QUERY_TIMED_OUT = 5  # status for other workers: the query timed out, but the database is up
 
 
 class UserQueryResult(Protocol):
@@ -42,8 +42,8 @@ class UserQueryResult(Protocol):
     rows: ResultRows
 
 
-SendQuery = Callable[[bytes, list[ColumnValue], Pending], None]
-NotifyWorkers = Callable[[bytes], None]
+QuerySender = Callable[[bytes, list[ColumnValue], Pending], None]
+WorkerNotifier = Callable[[bytes], None]
 
 
 class PendingUserQuery(Pending):
@@ -69,13 +69,17 @@ class PendingUserQuery(Pending):
         key = self.query.cache_key
         if isinstance(result, TimedOut):
             self.user_lookup.on_query_failed(
-                key, QUERY_SLOW if self.user_lookup.has_db_responded_recently() else RESULT_UNKNOWN
+                key,
+                FAILURE_QUERY_TIMED_OUT
+                if self.user_lookup.has_db_responded_recently()
+                else RESULT_PENDING,
             )
         elif result.status == QueryStatus.ANSWERED:
             self.user_lookup.on_query_result(key, self.query.encode_result_rows(result.rows))
         elif not was_late:
             self.user_lookup.on_query_failed(
-                key, QUERY_REJECTED if result.status == QueryStatus.FAILED else RESULT_UNKNOWN
+                key,
+                FAILURE_QUERY_REJECTED if result.status == QueryStatus.FAILED else RESULT_PENDING,
             )
 
 
@@ -90,34 +94,38 @@ class UserLookup:
         self,
         worker: WorkerContext,
         cache: UserCache,
-        send_query: SendQuery,
-        notify_workers: NotifyWorkers,
+        send_query: QuerySender,
+        notify_workers: WorkerNotifier,
     ) -> None:
         self.worker = worker
         self.cache = cache
         self.send_query = send_query
         self.notify_workers = notify_workers
-        self.waiters: dict[bytes, list[Pending]] = {}
-        # the keys in `waiters` that this worker has queried itself
-        self.own_query_keys: set[bytes] = set()
+        self.waiters_by_cache_key: dict[bytes, list[Pending]] = {}
+        # the keys in `waiters_by_cache_key` that this worker has queried itself
+        self.keys_queried_by_this_worker: set[bytes] = set()
         self.is_db_down = False  # True if the database was last seen unresponsive
-        self.paused_until = 0.0
+        self.queries_paused_until = 0.0
         self.last_result_at = -USER_FETCH_TIMEOUT_SECONDS
-        self.refresh_window_start = 0  # the second that `refresh_count` counts forced refreshes for
-        self.refresh_count = 0
+        # the second that `forced_refresh_count` counts forced refreshes for
+        self.forced_refresh_second = 0
+        self.forced_refresh_count = 0
 
     def get_cached(self, query: UserQuery) -> CachedResult | None:
         """Return a usable cached result without waiting, or None if a query is needed."""
         now = self.worker.wall
         answer = self.cache.get_result(query.cache_key)
         if self.cache.is_fresh(answer, now):
-            if self.cache.needs_refresh(answer, now) and self.worker.now >= self.paused_until:
-                self._query_if_unclaimed(query, answer)
+            if (
+                self.cache.needs_refresh(answer, now)
+                and self.worker.now >= self.queries_paused_until
+            ):
+                self._query_unless_in_progress(query, answer)
             return answer
         if self.is_db_down and self.cache.is_usable_while_db_down(answer, now):
-            if self.worker.now >= self.paused_until:
+            if self.worker.now >= self.queries_paused_until:
                 self.mark_db_down()  # extend the pause: one background query probes the database
-                self._query_if_unclaimed(query, answer)
+                self._query_unless_in_progress(query, answer)
             return answer
         return None
 
@@ -130,17 +138,17 @@ class UserLookup:
         now = self.worker.wall
         # UNKNOWN: the cache was full
         heard = (
-            cached_result.queried_at
-            if cached_result.state == RESULT_UNKNOWN
-            else cached_result.fetched_at
+            cached_result.last_query_sent_at
+            if cached_result.state == RESULT_PENDING
+            else cached_result.result_received_at
         )
         if now < heard + QUERY_RETRY_SECONDS:
             return False
-        if now != self.refresh_window_start:
-            self.refresh_window_start = now
-            self.refresh_count = 0
-        self.refresh_count += 1
-        return self.refresh_count <= MAX_REFRESHES_PER_S and not self.is_db_down
+        if now != self.forced_refresh_second:
+            self.forced_refresh_second = now
+            self.forced_refresh_count = 0
+        self.forced_refresh_count += 1
+        return self.forced_refresh_count <= MAX_FORCED_REFRESHES_PER_S and not self.is_db_down
 
     async def lookup(self, query: UserQuery, refresh: bool = False) -> CachedResult | None:
         """Return the result of a user query, from the cache or else from the database. Return None
@@ -152,11 +160,11 @@ class UserLookup:
         is_old = (
             refresh
             and answer is not None
-            and self.worker.wall >= answer.fetched_at + QUERY_RETRY_SECONDS
+            and self.worker.wall >= answer.result_received_at + QUERY_RETRY_SECONDS
         )
         if answer is not None and not is_old:
             return answer
-        if self.worker.now >= self.paused_until:
+        if self.worker.now >= self.queries_paused_until:
             answer = await self.wait_for_result(query)
             if answer is not None:
                 return answer
@@ -173,8 +181,8 @@ class UserLookup:
         notification arrives, that worker has crashed, and this worker runs the query itself.
         """
         key = query.cache_key
-        waiting = self.waiters.get(key)
-        if waiting is not None and len(waiting) >= MAX_WAITERS:
+        waiting = self.waiters_by_cache_key.get(key)
+        if waiting is not None and len(waiting) >= MAX_WAITERS_PER_QUERY:
             return None
         pending = Pending()
         if not self.worker.pending_operations.start_operation(
@@ -183,26 +191,28 @@ class UserLookup:
             return None
         self.worker.counters.add(AUTH_WAITS, 1)
         if waiting is None:
-            waiting = self.waiters[key] = []
+            waiting = self.waiters_by_cache_key[key] = []
         waiting.append(pending)
-        if key not in self.own_query_keys and (refresh or self._claim_query(key)):
-            self.own_query_keys.add(key)
+        if key not in self.keys_queried_by_this_worker and (
+            refresh or self._try_reserve_query(key)
+        ):
+            self.keys_queried_by_this_worker.add(key)
             self._start_query(query)
-        is_asked = key in self.own_query_keys
+        is_asked = key in self.keys_queried_by_this_worker
         if not is_asked:
             known = self.cache.get_result(key)
             # Storage may just have cached the result by preloading, which sends no notification.
-            if known.fetched_at >= known.queried_at and self.cache.is_fresh(
+            if known.result_received_at >= known.last_query_sent_at and self.cache.is_fresh(
                 known, self.worker.wall
             ):
                 self._resume_waiters(key, known)
         result = await pending
         # timed out; otherwise `_resume_waiters` has removed the list
-        if self.waiters.get(key) is waiting:
+        if self.waiters_by_cache_key.get(key) is waiting:
             waiting.remove(pending)
             if not waiting:
-                del self.waiters[key]
-                self.own_query_keys.discard(key)
+                del self.waiters_by_cache_key[key]
+                self.keys_queried_by_this_worker.discard(key)
         if result is TIMED_OUT and not is_asked:
             known = self.cache.get_result(key)  # perhaps only the notification was lost
             if self.cache.is_fresh(known, self.worker.wall):
@@ -211,20 +221,20 @@ class UserLookup:
         if result is TIMED_OUT and not self.has_db_responded_recently():
             self.mark_db_down()
             # otherwise each worker would wait for its own timeout
-            self.notify_workers(bytes((RESULT_UNKNOWN,)) + key)
+            self.notify_workers(bytes((RESULT_PENDING,)) + key)
         answer: CachedResult | None = result or None
         return answer
 
-    def _query_if_unclaimed(self, query: UserQuery, cached_result: CachedResult) -> None:
+    def _query_unless_in_progress(self, query: UserQuery, cached_result: CachedResult) -> None:
         """Start a query unless another process on this node is already running it."""
-        if self.cache.claim_query(query.cache_key, cached_result, self.worker.wall):
+        if self.cache.try_reserve_query(query.cache_key, cached_result, self.worker.wall):
             self._start_query(query)
 
-    def _claim_query(self, key: bytes) -> bool:
+    def _try_reserve_query(self, key: bytes) -> bool:
         """Reserve the right to query the database for a key; False if another process already
         does.
         """
-        return self.cache.claim_query(key, self.cache.get_result(key), self.worker.wall)
+        return self.cache.try_reserve_query(key, self.cache.get_result(key), self.worker.wall)
 
     def _start_query(self, query: UserQuery) -> None:
         """Send a user query to the storage process, even if another worker is running the same
@@ -252,9 +262,9 @@ class UserLookup:
 
         `failure_code` is the code for the cause of the failure.
         """
-        if failure_code == RESULT_UNKNOWN:
+        if failure_code == RESULT_PENDING:
             self.mark_db_down()
-        elif failure_code == QUERY_REJECTED:
+        elif failure_code == FAILURE_QUERY_REJECTED:
             self.mark_db_up()
         self._resume_waiters(key, None)
 
@@ -263,13 +273,13 @@ class UserLookup:
         `notification` is a result code byte followed by the cache key.
         """
         state, key = notification[0], notification[1:]
-        if state in (RESULT_UNKNOWN, QUERY_REJECTED, QUERY_SLOW):
+        if state in (RESULT_PENDING, FAILURE_QUERY_REJECTED, FAILURE_QUERY_TIMED_OUT):
             self._fail_waiters(key, state)
             return
         self.mark_db_up()
         if state == RESULT_NOT_FOUND:
             self._resume_waiters(key, make_cached_result(RESULT_NOT_FOUND, b"", self.worker.wall))
-        elif key in self.waiters:
+        elif key in self.waiters_by_cache_key:
             answer = self.cache.get_result(key)
             self._resume_waiters(
                 key, answer if self.cache.is_fresh(answer, self.worker.wall) else None
@@ -282,18 +292,18 @@ class UserLookup:
     def mark_db_down(self) -> None:
         """Mark the database as down and pause queries briefly."""
         self.is_db_down = True
-        self.paused_until = self.worker.now + DB_DOWN_PAUSE_SECONDS
+        self.queries_paused_until = self.worker.now + DB_DOWN_PAUSE_SECONDS
 
     def mark_db_up(self) -> None:
         """Mark the database as up after it has responded to any worker."""
         self.is_db_down = False
-        self.paused_until = 0.0
+        self.queries_paused_until = 0.0
         self.last_result_at = self.worker.now
 
     def _resume_waiters(self, key: bytes, cached_result: CachedResult | None) -> None:
         """Resume all SIP requests that wait for the user query with the cache key `key`."""
-        self.own_query_keys.discard(key)
-        for pending in self.waiters.pop(key, ()):
+        self.keys_queried_by_this_worker.discard(key)
+        for pending in self.waiters_by_cache_key.pop(key, ()):
             pending.finish(cached_result)
 
 

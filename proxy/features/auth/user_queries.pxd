@@ -23,6 +23,6 @@ cdef class AliasQuery(UserQuery):
 
 
 @cython.final
-cdef class UrisQuery(UserQuery):
+cdef class AllowedUrisQuery(UserQuery):
     cdef readonly bytes username
     cdef readonly bytes domain

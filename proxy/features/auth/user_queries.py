@@ -9,7 +9,7 @@ from proxy.registrar.domains import normalize_domain
 
 SUBSCRIBER_QUERY_KIND: Final = b"s"
 ALIAS_QUERY_KIND: Final = b"a"
-URIS_QUERY_KIND: Final = b"u"
+ALLOWED_URIS_QUERY_KIND: Final = b"u"
 
 ColumnValue = bytes | None
 ResultRows = list[list[ColumnValue]]
@@ -119,11 +119,11 @@ class AliasQuery(UserQuery):
         return None
 
 
-class UrisQuery(UserQuery):
+class AllowedUrisQuery(UserQuery):
     """A query for the other URI user names that a subscriber may use (`uri` table)."""
 
     def __init__(self, username: bytes, domain: bytes) -> None:
-        self.kind = URIS_QUERY_KIND
+        self.kind = ALLOWED_URIS_QUERY_KIND
         self.cache_key = b"u" + domain + b"\0" + username
         self.username = username
         self.domain = domain

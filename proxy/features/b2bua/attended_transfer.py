@@ -13,9 +13,9 @@ from functools import partial
 from typing import TYPE_CHECKING, Final
 
 from proxy.dialog.bridge import (
-    STEP_AWAITING_OFFER,
-    STEP_OFFERING,
-    CallEnd,
+    STEP_AWAITING_TARGET_OFFER,
+    STEP_REQUESTING_SDP_OFFER,
+    CallEndpoint,
     TransferState,
     is_leg_answered_by_server,
     read_parking_state,
@@ -38,7 +38,7 @@ from proxy.subscriptions.user_calls import normalize_contact
 if TYPE_CHECKING:
     from proxy.features.b2bua.transfer import Transfer
 
-DISCARD_AFTER_64T1_PERIODS: Final = 2  # in transaction timeouts
+OFFER_REQUEST_LIFETIME_64T1: Final = 2  # in transaction timeouts
 SDP_DIRECTION_PATTERN: Final = re.compile(rb"(?m)^a=(sendrecv|sendonly|recvonly|inactive)\r?\n")
 # an m= section up to its attributes
 MEDIA_SECTION_HEAD_PATTERN: Final = re.compile(rb"(?m)^(m=[^\r\n]*(?:\r?\n[icbk]=[^\r\n]*)*)")
@@ -46,7 +46,7 @@ MEDIA_SECTION_HEAD_PATTERN: Final = re.compile(rb"(?m)^(m=[^\r\n]*(?:\r?\n[icbk]
 
 def find_consultation_call(
     bridge_manager: BridgedCalls, replaces: bytes, refer: Message
-) -> tuple[CallEnd, DialogRecord] | None:
+) -> tuple[CallEndpoint, DialogRecord] | None:
     """Find the consultation call that the Replaces in a REFER's Refer-To names.
 
     Return the transferor's end of that call and its dialog record, or None if the call is unknown
@@ -73,24 +73,24 @@ def find_consultation_call(
             return None
         contacts = normalize_contact(record.caller.contact), normalize_contact(leg.contact)
         if own in contacts:
-            return CallEnd(dialog.key, dialog.did, callee_tag, own == contacts[0]), record
+            return CallEndpoint(dialog.key, dialog.did, callee_tag, own == contacts[0]), record
     return None
 
 
 def cancel_early_consultation(
-    bridge_manager: BridgedCalls, call_end: CallEnd, record: DialogRecord
+    bridge_manager: BridgedCalls, call_end: CallEndpoint, record: DialogRecord
 ) -> bytes:
     """Cancel a consultation call that is still ringing, and return its target's URI.
 
     The target is then called again on behalf of the transferee, because an early dialog can be
     neither bridged nor replaced at its UAS (RFC 3891 §3).
     """
-    dialog = bridge_manager.load_dialog(call_end.key)
+    dialog = bridge_manager.load_dialog(call_end.dialog_key)
     if dialog is not None:
         dialog.edit_record(
             partial(mark_byes_pending, reason=EndReason.CANCELLED, now=bridge_manager.worker.wall)
         )
-        bridge_manager.notify_owning_worker(call_end.key)
+        bridge_manager.notify_owning_worker(call_end.dialog_key)
     return record.to_uri
 
 
@@ -118,22 +118,25 @@ def request_target_offer(
             previous_state = TransferState.decode(record.transfer_state)
         else:
             previous_state = TransferState(
-                STEP_OFFERING,
-                callee_tag=transfer_state.target_call_tag,
+                STEP_REQUESTING_SDP_OFFER,
+                callee_tag=transfer_state.target_call_callee_tag,
                 transferor_is_caller=int(not transfer_state.target_is_caller),
                 suppress_notify=1,
             )
-            previous_state.target_call_key, previous_state.connected_line = key, connected_line
+            previous_state.target_call_key, previous_state.connected_identity_header = (
+                key,
+                connected_line,
+            )
         if (
             not record.transfer_state
-            or previous_state.renegotiations != transfer_state.renegotiations
+            or previous_state.sdp_renegotiation_count != transfer_state.sdp_renegotiation_count
         ):
-            previous_state.renegotiations, previous_state.transferee_updated_sdp = (
-                transfer_state.renegotiations,
+            previous_state.sdp_renegotiation_count, previous_state.transferee_updated_sdp = (
+                transfer_state.sdp_renegotiation_count,
                 offer,
             )
             previous_state.target_reinvite_cseq = 0
-            bridge_manager.store_transfer_and_schedule(record, previous_state)
+            bridge_manager.store_transfer_and_next_check(record, previous_state)
         return True
 
     if other is None or not other.is_live or not other.edit_record(ask):
@@ -142,7 +145,7 @@ def request_target_offer(
     return True
 
 
-class TargetOfferRequest(Reinvite):
+class TargetOfferReinvite(Reinvite):
     """The re-INVITE that asks the transfer target of an attended transfer for its SDP, in the
     consultation call.
 
@@ -152,20 +155,20 @@ class TargetOfferRequest(Reinvite):
 
     def __init__(self, transfer: Transfer, transfer_state: TransferState) -> None:
         self.bridge_manager = transfer.bridge_manager
-        end = transfer_state.transferor_end(transfer.key).other_party_end
+        end = transfer_state.transferor_endpoint(transfer.key).other_party_endpoint
         super().__init__(transfer, end, "transferee_reinvite_cseq", b"", ignore_sdp)
-        if transfer_state.target_needs_offer:
-            self.cseq_field_name, self.offer = (
+        if transfer_state.sends_offer_to_target:
+            self.cseq_attribute_name, self.offer = (
                 "target_reinvite_cseq",
                 transfer_state.transferee_updated_sdp,
             )
-        self.connected_line, self.renegotiations = (
-            transfer_state.connected_line,
-            transfer_state.renegotiations,
+        self.connected_line_header, self.renegotiations = (
+            transfer_state.connected_identity_header,
+            transfer_state.sdp_renegotiation_count,
         )
         layer = transfer.worker.transaction_layer
         layer.timers.start(
-            transfer.worker.now, DISCARD_AFTER_64T1_PERIODS * layer.transaction_timeout, self, 1
+            transfer.worker.now, OFFER_REQUEST_LIFETIME_64T1 * layer.transaction_timeout, self, 1
         )
 
     def send_reinvite(self) -> None:
@@ -175,7 +178,7 @@ class TargetOfferRequest(Reinvite):
         sent.
         """
         if not self.glare_retries:
-            self.bridge_manager.offer_requests[self.call_end.key] = self
+            self.bridge_manager.target_offer_reinvites[self.recipient.dialog_key] = self
         self.on_sdp = self._on_target_offer
         super().send_reinvite()
 
@@ -188,8 +191,8 @@ class TargetOfferRequest(Reinvite):
         """
         if timer == 0:
             super().on_timer(timer, now)
-        elif self.bridge_manager.offer_requests.get(self.call_end.key) is self:
-            del self.bridge_manager.offer_requests[self.call_end.key]
+        elif self.bridge_manager.target_offer_reinvites.get(self.recipient.dialog_key) is self:
+            del self.bridge_manager.target_offer_reinvites[self.recipient.dialog_key]
 
     def _on_target_offer(self, raw_sdp: bytes, offer: bytes) -> None:
         """Handle the result of the re-INVITE that asked the transfer target for its SDP.
@@ -198,13 +201,13 @@ class TargetOfferRequest(Reinvite):
         the transfer.
         """
         dialog, reply, self.on_sdp = self.transfer.load_dialog(), self.final_response, ignore_sdp
-        if self.bridge_manager.offer_requests.get(self.call_end.key) is not self:
+        if self.bridge_manager.target_offer_reinvites.get(self.recipient.dialog_key) is not self:
             if raw_sdp and not self.offer:  # the transfer has been abandoned
                 self.send_ack(inactive_sdp(raw_sdp))
         elif self.offer and offer:
             self._report_to_transfer(offer, b"")
         elif (
-            self.is_offer_withheld or self._is_target_still_on_hold(raw_sdp)
+            self.response_lacks_offer or self._is_target_still_on_hold(raw_sdp)
         ) and self._retry_with_offer():
             return
         elif offer and dialog is not None and reply is not None:
@@ -228,9 +231,9 @@ class TargetOfferRequest(Reinvite):
         """Return True if the transfer target's SDP offer shows that it still considers itself on
         hold.
         """
-        found = self.bridge_manager.find_party(self.call_end)
+        found = self.bridge_manager.find_party(self.recipient)
         if found is None or (
-            not self.call_end.is_caller and is_leg_answered_by_server(found.record, found.leg)
+            not self.recipient.is_caller and is_leg_answered_by_server(found.record, found.leg)
         ):
             return False
         return is_hold_offer(offer)
@@ -242,14 +245,14 @@ class TargetOfferRequest(Reinvite):
         Return False if that SDP is not known.
         """
         _, transfer_state = self.transfer.load_dialog_and_state()
-        found = self.bridge_manager.find_party(self.call_end)
+        found = self.bridge_manager.find_party(self.recipient)
         if transfer_state is None or found is None or not transfer_state.transferee_updated_sdp:
             return False
         if self.received_sdp:
             self.send_ack(inactive_sdp(self.received_sdp))
-        transfer_state.target_needs_offer = 1
-        self.transfer.set_stored_state_fields(target_needs_offer=1)
-        TargetOfferRequest(self.transfer, transfer_state).send_reinvite()
+        transfer_state.sends_offer_to_target = 1
+        self.transfer.set_stored_state_fields(sends_offer_to_target=1)
+        TargetOfferReinvite(self.transfer, transfer_state).send_reinvite()
         return True
 
     def close(self, transfer_state: TransferState) -> None:
@@ -258,22 +261,22 @@ class TargetOfferRequest(Reinvite):
 
         If the transfer target has sent an SDP offer that is still unanswered, its 2xx gets an ACK.
         """
-        self.bridge_manager.offer_requests.pop(self.call_end.key, None)
+        self.bridge_manager.target_offer_reinvites.pop(self.recipient.dialog_key, None)
         dialog = self.transfer.load_dialog()
-        if transfer_state.target_needs_offer:  # the target must stop sending to the transferee
+        if transfer_state.sends_offer_to_target:  # the target must stop sending to the transferee
             held = inactive_sdp(transfer_state.transferee_updated_sdp)
             if transfer_state.transferee_sdp:
                 Reinvite(
-                    self.transfer, self.call_end, "transferor_hold_cseq", held, ignore_sdp
+                    self.transfer, self.recipient, "transferor_hold_cseq", held, ignore_sdp
                 ).send_reinvite()
         elif transfer_state.transferee_sdp:
             self.cseq = transfer_state.transferee_reinvite_cseq
             self.send_ack(transfer_state.transferee_sdp)
         if dialog is not None:
             dialog.edit_record(
-                partial(self.bridge_manager.store_transfer_and_schedule, transfer_state=None)
+                partial(self.bridge_manager.store_transfer_and_next_check, transfer_state=None)
             )
-            _release_target(self.bridge_manager, dialog)
+            _release_transfer_target(self.bridge_manager, dialog)
 
     def _report_to_transfer(self, offer: bytes, outcome: bytes) -> None:
         """Pass the transfer target's SDP, or a failure status, to the worker that runs the
@@ -297,7 +300,10 @@ class TargetOfferRequest(Reinvite):
                 if record.transfer_state
                 else TransferState()
             )
-            if wanted.step != STEP_AWAITING_OFFER or wanted.renegotiations != self.renegotiations:
+            if (
+                wanted.step != STEP_AWAITING_TARGET_OFFER
+                or wanted.sdp_renegotiation_count != self.renegotiations
+            ):
                 return False
             wanted.sdp_offered_to_target = self.offer
             wanted.target_sdp, wanted.failure_reason = offer, outcome
@@ -308,7 +314,7 @@ class TargetOfferRequest(Reinvite):
             self.bridge_manager.notify_owning_worker(transfer_state.target_call_key)
 
 
-def restore_consultation(
+def restore_consultation_call(
     bridge_manager: BridgedCalls, transfer_state: TransferState, status: bytes
 ) -> None:
     """Reconnect the transfer target to the transferor in their consultation call, after an attended
@@ -325,17 +331,18 @@ def restore_consultation(
             else TransferState()
         )
         asked.failure_reason, asked.transferee_sdp = status, inactive_sdp(transfer_state.target_sdp)
-        return asked.step == STEP_OFFERING and bridge_manager.store_transfer_and_schedule(
-            record, asked
+        return (
+            asked.step == STEP_REQUESTING_SDP_OFFER
+            and bridge_manager.store_transfer_and_next_check(record, asked)
         )
 
     if dialog.edit_record(close):
         bridge_manager.notify_owning_worker(transfer_state.target_call_key)
     else:
-        _release_target(bridge_manager, dialog)
+        _release_transfer_target(bridge_manager, dialog)
 
 
-def _release_target(bridge_manager: BridgedCalls, dialog: Dialog) -> None:
+def _release_transfer_target(bridge_manager: BridgedCalls, dialog: Dialog) -> None:
     """Release the transfer target after a failed attended transfer.
 
     The target's call continues as before. If that call was made only to retrieve a parked call, it
@@ -343,7 +350,7 @@ def _release_target(bridge_manager: BridgedCalls, dialog: Dialog) -> None:
     """
     parked = read_parking_state(dialog.encoded_record)
     if parked is not None and parked.retrieved_call_key:  # the server was its only peer
-        bridge_manager.sender.end_call(dialog, EndReason.UPSTREAM_BYE)
+        bridge_manager.in_dialog_sender.end_call(dialog, EndReason.UPSTREAM_BYE)
 
 
 def is_hold_offer(offer: bytes) -> bool:

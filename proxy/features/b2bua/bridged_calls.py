@@ -7,11 +7,15 @@ from __future__ import annotations
 from functools import partial
 from typing import Any, NamedTuple
 
-from proxy.constants import DIALOG_DUE_MESSAGE, INTERNAL_LISTENER, reason_phrase
+from proxy.constants import (
+    DIALOG_WORK_DUE_MESSAGE_TYPE,
+    INTERNAL_MESSAGE_LISTENER_ID,
+    reason_phrase,
+)
 from proxy.core.client_request import ignore_status
 from proxy.core.context import WorkerContext
 from proxy.dialog.bridge import (
-    CallEnd,
+    CallEndpoint,
     TransferState,
     is_leg_answered_by_server,
     last_sent_cseq,
@@ -32,7 +36,7 @@ from proxy.features.b2bua.local_leg import LocalCallee
 from proxy.features.b2bua.loopback import Loopback
 from proxy.features.b2bua.messages import AckRequest
 from proxy.features.b2bua.sdp_origin import rewrite_sdp_origin
-from proxy.features.toll_fraud.destinations import own_request_may_reach
+from proxy.features.toll_fraud.destinations import is_generated_request_allowed
 from proxy.features.topology_hiding.b2bua_tags import externalize_request
 from proxy.features.topology_hiding.session_timers import store_sent_sdp
 from proxy.features.uac.dialog_requests import InDialogSender, current_routing_to_party
@@ -54,41 +58,43 @@ class BridgedCalls:
     """
 
     def __init__(
-        self, worker: WorkerContext, tracker: DialogTracker, sender: InDialogSender
+        self, worker: WorkerContext, tracker: DialogTracker, in_dialog_sender: InDialogSender
     ) -> None:
         self.worker = worker
         self.tracker = tracker
-        self.sender = sender
+        self.in_dialog_sender = in_dialog_sender
         self.loopback = Loopback(worker)
-        self.local_callee = LocalCallee(self)
+        self.local_uas = LocalCallee(self)
         self.transfers: dict[bytes, Any] = {}  # running transfers, by the REFER's dialog key
         # pending offer requests, by consultation dialog key
-        self.offer_requests: dict[bytes, Any] = {}
+        self.target_offer_reinvites: dict[bytes, Any] = {}
 
     def load_dialog(self, key: bytes) -> Dialog | None:
         """Return the current state of the dialog under `key`, or None."""
         return self.tracker.get_dialog(key)
 
-    def find_party(self, call_end: CallEnd) -> DialogWithLeg | None:
+    def find_party(self, call_end: CallEndpoint) -> DialogWithLeg | None:
         """Return the dialog, record and leg of a party, or None if they no longer exist."""
-        dialog = self.load_dialog(call_end.key)
+        dialog = self.load_dialog(call_end.dialog_key)
         record = None if dialog is None else dialog.record()
-        leg = None if record is None else record.find_callee(call_end.tag)
+        leg = None if record is None else record.find_callee(call_end.callee_tag)
         if dialog is None or record is None or leg is None:
             return None
         return DialogWithLeg(dialog, record, leg)
 
-    def store_transfer_and_schedule(
+    def store_transfer_and_next_check(
         self, record: DialogRecord, transfer_state: TransferState | None
     ) -> bool:
         """Store the state of a transfer in a dialog record, and schedule the record's next
         check.
         """
         store_transfer_state(record, transfer_state)
-        record.next_check_at = next_check_time(record, self.worker.wall, self.sender.intervals)
+        record.next_check_at = next_check_time(
+            record, self.worker.wall, self.in_dialog_sender.timer_settings
+        )
         return True
 
-    def final_status_line(self, key: bytes) -> bytes:
+    def status_line_of_ended_call(self, key: bytes) -> bytes:
         """Return the final status and reason phrase of the ended call with the dialog key `key`.
         The result is empty if the call is still live or unknown.
         """
@@ -118,22 +124,22 @@ class BridgedCalls:
         once.
         """
         if not self.send_to_owning_worker(key, key):
-            self.sender.run_due_actions(key)
+            self.in_dialog_sender.run_pending_dialog_actions(key)
 
     def send_to_owning_worker(self, key: bytes, payload: bytes) -> bool:
         """Send `payload` to the worker that owns a dialog; return False if that is this worker."""
-        call_id, hand_over = key.partition(b"\0")[0], self.worker.hand_over_to_owner
+        call_id, hand_over = key.partition(b"\0")[0], self.worker.hand_over_to_call_id_owner
         data = b"\r\n".join([b"", b"Call-ID: " + call_id, b"", payload])
-        kind = DIALOG_DUE_MESSAGE.to_bytes(1, "little")
-        return hand_over is not None and hand_over(INTERNAL_LISTENER, b"", kind + data)
+        kind = DIALOG_WORK_DUE_MESSAGE_TYPE.to_bytes(1, "little")
+        return hand_over is not None and hand_over(INTERNAL_MESSAGE_LISTENER_ID, b"", kind + data)
 
     def end_call(self, key: bytes, reason: EndReason) -> None:
         """End the call under `key` if it is still live."""
         dialog = self.load_dialog(key)
         if dialog is not None and dialog.is_live:
-            self.sender.end_call(dialog, reason)
+            self.in_dialog_sender.end_call(dialog, reason)
 
-    def rewrite_sdp_origin(self, party: CallEnd, sdp: bytes) -> bytes:
+    def rewrite_sdp_origin(self, party: CallEndpoint, sdp: bytes) -> bytes:
         """Return `sdp` with its o= line adapted to the SDP session that `party` already knows.
 
         The party then sees a new version of the same session, even if the SDP comes from another
@@ -146,10 +152,12 @@ class BridgedCalls:
     def build_target_ack(self, transfer_state: TransferState) -> AckRequest | None:
         """Build the ACK for the transfer target's 2xx, with the SDP answer to its offer."""
         return self.build_ack(
-            transfer_state.target_end, transfer_state.target_ack_cseq, transfer_state.transferee_sdp
+            transfer_state.target_endpoint,
+            transfer_state.target_ack_cseq,
+            transfer_state.transferee_sdp,
         )
 
-    def build_ack(self, call_end: CallEnd, cseq: int, body: bytes) -> AckRequest | None:
+    def build_ack(self, call_end: CallEndpoint, cseq: int, body: bytes) -> AckRequest | None:
         """Build the ACK for a party's 2xx; return None if there is nothing to send."""
         found, to_caller = self.find_party(call_end), call_end.is_caller
         if found is None:
@@ -157,7 +165,7 @@ class BridgedCalls:
         dialog, record, leg = found
         store_sent_sdp(dialog, call_end, body)
         if not to_caller and is_leg_answered_by_server(record, leg):
-            self.local_callee.on_local_request(record, leg, "ACK", cseq, body)
+            self.local_uas.on_generated_request(record, leg, "ACK", cseq, body)
             return None
         body = self.rewrite_sdp_origin(call_end, body)
         try:
@@ -172,15 +180,15 @@ class BridgedCalls:
             )
             return externalize_request(self.worker.signer, record, leg, to_caller, ack_request)
 
-        name = b"%b %b ACK %d" % (call_end.key, call_end.tag, cseq)
+        name = b"%b %b ACK %d" % (call_end.dialog_key, call_end.callee_tag, cseq)
         ack_request = AckRequest(self.worker, "ACK", name, build, ignore_status)
         ack_request.routing = dialog_routing
-        ack_request.is_destination_allowed = partial(
-            own_request_may_reach, self.worker, record, leg, to_caller, "ACK"
+        ack_request.destination_check = partial(
+            is_generated_request_allowed, self.worker, record, leg, to_caller, "ACK"
         )
         return ack_request
 
-    def send_ack(self, call_end: CallEnd, cseq: int, body: bytes) -> AckRequest | None:
+    def send_ack(self, call_end: CallEndpoint, cseq: int, body: bytes) -> AckRequest | None:
         """Send the ACK for a party's 2xx, and return it for 2xx retransmissions."""
         ack = self.build_ack(call_end, cseq, body)
         if ack is not None:
@@ -192,7 +200,7 @@ class BridgedCalls:
 
         If the 2xx has an offer, the ACK must still carry an `sdp_answer` (RFC 3261 §13.2.2.4).
         """
-        end = CallEnd(key, b"", tag, False)
+        end = CallEndpoint(key, b"", tag, False)
         found = self.find_party(end)
         if found is None:
             return None
@@ -200,7 +208,7 @@ class BridgedCalls:
         ack = self.send_ack(end, last_sent_cseq(leg, False), sdp_answer)
         legs = [callee for callee in record.callees if callee.is_confirmed and callee is not leg]
         if not legs:
-            self.sender.end_call(dialog, EndReason.DOWNSTREAM_BYE)
+            self.in_dialog_sender.end_call(dialog, EndReason.DOWNSTREAM_BYE)
             return ack
         taken = [0]
 
@@ -214,7 +222,7 @@ class BridgedCalls:
             return True
 
         if dialog.edit_record(close):
-            self.sender.send_in_dialog_request(
+            self.in_dialog_sender.send_in_dialog_request(
                 record, leg, False, "BYE", taken[0], ignore_status, RequestContent()
             )
         return ack

@@ -15,15 +15,15 @@ from typing import Final
 
 from proxy.core.context import WorkerContext
 from proxy.dialog.bridge import (
-    STEP_MOVING_TRANSFEREE,
-    STEP_OFFERING,
-    STEP_UPDATING_TARGET,
+    STEP_REINVITING_TARGET,
+    STEP_REINVITING_TRANSFEREE,
+    STEP_REQUESTING_SDP_OFFER,
     read_transfer_state,
 )
 from proxy.dialog.dialog import Dialog
 from proxy.dialog.layout import LEG_TAG_INDEX
 from proxy.dialog.record import read_leg_string
-from proxy.features.b2bua.sdp_origin import store_relay_origins
+from proxy.features.b2bua.sdp_origin import store_media_relay_sdp_origins
 from proxy.features.dialog_tracking.call_tracker import CallTracker
 from proxy.features.media.anchoring import (
     MediaAnchor,
@@ -38,7 +38,11 @@ from proxy.sip.message import Message, parse
 from proxy.sip.sdp import extract_sdp, with_sdp
 
 # steps that send one party the other's SDP
-SDP_EXCHANGE_STEPS: Final = (STEP_OFFERING, STEP_MOVING_TRANSFEREE, STEP_UPDATING_TARGET)
+SDP_EXCHANGE_TRANSFER_STEPS: Final = (
+    STEP_REQUESTING_SDP_OFFER,
+    STEP_REINVITING_TRANSFEREE,
+    STEP_REINVITING_TARGET,
+)
 MessageCallback = Callable[[Message], None]
 
 
@@ -49,7 +53,7 @@ def rewrite_sdp_for_leg(
 
     A request here is server-generated and carries the SDP of a party in another call.
     """
-    store_relay_origins(dialog)
+    store_media_relay_sdp_origins(dialog)
     if message.is_request:
         source, receiver = _connecting_dialog(worker, dialog), _receiver_address(dialog, message)
         _pass_through_relay(worker, dialog, message, callback, source, receiver)
@@ -84,7 +88,7 @@ def _connecting_dialog(worker: WorkerContext, dialog: Dialog) -> Dialog | None:
     bridge_manager = worker.features[CallTracker].bridge_manager
     for item in (dialog, bridge_manager.find_bridged_dialog(dialog)):
         transfer_state = None if item is None else read_transfer_state(item.encoded_record)
-        if transfer_state is not None and transfer_state.step in SDP_EXCHANGE_STEPS:
+        if transfer_state is not None and transfer_state.step in SDP_EXCHANGE_TRANSFER_STEPS:
             found: Dialog | None = bridge_manager.load_dialog(transfer_state.target_call_key)
             return found and (bridge_manager.find_bridged_dialog(found) or found)
     return None
@@ -118,7 +122,7 @@ def has_media_relay(dialog: Dialog) -> bool:
     return is_media_anchored(dialog) and load_media_session(dialog).relay_name != ""
 
 
-class BridgedMedia:
+class BridgedSdpRewriter:
     """The SDP rewriter for two bridged calls, which passes SDP through the media relays of both.
 
     It has the interface of `MediaAnchor`, the rewriter for a single call. `sender_dialog` is the
@@ -126,8 +130,10 @@ class BridgedMedia:
     is set as if the request had arrived in that call.
     """
 
-    def __init__(self, media: MediaAnchor, sender_dialog: Dialog, receiver_dialog: Dialog) -> None:
-        self.media = media
+    def __init__(
+        self, media_anchor: MediaAnchor, sender_dialog: Dialog, receiver_dialog: Dialog
+    ) -> None:
+        self.media_anchor = media_anchor
         self.sender_dialog = sender_dialog
         self.receiver_dialog = receiver_dialog
 
@@ -144,9 +150,9 @@ class BridgedMedia:
             # the response will carry the offer
             if message.is_request and message.method == "INVITE":
                 for item in filter(has_media_relay, (self.sender_dialog, self.receiver_dialog)):
-                    self.media.rewrite_sdp(item, _with_dialog_tags(item, message), callback)
+                    self.media_anchor.rewrite_sdp(item, _with_dialog_tags(item, message), callback)
             return False
-        worker = self.media.worker
+        worker = self.media_anchor.worker
         first, last = (
             (self.sender_dialog, self.receiver_dialog)
             if message.is_request
@@ -169,7 +175,7 @@ class BridgedMedia:
     def roll_back_offer(self, dialog: Dialog, request: Message) -> None:
         """Roll back a rejected offer at both media relays; see `MediaAnchor.roll_back_offer`."""
         for item in filter(has_media_relay, (self.receiver_dialog, self.sender_dialog)):
-            self.media.roll_back_offer(item, _with_dialog_tags(item, request))
+            self.media_anchor.roll_back_offer(item, _with_dialog_tags(item, request))
 
 
 def _with_dialog_tags(dialog: Dialog, message: Message) -> Message:

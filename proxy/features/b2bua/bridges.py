@@ -13,17 +13,17 @@ from typing import Any, Final
 from proxy.core.context import WorkerContext
 from proxy.core.relay import Relay
 from proxy.dialog.bridge import (
-    STEP_AWAITING_OFFER,
-    STEP_BRIDGED,
-    STEP_BRIDGING,
+    STEP_AWAITING_TARGET_OFFER,
+    STEP_BRIDGING_CALLS,
     STEP_CALLING_TARGET,
-    STEP_FAILED,
-    STEP_MOVING_TRANSFEREE,
-    STEP_OFFERING,
-    STEP_STARTING,
-    STEP_UPDATING_TARGET,
+    STEP_CALLS_BRIDGED,
+    STEP_REINVITING_TARGET,
+    STEP_REINVITING_TRANSFEREE,
+    STEP_REQUESTING_SDP_OFFER,
+    STEP_TRANSFER_FAILED,
+    STEP_TRANSFEREE_NOT_YET_CALLED,
     Bridge,
-    CallEnd,
+    CallEndpoint,
     TransferState,
     from_and_to_values,
     has_bridge_state,
@@ -44,14 +44,14 @@ from proxy.dialog.topology_hiding import (
 )
 from proxy.dialog.tracker import DialogTracker
 from proxy.dialog.validation import recipient_target_and_routes
-from proxy.features.b2bua.attended_transfer import TargetOfferRequest
+from proxy.features.b2bua.attended_transfer import TargetOfferReinvite
 from proxy.features.b2bua.bridged_calls import BridgedCalls, current_callee_tag
-from proxy.features.b2bua.bridged_media import BridgedMedia, with_header_values
+from proxy.features.b2bua.bridged_media import BridgedSdpRewriter, with_header_values
 from proxy.features.b2bua.local_leg import has_local_callee
-from proxy.features.b2bua.parking import run_parking_actions, start_recall
-from proxy.features.b2bua.recall import may_recall
+from proxy.features.b2bua.parking import run_parking_actions, start_parking_recall
+from proxy.features.b2bua.recall import may_recall_transferor
 from proxy.features.b2bua.reinvite import SessionRefreshResponseHandler, record_reinvite_2xx
-from proxy.features.b2bua.sdp_origin import OriginRewriter, has_origins
+from proxy.features.b2bua.sdp_origin import SdpOriginRewriter, has_stored_sdp_origins
 from proxy.features.b2bua.transfer import Transfer
 from proxy.features.b2bua.transferor import bye_end_reason
 from proxy.features.dialog_tracking.call_tracker import CallTracker
@@ -74,18 +74,22 @@ from proxy.sip.header_ids import CALL_ID, CSEQ, FROM, REASON, TO
 from proxy.sip.message import Message, parse
 from proxy.sip.sdp import extract_sdp
 
-FORWARD_NORMALLY: Final = 1  # instead of a status: forward the request normally
-FORWARD_TO_OTHER_LEG: Final = 0
+VERDICT_FORWARD_IN_SAME_DIALOG: Final = 1  # instead of a status: forward the request normally
+VERDICT_FORWARD_TO_OTHER_LEG: Final = 0
 STATUS_LINE_PREFIX: Final = b"SIP/2.0 "
 # limit on resuming a transfer, which may itself be crashing the workers
-MAX_RESUME_ATTEMPTS: Final = 3
+MAX_TRANSFER_RESUME_ATTEMPTS: Final = 3
 MAX_REASON_HEADER_BYTES: Final = 512
 SESSION_UPDATE_METHODS: Final = ("INVITE", "UPDATE")
-LOCALLY_ACCEPTABLE_METHODS: Final = ("INFO", "OPTIONS")  # safe to acknowledge without forwarding
-ORPHANED_AFTER_MS: Final = 5_000  # a crashed worker's calls are resumed sooner than this
+METHODS_ACCEPTED_LOCALLY: Final = ("INFO", "OPTIONS")  # safe to acknowledge without forwarding
+CALL_ORPHANED_AFTER_MS: Final = 5_000  # a crashed worker's calls are resumed sooner than this
 # steps that exchange SDP between the parties
-RENEGOTIATING_STEPS: Final = (STEP_MOVING_TRANSFEREE, STEP_UPDATING_TARGET, STEP_BRIDGING)
-ResumeTransfer = Callable[[Dialog, TransferState], None]
+SDP_RENEGOTIATION_STEPS: Final = (
+    STEP_REINVITING_TRANSFEREE,
+    STEP_REINVITING_TARGET,
+    STEP_BRIDGING_CALLS,
+)
+ResumeTransferCallback = Callable[[Dialog, TransferState], None]
 
 
 class BridgeManager(BridgedCalls):
@@ -99,7 +103,7 @@ class BridgeManager(BridgedCalls):
         self, worker: WorkerContext, tracker: DialogTracker, sender: InDialogSender
     ) -> None:
         super().__init__(worker, tracker, sender)
-        self.resume_transfer: ResumeTransfer | None = None
+        self.resume_transfer: ResumeTransferCallback | None = None
 
     def get_or_create_transfer(self, key: bytes) -> Transfer:
         """Return the `Transfer` state machine for the dialog with the key `key`.
@@ -115,52 +119,53 @@ class BridgeManager(BridgedCalls):
     def on_in_dialog_request(self, relay: Relay, dialog: Dialog) -> int:
         """Handle an in-dialog request of a bridged call.
 
-        Return `FORWARD_NORMALLY` if the request needs no special routing, `FORWARD_TO_OTHER_LEG` if
-        it was rewritten for the other leg, or else the status code to reply with.
+        Return `VERDICT_FORWARD_IN_SAME_DIALOG` if the request needs no special routing,
+        `VERDICT_FORWARD_TO_OTHER_LEG` if it was rewritten for the other leg, or else the status
+        code to reply with.
         """
         bridge, transfer_state = (
             read_bridge(dialog.encoded_record),
             read_transfer_state(dialog.encoded_record),
         )
         method = relay.message.method
-        if bridge is not None and bool(bridge.is_caller_vacant) == dialog.from_caller:
+        if bridge is not None and bool(bridge.has_caller_left) == dialog.from_caller:
             return self._on_replaced_party_request(dialog, method)
         if (
             bridge is not None
-            and bridge.is_caller_vacant
+            and bridge.has_caller_left
             and bridge.callee_tag not in (b"", current_callee_tag(dialog))
         ):
-            return _on_surplus_callee_request(dialog, relay.message)
+            return _on_unbridged_callee_request(dialog, relay.message)
         if method == "BYE":
             return self._on_bye(relay.message, dialog, transfer_state)
         ours = self.local_callee_dialog(dialog)
         if ours is not None:
-            return self.local_callee.on_in_dialog_request(relay, dialog, ours)
+            return self.local_uas.on_in_dialog_request(relay, dialog, ours)
         partner = self.find_bridged_dialog(dialog)
         if partner is None:
             is_moving = transfer_state is not None and (
-                transfer_state.step in RENEGOTIATING_STEPS
+                transfer_state.step in SDP_RENEGOTIATION_STEPS
                 or transfer_state.moh_reinvite_cseq > 0
                 or transfer_state.interim_ack_cseq > 0
             )
             transfers = list(self.transfers.values())
             if method in SESSION_UPDATE_METHODS and any(
-                transfer.yield_to_target_offer(dialog.key) for transfer in transfers
+                transfer.yield_to_target_reinvite(dialog.key) for transfer in transfers
             ):
                 found = self.tracker.match_dialog(relay.message)
                 return 481 if found is None else self.on_in_dialog_request(relay, found)
             is_alone = bridge is not None or (
-                transfer_state is not None and transfer_state.transferor_left > 0
+                transfer_state is not None and transfer_state.has_transferor_left > 0
             )
             if dialog.is_live and (is_alone or (is_moving and method in SESSION_UPDATE_METHODS)):
                 # 491 does not end the dialog (RFC 5057 §5.1)
-                return 200 if method in LOCALLY_ACCEPTABLE_METHODS else 491
-            return FORWARD_NORMALLY
+                return 200 if method in METHODS_ACCEPTED_LOCALLY else 491
+            return VERDICT_FORWARD_IN_SAME_DIALOG
         if not partner.is_live:
             return 481
         dialog.on_in_dialog_request(relay.message)
         self._redirect_to_other_leg(relay, partner)
-        return FORWARD_TO_OTHER_LEG
+        return VERDICT_FORWARD_TO_OTHER_LEG
 
     def _on_replaced_party_request(self, dialog: Dialog, method: str) -> int:
         """Handle a request from a party that a transfer has removed from the call.
@@ -169,7 +174,7 @@ class BridgeManager(BridgedCalls):
         """
         if method != "BYE":
             return 481
-        self.get_or_create_transfer(dialog.key).on_transferor_left()
+        self.get_or_create_transfer(dialog.key).on_transferor_hung_up()
         return 200
 
     def _on_bye(self, bye: Message, dialog: Dialog, transfer_state: TransferState | None) -> int:
@@ -184,29 +189,35 @@ class BridgeManager(BridgedCalls):
             if transfer_state is not None or dialog.from_caller
             else read_parking_state(dialog.encoded_record)
         )
-        if parked is not None and not parked.local_tag and start_recall(self, dialog, parked):
-            self.get_or_create_transfer(dialog.key).on_transferor_left()
+        if (
+            parked is not None
+            and not parked.local_to_tag
+            and start_parking_recall(self, dialog, parked)
+        ):
+            self.get_or_create_transfer(dialog.key).on_transferor_hung_up()
             return 200
         if transfer_state is not None and transfer_state.step in (
             STEP_CALLING_TARGET,
-            STEP_AWAITING_OFFER,
-            *RENEGOTIATING_STEPS,
+            STEP_AWAITING_TARGET_OFFER,
+            *SDP_RENEGOTIATION_STEPS,
         ):
             has_asked = bool(transfer_state.transferor_is_caller) == dialog.from_caller
             if has_asked and not transfer_state.cancel_on_hangup:
-                self.get_or_create_transfer(dialog.key).on_transferor_left()
+                self.get_or_create_transfer(dialog.key).on_transferor_hung_up()
                 return 200
             if has_asked:  # the transferor needs no final NOTIFY
                 self.get_or_create_transfer(dialog.key).set_stored_state_fields(suppress_notify=1)
             self.get_or_create_transfer(dialog.key).cancel()
-        elif transfer_state is not None and _is_bye_before_recall(dialog, transfer_state):
-            self.get_or_create_transfer(dialog.key).on_transferor_left()
+        elif transfer_state is not None and _is_bye_of_recallable_transferor(
+            dialog, transfer_state
+        ):
+            self.get_or_create_transfer(dialog.key).on_transferor_hung_up()
             return 200
         elif transfer_state is not None:
             self.get_or_create_transfer(dialog.key).end_music_on_hold()
         is_open = read_bridge(dialog.encoded_record) is not None or has_local_callee(dialog)
-        if not is_open and (transfer_state is None or not transfer_state.transferor_left):
-            return FORWARD_NORMALLY
+        if not is_open and (transfer_state is None or not transfer_state.has_transferor_left):
+            return VERDICT_FORWARD_IN_SAME_DIALOG
         partner = self._mark_other_leg_ended(dialog, headers=_reason_lines(bye))
         dialog.on_bye_response(bye.cseq, 200)
         if partner is not None:
@@ -260,7 +271,7 @@ class BridgeManager(BridgedCalls):
         """
         ours = self.local_callee_dialog(dialog)
         if ours is not None and relay.message.method == "ACK":
-            self.local_callee.on_ack(relay.message, ours)
+            self.local_uas.on_ack(relay.message, ours)
         return ours is not None
 
     def bridge_ack_or_cancel(self, relay: Relay, dialog: Dialog) -> bool:
@@ -269,7 +280,7 @@ class BridgeManager(BridgedCalls):
         """
         partner = self.find_bridged_dialog(dialog)
         bridge = read_bridge(dialog.encoded_record)
-        if partner is None or bridge is None or bool(bridge.is_caller_vacant) == dialog.from_caller:
+        if partner is None or bridge is None or bool(bridge.has_caller_left) == dialog.from_caller:
             return False
         self._redirect_to_other_leg(relay, partner)
         return True
@@ -286,7 +297,7 @@ class BridgeManager(BridgedCalls):
             relay.rewrite_dialog_header(CALL_ID, record.call_id)
         target, relay.remaining_routes = recipient_target_and_routes(partner)
         relay.request_uri = target or relay.request_uri
-        relay.drop_last_route = True  # the existing Route headers are replaced
+        relay.drops_last_route_value = True  # the existing Route headers are replaced
         relay.loop_hash = -1
         relay.flow_tokens = b""
         side = record.caller if not partner.from_caller else leg
@@ -314,7 +325,7 @@ class BridgeManager(BridgedCalls):
         ):
             return None  # a response to the initial INVITE
         partner, bridge = self.find_bridged_dialog(dialog), read_bridge(dialog.encoded_record)
-        if partner is None or bridge is None or bool(bridge.is_caller_vacant) != dialog.from_caller:
+        if partner is None or bridge is None or bool(bridge.has_caller_left) != dialog.from_caller:
             return None
         record = partner.record()
         asked_by_caller = not partner.from_caller
@@ -327,12 +338,15 @@ class BridgeManager(BridgedCalls):
         if record.call_id == response.call_id:
             return with_header_values(response, values)
         message = with_header_values(response, {**values, CALL_ID: record.call_id})
-        address, hand_over = self.worker.identity.listeners[0], self.worker.hand_over_to_owner
+        address, hand_over = (
+            self.worker.identity.listeners[0],
+            self.worker.hand_over_to_call_id_owner,
+        )
         if hand_over is not None and hand_over(0, address.sockaddr, message.data):
             return response  # another worker has the requester; this untranslated copy is dropped
         return message
 
-    def sdp_handler(self, dialog: Dialog, may_be_transferred: bool) -> Any:
+    def sdp_rewriter_for(self, dialog: Dialog, may_be_transferred: bool) -> Any:
         """Return the object that rewrites the SDP of a call's in-dialog messages, or None if none
         does.
 
@@ -341,18 +355,20 @@ class BridgeManager(BridgedCalls):
         """
         media: Any = self.worker.features.get(MediaAnchor)
         if not (
-            may_be_transferred or has_bridge_state(dialog.encoded_record) or has_origins(dialog)
+            may_be_transferred
+            or has_bridge_state(dialog.encoded_record)
+            or has_stored_sdp_origins(dialog)
         ):
             return media
         bridge, other = read_bridge(dialog.encoded_record), self.find_bridged_dialog(dialog)
         if bridge is None or other is None:
-            return OriginRewriter(self.tracker, media, dialog, dialog)
+            return SdpOriginRewriter(self.tracker, media, dialog, dialog)
         sender, receiver = dialog, other
-        if bool(bridge.is_caller_vacant) == dialog.from_caller:
+        if bool(bridge.has_caller_left) == dialog.from_caller:
             other.from_caller = not other.from_caller
             sender, receiver = other, dialog
-        relays: Any = None if media is None else BridgedMedia(media, sender, receiver)
-        return OriginRewriter(self.tracker, relays, sender, receiver)
+        relays: Any = None if media is None else BridgedSdpRewriter(media, sender, receiver)
+        return SdpOriginRewriter(self.tracker, relays, sender, receiver)
 
     def on_target_refresh(self, dialog: Dialog, contact: bytes, real_address: bytes) -> None:
         """Store the new Contact of a party whose re-INVITE or UPDATE was forwarded to the other
@@ -374,7 +390,7 @@ class BridgeManager(BridgedCalls):
                 (dialog, not dialog.from_caller, request),
                 (partner, not partner.from_caller, response),
             ):
-                end = CallEnd(call.key, call.did, current_callee_tag(call), is_caller)
+                end = CallEndpoint(call.key, call.did, current_callee_tag(call), is_caller)
                 store_sent_sdp(call, end, extract_sdp(message))
 
     def is_being_transferred(self, key: bytes) -> bool:
@@ -385,17 +401,17 @@ class BridgeManager(BridgedCalls):
         dialog = self.load_dialog(key)
         partner = None if dialog is None else self.find_bridged_dialog(dialog)
         transfer_state = None if partner is None else read_transfer_state(partner.encoded_record)
-        return transfer_state is not None and transfer_state.step in RENEGOTIATING_STEPS
+        return transfer_state is not None and transfer_state.step in SDP_RENEGOTIATION_STEPS
 
     # -- server-initiated actions -----------------------------------------------------------------
 
-    def refresh_response_handler(self, call_end: CallEnd) -> ResponseHandler:
+    def session_refresh_handler(self, call_end: CallEndpoint) -> ResponseHandler:
         """Return the callback for the response to a keepalive or session refresh (re-INVITE or
         UPDATE) that is sent to the party `call_end`.
         """
         return SessionRefreshResponseHandler(self, call_end).on_response
 
-    def run_due_actions(self, dialog: Dialog) -> None:
+    def continue_transfer_or_parking(self, dialog: Dialog) -> None:
         """Carry out the next step of the transfer or parking that is stored in a dialog record.
 
         This is needed after a control command or a worker crash, for example.
@@ -407,13 +423,13 @@ class BridgeManager(BridgedCalls):
             if parked is not None:
                 run_parking_actions(self, dialog, parked)
             return
-        if transfer_state.step == STEP_OFFERING:
+        if transfer_state.step == STEP_REQUESTING_SDP_OFFER:
             self._negotiate_with_target(dialog.key, transfer_state)
             return
         has_to_call = self.needs_invite_to_target(transfer_state)
         if (
             transfer_state.step
-            in (STEP_AWAITING_OFFER, STEP_MOVING_TRANSFEREE, STEP_UPDATING_TARGET)
+            in (STEP_AWAITING_TARGET_OFFER, STEP_REINVITING_TRANSFEREE, STEP_REINVITING_TARGET)
             and not has_to_call
         ):
             if transfer is None:
@@ -423,44 +439,47 @@ class BridgeManager(BridgedCalls):
             transfer.continue_attended_transfer()
             return
         if transfer is not None:
-            transfer.mark_still_in_progress()
+            transfer.renew_ownership()
             return
-        if has_to_call and transfer_state.attempts < MAX_RESUME_ATTEMPTS:
+        if has_to_call and transfer_state.local_start_count < MAX_TRANSFER_RESUME_ATTEMPTS:
             if self.resume_transfer is None:
                 return  # this worker is still starting, and the timekeeper will ask again
             self.get_or_create_transfer(dialog.key).set_stored_state_fields(
-                attempts=transfer_state.attempts + 1
+                local_start_count=transfer_state.local_start_count + 1
             )
             self.resume_transfer(dialog, transfer_state)
             return
         transfer = Transfer(self, dialog.key)
         transfer.mark_running_on_worker()
-        if transfer_state.step == STEP_BRIDGING:
+        if transfer_state.step == STEP_BRIDGING_CALLS:
             transfer.bridge_calls()
-        elif transfer_state.step == STEP_BRIDGED:
-            offer_request = self.offer_requests.pop(dialog.key, None)
+        elif transfer_state.step == STEP_CALLS_BRIDGED:
+            offer_request = self.target_offer_reinvites.pop(dialog.key, None)
             transfer.complete_transfer()
             if offer_request is not None:  # its 2xx may be retransmitted
                 offer_request.ack_request = transfer.ack_request
-        elif transfer_state.step == STEP_FAILED:
+        elif transfer_state.step == STEP_TRANSFER_FAILED:
             transfer.notify_transferor(
                 transfer_state.failure_reason, transfer.clean_up_after_failure
             )
         else:
             transfer.fail(
-                self.final_status_line(transfer_state.target_call_key)
+                self.status_line_of_ended_call(transfer_state.target_call_key)
                 or b"500 Server Internal Error"
             )
 
     def _negotiate_with_target(self, key: bytes, transfer_state: TransferState) -> None:
         """Send the re-INVITE that an attended transfer needs in the consultation call `key`."""
-        running = self.offer_requests.get(key)
+        running = self.target_offer_reinvites.get(key)
         if transfer_state.failure_reason:
-            (running or TargetOfferRequest(self.get_or_create_transfer(key), transfer_state)).close(
-                transfer_state
-            )
-        elif running is None or running.renegotiations != transfer_state.renegotiations:
-            TargetOfferRequest(self.get_or_create_transfer(key), transfer_state).send_reinvite()
+            (
+                running or TargetOfferReinvite(self.get_or_create_transfer(key), transfer_state)
+            ).close(transfer_state)
+        elif (
+            running is None
+            or running.sdp_renegotiation_count != transfer_state.sdp_renegotiation_count
+        ):
+            TargetOfferReinvite(self.get_or_create_transfer(key), transfer_state).send_reinvite()
 
     def needs_invite_to_target(self, transfer_state: TransferState) -> bool:
         """Return True if a transfer still has to call its target.
@@ -468,12 +487,13 @@ class BridgeManager(BridgedCalls):
         That includes sending the INVITE again after a worker crash.
         """
         if (
-            transfer_state.step not in (STEP_STARTING, STEP_CALLING_TARGET, STEP_MOVING_TRANSFEREE)
+            transfer_state.step
+            not in (STEP_TRANSFEREE_NOT_YET_CALLED, STEP_CALLING_TARGET, STEP_REINVITING_TRANSFEREE)
             or transfer_state.is_attended
             or transfer_state.target_ack_cseq
         ):
             return False
-        return not self.final_status_line(transfer_state.target_call_key)
+        return not self.status_line_of_ended_call(transfer_state.target_call_key)
 
     def on_worker_message(self, data: bytes) -> None:
         """Handle an internal message that another worker has sent about a bridged call.
@@ -485,7 +505,7 @@ class BridgeManager(BridgedCalls):
         if remainder.startswith(STATUS_LINE_PREFIX):
             self.worker.transaction_layer.match_received_message(parse(remainder), self.worker.now)
         else:
-            self.sender.run_due_actions(remainder)
+            self.in_dialog_sender.run_pending_dialog_actions(remainder)
 
     def on_unmatched_response(self, response: Message) -> bool:
         """Handle a response without a transaction in a bridged call; return True if it was
@@ -512,8 +532,8 @@ class BridgeManager(BridgedCalls):
             return True
         if (
             bridge is not None
-            and bridge.partner_key
-            and self.send_to_owning_worker(bridge.partner_key, response.data)
+            and bridge.bridged_dialog_key
+            and self.send_to_owning_worker(bridge.bridged_dialog_key, response.data)
         ):
             return True
         return dialog is not None and self._ack_orphaned_2xx(answer, dialog)
@@ -528,7 +548,7 @@ class BridgeManager(BridgedCalls):
             self.ack_and_bye(dialog.key, response.to_tag)
         else:
             self.send_ack(
-                CallEnd(dialog.key, dialog.did, response.to_tag, False), response.cseq, b""
+                CallEndpoint(dialog.key, dialog.did, response.to_tag, False), response.cseq, b""
             )
 
     def _ack_orphaned_2xx(self, response: Message, dialog: Dialog) -> bool:
@@ -550,12 +570,14 @@ class BridgeManager(BridgedCalls):
         calls = [item for item in (dialog, self.find_bridged_dialog(dialog)) if item is not None]
         transfer_states = [read_transfer_state(item.encoded_record) for item in calls]
         if method == "INVITE" and any(
-            transfer_state is not None and transfer_state.step != STEP_BRIDGED
+            transfer_state is not None and transfer_state.step != STEP_CALLS_BRIDGED
             for transfer_state in transfer_states
         ):
             return False
-        end = CallEnd(dialog.key, dialog.did, current_callee_tag(dialog), not dialog.from_caller)
-        leg = dialog.record().find_callee(end.tag) or Leg()
+        end = CallEndpoint(
+            dialog.key, dialog.did, current_callee_tag(dialog), not dialog.from_caller
+        )
+        leg = dialog.record().find_callee(end.callee_tag) or Leg()
         last = via_branch_seed(end, method, last_sent_cseq(leg, end.is_caller))
         # otherwise it is late or forged
         if response.branch == self.worker.signer.via_branch_for_own_request(last):
@@ -567,12 +589,16 @@ class BridgeManager(BridgedCalls):
 
         Nothing else is going to acknowledge such a response.
         """
-        if bridge.partner_key or not bridge.is_caller_vacant or response.cseq_method != "INVITE":
+        if (
+            bridge.bridged_dialog_key
+            or not bridge.has_caller_left
+            or response.cseq_method != "INVITE"
+        ):
             return False
-        if self.is_transfer_active(dialog.key, bridge.transfer_call_key):
+        if self.is_transfer_active(dialog.key, bridge.transfer_dialog_key):
             return False
         since_ms = self.worker.wall_ms - dialog.record().answered_ms
-        is_waiting = dialog.state == DialogState.CONFIRMED_NA and since_ms > ORPHANED_AFTER_MS
+        is_waiting = dialog.state == DialogState.CONFIRMED_NA and since_ms > CALL_ORPHANED_AFTER_MS
         return is_waiting and 200 <= response.status < 300
 
     def is_transfer_active(self, key: bytes, transfer_call_key: bytes) -> bool:
@@ -585,7 +611,10 @@ class BridgeManager(BridgedCalls):
             if dialog is None or not dialog.is_live
             else read_transfer_state(dialog.encoded_record)
         )
-        if transfer_state is None or transfer_state.step in (STEP_BRIDGED, STEP_FAILED):
+        if transfer_state is None or transfer_state.step in (
+            STEP_CALLS_BRIDGED,
+            STEP_TRANSFER_FAILED,
+        ):
             return False
         return key in (
             transfer_call_key,
@@ -599,14 +628,18 @@ class BridgeManager(BridgedCalls):
         self.end_other_leg(dialog, reason)
 
 
-def _is_bye_before_recall(dialog: Dialog, transfer_state: TransferState) -> bool:
+def _is_bye_of_recallable_transferor(dialog: Dialog, transfer_state: TransferState) -> bool:
     """Return True if the transferor hangs up just as its transfer has failed, and may be called
     back.
 
     Its BYE has then crossed the NOTIFY that reports the failure.
     """
     is_transferor = bool(transfer_state.transferor_is_caller) == dialog.from_caller
-    return transfer_state.step == STEP_FAILED and is_transferor and may_recall(transfer_state)
+    return (
+        transfer_state.step == STEP_TRANSFER_FAILED
+        and is_transferor
+        and may_recall_transferor(transfer_state)
+    )
 
 
 def _reason_lines(bye: Message) -> bytes:
@@ -620,7 +653,7 @@ def _is_late_2xx(response: Message, dialog: Dialog, bridge: Bridge) -> bool:
 
     This applies to an INVITE that the server sent itself, such as the one to a transfer target.
     """
-    is_other = bool(bridge.is_caller_vacant) and bridge.callee_tag not in (
+    is_other = bool(bridge.has_caller_left) and bridge.callee_tag not in (
         b"",
         current_callee_tag(dialog),
     )
@@ -628,7 +661,7 @@ def _is_late_2xx(response: Message, dialog: Dialog, bridge: Bridge) -> bool:
     return is_other and is_taken and dialog.from_caller
 
 
-def _on_surplus_callee_request(dialog: Dialog, request: Message) -> int:
+def _on_unbridged_callee_request(dialog: Dialog, request: Message) -> int:
     """Handle a request from a forked callee that answered but is not the one in the bridged call.
 
     Return the status code to reply with: 200 for a BYE, which ends only that callee's dialog,

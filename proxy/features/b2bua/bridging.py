@@ -6,9 +6,9 @@ from functools import partial
 from typing import NamedTuple
 
 from proxy.dialog.bridge import (
-    STEP_BRIDGED,
+    STEP_CALLS_BRIDGED,
     Bridge,
-    CallEnd,
+    CallEndpoint,
     TransferState,
     confirm_leg,
     last_received_cseq,
@@ -20,15 +20,15 @@ from proxy.dialog.bridge import (
 from proxy.dialog.deadlines import next_check_time
 from proxy.dialog.decoded import DialogRecord, Leg
 from proxy.dialog.dialog import Dialog
-from proxy.dialog.layout import USES_MEDIA_RELAY
+from proxy.dialog.layout import FLAG_USES_MEDIA_RELAY
 from proxy.features.b2bua.states import TransferEvent
 from proxy.features.b2bua.stored_transfer import StoredTransfer, apply_transfer_event
 from proxy.features.media.anchoring import is_media_anchored
 
-CseqPairs = tuple[tuple[int, int], tuple[int, int]]  # two results of `_last_cseqs`
+LastCseqsOfBothCalls = tuple[tuple[int, int], tuple[int, int]]  # two results of `_last_cseqs`
 
 
-class BridgeEndpoint(NamedTuple):
+class CallToBridge(NamedTuple):
     """One of the two calls that a transfer is about to bridge.
 
     `transferor_end` is the end (caller or callee) that the transferor leaves. `cdr_call_id` is the
@@ -36,16 +36,16 @@ class BridgeEndpoint(NamedTuple):
     call.
     """
 
-    transferor_end: CallEnd
+    transferor_end: CallEndpoint
     cdr_call_id: bytes
     shared_dialog_flags: int
 
 
-def bridge_records(
+def bridge_dialog_records(
     transfer: StoredTransfer,
     dialog: Dialog,
     state: TransferState,
-    transferee: CallEnd,
+    transferee: CallEndpoint,
     transferee_call: Dialog,
     target_call: Dialog,
 ) -> bool:
@@ -56,32 +56,35 @@ def bridge_records(
     an earlier transfer has bridged the two.
     """
     is_caller = bool(state.target_is_caller)  # in the target's own dialog
-    vacant_end = CallEnd(
-        state.target_call_key, target_call.did, state.target_call_tag, not is_caller
+    vacant_end = CallEndpoint(
+        state.target_call_key, target_call.did, state.target_call_callee_tag, not is_caller
     )
     cseqs = (
-        _last_cseqs(transferee_call, transferee.tag, transferee.is_caller),
-        _last_cseqs(target_call, state.target_call_tag, is_caller),
+        _last_cseqs(transferee_call, transferee.callee_tag, transferee.is_caller),
+        _last_cseqs(target_call, state.target_call_callee_tag, is_caller),
     )
     flags = (
-        USES_MEDIA_RELAY
+        FLAG_USES_MEDIA_RELAY
         if is_media_anchored(target_call) or is_media_anchored(transferee_call)
         else 0
     )
-    target_side = BridgeEndpoint(vacant_end, target_call.record().unique_did.encode(), flags)
-    transferee_side = BridgeEndpoint(
-        transferee.other_party_end, transferee_call.record().unique_did.encode(), flags
+    target_side = CallToBridge(vacant_end, target_call.record().unique_dialog_id.encode(), flags)
+    transferee_side = CallToBridge(
+        transferee.other_party_endpoint, transferee_call.record().unique_dialog_id.encode(), flags
     )
-    link = partial(_link_record, transfer)
+    link = partial(_store_bridge_partner, transfer)
     target_call.edit_record(
         partial(link, call_end=vacant_end, partner=transferee_side, cseq_pairs=cseqs[::-1])
     )
     if state.is_attended:
-        target_call.edit_record(partial(_store_consultation_final_step, transfer_state=state))
-    if transferee.key != transfer.key:
+        target_call.edit_record(partial(_finish_consultation_transfer, transfer_state=state))
+    if transferee.dialog_key != transfer.key:
         transferee_call.edit_record(
             partial(
-                link, call_end=transferee.other_party_end, partner=target_side, cseq_pairs=cseqs
+                link,
+                call_end=transferee.other_party_endpoint,
+                partner=target_side,
+                cseq_pairs=cseqs,
             )
         )
 
@@ -91,25 +94,27 @@ def bridge_records(
         state.target_sdp = b""
         if state.is_attended:  # the consultation call's worker sends the ACK
             state.transferee_sdp, state.target_ack_cseq = b"", 0
-        transferor = CallEnd(
+        transferor = CallEndpoint(
             record.key, dialog.did, state.callee_tag, bool(state.transferor_is_caller)
         )
-        if transferee.key == transfer.key:
+        if transferee.dialog_key == transfer.key:
             link(record, transferor, target_side, cseqs)
         else:
-            partner_did = Bridge.decode(record.bridge_state).partner_unique_did
-            record_party_left(record, transferor.other_party_end, partner_unique_did=partner_did)
+            partner_did = Bridge.decode(record.bridge_state).bridged_unique_dialog_id
+            record_party_left(
+                record, transferor.other_party_endpoint, partner_unique_did=partner_did
+            )
         return True
 
     return transfer.update_stored_state(mark_bridged)
 
 
-def _link_record(
+def _store_bridge_partner(
     transfer: StoredTransfer,
     record: DialogRecord,
-    call_end: CallEnd,
-    partner: BridgeEndpoint,
-    cseq_pairs: CseqPairs,
+    call_end: CallEndpoint,
+    partner: CallToBridge,
+    cseq_pairs: LastCseqsOfBothCalls,
 ) -> bool:
     """Store in the dialog record of one of a transfer's two calls that it is bridged to the
     other.
@@ -118,7 +123,7 @@ def _link_record(
     the other call. `cseq_pairs` has the last CSeq numbers of the party that stays in this call,
     then those of the party in the other call. Return False if the leg no longer exists.
     """
-    leg = record.find_callee(call_end.tag)
+    leg = record.find_callee(call_end.callee_tag)
     if leg is None:
         return False
     rebase_cseq(leg, not call_end.is_caller, cseq_pairs[0][0], cseq_pairs[1][1])
@@ -126,24 +131,26 @@ def _link_record(
     record.flags |= partner.shared_dialog_flags
     if call_end.is_caller:
         confirm_leg(leg, record)
-    record.next_check_at = next_check_time(record, transfer.worker.wall, transfer.sender.intervals)
+    record.next_check_at = next_check_time(
+        record, transfer.worker.wall, transfer.in_dialog_sender.timer_settings
+    )
     return True
 
 
-def _store_consultation_final_step(record: DialogRecord, transfer_state: TransferState) -> bool:
+def _finish_consultation_transfer(record: DialogRecord, transfer_state: TransferState) -> bool:
     """Record in the consultation call's dialog record that its attended transfer has succeeded.
 
     That call's worker then sends the ACK to the transfer target and releases the transferor.
     """
     left = TransferState(
-        STEP_BRIDGED,
-        callee_tag=transfer_state.target_call_tag,
+        STEP_CALLS_BRIDGED,
+        callee_tag=transfer_state.target_call_callee_tag,
         transferor_is_caller=int(not transfer_state.target_is_caller),
         suppress_notify=1,
     )
-    left.target_call_key, left.target_call_tag, left.target_is_caller = (
+    left.target_call_key, left.target_call_callee_tag, left.target_is_caller = (
         record.key,
-        transfer_state.target_call_tag,
+        transfer_state.target_call_callee_tag,
         transfer_state.target_is_caller,
     )
     left.transferee_sdp, left.target_ack_cseq = (

@@ -13,10 +13,10 @@ from __future__ import annotations
 from typing import TYPE_CHECKING, Final
 
 from proxy.core.context import WorkerContext
-from proxy.core.proxy_request import make_billed_request
+from proxy.core.proxy_request import make_request_billed_to_user
 from proxy.core.user import User
 from proxy.dialog.bridge import (
-    CallEnd,
+    CallEndpoint,
     TransferState,
     confirm_leg,
     last_sent_cseq,
@@ -32,7 +32,7 @@ from proxy.features.b2bua.bridged_media import rewrite_sdp_for_leg, with_header_
 from proxy.features.b2bua.bridges import BridgeManager
 from proxy.features.b2bua.messages import request_for_media_relay
 from proxy.features.b2bua.refer_handler import AcceptedTransfer
-from proxy.features.b2bua.transfer import WATCHDOG_TIMER, Transfer
+from proxy.features.b2bua.transfer import WATCHDOG_TIMER_ID, Transfer
 from proxy.features.dialog_tracking.call_tracker import CallTracker
 from proxy.sip.address import parse_address
 from proxy.sip.header_ids import VIA
@@ -43,7 +43,7 @@ from proxy.sip.uri import parse_uri, unescape_user
 if TYPE_CHECKING:
     from proxy.core.proxy_core import ProxyCore
 
-HEARTBEAT_TIMER: Final = WATCHDOG_TIMER + 1  # timer ID, following those of `Transfer`
+HEARTBEAT_TIMER_ID: Final = WATCHDOG_TIMER_ID + 1  # timer ID, following those of `Transfer`
 HEARTBEAT_INTERVAL_S: Final = 1.0
 
 
@@ -72,15 +72,15 @@ class ClickToCall(Transfer):
         """
         if self.bridge_manager.transfers.get(self.key) is self and self.set_stored_state_fields():
             self.worker.transaction_layer.timers.start(
-                self.worker.now, HEARTBEAT_INTERVAL_S, self, HEARTBEAT_TIMER
+                self.worker.now, HEARTBEAT_INTERVAL_S, self, HEARTBEAT_TIMER_ID
             )
 
     def on_timer(self, timer: int, now: float) -> None:
         """Handle a timer. The periodic heartbeat timer records that this worker still handles the
         call, and all others are passed to `Transfer`.
         """
-        if timer == HEARTBEAT_TIMER:
-            self.mark_still_in_progress()
+        if timer == HEARTBEAT_TIMER_ID:
+            self.renew_ownership()
             self.refresh_heartbeat()
         else:
             super().on_timer(timer, now)
@@ -92,7 +92,7 @@ class ClickToCall(Transfer):
             demand = (
                 None
                 if self.second_party_transfer is None
-                else self.second_party_transfer.offer_request
+                else self.second_party_transfer.transferee_offer_reinvite
             )
             if tag != self.target_tag:
                 self.reject_late_2xx(response, self.target_invite)
@@ -138,7 +138,7 @@ class ClickToCall(Transfer):
             if leg is None or not record.transfer_state:
                 return False
             transfer_state = TransferState.decode(
-                TransferState.decode(record.transfer_state).next_transfer
+                TransferState.decode(record.transfer_state).follow_up_transfer
             )
             (
                 transfer_state.callee_tag,
@@ -147,17 +147,17 @@ class ClickToCall(Transfer):
             ) = tag, sdp_answer, cseq
             leg.sdp = offer
             confirm_leg(leg, record)
-            record_party_left(record, CallEnd(record.key, b"", tag, True))
+            record_party_left(record, CallEndpoint(record.key, b"", tag, True))
             store_transfer_state(record, transfer_state)
             record.next_check_at = self.worker.wall
             return True
 
         if dialog.edit_record(follow):
             if sdp_answer:
-                end = CallEnd(self.key, b"", tag, False)
+                end = CallEndpoint(self.key, b"", tag, False)
                 self.ack_request = self.bridge_manager.build_ack(end, cseq, sdp_answer)
             self.stop_running_on_worker()
-            self.bridge_manager.sender.run_due_actions(self.key)
+            self.bridge_manager.in_dialog_sender.run_pending_dialog_actions(self.key)
             self.second_party_transfer = self.bridge_manager.transfers.get(self.key)
 
 
@@ -168,7 +168,7 @@ def start_click_to_call(core: ProxyCore, dialog: Dialog, transfer_state: Transfe
     worker = core.worker
     bridge_manager: BridgeManager = worker.features[CallTracker].bridge_manager
     message, here = (
-        parse(transfer_state.refer),
+        parse(transfer_state.refer_request),
         worker.identity.contact_address(0, b"").partition(b";")[0],
     )
     invite = with_header_values(
@@ -177,7 +177,7 @@ def start_click_to_call(core: ProxyCore, dialog: Dialog, transfer_state: Transfe
     user, address = _first_local_user(worker, message), parse_address(b"127.0.0.1", 0)
     started = ClickToCall(bridge_manager, dialog.key)
     started.mark_running_on_worker()
-    call = make_billed_request(worker, invite, address, 0, user)
+    call = make_request_billed_to_user(worker, invite, address, 0, user)
     AcceptedTransfer(started, transfer_state, invite, user, address).inject_invite(call)
     call.run(core.policy)
     started.refresh_heartbeat()

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from proxy.core.context import WorkerContext
 from proxy.core.relay import ANONYMOUS_FROM
-from proxy.dialog.bridge import CallEnd, is_party_present
+from proxy.dialog.bridge import CallEndpoint, is_party_present
 from proxy.dialog.bridged import bridged_dialog
 from proxy.dialog.decoded import DialogRecord, Leg
 from proxy.dialog.dialog import Dialog
@@ -16,28 +16,28 @@ from proxy.dialog.layout import LEG_TAG_INDEX
 from proxy.dialog.record import read_leg_string
 from proxy.dialog.tracker import DialogTracker
 from proxy.features.b2bua.refer import transferee_name_addr
-from proxy.features.dialog_tracking.identity import requests_privacy, stored_identity
+from proxy.features.dialog_tracking.identity import requests_privacy, stored_identity_headers
 from proxy.features.toll_fraud.parties import find_dialog_party
 from proxy.sip.message import parse
 
 
-def connected_line_header(tracker: DialogTracker, party: CallEnd, refer: bytes = b"") -> bytes:
+def connected_line_header(tracker: DialogTracker, party: CallEndpoint, refer: bytes = b"") -> bytes:
     """Return the P-Asserted-Identity line that identifies `party` to the phone it is connected to.
 
     The result is empty if the party's call is gone. If `party` has been replaced, the party of the
     bridged call is named. `refer` is the REFER that transfers `party`, whose To may have its
     display name.
     """
-    dialog: Dialog | None = tracker.get_dialog(party.key)
+    dialog: Dialog | None = tracker.get_dialog(party.dialog_key)
     if dialog is not None and not is_party_present(dialog.record(), party.is_caller):
         dialog = bridged_dialog(tracker, dialog)
         if dialog is not None:
             tag = read_leg_string(dialog.encoded_record, dialog.callee_leg_offset, LEG_TAG_INDEX)
-            party = CallEnd(dialog.key, dialog.did, tag, not dialog.from_caller)
+            party = CallEndpoint(dialog.key, dialog.did, tag, not dialog.from_caller)
     if dialog is None:
         return b""
     record = dialog.record()
-    if requests_privacy(stored_identity(dialog, party)):
+    if requests_privacy(stored_identity_headers(dialog, party)):
         name = ANONYMOUS_FROM
     elif record.answered_by and not party.is_caller:
         name = b"<sip:%b>" % record.answered_by
@@ -50,7 +50,7 @@ def connected_line_header(tracker: DialogTracker, party: CallEnd, refer: bytes =
     return b"P-Asserted-Identity: %b\r\n" % name
 
 
-def shows_connected_line(
+def gets_connected_line_updates(
     worker: WorkerContext, record: DialogRecord, leg: Leg, is_caller: bool
 ) -> bool:
     """Return True if a party is a registered phone, and so gets connected line updates."""

@@ -22,7 +22,7 @@ from typing import TYPE_CHECKING, Final
 
 from proxy.dialog.bridge import (
     STEP_CALLING_TARGET,
-    CallEnd,
+    CallEndpoint,
     TransferState,
     confirm_leg,
     last_sent_cseq,
@@ -51,23 +51,24 @@ TRANSFEROR_HOLD_DELAY_S: Final = 1.0
 class MusicOnHold(TimerOwner):
     """Music on hold for the transferee while a transfer is in progress.
 
-    `media_server_call_key` is the key of the dialog with the media server, or empty if there is no
-    such dialog.
+    `media_server_dialog_key` is the key of the dialog with the media server, or empty if there is
+    no such dialog.
     """
 
     def __init__(
-        self, transfer: Transfer, transferee: CallEnd, media_server_call_key: bytes = b""
+        self, transfer: Transfer, transferee: CallEndpoint, media_server_dialog_key: bytes = b""
     ) -> None:
         self.transfer = transfer
         self.bridge_manager = transfer.bridge_manager
         self.worker = transfer.worker
         self.transferee = transferee
-        self.media_server_call_key = media_server_call_key
+        self.media_server_dialog_key = media_server_dialog_key
         self.media_server_invite: ServerRequest | None = None  # the INVITE to the media server
         self.media_server_tag = b""  # the media server's tag
-        self.ack_request: AckRequest | None = None
+        self.media_server_ack: AckRequest | None = None
         self.is_reinvite_pending = False  # a re-INVITE to the transferee is pending
-        self.deferred_steps: list[Callable[[], None]] = []  # steps deferred until it completes
+        # steps deferred until it completes
+        self.callbacks_after_reinvite: list[Callable[[], None]] = []
         self.transferee_sdp = b""  # the transferee's latest SDP
         # asks the transferor for an offer after a failure
         self.transferor_reinvite: Reinvite | None = None
@@ -79,14 +80,16 @@ class MusicOnHold(TimerOwner):
         step can be taken now.
         """
         if self.is_reinvite_pending:
-            self.deferred_steps.append(step)
+            self.callbacks_after_reinvite.append(step)
         return self.is_reinvite_pending
 
     def detach_from_media_server(self) -> None:
         """Stop handling responses from the media server."""
         self.transferor_reinvite = None
         if self.media_server_invite is not None:
-            self.bridge_manager.loopback.handlers.pop(self.media_server_invite.message.branch, None)
+            self.bridge_manager.loopback.handlers_by_via_branch.pop(
+                self.media_server_invite.message.branch, None
+            )
 
     # -- the media server -------------------------------------------------------------------------
 
@@ -106,8 +109,8 @@ class MusicOnHold(TimerOwner):
         tag gets ACK and BYE.
         """
         if response.to_tag == self.media_server_tag:
-            if self.ack_request is not None:
-                self.ack_request.send()
+            if self.media_server_ack is not None:
+                self.media_server_ack.send()
             return
         if self.media_server_tag:
             self._reject_late_2xx(response)
@@ -122,12 +125,14 @@ class MusicOnHold(TimerOwner):
             or transfer_state.step != STEP_CALLING_TARGET
             or not raw_sdp
             or transfer_state.interim_answer_sdp
-            or transfer_state.bye_pending
+            or transfer_state.is_bye_pending
         ):
             connect(b"", b"")
-        elif self.transfer.offer_request is not None and transfer_state.interim_ack_cseq:
+        elif (
+            self.transfer.transferee_offer_reinvite is not None and transfer_state.interim_ack_cseq
+        ):
             go_on = self._defer_steps_during_reinvite(connect)
-            received_sdp = self.transfer.offer_request.received_sdp
+            received_sdp = self.transfer.transferee_offer_reinvite.received_sdp
             self.transfer.answer_pending_offer(raw_sdp, lambda: go_on(received_sdp, b""))
         else:
             self.send_hold_offer(raw_sdp, connect)
@@ -144,11 +149,11 @@ class MusicOnHold(TimerOwner):
 
         If the transferee gave no answer, that call is ended instead.
         """
-        dialog = self.bridge_manager.load_dialog(self.media_server_call_key)
+        dialog = self.bridge_manager.load_dialog(self.media_server_dialog_key)
         if dialog is None:
             return
         if not raw_sdp:
-            self.ack_request = self._reject_late_2xx(response)
+            self.media_server_ack = self._reject_late_2xx(response)
             self.skip_media_server()
             return
         number = [0]
@@ -161,8 +166,8 @@ class MusicOnHold(TimerOwner):
             return leg is not None
 
         if dialog.edit_record(take):
-            end = CallEnd(self.media_server_call_key, b"", self.media_server_tag, False)
-            self.ack_request = self.bridge_manager.send_ack(end, number[0], sdp_answer)
+            end = CallEndpoint(self.media_server_dialog_key, b"", self.media_server_tag, False)
+            self.media_server_ack = self.bridge_manager.send_ack(end, number[0], sdp_answer)
             self.transferee_sdp = raw_sdp
             self.worker.transaction_layer.timers.start(
                 self.worker.now, TRANSFEROR_HOLD_DELAY_S, self, 0
@@ -181,8 +186,8 @@ class MusicOnHold(TimerOwner):
         self.transfer.set_stored_state_fields(
             moh_uri=b"", moh_reinvite_cseq=transfer_state.interim_ack_cseq
         )
-        if transfer_state.transferor_left and not transfer_state.interim_answer_sdp:
-            self.transfer.control_relay_music(self.transferee, start_music)
+        if transfer_state.has_transferor_left and not transfer_state.interim_answer_sdp:
+            self.transfer.control_media_relay_music(self.transferee, start_music)
 
     # -- transferee and transferor ----------------------------------------------------------------
 
@@ -256,7 +261,7 @@ class MusicOnHold(TimerOwner):
         def go_on(raw_sdp: bytes, answer: bytes) -> None:
             self.is_reinvite_pending = False
             on_sdp(raw_sdp, answer)
-            steps, self.deferred_steps = self.deferred_steps, []
+            steps, self.callbacks_after_reinvite = self.callbacks_after_reinvite, []
             for step in steps:
                 step()
 
@@ -274,23 +279,23 @@ class MusicOnHold(TimerOwner):
             and transfer_state.has_both_parties
         ):
             call_end, held = (
-                transfer_state.transferor_end(self.transfer.key),
+                transfer_state.transferor_endpoint(self.transfer.key),
                 inactive_sdp(self.transferee_sdp),
             )
-            self.transfer.is_hold_pending = True
+            self.transfer.is_hold_reinvite_pending = True
             Reinvite(
                 self.transfer, call_end, "transferor_hold_cseq", held, self._on_transferor_held
             ).send_reinvite()
 
     def _on_transferor_held(self, raw_sdp: bytes, sdp_answer: bytes) -> None:
         """Note that the transferor's hold re-INVITE has completed, whether accepted or not."""
-        self.transfer.is_hold_pending = False
+        self.transfer.is_hold_reinvite_pending = False
 
     def reconnect_transferor(self, transfer_state: TransferState) -> None:
         """Reconnect transferee and transferor after the transfer has failed."""
-        if transfer_state.transferor_offer_cseq and self._offer_to_transferor():
+        if transfer_state.transferor_offer_cseq and self._offer_sdp_to_transferor():
             return
-        call_end = transfer_state.transferor_end(self.transfer.key)
+        call_end = transfer_state.transferor_endpoint(self.transfer.key)
         self.transferor_reinvite = Reinvite(
             self.transfer, call_end, "transferor_reinvite_cseq", b"", self._on_transferor_offer
         )
@@ -303,12 +308,18 @@ class MusicOnHold(TimerOwner):
         """
         request = self.transferor_reinvite
         if offer:
-            self._reinvite_transferee("return_reinvite_cseq", offer, self._on_transferee_answer)
-        elif request is None or not request.is_offer_withheld or not self._offer_to_transferor():
+            self._reinvite_transferee(
+                "transferee_return_reinvite_cseq", offer, self._on_transferee_sdp_answer
+            )
+        elif (
+            request is None
+            or not request.response_lacks_offer
+            or not self._offer_sdp_to_transferor()
+        ):
             self.transfer.close()
             self.bridge_manager.end_call(self.transfer.key, EndReason.UPSTREAM_BYE)
 
-    def _offer_to_transferor(self) -> bool:
+    def _offer_sdp_to_transferor(self) -> bool:
         """After a failed transfer, send the transferor a re-INVITE with the transferee's SDP.
 
         This is for a transferor that made no SDP offer when asked. Return False if the transferee's
@@ -320,28 +331,31 @@ class MusicOnHold(TimerOwner):
             return False
         offer = reusable_sdp_offer(found.dialog, self.transferee)
         side = find_party_leg(found.record, self.transferee)
-        if offer and side is not None and self.transferee.key == self.transfer.key:
+        if offer and side is not None and self.transferee.dialog_key == self.transfer.key:
             offer = SDP_DIRECTION_PATTERN.sub(
                 b"", side.sdp
             )  # it has yet to pass this call's media relay
         if not offer:
             return False
-        call_end, self.transferor_reinvite = transfer_state.transferor_end(self.transfer.key), None
+        call_end, self.transferor_reinvite = (
+            transfer_state.transferor_endpoint(self.transfer.key),
+            None,
+        )
         Reinvite(
-            self.transfer, call_end, "transferor_offer_cseq", offer, self._on_transferor_answer
+            self.transfer, call_end, "transferor_offer_cseq", offer, self._on_transferor_sdp_answer
         ).send_reinvite()
         return True
 
-    def _on_transferor_answer(self, raw_sdp: bytes, sdp_answer: bytes) -> None:
+    def _on_transferor_sdp_answer(self, raw_sdp: bytes, sdp_answer: bytes) -> None:
         """After a failed transfer, send the transferor's SDP answer to the transferee as an offer.
 
         The call is ended if the transferor gave no answer.
         """
         self._on_transferor_offer(
-            raw_sdp, raw_sdp if self.transferee.key == self.transfer.key else sdp_answer
+            raw_sdp, raw_sdp if self.transferee.dialog_key == self.transfer.key else sdp_answer
         )
 
-    def _on_transferee_answer(self, raw_sdp: bytes, sdp_answer: bytes) -> None:
+    def _on_transferee_sdp_answer(self, raw_sdp: bytes, sdp_answer: bytes) -> None:
         """Finish reconnecting transferor and transferee after a failed transfer.
 
         The transferee's SDP answer goes into the ACK to the transferor, and the transfer is closed.

@@ -12,10 +12,10 @@ from collections.abc import Callable
 from functools import partial
 from typing import TYPE_CHECKING, Final
 
-from proxy.constants import BRANCH_COOKIE, LOCAL_LISTENER
+from proxy.constants import LOCAL_REQUEST_LISTENER_ID, VIA_BRANCH_MAGIC_COOKIE
 from proxy.core.request import ServerRequest
 from proxy.dialog.bridge import (
-    CallEnd,
+    CallEndpoint,
     ParkingState,
     is_party_present,
     read_parking_state,
@@ -25,10 +25,10 @@ from proxy.dialog.deadlines import TRANSFER_RECHECK_INTERVAL_S, is_parked_call_u
 from proxy.dialog.decoded import DialogRecord, Leg
 from proxy.dialog.dialog import Dialog
 from proxy.dialog.layout import LEG_TAG_INDEX
-from proxy.dialog.profiles import PARKED_PROFILE
+from proxy.dialog.profiles import PARKED_CALLS_PROFILE
 from proxy.dialog.record import read_leg_string
 from proxy.features.b2bua.messages import request_for_media_relay
-from proxy.features.b2bua.sdp_origin import with_next_version
+from proxy.features.b2bua.sdp_origin import with_next_sdp_version
 from proxy.features.media.anchoring import MediaAnchor, dialog_caller_tag, is_media_anchored
 from proxy.features.media.music_on_hold import start_music, stop_music
 from proxy.features.media.session import MediaSession
@@ -49,7 +49,7 @@ if TYPE_CHECKING:
     from proxy.core.relay import Relay
     from proxy.features.b2bua.bridged_calls import BridgedCalls
 
-REJECTED_METHODS: Final = ("REFER", "SUBSCRIBE")
+METHODS_REJECTED_BY_LOCAL_UAS: Final = ("REFER", "SUBSCRIBE")
 SendResponseCallback = Callable[[Message], None]
 ResponseHandler = Callable[[Message], bool]
 
@@ -60,7 +60,8 @@ class LocalCallee:
     def __init__(self, bridged_calls: BridgedCalls) -> None:
         self.bridged_calls = bridged_calls
         self.worker = bridged_calls.worker
-        self.retransmissions: dict[bytes, Retransmitted2xx] = {}  # 2xx responses that await an ACK
+        # 2xx responses that await an ACK
+        self.unacked_2xx_responses: dict[bytes, Retransmitted2xx] = {}
 
     # -- requests from callers --------------------------------------------------------------------
 
@@ -69,8 +70,8 @@ class LocalCallee:
         call.
         """
         relay, media = request.relay_state, self.worker.features.get(MediaAnchor)
-        parked.local_tag = self.worker.signer.via_branch_for_own_request(b"waits " + dialog.key)[
-            len(BRANCH_COOKIE) :
+        parked.local_to_tag = self.worker.signer.via_branch_for_own_request(b"waits " + dialog.key)[
+            len(VIA_BRANCH_MAGIC_COOKIE) :
         ]
         dialog.edit_record(partial(store_parking_state, parked=parked))
         if media is not None and media.music_file and parked.slot and not is_media_anchored(dialog):
@@ -92,7 +93,7 @@ class LocalCallee:
         request arrived, is either that dialog or one bridged to it.
         """
         message = relay.message
-        if message.method in REJECTED_METHODS:
+        if message.method in METHODS_REJECTED_BY_LOCAL_UAS:
             return 405
         if message.method not in ("INVITE", "UPDATE"):
             return 200
@@ -132,17 +133,17 @@ class LocalCallee:
 
         def reply(seen: Message) -> None:
             response = self._build_200(built, extract_sdp(seen), local_dialog, relay.listener)
-            _via_media_relay(media, dialog, unhide_response(self.worker, response), tell)
+            _pass_through_media_relay(media, dialog, unhide_response(self.worker, response), tell)
 
         def tell(response: Message) -> None:
             is_caller = response.from_tag == dialog_caller_tag(dialog)
             tag = response.to_tag if is_caller else response.from_tag
-            party = CallEnd(dialog.key, dialog.did, tag, is_caller)
-            respond(with_next_version(self.bridged_calls.tracker, party, response))
+            party = CallEndpoint(dialog.key, dialog.did, tag, is_caller)
+            respond(with_next_sdp_version(self.bridged_calls.tracker, party, response))
             if (call := self.bridged_calls.load_dialog(dialog.key)) is not None:
                 store_sent_sdp(call, party, extract_sdp(response))
 
-        _via_media_relay(media, dialog, request.message, reply)
+        _pass_through_media_relay(media, dialog, request.message, reply)
 
     def _build_200(
         self, request: Message, offer: bytes, local_dialog: Dialog, listener: int
@@ -151,7 +152,7 @@ class LocalCallee:
         parked = read_parking_state(local_dialog.encoded_record) or ParkingState()
         identity, media = self.worker.identity, self.worker.features.get(MediaAnchor)
         headers, body = b"Contact: <sip:%b>\r\n" % identity.contact_address(listener, b""), b""
-        headers += parked.connected_line
+        headers += parked.connected_identity_header
         if offer or request.method == "INVITE":
             has_music = (
                 media is not None and bool(media.music_file) and is_media_anchored(local_dialog)
@@ -165,7 +166,7 @@ class LocalCallee:
                 body = parked.answer_sdp
             headers += b"Content-Type: application/sdp\r\n"
         response = build_response(
-            request, 200, b"OK", parked.local_tag, headers, body, record_route=True
+            request, 200, b"OK", parked.local_to_tag, headers, body, record_route=True
         )
         return parse(response)
 
@@ -176,10 +177,10 @@ class LocalCallee:
             return
         datagram = hide_response(self.worker, ok_response, build_forwarded_response(ok_response))
         server.send_response(200, datagram, self.worker.now)
-        if ok_response.cseq_method == "INVITE" and server.listener != LOCAL_LISTENER:
+        if ok_response.cseq_method == "INVITE" and server.listener != LOCAL_REQUEST_LISTENER_ID:
             name = _invite_key(request.message)
-            repetition = self.retransmissions[name] = Retransmitted2xx(
-                self.retransmissions, name, datagram, server
+            repetition = self.unacked_2xx_responses[name] = Retransmitted2xx(
+                self.unacked_2xx_responses, name, datagram, server
             )
             layer.timers.start(self.worker.now, layer.t1, repetition, 0)
 
@@ -187,9 +188,9 @@ class LocalCallee:
         """Handle the caller's ACK: stop retransmitting the 2xx, and start the music or the
         retrieval.
         """
-        self.retransmissions.pop(_invite_key(ack), None)
+        self.unacked_2xx_responses.pop(_invite_key(ack), None)
         dialog.on_ack(True)
-        self.start_music_or_retrieval(dialog)
+        self.start_music_or_unpark(dialog)
 
     def has_missed_ack(self, dialog: Dialog, parked: ParkingState) -> bool:
         """Return True if the ACK for this server's 2xx was lost in a worker crash, and no worker is
@@ -204,12 +205,14 @@ class LocalCallee:
             < self.worker.transaction_layer.transaction_timeout
         )
         return (
-            is_parked_call_unacked(record, parked) and is_late and name not in self.retransmissions
+            is_parked_call_unacked(record, parked)
+            and is_late
+            and name not in self.unacked_2xx_responses
         )
 
     # -- server-generated requests to the built-in UAS --------------------------------------------
 
-    def on_local_request(
+    def on_generated_request(
         self,
         record: DialogRecord,
         leg: Leg,
@@ -226,7 +229,7 @@ class LocalCallee:
         if dialog is None or parked is None:
             return
         if method == "ACK":
-            self.start_music_or_retrieval(dialog)
+            self.start_music_or_unpark(dialog)
         elif method == "INVITE" and on_response is not None:
             message = request_for_media_relay(record, leg, False, method, cseq, body)
             on_response(self._build_200(message, body, dialog, 0))
@@ -235,14 +238,14 @@ class LocalCallee:
                 stop_music(self.worker.features[MediaAnchor], dialog, dialog_caller_tag(dialog))
             free_parking_slot(dialog)
 
-    def start_music_or_retrieval(self, dialog: Dialog) -> None:
+    def start_music_or_unpark(self, dialog: Dialog) -> None:
         """Start music on hold for a parked caller, or continue the retrieval of a parked call.
 
         This runs after the server itself has answered the call as the UAS.
         """
         parked = read_parking_state(dialog.encoded_record)
         if parked is not None and parked.retrieved_call_key:
-            self.bridged_calls.sender.run_due_actions(dialog.key)
+            self.bridged_calls.in_dialog_sender.run_pending_dialog_actions(dialog.key)
         elif MediaAnchor in self.worker.features:
             start_music(self.worker.features[MediaAnchor], dialog, dialog_caller_tag(dialog))
 
@@ -279,7 +282,7 @@ class Retransmitted2xx(TimerOwner):
         layer.timers.start(now, pause, self, 0)
 
 
-def _via_media_relay(
+def _pass_through_media_relay(
     media: MediaAnchor | None, dialog: Dialog, message: Message, callback: SendResponseCallback
 ) -> None:
     """Pass a message through the call's media relay, if any, then call `callback` with it."""
@@ -311,7 +314,7 @@ def free_parking_slot(dialog: Dialog) -> None:
     """Clear a dialog's parking state and free its slot."""
     dialog.edit_record(partial(store_parking_state, parked=None))
     for name, value in dialog.profiles():
-        if name == PARKED_PROFILE:
+        if name == PARKED_CALLS_PROFILE:
             dialog.leave_profile(name, value)
 
 
@@ -321,7 +324,7 @@ def has_local_callee(dialog: Dialog) -> bool:
     if (
         parked is None
         or read_leg_string(dialog.encoded_record, dialog.callee_leg_offset, LEG_TAG_INDEX)
-        != parked.local_tag
+        != parked.local_to_tag
     ):
         return False
     return is_party_present(dialog.record(), False)

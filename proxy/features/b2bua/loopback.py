@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable
 
-from proxy.constants import LOCAL_LISTENER
+from proxy.constants import LOCAL_REQUEST_LISTENER_ID
 from proxy.core.context import WorkerContext
 from proxy.core.request import ServerRequest
 from proxy.features.topology_hiding.b2bua_tags import internalize_response
@@ -14,7 +14,7 @@ from proxy.sip.message import Message, parse
 from proxy.transaction.states import Stimulus
 from proxy.transaction.timers import TimerOwner
 
-ACK = int(Stimulus.ACK)
+STIMULUS_ACK = int(Stimulus.ACK_RECEIVED)
 LoopbackHandler = Callable[[Message], None]
 
 
@@ -27,9 +27,9 @@ class Loopback(TimerOwner):
 
     def __init__(self, worker: WorkerContext) -> None:
         self.worker = worker
-        self.handlers: dict[bytes, LoopbackHandler] = {}
+        self.handlers_by_via_branch: dict[bytes, LoopbackHandler] = {}
         self.queued_responses: list[bytes] = []
-        worker.transaction_layer.on_local_response = self._queue_response
+        worker.transaction_layer.on_response_to_local_request = self._queue_response
 
     def _queue_response(self, datagram: bytes) -> None:
         """Queue a response to a server-generated request, to be handled by a zero-delay timer.
@@ -43,7 +43,7 @@ class Loopback(TimerOwner):
         """Dispatch the queued responses to their handlers."""
         while self.queued_responses:
             message = internalize_response(self.worker.signer, parse(self.queued_responses.pop(0)))
-            handler = self.handlers.get(message.branch)
+            handler = self.handlers_by_via_branch.get(message.branch)
             if handler is not None:
                 handler(message)
 
@@ -57,15 +57,15 @@ class Loopback(TimerOwner):
         """
         message, relay = request.message, request.relay_state
         relay.top_via = message.value(message.first_header_index(VIA))
-        relay.source_identity = message.via.host
+        relay.source_host_and_connection = message.via.host
         request.server_transaction = self.worker.transaction_layer.create_server_transaction(
-            message, receiver, LOCAL_LISTENER, request
+            message, receiver, LOCAL_REQUEST_LISTENER_ID, request
         )
-        self.handlers[message.branch] = handler
+        self.handlers_by_via_branch[message.branch] = handler
 
     def ack_failure(self, request: ServerRequest) -> None:
         """Acknowledge a non-2xx final response to an injected INVITE."""
         if request.server_transaction is not None:
             self.worker.transaction_layer.run_transition(
-                request.server_transaction, ACK, None, self.worker.now
+                request.server_transaction, STIMULUS_ACK, None, self.worker.now
             )

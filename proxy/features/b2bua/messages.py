@@ -46,9 +46,7 @@ class AckRequest(ClientRequest):
     def _send(self, address: Address) -> None:
         identity = self.worker.identity
         listener = identity.select_listener(address, self.preferred_listener, 0)
-        if listener >= 0 and (
-            self.is_destination_allowed is None or self.is_destination_allowed(address)
-        ):
+        if listener >= 0 and (self.destination_check is None or self.destination_check(address)):
             local_hostport = identity.contact_address(listener, self.advertised_name)
             datagram = self.build_request(
                 "ACK", self._build_via_line(listener, b"ACK"), local_hostport

@@ -16,7 +16,7 @@ from collections.abc import Callable
 from functools import partial
 from typing import TYPE_CHECKING, Final
 
-from proxy.dialog.bridge import STEP_UPDATING_TARGET, CallEnd, TransferState
+from proxy.dialog.bridge import STEP_REINVITING_TARGET, CallEndpoint, TransferState
 from proxy.dialog.dialog import Dialog
 from proxy.features.b2bua.attended_transfer import (
     SDP_DIRECTION_PATTERN,
@@ -42,14 +42,14 @@ SRTP_ICE_ATTRIBUTE_PATTERN: Final = re.compile(
 )
 RTPMAP_PATTERN: Final = re.compile(rb"(?m)^a=rtpmap:(\S+ [^/\r\n]+)")  # payload type and codec name
 STATUS_REQUEST_PENDING: Final = 491
-MAX_RENEGOTIATIONS: Final = 4  # two parties may each change their port in every answer
+MAX_SDP_RENEGOTIATIONS: Final = 4  # two parties may each change their port in every answer
 
 
-def reusable_sdp_offer(dialog: Dialog, call_end: CallEnd) -> bytes:
+def reusable_sdp_offer(dialog: Dialog, call_end: CallEndpoint) -> bytes:
     """Return a party's latest SDP as an offer for another call; empty if it is not reusable."""
     record = dialog.record()
     if has_media_relay(dialog):
-        tag = dialog_caller_tag(dialog) if call_end.is_caller else call_end.tag
+        tag = dialog_caller_tag(dialog) if call_end.is_caller else call_end.callee_tag
         text = load_media_session(dialog).sdp_by_tag.get(tag, PartySdp()).rewritten
     else:
         side = find_party_leg(record, call_end)
@@ -112,7 +112,7 @@ def has_media_address_changed(sdp: bytes, previous_sdp: bytes) -> bool:
     return places[0] != places[1]
 
 
-def has_transferee_accepted_target(transfer_state: TransferState) -> bool:
+def has_transferee_accepted_target_sdp(transfer_state: TransferState) -> bool:
     """Return True if an attended transfer needs no further re-INVITE to the transferee.
 
     That is so if the transfer target has accepted the transferee's SDP without changing the media
@@ -125,7 +125,7 @@ def has_transferee_accepted_target(transfer_state: TransferState) -> bool:
     )
 
 
-class TransfereeOfferRequest(Reinvite):
+class TransfereeOfferReinvite(Reinvite):
     """A re-INVITE without SDP that asks the transferee for an offer; the ACK has the answer.
 
     While the offer is open, `TransferState.interim_ack_cseq` is set and
@@ -133,7 +133,7 @@ class TransfereeOfferRequest(Reinvite):
     music-on-hold server, or it is a hold answer.
     """
 
-    def __init__(self, transfer: Transfer, moved: CallEnd, on_sdp: SdpCallback) -> None:
+    def __init__(self, transfer: Transfer, moved: CallEndpoint, on_sdp: SdpCallback) -> None:
         super().__init__(transfer, moved, "interim_ack_cseq", b"", on_sdp)
         self.is_answered = False
 
@@ -142,7 +142,7 @@ class TransfereeOfferRequest(Reinvite):
 
         Return False if no offer is waiting for an answer or the call is gone.
         """
-        found = self.transfer.bridge_manager.find_party(self.call_end)
+        found = self.transfer.bridge_manager.find_party(self.recipient)
         has_refused = self.final_response is not None and not self.received_sdp
         if found is None or self.is_answered or has_refused:
             return False
@@ -153,9 +153,9 @@ class TransfereeOfferRequest(Reinvite):
             self.send_ack(extract_sdp(message))
             on_done()
 
-        party_sdp = self.received_sdp or (record.caller if self.call_end.is_caller else leg).sdp
+        party_sdp = self.received_sdp or (record.caller if self.recipient.is_caller else leg).sdp
         ack = request_for_media_relay(
-            record, leg, self.call_end.is_caller, "ACK", self.cseq, sdp or inactive_sdp(party_sdp)
+            record, leg, self.recipient.is_caller, "ACK", self.cseq, sdp or inactive_sdp(party_sdp)
         )
         rewrite_sdp_for_leg(self.transfer.worker, dialog, ack, send)
         return True
@@ -174,20 +174,20 @@ def on_transferee_offer(transfer: Transfer, raw_sdp: bytes, offer: bytes) -> Non
     Its offer is passed on to the transfer target. If it makes none, or one that only continues a
     hold, it is offered the target's SDP instead.
     """
-    request = transfer.offer_request
+    request = transfer.transferee_offer_reinvite
     if (
         request is None
         or request.final_response is None
-        or not (offer or request.is_offer_withheld)
+        or not (offer or request.response_lacks_offer)
     ):
-        transfer.abort_after_answer(b"488 Not Acceptable Here")
+        transfer.abort_after_target_answered(b"488 Not Acceptable Here")
     elif offer and not is_hold_offer(offer):
         transfer.pass_sdp_to_target(request.final_response)
-    elif not offer or not request.send_answer(b"", partial(_offer_to_transferee, transfer)):
-        _offer_to_transferee(transfer, interim_ack_cseq=0)
+    elif not offer or not request.send_answer(b"", partial(_offer_sdp_to_transferee, transfer)):
+        _offer_sdp_to_transferee(transfer, interim_ack_cseq=0)
 
 
-def _offer_to_transferee(transfer: Transfer, **values: int) -> None:
+def _offer_sdp_to_transferee(transfer: Transfer, **values: int) -> None:
     """Re-INVITE the transferee with the target's SDP, instead of asking for an offer."""
     transfer.set_stored_state_fields(needs_transferee_offer=0, transferee_reinvite_cseq=0, **values)
     transfer.retry_transferee_reinvite()
@@ -196,7 +196,9 @@ def _offer_to_transferee(transfer: Transfer, **values: int) -> None:
 class TransfereeReinvite(Reinvite):
     """The re-INVITE that gives the transferee the transfer target's SDP."""
 
-    def __init__(self, transfer: Transfer, moved: CallEnd, transfer_state: TransferState) -> None:
+    def __init__(
+        self, transfer: Transfer, moved: CallEndpoint, transfer_state: TransferState
+    ) -> None:
         super().__init__(
             transfer,
             moved,
@@ -204,8 +206,8 @@ class TransfereeReinvite(Reinvite):
             transfer_state.target_sdp,
             partial(_on_transferee_hung_up, transfer),
         )
-        self.connected_line = connected_line_header(
-            transfer.bridge_manager.tracker, transfer_state.target_end
+        self.connected_line_header = connected_line_header(
+            transfer.bridge_manager.tracker, transfer_state.target_endpoint
         )
 
     def on_final_status(self, status: int) -> None:
@@ -216,18 +218,18 @@ class TransfereeReinvite(Reinvite):
         if status == STATUS_REQUEST_PENDING:
             self.transfer.back_off_after_glare()
         elif reply is None:
-            self.transfer.abort_after_answer(b"408 Request Timeout")
+            self.transfer.abort_after_target_answered(b"408 Request Timeout")
         elif reply.status < 300 and self.received_sdp:
             self.transfer.pass_sdp_to_target(reply)
         elif reply.status < 300:
-            self.transfer.abort_after_answer(b"488 Not Acceptable Here")
+            self.transfer.abort_after_target_answered(b"488 Not Acceptable Here")
         else:
-            self.transfer.abort_after_answer(b"%d %b" % (reply.status, reply.reason))
+            self.transfer.abort_after_target_answered(b"%d %b" % (reply.status, reply.reason))
 
 
 def _on_transferee_hung_up(transfer: Transfer, raw_sdp: bytes, sdp_answer: bytes) -> None:
     """Fail the transfer with 481 because the transferee has hung up."""
-    transfer.abort_after_answer(b"481 Call/Transaction Does Not Exist")
+    transfer.abort_after_target_answered(b"481 Call/Transaction Does Not Exist")
 
 
 class TargetReinvite(Reinvite):
@@ -239,10 +241,10 @@ class TargetReinvite(Reinvite):
     def __init__(self, transfer: Transfer, transfer_state: TransferState) -> None:
         super().__init__(
             transfer,
-            transfer_state.target_end,
+            transfer_state.target_endpoint,
             "target_reinvite_cseq",
             transfer_state.transferee_updated_sdp,
-            partial(_on_target_answer, transfer),
+            partial(_on_target_sdp_answer, transfer),
         )
 
     def on_final_status(self, status: int) -> None:
@@ -250,7 +252,7 @@ class TargetReinvite(Reinvite):
         later.
         """
         _, transfer_state = self.transfer.load_dialog_and_state()
-        if transfer_state is None or transfer_state.step != STEP_UPDATING_TARGET:
+        if transfer_state is None or transfer_state.step != STEP_REINVITING_TARGET:
             return
         if status != STATUS_REQUEST_PENDING:
             super().on_final_status(status)
@@ -267,9 +269,12 @@ def update_target_sdp(transfer: Transfer, sdp: bytes) -> None:
     too many such renegotiations.
     """
     _, transfer_state = transfer.load_dialog_and_state()
-    if transfer_state is not None and transfer_state.renegotiations >= MAX_RENEGOTIATIONS:
+    if (
+        transfer_state is not None
+        and transfer_state.sdp_renegotiation_count >= MAX_SDP_RENEGOTIATIONS
+    ):
         transfer.set_stored_state_fields(moh_reinvite_cseq=transfer_state.transferee_reinvite_cseq)
-        transfer.abort_after_answer(b"488 Not Acceptable Here")
+        transfer.abort_after_target_answered(b"488 Not Acceptable Here")
     elif transfer_state is not None and transfer_state.is_attended:
         transfer.advance_state_machine(
             TransferEvent.TARGET_OFFER_NEEDED,
@@ -277,7 +282,7 @@ def update_target_sdp(transfer: Transfer, sdp: bytes) -> None:
             sdp_offered_to_target=b"",
             accepted_target_sdp=transfer_state.target_sdp,
             transferee_updated_sdp=sdp,
-            renegotiations=transfer_state.renegotiations + 1,
+            sdp_renegotiation_count=transfer_state.sdp_renegotiation_count + 1,
         )
         transfer.target_tag = b""
         transfer.continue_attended_transfer()
@@ -287,12 +292,12 @@ def update_target_sdp(transfer: Transfer, sdp: bytes) -> None:
             TransferEvent.TRANSFEREE_CHANGED_SDP,
             transferee_updated_sdp=sdp,
             target_reinvite_cseq=0,
-            renegotiations=transfer_state.renegotiations + 1,
+            sdp_renegotiation_count=transfer_state.sdp_renegotiation_count + 1,
         )
         TargetReinvite(transfer, transfer_state).send_reinvite()
 
 
-def _on_target_answer(transfer: Transfer, raw_sdp: bytes, sdp_answer: bytes) -> None:
+def _on_target_sdp_answer(transfer: Transfer, raw_sdp: bytes, sdp_answer: bytes) -> None:
     """Handle the transfer target's SDP answer to the transferee's changed SDP.
 
     The two calls are bridged, unless the target has changed its media address, which needs another
@@ -303,7 +308,7 @@ def _on_target_answer(transfer: Transfer, raw_sdp: bytes, sdp_answer: bytes) -> 
         return
     join = partial(transfer.start_bridging, transfer_state.target_ack_cseq, b"")
     if not sdp_answer:
-        transfer.abort_after_answer(b"488 Not Acceptable Here")
+        transfer.abort_after_target_answered(b"488 Not Acceptable Here")
     elif transfer.answer_pending_offer(sdp_answer, join):
         return
     elif has_media_address_changed(sdp_answer, transfer_state.target_sdp):

@@ -14,10 +14,10 @@ from __future__ import annotations
 from functools import partial
 from typing import TYPE_CHECKING, Final
 
-from proxy.constants import BRANCH_COOKIE
+from proxy.constants import VIA_BRANCH_MAGIC_COOKIE
 from proxy.dialog.bridge import (
-    STEP_AWAITING_OFFER,
-    CallEnd,
+    STEP_AWAITING_TARGET_OFFER,
+    CallEndpoint,
     ParkingState,
     TransferState,
     is_party_present,
@@ -30,9 +30,9 @@ from proxy.dialog.deadlines import confirm_without_ack
 from proxy.dialog.decoded import DialogRecord
 from proxy.dialog.dialog import Dialog
 from proxy.dialog.ended_call import caller_account
-from proxy.dialog.profiles import PARKED_PROFILE
+from proxy.dialog.profiles import PARKED_CALLS_PROFILE
 from proxy.dialog.record import dialog_key
-from proxy.dialog.rejection_sources import LIMIT
+from proxy.dialog.rejection_sources import REJECTED_BY_CALL_LIMIT
 from proxy.dialog.states import DialogState, EndReason
 from proxy.dialog.transitions import storable_sdp
 from proxy.features.auth.sender import authenticate, needs_authentication
@@ -41,7 +41,7 @@ from proxy.features.b2bua.local_leg import store_parking_state
 from proxy.features.b2bua.offer_answer import is_valid_sdp_answer, reusable_sdp_offer
 from proxy.features.b2bua.refer import is_sip_uri, make_server_initiated_transfer
 from proxy.features.dialog_tracking.call_tracker import CallTracker
-from proxy.features.dialog_tracking.identity import store_caller_identity
+from proxy.features.dialog_tracking.identity import store_caller_identity_headers
 from proxy.features.media.anchoring import is_media_anchored
 from proxy.features.pickup.call_pickup import reject_unauthorized_pickup
 from proxy.sip.uri import parse_uri, uri_with
@@ -53,7 +53,7 @@ if TYPE_CHECKING:
 STATUS_BUSY_HERE: Final = 486
 REDIRECT_ON_HANG_UP_COMMAND: Final = b"on_hang_up"  # recorded instead of the transferor
 MAX_PARK_SECONDS: Final = 86_400
-UNLIMITED_WAIT_S: Final = 10 * 365 * MAX_PARK_SECONDS
+NEVER_RECALL_S: Final = 10 * 365 * MAX_PARK_SECONDS
 
 
 def park(
@@ -67,12 +67,15 @@ def park(
     for item in filter(None, (recall_uri, music)):
         if not is_sip_uri(item):
             raise ValueError(f"{item!r} is not a SIP URI that can be called")
-    dialog = _create_waiting_dialog(request)
+    dialog = _create_dialog_or_reject(request)
     if dialog is None:
         return True
-    aor = _slot_aor(request, slot_name)
-    if not dialog.join_profile(PARKED_PROFILE, aor, 1):
-        request.fallback_status, request.rejected_by = STATUS_BUSY_HERE, LIMIT + PARKED_PROFILE
+    aor = _parking_slot_aor(request, slot_name)
+    if not dialog.join_profile(PARKED_CALLS_PROFILE, aor, 1):
+        request.fallback_response_status, request.rejected_by = (
+            STATUS_BUSY_HERE,
+            REJECTED_BY_CALL_LIMIT + PARKED_CALLS_PROFILE,
+        )
         return False
     until = request.worker.wall + seconds
     parked = ParkingState(b"", aor, seconds, until, recall_uri)
@@ -81,9 +84,7 @@ def park(
         request.set_request_uri(music)
         request.relay(request.lookup() if request.is_for_us else None)
     else:
-        _require_call_tracker(request).bridge_manager.local_callee.answer_call(
-            request, dialog, parked
-        )
+        _require_call_tracker(request).bridge_manager.local_uas.answer_call(request, dialog, parked)
     return True
 
 
@@ -91,11 +92,11 @@ def redirect_on_hang_up(request: ProxyRequest, uri: bytes) -> None:
     """Arrange to connect the caller to `uri` when the callee hangs up."""
     if not is_sip_uri(uri):
         raise ValueError(f"{uri!r} is not a SIP URI that can be called")
-    dialog = _create_waiting_dialog(request)
+    dialog = _create_dialog_or_reject(request)
     if dialog is not None:
         parked = ParkingState(
-            recall_after_s=UNLIMITED_WAIT_S,
-            expires_at=request.worker.wall + UNLIMITED_WAIT_S,
+            recall_after_s=NEVER_RECALL_S,
+            expires_at=request.worker.wall + NEVER_RECALL_S,
             recall_uri=uri,
         )
         dialog.edit_record(partial(store_parking_state, parked=parked))
@@ -108,12 +109,12 @@ async def retrieve_parked_call(request: ProxyRequest, slot_name: bytes, allow_an
         return True
     bridge_manager: BridgeManager = _require_call_tracker(request).bridge_manager
     waiting, message = (
-        _find_parked_call(bridge_manager, _slot_aor(request, slot_name)),
+        _find_parked_call(bridge_manager, _parking_slot_aor(request, slot_name)),
         request.message,
     )
     if waiting is None or waiting.key == dialog_key(message.call_id, message.from_tag):
         return False  # or it holds this very call, whose INVITE is being rerun after a worker crash
-    dialog = _create_waiting_dialog(request)
+    dialog = _create_dialog_or_reject(request)
     if dialog is None:
         return True
     parking_state = ParkingState(expires_at=request.worker.wall, retrieved_call_key=waiting.key)
@@ -121,9 +122,11 @@ async def retrieve_parked_call(request: ProxyRequest, slot_name: bytes, allow_an
     if not is_media_anchored(dialog) and is_valid_sdp_answer(parked_sdp, offer):
         parking_state.offer_sdp, parking_state.answer_sdp = offer, parked_sdp
     if request.is_from_us:
-        parked_party = CallEnd(waiting.key, waiting.did, b"", True)
-        parking_state.connected_line = connected_line_header(bridge_manager.tracker, parked_party)
-    bridge_manager.local_callee.answer_call(request, dialog, parking_state)
+        parked_party = CallEndpoint(waiting.key, waiting.did, b"", True)
+        parking_state.connected_identity_header = connected_line_header(
+            bridge_manager.tracker, parked_party
+        )
+    bridge_manager.local_uas.answer_call(request, dialog, parking_state)
     return True
 
 
@@ -135,7 +138,7 @@ def _require_call_tracker(request: ProxyRequest) -> CallTracker:
     return calls
 
 
-def _create_waiting_dialog(request: ProxyRequest) -> Dialog | None:
+def _create_dialog_or_reject(request: ProxyRequest) -> Dialog | None:
     """Create the dialog of an initial INVITE; reply 503 and return None if the table is full."""
     calls, relay = _require_call_tracker(request), request.relay_state
     if request.method != "INVITE" or request.in_dialog:
@@ -146,11 +149,11 @@ def _create_waiting_dialog(request: ProxyRequest) -> Dialog | None:
     relay.record_route = True
     if not calls.create_dialog(relay, 0, 0, b"") or relay.dialog is None:
         request.reject(503)
-    store_caller_identity(relay)
+    store_caller_identity_headers(relay)
     return relay.dialog
 
 
-def _slot_aor(request: ProxyRequest, slot: bytes) -> bytes:
+def _parking_slot_aor(request: ProxyRequest, slot: bytes) -> bytes:
     """Return a parking slot's AoR in the called domain."""
     domains = request.worker.registrar.rules.domains
     return domains.aor_key_for_uri(parse_uri(uri_with(request.uri, slot, None, None)))
@@ -162,7 +165,7 @@ def _find_parked_call(bridge_manager: BridgeManager, slot: bytes) -> Dialog | No
     A call that is already being retrieved, or that belongs to another node, is not returned.
     """
     store = bridge_manager.tracker.store
-    key = store.profiles.make_table_key(PARKED_PROFILE, slot)
+    key = store.profiles.make_table_key(PARKED_CALLS_PROFILE, slot)
     for hash32 in store.profiles.table.list_dialog_hashes(key):
         for name, _, _ in store.table.bucket_records(hash32):
             dialog = bridge_manager.load_dialog(name)
@@ -179,7 +182,7 @@ def _find_parked_call(bridge_manager: BridgeManager, slot: bytes) -> Dialog | No
             if transfer_state is not None and not transfer_state.is_caller_replaced(name):
                 continue
             # otherwise it is still ringing at the media server
-            if _waiting_callee_tag(dialog.record(), parked):
+            if _parked_call_to_tag(dialog.record(), parked):
                 return dialog
     return None
 
@@ -195,7 +198,7 @@ def _is_parking_in_progress(bridge_manager: BridgeManager, dialog: Dialog) -> bo
     if bridge is None:
         return False
     return bridge_manager.is_transfer_active(
-        dialog.key, bridge.transfer_call_key
+        dialog.key, bridge.transfer_dialog_key
     ) or bridge_manager.is_being_transferred(dialog.key)
 
 
@@ -204,9 +207,9 @@ def _parked_party_sdp(parked_dialog: Dialog) -> bytes:
     reusable.
     """
     parked = read_parking_state(parked_dialog.encoded_record) or ParkingState()
-    tag = _waiting_callee_tag(parked_dialog.record(), parked)
+    tag = _parked_call_to_tag(parked_dialog.record(), parked)
     return reusable_sdp_offer(
-        parked_dialog, CallEnd(parked_dialog.key, parked_dialog.did, tag, True)
+        parked_dialog, CallEndpoint(parked_dialog.key, parked_dialog.did, tag, True)
     )
 
 
@@ -220,9 +223,9 @@ def run_parking_actions(
     parked one. A parked call whose time is up is transferred back (recall), or ended if there is no
     recall target.
     """
-    if bridge_manager.local_callee.has_missed_ack(dialog, parked):
+    if bridge_manager.local_uas.has_missed_ack(dialog, parked):
         dialog.edit_record(_confirm_without_ack)
-        bridge_manager.local_callee.start_music_or_retrieval(dialog)
+        bridge_manager.local_uas.start_music_or_unpark(dialog)
     elif parked.retrieved_call_key:
         if dialog.state == DialogState.CONFIRMED:
             _bridge_parked_call(bridge_manager, dialog, parked)
@@ -230,8 +233,8 @@ def run_parking_actions(
         bridge_manager, dialog
     ):
         return
-    elif not start_recall(bridge_manager, dialog, parked):
-        bridge_manager.sender.end_call(dialog, EndReason.LIFETIME_TIMEOUT)
+    elif not start_parking_recall(bridge_manager, dialog, parked):
+        bridge_manager.in_dialog_sender.end_call(dialog, EndReason.LIFETIME_TIMEOUT)
 
 
 def _confirm_without_ack(record: DialogRecord) -> bool:
@@ -240,7 +243,9 @@ def _confirm_without_ack(record: DialogRecord) -> bool:
     return True
 
 
-def start_recall(bridge_manager: BridgeManager, dialog: Dialog, parked: ParkingState) -> bool:
+def start_parking_recall(
+    bridge_manager: BridgeManager, dialog: Dialog, parked: ParkingState
+) -> bool:
     """Ring back after a parking timeout: transfer the parked caller to the recall URI, by default
     the user who parked the call.
 
@@ -253,8 +258,12 @@ def start_recall(bridge_manager: BridgeManager, dialog: Dialog, parked: ParkingS
     if not target:
         return False
     name = b"parked %b %d" % (dialog.key, parked.expires_at)
-    chance = bridge_manager.worker.signer.via_branch_for_own_request(name)[len(BRANCH_COOKIE) :]
-    call_end = CallEnd(dialog.key, dialog.did, _waiting_callee_tag(dialog.record(), parked), False)
+    chance = bridge_manager.worker.signer.via_branch_for_own_request(name)[
+        len(VIA_BRANCH_MAGIC_COOKIE) :
+    ]
+    call_end = CallEndpoint(
+        dialog.key, dialog.did, _parked_call_to_tag(dialog.record(), parked), False
+    )
     transfer_state = make_server_initiated_transfer(
         call_end, target, chance, parked.slot or REDIRECT_ON_HANG_UP_COMMAND
     )
@@ -268,13 +277,13 @@ def start_recall(bridge_manager: BridgeManager, dialog: Dialog, parked: ParkingS
         return True
 
     if dialog.edit_record(call):
-        bridge_manager.sender.run_due_actions(dialog.key)
+        bridge_manager.in_dialog_sender.run_pending_dialog_actions(dialog.key)
     return True
 
 
-def _waiting_callee_tag(record: DialogRecord, parked: ParkingState) -> bytes:
+def _parked_call_to_tag(record: DialogRecord, parked: ParkingState) -> bytes:
     """Return the To tag of a parked call's callee: this server or the music-on-hold server."""
-    return parked.local_tag or next((leg.tag for leg in record.callees if leg.is_confirmed), b"")
+    return parked.local_to_tag or next((leg.tag for leg in record.callees if leg.is_confirmed), b"")
 
 
 def parking_user_uri(record: DialogRecord) -> bytes:
@@ -300,15 +309,18 @@ def _bridge_parked_call(
     if waiting is not None and waiting.is_live and parked_state is not None:
         if _is_parking_in_progress(bridge_manager, waiting):
             return  # the retrieving call stays due and is retried
-        tag = _waiting_callee_tag(waiting.record(), parked_state)
+        tag = _parked_call_to_tag(waiting.record(), parked_state)
         transfer_state = TransferState(
-            STEP_AWAITING_OFFER,
+            STEP_AWAITING_TARGET_OFFER,
             callee_tag=tag,
             suppress_notify=1,
             is_attended=1,
             target_call_key=dialog.key,
         )
-        transfer_state.target_call_tag, transfer_state.target_is_caller = parked.local_tag, 1
+        transfer_state.target_call_callee_tag, transfer_state.target_is_caller = (
+            parked.local_to_tag,
+            1,
+        )
         transfer_state.target_sdp, transfer_state.sdp_offered_to_target = (
             parked.offer_sdp,
             parked.answer_sdp,
@@ -324,4 +336,4 @@ def _bridge_parked_call(
         if waiting.edit_record(want):
             bridge_manager.notify_owning_worker(waiting.key)
             return
-    bridge_manager.sender.end_call(dialog, EndReason.UPSTREAM_BYE)
+    bridge_manager.in_dialog_sender.end_call(dialog, EndReason.UPSTREAM_BYE)

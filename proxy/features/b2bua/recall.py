@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from typing import Final
 
-from proxy.constants import BRANCH_COOKIE
+from proxy.constants import VIA_BRANCH_MAGIC_COOKIE
 from proxy.core.signing.signer import Signer
 from proxy.dialog.bridge import TransferState
 from proxy.features.b2bua.refer import decode_billed_user, make_server_initiated_transfer, user_uri
@@ -18,29 +18,29 @@ from proxy.sip.message import parse
 RECALL_COMMAND: Final = b"recall"  # recorded instead of the transferor
 
 
-def may_recall(transfer_state: TransferState) -> bool:
+def may_recall_transferor(transfer_state: TransferState) -> bool:
     """Return True if a transferor who has hung up is to be called back when the transfer fails.
 
     That applies to a local user's blind transfer whose target has not answered. A PBX or a carrier
     is not called back, because a new call to it might reach a different person.
     """
     is_blind = (
-        not transfer_state.command
+        not transfer_state.control_command
         and not transfer_state.is_attended
-        and not transfer_state.target_call_tag
+        and not transfer_state.target_call_callee_tag
     )
     is_declined = (
-        transfer_state.cancel_on_hangup or transfer_state.release_transferor
+        transfer_state.cancel_on_hangup or transfer_state.sends_bye_to_transferor
     )  # by the policy
     is_returning = transfer_state.transferor_reinvite_cseq > 0
     return (
         is_blind
         and bool(transfer_state.billed_user)
-        and not (is_declined or is_returning or transfer_state.bye_pending)
+        and not (is_declined or is_returning or transfer_state.is_bye_pending)
     )
 
 
-def build_recall_state(signer: Signer, key: bytes, failed: TransferState) -> TransferState:
+def build_recall_transfer_state(signer: Signer, key: bytes, failed: TransferState) -> TransferState:
     """Build the state of a transfer that takes the transferee back to the transferor.
 
     It follows the failed transfer `failed` in the dialog `key`. Music on hold keeps playing.
@@ -48,13 +48,13 @@ def build_recall_state(signer: Signer, key: bytes, failed: TransferState) -> Tra
     user = decode_billed_user(failed.billed_user)
     assert user is not None
     token = signer.via_branch_for_own_request(b"recall " + failed.target_call_key)[
-        len(BRANCH_COOKIE) :
+        len(VIA_BRANCH_MAGIC_COOKIE) :
     ]
-    shown = parse(failed.refer).header(TO) or b""
+    shown = parse(failed.refer_request).header(TO) or b""
     transfer_state = make_server_initiated_transfer(
-        failed.transferor_end(key), user_uri(user), token, RECALL_COMMAND, shown
+        failed.transferor_endpoint(key), user_uri(user), token, RECALL_COMMAND, shown
     )
-    transfer_state.billed_user, transfer_state.transferor_left = failed.billed_user, 1
+    transfer_state.billed_user, transfer_state.has_transferor_left = failed.billed_user, 1
     transfer_state.moh_call_key, transfer_state.moh_offer_sdp = (
         failed.moh_call_key,
         failed.moh_offer_sdp,

@@ -7,9 +7,9 @@ from urllib.parse import unquote_to_bytes
 
 from proxy.constants import ALLOW_HEADER_LINE
 from proxy.core.header_changes import validate_header_value
-from proxy.core.privacy import is_anonymous_uri, withholds_identity
+from proxy.core.privacy import is_anonymous_uri, requests_identity_privacy
 from proxy.core.user import User
-from proxy.dialog.bridge import STEP_CALLING_TARGET, CallEnd, TransferState
+from proxy.dialog.bridge import STEP_CALLING_TARGET, CallEndpoint, TransferState
 from proxy.dialog.decoded import DialogRecord, Leg
 from proxy.dialog.record import dialog_key
 from proxy.errors import BadMessage
@@ -52,9 +52,9 @@ def parse_refer_to(
         method = uri.param(b"method") or b"INVITE"
         if method.upper() != b"INVITE" or not (uri.is_sip or uri.scheme == b"tel"):
             return None
-        home = _local_sender_uri(refer, domains, user)
+        home = _transferor_local_uri(refer, domains, user)
         if uri.scheme == b"tel":
-            home = home or _default_uri(refer, domains)
+            home = home or _default_domain_uri(refer, domains)
             number = uri.user.partition(b";")[0].translate(None, VISUAL_SEPARATORS)
             return ReferTarget(uri_with(home, number, None, None) if home else target_uri, replaces)
         own = {
@@ -62,12 +62,12 @@ def parse_refer_to(
         }
         if home is not None and is_phone and uri.user and uri.host in own:
             return ReferTarget(uri_with(home, uri.user, None, None), replaces)
-        return ReferTarget(_without_method(target_uri), replaces)
+        return ReferTarget(_without_method_param(target_uri), replaces)
     except (BadMessage, ValueError):
         return None
 
 
-def _local_sender_uri(refer: Message, domains: Domains, user: User | None) -> Uri | None:
+def _transferor_local_uri(refer: Message, domains: Domains, user: User | None) -> Uri | None:
     """Return the transferor's URI in its local domain; None if it is not known to have one.
 
     A callee's From repeats the To of the INVITE, where a carrier may have put any URI.
@@ -79,7 +79,7 @@ def _local_sender_uri(refer: Message, domains: Domains, user: User | None) -> Ur
     return sender if home else None
 
 
-def _default_uri(refer: Message, domains: Domains) -> Uri | None:
+def _default_domain_uri(refer: Message, domains: Domains) -> Uri | None:
     """Return a URI whose domain completes a Refer-To phone number, for a transferor that is not in
     a local domain.
 
@@ -119,7 +119,7 @@ def transferor_headers(refer: Message, user: User | None, domains: Domains) -> b
     is_own_from = is_anonymous or (sender.is_sip and domains.is_local_host(sender.host))
     own = refer.from_uri if user is None else user_uri(user)
     referrer = refer.header(REFERRED_BY) or b"<%b>" % (refer.from_uri if is_own_from else own)
-    is_private = is_anonymous or withholds_identity(refer, None)
+    is_private = is_anonymous or requests_identity_privacy(refer, None)
     return header_line(b"Referred-By", referrer) + diversion_line(own, is_private)
 
 
@@ -151,7 +151,7 @@ def _uri_of_contact(value: bytes) -> bytes:
     return parse_name_addr(value).uri
 
 
-def _without_method(uri: bytes) -> bytes:
+def _without_method_param(uri: bytes) -> bytes:
     """Return a URI without its `method` parameter."""
     head, *params = uri.split(b";")
     return b";".join(
@@ -178,7 +178,7 @@ def has_refer_sub_false(refer: Message) -> bool:
     return any(value.strip().lower() == b"false" for value in refer.named(b"Refer-Sub"))
 
 
-def transferee_name_addr(refer: Message, record: DialogRecord, call_end: CallEnd) -> bytes:
+def transferee_name_addr(refer: Message, record: DialogRecord, call_end: CallEndpoint) -> bytes:
     """Return the transferee's display name and URI as the transferor saw them."""
     caller = record.mangled_from_uri or record.from_uri
     uri = caller if call_end.is_caller else record.to_uri
@@ -219,14 +219,18 @@ def build_target_invite(
 
 
 def make_server_initiated_transfer(
-    transferor: CallEnd, target: bytes, token: bytes, command: bytes, transferee_from: bytes = b""
+    transferor: CallEndpoint,
+    target: bytes,
+    token: bytes,
+    command: bytes,
+    transferee_from: bytes = b"",
 ) -> TransferState:
     """Build the state of a transfer that the server starts itself, as if it had received a REFER.
 
     `token` is a unique string for the tag and Via branch of that synthetic REFER. `transferee_from`
     overrides the name and URI under which the transfer target sees the transferee.
     """
-    call_id = transferor.key.split(b"\0")[0]
+    call_id = transferor.dialog_key.split(b"\0")[0]
     lines = [
         b"REFER %b SIP/2.0" % target,
         b"Via: SIP/2.0/UDP invalid;branch=z9hG4bK%b" % token,
@@ -240,12 +244,12 @@ def make_server_initiated_transfer(
         STEP_CALLING_TARGET,
         b"\r\n".join(lines),
         refer_cseq=1,
-        callee_tag=transferor.tag,
+        callee_tag=transferor.callee_tag,
         suppress_notify=1,
-        command=command,
+        control_command=command,
     )
     transfer_state.transferor_is_caller, transfer_state.target = int(transferor.is_caller), target
-    transfer_state.target_call_key = derive_new_dialog_key(transferor.key, token)
+    transfer_state.target_call_key = derive_new_dialog_key(transferor.dialog_key, token)
     return transfer_state
 
 
@@ -256,7 +260,7 @@ def refer_notify_content(cseq: int, status: bytes, is_last: bool) -> tuple[bytes
     return headers, b"SIP/2.0 %b\r\n" % status
 
 
-def find_party_leg(record: DialogRecord, call_end: CallEnd) -> Leg | None:
+def find_party_leg(record: DialogRecord, call_end: CallEndpoint) -> Leg | None:
     """Return the leg of the party that `call_end` identifies, or None if it no longer exists."""
-    leg = record.find_callee(call_end.tag)
+    leg = record.find_callee(call_end.callee_tag)
     return record.caller if leg is not None and call_end.is_caller else leg

@@ -11,18 +11,18 @@ from collections.abc import Callable, Coroutine
 from functools import partial
 from typing import TYPE_CHECKING, Any, Final
 
-from proxy.constants import BRANCH_COOKIE
+from proxy.constants import VIA_BRANCH_MAGIC_COOKIE
 from proxy.core.context import WorkerContext
 from proxy.core.pending import Pending
 from proxy.core.privacy import strip_identity_headers
 from proxy.core.request import ServerRequest
 from proxy.core.user import User
 from proxy.dialog.bridge import (
-    STEP_AWAITING_OFFER,
-    STEP_BRIDGED,
+    STEP_AWAITING_TARGET_OFFER,
     STEP_CALLING_TARGET,
-    STEP_FAILED,
-    CallEnd,
+    STEP_CALLS_BRIDGED,
+    STEP_TRANSFER_FAILED,
+    CallEndpoint,
     TransferState,
     read_bridge,
     read_transfer_state,
@@ -31,11 +31,11 @@ from proxy.dialog.bridge import (
 from proxy.dialog.decoded import DialogRecord, Leg
 from proxy.dialog.dialog import Dialog
 from proxy.dialog.ended_call import user_at_host
-from proxy.dialog.layout import HAS_BRIDGE_STATE
+from proxy.dialog.layout import FLAG_HAS_BRIDGE_STATE
 from proxy.dialog.states import DialogState
 from proxy.dialog.topology_hiding import (
     FLAG_B2BUA,
-    FLAG_KEEP_USER,
+    FLAG_KEEP_CONTACT_USER,
     TopologyHidingState,
     hiding_state_of_leg,
 )
@@ -66,10 +66,10 @@ from proxy.features.b2bua.refer import (
     transferor_headers,
     user_uri,
 )
-from proxy.features.b2bua.stored_transfer import transferee_party
+from proxy.features.b2bua.stored_transfer import transferee_call_end
 from proxy.features.b2bua.transfer import UNANSWERED_OFFER_TIMEOUT_S, Transfer
 from proxy.features.dialog_tracking.call_tracker import CallTracker
-from proxy.features.dialog_tracking.identity import requests_privacy, stored_identity
+from proxy.features.dialog_tracking.identity import requests_privacy, stored_identity_headers
 from proxy.features.gateways.failover import sending_gateway
 from proxy.features.toll_fraud.parties import find_dialog_party, find_sender_and_receiver, local_aor
 from proxy.features.toll_fraud.payers import user_for_aor
@@ -87,9 +87,9 @@ from proxy.sip.uri import parse_uri, unescape_user
 if TYPE_CHECKING:
     from proxy.core.proxy_request import ProxyRequest
 
-DELAY_AFTER_CANCEL_S: Final = 0.5
-TRANSFEROR_HANG_UP_OPTIONS: Final = ("go on", "cancel")
-NOTIFY_OPTIONS: Final = ("progress", "result", "never")
+INVITE_DELAY_AFTER_CANCEL_S: Final = 0.5
+TRANSFEROR_HANG_UP_MODES: Final = ("go on", "cancel")
+NOTIFY_MODES: Final = ("progress", "result", "never")
 HOLD_WITHOUT_MUSIC: Final = b"hold"  # instead of a media server URI: put the transferee on hold
 Policy = Callable[[Any], Coroutine[Any, Any, None]]
 
@@ -115,14 +115,14 @@ class AcceptedTransfer:
         # the transferee's address, for which responses are prepared
         self.transferee_address = transferee_address
 
-    def continue_policy(self, refer: ServerRequest, call: ServerRequest) -> Pending:
+    def continue_policy_with_invite(self, refer: ServerRequest, call: ServerRequest) -> Pending:
         """Start the INVITE to the transfer target, and return an awaitable for the policy.
 
         The policy coroutine that handled the REFER awaits it, and then continues with the INVITE as
         its request.
         """
         self.inject_invite(call)
-        return PolicyHandover(refer, call)
+        return ReferToInviteHandover(refer, call)
 
     def inject_invite(self, call: ServerRequest) -> None:
         """Set up the server's own INVITE to the transfer target, so that the policy can route it.
@@ -152,7 +152,7 @@ class AcceptedTransfer:
         dialog = transfer.load_dialog()
         if dialog is not None and transfer_state.sdp_offered_to_target:
             waits = transfer.music_on_hold = MusicOnHold(
-                transfer, transferee_party(dialog, transfer_state)
+                transfer, transferee_call_end(dialog, transfer_state)
             )
             waits.send_hold_offer(
                 inactive_sdp(transfer_state.sdp_offered_to_target),
@@ -168,14 +168,14 @@ class AcceptedTransfer:
             self.transfer_state,
             self.transfer.worker,
         )
-        tag = _tag_from_refer(worker, b"music", parse(transfer_state.refer))
+        tag = _local_tag_from_refer(worker, b"music", parse(transfer_state.refer_request))
         key = transfer_state.moh_call_key or derive_new_dialog_key(self.transfer.key, tag)
         dialog, known = (
             bridge_manager.load_dialog(self.transfer.key),
             bridge_manager.load_dialog(key),
         )
-        moved = None if dialog is None else transferee_party(dialog, transfer_state)
-        other = None if moved is None else bridge_manager.load_dialog(moved.key)
+        moved = None if dialog is None else transferee_call_end(dialog, transfer_state)
+        other = None if moved is None else bridge_manager.load_dialog(moved.dialog_key)
         if (
             moved is None
             or other is None
@@ -204,7 +204,7 @@ class AcceptedTransfer:
                 offer,
             )
             call = waits.media_server_invite = request_class(
-                worker, music_invite, self.transferee_address, transfer_state.listener
+                worker, music_invite, self.transferee_address, transfer_state.refer_listener_id
             )
             bridge_manager.loopback.inject_request(call, self.transferee_address, waits.on_response)
             _track_transfer_call(call, transfer_state, self.user, self.transfer.key)
@@ -221,12 +221,12 @@ async def accept_refer(
     request: ProxyRequest, on_leave: str, notify: str, music: bytes, renegotiate: bool
 ) -> AcceptedTransfer | None:
     """Validate and accept a REFER; return None if it was rejected or needs no new INVITE."""
-    if on_leave not in TRANSFEROR_HANG_UP_OPTIONS:
+    if on_leave not in TRANSFEROR_HANG_UP_MODES:
         raise ValueError(
-            f"on_leave must be {' or '.join(TRANSFEROR_HANG_UP_OPTIONS)}, not {on_leave!r}"
+            f"on_leave must be {' or '.join(TRANSFEROR_HANG_UP_MODES)}, not {on_leave!r}"
         )
-    if notify not in NOTIFY_OPTIONS:
-        raise ValueError(f"notify must be {' or '.join(NOTIFY_OPTIONS)}, not {notify!r}")
+    if notify not in NOTIFY_MODES:
+        raise ValueError(f"notify must be {' or '.join(NOTIFY_MODES)}, not {notify!r}")
     if music not in (b"", HOLD_WITHOUT_MUSIC) and not is_sip_uri(music):
         raise ValueError(f"music must be a SIP URI or 'hold', not {music!r}")
     worker = request.worker
@@ -242,7 +242,7 @@ async def accept_refer(
         return None
     known = _dialog_transfer_state(request.dialog)
     # retransmission after a worker crash
-    if known is not None and known.refer == request.message.data:
+    if known is not None and known.refer_request == request.message.data:
         user = decode_billed_user(known.billed_user)
     else:
         user = await billed_user(request)
@@ -257,7 +257,7 @@ async def accept_refer(
         cancel_on_hangup=int(on_leave == "cancel"), final_notify_only=int(notify == "result")
     )
     transfer_state.needs_transferee_offer = int(renegotiate)
-    transfer_state.release_transferor, transfer_state.moh_uri = int(notify == "never"), music
+    transfer_state.sends_bye_to_transferor, transfer_state.moh_uri = int(notify == "never"), music
     found = find_consultation_call(bridge_manager, refer_target.replaces, request.message)
     if found is None:
         return _start_transfer(request, bridge_manager, refer_target, user, transfer_state)
@@ -265,7 +265,8 @@ async def accept_refer(
     if record.state != DialogState.EARLY:
         return _start_transfer(request, bridge_manager, refer_target, user, transfer_state, end)
     refer_target = ReferTarget(cancel_early_consultation(bridge_manager, end, record))
-    await request.pause(DELAY_AFTER_CANCEL_S)  # let the target's phone process the CANCEL first
+    # let the target's phone process the CANCEL first
+    await request.pause(INVITE_DELAY_AFTER_CANCEL_S)
     return _start_transfer(request, bridge_manager, refer_target, user, transfer_state)
 
 
@@ -280,19 +281,20 @@ async def billed_user(request: ProxyRequest) -> User | None:
         return None
     if needs_authentication(request):
         return await authenticate(request, must_own_uri=False)
-    if request.relay_state.account:  # the dialog knows the user, although From does not name one
-        return await _authorize_party(request)
+    # the dialog knows the user, although From does not name one
+    if request.relay_state.authenticated_caller:
+        return await _authenticate_refer_sender(request)
     if not request.is_from_us:
         if not is_refer_sender_exempt(request.relay_state):
             reject_refer(request, REASON_UNKNOWN_SENDER)
             return None
-        return _registered_sender(request)
+        return _registered_user_of_sender(request)
     uri = parse_uri(request.message.from_uri)
     home = request.worker.registrar.rules.domains.local_domain_for_host(uri.host) or uri.host
     return User(unescape_user(uri.user), home, home)
 
 
-def _registered_sender(request: ProxyRequest) -> User | None:
+def _registered_user_of_sender(request: ProxyRequest) -> User | None:
     """Return the user whose registered phone is the sender's end of the dialog, or None."""
     dialog = request.dialog
     if dialog is None or dialog.callee_leg_offset < 0:
@@ -301,14 +303,14 @@ def _registered_sender(request: ProxyRequest) -> User | None:
     return user_for_aor(request.worker, aor) if aor else None
 
 
-async def _authorize_party(request: ProxyRequest) -> User | None:
+async def _authenticate_refer_sender(request: ProxyRequest) -> User | None:
     """Authenticate the sender of a REFER in the realm of the user at that end of the dialog.
 
     The source address alone must not authorise a charge, because it can be forged over UDP.
     """
     auth = request.worker.features.get(Authentication)
     assert auth is not None
-    realm = user_for_aor(request.worker, request.relay_state.account).realm
+    realm = user_for_aor(request.worker, request.relay_state.authenticated_caller).realm
     return await authenticate(request, None if auth.rules.realm else realm, must_own_uri=False)
 
 
@@ -318,7 +320,7 @@ def _start_transfer(
     refer_target: ReferTarget,
     user: User | None,
     transfer_state: TransferState,
-    call_end: CallEnd | None = None,
+    call_end: CallEndpoint | None = None,
 ) -> AcceptedTransfer | None:
     """Store the state of a new transfer, reply 202 and build the INVITE to the transfer target.
 
@@ -326,23 +328,25 @@ def _start_transfer(
     INVITE is needed.
     """
     refer, worker = request.message, request.worker
-    dialog = worker.dialogs.match_dialog(refer) if worker.dialogs is not None else None
+    dialog = (
+        worker.dialog_tracker.match_dialog(refer) if worker.dialog_tracker is not None else None
+    )
     if dialog is None or not dialog.is_live:
         request.reply(481)
         return None
     bridge = read_bridge(dialog.encoded_record)
-    if bridge is not None and bool(bridge.is_caller_vacant) == dialog.from_caller:
+    if bridge is not None and bool(bridge.has_caller_left) == dialog.from_caller:
         request.reply(202)  # already done, but the worker crashed before replying
         return None
     state = read_transfer_state(dialog.encoded_record)
-    if state is not None and state.refer != refer.data:
+    if state is not None and state.refer_request != refer.data:
         request.reply(491)
         return None
     if state is None:
         state = transfer_state
         _fill_state_from_refer(state, request, dialog, refer_target, user, call_end)
         if not dialog.edit_record(
-            partial(bridge_manager.store_transfer_and_schedule, transfer_state=state)
+            partial(bridge_manager.store_transfer_and_next_check, transfer_state=state)
         ):
             request.reply(503)
             return None
@@ -353,14 +357,14 @@ def _start_transfer(
         request.reply(481)
         return None
     request.reply(202, headers=b"Refer-Sub: false\r\n" if has_refer_sub_false(refer) else b"")
-    if state.release_transferor:
+    if state.sends_bye_to_transferor:
         bridge_manager.get_or_create_transfer(dialog.key).release_transferor_early()
-    elif state.step not in (STEP_BRIDGED, STEP_FAILED):
+    elif state.step not in (STEP_CALLS_BRIDGED, STEP_TRANSFER_FAILED):
         bridge_manager.get_or_create_transfer(dialog.key).notify_transferor(
-            state.notified_status or b"100 Trying"
+            state.last_notify_status or b"100 Trying"
         )
     if not has_to_call:
-        bridge_manager.sender.run_due_actions(dialog.key)
+        bridge_manager.in_dialog_sender.run_pending_dialog_actions(dialog.key)
     return accepted
 
 
@@ -370,16 +374,19 @@ def _fill_state_from_refer(
     dialog: Dialog,
     refer_target: ReferTarget,
     user: User | None,
-    call_end: CallEnd | None,
+    call_end: CallEndpoint | None,
 ) -> None:
     """Add a REFER's details, such as its CSeq and source address, to a new `transfer_state`."""
     refer = request.message
-    transfer_state.step, transfer_state.refer, transfer_state.refer_cseq = (
+    transfer_state.step, transfer_state.refer_request, transfer_state.refer_cseq = (
         STEP_CALLING_TARGET,
         refer.data,
         refer.cseq,
     )
-    transfer_state.source, transfer_state.listener = request.source.sockaddr, request.listener
+    transfer_state.refer_source, transfer_state.refer_listener_id = (
+        request.source.sockaddr,
+        request.listener,
+    )
     transfer_state.callee_tag, transfer_state.transferor_is_caller = (
         current_callee_tag(dialog),
         int(dialog.from_caller),
@@ -388,21 +395,21 @@ def _fill_state_from_refer(
         b"" if user is None else b"\0".join([user.name, user.realm, user.domain])
     )
     transfer_state.suppress_notify = int(has_refer_sub_false(refer))
-    transfer_state.transferor_left = (
-        transfer_state.release_transferor
+    transfer_state.has_transferor_left = (
+        transfer_state.sends_bye_to_transferor
     )  # the transferor is about to get a BYE
     transfer_state.target_call_key = derive_new_dialog_key(
-        dialog.key, _tag_from_refer(request.worker, b"tag", refer)
+        dialog.key, _local_tag_from_refer(request.worker, b"tag", refer)
     )
-    transfer_state.target, transfer_state.replaces = refer_target
+    transfer_state.target, transfer_state.replaces_header = refer_target
     if call_end is not None:
         transfer_state.step, transfer_state.is_attended, transfer_state.target_call_key = (
-            STEP_AWAITING_OFFER,
+            STEP_AWAITING_TARGET_OFFER,
             1,
-            call_end.key,
+            call_end.dialog_key,
         )
-        transfer_state.target_call_tag, transfer_state.target_is_caller = (
-            call_end.tag,
+        transfer_state.target_call_callee_tag, transfer_state.target_is_caller = (
+            call_end.callee_tag,
             int(not call_end.is_caller),
         )
 
@@ -411,8 +418,8 @@ def prepare_target_call(
     bridge_manager: BridgeManager, dialog: Dialog, transfer_state: TransferState, user: User | None
 ) -> AcceptedTransfer | None:
     """Build the INVITE to the transfer target; it is identical when rebuilt after a crash."""
-    moved = transferee_party(dialog, transfer_state)
-    other = bridge_manager.load_dialog(moved.key)
+    moved = transferee_call_end(dialog, transfer_state)
+    other = bridge_manager.load_dialog(moved.dialog_key)
     record = None if other is None else other.record()
     side = None if record is None else find_party_leg(record, moved)
     if other is None or record is None or side is None:
@@ -430,7 +437,7 @@ def prepare_target_call(
     ):
         transfer_state.sdp_offered_to_target = reusable_sdp_offer(other, moved)
         transfer.set_stored_state_fields(sdp_offered_to_target=transfer_state.sdp_offered_to_target)
-    refer_target = ReferTarget(transfer_state.target, transfer_state.replaces)
+    refer_target = ReferTarget(transfer_state.target, transfer_state.replaces_header)
     key, offer = transfer_state.target_call_key, transfer_state.sdp_offered_to_target
     headers = _diverter_headers(bridge_manager.worker, transfer_state, user, record, moved)
     invite = _build_transfer_invite(
@@ -449,20 +456,20 @@ def _diverter_headers(
     transfer_state: TransferState,
     user: User | None,
     record: DialogRecord,
-    transferee: CallEnd,
+    transferee: CallEndpoint,
 ) -> bytes:
     """Return the Referred-By and Diversion lines for the INVITE to a transfer target.
 
     They name the transferor. For a transfer started by a control command, Diversion names the
     billed user, unless that user is a party of the call.
     """
-    refer = parse(transfer_state.refer)
+    refer = parse(transfer_state.refer_request)
     if refer.has(REFER_TO):
         return transferor_headers(refer, user, worker.registrar.rules.domains)
     if user is None:
         return b""
     caller = record.from_uri if transferee.is_caller else record.to_uri
-    leg = record.find_callee(transferee.tag) or Leg()
+    leg = record.find_callee(transferee.callee_tag) or Leg()
     own = find_dialog_party(worker, record, leg, transferee.is_caller).aor
     is_party = user.aor in (
         own,
@@ -475,7 +482,7 @@ def _diverter_headers(
 def _build_transfer_invite(
     worker: WorkerContext,
     transfer_state: TransferState,
-    transferee: CallEnd,
+    transferee: CallEndpoint,
     dialog: Dialog,
     key: bytes,
     refer_target: ReferTarget,
@@ -483,17 +490,17 @@ def _build_transfer_invite(
     headers: bytes = b"",
 ) -> Message:
     """Build an INVITE on behalf of the transferee in `dialog`; `key` is the new dialog's key."""
-    refer, record = parse(transfer_state.refer), dialog.record()
-    identity = stored_identity(dialog, transferee)
+    refer, record = parse(transfer_state.refer_request), dialog.record()
+    identity = stored_identity_headers(dialog, transferee)
     # Otherwise a transferor could learn a restricted number at a server of its own choice.
     if requests_privacy(identity) and not worker.identity.is_ours(parse_uri(refer_target.uri)):
         identity = strip_identity_headers(identity)
     if key != transfer_state.target_call_key:  # music on hold
         identity = b""
-    local_hostport = worker.identity.contact_address(transfer_state.listener, b"").partition(b";")[
-        0
-    ]
-    branch = _branch_from_refer(
+    local_hostport = worker.identity.contact_address(
+        transfer_state.refer_listener_id, b""
+    ).partition(b";")[0]
+    branch = _via_branch_from_refer(
         worker, refer, b"transfer " if key == transfer_state.target_call_key else b"music "
     )
     via = b"Via: SIP/2.0/UDP %b;branch=%b\r\n" % (local_hostport, branch)
@@ -505,14 +512,14 @@ def _build_transfer_invite(
 
 
 def _inherited_topology_hiding(
-    record: DialogRecord, call_end: CallEnd
+    record: DialogRecord, call_end: CallEndpoint
 ) -> TopologyHidingState | None:
     """Return the topology hiding settings that a party's new call inherits, or None."""
-    hiding_state = hiding_state_of_leg(record, record.find_callee(call_end.tag) or Leg())
+    hiding_state = hiding_state_of_leg(record, record.find_callee(call_end.callee_tag) or Leg())
     if hiding_state is None:
         return None
     return TopologyHidingState(
-        bytes(flag for flag in hiding_state.flags if flag in FLAG_KEEP_USER + FLAG_B2BUA),
+        bytes(flag for flag in hiding_state.flags if flag in FLAG_KEEP_CONTACT_USER + FLAG_B2BUA),
         hiding_state.call_id_prefix,
     )
 
@@ -524,19 +531,19 @@ async def _relay_to_request_uri(call: ProxyRequest) -> None:
     call.relay(call.lookup() if call.is_for_us else None)
 
 
-def _branch_from_refer(worker: WorkerContext, refer: Message, purpose: bytes) -> bytes:
+def _via_branch_from_refer(worker: WorkerContext, refer: Message, purpose: bytes) -> bytes:
     """Return the Via branch for an INVITE that results from a REFER."""
     return worker.signer.via_branch_for_own_request(
         purpose + refer.branch + refer.call_id + refer.from_tag
     )
 
 
-def _tag_from_refer(worker: WorkerContext, purpose: bytes, refer: Message) -> bytes:
+def _local_tag_from_refer(worker: WorkerContext, purpose: bytes, refer: Message) -> bytes:
     """Return a From or To tag for this server that is derived from a REFER, so that it is the same
     for a retransmission.
     """
     seed = b"%b %b %b %d" % (purpose, refer.call_id, refer.from_tag, refer.cseq)
-    return worker.signer.via_branch_for_own_request(seed)[len(BRANCH_COOKIE) :]
+    return worker.signer.via_branch_for_own_request(seed)[len(VIA_BRANCH_MAGIC_COOKIE) :]
 
 
 def _track_transfer_call(
@@ -548,24 +555,26 @@ def _track_transfer_call(
     """
     calls, relay = call.worker.features.get(CallTracker), call.relay_state
     relay.record_route = True
-    if calls is None or not calls.create_dialog(relay, HAS_BRIDGE_STATE, 0, b""):
+    if calls is None or not calls.create_dialog(relay, FLAG_HAS_BRIDGE_STATE, 0, b""):
         return False
     dialog = relay.dialog
     if dialog is None:
         return False
-    asked_by = transfer_state.command or (
-        user.aor if user else user_at_host(parse(transfer_state.refer).from_uri)
+    asked_by = transfer_state.control_command or (
+        user.aor if user else user_at_host(parse(transfer_state.refer_request).from_uri)
     )
 
     def name(record: DialogRecord) -> bool:
-        record_party_left(record, CallEnd(record.key, dialog.did, b"", True), transfer_call_key=key)
+        record_party_left(
+            record, CallEndpoint(record.key, dialog.did, b"", True), transfer_call_key=key
+        )
         record.transferred_by = asked_by
         record.forwarded_by = b"" if user is None else user.aor
         return True
 
     is_stored = dialog.edit_record(name)
     if calls.takeover is not None:  # the transfer may be resuming after a crash or failover
-        calls.takeover.attach_replay(call, dialog)
+        calls.takeover.attach_policy_replay(call, dialog)
     return is_stored
 
 
@@ -574,7 +583,7 @@ def _dialog_transfer_state(dialog: Dialog | None) -> TransferState | None:
     return None if dialog is None else read_transfer_state(dialog.encoded_record)
 
 
-class PolicyHandover(Pending):
+class ReferToInviteHandover(Pending):
     """The awaitable with which a policy continues from a REFER to routing the resulting INVITE.
 
     The policy coroutine is suspended for the REFER and resumed with the INVITE as its request.
@@ -596,13 +605,13 @@ class PolicyHandover(Pending):
         self.refer = self.invite = self.waiter = None
         if refer is None or call is None or refer.coroutine is None:
             return
-        coroutine, refer.coroutine, refer.awaited = refer.coroutine, None, None
+        coroutine, refer.coroutine, refer.awaited_operation = refer.coroutine, None, None
         self.is_done = True
         refer.on_policy_returned()
-        call.run(ResumedPolicy(coroutine, refer.policy))
+        call.run(TransferInvitePolicy(coroutine, refer.policy))
 
 
-class ResumedPolicy:
+class TransferInvitePolicy:
     """The policy function that routes the INVITE of a transfer.
 
     Its first invocation continues the suspended coroutine that handled the REFER. Later invocations

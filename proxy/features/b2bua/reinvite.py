@@ -6,7 +6,7 @@ from collections.abc import Callable
 from functools import partial
 from typing import TYPE_CHECKING, Final
 
-from proxy.dialog.bridge import CallEnd
+from proxy.dialog.bridge import CallEndpoint
 from proxy.dialog.cseq_shift import allocate_cseq
 from proxy.dialog.decoded import DialogRecord
 from proxy.dialog.local_requests import RequestContent
@@ -14,11 +14,11 @@ from proxy.dialog.nat import is_private_address, real_address_for_contact
 from proxy.dialog.route_set import remote_target
 from proxy.errors import BadMessage
 from proxy.features.b2bua.bridged_media import parse_stored_address, rewrite_sdp_for_leg
-from proxy.features.b2bua.connected_line import shows_connected_line
+from proxy.features.b2bua.connected_line import gets_connected_line_updates
 from proxy.features.b2bua.messages import GLARE_BACKOFF_S, AckRequest, request_for_media_relay
 from proxy.features.b2bua.refer import find_party_leg
 from proxy.features.topology_hiding.session_timers import (
-    on_own_refresh_2xx,
+    on_generated_refresh_2xx,
     reinvite_timer_headers,
     store_sent_sdp,
 )
@@ -43,28 +43,28 @@ class Reinvite(TimerOwner):
     """A re-INVITE that the server sends to one party during a transfer.
 
     Without SDP it asks the party for an offer, and its ACK is delayed until the answer is known.
-    `cseq_field_name` is the name of the `TransferState` field that stores its CSeq. The callback
-    `on_sdp` gets the response's SDP in two forms: as received, and as the other party must see it.
-    Both are empty on failure.
+    `cseq_attribute_name` is the name of the `TransferState` field that stores its CSeq. The
+    callback `on_sdp` gets the response's SDP in two forms: as received, and as the other party must
+    see it. Both are empty on failure.
     """
 
     def __init__(
         self,
         transfer: Transfer,
-        call_end: CallEnd,
-        cseq_field_name: str,
+        recipient: CallEndpoint,
+        cseq_attribute_name: str,
         offer: bytes,
         on_sdp: SdpCallback,
     ) -> None:
         self.transfer = transfer
-        self.call_end = call_end
-        self.cseq_field_name = cseq_field_name
+        self.recipient = recipient
+        self.cseq_attribute_name = cseq_attribute_name
         self.offer = offer
         self.on_sdp = on_sdp
         self.cseq = 0
         self.glare_retries = 0
         self.sent_sdp = b""  # the offer after the media relay has rewritten it
-        self.connected_line = b""  # header line that names the party's new peer
+        self.connected_line_header = b""  # header line that names the party's new peer
         self.final_response: Message | None = None
         self.ack_request: AckRequest | None = None
 
@@ -77,7 +77,7 @@ class Reinvite(TimerOwner):
         return b"" if reply is None or reply.status >= 300 else extract_sdp(reply)
 
     @property
-    def is_offer_withheld(self) -> bool:
+    def response_lacks_offer(self) -> bool:
         """True if this re-INVITE asked for an SDP offer, and the party responded without one but is
         still in the call.
         """
@@ -92,9 +92,9 @@ class Reinvite(TimerOwner):
         self.cseq = (
             0
             if transfer_state is None
-            else getattr(transfer_state, self.cseq_field_name) or self.allocate_cseq()
+            else getattr(transfer_state, self.cseq_attribute_name) or self.allocate_cseq()
         )
-        found = self.transfer.bridge_manager.find_party(self.call_end)
+        found = self.transfer.bridge_manager.find_party(self.recipient)
         if found is None or not self.cseq:
             self.on_sdp(b"", b"")
             return
@@ -103,23 +103,25 @@ class Reinvite(TimerOwner):
         def send(message: Message) -> None:
             self.sent_sdp = extract_sdp(message)
             headers, worker = (
-                reinvite_timer_headers(record, self.call_end.is_caller),
+                reinvite_timer_headers(record, self.recipient.is_caller),
                 self.transfer.worker,
             )
-            if self.connected_line and shows_connected_line(
-                worker, record, leg, self.call_end.is_caller
+            if self.connected_line_header and gets_connected_line_updates(
+                worker, record, leg, self.recipient.is_caller
             ):
-                headers += self.connected_line
+                headers += self.connected_line_header
             content = RequestContent(headers, self.sent_sdp)
-            party = CallEnd(record.key, b"", leg.tag, self.call_end.is_caller)
-            self.transfer.reinvite_branch_seeds[party] = via_branch_seed(party, "INVITE", self.cseq)
+            party = CallEndpoint(record.key, b"", leg.tag, self.recipient.is_caller)
+            self.transfer.reinvite_via_branch_seeds[party] = via_branch_seed(
+                party, "INVITE", self.cseq
+            )
             arguments = ("INVITE", self.cseq, self.on_final_status, content)
-            self.transfer.sender.send_in_dialog_request(
-                record, leg, self.call_end.is_caller, *arguments, None, self.on_response
+            self.transfer.in_dialog_sender.send_in_dialog_request(
+                record, leg, self.recipient.is_caller, *arguments, None, self.on_response
             )
 
         relay_request = request_for_media_relay(
-            record, leg, self.call_end.is_caller, "INVITE", self.cseq, self.offer
+            record, leg, self.recipient.is_caller, "INVITE", self.cseq, self.offer
         )
         rewrite_sdp_for_leg(self.transfer.worker, dialog, relay_request, send)
 
@@ -130,16 +132,16 @@ class Reinvite(TimerOwner):
         taken = [0]
 
         def take(record: DialogRecord) -> bool:
-            leg = record.find_callee(self.call_end.tag)
-            taken[0] = 0 if leg is None else allocate_cseq(leg, self.call_end.is_caller)
+            leg = record.find_callee(self.recipient.callee_tag)
+            taken[0] = 0 if leg is None else allocate_cseq(leg, self.recipient.is_caller)
             return taken[0] > 0
 
-        dialog = self.transfer.bridge_manager.load_dialog(self.call_end.key)
+        dialog = self.transfer.bridge_manager.load_dialog(self.recipient.dialog_key)
         if dialog is None or not dialog.is_live or not dialog.edit_record(take):
             return 0
         return (
             taken[0]
-            if self.transfer.set_stored_state_fields(**{self.cseq_field_name: taken[0]})
+            if self.transfer.set_stored_state_fields(**{self.cseq_attribute_name: taken[0]})
             else 0
         )
 
@@ -152,14 +154,14 @@ class Reinvite(TimerOwner):
         # it was resent with credentials
         if is_new and response.status < 300 and response.cseq > self.cseq:
             self.cseq = response.cseq
-            self.transfer.set_stored_state_fields(**{self.cseq_field_name: self.cseq})
+            self.transfer.set_stored_state_fields(**{self.cseq_attribute_name: self.cseq})
         waits = not self.offer and self.received_sdp != b""
         bridge_manager = self.transfer.bridge_manager
         has_moved = is_new and record_reinvite_2xx(
-            bridge_manager, self.call_end, response, self.sent_sdp
+            bridge_manager, self.recipient, response, self.sent_sdp
         )
         if has_moved and not waits:  # the prepared ACK has the old Contact
-            self.ack_request = bridge_manager.build_ack(self.call_end, response.cseq, b"")
+            self.ack_request = bridge_manager.build_ack(self.recipient, response.cseq, b"")
         if self.ack_request is not None:
             self.ack_request.send()
         return waits or self.ack_request is not None
@@ -167,13 +169,13 @@ class Reinvite(TimerOwner):
     def send_ack(self, sdp_answer: bytes) -> None:
         """Send the delayed ACK with the SDP answer."""
         self.ack_request = self.transfer.bridge_manager.send_ack(
-            self.call_end, self.cseq, sdp_answer
+            self.recipient, self.cseq, sdp_answer
         )
 
     def on_final_status(self, status: int) -> None:
         """Handle the final status: retry after glare, else pass the SDP to `on_sdp`."""
         worker, raw_sdp = self.transfer.worker, self.received_sdp
-        dialog = self.transfer.bridge_manager.load_dialog(self.call_end.key)
+        dialog = self.transfer.bridge_manager.load_dialog(self.recipient.dialog_key)
         if status in GLARE_STATUSES and self.glare_retries < MAX_GLARE_RETRIES:
             self.glare_retries += 1
             worker.transaction_layer.timers.start(worker.now, GLARE_BACKOFF_S, self, 0)
@@ -198,10 +200,10 @@ class Reinvite(TimerOwner):
 class SessionRefreshResponseHandler:
     """Response handler for a re-INVITE or UPDATE sent as a ping or session refresh."""
 
-    def __init__(self, bridge_manager: BridgedCalls, call_end: CallEnd) -> None:
+    def __init__(self, bridge_manager: BridgedCalls, recipient: CallEndpoint) -> None:
         self.bridge_manager = bridge_manager
-        self.call_end = call_end
-        self.is_answered = False
+        self.recipient = recipient
+        self.has_received_2xx = False
         self.ack_request: AckRequest | None = None
 
     def on_response(self, response: Message) -> bool:
@@ -210,36 +212,36 @@ class SessionRefreshResponseHandler:
         Return True if this method has sent the ACK itself, which it does if the response changed
         the party's Contact.
         """
-        has_moved = not self.is_answered and record_reinvite_2xx(
-            self.bridge_manager, self.call_end, response
+        has_moved = not self.has_received_2xx and record_reinvite_2xx(
+            self.bridge_manager, self.recipient, response
         )
-        self.is_answered |= response.status < 300
+        self.has_received_2xx |= response.status < 300
         if has_moved and response.cseq_method == "INVITE":
-            self.ack_request = self.bridge_manager.build_ack(self.call_end, response.cseq, b"")
+            self.ack_request = self.bridge_manager.build_ack(self.recipient, response.cseq, b"")
         if self.ack_request is not None:
             self.ack_request.send()
         return self.ack_request is not None
 
 
 def record_reinvite_2xx(
-    bridge_manager: BridgedCalls, call_end: CallEnd, response: Message, offer: bytes = b""
+    bridge_manager: BridgedCalls, call_end: CallEndpoint, response: Message, offer: bytes = b""
 ) -> bool:
     """Update the dialog record from the 2xx to a re-INVITE that this server has sent.
 
     That is the session timer, the party's Contact and the accepted SDP offer. Return True if the
     Contact changed.
     """
-    dialog = bridge_manager.load_dialog(call_end.key) if response.status < 300 else None
+    dialog = bridge_manager.load_dialog(call_end.dialog_key) if response.status < 300 else None
     if dialog is None or not dialog.is_live:
         return False
-    on_own_refresh_2xx(bridge_manager.worker, dialog, call_end.is_caller, response)
+    on_generated_refresh_2xx(bridge_manager.worker, dialog, call_end.is_caller, response)
     store_sent_sdp(dialog, call_end, offer)
     return dialog.edit_record(
         partial(update_remote_target, call_end=call_end, contact=remote_target(response))
     )
 
 
-def update_remote_target(record: DialogRecord, call_end: CallEnd, contact: bytes) -> bool:
+def update_remote_target(record: DialogRecord, call_end: CallEndpoint, contact: bytes) -> bool:
     """Store a party's new Contact from a 2xx in the dialog record (RFC 3261 §12.2.1.2).
 
     Return True if the stored Contact changed, and False if the old one is kept.

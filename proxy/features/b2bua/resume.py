@@ -9,9 +9,14 @@ from __future__ import annotations
 from typing import TYPE_CHECKING
 
 from proxy.core.context import WorkerContext
-from proxy.core.proxy_request import make_billed_request
+from proxy.core.proxy_request import make_request_billed_to_user
 from proxy.core.user import User
-from proxy.dialog.bridge import STEP_STARTING, CallEnd, TransferState, read_parking_state
+from proxy.dialog.bridge import (
+    STEP_TRANSFEREE_NOT_YET_CALLED,
+    CallEndpoint,
+    TransferState,
+    read_parking_state,
+)
 from proxy.dialog.decoded import DialogRecord
 from proxy.dialog.dialog import Dialog
 from proxy.dialog.ended_call import caller_account
@@ -21,32 +26,32 @@ from proxy.features.b2bua.bridges import BridgeManager
 from proxy.features.b2bua.click_to_dial import start_click_to_call
 from proxy.features.b2bua.refer import decode_billed_user, find_party_leg
 from proxy.features.b2bua.refer_handler import prepare_target_call
-from proxy.features.b2bua.stored_transfer import transferee_party
+from proxy.features.b2bua.stored_transfer import transferee_call_end
 from proxy.features.dialog_tracking.call_tracker import CallTracker
 from proxy.features.toll_fraud.parties import find_dialog_party, local_aor
-from proxy.features.toll_fraud.payers import user_billed_for_recall, user_for_aor
+from proxy.features.toll_fraud.payers import user_billed_for_parking_recall, user_for_aor
 from proxy.limits.counters import TRANSFERS
 from proxy.sip.address import address_from_sockaddr, parse_address
 
 if TYPE_CHECKING:
     from proxy.core.proxy_core import ProxyCore
 
-CallParty = tuple[DialogRecord, CallEnd]
+RecordAndCallEnd = tuple[DialogRecord, CallEndpoint]
 
 
 def resume_transfer(core: ProxyCore, dialog: Dialog, transfer_state: TransferState) -> None:
     """Start the transfer whose state is stored in a dialog record, or restart it after a crash."""
-    if transfer_state.step == STEP_STARTING:
+    if transfer_state.step == STEP_TRANSFEREE_NOT_YET_CALLED:
         start_click_to_call(core, dialog, transfer_state)
-    elif transfer_state.command:
-        if not transfer_state.attempts:
+    elif transfer_state.control_command:
+        if not transfer_state.local_start_count:
             core.worker.counters.add(TRANSFERS, 1)
         _call_transfer_target(core, dialog, transfer_state)
     else:
         core.receive(
-            transfer_state.refer,
-            address_from_sockaddr(transfer_state.source),
-            transfer_state.listener,
+            transfer_state.refer_request,
+            address_from_sockaddr(transfer_state.refer_source),
+            transfer_state.refer_listener_id,
         )
 
 
@@ -58,20 +63,20 @@ def _call_transfer_target(core: ProxyCore, dialog: Dialog, transfer_state: Trans
     worker = core.worker
     bridge_manager: BridgeManager = worker.features[CallTracker].bridge_manager
     moved, call_end = (
-        transferee_party(dialog, transfer_state),
-        transfer_state.transferor_end(dialog.key),
+        transferee_call_end(dialog, transfer_state),
+        transfer_state.transferor_endpoint(dialog.key),
     )
-    other, record = bridge_manager.load_dialog(moved.key), dialog.record()
+    other, record = bridge_manager.load_dialog(moved.dialog_key), dialog.record()
     side = find_party_leg(record, call_end)
     parties = [(record, call_end)] + ([] if other is None else [(other.record(), moved)])
-    transfer_state.listener = (
+    transfer_state.refer_listener_id = (
         0 if side is None else worker.identity.listener_by_socket.get(side.socket, 0)
     )
-    recalls = _is_recall(dialog, transfer_state)
+    recalls = _is_recall_transfer(dialog, transfer_state)
     user = decode_billed_user(transfer_state.billed_user) or (
-        user_billed_for_recall(worker, record, transfer_state.target)
+        user_billed_for_parking_recall(worker, record, transfer_state.target)
         if recalls
-        else billed_user_for_command(worker, parties)
+        else billed_user_for_transfer_command(worker, parties)
     )
     accepted = prepare_target_call(bridge_manager, dialog, transfer_state, user)
     if accepted is None or side is None:
@@ -83,16 +88,18 @@ def _call_transfer_target(core: ProxyCore, dialog: Dialog, transfer_state: Trans
         record.source if call_end.is_caller or recalls else side.destination
     )
     source = seen or parse_address(b"127.0.0.1", 0)
-    invite = make_billed_request(
-        worker, accepted.invite, source, transfer_state.listener, accepted.user
+    invite = make_request_billed_to_user(
+        worker, accepted.invite, source, transfer_state.refer_listener_id, accepted.user
     )
     if recalls or transfer_state.billed_user:
-        invite.relay_state.referred_uri = transfer_state.target
+        invite.relay_state.redirect_or_refer_uri = transfer_state.target
     accepted.inject_invite(invite)
     invite.run(core.policy)
 
 
-def billed_user_for_command(worker: WorkerContext, parties: list[CallParty]) -> User | None:
+def billed_user_for_transfer_command(
+    worker: WorkerContext, parties: list[RecordAndCallEnd]
+) -> User | None:
     """Return the user to bill for a transfer that a control command has started.
 
     That is the user billed for the existing call, else a local user in that call. If there is
@@ -104,7 +111,7 @@ def billed_user_for_command(worker: WorkerContext, parties: list[CallParty]) -> 
         if name:
             return User(name, domain, domain)
     for record, end in parties:
-        leg = record.find_callee(end.tag)
+        leg = record.find_callee(end.callee_tag)
         if leg is None:
             continue
         aor = find_dialog_party(worker, record, leg, end.is_caller).aor
@@ -115,10 +122,14 @@ def billed_user_for_command(worker: WorkerContext, parties: list[CallParty]) -> 
     return None
 
 
-def _is_recall(dialog: Dialog, transfer_state: TransferState) -> bool:
+def _is_recall_transfer(dialog: Dialog, transfer_state: TransferState) -> bool:
     """Return True if a transfer returns a parked call to the user who parked it.
 
     That is not so if the policy named another recall target with `back_to`.
     """
     parked = read_parking_state(dialog.encoded_record)
-    return parked is not None and not parked.recall_uri and transfer_state.command == parked.slot
+    return (
+        parked is not None
+        and not parked.recall_uri
+        and transfer_state.control_command == parked.slot
+    )

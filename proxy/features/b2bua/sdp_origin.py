@@ -15,7 +15,7 @@ import re
 from hashlib import blake2b
 from typing import Final, NamedTuple
 
-from proxy.dialog.bridge import CallEnd, has_bridge_state, read_extension_field
+from proxy.dialog.bridge import CallEndpoint, has_bridge_state, read_extension_field
 from proxy.dialog.dialog import Dialog
 from proxy.dialog.layout import LEG_TAG_INDEX
 from proxy.dialog.record import read_leg_string
@@ -31,7 +31,7 @@ from proxy.sip.address import Address
 from proxy.sip.message import Message
 from proxy.sip.sdp import extract_sdp, with_sdp
 
-ORIGINS_RECORD_FIELD: Final = b"origins"
+SDP_ORIGINS_RECORD_FIELD: Final = b"origins"
 MAX_TAG_BYTES: Final = 64  # of the callee's tag in the name of an entry
 # user name and session ID, version, address
 ORIGIN_LINE_PATTERN: Final = re.compile(
@@ -72,42 +72,44 @@ def _decode_origin(stored: bytes) -> SdpOrigin | None:
     return origin and origin._replace(is_rewritten=head[:1] == b"1", sdp_hash=head[1:])
 
 
-def _party_origin_key(party: CallEnd) -> bytes:
-    return (b"caller " if party.is_caller else b"callee ") + party.tag[:MAX_TAG_BYTES]
+def _party_origin_key(party: CallEndpoint) -> bytes:
+    return (b"caller " if party.is_caller else b"callee ") + party.callee_tag[:MAX_TAG_BYTES]
 
 
 def _stored_origins(payload: bytes) -> dict[bytes, bytes]:
-    return dict(decode_pairs(read_extension_field(payload, ORIGINS_RECORD_FIELD)))
+    return dict(decode_pairs(read_extension_field(payload, SDP_ORIGINS_RECORD_FIELD)))
 
 
-def has_origins(dialog: Dialog) -> bool:
+def has_stored_sdp_origins(dialog: Dialog) -> bool:
     """Return True if a dialog's record stores the SDP o= line that was last sent to either
     party.
     """
-    return read_extension_field(dialog.encoded_record, ORIGINS_RECORD_FIELD) != b""
+    return read_extension_field(dialog.encoded_record, SDP_ORIGINS_RECORD_FIELD) != b""
 
 
-def rewrite_sdp_origin(tracker: DialogTracker, party: CallEnd, sdp: bytes) -> bytes:
+def rewrite_sdp_origin(tracker: DialogTracker, party: CallEndpoint, sdp: bytes) -> bytes:
     """Rewrite the o= line of `sdp` so that it continues the SDP session that `party` knows.
 
     Return the rewritten SDP. Its origin is stored in the dialog record for the next time.
     """
     origin = parse_origin(sdp)
-    dialog = None if origin is None else tracker.get_dialog(party.key)
+    dialog = None if origin is None else tracker.get_dialog(party.dialog_key)
     if origin is None or dialog is None:
         return sdp
     name, sent = _party_origin_key(party), [origin]
 
     def update(payload: bytes) -> dict[bytes, bytes]:
         known = _stored_origins(payload)
-        last = _decode_origin(known.get(name, b"")) or _initial_origin(dialog, party)
+        last = _decode_origin(known.get(name, b"")) or _initial_sdp_origin(dialog, party)
         sent[0] = origin
         if last is not None and (last.is_rewritten or has_bridge_state(payload)):
             version = last.version + (last.sdp_hash != origin.sdp_hash)
             sent[0] = last._replace(is_rewritten=True, sdp_hash=origin.sdp_hash, version=version)
         if known.get(name) == sent[0].encode():
             return {}
-        return {ORIGINS_RECORD_FIELD: encode_pairs([*(known | {name: sent[0].encode()}).items()])}
+        return {
+            SDP_ORIGINS_RECORD_FIELD: encode_pairs([*(known | {name: sent[0].encode()}).items()])
+        }
 
     dialog.update_extensions(update)
     if sent[0].line() == origin.line():
@@ -115,19 +117,19 @@ def rewrite_sdp_origin(tracker: DialogTracker, party: CallEnd, sdp: bytes) -> by
     return ORIGIN_LINE_PATTERN.sub(lambda _: sent[0].line(), sdp, count=1)
 
 
-def _initial_origin(dialog: Dialog, party: CallEnd) -> SdpOrigin | None:
+def _initial_sdp_origin(dialog: Dialog, party: CallEndpoint) -> SdpOrigin | None:
     """Return the SDP o= line that a party received during call setup.
 
     The result is None if that line is unknown or a media relay rewrote it.
     """
     record = dialog.record()
-    leg = record.find_callee(party.tag)
+    leg = record.find_callee(party.callee_tag)
     if leg is None or (is_media_anchored(dialog) and load_media_session(dialog).relay_name):
         return None
     return parse_origin(leg.sdp if party.is_caller else record.caller.sdp)
 
 
-def store_relay_origins(dialog: Dialog) -> None:
+def store_media_relay_sdp_origins(dialog: Dialog) -> None:
     """Save in the dialog record the SDP o= lines that the media relay last sent to each party.
 
     This must happen before a new SDP replaces them in the media session.
@@ -142,7 +144,7 @@ def store_relay_origins(dialog: Dialog) -> None:
                 parse_origin(sdp_by_tag[peer_tag].rewritten) if peer_tag in sdp_by_tag else None
             )
             if origin is not None and leg.is_confirmed:
-                sent[_party_origin_key(CallEnd(record.key, b"", leg.tag, is_caller))] = (
+                sent[_party_origin_key(CallEndpoint(record.key, b"", leg.tag, is_caller))] = (
                     origin.encode()
                 )
 
@@ -151,29 +153,29 @@ def store_relay_origins(dialog: Dialog) -> None:
         return (
             {}
             if sent.keys() <= known.keys()
-            else {ORIGINS_RECORD_FIELD: encode_pairs([*(sent | known).items()])}
+            else {SDP_ORIGINS_RECORD_FIELD: encode_pairs([*(sent | known).items()])}
         )
 
     dialog.update_extensions(update)
 
 
-class OriginRewriter:
+class SdpOriginRewriter:
     """The SDP rewriter that keeps the o= line consistent for each party in in-dialog messages.
 
-    It is used in place of `MediaAnchor`. `media` is the call's media relay handler, if any, which
-    gets the SDP first. The dialogs are those of the request's sender and receiver, as for
-    `BridgedMedia`.
+    It is used in place of `MediaAnchor`. `media_anchor` is the call's media relay handler, if any,
+    which gets the SDP first. The dialogs are those of the request's sender and receiver, as for
+    `BridgedSdpRewriter`.
     """
 
     def __init__(
         self,
         tracker: DialogTracker,
-        media: MediaAnchor | None,
+        media_anchor: MediaAnchor | None,
         sender_dialog: Dialog,
         receiver_dialog: Dialog,
     ) -> None:
         self.tracker = tracker
-        self.media = media
+        self.media_anchor = media_anchor
         self.sender = _dialog_call_end(sender_dialog, sender_dialog.from_caller)
         self.receiver = _dialog_call_end(receiver_dialog, not receiver_dialog.from_caller)
 
@@ -188,7 +190,7 @@ class OriginRewriter:
         """Pass a message's SDP through the call's media relay, if any, adapt its o= line to the
         recipient, and call `callback` with the result.
         """
-        media = self.media
+        media = self.media_anchor
         if not extract_sdp(message):
             return media is not None and media.rewrite_sdp(
                 dialog, message, callback, receiver, branch
@@ -196,10 +198,10 @@ class OriginRewriter:
         party = self.receiver if message.is_request else self.sender
 
         def finish(seen: Message | None) -> None:
-            callback(None if seen is None else with_next_version(self.tracker, party, seen))
+            callback(None if seen is None else with_next_sdp_version(self.tracker, party, seen))
 
-        if media is not None and (current := self.tracker.get_dialog(party.key)) is not None:
-            store_relay_origins(current)
+        if media is not None and (current := self.tracker.get_dialog(party.dialog_key)) is not None:
+            store_media_relay_sdp_origins(current)
         if media is None or not media.rewrite_sdp(dialog, message, finish, receiver, branch):
             finish(message)
         return True
@@ -208,11 +210,11 @@ class OriginRewriter:
         """Undo a rejected SDP offer at the media relay; the o= version number is not rolled
         back.
         """
-        if self.media is not None:
-            self.media.roll_back_offer(dialog, request)
+        if self.media_anchor is not None:
+            self.media_anchor.roll_back_offer(dialog, request)
 
 
-def with_next_version(tracker: DialogTracker, party: CallEnd, message: Message) -> Message:
+def with_next_sdp_version(tracker: DialogTracker, party: CallEndpoint, message: Message) -> Message:
     """Return a message whose SDP o= line continues the SDP session that `party` has seen so far,
     with an updated version number.
     """
@@ -221,6 +223,6 @@ def with_next_version(tracker: DialogTracker, party: CallEnd, message: Message) 
     return message if continued == sdp else with_sdp(message, continued)
 
 
-def _dialog_call_end(dialog: Dialog, is_caller: bool) -> CallEnd:
+def _dialog_call_end(dialog: Dialog, is_caller: bool) -> CallEndpoint:
     tag = read_leg_string(dialog.encoded_record, dialog.callee_leg_offset, LEG_TAG_INDEX)
-    return CallEnd(dialog.key, dialog.did, tag, is_caller)
+    return CallEndpoint(dialog.key, dialog.did, tag, is_caller)

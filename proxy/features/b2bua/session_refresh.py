@@ -9,7 +9,7 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
-from proxy.dialog.bridge import STEP_CALLING_TARGET, CallEnd, TransferState
+from proxy.dialog.bridge import STEP_CALLING_TARGET, CallEndpoint, TransferState
 from proxy.dialog.decoded import DialogRecord
 from proxy.dialog.local_requests import RequestContent
 from proxy.dialog.session_timers import active_session_timers, record_session_refresh
@@ -31,11 +31,11 @@ def due_refresh_sdp(record: DialogRecord, transfer_state: TransferState, now: in
     timer = active_session_timers(record).get(not transfer_state.transferor_is_caller)
     if timer is None or timer.refresh_method != b"INVITE" or timer.deadline > now:
         return b""
-    if transfer_state.step != STEP_CALLING_TARGET or transfer_state.bye_pending:
+    if transfer_state.step != STEP_CALLING_TARGET or transfer_state.is_bye_pending:
         return b""
     if transfer_state.moh_reinvite_cseq or transfer_state.interim_ack_cseq:
         return transfer_state.interim_answer_sdp or transfer_state.moh_offer_sdp
-    other = find_party_leg(record, transfer_state.transferor_end(record.key))
+    other = find_party_leg(record, transfer_state.transferor_endpoint(record.key))
     return b"" if other is None else other.sdp
 
 
@@ -45,7 +45,7 @@ class SessionRefreshReinvite(Reinvite):
     def __init__(
         self,
         transfer: Transfer,
-        moved: CallEnd,
+        moved: CallEndpoint,
         transfer_state: TransferState,
         sdp: bytes,
         on_sdp: SdpCallback,
@@ -64,15 +64,15 @@ class SessionRefreshReinvite(Reinvite):
             return
         self.cseq = self.cseq or self.allocate_cseq()
         found, to_caller = (
-            self.transfer.bridge_manager.find_party(self.call_end),
-            self.call_end.is_caller,
+            self.transfer.bridge_manager.find_party(self.recipient),
+            self.recipient.is_caller,
         )
         if found is None or not self.cseq:
             self.on_sdp(b"", b"")
             return
         arguments = "INVITE", self.cseq, self.on_final_status
         content = RequestContent(reinvite_timer_headers(found.record, to_caller), self.offer)
-        self.transfer.sender.send_in_dialog_request(
+        self.transfer.in_dialog_sender.send_in_dialog_request(
             found.record, found.leg, to_caller, *arguments, content, None, self.on_response
         )
 
@@ -87,12 +87,14 @@ class SessionRefreshReinvite(Reinvite):
                 0,
                 GLARE_RETRY_S if status in GLARE_STATUSES else 0,
             )
-            record_session_refresh(record, self.call_end.is_caller, transfer.worker.wall, soon)
+            record_session_refresh(record, self.recipient.is_caller, transfer.worker.wall, soon)
             return True
 
         transfer.update_stored_state(note)
         if status in DIALOG_GONE_STATUSES:
-            transfer.bridge_manager.end_call(self.call_end.key, EndReason.REINVITE_PING_TIMEOUT)
+            transfer.bridge_manager.end_call(
+                self.recipient.dialog_key, EndReason.REINVITE_PING_TIMEOUT
+            )
         if self.uses_media_relay and status not in GLARE_STATUSES:
             super().on_final_status(status)
         else:

@@ -14,61 +14,67 @@ from enum import Enum
 from typing import Final
 
 from proxy.dialog.bridge import (
-    STEP_AWAITING_OFFER,
-    STEP_BRIDGED,
-    STEP_BRIDGING,
+    STEP_AWAITING_TARGET_OFFER,
+    STEP_BRIDGING_CALLS,
     STEP_CALLING_TARGET,
-    STEP_FAILED,
-    STEP_MOVING_TRANSFEREE,
-    STEP_OFFERING,
-    STEP_STARTING,
-    STEP_UPDATING_TARGET,
+    STEP_CALLS_BRIDGED,
+    STEP_REINVITING_TARGET,
+    STEP_REINVITING_TRANSFEREE,
+    STEP_REQUESTING_SDP_OFFER,
+    STEP_TRANSFER_FAILED,
+    STEP_TRANSFEREE_NOT_YET_CALLED,
 )
 
 
 class TransferEvent(Enum):
     """An event in the state machine of a call transfer."""
 
-    TARGET_SDP = 1  # the target's offer or answer has arrived
-    GLARE = 2  # a re-INVITE got 491, and is sent again after a pause (RFC 3261 §14.1)
+    TARGET_SDP_RECEIVED = 1  # the target's offer or answer has arrived
+    REINVITE_GLARE = 2  # a re-INVITE got 491, and is sent again after a pause (RFC 3261 §14.1)
     TRANSFEREE_CHANGED_SDP = 3  # its answer differs from the SDP that the target was offered
     TARGET_OFFER_NEEDED = 4  # the same in an attended transfer: the target must offer again
     TARGET_CHANGED_SDP = 5  # the target answered that update with another media address
     SDP_AGREED = 6  # both parties have each other's current SDP
     LEGS_BRIDGED = 7  # both dialog records name each other
-    FAILURE = 8  # the target or the transferee rejected a request, hung up or timed out
-    RECALL = 9  # the transferor has hung up, and becomes the target of a new transfer
+    TRANSFER_FAILED = 8  # the target or the transferee rejected a request, hung up or timed out
+    RECALL_TRANSFEROR = 9  # the transferor has hung up, and becomes the target of a new transfer
 
 
 _Event = TransferEvent
-TRANSITIONS: Final[dict[bytes, dict[TransferEvent, bytes]]] = {
-    STEP_STARTING: {_Event.FAILURE: STEP_FAILED},
-    STEP_OFFERING: {_Event.FAILURE: STEP_FAILED},
-    STEP_CALLING_TARGET: {_Event.TARGET_SDP: STEP_MOVING_TRANSFEREE, _Event.FAILURE: STEP_FAILED},
-    STEP_AWAITING_OFFER: {_Event.TARGET_SDP: STEP_MOVING_TRANSFEREE, _Event.FAILURE: STEP_FAILED},
-    STEP_MOVING_TRANSFEREE: {
-        _Event.TARGET_SDP: STEP_MOVING_TRANSFEREE,  # a new worker resumes the step
-        _Event.GLARE: STEP_MOVING_TRANSFEREE,
-        _Event.TRANSFEREE_CHANGED_SDP: STEP_UPDATING_TARGET,
-        _Event.TARGET_OFFER_NEEDED: STEP_AWAITING_OFFER,
-        _Event.SDP_AGREED: STEP_BRIDGING,
-        _Event.FAILURE: STEP_FAILED,
+TRANSFER_TRANSITIONS: Final[dict[bytes, dict[TransferEvent, bytes]]] = {
+    STEP_TRANSFEREE_NOT_YET_CALLED: {_Event.TRANSFER_FAILED: STEP_TRANSFER_FAILED},
+    STEP_REQUESTING_SDP_OFFER: {_Event.TRANSFER_FAILED: STEP_TRANSFER_FAILED},
+    STEP_CALLING_TARGET: {
+        _Event.TARGET_SDP_RECEIVED: STEP_REINVITING_TRANSFEREE,
+        _Event.TRANSFER_FAILED: STEP_TRANSFER_FAILED,
     },
-    STEP_UPDATING_TARGET: {
-        _Event.GLARE: STEP_MOVING_TRANSFEREE,
-        _Event.TARGET_CHANGED_SDP: STEP_MOVING_TRANSFEREE,
-        _Event.SDP_AGREED: STEP_BRIDGING,
-        _Event.FAILURE: STEP_FAILED,
+    STEP_AWAITING_TARGET_OFFER: {
+        _Event.TARGET_SDP_RECEIVED: STEP_REINVITING_TRANSFEREE,
+        _Event.TRANSFER_FAILED: STEP_TRANSFER_FAILED,
     },
-    STEP_BRIDGING: {
-        _Event.SDP_AGREED: STEP_BRIDGING,
-        _Event.LEGS_BRIDGED: STEP_BRIDGED,
-        _Event.FAILURE: STEP_FAILED,
+    STEP_REINVITING_TRANSFEREE: {
+        _Event.TARGET_SDP_RECEIVED: STEP_REINVITING_TRANSFEREE,  # a new worker resumes the step
+        _Event.REINVITE_GLARE: STEP_REINVITING_TRANSFEREE,
+        _Event.TRANSFEREE_CHANGED_SDP: STEP_REINVITING_TARGET,
+        _Event.TARGET_OFFER_NEEDED: STEP_AWAITING_TARGET_OFFER,
+        _Event.SDP_AGREED: STEP_BRIDGING_CALLS,
+        _Event.TRANSFER_FAILED: STEP_TRANSFER_FAILED,
     },
-    STEP_BRIDGED: {},
-    STEP_FAILED: {
-        _Event.FAILURE: STEP_FAILED,  # the later reason is reported
-        _Event.RECALL: STEP_CALLING_TARGET,
+    STEP_REINVITING_TARGET: {
+        _Event.REINVITE_GLARE: STEP_REINVITING_TRANSFEREE,
+        _Event.TARGET_CHANGED_SDP: STEP_REINVITING_TRANSFEREE,
+        _Event.SDP_AGREED: STEP_BRIDGING_CALLS,
+        _Event.TRANSFER_FAILED: STEP_TRANSFER_FAILED,
+    },
+    STEP_BRIDGING_CALLS: {
+        _Event.SDP_AGREED: STEP_BRIDGING_CALLS,
+        _Event.LEGS_BRIDGED: STEP_CALLS_BRIDGED,
+        _Event.TRANSFER_FAILED: STEP_TRANSFER_FAILED,
+    },
+    STEP_CALLS_BRIDGED: {},
+    STEP_TRANSFER_FAILED: {
+        _Event.TRANSFER_FAILED: STEP_TRANSFER_FAILED,  # the later reason is reported
+        _Event.RECALL_TRANSFEROR: STEP_CALLING_TARGET,
     },
 }
 
@@ -77,4 +83,4 @@ def next_transfer_step(step: bytes, event: TransferEvent) -> bytes | None:
     """Return the state of a call transfer that follows `event` in the state `step`; None if the
     event is ignored there.
     """
-    return TRANSITIONS.get(step, {}).get(event)
+    return TRANSFER_TRANSITIONS.get(step, {}).get(event)

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable
 
 from proxy.dialog.bridge import (
-    CallEnd,
+    CallEndpoint,
     TransferState,
     read_bridge,
     read_transfer_state,
@@ -29,9 +29,10 @@ class StoredTransfer(TimerOwner):
     def __init__(self, bridge_manager: BridgedCalls, key: bytes) -> None:
         self.bridge_manager = bridge_manager
         self.worker = bridge_manager.worker
-        self.sender = bridge_manager.sender
+        self.in_dialog_sender = bridge_manager.in_dialog_sender
         self.key = key
-        self.is_retired = False  # if True, a stored state in the dialog belongs to a later transfer
+        # if True, a stored state in the dialog belongs to a later transfer
+        self.has_stopped_running = False
 
     def load_dialog(self) -> Dialog | None:
         """Return the current state of the dialog in which the transfer was requested."""
@@ -43,7 +44,7 @@ class StoredTransfer(TimerOwner):
         Either is None if it no longer exists.
         """
         dialog = self.load_dialog()
-        return dialog, None if dialog is None or self.is_retired else read_transfer_state(
+        return dialog, None if dialog is None or self.has_stopped_running else read_transfer_state(
             dialog.encoded_record
         )
 
@@ -60,9 +61,9 @@ class StoredTransfer(TimerOwner):
             transfer_state = TransferState.decode(record.transfer_state)
             return change(
                 record, transfer_state
-            ) and self.bridge_manager.store_transfer_and_schedule(record, transfer_state)
+            ) and self.bridge_manager.store_transfer_and_next_check(record, transfer_state)
 
-        return dialog is not None and not self.is_retired and dialog.edit_record(edit)
+        return dialog is not None and not self.has_stopped_running and dialog.edit_record(edit)
 
     def set_stored_state_fields(self, **values: bytes | int) -> bool:
         """Set fields of the `TransferState` that is stored in the dialog record.
@@ -121,8 +122,8 @@ def apply_transfer_event(transfer_state: TransferState, event: TransferEvent) ->
     return step is not None
 
 
-def transferee_party(dialog: Dialog, transfer_state: TransferState) -> CallEnd:
-    """Return the `CallEnd` (dialog key, tag and role) that identifies a transfer's transferee.
+def transferee_call_end(dialog: Dialog, transfer_state: TransferState) -> CallEndpoint:
+    """Return the `CallEndpoint` (dialog key, tag and role) that identifies a transfer's transferee.
 
     The transferee is the transferor's peer. After an earlier transfer it may be in the dialog that
     is bridged to `dialog`.
@@ -130,10 +131,10 @@ def transferee_party(dialog: Dialog, transfer_state: TransferState) -> CallEnd:
     bridge = read_bridge(dialog.encoded_record)
     if (
         bridge is not None
-        and bridge.partner is not None
-        and bridge.is_caller_vacant != transfer_state.transferor_is_caller
+        and bridge.bridged_endpoint is not None
+        and bridge.has_caller_left != transfer_state.transferor_is_caller
     ):
-        return bridge.partner.other_party_end
-    return CallEnd(
+        return bridge.bridged_endpoint.other_party_endpoint
+    return CallEndpoint(
         dialog.key, dialog.did, transfer_state.callee_tag, not transfer_state.transferor_is_caller
     )

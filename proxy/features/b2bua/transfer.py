@@ -20,13 +20,13 @@ from functools import partial
 from typing import TYPE_CHECKING, Final
 
 from proxy.dialog.bridge import (
-    STEP_AWAITING_OFFER,
-    STEP_BRIDGED,
+    STEP_AWAITING_TARGET_OFFER,
     STEP_CALLING_TARGET,
-    STEP_FAILED,
-    STEP_MOVING_TRANSFEREE,
-    STEP_UPDATING_TARGET,
-    CallEnd,
+    STEP_CALLS_BRIDGED,
+    STEP_REINVITING_TARGET,
+    STEP_REINVITING_TRANSFEREE,
+    STEP_TRANSFER_FAILED,
+    CallEndpoint,
     TransferState,
     is_party_present,
     last_sent_cseq,
@@ -35,45 +35,49 @@ from proxy.dialog.bridge import (
     record_party_left,
 )
 from proxy.dialog.decoded import DialogRecord
-from proxy.dialog.layout import BYE_TO_CALLEE_PENDING, BYE_TO_CALLER_PENDING, END_REQUESTED
+from proxy.dialog.layout import (
+    FLAG_BYE_TO_CALLEE_PENDING,
+    FLAG_BYE_TO_CALLER_PENDING,
+    FLAG_END_REQUESTED,
+)
 from proxy.dialog.record import dialog_key
 from proxy.dialog.states import DialogState
 from proxy.features.b2bua.attended_transfer import (
     inactive_sdp,
     request_target_offer,
-    restore_consultation,
+    restore_consultation_call,
 )
 from proxy.features.b2bua.bridged_calls import BridgedCalls
 from proxy.features.b2bua.bridged_media import rewrite_sdp_for_leg
-from proxy.features.b2bua.bridging import bridge_records
+from proxy.features.b2bua.bridging import bridge_dialog_records
 from proxy.features.b2bua.connected_line import connected_line_header
 from proxy.features.b2bua.hold_music import MusicOnHold
 from proxy.features.b2bua.local_leg import free_parking_slot
 from proxy.features.b2bua.messages import GLARE_BACKOFF_S, AckRequest, request_for_media_relay
 from proxy.features.b2bua.offer_answer import (
     TargetReinvite,
-    TransfereeOfferRequest,
+    TransfereeOfferReinvite,
     TransfereeReinvite,
-    has_transferee_accepted_target,
+    has_transferee_accepted_target_sdp,
     is_sdp_compatible,
     on_transferee_offer,
     reusable_sdp_offer,
     update_target_sdp,
 )
-from proxy.features.b2bua.recall import build_recall_state, may_recall
+from proxy.features.b2bua.recall import build_recall_transfer_state, may_recall_transferor
 from proxy.features.b2bua.reinvite import MAX_GLARE_RETRIES, SdpCallback, ignore_sdp
 from proxy.features.b2bua.session_refresh import due_refresh_sdp
 from proxy.features.b2bua.states import TransferEvent
-from proxy.features.b2bua.stored_transfer import apply_transfer_event, transferee_party
+from proxy.features.b2bua.stored_transfer import apply_transfer_event, transferee_call_end
 from proxy.features.b2bua.transferor import (
-    RESPONSE_WAIT_S,
+    TRANSFEROR_RESPONSE_TIMEOUT_S,
     TransferorDialog,
     bye_end_reason,
     mark_leg_ended,
 )
 from proxy.features.dialog_tracking.setup_state import remove_setup_state
 from proxy.features.media.music_on_hold import stop_music
-from proxy.features.uac.dialog_requests import OneShotCallback, mark_bye_done
+from proxy.features.uac.dialog_requests import OneShotCallback, clear_pending_bye
 from proxy.limits.counters import TRANSFERS_FAILED, TRANSFERS_JOINED
 from proxy.sip.message import Message
 from proxy.sip.sdp import extract_sdp
@@ -82,7 +86,7 @@ from proxy.transaction.states import TransactionState
 if TYPE_CHECKING:
     from proxy.core.request import ServerRequest
 
-OFFER_TIMER, GLARE_TIMER, CLEANUP_TIMER, WATCHDOG_TIMER = range(4)  # timer IDs
+SDP_OFFER_TIMER_ID, GLARE_TIMER_ID, CLEANUP_TIMER_ID, WATCHDOG_TIMER_ID = range(4)  # timer IDs
 # time to answer an offer; phones hang up after 32 s (§13.3.1.4)
 UNANSWERED_OFFER_TIMEOUT_S: Final = 5.0
 SIPFRAG_200_OK: Final = b"200 OK"
@@ -103,15 +107,16 @@ class Transfer(TransferorDialog):
         # the last 18x with SDP; some UAs send SDP only there
         self.early_sdp_response: Message | None = None
         self.target_tag = b""  # To tag of the transfer target's 2xx
-        self.late_2xx_acks: dict[CallEnd, AckRequest] = {}  # ACKs for unwanted 2xx responses
-        self.offer_request: TransfereeOfferRequest | None = None  # asks the transferee for an offer
+        self.late_2xx_acks: dict[CallEndpoint, AckRequest] = {}  # ACKs for unwanted 2xx responses
+        # asks the transferee for an offer
+        self.transferee_offer_reinvite: TransfereeOfferReinvite | None = None
         # by party: the seed of the Via branch of the latest re-INVITE
-        self.reinvite_branch_seeds: dict[CallEnd, bytes] = {}
+        self.reinvite_via_branch_seeds: dict[CallEndpoint, bytes] = {}
         self.is_in_glare_backoff = False  # our re-INVITE met glare and will be retried
         self.glare_retries = 0  # number of retries after glare
         self.ack_request: AckRequest | None = None
         self.music_on_hold: MusicOnHold | None = None  # the transferee's hold or music
-        self.is_hold_pending = False  # the transferor's hold re-INVITE is pending
+        self.is_hold_reinvite_pending = False  # the transferor's hold re-INVITE is pending
 
     # -- responses from the transfer target -------------------------------------------------------
 
@@ -135,7 +140,7 @@ class Transfer(TransferorDialog):
         if (
             dialog is None
             or transfer_state is None
-            or transfer_state.step in (STEP_BRIDGED, STEP_FAILED)
+            or transfer_state.step in (STEP_CALLS_BRIDGED, STEP_TRANSFER_FAILED)
         ):
             if response.to_tag == self.target_tag:
                 self._ack_target()  # the ACK was lost
@@ -146,13 +151,13 @@ class Transfer(TransferorDialog):
             partial(self.on_2xx, response)
         ):
             return
-        if transfer_state.target_call_tag not in (b"", response.to_tag):
+        if transfer_state.target_call_callee_tag not in (b"", response.to_tag):
             self.reject_late_2xx(response, self.target_invite)
             return
         if self.target_tag:  # retransmission
             self._ack_target()
             return
-        self.target_tag, transfer_state.target_call_tag = response.to_tag, response.to_tag
+        self.target_tag, transfer_state.target_call_callee_tag = response.to_tag, response.to_tag
         transfer_state.target_sdp = extract_sdp(response)
         if (
             not transfer_state.target_sdp
@@ -165,7 +170,7 @@ class Transfer(TransferorDialog):
         if transfer_state.target_sdp:
             self._offer_target_sdp_to_transferee(transfer_state)
         else:
-            self.abort_after_answer(b"488 Not Acceptable Here")
+            self.abort_after_target_answered(b"488 Not Acceptable Here")
 
     def reject_late_2xx(self, response: Message, invite: Message | None) -> AckRequest | None:
         """Send ACK and BYE for a 2xx that is no longer wanted (RFC 3261 §13.2.2.4)."""
@@ -184,7 +189,7 @@ class Transfer(TransferorDialog):
 
     def _ack_and_bye(self, key: bytes, tag: bytes, sdp_answer: bytes) -> AckRequest | None:
         """Reject an unwanted 2xx by sending ACK and BYE. A retransmitted 2xx gets only the ACK."""
-        end = CallEnd(key, b"", tag, False)
+        end = CallEndpoint(key, b"", tag, False)
         if end in self.late_2xx_acks:
             self.late_2xx_acks[end].send()
         elif (ack := self.bridge_manager.ack_and_bye(key, tag, sdp_answer)) is not None:
@@ -194,19 +199,21 @@ class Transfer(TransferorDialog):
     def _last_target_cseq(self, transfer_state: TransferState) -> int:
         """Return the last CSeq sent to the transfer target, or 0 if its leg is gone."""
         new = self.bridge_manager.load_dialog(transfer_state.target_call_key)
-        leg = None if new is None else new.record().find_callee(transfer_state.target_call_tag)
+        leg = (
+            None if new is None else new.record().find_callee(transfer_state.target_call_callee_tag)
+        )
         return 0 if leg is None else last_sent_cseq(leg, bool(transfer_state.target_is_caller))
 
     def _offer_target_sdp_to_transferee(self, transfer_state: TransferState) -> None:
         """Store the transfer target's SDP and offer it to the transferee in a re-INVITE."""
         number = (
             transfer_state.transferee_reinvite_cseq
-            if transfer_state.step == STEP_MOVING_TRANSFEREE
+            if transfer_state.step == STEP_REINVITING_TRANSFEREE
             else 0
         )
         if self.advance_state_machine(
-            TransferEvent.TARGET_SDP,
-            target_call_tag=transfer_state.target_call_tag,
+            TransferEvent.TARGET_SDP_RECEIVED,
+            target_call_callee_tag=transfer_state.target_call_callee_tag,
             target_sdp=transfer_state.target_sdp,
             target_ack_cseq=transfer_state.target_ack_cseq,
             transferee_reinvite_cseq=number,
@@ -222,19 +229,21 @@ class Transfer(TransferorDialog):
         if dialog is None or transfer_state is None:
             return
         if transfer_state.failure_reason:
-            self.abort_after_answer(transfer_state.failure_reason)
+            self.abort_after_target_answered(transfer_state.failure_reason)
         elif not transfer_state.target_sdp:
-            moved = transferee_party(dialog, transfer_state)
-            other = self.bridge_manager.load_dialog(moved.key)
+            moved = transferee_call_end(dialog, transfer_state)
+            other = self.bridge_manager.load_dialog(moved.dialog_key)
             offer = transfer_state.transferee_updated_sdp or (
                 reusable_sdp_offer(other, moved) if other else b""
             )
-            name = connected_line_header(self.bridge_manager.tracker, moved, transfer_state.refer)
+            name = connected_line_header(
+                self.bridge_manager.tracker, moved, transfer_state.refer_request
+            )
             if not request_target_offer(self.bridge_manager, self.key, transfer_state, offer, name):
                 self.fail(b"481 Call/Transaction Does Not Exist")
         elif not self.target_tag:
-            self.target_tag = transfer_state.target_call_tag
-            if transfer_state.step != STEP_UPDATING_TARGET:
+            self.target_tag = transfer_state.target_call_callee_tag
+            if transfer_state.step != STEP_REINVITING_TARGET:
                 self._offer_target_sdp_to_transferee(transfer_state)
                 return
             self._ack_target()  # the ACK may not have been sent before a crash
@@ -247,12 +256,12 @@ class Transfer(TransferorDialog):
         dialog, transfer_state = self.load_dialog_and_state()
         if dialog is None or transfer_state is None:
             return
-        moved = transferee_party(dialog, transfer_state)
-        if transfer_state.transferor_left:
-            self.control_relay_music(moved, stop_music)
-        if transfer_state.bye_pending:
-            self.abort_after_answer(b"487 Request Terminated")
-        elif has_transferee_accepted_target(transfer_state):
+        moved = transferee_call_end(dialog, transfer_state)
+        if transfer_state.has_transferor_left:
+            self.control_media_relay_music(moved, stop_music)
+        if transfer_state.is_bye_pending:
+            self.abort_after_target_answered(b"487 Request Terminated")
+        elif has_transferee_accepted_target_sdp(transfer_state):
             self.start_bridging(transfer_state.target_ack_cseq, b"")
         elif transfer_state.sdp_offered_to_target and transfer_state.needs_transferee_offer:
             self.request_transferee_offer(partial(on_transferee_offer, self))
@@ -273,22 +282,27 @@ class Transfer(TransferorDialog):
         if dialog is None or transfer_state is None:
             return
         if (
-            self.offer_request is not None
-            and self.offer_request.received_sdp
-            and not self.offer_request.is_answered
+            self.transferee_offer_reinvite is not None
+            and self.transferee_offer_reinvite.received_sdp
+            and not self.transferee_offer_reinvite.is_answered
         ):
-            on_sdp(self.offer_request.received_sdp, self.offer_request.received_sdp)
+            on_sdp(
+                self.transferee_offer_reinvite.received_sdp,
+                self.transferee_offer_reinvite.received_sdp,
+            )
             return
         if transfer_state.interim_answer_sdp:
             # the previous offer has been answered
             self.set_stored_state_fields(interim_answer_sdp=b"", interim_ack_cseq=0)
-        self.offer_request = TransfereeOfferRequest(
-            self, transferee_party(dialog, transfer_state), on_sdp
+        self.transferee_offer_reinvite = TransfereeOfferReinvite(
+            self, transferee_call_end(dialog, transfer_state), on_sdp
         )
-        if transfer_state.target_call_tag:
-            name = connected_line_header(self.bridge_manager.tracker, transfer_state.target_end)
-            self.offer_request.connected_line = name
-        self.offer_request.send_reinvite()
+        if transfer_state.target_call_callee_tag:
+            name = connected_line_header(
+                self.bridge_manager.tracker, transfer_state.target_endpoint
+            )
+            self.transferee_offer_reinvite.connected_line_header = name
+        self.transferee_offer_reinvite.send_reinvite()
 
     def answer_pending_offer(self, sdp_answer: bytes, on_done: Callable[[], None]) -> bool:
         """Send an ACK with the answer to the transferee's unanswered SDP offer.
@@ -304,11 +318,11 @@ class Transfer(TransferorDialog):
             or not transfer_state.interim_ack_cseq
         ):
             return False
-        self.offer_request = self.offer_request or TransfereeOfferRequest(
-            self, transferee_party(dialog, transfer_state), ignore_sdp
+        self.transferee_offer_reinvite = self.transferee_offer_reinvite or TransfereeOfferReinvite(
+            self, transferee_call_end(dialog, transfer_state), ignore_sdp
         )
-        self.offer_request.cseq = transfer_state.interim_ack_cseq
-        return self.offer_request.send_answer(sdp_answer, on_done)
+        self.transferee_offer_reinvite.cseq = transfer_state.interim_ack_cseq
+        return self.transferee_offer_reinvite.send_answer(sdp_answer, on_done)
 
     def answer_pending_offer_with_hold(self, on_done: Callable[[], None]) -> bool:
         """Answer the transferee's pending SDP offer with hold, because the target still rings.
@@ -327,26 +341,28 @@ class Transfer(TransferorDialog):
 
         When it fires, the offer gets an answer that puts the transferee on hold.
         """
-        self.worker.transaction_layer.timers.start(self.worker.now, seconds, self, OFFER_TIMER)
+        self.worker.transaction_layer.timers.start(
+            self.worker.now, seconds, self, SDP_OFFER_TIMER_ID
+        )
 
     def back_off_after_glare(self) -> None:
         """Back off after re-INVITE glare; fail with 491 after too many retries."""
         self.glare_retries += 1
         if self.glare_retries > MAX_GLARE_RETRIES:
-            self.abort_after_answer(b"491 Request Pending")
+            self.abort_after_target_answered(b"491 Request Pending")
             return
         self.is_in_glare_backoff = self.advance_state_machine(
-            TransferEvent.GLARE, transferee_reinvite_cseq=0
+            TransferEvent.REINVITE_GLARE, transferee_reinvite_cseq=0
         )
         self.worker.transaction_layer.timers.start(
-            self.worker.now, GLARE_BACKOFF_S, self, GLARE_TIMER
+            self.worker.now, GLARE_BACKOFF_S, self, GLARE_TIMER_ID
         )
 
     def retry_transferee_reinvite(self) -> None:
         """Re-INVITE the transferee again with a new CSeq."""
         self.is_in_glare_backoff = False
         _, transfer_state = self.load_dialog_and_state()
-        if transfer_state is not None and transfer_state.step == STEP_MOVING_TRANSFEREE:
+        if transfer_state is not None and transfer_state.step == STEP_REINVITING_TRANSFEREE:
             self._reinvite_transferee()
 
     def pass_sdp_to_target(self, response: Message) -> None:
@@ -354,14 +370,16 @@ class Transfer(TransferorDialog):
         dialog, transfer_state = self.load_dialog_and_state()
         if dialog is None or transfer_state is None:
             return
-        found = self.bridge_manager.find_party(transfer_state.target_end)
-        other = self.bridge_manager.load_dialog(transferee_party(dialog, transfer_state).key)
+        found = self.bridge_manager.find_party(transfer_state.target_endpoint)
+        other = self.bridge_manager.load_dialog(
+            transferee_call_end(dialog, transfer_state).dialog_key
+        )
         if found is None or other is None or not found.dialog.is_live:
             self.set_stored_state_fields(moh_reinvite_cseq=transfer_state.transferee_reinvite_cseq)
-            self.abort_after_answer(b"487 Request Terminated")
+            self.abort_after_target_answered(b"487 Request Terminated")
             return
         new, record, leg = found
-        is_caller = transfer_state.target_end.is_caller
+        is_caller = transfer_state.target_endpoint.is_caller
         number = last_sent_cseq(leg, is_caller)
 
         def compare(message: Message) -> None:
@@ -388,7 +406,7 @@ class Transfer(TransferorDialog):
             compare if transfer_state.sdp_offered_to_target else pass_on,
         )
 
-    def yield_to_target_offer(self, key: bytes) -> bool:
+    def yield_to_target_reinvite(self, key: bytes) -> bool:
         """Give the transfer target's re-INVITE precedence after re-INVITE glare (RFC 3261 §14.1).
 
         `key` is the call in which that re-INVITE arrived. If the transfer is waiting to retry its
@@ -423,18 +441,18 @@ class Transfer(TransferorDialog):
         dialog, state = self.load_dialog_and_state()
         if dialog is None or state is None:
             return
-        transferee = transferee_party(dialog, state)
+        transferee = transferee_call_end(dialog, state)
         target_call = self.bridge_manager.load_dialog(state.target_call_key)
-        transferee_call = self.bridge_manager.load_dialog(transferee.key)
+        transferee_call = self.bridge_manager.load_dialog(transferee.dialog_key)
         if (
             target_call is None
             or transferee_call is None
             or not (target_call.is_live and transferee_call.is_live)
         ):
-            self.target_tag = state.target_call_tag
-            self.abort_after_answer(b"487 Request Terminated")
+            self.target_tag = state.target_call_callee_tag
+            self.abort_after_target_answered(b"487 Request Terminated")
             return
-        if bridge_records(self, dialog, state, transferee, transferee_call, target_call):
+        if bridge_dialog_records(self, dialog, state, transferee, transferee_call, target_call):
             self.worker.counters.add(TRANSFERS_JOINED, 1)
         if state.is_attended:
             self.bridge_manager.notify_owning_worker(state.target_call_key)
@@ -467,39 +485,42 @@ class Transfer(TransferorDialog):
         if dialog is None or transfer_state is None:
             return
         bridge = read_bridge(dialog.encoded_record)
-        if bridge is None or bridge.partner is None:
-            if transfer_state.transferor_left:
+        if bridge is None or bridge.bridged_endpoint is None:
+            if transfer_state.has_transferor_left:
                 dialog.edit_record(
                     partial(
                         mark_leg_ended, tag=transfer_state.callee_tag, now_ms=self.worker.wall_ms
                     )
                 )
             self.close()
-            self.sender.end_call(dialog, bye_end_reason(bool(transfer_state.transferor_is_caller)))
+            self.in_dialog_sender.end_call(
+                dialog, bye_end_reason(bool(transfer_state.transferor_is_caller))
+            )
             return
         parked = read_parking_state(dialog.encoded_record)
         close_once = OneShotCallback(self.close)
         # the newly parked party must become retrievable soon
         if parked is not None and transfer_state.is_caller_replaced(self.key):
             self.worker.transaction_layer.timers.start(
-                self.worker.now, RESPONSE_WAIT_S, close_once, 0
+                self.worker.now, TRANSFEROR_RESPONSE_TIMEOUT_S, close_once, 0
             )
-        elif parked is not None and not parked.local_tag:  # the call was parked at a media server
+        # the call was parked at a media server
+        elif parked is not None and not parked.local_to_tag:
             free_parking_slot(dialog)
-        if transfer_state.transferor_left or not self._send_bye_to_transferor(
+        if transfer_state.has_transferor_left or not self._send_bye_to_transferor(
             close_once.on_final_status
         ):
             close_once.on_final_status(0)
 
     # -- failure ----------------------------------------------------------------------------------
 
-    def abort_after_answer(self, status: bytes) -> None:
+    def abort_after_target_answered(self, status: bytes) -> None:
         """Fail a transfer whose target has already answered, and release the target."""
         _, transfer_state = self.load_dialog_and_state()
-        if transfer_state is not None and transfer_state.step == STEP_UPDATING_TARGET:
+        if transfer_state is not None and transfer_state.step == STEP_REINVITING_TARGET:
             self.set_stored_state_fields(moh_reinvite_cseq=transfer_state.transferee_reinvite_cseq)
         if transfer_state is not None and transfer_state.is_attended:
-            restore_consultation(self.bridge_manager, transfer_state, status)
+            restore_consultation_call(self.bridge_manager, transfer_state, status)
         elif transfer_state is not None and self.target_tag:
             self._hang_up_target(transfer_state, self.target_tag)
         self.fail(status)
@@ -509,7 +530,7 @@ class Transfer(TransferorDialog):
 
         The transferor's call with the transferee continues.
         """
-        if self.advance_state_machine(TransferEvent.FAILURE, failure_reason=status):
+        if self.advance_state_machine(TransferEvent.TRANSFER_FAILED, failure_reason=status):
             self.worker.counters.add(TRANSFERS_FAILED, 1)
             self._log_failure(status)
             self.notify_transferor(status, self.clean_up_after_failure)
@@ -532,21 +553,21 @@ class Transfer(TransferorDialog):
 
         def replace(record: DialogRecord) -> bool:
             failed = TransferState.decode(record.transfer_state)
-            if record.state == DialogState.DELETED or record.flags & END_REQUESTED:
+            if record.state == DialogState.DELETED or record.flags & FLAG_END_REQUESTED:
                 return False
-            if not failed.transferor_left or not may_recall(failed):
+            if not failed.has_transferor_left or not may_recall_transferor(failed):
                 return False
-            transfer_state = build_recall_state(self.worker.signer, self.key, failed)
+            transfer_state = build_recall_transfer_state(self.worker.signer, self.key, failed)
             transfer_state.step = failed.step
             return apply_transfer_event(
-                transfer_state, TransferEvent.RECALL
-            ) and self.bridge_manager.store_transfer_and_schedule(record, transfer_state)
+                transfer_state, TransferEvent.RECALL_TRANSFEROR
+            ) and self.bridge_manager.store_transfer_and_next_check(record, transfer_state)
 
         dialog = self.load_dialog()
-        if dialog is None or self.is_retired or not dialog.edit_record(replace):
+        if dialog is None or self.has_stopped_running or not dialog.edit_record(replace):
             return False
         self.stop_running_on_worker()
-        self.sender.run_due_actions(self.key)
+        self.in_dialog_sender.run_pending_dialog_actions(self.key)
         return True
 
     def clean_up_after_failure(self) -> None:
@@ -570,21 +591,21 @@ class Transfer(TransferorDialog):
             and transfer_state.has_both_parties
         ):
             self.music_on_hold = self.music_on_hold or MusicOnHold(
-                self, transferee_party(dialog, transfer_state)
+                self, transferee_call_end(dialog, transfer_state)
             )
             self.music_on_hold.reconnect_transferor(transfer_state)
             return
         left: list[TransferState] = []
 
         def leave(record: DialogRecord, transfer_state: TransferState) -> bool:
-            if transfer_state.transferor_left and not record.bridge_state:
-                record_party_left(record, transfer_state.transferor_end(record.key))
+            if transfer_state.has_transferor_left and not record.bridge_state:
+                record_party_left(record, transfer_state.transferor_endpoint(record.key))
             # the transferee is in another dialog
-            elif transfer_state.transferor_left and is_party_present(
+            elif transfer_state.has_transferor_left and is_party_present(
                 record, bool(transfer_state.transferor_is_caller)
             ):
                 mark_leg_ended(record, transfer_state.callee_tag, self.worker.wall_ms)
-            left[:] = [transfer_state] if transfer_state.transferor_left else []
+            left[:] = [transfer_state] if transfer_state.has_transferor_left else []
             return True
 
         self.update_stored_state(leave)
@@ -601,23 +622,23 @@ class Transfer(TransferorDialog):
         self.end_music_on_hold()
         dialog, transfer_state = self.load_dialog_and_state()
         if dialog is not None and dialog.is_live:  # no re-INVITE may follow a BYE (§15.1.1)
-            self.set_stored_state_fields(bye_pending=1)
+            self.set_stored_state_fields(is_bye_pending=1)
         if transfer_state is not None and transfer_state.is_attended:
-            if transfer_state.step in (STEP_AWAITING_OFFER, STEP_MOVING_TRANSFEREE):
-                self.abort_after_answer(b"487 Request Terminated")
+            if transfer_state.step in (STEP_AWAITING_TARGET_OFFER, STEP_REINVITING_TRANSFEREE):
+                self.abort_after_target_answered(b"487 Request Terminated")
         elif transfer_state is not None and transfer_state.step in (
-            STEP_MOVING_TRANSFEREE,
-            STEP_UPDATING_TARGET,
+            STEP_REINVITING_TRANSFEREE,
+            STEP_REINVITING_TARGET,
         ):
             self._hang_up_target(
-                transfer_state, transfer_state.target_call_tag
+                transfer_state, transfer_state.target_call_callee_tag
             )  # too late for a CANCEL
         elif self.target_request is not None:
             self.target_request.cancel(b"", self.worker.now)
 
     # -- lifetime and timers ----------------------------------------------------------------------
 
-    def mark_still_in_progress(self) -> None:
+    def renew_ownership(self) -> None:
         """Record that the transfer is still in progress, so that no other worker restarts it.
 
         This also resets its restart count and sends a session refresh if one is due.
@@ -625,10 +646,10 @@ class Transfer(TransferorDialog):
         dialog, transfer_state = self.load_dialog_and_state()
         if dialog is None or transfer_state is None:
             return
-        self.set_stored_state_fields(attempts=min(transfer_state.attempts, 1))
+        self.set_stored_state_fields(local_start_count=min(transfer_state.local_start_count, 1))
         if text := due_refresh_sdp(dialog.record(), transfer_state, self.worker.wall):
             self.music_on_hold = self.music_on_hold or MusicOnHold(
-                self, transferee_party(dialog, transfer_state)
+                self, transferee_call_end(dialog, transfer_state)
             )
             self.music_on_hold.refresh_session(transfer_state, text)
 
@@ -638,14 +659,18 @@ class Transfer(TransferorDialog):
         def edit(record: DialogRecord) -> bool:
             transfer_state = TransferState.decode(record.transfer_state)
             bit = (
-                BYE_TO_CALLER_PENDING
+                FLAG_BYE_TO_CALLER_PENDING
                 if transfer_state.transferor_is_caller
-                else BYE_TO_CALLEE_PENDING
+                else FLAG_BYE_TO_CALLEE_PENDING
             )
-            mark_bye_done(
-                record, transfer_state.callee_tag, bit, self.worker.wall, self.sender.intervals
+            clear_pending_bye(
+                record,
+                transfer_state.callee_tag,
+                bit,
+                self.worker.wall,
+                self.in_dialog_sender.timer_settings,
             )
-            return self.bridge_manager.store_transfer_and_schedule(record, None)
+            return self.bridge_manager.store_transfer_and_next_check(record, None)
 
         self.end_music_on_hold()
         dialog, transfer_state = self.load_dialog_and_state()
@@ -656,9 +681,9 @@ class Transfer(TransferorDialog):
     def mark_running_on_worker(self) -> None:
         """Register the transfer as running on this worker."""
         self.bridge_manager.transfers[self.key] = self
-        self._start_timer(WATCHDOG_TIMER)
+        self._start_timer(WATCHDOG_TIMER_ID)
 
-    def _retire_if_orphaned(self) -> None:
+    def _stop_if_state_is_gone(self) -> None:
         """Stop running the transfer if its stored state is gone and no INVITE is pending."""
         if self.bridge_manager.transfers.get(self.key) is not self:
             return
@@ -669,18 +694,18 @@ class Transfer(TransferorDialog):
         ):
             self.stop_running_on_worker()
         else:
-            self._start_timer(WATCHDOG_TIMER)
+            self._start_timer(WATCHDOG_TIMER_ID)
 
     def stop_running_on_worker(self) -> None:
         """Remove the transfer from this worker's running transfers.
 
         The object remains for another 64*T1, only to handle retransmissions.
         """
-        if self.is_retired:
+        if self.has_stopped_running:
             return
         self.bridge_manager.transfers.pop(self.key, None)
-        self.target_request, self.is_retired = None, True
-        self._start_timer(CLEANUP_TIMER)
+        self.target_request, self.has_stopped_running = None, True
+        self._start_timer(CLEANUP_TIMER_ID)
 
     def _start_timer(self, timer: int) -> None:
         """Start one of the transfer's timers with the transaction timeout (64*T1)."""
@@ -691,16 +716,18 @@ class Transfer(TransferorDialog):
         """Handle the expiry of a transfer timer: glare backoff, unanswered SDP offer, watchdog or
         final cleanup.
         """
-        if timer == GLARE_TIMER:
+        if timer == GLARE_TIMER_ID:
             self.retry_transferee_reinvite()
-        elif timer == OFFER_TIMER and self.answer_pending_offer_with_hold(lambda: None):
+        elif timer == SDP_OFFER_TIMER_ID and self.answer_pending_offer_with_hold(lambda: None):
             self.end_music_on_hold()
-        elif timer == WATCHDOG_TIMER:
-            self._retire_if_orphaned()
-        elif timer == CLEANUP_TIMER:
+        elif timer == WATCHDOG_TIMER_ID:
+            self._stop_if_state_is_gone()
+        elif timer == CLEANUP_TIMER_ID:
             if self.target_invite is not None:
-                self.bridge_manager.loopback.handlers.pop(self.target_invite.branch, None)
-            self.ack_request = self.offer_request = None
+                self.bridge_manager.loopback.handlers_by_via_branch.pop(
+                    self.target_invite.branch, None
+                )
+            self.ack_request = self.transferee_offer_reinvite = None
             if self.music_on_hold is not None:
                 self.music_on_hold.detach_from_media_server()
                 self.music_on_hold = None

@@ -6,25 +6,26 @@ from collections.abc import Callable
 from typing import Final
 
 from proxy.dialog.bridge import (
-    STEP_AWAITING_OFFER,
+    STEP_AWAITING_TARGET_OFFER,
     STEP_CALLING_TARGET,
-    CallEnd,
+    CallEndpoint,
     TransferState,
 )
 from proxy.dialog.cseq_shift import allocate_cseq
 from proxy.dialog.decoded import DialogRecord
 from proxy.dialog.dialog import Dialog
-from proxy.dialog.layout import BYE_TO_CALLEE_PENDING, BYE_TO_CALLER_PENDING
+from proxy.dialog.layout import FLAG_BYE_TO_CALLEE_PENDING, FLAG_BYE_TO_CALLER_PENDING
 from proxy.dialog.local_requests import RequestContent
 from proxy.dialog.states import DialogState, EndReason
 from proxy.features.b2bua.refer import refer_notify_content
-from proxy.features.b2bua.stored_transfer import StoredTransfer, transferee_party
+from proxy.features.b2bua.stored_transfer import StoredTransfer, transferee_call_end
 from proxy.features.media.anchoring import MediaAnchor, dialog_caller_tag
 from proxy.features.media.music_on_hold import start_music
 from proxy.features.topology_hiding.session_timers import store_session_timers as note_timers
 from proxy.features.uac.dialog_requests import OneShotCallback
 
-RESPONSE_WAIT_S: Final = 2.0  # wait for the response to the final NOTIFY, or to a BYE when parking
+# wait for the response to the final NOTIFY, or to a BYE when parking
+TRANSFEROR_RESPONSE_TIMEOUT_S: Final = 2.0
 SIPFRAG_CONTENT_TYPE: Final = b"message/sipfrag;version=2.0"
 
 
@@ -43,17 +44,17 @@ class TransferorDialog(StoredTransfer):
             is_needed = (
                 not transfer_state.final_notify_only
                 or on_done is not None
-                or transfer_state.notified_status in (b"", status)
+                or transfer_state.last_notify_status in (b"", status)
             )
             if (
                 leg is None
                 or transfer_state.suppress_notify
-                or transfer_state.transferor_left
+                or transfer_state.has_transferor_left
                 or not is_needed
             ):
                 return False
-            if transfer_state.notified_status != status:
-                transfer_state.notified_status, transfer_state.notify_cseq = (
+            if transfer_state.last_notify_status != status:
+                transfer_state.last_notify_status, transfer_state.notify_cseq = (
                     status,
                     allocate_cseq(leg, bool(transfer_state.transferor_is_caller)),
                 )
@@ -66,7 +67,9 @@ class TransferorDialog(StoredTransfer):
             return
         headers, body = refer_notify_content(cseqs[1], status, on_done is not None)
         if on_done is not None:
-            self.worker.transaction_layer.timers.start(self.worker.now, RESPONSE_WAIT_S, once, 0)
+            self.worker.transaction_layer.timers.start(
+                self.worker.now, TRANSFEROR_RESPONSE_TIMEOUT_S, once, 0
+            )
         self._send_to_transferor(
             "NOTIFY",
             cseqs[0],
@@ -83,9 +86,9 @@ class TransferorDialog(StoredTransfer):
             if (
                 current_state is not None
                 and transfer_state is not None
-                and transfer_state.refer == current_state.refer
+                and transfer_state.refer_request == current_state.refer_request
             ):
-                self.on_transferor_left()  # otherwise another transfer has started meanwhile
+                self.on_transferor_hung_up()  # otherwise another transfer has started meanwhile
 
         self._send_bye_to_transferor(report)
 
@@ -96,9 +99,9 @@ class TransferorDialog(StoredTransfer):
         def assign_cseq(record: DialogRecord, transfer_state: TransferState) -> bool:
             leg, bit = (
                 record.find_callee(transfer_state.callee_tag),
-                BYE_TO_CALLER_PENDING
+                FLAG_BYE_TO_CALLER_PENDING
                 if transfer_state.transferor_is_caller
-                else BYE_TO_CALLEE_PENDING,
+                else FLAG_BYE_TO_CALLEE_PENDING,
             )
             if leg is None:
                 return False
@@ -124,30 +127,30 @@ class TransferorDialog(StoredTransfer):
         found = (
             None
             if transfer_state is None
-            else self.bridge_manager.find_party(transfer_state.transferor_end(self.key))
+            else self.bridge_manager.find_party(transfer_state.transferor_endpoint(self.key))
         )
         if transfer_state is None or found is None:
             return False
         to = found.record, found.leg, bool(transfer_state.transferor_is_caller)
-        self.sender.send_in_dialog_request(*to, method, cseq, on_status, content)
+        self.in_dialog_sender.send_in_dialog_request(*to, method, cseq, on_status, content)
         return True
 
-    def on_transferor_left(self) -> None:
+    def on_transferor_hung_up(self) -> None:
         """Continue the transfer after the transferor's BYE, with music for the transferee."""
-        self.set_stored_state_fields(transferor_left=1)
+        self.set_stored_state_fields(has_transferor_left=1)
         dialog, transfer_state = self.load_dialog_and_state()
         if dialog is None or transfer_state is None:
             return
         # the transferor's session timer ends
         note_timers(self.worker, dialog, {bool(transfer_state.transferor_is_caller): None})
         if (
-            transfer_state.step in (STEP_CALLING_TARGET, STEP_AWAITING_OFFER)
+            transfer_state.step in (STEP_CALLING_TARGET, STEP_AWAITING_TARGET_OFFER)
             and not transfer_state.moh_uri
         ):
-            self.control_relay_music(transferee_party(dialog, transfer_state), start_music)
+            self.control_media_relay_music(transferee_call_end(dialog, transfer_state), start_music)
 
-    def control_relay_music(
-        self, transferee: CallEnd, action: Callable[[MediaAnchor, Dialog, bytes], None]
+    def control_media_relay_music(
+        self, transferee: CallEndpoint, action: Callable[[MediaAnchor, Dialog, bytes], None]
     ) -> None:
         """Start or stop the music on hold that the media relay plays to the transferee.
 
@@ -155,12 +158,14 @@ class TransferorDialog(StoredTransfer):
         relay.
         """
         other, media = (
-            self.bridge_manager.load_dialog(transferee.key),
+            self.bridge_manager.load_dialog(transferee.dialog_key),
             self.worker.features.get(MediaAnchor),
         )
         if other is not None and media is not None:
             action(
-                media, other, dialog_caller_tag(other) if transferee.is_caller else transferee.tag
+                media,
+                other,
+                dialog_caller_tag(other) if transferee.is_caller else transferee.callee_tag,
             )
 
 

@@ -6,14 +6,14 @@ from functools import partial
 
 from proxy.core.client_request import STATUS_TIMEOUT, ClientRequest
 from proxy.core.context import WorkerContext
-from proxy.core.next_hop.flows import current_received_address
+from proxy.core.next_hop.flows import current_party_address
 from proxy.errors import BadMessage, ShmError
 from proxy.limits.counters import LOCK_TIMEOUTS, NOTIFIES
 from proxy.shm.named_values import decode_pairs
 from proxy.subscriptions.notification import Notification
 from proxy.subscriptions.subscriptions import WATCHER_URI_FIELD, Subscriptions
 
-TERMINATING_STATUSES = (408, 481)  # these end the subscription; any other response keeps it
+SUBSCRIPTION_ENDING_STATUSES = (408, 481)  # these end the subscription; any other response keeps it
 MAX_INITIAL_NOTIFY_CSEQ = 30  # highest CSeq within a subscription's first three seconds
 # those are retransmitted only this long: the subscriber may not exist
 INITIAL_NOTIFY_TIMEOUT_S = 10.0
@@ -36,7 +36,9 @@ class NotifySender:
         """Store which BLF subscribers have reached their subscription limit; `data` is the encoded
         list of them.
         """
-        self.subscriptions.watchers_at_limit = frozenset(name for _, name in decode_pairs(data))
+        self.subscriptions.watchers_at_subscription_limit = frozenset(
+            name for _, name in decode_pairs(data)
+        )
 
     def send_or_queue_notify(self, data: bytes) -> None:
         """Send a NOTIFY, or queue it until the subscription's previous NOTIFY completes."""
@@ -54,7 +56,7 @@ class NotifySender:
         user = watcher.extensions.get(WATCHER_URI_FIELD, b"")
         try:
             dialog_routing = notification.routing(
-                current_received_address(self.worker, user, watcher.contact, watcher.received)
+                current_party_address(self.worker, user, watcher.contact, watcher.received)
             )
         except BadMessage:
             return
@@ -75,7 +77,7 @@ class NotifySender:
         name = completed_notify.watcher.instance
         self.in_flight_notifies.pop(name, None)
         notification = self.queued_notifies.pop(name, None)
-        if status not in TERMINATING_STATUSES:
+        if status not in SUBSCRIPTION_ENDING_STATUSES:
             if notification is not None:
                 self._send_now(notification)
             return

@@ -14,7 +14,7 @@ from proxy.features.auth.authentication import Authentication
 from proxy.features.auth.result_cache import RESULT_FOUND
 from proxy.features.auth.sender import authenticate, needs_authentication
 from proxy.features.auth.user_lookup import UserLookup, resolve_alias
-from proxy.limits.bounds import MAX_WATCHED_USERS, MAX_WATCHERS
+from proxy.limits.bounds import MAX_BLF_WATCHERS_PER_USER, MAX_WATCHED_USERS
 from proxy.limits.counters import SUBSCRIPTIONS_REFUSED
 from proxy.registrar.binding import Binding
 from proxy.registrar.lookup import has_live_binding
@@ -37,7 +37,7 @@ async def handle_blf_subscribe(request: ProxyRequest, allow_anyone: bool) -> boo
 
     An in-dialog SUBSCRIBE is not challenged, because it has to know the dialog's tags.
     """
-    message, tracker = request.message, request.worker.dialogs
+    message, tracker = request.message, request.worker.dialog_tracker
     if tracker is None or not _is_blf_subscribe(request):
         return False
     subscriptions: Subscriptions = tracker.subscriptions
@@ -89,15 +89,19 @@ def _store_subscription(
 ) -> None:
     """Store a subscription; a new one replaces the same phone's previous subscription."""
     now_ms = request.worker.wall_ms
-    if is_new and watcher.extensions[fields.WATCHER_AOR_FIELD] in subscriptions.watchers_at_limit:
+    if (
+        is_new
+        and watcher.extensions[fields.WATCHER_AOR_FIELD]
+        in subscriptions.watchers_at_subscription_limit
+    ):
         raise TableFull(
             f"the subscriber has reached the limit of {MAX_WATCHED_USERS} subscriptions"
         )
     for old in subscriptions.find_by_contact(aor, watcher.contact) if is_new else ():
-        if _is_same_phone(old, watcher):
+        if _is_duplicate_subscription(old, watcher):
             subscriptions.terminate_silently(aor, old.instance, now_ms)
     if not subscriptions.save_subscription(aor, watcher, now_ms):
-        raise TableFull(f"the user has reached the limit of {MAX_WATCHERS} watchers")
+        raise TableFull(f"the user has reached the limit of {MAX_BLF_WATCHERS_PER_USER} watchers")
 
 
 def _reject_subscription(request: ProxyRequest, aor: bytes, error: Exception) -> None:
@@ -134,7 +138,7 @@ async def _resolve_watched_aor(request: ProxyRequest, aor: bytes) -> bytes | Non
     return aor if cached_result is None or cached_result.state == RESULT_FOUND else None
 
 
-def _is_same_phone(old: Binding, new: Binding) -> bool:
+def _is_duplicate_subscription(old: Binding, new: Binding) -> bool:
     """Return True if a new subscription duplicates an old one, as after a phone reboot.
 
     Subscriptions to a user and to an alias of that user are no duplicates, because they belong to
@@ -145,11 +149,11 @@ def _is_same_phone(old: Binding, new: Binding) -> bool:
         and extract_host(old.received) == extract_host(new.received)
         and old.extensions.get(fields.EVENT_FIELD) == new.extensions[fields.EVENT_FIELD]
         and old.extensions.get(fields.WATCHER_URI_FIELD) == new.extensions[fields.WATCHER_URI_FIELD]
-        and _watched_name(old) == _watched_name(new)
+        and _watched_user_part(old) == _watched_user_part(new)
     )
 
 
-def _watched_name(subscription: Binding) -> bytes:
+def _watched_user_part(subscription: Binding) -> bytes:
     """Return the user or alias that a subscription was addressed to, without the domain."""
     uri = subscription.extensions.get(fields.WATCHED_URI_FIELD, b"")
     return unescape_user(uri.partition(b":")[2].partition(b"@")[0])

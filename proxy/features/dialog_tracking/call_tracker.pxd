@@ -12,7 +12,9 @@ from proxy.dialog.store cimport DialogStore
 from proxy.dialog.transitions cimport storable_sdp
 from proxy.dialog.tracker cimport DialogTracker
 from proxy.dialog.validation cimport recipient_target_and_routes
-from proxy.features.dialog_tracking.callee_fields cimport is_external_target, stage_callee_fields
+from proxy.features.dialog_tracking.callee_fields cimport (
+    is_external_target, stage_callee_cdr_fields,
+)
 from proxy.features.dialog_tracking.cseq cimport (
     restore_refer_event_id,
     shift_request_cseq,
@@ -21,8 +23,8 @@ from proxy.features.dialog_tracking.cseq cimport (
 from proxy.features.dialog_tracking.setup_state cimport discard_setup_state, store_setup_state
 from proxy.core.request cimport ServerRequest
 from proxy.core.branch cimport Branch, BranchOwner
-from proxy.core.header_changes cimport HeaderChanges, contact_set_by_policy
-from proxy.core.privacy cimport has_privacy_header, is_anonymous_uri, withholds_identity
+from proxy.core.header_changes cimport HeaderChanges, find_policy_contact_uri
+from proxy.core.privacy cimport has_privacy_header, is_anonymous_uri, requests_identity_privacy
 from proxy.core.relay cimport Relay
 from proxy.core.loop_detection cimport via_branch_before_spiral
 from proxy.core.context cimport WorkerContext
@@ -35,11 +37,11 @@ from proxy.transaction.layer cimport Transaction
 
 cdef int END_REASON_FAILED, STATE_UNCONFIRMED, STATE_ANSWERED, STATE_DELETED
 cdef int ANSWERED_MS_OFFSET, FLAGS_OFFSET, LEG_COUNT_OFFSET, OWNER_NODE_OFFSET, STATE_OFFSET
-cdef int FROM, TO, LEG_NOT_REGISTERED
+cdef int FROM, TO, LEG_FLAG_NOT_REGISTERED_PHONE
 cdef int DIVERSION, HISTORY_INFO, P_ASSERTED_IDENTITY, REMOTE_PARTY_ID
-cdef int AUTHENTICATED_FROM, ANONYMOUS_FROM
-cdef int FORWARD_NORMALLY, HAS_BRIDGE_STATE, LEG_STORE_SDP
-cdef unsigned int STORE_CALLER_SDP, NEEDS_SDP_FLAGS
+cdef int FLAG_CALLER_AUTHENTICATED, FLAG_CALLER_ANONYMOUS
+cdef int VERDICT_FORWARD_IN_SAME_DIALOG, FLAG_HAS_BRIDGE_STATE, LEG_FLAG_STORE_SDP
+cdef unsigned int FLAG_STORE_CALLER_SDP, FLAGS_NEEDING_STORED_SDP
 cdef bytes EMPTY_BYTES
 
 
@@ -51,8 +53,10 @@ cdef class CallTracker(DialogObserver):
     cdef public unsigned int pid
     @cython.locals(invite=ServerRequest, message=Message, dialog=Dialog)
     cdef on_initial_invite(self, object request)
-    cdef bint is_taken_over(self, BranchOwner fork) except -1
-    cdef bint resume_call(self, Message message, bytes data, Address source, int listener) except -1
+    cdef bint is_call_taken_over(self, BranchOwner fork) except -1
+    cdef bint take_over_call_in_setup(
+        self, Message message, bytes data, Address source, int listener
+    ) except -1
     cdef public bint stores_sdp
     @cython.locals(rules=DialogTrackingSettings, dialog=Dialog)
     cdef int before_forward(self, Relay relay) except -1
@@ -67,11 +71,11 @@ cdef class CallTracker(DialogObserver):
     @cython.locals(method=str, status=int)
     cdef int on_in_dialog_request(self, Relay relay, Dialog dialog) except -1
     @cython.locals(dialog=Dialog)
-    cdef on_rejected(self, Relay relay, int status)
+    cdef on_invite_rejected(self, Relay relay, int status)
     @cython.locals(dialog=Dialog)
     cdef on_branches_changed(self, BranchOwner fork)
     @cython.locals(dialog=Dialog, store=DialogStore, found=bytes)
-    cdef bint is_handled_elsewhere(
+    cdef bint is_handled_by_peer_node(
         self, Relay relay, bint has_response, list unresponsive_branches
     ) except *
     @cython.locals(relay=Relay, client=Transaction, dialog=Dialog, contact=bytes)
@@ -84,7 +88,7 @@ cdef class CallTracker(DialogObserver):
     @cython.locals(dialog=Dialog, sender_contact=bytes, sender_address=bytes)
     cdef _apply_target_refresh(self, Relay relay, bytes contact, bytes real_address)
     @cython.locals(dialog=Dialog)
-    cdef Dialog reopen_dialog(self, BranchOwner fork)
+    cdef Dialog reload_dialog(self, BranchOwner fork)
     @cython.locals(dialog=Dialog)
     cdef on_fork_succeeded(self, BranchOwner fork)
     @cython.locals(relay=Relay, dialog=Dialog, status=int)
@@ -95,11 +99,11 @@ cdef class CallTracker(DialogObserver):
     cdef bint before_stateless_request(self, Relay relay) except -1
     @cython.locals(dialog=Dialog)
     cpdef on_ack_sent(self, Relay relay)
-    cdef Message restore_response(self, Message response)
+    cdef Message undo_changes_in_response(self, Message response)
     cdef bint on_unmatched_response(self, Message response) except -1
     cpdef on_stateless_response(self, Message response, Address source, int listener)
     cpdef bint restore_route_from_dialog(self, Relay relay) except *
 
 @cython.locals(uri=bytes)
-cdef int _from_identity_flags(Relay relay) except -1
+cdef int _flags_for_from_header(Relay relay) except -1
 cdef bint _has_identity_headers(Message invite) except -1

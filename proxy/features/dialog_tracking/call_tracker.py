@@ -11,37 +11,37 @@ from typing import Any
 
 import cython
 
-from proxy.constants import LOCAL_LISTENER
+from proxy.constants import LOCAL_REQUEST_LISTENER_ID
 from proxy.core.branch import Branch, BranchOwner
 from proxy.core.context import WorkerContext
 from proxy.core.cseq import response_with_cseq
-from proxy.core.header_changes import contact_set_by_policy
+from proxy.core.header_changes import find_policy_contact_uri
 from proxy.core.hooks import DialogObserver
 from proxy.core.loop_detection import via_branch_before_spiral
-from proxy.core.privacy import has_privacy_header, is_anonymous_uri, withholds_identity
+from proxy.core.privacy import has_privacy_header, is_anonymous_uri, requests_identity_privacy
 from proxy.core.reject_reasons import record_branch_failure
 from proxy.core.relay import Relay
-from proxy.dialog.deadlines import NEEDS_SDP_FLAGS
+from proxy.dialog.deadlines import FLAGS_NEEDING_STORED_SDP
 from proxy.dialog.decoded import DialogRecord, decode
 from proxy.dialog.dialog import Dialog
 from proxy.dialog.ended_call import user_at_host
 from proxy.dialog.layout import (
-    ANONYMOUS_FROM,
     ANSWERED_MS_OFFSET,
-    AUTHENTICATED_FROM,
-    CALLER_TLS_VERIFIED,
     END_REASON_OFFSET,
+    FLAG_CALLER_ANONYMOUS,
+    FLAG_CALLER_AUTHENTICATED,
+    FLAG_CALLER_TLS_VERIFIED,
+    FLAG_HAS_BRIDGE_STATE,
+    FLAG_STORE_CALLER_SDP,
     FLAGS_OFFSET,
-    HAS_BRIDGE_STATE,
     INVITE_CSEQ_OFFSET,
     LEG_COUNT_OFFSET,
-    LEG_NOT_REGISTERED,
-    LEG_STORE_SDP,
+    LEG_FLAG_NOT_REGISTERED_PHONE,
+    LEG_FLAG_STORE_SDP,
     LIFETIME_OFFSET,
     OWNER_NODE_OFFSET,
     SHARING_TAG_INDEX,
     STATE_OFFSET,
-    STORE_CALLER_SDP,
 )
 from proxy.dialog.nat import caller_real_address, sender_real_address
 from proxy.dialog.record import (
@@ -58,7 +58,7 @@ from proxy.dialog.validation import (
     recipient_target_and_routes,
     validate_in_dialog_request,
 )
-from proxy.features.dialog_tracking.callee_fields import is_external_target, stage_callee_fields
+from proxy.features.dialog_tracking.callee_fields import is_external_target, stage_callee_cdr_fields
 from proxy.features.dialog_tracking.cseq import (
     add_safety_margin_to_bye_cseq,
     record_initial_cseq_shift,
@@ -70,9 +70,12 @@ from proxy.features.dialog_tracking.early_legs import (
     branch_endpoint,
     end_early_legs,
     is_ringing_on_peer,
-    mark_legs_lost,
+    mark_legs_lost_in_crash,
 )
-from proxy.features.dialog_tracking.identity import store_callee_privacy, store_caller_identity
+from proxy.features.dialog_tracking.identity import (
+    store_callee_privacy,
+    store_caller_identity_headers,
+)
 from proxy.features.dialog_tracking.ring_timeout import on_unrequested_487
 from proxy.features.dialog_tracking.setup_state import (
     discard_setup_state,
@@ -81,8 +84,8 @@ from proxy.features.dialog_tracking.setup_state import (
 )
 from proxy.features.dialog_tracking.stateless_responses import track_stateless_response
 from proxy.features.dialog_tracking.unreplicated import (
-    guess_gateway_branches,
-    infer_missed_answer,
+    guess_branches_to_cancel,
+    infer_missed_2xx,
     recover_unreplicated_dialog,
     shift_cseq_without_record,
 )
@@ -115,12 +118,12 @@ END_REASON_FAILED = int(EndReason.FAILED)
 END_REASON_CANCELLED = int(EndReason.CANCELLED)
 SUBSCRIPTION_METHODS = ("NOTIFY", "SUBSCRIBE", "REFER")
 # result of `BridgeManager.on_in_dialog_request` for a request that is forwarded normally
-FORWARD_NORMALLY = 1
+VERDICT_FORWARD_IN_SAME_DIALOG = 1
 
 
 def set_dialog_tracker(worker: WorkerContext, tracker: DialogTracker | None) -> None:
     """Enable dialog tracking for a worker, or disable it if `tracker` is None."""
-    worker.dialogs = tracker
+    worker.dialog_tracker = tracker
     worker.features[CallTracker] = None if tracker is None else CallTracker(worker, tracker)
 
 
@@ -150,7 +153,7 @@ class CallTracker(DialogObserver):
             message = invite.message
             dialog = self.tracker.get_dialog(dialog_key(message.call_id, message.from_tag))
             if dialog is not None:
-                self.takeover.attach_replay(request, dialog)
+                self.takeover.attach_policy_replay(request, dialog)
 
     def before_forward(self, relay: Relay) -> int:
         """Track a request before it is forwarded; return 0, or a status to reject it with."""
@@ -169,10 +172,10 @@ class CallTracker(DialogObserver):
         if self.create_dialog(relay, 0, 0, EMPTY_BYTES):
             if relay.pending_header_changes is not None:
                 self._store_rewritten_headers(relay)
-            if withholds_identity(relay.message, relay.pending_header_changes) or (
+            if requests_identity_privacy(relay.message, relay.pending_header_changes) or (
                 self.stores_sdp and _has_identity_headers(relay.message)
             ):
-                store_caller_identity(relay)
+                store_caller_identity_headers(relay)
             return 0
         return 503 if rules.refuse_when_full else 0
 
@@ -180,7 +183,7 @@ class CallTracker(DialogObserver):
         """Create the dialog record for an initial INVITE; return False if the table is full."""
         if relay.dialog is not None:  # created earlier for a profile, media relay or transfer
             if flags or lifetime_s or sharing_tag:
-                relay.dialog.edit_encoded(
+                relay.dialog.edit_encoded_record(
                     partial(_with_dialog_options, flags, lifetime_s, sharing_tag)
                 )
             return True
@@ -195,15 +198,17 @@ class CallTracker(DialogObserver):
         listener: Address = self.worker.identity.listeners[relay.listener]
         real_address = caller_real_address(message, source)
         if source.name and self.protected_addresses.is_trusted_source(source):
-            flags |= CALLER_TLS_VERIFIED
-        account = relay.account
+            flags |= FLAG_CALLER_TLS_VERIFIED
+        account = relay.authenticated_caller
         if account:
-            flags |= _from_identity_flags(relay)
+            flags |= _flags_for_from_header(relay)
             account = (
-                EMPTY_BYTES if flags & AUTHENTICATED_FROM else encode_pairs([(b"account", account)])
+                EMPTY_BYTES
+                if flags & FLAG_CALLER_AUTHENTICATED
+                else encode_pairs([(b"account", account)])
             )
         if self.stores_sdp:
-            flags |= STORE_CALLER_SDP
+            flags |= FLAG_STORE_CALLER_SDP
         dialog = self.tracker.create(
             message,
             listener.uri_target,
@@ -225,12 +230,12 @@ class CallTracker(DialogObserver):
         changes, dialog = relay.pending_header_changes, relay.dialog
         if changes is None or dialog is None:
             return
-        contact = contact_set_by_policy(changes, self.worker.identity)
-        if not contact and not relay.original_headers:
+        contact = find_policy_contact_uri(changes, self.worker.identity)
+        if not contact and not relay.headers_before_rewrite:
             return
         uris = [
             parse_name_addr(changes.changed_value(header)).uri
-            if header in relay.original_headers
+            if header in relay.headers_before_rewrite
             else EMPTY_BYTES
             for header in (FROM, TO)
         ]
@@ -244,7 +249,7 @@ class CallTracker(DialogObserver):
             if found is None and relay.did:
                 found = recover_unreplicated_dialog(self.tracker, relay)
             elif found is not None and found.encoded_record[STATE_OFFSET] < STATE_ANSWERED:
-                infer_missed_answer(found, relay.message.method)
+                infer_missed_2xx(found, relay.message.method)
             relay.dialog = found
         return relay.dialog
 
@@ -261,26 +266,30 @@ class CallTracker(DialogObserver):
         if method == "NOTIFY" and dialog.callee_leg_offset >= 0:
             restore_refer_event_id(relay, dialog)
         if (
-            get_u32(dialog.encoded_record, FLAGS_OFFSET) & HAS_BRIDGE_STATE
+            get_u32(dialog.encoded_record, FLAGS_OFFSET) & FLAG_HAS_BRIDGE_STATE
             and dialog.callee_leg_offset >= 0
         ):
             status: int = self.bridge_manager.on_in_dialog_request(relay, dialog)
-            if status != FORWARD_NORMALLY:
+            if status != VERDICT_FORWARD_IN_SAME_DIALOG:
                 return status
         if method == "BYE":
             # the BYE's response decides whether the call ends
-            dialog.request_received_ms = dialog.store.wall_ms
+            dialog.bye_received_ms = dialog.store.wall_ms
         elif method in SUBSCRIPTION_METHODS or dialog.is_live or not dialog.store.rules.refuse_late:
             dialog.on_in_dialog_request(relay.message)
         else:
             return 481
         if dialog.callee_leg_offset >= 0:
             shift_request_cseq(relay, dialog)
-        if method == "BYE" and self.tracker.store.rules.replicated and self.may_lack_peer_calls():
+        if (
+            method == "BYE"
+            and self.tracker.store.rules.replicated
+            and self.may_have_unreplicated_calls()
+        ):
             add_safety_margin_to_bye_cseq(relay, dialog)
         return 0
 
-    def on_rejected(self, relay: Relay, status: int) -> None:
+    def on_invite_rejected(self, relay: Relay, status: int) -> None:
         """Mark the dialog as failed because the policy rejected or dropped its INVITE."""
         dialog = relay.dialog
         if dialog is None or relay.message.to_tag:
@@ -297,19 +306,19 @@ class CallTracker(DialogObserver):
         if dialog is not None and dialog.callee_leg_offset < 0:
             dialog.extend_setup_deadline()
             store_setup_state(dialog, fork, self.pid)
-            if self.tracker.store.rules.replicated and self.may_lack_peer_calls():
+            if self.tracker.store.rules.replicated and self.may_have_unreplicated_calls():
                 _send_100_trying_now(fork)
 
-    def is_taken_over(self, fork: BranchOwner) -> bool:
+    def is_call_taken_over(self, fork: BranchOwner) -> bool:
         """Return True if another worker or node now handles a fork's unanswered call."""
         return self.takeover is not None and self.takeover.is_taken_over(fork)
 
-    def is_finished_elsewhere(self, fork: Any) -> bool:
+    def is_finished_by_peer_node(self, fork: Any) -> bool:
         """Return True if a fork's call has got its final response through another node."""
         dialog, store = fork.relay.dialog, self.tracker.store
         if not store.rules.replicated or store.rules.anycast or fork.is_in_dialog or dialog is None:
             return False
-        if fork.server_transaction.listener == LOCAL_LISTENER:
+        if fork.server_transaction.listener == LOCAL_REQUEST_LISTENER_ID:
             return False  # a resumed transfer needs the 2xx again
         record = store.read_record(dialog.key)[0]
         if (
@@ -335,30 +344,32 @@ class CallTracker(DialogObserver):
         """
         if fork.cancelled or not self.tracker.store.rules.replicated:
             return False
-        return on_unrequested_487(fork, branch, self.may_lack_peer_calls())
+        return on_unrequested_487(fork, branch, self.may_have_unreplicated_calls())
 
     def guess_cancel_targets(self, relay: Relay) -> list[tuple[Any, int]]:
         """Return the gateway branches to which to send a CANCEL whose INVITE is unknown here. An
         unreachable cluster peer may have forwarded that INVITE. The list is empty while all peers
         are in sync.
         """
-        if not self.may_lack_peer_calls():
+        if not self.may_have_unreplicated_calls():
             return []
-        return guess_gateway_branches(self.tracker, self.protected_addresses.gateways, relay)
+        return guess_branches_to_cancel(self.tracker, self.protected_addresses.gateways, relay)
 
-    def may_lack_peer_calls(self) -> bool:
+    def may_have_unreplicated_calls(self) -> bool:
         """Return True while a peer node may have calls that have not been replicated here."""
-        return self.tracker.store.peer_state() != PEERS_IN_SYNC
+        return self.tracker.store.peer_replication_state() != PEERS_IN_SYNC
 
-    def resume_call(self, message: Message, data: bytes, source: Address, listener: int) -> bool:
+    def take_over_call_in_setup(
+        self, message: Message, data: bytes, source: Address, listener: int
+    ) -> bool:
         """Take over the unanswered call that a message belongs to from another worker or node.
         Return False if there is no such call.
         """
-        return self.takeover is not None and self.takeover.resume_for_message(
+        return self.takeover is not None and self.takeover.take_over_call_of_message(
             message, data, source, listener
         )
 
-    def is_handled_elsewhere(
+    def is_handled_by_peer_node(
         self, relay: Relay, has_response: bool, unresponsive_branches: list[Branch]
     ) -> bool:
         """Return True if another anycast node is receiving the responses to an INVITE.
@@ -385,7 +396,7 @@ class CallTracker(DialogObserver):
             return True
         return is_ringing_on_peer(decode(dialog.key, found), unresponsive_branches)
 
-    def adopt_invite(self, invite: Message) -> None:
+    def take_over_invite(self, invite: Message) -> None:
         """Take over an INVITE from a crashed worker or node.
 
         The callee legs in its dialog record are marked as lost, because the worker that tracked
@@ -393,7 +404,7 @@ class CallTracker(DialogObserver):
         """
         dialog = self.tracker.match_invite(invite, invite.branch)
         if dialog is not None:
-            dialog.edit_record(mark_legs_lost)
+            dialog.edit_record(mark_legs_lost_in_crash)
 
     def on_response(
         self, fork: BranchOwner, status: int, message: Message | None, branch: Branch
@@ -407,7 +418,7 @@ class CallTracker(DialogObserver):
             if relay.dialog is not None and relay.message.method == "BYE":
                 self.on_bye_response(relay.dialog, relay.message.cseq, status)
             return
-        dialog = self.reopen_dialog(fork) if relay is None else relay.dialog
+        dialog = self.reload_dialog(fork) if relay is None else relay.dialog
         if dialog is None or client is None:
             return
         if dialog.callee_leg_offset >= 0 and message.cseq_method == "BYE":
@@ -426,9 +437,9 @@ class CallTracker(DialogObserver):
             self._apply_target_refresh(
                 relay, contact or remote_target(message), branch.responder_address
             )
-            if get_u32(dialog.encoded_record, FLAGS_OFFSET) & HAS_BRIDGE_STATE:
+            if get_u32(dialog.encoded_record, FLAGS_OFFSET) & FLAG_HAS_BRIDGE_STATE:
                 self.bridge_manager.store_exchanged_sdp(dialog, relay.message, message)
-        if not get_u32(dialog.encoded_record, FLAGS_OFFSET) & NEEDS_SDP_FLAGS:
+        if not get_u32(dialog.encoded_record, FLAGS_OFFSET) & FLAGS_NEEDING_STORED_SDP:
             return
         if dialog.from_caller:
             _store_dialog_sdp(dialog, message.to_tag, relay.message, message)
@@ -444,7 +455,7 @@ class CallTracker(DialogObserver):
         destination = client.address
         listener: Address = self.worker.identity.listeners[client.listener]
         socket = listener.uri_target
-        flags = LEG_NOT_REGISTERED if is_external_target(relay, branch.target) else 0
+        flags = LEG_FLAG_NOT_REGISTERED_PHONE if is_external_target(relay, branch.target) else 0
         if message.status < 200:
             dialog.on_provisional(
                 message,
@@ -456,11 +467,11 @@ class CallTracker(DialogObserver):
             )
         else:
             if relay is not None:
-                stage_callee_fields(
+                stage_callee_cdr_fields(
                     dialog, self.protected_addresses, relay, branch.target, destination, flags
                 )
             if self.stores_sdp:
-                flags |= LEG_STORE_SDP
+                flags |= LEG_FLAG_STORE_SDP
             discard_setup_state(dialog)
             dialog.on_answer(
                 message,
@@ -482,7 +493,7 @@ class CallTracker(DialogObserver):
         """Handle a BYE's final response, and end the other leg if the call is bridged."""
         if (
             dialog.on_bye_response(cseq, status)
-            and get_u32(dialog.encoded_record, FLAGS_OFFSET) & HAS_BRIDGE_STATE
+            and get_u32(dialog.encoded_record, FLAGS_OFFSET) & FLAG_HAS_BRIDGE_STATE
         ):
             self.bridge_manager.end_other_leg(dialog)
 
@@ -494,11 +505,11 @@ class CallTracker(DialogObserver):
         sender_contact = remote_target(relay.message)
         sender_address = sender_real_address(sender_contact, relay.message, relay.source)
         sender_contact = (
-            contact_set_by_policy(relay.pending_header_changes, self.worker.identity)
+            find_policy_contact_uri(relay.pending_header_changes, self.worker.identity)
             or sender_contact
         )
         dialog.on_target_refresh(sender_contact, sender_address, contact, real_address)
-        if get_u32(dialog.encoded_record, FLAGS_OFFSET) & HAS_BRIDGE_STATE:
+        if get_u32(dialog.encoded_record, FLAGS_OFFSET) & FLAG_HAS_BRIDGE_STATE:
             self.bridge_manager.on_target_refresh(dialog, sender_contact, sender_address)
 
     def on_fork_succeeded(self, fork: BranchOwner) -> None:
@@ -511,7 +522,7 @@ class CallTracker(DialogObserver):
         if dialog is not None and dialog.callee_leg_offset < 0:
             fork.dialog_key, fork.dialog_id = dialog.key, dialog.did
 
-    def reopen_dialog(self, fork: BranchOwner) -> Dialog | None:
+    def reload_dialog(self, fork: BranchOwner) -> Dialog | None:
         """Look up a fork's dialog again when another 2xx to its INVITE arrives. Return None if the
         dialog record is gone.
         """
@@ -530,8 +541,12 @@ class CallTracker(DialogObserver):
         if dialog is None:
             return
         if dialog.callee_leg_offset < 0:
-            if dialog.pending_extensions is None and best_branch is not None and not fork.cancelled:
-                dialog.pending_extensions = record_branch_failure(relay, best_branch)
+            if (
+                dialog.staged_extension_fields is None
+                and best_branch is not None
+                and not fork.cancelled
+            ):
+                dialog.staged_extension_fields = record_branch_failure(relay, best_branch)
             # If this worker crashes before it sends the failure, the callee retransmits that with
             # its own CSeq, which only the setup state can translate.
             if not fork.original_cseq:
@@ -553,7 +568,7 @@ class CallTracker(DialogObserver):
         if not dialog.encoded_record[LEG_COUNT_OFFSET]:
             return
         store = dialog.store
-        if store.rules.anycast and message is None and not branch.has_provisional:
+        if store.rules.anycast and message is None and not branch.has_provisional_response:
             found = store.read_record(dialog.key)[0]
             if found is not None and is_ringing_on_peer(decode(dialog.key, found), [branch]):
                 return
@@ -567,7 +582,7 @@ class CallTracker(DialogObserver):
         """Track an ACK or CANCEL before forwarding; return False if it was consumed locally."""
         dialog = self.find_dialog(relay)
         if dialog is not None and dialog.callee_leg_offset >= 0:
-            if get_u32(dialog.encoded_record, FLAGS_OFFSET) & HAS_BRIDGE_STATE:
+            if get_u32(dialog.encoded_record, FLAGS_OFFSET) & FLAG_HAS_BRIDGE_STATE:
                 if self.bridge_manager.consume_ack_or_cancel(relay, dialog):
                     return False
                 if self.bridge_manager.bridge_ack_or_cancel(relay, dialog):
@@ -586,13 +601,16 @@ class CallTracker(DialogObserver):
             return
         dialog.on_ack(len(relay.did) > 0)
         # SDP answer
-        if get_u32(dialog.encoded_record, FLAGS_OFFSET) & NEEDS_SDP_FLAGS and relay.message.body:
+        if (
+            get_u32(dialog.encoded_record, FLAGS_OFFSET) & FLAGS_NEEDING_STORED_SDP
+            and relay.message.body
+        ):
             if dialog.from_caller:
                 _store_dialog_sdp(dialog, relay.message.to_tag, relay.message, None)
             else:
                 _store_dialog_sdp(dialog, relay.message.from_tag, None, relay.message)
 
-    def restore_response(self, response: Message) -> Message:
+    def undo_changes_in_response(self, response: Message) -> Message:
         """Restore the original CSeq, Call-ID and tags in a response that is forwarded without a
         transaction, and return it.
         """
@@ -645,7 +663,7 @@ class CallTracker(DialogObserver):
             return False
         relay.request_uri = target
         relay.remaining_routes = routes
-        relay.drop_last_route = True  # the existing Route headers are replaced
+        relay.drops_last_route_value = True  # the existing Route headers are replaced
         relay.loop_hash = -1
         return True
 
@@ -672,17 +690,17 @@ def _with_dialog_options(
     return None if draft == record else draft
 
 
-def _from_identity_flags(relay: Relay) -> int:
+def _flags_for_from_header(relay: Relay) -> int:
     """Return the dialog record flag for an INVITE whose From is authenticated or anonymous; 0 if it
     is neither.
 
-    It is `AUTHENTICATED_FROM` if From names the authenticated user, and `ANONYMOUS_FROM` if From is
-    anonymous.
+    It is `FLAG_CALLER_AUTHENTICATED` if From names the authenticated user, and
+    `FLAG_CALLER_ANONYMOUS` if From is anonymous.
     """
     uri = relay.message.from_uri
-    if user_at_host(uri) == relay.account:
-        return AUTHENTICATED_FROM
-    return ANONYMOUS_FROM if is_anonymous_uri(parse_uri(uri)) else 0
+    if user_at_host(uri) == relay.authenticated_caller:
+        return FLAG_CALLER_AUTHENTICATED
+    return FLAG_CALLER_ANONYMOUS if is_anonymous_uri(parse_uri(uri)) else 0
 
 
 def _has_identity_headers(invite: Message) -> bool:

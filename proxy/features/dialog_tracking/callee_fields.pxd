@@ -1,5 +1,5 @@
 cimport cython
-from proxy.core.reject_reasons cimport route_cdr_fields
+from proxy.core.reject_reasons cimport gateway_cdr_fields
 from proxy.core.relay cimport Relay
 from proxy.dialog.dialog cimport Dialog
 from proxy.features.toll_fraud.protected cimport ProtectedAddresses
@@ -10,10 +10,12 @@ from proxy.sip.uri cimport parse_uri
 
 cdef bytes EMPTY_BYTES
 
-cpdef stage_callee_fields(Dialog dialog, ProtectedAddresses protected, Relay relay, Target target,
-                          Address callee_address, int flags)
+cpdef stage_callee_cdr_fields(
+    Dialog dialog, ProtectedAddresses protected, Relay relay, Target target, Address callee_address,
+    int flags,
+)
 @cython.locals(uri=bytes, domains=Domains)
-cdef bint _is_named_by_to(Relay relay, bytes aor) except -1
+cdef bint _to_uri_matches_aor(Relay relay, bytes aor) except -1
 @cython.locals(tried=list)
 cdef bint _is_route_stored(Dialog dialog, Relay relay, Target target) except -1
 cpdef bint is_external_target(Relay relay, Target target) except -1

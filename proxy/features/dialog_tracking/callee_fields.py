@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from proxy.core.reject_reasons import route_cdr_fields
+from proxy.core.reject_reasons import gateway_cdr_fields
 from proxy.core.relay import Relay
 from proxy.dialog.dialog import Dialog
 from proxy.errors import BadMessage
@@ -14,7 +14,7 @@ from proxy.sip.uri import parse_uri
 EMPTY_BYTES = b""
 
 
-def stage_callee_fields(
+def stage_callee_cdr_fields(
     dialog: Dialog,
     protected: ProtectedAddresses,
     relay: Relay,
@@ -29,15 +29,15 @@ def stage_callee_fields(
         return
     # Billing needs the number also if the caller named the gateway in the Request-URI.
     if flags or (not target.methods and protected.contains(relay.worker.identity, callee_address)):
-        dialog.pending_extensions = route_cdr_fields(relay, target)
+        dialog.staged_extension_fields = gateway_cdr_fields(relay, target)
         if target.methods:  # an earlier branch may have stored one
-            dialog.stage_extension(b"number", EMPTY_BYTES)
-    if target.aor and not _is_named_by_to(relay, target.aor):
-        known = dialog.pending_extensions or {}
-        dialog.pending_extensions = {**known, b"answered_by": target.aor}
+            dialog.stage_extension_field(b"number", EMPTY_BYTES)
+    if target.aor and not _to_uri_matches_aor(relay, target.aor):
+        known = dialog.staged_extension_fields or {}
+        dialog.staged_extension_fields = {**known, b"answered_by": target.aor}
 
 
-def _is_named_by_to(relay: Relay, aor: bytes) -> bool:
+def _to_uri_matches_aor(relay: Relay, aor: bytes) -> bool:
     """Return True if a request's To URI names `aor`.
 
     The dialog record then need not store separately which user answered.

@@ -11,10 +11,10 @@ from functools import partial
 import cython
 
 from proxy.core.cseq import (
-    CSEQ_SHIFT_PARAM,
+    CSEQ_OFFSET_ROUTE_PARAM,
     increase_cseq,
     outgoing_cseq,
-    read_cseq_shift,
+    read_cseq_offset,
     response_with_cseq,
 )
 from proxy.core.relay import Relay
@@ -22,16 +22,16 @@ from proxy.dialog.cseq_shift import forwarded_cseq, original_cseq
 from proxy.dialog.dialog import UNREPLICATED_COMMIT_STAMP, Dialog
 from proxy.dialog.layout import (
     INVITE_CSEQ_OFFSET,
-    LEG_CSEQ_SHIFT_BASE,
-    LEG_GENERATED_CSEQ,
-    LEG_PREV_CSEQ_SHIFT,
+    LEG_CSEQ_SHIFT_BASE_OFFSET,
+    LEG_GENERATED_CSEQ_OFFSET,
+    LEG_PREV_CSEQ_SHIFT_OFFSET,
 )
 from proxy.dialog.record import find_leg_offset
 from proxy.dialog.tracker import DialogTracker
 from proxy.limits.bounds import MAX_CSEQ
 from proxy.sip.header_ids import CSEQ
 from proxy.sip.message import Message
-from proxy.sip.references import SAME_DIRECTION_METHODS, shift_cseq_references
+from proxy.sip.references import METHODS_REFERRING_TO_OWN_CSEQ, shift_cseq_references
 
 if not cython.compiled:
     from proxy.shm.little_endian import get_u32, put_u32
@@ -42,7 +42,7 @@ BYE_CSEQ_SAFETY_MARGIN = 1_000  # more than the pings of several hours
 def shift_request_cseq(relay: Relay, dialog: Dialog) -> None:
     """Shift an in-dialog request's CSeq to the number that its receiver expects."""
     message = relay.message
-    if dialog.from_caller and CSEQ_SHIFT_PARAM in relay.flow_tokens:
+    if dialog.from_caller and CSEQ_OFFSET_ROUTE_PARAM in relay.flow_tokens:
         _store_shift_from_route(relay, dialog)
     number = forwarded_cseq(
         dialog.encoded_record, dialog.callee_leg_offset, not dialog.from_caller, message.cseq
@@ -54,7 +54,7 @@ def shift_request_cseq(relay: Relay, dialog: Dialog) -> None:
     changes.set_line_value(
         message.first_header_index(CSEQ), b"%d %b" % (number, message.method.encode())
     )
-    if message.method in SAME_DIRECTION_METHODS:
+    if message.method in METHODS_REFERRING_TO_OWN_CSEQ:
         as_sent = partial(
             forwarded_cseq, dialog.encoded_record, dialog.callee_leg_offset, not dialog.from_caller
         )
@@ -69,8 +69,8 @@ def _store_shift_from_route(relay: Relay, dialog: Dialog) -> None:
     It has none if the 2xx passed a node that lacked the record, as in a split brain.
     """
     record = dialog.encoded_record
-    if not get_u32(record, dialog.callee_leg_offset + LEG_GENERATED_CSEQ):
-        received, shift = get_u32(record, INVITE_CSEQ_OFFSET), read_cseq_shift(relay.flow_tokens)
+    if not get_u32(record, dialog.callee_leg_offset + LEG_GENERATED_CSEQ_OFFSET):
+        received, shift = get_u32(record, INVITE_CSEQ_OFFSET), read_cseq_offset(relay.flow_tokens)
         if shift and received + shift <= MAX_CSEQ:
             record_initial_cseq_shift(dialog, relay.message.to_tag, received, received + shift)
 
@@ -94,7 +94,7 @@ def record_initial_cseq_shift(
 
     That happens after trunk authentication. Later requests get the same shift.
     """
-    dialog.edit_encoded(partial(_with_initial_cseq_shift, tag, received_cseq, sent_cseq))
+    dialog.edit_encoded_record(partial(_with_initial_cseq_shift, tag, received_cseq, sent_cseq))
 
 
 def _with_initial_cseq_shift(
@@ -105,12 +105,12 @@ def _with_initial_cseq_shift(
     offset.
     """
     leg = find_leg_offset(record, tag)
-    if leg < 0 or get_u32(record, leg + LEG_GENERATED_CSEQ):
+    if leg < 0 or get_u32(record, leg + LEG_GENERATED_CSEQ_OFFSET):
         return None
     draft = bytearray(record)
-    put_u32(draft, leg + LEG_GENERATED_CSEQ, sent_cseq)
-    put_u32(draft, leg + LEG_CSEQ_SHIFT_BASE, received_cseq)
-    put_u32(draft, leg + LEG_PREV_CSEQ_SHIFT, sent_cseq - received_cseq)
+    put_u32(draft, leg + LEG_GENERATED_CSEQ_OFFSET, sent_cseq)
+    put_u32(draft, leg + LEG_CSEQ_SHIFT_BASE_OFFSET, received_cseq)
+    put_u32(draft, leg + LEG_PREV_CSEQ_SHIFT_OFFSET, sent_cseq - received_cseq)
     return draft
 
 

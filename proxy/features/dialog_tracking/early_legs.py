@@ -7,8 +7,8 @@ from __future__ import annotations
 from proxy.core.branch import Branch
 from proxy.dialog.decoded import DialogRecord
 from proxy.dialog.layout import (
-    LEG_HAS_BYE,
-    LEG_LOST_IN_CRASH,
+    LEG_FLAG_BYE_SEEN,
+    LEG_FLAG_LOST_IN_CRASH,
 )
 from proxy.dialog.states import DialogState, EndReason
 from proxy.subscriptions.user_calls import normalize_contact
@@ -27,16 +27,16 @@ def is_ringing_on_peer(record: DialogRecord, unresponsive_branches: list[Branch]
     phones = [branch_endpoint(branch) for branch in unresponsive_branches]
     return any(
         leg.state == DialogState.EARLY
-        and not leg.flags & LEG_LOST_IN_CRASH
+        and not leg.flags & LEG_FLAG_LOST_IN_CRASH
         and (normalize_contact(leg.contact), leg.destination) in phones
         for leg in record.callees
     )
 
 
-def mark_legs_lost(record: DialogRecord) -> bool:
+def mark_legs_lost_in_crash(record: DialogRecord) -> bool:
     """Mark all callee legs as lost, because the worker that tracked them has crashed."""
     for leg in record.callees:
-        leg.flags |= LEG_LOST_IN_CRASH
+        leg.flags |= LEG_FLAG_LOST_IN_CRASH
     return True
 
 
@@ -56,6 +56,6 @@ def end_early_legs(
     ]
     for leg in over:
         leg.state = DialogState.DELETED
-        if not leg.flags & LEG_HAS_BYE:  # otherwise it was answered through another node
+        if not leg.flags & LEG_FLAG_BYE_SEEN:  # otherwise it was answered through another node
             leg.ended_at_ms, leg.end_reason = now_ms, EndReason.FAILED
     return len(over) > 0

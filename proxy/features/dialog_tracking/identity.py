@@ -9,20 +9,20 @@ from __future__ import annotations
 from typing import Final
 
 from proxy.core.header_changes import HeaderChanges
-from proxy.core.privacy import IDENTITY_HEADERS, is_trusted, withholds_identity
+from proxy.core.privacy import IDENTITY_HEADERS, is_trusted, requests_identity_privacy
 from proxy.core.relay import Relay
-from proxy.dialog.bridge import CallEnd, read_extension_field
+from proxy.dialog.bridge import CallEndpoint, read_extension_field
 from proxy.dialog.dialog import Dialog
 from proxy.shm.named_values import decode_pairs, encode_pairs
 from proxy.sip.message import Message
 
-IDENTITY_RECORD_FIELD: Final = b"identity"
-MAX_IDENTITY_BYTES: Final = 1_024  # per party; further lines are not stored
+IDENTITY_HEADERS_FIELD: Final = b"identity"
+MAX_IDENTITY_HEADERS_BYTES: Final = 1_024  # per party; further lines are not stored
 MAX_TAG_BYTES: Final = 64  # of a callee's tag, which is the name of its entry
 PRIVACY_ID: Final = b"Privacy: id\r\n"
 
 
-def store_caller_identity(relay: Relay) -> None:
+def store_caller_identity_headers(relay: Relay) -> None:
     """Store the identity headers of an initial INVITE, as the policy has left them.
 
     An identity that the caller asserts itself counts only from a trusted source (RFC 3325 §5).
@@ -37,7 +37,7 @@ def store_caller_identity(relay: Relay) -> None:
         untrusted = [] if is_source_trusted or name not in IDENTITY_HEADERS else message.named(name)
         for value in changes.final_values(name):
             line = header_line(name, value)
-            if value not in untrusted and len(lines) + len(line) <= MAX_IDENTITY_BYTES:
+            if value not in untrusted and len(lines) + len(line) <= MAX_IDENTITY_HEADERS_BYTES:
                 lines += line
     _store_identity_lines(dialog, b"", lines)
 
@@ -49,10 +49,10 @@ def store_callee_privacy(dialog: Dialog, response: Message) -> None:
     )
 
 
-def stored_identity(dialog: Dialog, party: CallEnd) -> bytes:
+def stored_identity_headers(dialog: Dialog, party: CallEndpoint) -> bytes:
     """Return the identity and privacy header lines stored for a party of a call; empty if none."""
-    known = dict(decode_pairs(read_extension_field(dialog.encoded_record, IDENTITY_RECORD_FIELD)))
-    return known.get(b"" if party.is_caller else party.tag[:MAX_TAG_BYTES], b"")
+    known = dict(decode_pairs(read_extension_field(dialog.encoded_record, IDENTITY_HEADERS_FIELD)))
+    return known.get(b"" if party.is_caller else party.callee_tag[:MAX_TAG_BYTES], b"")
 
 
 def requests_privacy(lines: bytes) -> bool:
@@ -69,18 +69,18 @@ def _privacy_line(changes: HeaderChanges) -> bytes:
     """Return a message's Privacy header line if it asks to withhold the sender's identity, and
     otherwise empty bytes.
     """
-    if not withholds_identity(changes.message, changes):
+    if not requests_identity_privacy(changes.message, changes):
         return b""
     values = [value for value in changes.final_values(b"Privacy") if value.lower() != b"none"]
     line = header_line(b"Privacy", b";".join(values))
-    return line if values and len(line) <= MAX_IDENTITY_BYTES else PRIVACY_ID
+    return line if values and len(line) <= MAX_IDENTITY_HEADERS_BYTES else PRIVACY_ID
 
 
 def _store_identity_lines(dialog: Dialog, name: bytes, lines: bytes) -> None:
     def update(payload: bytes) -> dict[bytes, bytes]:
-        known = dict(decode_pairs(read_extension_field(payload, IDENTITY_RECORD_FIELD)))
+        known = dict(decode_pairs(read_extension_field(payload, IDENTITY_HEADERS_FIELD)))
         if known.get(name, b"") == lines:
             return {}
-        return {IDENTITY_RECORD_FIELD: encode_pairs([*(known | {name: lines}).items()])}
+        return {IDENTITY_HEADERS_FIELD: encode_pairs([*(known | {name: lines}).items()])}
 
     dialog.update_extensions(update)

@@ -9,7 +9,7 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, Final
 
-from proxy.constants import LOCAL_LISTENER
+from proxy.constants import LOCAL_REQUEST_LISTENER_ID
 from proxy.dialog.fields import has_profile
 from proxy.dialog.profiles import BUILTIN_PROFILES
 from proxy.dialog.record import is_record_well_formed
@@ -26,7 +26,7 @@ MIN_RECHECK_INTERVAL_S: Final = 0.1
 MAX_PINGED_CALLS: Final = 100
 
 
-class LimitRecheck:
+class SplitBrainCallLimitCheck:
     """One worker's check, during a split brain, of whether the calls that count against a reached
     call limit are still up.
     """
@@ -47,7 +47,7 @@ class LimitRecheck:
         if (
             name in BUILTIN_PROFILES
             or not self.dialog_store.is_split_brain()
-            or not _will_be_retransmitted(request)
+            or not _will_caller_retransmit(request)
         ):
             return
         worker, message = request.worker, request.message
@@ -73,11 +73,11 @@ class LimitRecheck:
         }
 
 
-def _will_be_retransmitted(invite: ProxyRequest) -> bool:
+def _will_caller_retransmit(invite: ProxyRequest) -> bool:
     """Return True if the caller will retransmit its INVITE, because it uses UDP and has had no
     response yet.
     """
-    if invite.source.transport or invite.fork is not None or invite.is_resumed:
+    if invite.source.transport or invite.fork is not None or invite.is_resumed_after_takeover:
         return False
     server = invite.server_transaction
-    return server is None or not (server.datagram or server.listener == LOCAL_LISTENER)
+    return server is None or not (server.datagram or server.listener == LOCAL_REQUEST_LISTENER_ID)

@@ -7,7 +7,7 @@ from proxy.dialog.rules cimport parse_dialog_flag_letters
 from proxy.features.dialog_tracking.call_tracker cimport CallTracker
 from proxy.sip.grammar cimport as_bytes
 
-cdef bytes LIMIT, OVERLOAD
+cdef bytes REJECTED_BY_CALL_LIMIT, REJECTED_BY_OVERLOAD_CONTROL
 
 cpdef CallTracker require_call_tracker(WorkerContext worker)
 @cython.locals(calls=CallTracker, relay=Relay)

@@ -6,11 +6,11 @@ from __future__ import annotations
 
 from proxy.core.context import WorkerContext
 from proxy.core.proxy_request import ProxyRequest
-from proxy.core.runner import Text
-from proxy.dialog.rejection_sources import LIMIT, OVERLOAD
+from proxy.core.runner import StrOrBytes
+from proxy.dialog.rejection_sources import REJECTED_BY_CALL_LIMIT, REJECTED_BY_OVERLOAD_CONTROL
 from proxy.dialog.rules import parse_dialog_flag_letters
 from proxy.features.dialog_tracking.call_tracker import CallTracker
-from proxy.features.dialog_tracking.limit_recheck import LimitRecheck
+from proxy.features.dialog_tracking.limit_recheck import SplitBrainCallLimitCheck
 from proxy.sip.grammar import as_bytes, as_text
 
 
@@ -23,7 +23,7 @@ def require_call_tracker(worker: WorkerContext) -> CallTracker:
 
 
 def track_call(
-    request: ProxyRequest, flags: str = "", timeout: int = 0, sharing_tag: Text = ""
+    request: ProxyRequest, flags: str = "", timeout: int = 0, sharing_tag: StrOrBytes = ""
 ) -> bool:
     """Track the dialogs that an initial INVITE creates; return False if the table is full."""
     if request.method != "INVITE" or request.in_dialog:
@@ -31,24 +31,26 @@ def track_call(
     calls, relay = require_call_tracker(request.worker), request.relay_state
     cluster = calls.tracker.store.cluster
     sharing_tag = as_bytes(sharing_tag)
-    if sharing_tag and cluster is not None and not cluster.has_tag(sharing_tag):
+    if sharing_tag and cluster is not None and not cluster.has_sharing_tag(sharing_tag):
         raise ValueError(f"[cluster] tags has no {as_text(sharing_tag)}")
     request.record_route()
     bits = parse_dialog_flag_letters(flags) if flags else 0
     if not calls.create_dialog(relay, bits, timeout, sharing_tag):
-        request.rejected_by = OVERLOAD
+        request.rejected_by = REJECTED_BY_OVERLOAD_CONTROL
         return False
     if relay.dialog is not None:
         relay.dialog.cancelled = request.cancelled
         context = request.fork  # of a failed `relay()`, which may be the last
         if context is not None and context.final_status:
-            calls.on_rejected(relay, context.final_status)
+            calls.on_invite_rejected(relay, context.final_status)
         elif context is not None and not context.open_branch_count:
             context.dialog_observer = calls
     return True
 
 
-def add_to_profile(request: ProxyRequest, name: Text, value: Text, limit: int | None) -> bool:
+def add_to_profile(
+    request: ProxyRequest, name: StrOrBytes, value: StrOrBytes, limit: int | None
+) -> bool:
     """Count a request's call in a profile; return False if that already has `limit` calls."""
     if limit is not None and request._is_emergency():
         limit = None
@@ -61,14 +63,14 @@ def add_to_profile(request: ProxyRequest, name: Text, value: Text, limit: int | 
         joined: bool = dialog.join_profile(as_bytes(name), as_bytes(value), limit or 0)
         if joined:
             return True
-        recheck = request.worker.features.get(LimitRecheck)
+        recheck = request.worker.features.get(SplitBrainCallLimitCheck)
         if recheck is not None and limit:
             recheck.on_limit_reached(request, as_bytes(name), as_bytes(value))
-    request.rejected_by = LIMIT + as_bytes(name)
+    request.rejected_by = REJECTED_BY_CALL_LIMIT + as_bytes(name)
     return False
 
 
-def remove_from_profile(request: ProxyRequest, name: Text, value: Text) -> bool:
+def remove_from_profile(request: ProxyRequest, name: StrOrBytes, value: StrOrBytes) -> bool:
     """Remove a request's call from a profile; return False if it was not in it."""
     dialog = request._dialog()
     return dialog is not None and dialog.leave_profile(as_bytes(name), as_bytes(value))

@@ -18,7 +18,7 @@ from itertools import groupby
 from typing import Final
 
 from proxy.core.branch import Branch, group_by_q
-from proxy.core.branch_states import CALLING, FINAL, PROCEEDING
+from proxy.core.branch_states import CALLING, FINAL_RESPONSE_RECEIVED, PROCEEDING
 from proxy.core.cseq import increase_cseq
 from proxy.core.default_target import default_target
 from proxy.core.fork import Fork
@@ -28,18 +28,19 @@ from proxy.core.request import RING_TIMEOUT_TOLERANCE_MS, ServerRequest
 from proxy.dialog.dialog import Dialog
 from proxy.dialog.peer_sync import PeerSyncTimes
 from proxy.dialog.states import DialogState
-from proxy.features.dialog_tracking.ring_timeout import needs_timeout_confirmation, ringing_branches
-from proxy.features.dialog_tracking.setup_state import SetupState, StoredBranch, copy_route
+from proxy.features.dialog_tracking.ring_timeout import must_confirm_ring_timeout, ringing_branches
+from proxy.features.dialog_tracking.setup_state import CallSetupState, StoredBranch, copy_route
 from proxy.registrar.lookup import Target
 from proxy.sip.message import parse
 from proxy.sip.patching import build_forwarded_response
 from proxy.transaction.timers import TimerOwner
 
-RESTORE_CHECK_INTERVAL_S: Final = 0.1
-MAX_REPLAY_S: Final = 4.0  # for the policy's lookups; then the call continues without the policy
+BRANCH_RESTORE_POLL_S: Final = 0.1
+# for the policy's lookups; then the call continues without the policy
+POLICY_REPLAY_TIMEOUT_S: Final = 4.0
 # time for a response to the retransmitted INVITE, which may be a 2xx
 MIN_RESPONSE_TIMEOUT_S: Final = 1.5
-MAX_HELD_MESSAGES: Final = 16  # further ones are dropped, and their senders retransmit them
+MAX_DEFERRED_MESSAGES: Final = 16  # further ones are dropped, and their senders retransmit them
 
 
 class CallReplay(TimerOwner):
@@ -53,47 +54,49 @@ class CallReplay(TimerOwner):
         self,
         request: ServerRequest,
         dialog: Dialog,
-        state: SetupState,
+        state: CallSetupState,
         on_finished: Callable[[], object],
     ) -> None:
         self.request = request
         self.dialog = dialog
         self.on_finished = on_finished
-        by_relay = groupby(state.branches, lambda stored_branch: stored_branch.relay_number)
+        by_relay = groupby(state.branches, lambda stored_branch: stored_branch.relay_call_index)
         # those not yet restored
-        self.unrestored_relays = [list(branches) for _, branches in by_relay]
+        self.branch_groups_to_restore = [list(branches) for _, branches in by_relay]
         self.cancel_reason = state.cancel_reason if state.cancelled else None
         self.may_send_invite = not state.cancelled
         legs = dialog.record().callees
         self.ringing_destinations = {
             leg.destination for leg in legs if leg.state == DialogState.EARLY
         }
-        self.held_messages: list[Callable[[], None]] = []
+        self.deferred_messages: list[Callable[[], None]] = []
         worker = request.worker
-        self.give_up_at = worker.now + MAX_REPLAY_S
+        self.policy_deadline = worker.now + POLICY_REPLAY_TIMEOUT_S
         request.relay_state.dialog, request.relay_state.did = dialog, dialog.did
-        request.is_resumed = True
+        request.is_resumed_after_takeover = True
         worker.transaction_layer.timers.start(worker.now, 0.0, self, 0)
 
-    def hold(self, process_message: Callable[[], None]) -> None:
+    def defer_message(self, process_message: Callable[[], None]) -> None:
         """Postpone a response or CANCEL until the call's transactions exist."""
-        if len(self.held_messages) < MAX_HELD_MESSAGES:
-            self.held_messages.append(process_message)
+        if len(self.deferred_messages) < MAX_DEFERRED_MESSAGES:
+            self.deferred_messages.append(process_message)
 
     def on_timer(self, timer: int, now: float) -> None:
         """Process the postponed responses and CANCELs once all of the INVITE's stored branches are
         restored.
         """
         request = self.request
-        if request.replay is self and now >= self.give_up_at:
+        if request.stored_invite_replay is self and now >= self.policy_deadline:
             self.continue_without_policy()
-        if request.replay is self or (self._waits_for_media() and now < self.give_up_at):
-            request.worker.transaction_layer.timers.start(now, RESTORE_CHECK_INTERVAL_S, self, 0)
+        if request.stored_invite_replay is self or (
+            self._waits_for_media() and now < self.policy_deadline
+        ):
+            request.worker.transaction_layer.timers.start(now, BRANCH_RESTORE_POLL_S, self, 0)
             return
         if self.cancel_reason is not None and not request.cancelled:
             request.cancel(self.cancel_reason, now)
         self.on_finished()
-        for process_message in self.held_messages:
+        for process_message in self.deferred_messages:
             process_message()
 
     def _waits_for_media(self) -> bool:
@@ -102,7 +105,7 @@ class CallReplay(TimerOwner):
         """
         fork = self.request.fork
         return fork is not None and any(
-            branch.resume_callback is not None for branch in fork.branches
+            branch.resume_after_takeover is not None for branch in fork.branches
         )
 
     # -- the core's `Replay` interface ------------------------------------------------------------
@@ -111,34 +114,34 @@ class CallReplay(TimerOwner):
         """Return, without consuming it, the next branch that is to be restored from the dialog
         record of a taken-over call.
         """
-        return self.unrestored_relays[0][0]
+        return self.branch_groups_to_restore[0][0]
 
     def cancel_after_restore(self, reason: bytes) -> None:
         """Cancel the request once its branches are restored."""
         self.cancel_reason = reason
 
-    def restore_next_relay_call(self, targets: list[Target] | None) -> None:
+    def restore_next_relay_branches(self, targets: list[Target] | None) -> None:
         """Restore the stored branches of one `relay()` call, instead of creating new ones."""
         request, fork = self.request, self.request.fork
         assert fork is not None
         if targets is None:
-            targets = [default_target(request.relay_state, request.own_route)]
-        stored = self.unrestored_relays.pop(0)
+            targets = [default_target(request.relay_state, request.has_own_route)]
+        stored = self.branch_groups_to_restore.pop(0)
         matches = [_find_target(targets, item) for item in stored]
         for item, target in zip(stored, matches, strict=True):
             self._restore_branch(fork, item, target or item.target)
-        if not self.unrestored_relays:
-            request.replay = None
+        if not self.branch_groups_to_restore:
+            request.stored_invite_replay = None
             if all(matches) and self.cancel_reason is None:
                 _add_untried_targets(fork, targets, [item for item in matches if item])
-        self._wait_for_branches(fork, stored[-1].deadline_ms)
+        self._wait_for_branches(fork, stored[-1].ring_deadline_ms)
 
     def continue_without_policy(self) -> None:
         """Restore the remaining branches of a taken-over call directly from its dialog record,
         because running the policy again has not recreated them.
         """
         request, relay = self.request, self.request.relay_state
-        request.replay = request.coroutine = request.awaited = None
+        request.stored_invite_replay = request.coroutine = request.awaited_operation = None
         request.dropped, request.rejected_by = False, b""
         self.may_send_invite = False  # it would lack the policy's changes
         if request.fork is None:
@@ -151,13 +154,13 @@ class CallReplay(TimerOwner):
                 return
         fork = request.fork
         assert fork is not None
-        request.start_outcome()
-        for stored in self.unrestored_relays:
+        request.ensure_relay_outcome()
+        for stored in self.branch_groups_to_restore:
             if not fork.open_branch_count:
-                request.earlier_branch_count = len(fork.branches)
+                request.branch_count_before_last_relay = len(fork.branches)
             for stored_branch in stored:
                 self._restore_branch(fork, stored_branch, stored_branch.target)
-        self._wait_for_branches(fork, self.unrestored_relays[-1][-1].deadline_ms)
+        self._wait_for_branches(fork, self.branch_groups_to_restore[-1][-1].ring_deadline_ms)
 
     # -- restoring branches -----------------------------------------------------------------------
 
@@ -173,25 +176,27 @@ class CallReplay(TimerOwner):
             # Whole seconds keep the number of timer queues small.
             left_s = max(round((deadline_ms - worker.wall_ms) / 1_000), MIN_RESPONSE_TIMEOUT_S)
             if (
-                self._needs_timeout_confirmation(deadline_ms)
+                self._must_confirm_ring_timeout(deadline_ms)
                 and len(ringing_branches(fork)) == fork.open_branch_count
             ):
-                left_s = RESTORE_CHECK_INTERVAL_S
+                left_s = BRANCH_RESTORE_POLL_S
             outcome.set_timeout(fork, left_s, worker.now)
-        fork.deadline_ms = deadline_ms
-        if not (request.replay or self.cancel_reason is None or self._waits_for_media()):
+        fork.relay_deadline_ms = deadline_ms
+        if not (
+            request.stored_invite_replay or self.cancel_reason is None or self._waits_for_media()
+        ):
             request.cancel(self.cancel_reason, worker.now)
         elif not fork.open_branch_count:
             fork.on_no_open_branches(worker.now)
 
-    def _needs_timeout_confirmation(self, deadline_ms: int) -> bool:
+    def _must_confirm_ring_timeout(self, deadline_ms: int) -> bool:
         """Return True if the ring timeout at `deadline_ms` has expired, but an unreachable peer may
         have seen the call answered or cancelled. The callees must then confirm with a 487 that they
         were still ringing.
         """
         store = self.dialog.store
         is_due = 0 < deadline_ms <= store.wall_ms + RING_TIMEOUT_TOLERANCE_MS
-        return is_due and needs_timeout_confirmation(self.dialog)
+        return is_due and must_confirm_ring_timeout(self.dialog)
 
     def _may_have_stopped_ringing(self, branch: Branch) -> bool:
         """Return True if a branch is stored as ringing, but may have got its final response through
@@ -202,8 +207,8 @@ class CallReplay(TimerOwner):
         """
         store = self.dialog.store
         is_outdated = PeerSyncTimes(store.table).is_long_outage(store.wall_ms)
-        return self._needs_timeout_confirmation(branch.deadline_ms) or (
-            is_outdated and needs_timeout_confirmation(self.dialog)
+        return self._must_confirm_ring_timeout(branch.relay_deadline_ms) or (
+            is_outdated and must_confirm_ring_timeout(self.dialog)
         )
 
     def _restore_branch(self, fork: Fork, stored_branch: StoredBranch, target: Target) -> None:
@@ -212,19 +217,19 @@ class CallReplay(TimerOwner):
         tried = relay.gateways_tried or []
         if stored_branch.gateway and (not tried or tried[-1][1] != stored_branch.gateway):
             relay.gateways_tried = [*tried, (target, stored_branch.gateway)]
-        fork.relay_call_number, fork.deadline_ms = (
-            stored_branch.relay_number,
-            stored_branch.deadline_ms,
+        fork.relay_invocation_number, fork.relay_deadline_ms = (
+            stored_branch.relay_call_index,
+            stored_branch.ring_deadline_ms,
         )
         branch = fork.add_branch(target, stored_branch.max_breadth)
-        branch.via_branch, branch.sent_ms = stored_branch.via_branch, stored_branch.sent_ms
+        branch.via_branch, branch.sent_at_ms = stored_branch.via_branch, stored_branch.sent_ms
         branch.address = branch.destination = stored_branch.destination
         branch.listener, branch.outgoing_cseq = stored_branch.listener, stored_branch.cseq
         if stored_branch.failure_status:
-            _restore_failure(fork, branch, stored_branch)
+            _restore_branch_failure(fork, branch, stored_branch)
             return
         fork.open_branch_count += 1
-        branch.resume_callback = partial(self._restore_transaction, fork)
+        branch.resume_after_takeover = partial(self._restore_transaction, fork)
         fork.send_branch(branch, fork.worker.now)  # which may first ask the media relay
 
     def _restore_transaction(self, fork: Fork, branch: Branch, now: float) -> None:
@@ -236,7 +241,7 @@ class CallReplay(TimerOwner):
         worker, relay, address = fork.worker, fork.relay, branch.destination
         assert address is not None
         layer, name, listener = worker.transaction_layer, branch.via_branch, branch.listener
-        branch.resume_callback = None
+        branch.resume_after_takeover = None
         if branch.outgoing_cseq:
             increase_cseq(relay, branch.outgoing_cseq - relay.message.cseq)
             fork.original_cseq = relay.original_cseq
@@ -246,7 +251,7 @@ class CallReplay(TimerOwner):
         is_ringing = address.uri_target in self.ringing_destinations
         # Timer B would have ended an older branch without a response. If the record is out of date,
         # its callee has forgotten the transaction and would take the INVITE for a new call.
-        is_recent = worker.wall_ms - branch.sent_ms < layer.transaction_timeout * 1_000
+        is_recent = worker.wall_ms - branch.sent_at_ms < layer.transaction_timeout * 1_000
         may_send = self.may_send_invite and is_recent
         may_send = may_send and not (is_ringing and self._may_have_stopped_ringing(branch))
         if may_send and not is_ringing:
@@ -256,7 +261,7 @@ class CallReplay(TimerOwner):
             )
         else:
             branch.state = PROCEEDING
-            branch.has_provisional, branch.ringing_since = True, now if is_ringing else 0.0
+            branch.has_provisional_response, branch.ringing_since = True, now if is_ringing else 0.0
             client = layer.restore_invite_transaction(
                 parse(invite), address, listener, branch, call
             )
@@ -266,9 +271,9 @@ class CallReplay(TimerOwner):
         fork.start_branch_timers(branch, now)
 
 
-def _restore_failure(fork: Fork, branch: Branch, stored_branch: StoredBranch) -> None:
+def _restore_branch_failure(fork: Fork, branch: Branch, stored_branch: StoredBranch) -> None:
     """Set a restored branch's stored failure status and response, so that it can be forwarded."""
-    branch.state, branch.fork = FINAL, None
+    branch.state, branch.fork = FINAL_RESPONSE_RECEIVED, None
     branch.status = branch.failure_status = stored_branch.failure_status
     branch.failure_response = stored_branch.failure_response
     if stored_branch.failure_response:
@@ -317,6 +322,6 @@ def _add_untried_targets(fork: Fork, targets: list[Target], tried: list[Target])
     ]
     current_q = min(item.q for item in tried)
     parallel = [item for item in rest if item.q >= current_q and fork.open_branch_count]
-    fork.untried_q_groups = group_by_q([item for item in rest if item not in parallel])
+    fork.untried_q_value_groups = group_by_q([item for item in rest if item not in parallel])
     if parallel:
         fork.start(parallel, fork.worker.now)

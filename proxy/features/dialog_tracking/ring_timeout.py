@@ -12,7 +12,7 @@ from collections.abc import Callable
 from typing import Any, Final
 
 from proxy.core.branch import Branch
-from proxy.core.branch_states import FINAL, PROCEEDING
+from proxy.core.branch_states import FINAL_RESPONSE_RECEIVED, PROCEEDING
 from proxy.core.fork import Fork
 from proxy.core.request import RING_TIMEOUT_TOLERANCE_MS
 from proxy.dialog.dialog import Dialog
@@ -22,17 +22,17 @@ from proxy.shm.shared_cluster_state import PEERS_IN_SYNC
 from proxy.transaction.states import TransactionState
 from proxy.transaction.timers import TimerOwner
 
-CONFIRMATION_TIMEOUT_S: Final = 8.0  # covers the retransmission after 7.5 s (RFC 3261 §17.2.1)
+WAIT_FOR_487_TIMEOUT_S: Final = 8.0  # covers the retransmission after 7.5 s (RFC 3261 §17.2.1)
 
 
-def needs_timeout_confirmation(dialog: Dialog) -> bool:
+def must_confirm_ring_timeout(dialog: Dialog) -> bool:
     """Return True if an unreachable cluster peer may have received messages of this unanswered
     call, so that a ring timeout needs the callee's confirmation.
 
     A call without a sharing tag uses this node's own address. Anycast nodes have their own rules.
     """
     store = dialog.store
-    if store.peer_state() == PEERS_IN_SYNC or store.rules.anycast:
+    if store.peer_replication_state() == PEERS_IN_SYNC or store.rules.anycast:
         return False
     return (
         bool(read_dialog_string(dialog.encoded_record, SHARING_TAG_INDEX)) or store.is_split_brain()
@@ -62,7 +62,7 @@ class RingTimeoutConfirmation(TimerOwner):
         """Send CANCEL on the ringing branches, abandon the other pending ones, and start waiting
         for the 487 responses.
         """
-        self.fork.worker.transaction_layer.timers.start(now, CONFIRMATION_TIMEOUT_S, self, 0)
+        self.fork.worker.transaction_layer.timers.start(now, WAIT_FOR_487_TIMEOUT_S, self, 0)
         self.fork.expire_open_branches(now, True)
 
     def on_timer(self, timer: int, now: float) -> None:
@@ -70,7 +70,7 @@ class RingTimeoutConfirmation(TimerOwner):
         silently, leaving the call to the peer node, or let the policy continue with a ring timeout.
         """
         fork = self.fork
-        unconfirmed = [each for each in self.branches if each.state != FINAL]
+        unconfirmed = [each for each in self.branches if each.state != FINAL_RESPONSE_RECEIVED]
         if fork.final_status or fork.cancelled or not unconfirmed:
             return
         if self.should_drop_fork(any(map(self._has_responded_to_cancel, unconfirmed))):
@@ -97,12 +97,12 @@ def on_unrequested_487(fork: Any, branch: Branch, is_peer_unreachable: bool) -> 
         return False
     is_due = (
         branch.is_failover_stopped
-        or branch.deadline_ms <= fork.worker.wall_ms + RING_TIMEOUT_TOLERANCE_MS
+        or branch.relay_deadline_ms <= fork.worker.wall_ms + RING_TIMEOUT_TOLERANCE_MS
     )
-    if branch.deadline_ms and is_due:
-        branch.is_failover_stopped, fork.untried_q_groups = True, None
+    if branch.relay_deadline_ms and is_due:
+        branch.is_failover_stopped, fork.untried_q_value_groups = True, None
         return True
     if is_peer_unreachable and not branch.is_failover_stopped:
-        branch.state = FINAL  # so that only the other branches get a CANCEL
+        branch.state = FINAL_RESPONSE_RECEIVED  # so that only the other branches get a CANCEL
         fork.owner.cancel(b"", fork.worker.now)
     return False

@@ -2,7 +2,7 @@ cimport cython
 
 from proxy.core.branch cimport Branch
 from proxy.core.fork cimport Fork
-from proxy.core.reject_reasons cimport route_cdr_fields
+from proxy.core.reject_reasons cimport gateway_cdr_fields
 from proxy.core.relay cimport Relay
 from proxy.core.request cimport ServerRequest
 from proxy.dialog.dialog cimport Dialog
@@ -13,8 +13,8 @@ from proxy.sip.address cimport Address
 from proxy.sip.bytes_builder cimport put_bytes
 
 cdef bytes SETUP_STATE_FIELD, EMPTY_BYTES
-cdef Py_ssize_t MAX_SETUP_BYTES, CALL_HEADER_BYTES, BRANCH_HEADER_BYTES
-cdef int FLAGS_OFFSET, HAS_BRIDGE_STATE
+cdef Py_ssize_t MAX_SETUP_STATE_BYTES, CALL_BLOCK_HEADER_BYTES, BRANCH_BLOCK_HEADER_BYTES
+cdef int FLAGS_OFFSET, FLAG_HAS_BRIDGE_STATE
 cdef bytearray _encode_buffer
 
 @cython.locals(request=ServerRequest, encoded=bytes, latest=Branch)
@@ -36,4 +36,4 @@ cdef bytes _gateway_name(Relay relay, Target target)
 cdef list _split_blocks(bytes encoded)
 cdef list _read_strings(bytes block, Py_ssize_t offset, int count)
 @cython.locals(target=Target)
-cdef Target _make_target(list strings, unsigned int methods)
+cdef Target _target_from_stored_strings(list strings, unsigned int methods)

@@ -23,12 +23,12 @@ import cython
 
 from proxy.core.branch import Branch
 from proxy.core.context import WorkerContext
-from proxy.core.reject_reasons import route_cdr_fields
+from proxy.core.reject_reasons import gateway_cdr_fields
 from proxy.core.relay import Relay
 from proxy.core.request import ServerRequest
 from proxy.dialog.dialog import Dialog
 from proxy.dialog.fields import read_extension
-from proxy.dialog.layout import FLAGS_OFFSET, HAS_BRIDGE_STATE
+from proxy.dialog.layout import FLAG_HAS_BRIDGE_STATE, FLAGS_OFFSET
 from proxy.registrar.lookup import Target, target_for
 from proxy.sip.address import Address, address_from_sockaddr
 from proxy.sip.message import parse
@@ -38,41 +38,42 @@ if not cython.compiled:
     from proxy.sip.bytes_builder import put_bytes
 
 SETUP_STATE_FIELD = b"branches"  # the name of the dialog record's extension field
-MAX_SETUP_BYTES = 16_384  # a call with a larger state is not resumed
-CALL_HEADER_BYTES = 12
-BRANCH_HEADER_BYTES = 34
+MAX_SETUP_STATE_BYTES = 16_384  # a call with a larger state is not resumed
+CALL_BLOCK_HEADER_BYTES = 12
+BRANCH_BLOCK_HEADER_BYTES = 34
 EMPTY_BYTES = b""
-_encode_buffer = bytearray(MAX_SETUP_BYTES + BRANCH_HEADER_BYTES)
+_encode_buffer = bytearray(MAX_SETUP_STATE_BYTES + BRANCH_BLOCK_HEADER_BYTES)
 
 
 class StoredBranch:
     """One branch of an unanswered INVITE, as decoded from the dialog record."""
 
     def __init__(self, block: bytes) -> None:
-        texts = _read_strings(block, BRANCH_HEADER_BYTES, 9)
-        self.relay_number: int = get_u16(block, 2)
+        texts = _read_strings(block, BRANCH_BLOCK_HEADER_BYTES, 9)
+        self.relay_call_index: int = get_u16(block, 2)
         self.failure_status: int = get_u16(block, 4)  # 0 while the branch is open
         self.listener: int = get_u16(block, 6)
         self.max_breadth: int = get_u16(block, 8)
         self.cseq: int = get_u32(block, 10)  # 0 if the caller's CSeq was kept
         self.sent_ms: int = get_u64(block, 18)
-        self.deadline_ms: int = get_u64(block, 26)  # of the ring timeout; 0 for none
+        self.ring_deadline_ms: int = get_u64(block, 26)  # of the ring timeout; 0 for none
         self.via_branch = texts[0]  # empty if the branch failed before it was sent
         self.destination: Address | None = address_from_sockaddr(texts[1]) if texts[1] else None
-        self.target: Target = _make_target(texts[2:7], get_u32(block, 14))
+        self.target: Target = _target_from_stored_strings(texts[2:7], get_u32(block, 14))
         self.gateway = texts[7]  # empty if the target is no gateway
         self.failure_response = texts[8]
 
 
-class SetupState:
+class CallSetupState:
     """An unanswered INVITE with its branches and its owning worker, as decoded from the dialog
     record. The constructor raises ValueError if `encoded` is malformed.
     """
 
     def __init__(self, encoded: bytes) -> None:
         call, *branches = _split_blocks(encoded)
-        source, self.invite, self.cancel_reason = _read_strings(call, CALL_HEADER_BYTES, 3)
-        self.owner: tuple[int, int] = (get_u16(call, 2), get_u32(call, 4))  # node and PID
+        source, self.invite, self.cancel_reason = _read_strings(call, CALL_BLOCK_HEADER_BYTES, 3)
+        # node and PID
+        self.owner_node_and_pid: tuple[int, int] = (get_u16(call, 2), get_u32(call, 4))
         self.listener: int = get_u16(call, 8)
         self.cancelled = call[10] > 0
         self.takeover_count = call[11]
@@ -87,19 +88,21 @@ def store_setup_state(dialog: Dialog, fork: Any, pid: int) -> None:
     answer only from the ACK, which does not identify the gateway.
     """
     request = fork.owner
-    if request is None or request.replay is not None:  # a replay has only some of the branches
+    # a replay has only some of the branches
+    if request is None or request.stored_invite_replay is not None:
         return
     encoded = _encode_setup_state(request, fork, pid)
     if encoded == read_extension(dialog.encoded_record, SETUP_STATE_FIELD):
         return
-    if fork.relay.gateways_tried is not None and dialog.pending_extensions is None:
+    if fork.relay.gateways_tried is not None and dialog.staged_extension_fields is None:
         latest = fork.branches[-1]
-        dialog.pending_extensions = route_cdr_fields(fork.relay, latest.target)
+        dialog.staged_extension_fields = gateway_cdr_fields(fork.relay, latest.target)
         if latest.target is not fork.relay.gateways_tried[-1][0]:
-            dialog.stage_extension(b"number", EMPTY_BYTES)  # until the answer says whose it is
+            # until the answer says whose it is
+            dialog.stage_extension_field(b"number", EMPTY_BYTES)
     dialog.set_extension(SETUP_STATE_FIELD, encoded)
     if dialog.commit_failed:  # the table is full, and an outdated state is worse than none
-        dialog.pending_extensions = None
+        dialog.staged_extension_fields = None
         remove_setup_state(dialog)
 
 
@@ -109,8 +112,8 @@ def discard_setup_state(dialog: Dialog) -> None:
     They are not needed once the INVITE has its final response. The call to a transfer target keeps
     them until the ACK, because a transfer that is resumed before then replays its INVITE.
     """
-    if not get_u32(dialog.encoded_record, FLAGS_OFFSET) & HAS_BRIDGE_STATE:
-        dialog.stage_extension(SETUP_STATE_FIELD, EMPTY_BYTES)
+    if not get_u32(dialog.encoded_record, FLAGS_OFFSET) & FLAG_HAS_BRIDGE_STATE:
+        dialog.stage_extension_field(SETUP_STATE_FIELD, EMPTY_BYTES)
 
 
 def remove_setup_state(dialog: Dialog) -> None:
@@ -118,14 +121,14 @@ def remove_setup_state(dialog: Dialog) -> None:
     dialog.set_extension(SETUP_STATE_FIELD, EMPTY_BYTES)
 
 
-def claim_setup_state(dialog: Dialog, node: int, pid: int) -> None:
+def take_call_setup_ownership(dialog: Dialog, node: int, pid: int) -> None:
     """Record in the dialog that the worker `pid` on the node `node` now handles this unanswered
     call. The previous worker drops its fork when it sees that.
     """
 
     def with_new_owner(record: bytes) -> dict[bytes, bytes]:
         draft = bytearray(read_extension(record, SETUP_STATE_FIELD))
-        if len(draft) < CALL_HEADER_BYTES:
+        if len(draft) < CALL_BLOCK_HEADER_BYTES:
             return {}
         put_u16(draft, 2, node)
         put_u32(draft, 4, pid)
@@ -135,13 +138,13 @@ def claim_setup_state(dialog: Dialog, node: int, pid: int) -> None:
     dialog.update_extensions(with_new_owner)
 
 
-def load_setup_state(record: bytes) -> SetupState | None:
+def load_setup_state(record: bytes) -> CallSetupState | None:
     """Decode the unanswered INVITE and its branches from an encoded dialog record. Return None if
     they are absent or unusable.
     """
     encoded = read_extension(record, SETUP_STATE_FIELD)
     try:
-        return SetupState(encoded) if encoded else None
+        return CallSetupState(encoded) if encoded else None
     except ValueError:
         return None
 
@@ -162,7 +165,7 @@ def restore_relay_state(worker: WorkerContext, dialog: Dialog) -> Relay:
 
     The result also lists the gateways that were tried.
     """
-    state = SetupState(dialog.extension(SETUP_STATE_FIELD))
+    state = CallSetupState(dialog.extension(SETUP_STATE_FIELD))
     relay = Relay.__new__(Relay)
     relay.init_relay(worker, parse(state.invite), state.source, state.listener)
     # A gateway has several branches after a challenge or with several addresses.
@@ -184,20 +187,21 @@ def _encode_setup_state(request: ServerRequest, fork: Any, pid: int) -> bytes:
     there is no branch yet or the encoding is too large.
     """
     p = _encode_buffer
-    put_u16(p, 2, request.worker.dialogs.store.rules.node)  # type: ignore[union-attr]
+    put_u16(p, 2, request.worker.dialog_tracker.store.rules.node)  # type: ignore[union-attr]
     put_u32(p, 4, pid)
-    put_u16(p, 8, fork.server_transaction.listener)  # `LOCAL_LISTENER` for the INVITE of a transfer
+    # `LOCAL_REQUEST_LISTENER_ID` for the INVITE of a transfer
+    put_u16(p, 8, fork.server_transaction.listener)
     p[10], p[11] = fork.cancelled, 0
-    offset = _put_string(p, CALL_HEADER_BYTES, request.source.sockaddr)
+    offset = _put_string(p, CALL_BLOCK_HEADER_BYTES, request.source.sockaddr)
     offset = _put_string(p, offset, request.datagram)
     offset = call_end = _put_string(
-        p, offset, fork.cancel_reason if fork.cancelled else EMPTY_BYTES
+        p, offset, fork.cancel_reason_headers if fork.cancelled else EMPTY_BYTES
     )
     put_u16(p, 0, offset)
     for branch in fork.branches:
-        if offset < MAX_SETUP_BYTES and (branch.failure_status or len(branch.via_branch) > 0):
+        if offset < MAX_SETUP_STATE_BYTES and (branch.failure_status or len(branch.via_branch) > 0):
             offset = _put_branch(p, offset, branch, _gateway_name(fork.relay, branch.target))
-    if offset >= MAX_SETUP_BYTES or offset == call_end:
+    if offset >= MAX_SETUP_STATE_BYTES or offset == call_end:
         return EMPTY_BYTES
     text = p[:offset]
     return text if cython.compiled else bytes(text)  # type: ignore[return-value]
@@ -208,15 +212,15 @@ def _put_branch(buffer: bytearray, start: int, branch: Branch, gateway: bytes) -
     offset after it.
     """
     target, destination = branch.target, branch.destination
-    put_u16(buffer, start + 2, branch.relay_call_number)
+    put_u16(buffer, start + 2, branch.relay_invocation_number)
     put_u16(buffer, start + 4, branch.failure_status)
     put_u16(buffer, start + 6, branch.listener)
     put_u16(buffer, start + 8, branch.max_breadth)
     put_u32(buffer, start + 10, branch.outgoing_cseq)
     put_u32(buffer, start + 14, target.methods)
-    put_u64(buffer, start + 18, branch.sent_ms)
-    put_u64(buffer, start + 26, branch.deadline_ms)
-    offset = _put_string(buffer, start + BRANCH_HEADER_BYTES, branch.via_branch)
+    put_u64(buffer, start + 18, branch.sent_at_ms)
+    put_u64(buffer, start + 26, branch.relay_deadline_ms)
+    offset = _put_string(buffer, start + BRANCH_BLOCK_HEADER_BYTES, branch.via_branch)
     offset = _put_string(
         buffer, offset, EMPTY_BYTES if destination is None else destination.sockaddr
     )
@@ -227,7 +231,7 @@ def _put_branch(buffer: bytearray, start: int, branch: Branch, gateway: bytes) -
     offset = _put_string(buffer, offset, target.aor)
     offset = _put_string(buffer, offset, gateway)
     # The status alone is enough to continue, so responses give way to further branches.
-    has_room = offset + len(branch.failure_response) < MAX_SETUP_BYTES // 2
+    has_room = offset + len(branch.failure_response) < MAX_SETUP_STATE_BYTES // 2
     offset = _put_string(buffer, offset, branch.failure_response if has_room else EMPTY_BYTES)
     put_u16(buffer, start, offset - start)
     return offset
@@ -238,8 +242,8 @@ def _put_string(buffer: bytearray, offset: int, text: bytes) -> int:
     not fit, return the buffer's size limit.
     """
     size = len(text)
-    if offset + 2 + size >= MAX_SETUP_BYTES:
-        return MAX_SETUP_BYTES
+    if offset + 2 + size >= MAX_SETUP_STATE_BYTES:
+        return MAX_SETUP_STATE_BYTES
     put_u16(buffer, offset, size)
     put_bytes(buffer, offset + 2, text, 0, size)
     return offset + 2 + size
@@ -266,7 +270,7 @@ def _split_blocks(encoded: bytes) -> list[bytes]:
     blocks, offset = [], 0
     while offset < len(encoded):
         size = get_u16(encoded, offset) if offset + 2 <= len(encoded) else 0
-        if size < CALL_HEADER_BYTES or offset + size > len(encoded):
+        if size < CALL_BLOCK_HEADER_BYTES or offset + size > len(encoded):
             raise ValueError("a block of the setup state is cut off")
         blocks.append(encoded[offset : offset + size])
         offset += size
@@ -286,7 +290,7 @@ def _read_strings(block: bytes, offset: int, count: int) -> list[bytes]:
     return texts
 
 
-def _make_target(strings: list[bytes], methods: int) -> Target:
+def _target_from_stored_strings(strings: list[bytes], methods: int) -> Target:
     """Rebuild the `Target` of an INVITE branch from the strings that the dialog record stores for
     it.
 

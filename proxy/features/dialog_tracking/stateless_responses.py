@@ -4,15 +4,19 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
-from proxy.core.reject_reasons import MAX_CDR_FIELD_BYTES, route_cdr_fields
+from proxy.core.reject_reasons import MAX_CDR_FIELD_BYTES, gateway_cdr_fields
 from proxy.dialog.dialog import Dialog
 from proxy.dialog.layout import (
     CALLER_REAL_ADDRESS_INDEX,
-    LEG_NOT_REGISTERED,
+    LEG_FLAG_NOT_REGISTERED_PHONE,
     LEG_REAL_ADDRESS_INDEX,
 )
 from proxy.dialog.nat import real_address_for_contact
-from proxy.dialog.observations import CalleeAddress, Observation, apply_or_defer_observation
+from proxy.dialog.observations import (
+    CalleeRouting,
+    UnmatchedMessage,
+    apply_or_defer_unmatched_message,
+)
 from proxy.dialog.record import (
     read_dialog_string,
     read_leg_string,
@@ -23,7 +27,7 @@ from proxy.dialog.store import DialogStore
 from proxy.dialog.validation import (
     recipient_contact,
 )
-from proxy.features.dialog_tracking.callee_fields import is_external_target, stage_callee_fields
+from proxy.features.dialog_tracking.callee_fields import is_external_target, stage_callee_cdr_fields
 from proxy.features.dialog_tracking.cseq import (
     record_initial_cseq_shift,
 )
@@ -52,7 +56,7 @@ if TYPE_CHECKING:
     from proxy.features.dialog_tracking.call_tracker import CallTracker
 
 EMPTY_BYTES = b""
-MAX_DIALOG_IDS = 4  # of one response; the callee could add any number
+MAX_DIALOG_IDS_PER_RESPONSE = 4  # of one response; the callee could add any number
 
 
 def track_stateless_response(
@@ -66,7 +70,7 @@ def track_stateless_response(
             call_tracker.tracker.on_failure_of_unknown_call(
                 response, parse_via(response.values(VIA)[1]).branch
             )
-        elif method == "INVITE" and status >= 200 and call_tracker.may_lack_peer_calls():
+        elif method == "INVITE" and status >= 200 and call_tracker.may_have_unreplicated_calls():
             _store_2xx_of_unknown_call(call_tracker.tracker.store, response, source)
         _track_in_dialog_response(call_tracker, response, source)
         return
@@ -80,7 +84,7 @@ def track_stateless_response(
         flags = _store_inferred_cdr_fields(call_tracker, dialog, response, source)
     if status >= 300:
         dialog.cancelled = status == 487  # the worker that saw the CANCEL has crashed
-        dialog.stage_extension(b"phrase", response.reason[:MAX_CDR_FIELD_BYTES])
+        dialog.stage_extension_field(b"phrase", response.reason[:MAX_CDR_FIELD_BYTES])
         dialog.on_failure(status)
         return
     socket, destination = ours.uri_target, source.uri_target
@@ -102,11 +106,11 @@ def _store_branch_cdr_fields(
     Return the flags for the callee leg in the dialog record.
     """
     relay = restore_relay_state(call_tracker.worker, dialog)
-    flags = LEG_NOT_REGISTERED if is_external_target(relay, branch.target) else 0
+    flags = LEG_FLAG_NOT_REGISTERED_PHONE if is_external_target(relay, branch.target) else 0
     for target, _ in relay.gateways_tried or ():
         if target.uri == branch.target.uri and target.received == branch.target.received:
             branch.target = target
-    stage_callee_fields(
+    stage_callee_cdr_fields(
         dialog,
         call_tracker.worker.features[ProtectedAddresses],
         relay,
@@ -134,11 +138,11 @@ def _store_inferred_cdr_fields(
     target = gateway.target(relay.request_uri, parse_uri(relay.request_uri).user)
     earlier = [each for each in relay.gateways_tried or () if each[1] != gateway.encoded_name]
     relay.gateways_tried = [*earlier, (target, gateway.encoded_name)]
-    dialog.pending_extensions = route_cdr_fields(relay, target)
+    dialog.staged_extension_fields = gateway_cdr_fields(relay, target)
     attempts = (0, MAX_RESOLVED_TARGETS)  # without and with credentials
     if all(relay.make_via_branch(target, each) != response.branch for each in attempts):
-        dialog.stage_extension(b"number", EMPTY_BYTES)
-    return LEG_NOT_REGISTERED
+        dialog.stage_extension_field(b"number", EMPTY_BYTES)
+    return LEG_FLAG_NOT_REGISTERED_PHONE
 
 
 def _track_in_dialog_response(
@@ -152,7 +156,9 @@ def _track_in_dialog_response(
         call_tracker.on_bye_response(dialog, response.cseq, response.status)
     elif response.status < 300:
         contact = remote_target(response)
-        real_address = real_address_for_contact(contact, _previous_nat_contact(dialog), source)
+        real_address = real_address_for_contact(
+            contact, _stored_contact_if_behind_nat(dialog), source
+        )
         dialog.on_target_refresh(EMPTY_BYTES, EMPTY_BYTES, contact, real_address)
 
 
@@ -179,12 +185,14 @@ def _store_2xx_of_unknown_call(store: DialogStore, response: Message, source: Ad
     """
     contact = remote_target(response)
     real_address = real_address_for_contact(contact, EMPTY_BYTES, source)
-    for did in dict.fromkeys(_dialog_ids(response)[:MAX_DIALOG_IDS] if contact else ()):
-        callee = CalleeAddress(
+    for did in dict.fromkeys(
+        _dialog_ids(response)[:MAX_DIALOG_IDS_PER_RESPONSE] if contact else ()
+    ):
+        callee = CalleeRouting(
             source.uri_target, real_address, contact, routes_to_callee(response, did)
         )
-        seen = Observation(
-            DialogEvent.SUCCESS,
+        seen = UnmatchedMessage(
+            DialogEvent.INVITE_2XX,
             response.call_id,
             response.from_tag,
             response.to_tag,
@@ -193,12 +201,12 @@ def _store_2xx_of_unknown_call(store: DialogStore, response: Message, source: Ad
             store.wall_ms,
             store.clock_step_ms(),
             cseq=response.cseq + read_cseq_shift_of_response(response),
-            callee=callee,
+            callee_routing=callee,
         )
-        apply_or_defer_observation(store, seen)
+        apply_or_defer_unmatched_message(store, seen)
 
 
-def _previous_nat_contact(dialog: Dialog) -> bytes:
+def _stored_contact_if_behind_nat(dialog: Dialog) -> bytes:
     """Return the stored Contact of an in-dialog request's recipient; empty unless behind NAT."""
     if dialog.from_caller:
         real_address = read_leg_string(

@@ -19,7 +19,7 @@ from functools import partial
 from math import inf
 from typing import Final
 
-from proxy.constants import LOCAL_LISTENER
+from proxy.constants import LOCAL_REQUEST_LISTENER_ID
 from proxy.core.fork import Fork
 from proxy.core.proxy_core import ProxyCore
 from proxy.core.proxy_request import make_request
@@ -29,36 +29,40 @@ from proxy.dialog.dialog import Dialog
 from proxy.dialog.layout import (
     CALLER_SOCKET_INDEX,
     CREATED_MS_OFFSET,
+    FLAG_HAS_BRIDGE_STATE,
     FLAGS_OFFSET,
-    HAS_BRIDGE_STATE,
-    NEXT_CHECK_OFFSET,
+    NEXT_CHECK_TIME_OFFSET,
     SHARING_TAG_INDEX,
     STATE_OFFSET,
 )
-from proxy.dialog.observations import apply_observation, is_observation, read_observation
+from proxy.dialog.observations import (
+    apply_unmatched_message,
+    is_unmatched_message_record,
+    read_unmatched_message,
+)
 from proxy.dialog.record import dialog_key, read_dialog_string
 from proxy.dialog.states import DialogEvent, DialogState
 from proxy.features.dialog_tracking.call_tracker import CallTracker
-from proxy.features.dialog_tracking.limit_recheck import LimitRecheck
+from proxy.features.dialog_tracking.limit_recheck import SplitBrainCallLimitCheck
 from proxy.features.dialog_tracking.replay import MIN_RESPONSE_TIMEOUT_S, CallReplay
 from proxy.features.dialog_tracking.ring_timeout import (
     RingTimeoutConfirmation,
-    needs_timeout_confirmation,
+    must_confirm_ring_timeout,
     ringing_branches,
 )
 from proxy.features.dialog_tracking.setup_state import (
-    SetupState,
-    claim_setup_state,
+    CallSetupState,
     load_setup_state,
+    take_call_setup_ownership,
 )
 from proxy.features.dialog_tracking.unreplicated import UnknownCallFilter
-from proxy.features.dialog_tracking.virtual_ip import VirtualIpWatcher, drop_request
+from proxy.features.dialog_tracking.virtual_ip import VirtualIpWatcher, abandon_invite
 from proxy.shm.batch_scan import iter_batches
 from proxy.shm.little_endian import get_u32, get_u64
 from proxy.shm.shared_cluster_state import (
     PEERS_HEARTBEAT_LATE,
     PEERS_IN_SYNC,
-    PEERS_UNREACHABLE_ISOLATED,
+    PEERS_UNREACHABLE_AND_NO_SIP_TRAFFIC,
 )
 from proxy.sip.address import Address
 from proxy.sip.message import Message, parse
@@ -66,11 +70,14 @@ from proxy.sip.scanner import hash_call_id
 
 SCAN_BATCH_ROWS: Final = 500
 STATE_EARLY: Final = int(DialogState.EARLY)
-MAX_PAST_RING_TIMEOUT_MS: Final = 32_000  # this long after its ring timeout, a caller has given up
-MAX_TAKEOVERS: Final = 8  # of a call that makes no progress; its replay may be what crashes workers
-LONG_OUTAGE_S: Final = 2.0  # cut off for this long, a node may have missed the end of its own calls
+# this long after its ring timeout, a caller has given up
+MAX_RING_TIMEOUT_OVERRUN_MS: Final = 32_000
+# of a call that makes no progress; its replay may be what crashes workers
+MAX_TAKEOVERS_PER_CALL: Final = 8
+# cut off for this long, a node may have missed the end of its own calls
+LONG_OUTAGE_THRESHOLD_S: Final = 2.0
 MAX_PEER_RESYNC_WAIT_S: Final = 5.0  # then it waits this long for its peer before it resumes them
-PEER_STATE_DELAY_MS: Final = 1_000  # a call that began this recently is what has ended the outage
+OUTAGE_END_MARGIN_MS: Final = 1_000  # a call that began this recently is what has ended the outage
 # the former owner's last records may arrive after the tag has moved
 RESCAN_AFTER_FAILOVER_S: Final = 1.3
 
@@ -90,11 +97,14 @@ def resume_stored_request(
         dialog = calls.tracker.match_invite(message, message.branch)
         if dialog is not None and dialog.state > STATE_EARLY:
             return  # finished through a worker that did not remove the stored request
-        if dialog is not None and get_u32(dialog.encoded_record, FLAGS_OFFSET) & HAS_BRIDGE_STATE:
+        if (
+            dialog is not None
+            and get_u32(dialog.encoded_record, FLAGS_OFFSET) & FLAG_HAS_BRIDGE_STATE
+        ):
             return  # this server's own INVITE to a transfer target, which the transfer resumes
-        calls.adopt_invite(message)
+        calls.take_over_invite(message)
     request = make_request(worker, message, source, listener)
-    request.is_resumed = True
+    request.is_resumed_after_takeover = True
     request.run(core.policy)
     outcome, left_s = request.outcome, max(ring_deadline - worker.wall, MIN_RESPONSE_TIMEOUT_S)
     if ring_deadline and outcome and outcome.fork and left_s < outcome.timeout:
@@ -104,30 +114,30 @@ def resume_stored_request(
 class CallTakeover:
     """Lets this worker take over unanswered calls from crashed workers and other cluster nodes.
 
-    `process` is the worker's PID. `handles_call` tells from a Call-ID hash whether this is the
+    `process` is the worker's PID. `owns_call_id_hash` tells from a Call-ID hash whether this is the
     worker that receives the call's messages (R3).
     """
 
     def __init__(
-        self, core: ProxyCore, pid: int, handles_call: Callable[[int], bool] = lambda _: True
+        self, core: ProxyCore, pid: int, owns_call_id_hash: Callable[[int], bool] = lambda _: True
     ) -> None:
         self.core = core
         self.worker = core.worker
         self.call_tracker = core.worker.features[CallTracker]
         self.store = self.call_tracker.tracker.store
-        self.owner = (self.store.rules.node, pid)
-        self.handles_call = handles_call
+        self.own_node_and_pid = (self.store.rules.node, pid)
+        self.owns_call_id_hash = owns_call_id_hash
         self.virtual_ip_watcher: VirtualIpWatcher | None = None
-        self.replays: dict[bytes, CallReplay] = {}  # those in progress, by dialog key
+        self.replays_by_dialog_key: dict[bytes, CallReplay] = {}  # those in progress, by dialog key
         # calls that this node may have to resume again
-        self.dropped_dialog_keys: set[bytes] = set()
+        self.dialog_keys_to_resume: set[bytes] = set()
         self.probed_dialog_keys: set[bytes] = set()  # calls that were resumed again as a probe
         self.unknown_call_filter = UnknownCallFilter(self.worker, self.store)
         self.worker.features[UnknownCallFilter] = self.unknown_call_filter
-        self.worker.features[LimitRecheck] = LimitRecheck(self.call_tracker)
-        self.peer_state = PEERS_IN_SYNC
-        self.rescan_at = inf
-        self.isolated_since = inf
+        self.worker.features[SplitBrainCallLimitCheck] = SplitBrainCallLimitCheck(self.call_tracker)
+        self.peer_replication_state = PEERS_IN_SYNC
+        self.next_dialog_scan_at = inf
+        self.network_outage_started_at = inf
         self.peer_resync_deadline = 0.0
         self.outage_ended_ms = 0
         self.call_tracker.takeover, self.call_tracker.pid = self, pid
@@ -140,10 +150,10 @@ class CallTakeover:
         That is so if another worker or node owns or has finished the call, or if responses may be
         getting lost in a network partition.
         """
-        dialog = self._single_owner_dialog(fork)
+        dialog = self._dialog_if_single_owner(fork)
         if dialog is None:
             return False
-        if self._is_handled_elsewhere(fork, dialog):
+        if self._is_handled_by_other_worker(fork, dialog):
             return True
         must_wait = False
         if self._may_continue_on_peer(dialog):
@@ -153,7 +163,7 @@ class CallTakeover:
             must_wait = get_u64(dialog.encoded_record, CREATED_MS_OFFSET) < self.outage_ended_ms
         if not (must_wait and self._resumable_setup_state(dialog)):
             return False
-        self.dropped_dialog_keys.add(dialog.key)
+        self.dialog_keys_to_resume.add(dialog.key)
         return True
 
     def delay_ring_timeout(self, fork: Fork) -> bool:
@@ -162,10 +172,10 @@ class CallTakeover:
 
         Return False if no confirmation is needed or possible.
         """
-        dialog = self._single_owner_dialog(fork)
-        if dialog is None or not needs_timeout_confirmation(dialog) or not ringing_branches(fork):
+        dialog = self._dialog_if_single_owner(fork)
+        if dialog is None or not must_confirm_ring_timeout(dialog) or not ringing_branches(fork):
             return False
-        if self._is_handled_elsewhere(fork, dialog):
+        if self._is_handled_by_other_worker(fork, dialog):
             fork.drop_silently()
         else:
             must_wait = partial(self._may_be_finished_by_peer, fork, dialog)
@@ -176,13 +186,13 @@ class CallTakeover:
         """Return True if this worker should drop a call after its ring timeout, because the callee
         has sent no 487 and a cluster peer may have finished the call.
         """
-        if self._is_handled_elsewhere(fork, dialog):
+        if self._is_handled_by_other_worker(fork, dialog):
             return True
-        return self.call_tracker.may_lack_peer_calls() and (
+        return self.call_tracker.may_have_unreplicated_calls() and (
             is_callee_up or self._may_continue_on_peer(dialog)
         )
 
-    def _single_owner_dialog(self, fork: Fork) -> Dialog | None:
+    def _dialog_if_single_owner(self, fork: Fork) -> Dialog | None:
         """Return the dialog that a fork's initial INVITE creates. Return None for an in-dialog
         request, and in an anycast cluster, where a call has no single owner.
 
@@ -190,18 +200,18 @@ class CallTakeover:
         """
         return None if fork.is_in_dialog or self.store.rules.anycast else fork.relay.dialog
 
-    def _is_handled_elsewhere(self, fork: Fork, dialog: Dialog) -> bool:
+    def _is_handled_by_other_worker(self, fork: Fork, dialog: Dialog) -> bool:
         """Return True if another worker or node owns or has finished a fork's call."""
         if self.virtual_ip_watcher is not None:
             self.virtual_ip_watcher.poll()
         self._poll_peer_state()
-        if fork.final_status or self.call_tracker.is_finished_elsewhere(fork):
+        if fork.final_status or self.call_tracker.is_finished_by_peer_node(fork):
             return True
         state = load_setup_state(self.store.read_record(dialog.key)[0] or dialog.encoded_record)
-        if state is None or state.owner == self.owner:
+        if state is None or state.owner_node_and_pid == self.own_node_and_pid:
             return False
-        if state.owner[0] != self.owner[0]:
-            self.dropped_dialog_keys.add(dialog.key)
+        if state.owner_node_and_pid[0] != self.own_node_and_pid[0]:
+            self.dialog_keys_to_resume.add(dialog.key)
         return True
 
     def _may_continue_on_peer(self, dialog: Dialog) -> bool:
@@ -210,11 +220,14 @@ class CallTakeover:
         A call without a sharing tag uses this node's own address, which no peer takes over. Its
         timeouts therefore take effect even if this node may be cut off.
         """
-        return needs_timeout_confirmation(dialog) and self._may_miss_responses()
+        return must_confirm_ring_timeout(dialog) and self._may_miss_responses()
 
     def _may_miss_responses(self) -> bool:
         """Return True if responses may be getting lost, or reaching a peer that is unreachable."""
-        return self.store.peer_state() == PEERS_UNREACHABLE_ISOLATED or self.store.is_split_brain()
+        return (
+            self.store.peer_replication_state() == PEERS_UNREACHABLE_AND_NO_SIP_TRAFFIC
+            or self.store.is_split_brain()
+        )
 
     # -- taking calls over ------------------------------------------------------------------------
 
@@ -224,15 +237,15 @@ class CallTakeover:
         """
         self._poll_peer_state()
         now = self.worker.now
-        if now >= self.rescan_at:
-            self.rescan_at = inf
+        if now >= self.next_dialog_scan_at:
+            self.next_dialog_scan_at = inf
             self._resume_calls(self._keys_of_unanswered_calls())
         if self.probed_dialog_keys and not self._may_miss_responses():
             self.probed_dialog_keys.clear()
         if now >= self.peer_resync_deadline and (
-            keys := self.dropped_dialog_keys - self.probed_dialog_keys
+            keys := self.dialog_keys_to_resume - self.probed_dialog_keys
         ):
-            self.dropped_dialog_keys -= keys
+            self.dialog_keys_to_resume -= keys
             self.probed_dialog_keys |= keys
             self._resume_calls(keys)
 
@@ -241,20 +254,20 @@ class CallTakeover:
         node begins and ends. After it, apply the ACKs, BYEs and responses that the peers have
         received for this worker's calls.
         """
-        before, state = self.peer_state, self.store.peer_state()
+        before, state = self.peer_replication_state, self.store.peer_replication_state()
         # A late heartbeat is no outage, and must not cost a scan of the table.
-        self.peer_state = PEERS_IN_SYNC if state == PEERS_HEARTBEAT_LATE else state
+        self.peer_replication_state = PEERS_IN_SYNC if state == PEERS_HEARTBEAT_LATE else state
         now = self.worker.now
-        if self.peer_state == PEERS_UNREACHABLE_ISOLATED:
-            self.isolated_since = min(self.isolated_since, now)
-        elif self.isolated_since < inf:
-            if now - self.isolated_since >= LONG_OUTAGE_S:
+        if self.peer_replication_state == PEERS_UNREACHABLE_AND_NO_SIP_TRAFFIC:
+            self.network_outage_started_at = min(self.network_outage_started_at, now)
+        elif self.network_outage_started_at < inf:
+            if now - self.network_outage_started_at >= LONG_OUTAGE_THRESHOLD_S:
                 self.peer_resync_deadline = now + MAX_PEER_RESYNC_WAIT_S
-                self.outage_ended_ms = self.worker.wall_ms - PEER_STATE_DELAY_MS
-            self.isolated_since = inf
-        if self.peer_state == PEERS_IN_SYNC and before != PEERS_IN_SYNC:
+                self.outage_ended_ms = self.worker.wall_ms - OUTAGE_END_MARGIN_MS
+            self.network_outage_started_at = inf
+        if self.peer_replication_state == PEERS_IN_SYNC and before != PEERS_IN_SYNC:
             self._apply_deferred_dialog_events()
-            self.peer_resync_deadline, self.rescan_at = 0.0, now
+            self.peer_resync_deadline, self.next_dialog_scan_at = 0.0, now
 
     def _apply_deferred_dialog_events(self) -> None:
         """Apply to this worker's calls the dialog events, such as a BYE, that a node saw while it
@@ -265,16 +278,21 @@ class CallTakeover:
         """
         batches = iter_batches(self.store.table.scan, SCAN_BATCH_ROWS)
         stored = [
-            read_observation(*row) for rows in batches for row in rows if is_observation(row[1])
+            read_unmatched_message(*row)
+            for rows in batches
+            for row in rows
+            if is_unmatched_message_record(row[1])
         ]
-        for each in sorted(filter(None, stored), key=lambda each: each.event == DialogEvent.BYE):
-            if self.handles_call(hash_call_id(each.call_id)):
-                apply_observation(self.store, each)
+        for each in sorted(
+            filter(None, stored), key=lambda each: each.dialog_event == DialogEvent.BYE
+        ):
+            if self.owns_call_id_hash(hash_call_id(each.call_id)):
+                apply_unmatched_message(self.store, each)
 
     def resume_orphaned_calls(self) -> None:
         """Take over this node's unanswered calls that no worker handles."""
         if self.store.rules.replicated:
-            self.rescan_at = self.worker.now + RESCAN_AFTER_FAILOVER_S
+            self.next_dialog_scan_at = self.worker.now + RESCAN_AFTER_FAILOVER_S
         self._resume_calls(self._keys_of_unanswered_calls())
 
     def _is_awaiting_peer_resync(self) -> bool:
@@ -295,17 +313,20 @@ class CallTakeover:
             try:
                 dialog = self.call_tracker.tracker.get_dialog(key)
                 state = self._resumable_setup_state(dialog)
-                if dialog is None or state is None or not self._is_responsible(dialog, state):
+                if dialog is None or state is None or not self._is_node_responsible(dialog, state):
                     continue
-                if state.owner == self.owner and self._is_awaiting_peer_resync():
-                    self.dropped_dialog_keys.add(key)
+                if (
+                    state.owner_node_and_pid == self.own_node_and_pid
+                    and self._is_awaiting_peer_resync()
+                ):
+                    self.dialog_keys_to_resume.add(key)
                     self.probed_dialog_keys.discard(key)
                 else:
-                    self._resume(dialog, state)
+                    self._take_over_call(dialog, state)
             except Exception as error:  # noqa: BLE001 - one call must not cost the others
                 self.core.log_internal_error(error)
 
-    def resume_for_message(
+    def take_over_call_of_message(
         self, message: Message, data: bytes, source: Address, listener: int
     ) -> bool:
         """Take over the unanswered call to which a response or CANCEL belongs that matches no
@@ -316,29 +337,36 @@ class CallTakeover:
         """
         dialog = self.call_tracker.tracker.get_dialog(dialog_key(message.call_id, message.from_tag))
         state = None if dialog is None else self._usable_setup_state(dialog)
-        if dialog is None or state is None or not _belongs_to_invite(message, state):
+        if dialog is None or state is None or not _belongs_to_stored_invite(message, state):
             is_unknown = dialog is None or state is not None
             return is_unknown and self.unknown_call_filter.must_drop(message, source)
-        if self.store.rules.anycast and not message.is_request and self._may_be_alive(state.owner):
+        if (
+            self.store.rules.anycast
+            and not message.is_request
+            and self._may_owner_be_alive(state.owner_node_and_pid)
+        ):
             return False  # it may receive the next response
         is_left_to_transfer = False
-        if dialog.key not in self.replays and state.listener == LOCAL_LISTENER:
+        if (
+            dialog.key not in self.replays_by_dialog_key
+            and state.listener == LOCAL_REQUEST_LISTENER_ID
+        ):
             is_left_to_transfer = self._resume_transfer(dialog)
-        elif dialog.key not in self.replays and self._resumable_setup_state(dialog):
-            self._resume(dialog, state)
-        replay = self.replays.get(dialog.key)
+        elif dialog.key not in self.replays_by_dialog_key and self._resumable_setup_state(dialog):
+            self._take_over_call(dialog, state)
+        replay = self.replays_by_dialog_key.get(dialog.key)
         if replay is not None:
-            replay.hold(partial(self.core.receive, data, source, listener))
+            replay.defer_message(partial(self.core.receive, data, source, listener))
         return replay is not None or is_left_to_transfer
 
-    def _may_be_alive(self, owner: tuple[int, int]) -> bool:
+    def _may_owner_be_alive(self, owner: tuple[int, int]) -> bool:
         """Return True if the worker `owner`, a pair of node ID and PID, may still be running.
 
         The result is False for a former worker of this node, and for a node that is unreachable.
         """
-        if owner[0] == self.owner[0]:
-            return owner == self.owner
-        return self.store.peer_state() in (PEERS_IN_SYNC, PEERS_HEARTBEAT_LATE)
+        if owner[0] == self.own_node_and_pid[0]:
+            return owner == self.own_node_and_pid
+        return self.store.peer_replication_state() in (PEERS_IN_SYNC, PEERS_HEARTBEAT_LATE)
 
     def _resume_transfer(self, target_call: Dialog) -> bool:
         """Restart the interrupted transfer that placed `target_call`, the call to its target.
@@ -350,7 +378,7 @@ class CallTakeover:
             self.call_tracker.bridge_manager,
             read_bridge(target_call.encoded_record),
         )
-        key = b"" if bridge is None else bridge.transfer_call_key
+        key = b"" if bridge is None else bridge.transfer_dialog_key
         dialog = self.call_tracker.tracker.get_dialog(key) if key else None
         if dialog is None or not dialog.is_live:
             return False
@@ -361,16 +389,16 @@ class CallTakeover:
             transfer_state
         ):
             return False
-        if self.handles_call(hash_call_id(dialog.call_id)):
-            bridge_manager.sender.run_due_actions(dialog.key, has_message=True)
+        if self.owns_call_id_hash(hash_call_id(dialog.call_id)):
+            bridge_manager.in_dialog_sender.run_pending_dialog_actions(dialog.key, has_message=True)
         return True
 
-    def attach_replay(self, request: ServerRequest, dialog: Dialog) -> None:
+    def attach_policy_replay(self, request: ServerRequest, dialog: Dialog) -> None:
         """Attach a `CallReplay` to `request` if it is the INVITE stored in the dialog record.
 
         The policy's `relay()` calls then restore the stored branches instead of creating new ones.
         """
-        state = self._usable_setup_state(dialog) if request.replay is None else None
+        state = self._usable_setup_state(dialog) if request.stored_invite_replay is None else None
         if state is None:
             return
         # The replay skips the nonce checks, so a received INVITE must be an exact retransmission.
@@ -378,15 +406,19 @@ class CallTakeover:
             request.datagram,
             request.source.hostport,
         )
-        is_own = state.listener == LOCAL_LISTENER and request.relay_state.dialog is dialog
+        is_own = (
+            state.listener == LOCAL_REQUEST_LISTENER_ID and request.relay_state.dialog is dialog
+        )
         if not (is_same or is_own):
             return
-        replay = CallReplay(request, dialog, state, partial(self.replays.pop, dialog.key, None))
-        request.replay = self.replays[dialog.key] = replay
+        replay = CallReplay(
+            request, dialog, state, partial(self.replays_by_dialog_key.pop, dialog.key, None)
+        )
+        request.stored_invite_replay = self.replays_by_dialog_key[dialog.key] = replay
         if not self.store.rules.anycast:
-            claim_setup_state(dialog, *self.owner)
+            take_call_setup_ownership(dialog, *self.own_node_and_pid)
 
-    def _resume(self, dialog: Dialog, state: SetupState) -> None:
+    def _take_over_call(self, dialog: Dialog, state: CallSetupState) -> None:
         """Take over an unanswered call by running the policy again for its stored INVITE.
 
         Nothing happens if this worker already owns the call and has its fork.
@@ -394,17 +426,21 @@ class CallTakeover:
         invite = parse(state.invite)
         server = self.worker.transaction_layer.get_server_transaction(invite)
         if server is not None:
-            is_stale = state.owner != self.owner and not self.store.rules.anycast
+            is_stale = (
+                state.owner_node_and_pid != self.own_node_and_pid and not self.store.rules.anycast
+            )
             if not is_stale or not isinstance(server.transaction_user, ServerRequest):
                 return
-            drop_request(server.transaction_user)
-        self.call_tracker.adopt_invite(invite)
+            abandon_invite(server.transaction_user)
+        self.call_tracker.take_over_invite(invite)
         request = make_request(self.worker, invite, state.source, state.listener)
-        self.attach_replay(request, self.call_tracker.tracker.get_dialog(dialog.key) or dialog)
-        if request.replay is not None:
+        self.attach_policy_replay(
+            request, self.call_tracker.tracker.get_dialog(dialog.key) or dialog
+        )
+        if request.stored_invite_replay is not None:
             request.run(self.core.policy)
 
-    def _usable_setup_state(self, dialog: Dialog) -> SetupState | None:
+    def _usable_setup_state(self, dialog: Dialog) -> CallSetupState | None:
         """Return the stored INVITE and branches of an unanswered call.
 
         The result is None if there are none, or if they are too old or otherwise unfit for a
@@ -415,16 +451,18 @@ class CallTakeover:
         if state is None or not state.branches:
             return None
         if record[STATE_OFFSET] > STATE_EARLY:  # a transfer may have missed the 2xx
-            return state if state.listener == LOCAL_LISTENER else None
-        if get_u32(record, NEXT_CHECK_OFFSET) <= worker.wall:
+            return state if state.listener == LOCAL_REQUEST_LISTENER_ID else None
+        if get_u32(record, NEXT_CHECK_TIME_OFFSET) <= worker.wall:
             return None
-        is_overdue = 0 < state.branches[-1].deadline_ms < worker.wall_ms - MAX_PAST_RING_TIMEOUT_MS
-        if is_overdue or state.takeover_count >= MAX_TAKEOVERS:
+        is_overdue = (
+            0 < state.branches[-1].ring_deadline_ms < worker.wall_ms - MAX_RING_TIMEOUT_OVERRUN_MS
+        )
+        if is_overdue or state.takeover_count >= MAX_TAKEOVERS_PER_CALL:
             return None
         listener_count = len(worker.identity.listeners)
         return state if all(branch.listener < listener_count for branch in state.branches) else None
 
-    def _resumable_setup_state(self, dialog: Dialog | None) -> SetupState | None:
+    def _resumable_setup_state(self, dialog: Dialog | None) -> CallSetupState | None:
         """Return the stored INVITE and branches of a call that this worker can take over, or None.
 
         This node must listen on the address to which the caller sent the INVITE. A call to a
@@ -432,27 +470,27 @@ class CallTakeover:
         """
         state = None if dialog is None else self._usable_setup_state(dialog)
         listeners = self.worker.identity.listeners
-        if dialog is None or state is None or state.listener == LOCAL_LISTENER:
+        if dialog is None or state is None or state.listener == LOCAL_REQUEST_LISTENER_ID:
             return None
         socket = read_dialog_string(dialog.encoded_record, CALLER_SOCKET_INDEX)
         if state.listener >= len(listeners) or listeners[state.listener].uri_target != socket:
             return None
-        return state if self.handles_call(hash_call_id(dialog.call_id)) else None
+        return state if self.owns_call_id_hash(hash_call_id(dialog.call_id)) else None
 
-    def _is_responsible(self, dialog: Dialog, state: SetupState) -> bool:
+    def _is_node_responsible(self, dialog: Dialog, state: CallSetupState) -> bool:
         """Return True if this node is responsible for an unanswered call.
 
         That is the node that is active for the call's sharing tag or, for a call without one, the
         node that last owned the call.
         """
-        cluster, node = self.store.cluster, state.owner[0]
+        cluster, node = self.store.cluster, state.owner_node_and_pid[0]
         if cluster is None:
-            return node == self.owner[0]
+            return node == self.own_node_and_pid[0]
         tag = read_dialog_string(dialog.encoded_record, SHARING_TAG_INDEX)
         return cluster.is_responsible_for(tag, node)
 
 
-def _belongs_to_invite(message: Message, state: SetupState) -> bool:
+def _belongs_to_stored_invite(message: Message, state: CallSetupState) -> bool:
     """Return True for a stored INVITE's CANCEL (RFC 3261 §9.1), or a response on its branches."""
     if not message.is_request:
         sent = [branch.via_branch for branch in state.branches]

@@ -11,13 +11,13 @@ from __future__ import annotations
 from functools import partial
 from typing import TYPE_CHECKING, Any, Final
 
-from proxy.core.cseq import MAX_CSEQ_SHIFT, read_cseq_shift
+from proxy.core.cseq import MAX_CSEQ_OFFSET, read_cseq_offset
 from proxy.core.hooks import Feature
 from proxy.core.route import is_topology_hiding_contact
 from proxy.dialog.decoded import DialogRecord, Leg
 from proxy.dialog.layout import LEG_STATE_OFFSET
 from proxy.dialog.record import dialog_key
-from proxy.dialog.record_wait import RecentMessages, RecordWait
+from proxy.dialog.record_wait import DialogReplicationWait, RecentMessages
 from proxy.dialog.states import DialogState
 from proxy.dialog.transitions import copy_with_implied_answer
 from proxy.dialog.unreplicated import placeholder_dialog
@@ -39,7 +39,8 @@ if TYPE_CHECKING:
     from proxy.sip.address import Address
     from proxy.sip.message import Message
 
-MAX_GUESSED_GATEWAYS: Final = 16  # with more, a CANCEL waits for the node that knows its call
+# with more, a CANCEL waits for the node that knows its call
+MAX_GUESSED_CANCEL_GATEWAYS: Final = 16
 
 
 class UnknownCallFilter(Feature):
@@ -50,21 +51,21 @@ class UnknownCallFilter(Feature):
     def __init__(self, worker: WorkerContext, dialog_store: DialogStore) -> None:
         self.worker = worker
         self.dialog_store = dialog_store
-        self.record_wait = RecordWait()
+        self.replication_wait = DialogReplicationWait()
         self.cancelled_calls = RecentMessages()
 
-    def on_foreign_route(self, request: Any) -> None:
+    def on_unsigned_route(self, request: Any) -> None:
         """Drop an in-dialog request for a topology-hidden call whose record has not been replicated
         here yet. It cannot be routed without the record, and its sender will retransmit it.
         """
-        if self.dialog_store.peer_state() == PEERS_IN_SYNC or request.source.transport:
+        if self.dialog_store.peer_replication_state() == PEERS_IN_SYNC or request.source.transport:
             return
         message = request.message
         is_hidden = request.in_dialog and is_topology_hiding_contact(message.request_uri)
         if (
             is_hidden
             and message.method != "ACK"
-            and self.record_wait.must_wait(message, self.worker.now)
+            and self.replication_wait.must_wait_for_record(message, self.worker.now)
         ):
             self.worker.counters.add(DROP_REQUESTS, 1)
             request.dropped = True
@@ -76,9 +77,9 @@ class UnknownCallFilter(Feature):
 
         After a failure, the peer may authenticate, fail over or call voicemail instead of passing
         it on. It would do none of that after the caller's CANCEL. A 481 to a CANCEL may come from
-        a wrong guess of `guess_gateway_branches`.
+        a wrong guess of `guess_branches_to_cancel`.
         """
-        if self.dialog_store.peer_state() == PEERS_IN_SYNC:
+        if self.dialog_store.peer_replication_state() == PEERS_IN_SYNC:
             return False
         call, now = (message.call_id, message.from_tag), self.worker.now
         if message.is_request:
@@ -87,7 +88,9 @@ class UnknownCallFilter(Feature):
         if message.cseq_method == "INVITE":
             may_wait = not (source.transport or self.dialog_store.rules.anycast)
             is_handled = message.status >= 300 and not self.cancelled_calls.contains(call, now)
-            is_dropped = may_wait and is_handled and self.record_wait.must_wait(message, now)
+            is_dropped = (
+                may_wait and is_handled and self.replication_wait.must_wait_for_record(message, now)
+            )
         else:
             is_dropped = message.cseq_method == "CANCEL" and message.status == 481
         if is_dropped:
@@ -95,7 +98,7 @@ class UnknownCallFilter(Feature):
         return is_dropped
 
 
-def guess_gateway_branches(
+def guess_branches_to_cancel(
     tracker: DialogTracker, gateways: Any, cancel: Relay
 ) -> list[tuple[Target, int]]:
     """Return the gateway branches on which an unreachable peer may have sent the INVITE that
@@ -108,7 +111,7 @@ def guess_gateway_branches(
     if gateways is None or tracker.match_invite(message, message.branch) is not None:
         return []
     members = {each.name: each for group in gateways.sets.values() for each in group.members}
-    if len(members) > MAX_GUESSED_GATEWAYS:
+    if len(members) > MAX_GUESSED_CANCEL_GATEWAYS:
         return []
     number = parse_uri(cancel.request_uri).user
     return [
@@ -135,21 +138,21 @@ def recover_unreplicated_dialog(tracker: DialogTracker, relay: Relay) -> Dialog 
             if call is not None and call.did == did and call.is_live:
                 seen = _callee_leg_from_request(relay, callee, caller == message.from_tag)
                 call.edit_record(partial(_add_callee_leg, new_leg=seen))
-                _restore_cseq_shift(call, callee, read_cseq_shift(relay.flow_tokens))
+                _restore_cseq_shift(call, callee, read_cseq_offset(relay.flow_tokens))
                 return tracker.match_dialog(message, did)
     return (
         _placeholder_dialog_for_request(tracker, relay) if tracker.store.rules.replicated else None
     )
 
 
-def infer_missed_answer(dialog: Dialog, method: str) -> None:
+def infer_missed_2xx(dialog: Dialog, method: str) -> None:
     """Mark a ringing call as answered when a re-INVITE or REFER shows that its 2xx went through
     another cluster node.
 
     The 2xx has then passed an unreachable peer, which later supplies its time.
     """
     store = dialog.store
-    if method not in ("INVITE", "REFER") or store.peer_state() == PEERS_IN_SYNC:
+    if method not in ("INVITE", "REFER") or store.peer_replication_state() == PEERS_IN_SYNC:
         return
 
     def answer(record: bytes) -> bytes | None:
@@ -158,14 +161,14 @@ def infer_missed_answer(dialog: Dialog, method: str) -> None:
             return None
         return copy_with_implied_answer(record, store, leg, store.wall_ms, True)
 
-    dialog.edit_encoded(answer)
+    dialog.edit_encoded_record(answer)
 
 
 def shift_cseq_without_record(tracker: DialogTracker, relay: Relay) -> None:
     """Renumber the CSeq of an in-dialog request whose dialog record is missing, by the offset that
     this server noted in its Route.
     """
-    if read_cseq_shift(relay.flow_tokens):
+    if read_cseq_offset(relay.flow_tokens):
         shift_request_cseq(relay, _placeholder_dialog_for_request(tracker, relay))
 
 
@@ -173,7 +176,7 @@ def read_cseq_shift_of_response(response: Message) -> int:
     """Return the amount by which this server has raised the dialog's CSeq numbers, as noted in a
     response's Record-Route; 0 if absent.
     """
-    return max(map(read_cseq_shift, response.values(RECORD_ROUTE)), default=0)
+    return max(map(read_cseq_offset, response.values(RECORD_ROUTE)), default=0)
 
 
 def _restore_cseq_shift(dialog: Dialog, tag: bytes, shift: int) -> None:
@@ -195,7 +198,7 @@ def _placeholder_dialog_for_request(tracker: DialogTracker, relay: Relay) -> Dia
     message = relay.message
     tags = message.from_tag, message.to_tag
     caller, callee = tags if relay.from_caller else tags[::-1]
-    shift = read_cseq_shift(relay.flow_tokens) if message.cseq < MAX_CSEQ - MAX_CSEQ_SHIFT else 0
+    shift = read_cseq_offset(relay.flow_tokens) if message.cseq < MAX_CSEQ - MAX_CSEQ_OFFSET else 0
     return placeholder_dialog(
         tracker.store, message.call_id, caller, callee, relay.from_caller, relay.did, shift
     )
@@ -208,7 +211,7 @@ def _callee_leg_from_request(relay: Relay, tag: bytes, by_caller: bool) -> Leg:
     leg = Leg(tag, state=DialogState.EARLY)
     if by_caller:
         leg.contact, leg.route_set = relay.request_uri, b",".join(relay.get_remaining_routes())
-        leg.real_address = relay.other_party_address(leg.contact) if relay.flow_tokens else b""
+        leg.real_address = relay.recipient_nat_address(leg.contact) if relay.flow_tokens else b""
     return leg
 
 

@@ -22,45 +22,50 @@ from proxy.transaction.states import TransactionState
 class VirtualIpWatcher:
     """Drops a worker's unanswered INVITEs when their virtual IP fails over to another node.
 
-    The worker's running transfers for that address are stopped too. `addresses` maps sharing tags
-    to their virtual IPs. `on_change` is called after any change of a sharing tag, to resume the
-    calls for which this node is now responsible.
+    The worker's running transfers for that address are stopped too. `virtual_ips_by_sharing_tag`
+    maps sharing tags to their virtual IPs. `on_sharing_tag_change` is called after any change of a
+    sharing tag, to resume the calls for which this node is now responsible.
     """
 
     def __init__(
         self,
         core: ProxyCore,
         cluster: SharedClusterState,
-        addresses: Mapping[bytes, bytes],
-        on_change: Callable[[], None],
+        virtual_ips_by_sharing_tag: Mapping[bytes, bytes],
+        on_sharing_tag_change: Callable[[], None],
     ) -> None:
         self.worker = core.worker
         self.cluster = cluster
-        self.addresses = addresses
-        self.on_change = on_change
-        self.tag_change_count = cluster.tag_change_count()
-        self.active_tag_epochs = self._read_active_tag_epochs()
+        self.virtual_ips_by_sharing_tag = virtual_ips_by_sharing_tag
+        self.on_sharing_tag_change = on_sharing_tag_change
+        self.sharing_tag_change_count = cluster.sharing_tag_change_count()
+        self.active_sharing_tag_epochs = self._read_sharing_tag_epochs()
 
-    def _read_active_tag_epochs(self) -> dict[bytes, int]:
+    def _read_sharing_tag_epochs(self) -> dict[bytes, int]:
         cluster = self.cluster
-        active = filter(cluster.is_active_for_tag, self.addresses)
-        return {tag: cluster.tag_epoch(tag) for tag in active}
+        active = filter(cluster.is_active_for_tag, self.virtual_ips_by_sharing_tag)
+        return {tag: cluster.sharing_tag_epoch(tag) for tag in active}
 
     def poll(self) -> None:
         """Drop the INVITEs and transfers of each virtual IP that has moved since the last poll.
 
-        `on_change` is called if any sharing tag has changed its state.
+        `on_sharing_tag_change` is called if any sharing tag has changed its state.
         """
-        if self.cluster.tag_change_count() == self.tag_change_count:
+        if self.cluster.sharing_tag_change_count() == self.sharing_tag_change_count:
             return
-        self.tag_change_count = self.cluster.tag_change_count()
-        before, self.active_tag_epochs = self.active_tag_epochs, self._read_active_tag_epochs()
+        self.sharing_tag_change_count = self.cluster.sharing_tag_change_count()
+        before, self.active_sharing_tag_epochs = (
+            self.active_sharing_tag_epochs,
+            self._read_sharing_tag_epochs(),
+        )
         # A new epoch of an active tag means that the address has been away meanwhile.
-        moved = {tag for tag, epoch in before.items() if self.active_tag_epochs.get(tag) != epoch}
+        moved = {
+            tag for tag, epoch in before.items() if self.active_sharing_tag_epochs.get(tag) != epoch
+        }
         if moved:
-            self._drop_invites({self.addresses[tag] for tag in moved})
+            self._drop_invites({self.virtual_ips_by_sharing_tag[tag] for tag in moved})
             self._stop_transfers(moved)
-        self.on_change()
+        self.on_sharing_tag_change()
 
     def _drop_invites(self, virtual_ips: set[bytes]) -> None:
         listeners = self.worker.identity.listeners
@@ -73,7 +78,7 @@ class VirtualIpWatcher:
                 and server.state < TransactionState.COMPLETED
                 and listeners[request.listener].host in virtual_ips
             ):
-                drop_request(request)
+                abandon_invite(request)
 
     def _stop_transfers(self, sharing_tags: set[bytes]) -> None:
         calls = self.worker.features.get(CallTracker)
@@ -96,24 +101,26 @@ class VirtualIpWatcher:
         transfer_state, layer = transfer.load_dialog_and_state()[1], self.worker.transaction_layer
         if (
             transfer_state
-            and transfer_state.refer
-            and (refer := layer.get_server_transaction(parse(transfer_state.refer)))
+            and transfer_state.refer_request
+            and (refer := layer.get_server_transaction(parse(transfer_state.refer_request)))
         ):
             layer.abandon_transaction(refer)
         if transfer.target_request is not None:
-            drop_request(transfer.target_request)
+            abandon_invite(transfer.target_request)
         # A re-INVITE that still has a transaction would not be sent again.
-        for seed in transfer.reinvite_branch_seeds.values():
+        for seed in transfer.reinvite_via_branch_seeds.values():
             branch = self.worker.signer.via_branch_for_own_request(seed)
             if client := layer.find_client_transaction(branch, "INVITE"):
                 layer.abandon_transaction(client)
         if transfer.target_invite is not None:
-            transfer.bridge_manager.loopback.handlers.pop(transfer.target_invite.branch, None)
+            transfer.bridge_manager.loopback.handlers_by_via_branch.pop(
+                transfer.target_invite.branch, None
+            )
         transfer.target_invite = None
         transfer.stop_running_on_worker()
 
 
-def drop_request(request: ServerRequest) -> None:
+def abandon_invite(request: ServerRequest) -> None:
     """Stop an unanswered INVITE's policy and transactions without any effect on the call."""
     if request.fork is not None:
         request.fork.drop_silently()

@@ -8,7 +8,7 @@ from functools import partial
 from proxy.core.context import WorkerContext
 from proxy.core.next_hop.dns_cache import TEMPORARY_DNS_FAILURES
 from proxy.core.next_hop.locate import NextHop, NextHopResult, hop_address_if_ip_literal, next_hop
-from proxy.errors import BadMessage, LocateError
+from proxy.errors import BadMessage, NextHopUnreachable
 from proxy.features.gateways.gateway_sets import Gateways
 from proxy.gateways.gateway import Gateway
 from proxy.sip.uri import parse_uri
@@ -55,7 +55,7 @@ class GatewayAddresses:
             for gateway in members.members:
                 try:
                     hop = next_hop(parse_uri(gateway.uri), self._worker.identity.transports)
-                except (BadMessage, LocateError):
+                except (BadMessage, NextHopUnreachable):
                     continue
                 address = hop_address_if_ip_literal(hop)
                 if address is None:

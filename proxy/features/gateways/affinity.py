@@ -15,7 +15,7 @@ from proxy.sip.headers import parse_name_addr, split_commas
 from proxy.sip.message import Message
 from proxy.sip.uri import parse_uri, unescape_user
 
-MAX_REMEMBERED_CHALLENGES: Final = 10_000  # challenges that a worker remembers
+MAX_CHALLENGED_CALL_IDS: Final = 10_000  # challenges that a worker remembers
 
 
 def has_user_affinity(gateway_set: GatewaySet, method: str) -> bool:
@@ -28,7 +28,7 @@ def has_user_affinity(gateway_set: GatewaySet, method: str) -> bool:
     if gateway_set.order == ORDER_AS_LISTED or not gateway_set.members:
         return False
     return method == "REGISTER" or (
-        gateway_set.order == ORDER_BY_WEIGHT and gateway_set.members[0].keeps_uri
+        gateway_set.order == ORDER_BY_WEIGHT and gateway_set.members[0].keeps_request_uri
     )
 
 
@@ -52,7 +52,7 @@ def sending_user(request: Message) -> bytes:
     return unescape_user(uri.user)
 
 
-class ChallengingGateways:
+class DigestChallengeAffinity:
     """A table of which gateway last sent a digest challenge for each Call-ID.
 
     Only the gateway that issued a nonce accepts it, so the caller's authenticated retry must go
@@ -62,9 +62,9 @@ class ChallengingGateways:
     def __init__(self) -> None:
         self._gateway_by_call_id_hash: dict[int, str] = {}  # by hash, because a Call-ID can be long
 
-    def remember(self, call_id: bytes, gateway: Gateway) -> None:
+    def record_challenge(self, call_id: bytes, gateway: Gateway) -> None:
         """Record that a gateway has challenged a request; a full table is cleared first."""
-        if len(self._gateway_by_call_id_hash) >= MAX_REMEMBERED_CHALLENGES:
+        if len(self._gateway_by_call_id_hash) >= MAX_CHALLENGED_CALL_IDS:
             self._gateway_by_call_id_hash.clear()
         self._gateway_by_call_id_hash[hash(call_id)] = gateway.name
 

@@ -6,12 +6,12 @@ from proxy.features.dialog_tracking.profiles cimport add_to_profile, remove_from
 from proxy.gateways.gateway cimport Gateway
 from proxy.shm.gateway_table cimport GatewayTable
 
-cdef bytes GATEWAY_PROFILE
+cdef bytes GATEWAY_CALLS_PROFILE
 cdef long long UNLIMITED_CALLS
-cdef size_t CALL_LIMIT_OVERRIDE
+cdef size_t CALL_LIMIT_OVERRIDE_FIELD
 
-cdef bytes _profile_value(Gateway gateway, str resource)
-cdef long long _capacity_row(GatewayTable table, Gateway gateway, str resource) except -2
+cdef bytes _gateway_profile_value(Gateway gateway, str resource)
+cdef long long _call_limit_row_index(GatewayTable table, Gateway gateway, str resource) except -2
 @cython.locals(row="long long", resized="long long")
 cdef long long _call_limit(GatewayTable table, Gateway gateway, str resource) except -2
 @cython.locals(worker=WorkerContext, limit="long long", value=bytes)

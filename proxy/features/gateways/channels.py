@@ -4,21 +4,21 @@ from __future__ import annotations
 
 from proxy.core.context import WorkerContext
 from proxy.core.proxy_request import ProxyRequest
-from proxy.dialog.profiles import GATEWAY_PROFILE, QUOTA_BASE, gateway_quota_key
+from proxy.dialog.profiles import GATEWAY_CALLS_PROFILE, QUOTA_ENCODING_BASE, gateway_quota_key
 from proxy.features.dialog_tracking.profiles import add_to_profile, remove_from_profile
 from proxy.features.policy_tools.ratelimit import Ratelimit
 from proxy.gateways.gateway import Gateway, GatewaySet, gateway_profile_value
 from proxy.shm.gateway_table import (
-    CALL_LIMIT_OVERRIDE,
-    OVER_CALL_LIMIT,
-    OVER_CPS_LIMIT,
+    CALL_LIMIT_OVERRIDE_FIELD,
+    OVER_CALL_LIMIT_COUNTER,
+    OVER_CPS_LIMIT_COUNTER,
     GatewayTable,
 )
 
 UNLIMITED_CALLS = -1
 
 
-def _profile_value(gateway: Gateway, resource: str) -> bytes:
+def _gateway_profile_value(gateway: Gateway, resource: str) -> bytes:
     """Return the dialog profile value under which a gateway's calls are counted, per load_balancer
     `resource` if one is given.
     """
@@ -29,24 +29,26 @@ def _profile_value(gateway: Gateway, resource: str) -> bytes:
 
 def active_call_count(worker: WorkerContext, gateway: Gateway, resource: str) -> int:
     """Return a gateway's number of active calls, in total or for one resource."""
-    if worker.dialogs is None:
+    if worker.dialog_tracker is None:
         return 0
-    value = _profile_value(gateway, resource)
-    return worker.dialogs.store.profiles.count_dialogs(GATEWAY_PROFILE, value, worker.wall)
+    value = _gateway_profile_value(gateway, resource)
+    return worker.dialog_tracker.store.profiles.count_dialogs(
+        GATEWAY_CALLS_PROFILE, value, worker.wall
+    )
 
 
-def _capacity_row(table: GatewayTable, gateway: Gateway, resource: str) -> int:
+def _call_limit_row_index(table: GatewayTable, gateway: Gateway, resource: str) -> int:
     """Return the index of the shared gateway table's row that holds a gateway's call limit.
 
     With `resource`, it is the row for that resource of the gateway, or -1 if there is none.
     """
-    return table.find_row(_profile_value(gateway, resource)) if resource else gateway.row
+    return table.find_row(_gateway_profile_value(gateway, resource)) if resource else gateway.row
 
 
 def _call_limit(table: GatewayTable, gateway: Gateway, resource: str) -> int:
     """Return a gateway's concurrent call limit, or `UNLIMITED_CALLS`."""
-    row = _capacity_row(table, gateway, resource)
-    resized = table.read_u32(row, CALL_LIMIT_OVERRIDE) if row >= 0 else 0
+    row = _call_limit_row_index(table, gateway, resource)
+    resized = table.read_u32(row, CALL_LIMIT_OVERRIDE_FIELD) if row >= 0 else 0
     return resized - 1 if resized else gateway.calls or UNLIMITED_CALLS
 
 
@@ -63,24 +65,24 @@ def is_channel_free(
     return active_call_count(worker, gateway, resource) < limit
 
 
-def is_quota_exhausted(
+def is_node_quota_exhausted(
     worker: WorkerContext, table: GatewayTable, gateway_set: GatewaySet, resource: str
 ) -> bool:
     """Return True if a gateway is below its call limit, but this node has used up its share.
 
     In a cluster, a gateway's concurrent call limit is divided into quotas for the nodes.
     """
-    if worker.dialogs is None:
+    if worker.dialog_tracker is None:
         return False
-    profiles = worker.dialogs.store.profiles
-    for gateway in gateway_set.members if profiles.uses_quotas else ():
+    profiles = worker.dialog_tracker.store.profiles
+    for gateway in gateway_set.members if profiles.uses_gateway_quotas else ():
         limit = _call_limit(table, gateway, resource)
         if limit == UNLIMITED_CALLS or table.is_disabled(gateway.row):
             continue
         if active_call_count(worker, gateway, resource) >= limit:
             continue
-        quota = gateway_quota_key(_profile_value(gateway, resource))
-        if profiles.table.member_count(quota, worker.wall) >= QUOTA_BASE:
+        quota = gateway_quota_key(_gateway_profile_value(gateway, resource))
+        if profiles.table.member_count(quota, worker.wall) >= QUOTA_ENCODING_BASE:
             return True
     return False
 
@@ -100,32 +102,35 @@ def acquire_channel(
     worker = request.worker
     if not request.relay_state.is_invite:
         return True
-    if worker.dialogs is not None:
+    if worker.dialog_tracker is not None:
         limit = _call_limit(table, gateway, resource) if enforces_limits else UNLIMITED_CALLS
-        value = _profile_value(gateway, resource)
+        value = _gateway_profile_value(gateway, resource)
         if limit == UNLIMITED_CALLS:
-            add_to_profile(request, GATEWAY_PROFILE, value, None)
+            add_to_profile(request, GATEWAY_CALLS_PROFILE, value, None)
         elif (
-            not add_to_profile(request, GATEWAY_PROFILE, value, limit) and not request.is_emergency
+            not add_to_profile(request, GATEWAY_CALLS_PROFILE, value, limit)
+            and not request.is_emergency
         ):
-            for row in {gateway.row, _capacity_row(table, gateway, resource)} - {-1}:
-                table.increment_counter(row, OVER_CALL_LIMIT)
+            for row in {gateway.row, _call_limit_row_index(table, gateway, resource)} - {-1}:
+                table.increment_counter(row, OVER_CALL_LIMIT_COUNTER)
             return False
         if resource:  # also count it in the gateway's total
-            add_to_profile(request, GATEWAY_PROFILE, gateway.encoded_name, None)
+            add_to_profile(request, GATEWAY_CALLS_PROFILE, gateway.encoded_name, None)
     if enforces_limits and gateway.per_second and not request.is_emergency:
         rates = worker.features.get(Ratelimit)
         pipe = "gateway:" + gateway.name
         if rates and not rates.admit_request(pipe, gateway.per_second, "SECOND", worker.now):
             release_channel(request, gateway, resource)
-            table.increment_counter(gateway.row, OVER_CPS_LIMIT)
+            table.increment_counter(gateway.row, OVER_CPS_LIMIT_COUNTER)
             return False
     return True
 
 
 def release_channel(request: ProxyRequest, gateway: Gateway, resource: str) -> None:
     """Release the request's channel on a gateway."""
-    if request.relay_state.is_invite and request.worker.dialogs is not None:
-        remove_from_profile(request, GATEWAY_PROFILE, gateway.encoded_name)
+    if request.relay_state.is_invite and request.worker.dialog_tracker is not None:
+        remove_from_profile(request, GATEWAY_CALLS_PROFILE, gateway.encoded_name)
         if resource:
-            remove_from_profile(request, GATEWAY_PROFILE, _profile_value(gateway, resource))
+            remove_from_profile(
+                request, GATEWAY_CALLS_PROFILE, _gateway_profile_value(gateway, resource)
+            )

@@ -35,12 +35,13 @@ cdef class GatewayFailover:
     cdef InstalledGateways gateways
     cdef long long max_attempts
     cdef int first_branch_index
-    cdef object failover_statuses, timeout, response_timeout, gateway_set, hash_key, ringing_timer
+    cdef object failover_statuses, timeout, response_timeout, gateway_set, hash_key
+    cdef object post_dial_delay_timer
     cdef object convert_result
     cdef str resource
     cdef readonly GatewayResult result
     cdef list targets
-    cdef bint is_awaited, may_wait_for_quota, is_replayed
+    cdef bint is_awaited, may_wait_for_channel_quota, failed_before_takeover
     cdef GatewaySet members
     cdef FailoverTimeouts timeouts
     cdef GatewaySelector selector
@@ -48,7 +49,7 @@ cdef class GatewayFailover:
     cdef Outcome outcome
     cdef Gateway gateway
     cdef double started_at
-    cdef TrunkAuthentication authentication
+    cdef TrunkAuthentication trunk_auth
     cdef init_failover(
         self, ProxyRequest request, long long max_attempts, object failover_statuses,
         object timeout,
@@ -81,4 +82,4 @@ cdef object _default_hash_key(ProxyRequest request, GatewaySet gateway_set)
 @cython.locals(request_uri=bytes, uri=Uri, number=bytes, is_rewritten=bint)
 cdef Target _target_at_gateway(ProxyRequest request, Gateway gateway)
 @cython.locals(found=Branch, branch=Branch)
-cdef Branch _deciding_branch(Fork fork, Target target)
+cdef Branch _branch_with_gateway_result(Fork fork, Target target)

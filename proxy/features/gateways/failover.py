@@ -11,20 +11,20 @@ from typing import Any
 
 import cython
 
-from proxy.constants import LOCAL_LISTENER
+from proxy.constants import LOCAL_REQUEST_LISTENER_ID
 from proxy.core.branch import Branch
-from proxy.core.branch_states import FINAL
+from proxy.core.branch_states import FINAL_RESPONSE_RECEIVED
 from proxy.core.fork import Fork
 from proxy.core.outcome import Outcome
 from proxy.core.pending import Pending, round_timeout
-from proxy.core.policy_usage import MAX_UNAWAITED_CALLS, UNAWAITED_CALLS
+from proxy.core.policy_usage import MAX_RECORDED_MISSING_AWAITS, UNAWAITED_API_CALL_NAMES
 from proxy.core.proxy_request import ProxyRequest
-from proxy.dialog.rejection_sources import NO_GATEWAY
+from proxy.dialog.rejection_sources import REJECTED_NO_GATEWAY
 from proxy.features.gateways.affinity import has_user_affinity, sending_user
 from proxy.features.gateways.channels import (
     acquire_channel,
     is_channel_free,
-    is_quota_exhausted,
+    is_node_quota_exhausted,
     release_channel,
 )
 from proxy.features.gateways.gateway_sets import Gateways, find_routes, sending_gateway
@@ -58,19 +58,19 @@ STATUS_NOT_FOUND = 404
 STATUS_NO_SUCH_DIALOG = 481
 # Time to wait for unused channel quota from other nodes. Shorter than the delay before 100 Trying,
 # so the caller still retransmits its INVITE if this worker crashes meanwhile.
-QUOTA_WAIT_S = 0.1
+CHANNEL_QUOTA_WAIT_S = 0.1
 
 
-class RingingTimer(TimerOwner):
+class PostDialDelayTimer(TimerOwner):
     """Timer that fails over when a gateway does not ring in time and another one is available."""
 
-    def __init__(self, fork: Fork, timeout_s: float, has_alternative: Callable[[], bool]) -> None:
+    def __init__(self, fork: Fork, timeout_s: float, has_other_gateway: Callable[[], bool]) -> None:
         self.fork = fork
         self.target = fork.branches[-1].target
         self.timeout_s = timeout_s
-        self.has_alternative: Callable[[], bool] | None = has_alternative
+        self.has_other_gateway: Callable[[], bool] | None = has_other_gateway
         self.has_expired = False
-        sent_ms = fork.branches[-1].sent_ms  # in the past if the call was taken over
+        sent_ms = fork.branches[-1].sent_at_ms  # in the past if the call was taken over
         waited_s = max(fork.worker.wall_ms - sent_ms, 0) // 1_000 if sent_ms else 0
         self._start_timer(fork.worker.now, waited_s)
 
@@ -84,15 +84,22 @@ class RingingTimer(TimerOwner):
     def on_timer(self, timer: int, now: float) -> None:
         """Fail over unless the branch is ringing or final, or no other gateway is available."""
         branch = _branches_to(self.fork, self.target)[-1]
-        is_waiting = not (branch.state == FINAL or branch.is_timed_out or branch.ringing_since)
-        if branch is self.branch and is_waiting and self.has_alternative and self.has_alternative():
+        is_waiting = not (
+            branch.state == FINAL_RESPONSE_RECEIVED or branch.is_timed_out or branch.ringing_since
+        )
+        if (
+            branch is self.branch
+            and is_waiting
+            and self.has_other_gateway
+            and self.has_other_gateway()
+        ):
             self.has_expired = True
             self.fork.on_response_timeout(branch, now)  # resumes the policy if no branch is left
         if _branches_to(self.fork, self.target)[-1] is not self.branch:  # the next address
             self.has_expired = False
             self._start_timer(now)
         else:
-            self.has_alternative = None  # its owner refers to this timer
+            self.has_other_gateway = None  # its owner refers to this timer
 
 
 class GatewayResult:
@@ -162,8 +169,8 @@ class GatewayFailover:
         return self.convert_result(self.request, self.result)
 
     def __del__(self) -> None:
-        if not self.is_awaited and len(UNAWAITED_CALLS) < MAX_UNAWAITED_CALLS:
-            UNAWAITED_CALLS.append("relay_to")
+        if not self.is_awaited and len(UNAWAITED_API_CALL_NAMES) < MAX_RECORDED_MISSING_AWAITS:
+            UNAWAITED_API_CALL_NAMES.append("relay_to")
 
     def init_failover(
         self,
@@ -185,15 +192,15 @@ class GatewayFailover:
         self.result = GatewayResult()
         self.targets: list[Target] = []  # of the gateways in `result.tried`
         self.first_branch_index = -1  # index in the fork of the first branch to a gateway
-        self.may_wait_for_quota = True
+        self.may_wait_for_channel_quota = True
         # the current attempt
         self.fork: Fork | None = None
         self.outcome: Outcome | None = None
         self.gateway: Gateway | None = None
         self.started_at = 0.0
-        self.authentication: TrunkAuthentication | None = None
-        self.ringing_timer: RingingTimer | None = None
-        self.is_replayed = False  # it had failed before the call was taken over
+        self.trunk_auth: TrunkAuthentication | None = None
+        self.post_dial_delay_timer: PostDialDelayTimer | None = None
+        self.failed_before_takeover = False  # it had failed before the call was taken over
 
     def _select_gateway_set(self) -> None:
         """Choose the gateways and timeouts; raise ValueError if there is no such set."""
@@ -226,23 +233,23 @@ class GatewayFailover:
     def try_next_gateway(self) -> Pending | None:
         """Send the request to the next gateway that has a free channel."""
         request, tried = self.request, self.result.tried
-        if request.replay is not None:
-            return self._replay_next_gateway()
+        if request.stored_invite_replay is not None:
+            return self._reselect_gateway_after_takeover()
         while not request.final_status and not request.cancelled:
             gateway = self._select_gateway()
-            if gateway is None and not tried and self._should_wait_for_quota():
-                self.may_wait_for_quota = False
-                return request.pause(QUOTA_WAIT_S)
+            if gateway is None and not tried and self._should_wait_for_channel_quota():
+                self.may_wait_for_channel_quota = False
+                return request.pause(CHANNEL_QUOTA_WAIT_S)
             if gateway is None or 0 < self.max_attempts <= len(tried):
                 break
             if self._acquire_channel(gateway, True):
                 record_trial_call(self.gateways.table, gateway.row, request.worker.wall_ms)
                 return self._start_attempt(gateway)
         if not tried:
-            request.fallback_status = (
+            request.fallback_response_status = (
                 STATUS_UNAVAILABLE if self.members.members else STATUS_NOT_FOUND
             )
-            request.rejected_by = NO_GATEWAY
+            request.rejected_by = REJECTED_NO_GATEWAY
         return None
 
     def _select_gateway(self) -> Gateway | None:
@@ -252,7 +259,7 @@ class GatewayFailover:
         """
         wall_ms, table = self.request.worker.wall_ms, self.gateways.table
         if not self.selector.tried_gateways:
-            gateway = self.gateways.challenging_gateways.pop(
+            gateway = self.gateways.challenge_affinity.pop(
                 self.request.message.call_id, self.members
             )
             if (
@@ -264,8 +271,8 @@ class GatewayFailover:
                 return gateway
         return self.selector.next_gateway(wall_ms)
 
-    def _should_wait_for_quota(self) -> bool:
-        return self.may_wait_for_quota and is_quota_exhausted(
+    def _should_wait_for_channel_quota(self) -> bool:
+        return self.may_wait_for_channel_quota and is_node_quota_exhausted(
             self.request.worker, self.gateways.table, self.members, self.resource
         )
 
@@ -278,12 +285,16 @@ class GatewayFailover:
             self.request, gateways.table, gateway, self.resource, enforces_limits
         ):
             return False
-        load = gateways.loads.get((gateway.row, self.resource)) if gateways.loads else None
+        load = (
+            gateways.call_estimates.get((gateway.row, self.resource))
+            if gateways.call_estimates
+            else None
+        )
         if load is not None and self.request.relay_state.is_invite:
             load.estimated_calls += 1
         return True
 
-    def _replay_next_gateway(self) -> Pending | None:
+    def _reselect_gateway_after_takeover(self) -> Pending | None:
         """Select the same gateway as the previous worker did, for a call that was taken over.
 
         The call already holds a channel on that gateway. If the next stored branch is not for a
@@ -291,8 +302,8 @@ class GatewayFailover:
         is for no gateway at all, it is restored first and the set is tried afterwards.
         """
         request = self.request
-        assert request.replay is not None
-        stored = request.replay.peek_next_stored_branch()
+        assert request.stored_invite_replay is not None
+        stored = request.stored_invite_replay.peek_next_stored_branch()
         for gateway in self.members.members:
             if gateway.encoded_name == stored.gateway and gateway not in self.result.tried:
                 self.selector.tried_gateways.append(gateway)
@@ -300,13 +311,16 @@ class GatewayFailover:
         if self.result.tried:
             return None
         if stored.gateway:  # no gateway of this set was free
-            request.fallback_status, request.rejected_by = STATUS_UNAVAILABLE, NO_GATEWAY
+            request.fallback_response_status, request.rejected_by = (
+                STATUS_UNAVAILABLE,
+                REJECTED_NO_GATEWAY,
+            )
             return None
         self.gateway = None
         self.outcome = request.relay([stored.target], None, None)
         return self.outcome
 
-    def has_alternative(self) -> bool:
+    def has_other_gateway(self) -> bool:
         """Return True if an untried gateway has capacity and another attempt is allowed."""
         if 0 < self.max_attempts <= len(self.result.tried):
             return False
@@ -330,13 +344,13 @@ class GatewayFailover:
         self.result.tried.append(gateway)
         self.targets.append(target)
         self.gateway, self.started_at = gateway, request.worker.now
-        self.authentication = self.ringing_timer = None
+        self.trunk_auth = self.post_dial_delay_timer = None
         return self._send(target)
 
     def _send(self, target: Target) -> Pending | None:
         """Forward the request to the current gateway, and start its ringing timeout."""
-        request, replay = self.request, self.request.replay
-        self.is_replayed = (
+        request, replay = self.request, self.request.stored_invite_replay
+        self.failed_before_takeover = (
             replay is not None and replay.peek_next_stored_branch().failure_status > 0
         )
         outcome = self.outcome = request.relay([target], self.timeout, self.response_timeout)
@@ -347,11 +361,12 @@ class GatewayFailover:
         if self.first_branch_index < 0:
             self.first_branch_index = len(fork.branches) - 1
         fork.non_ringing_18x_status = 183 if self.timeouts.next_after_183 else 0
-        if self.ringing_timer is not None:  # resent with credentials; the timeout keeps running
-            self.ringing_timer.branch = fork.branches[-1]
+        # resent with credentials; the timeout keeps running
+        if self.post_dial_delay_timer is not None:
+            self.post_dial_delay_timer.branch = fork.branches[-1]
         elif self.timeouts.max_post_dial_delay and request.relay_state.is_invite:
-            self.ringing_timer = RingingTimer(
-                fork, self.timeouts.max_post_dial_delay, self.has_alternative
+            self.post_dial_delay_timer = PostDialDelayTimer(
+                fork, self.timeouts.max_post_dial_delay, self.has_other_gateway
             )
         return outcome
 
@@ -369,13 +384,13 @@ class GatewayFailover:
         if gateway is None or fork is None:  # the branches of a replay that went to no gateway
             return self.try_next_gateway() if outcome.status >= 300 else None
         target = self.targets[-1]
-        branch = _deciding_branch(fork, target)
+        branch = _branch_with_gateway_result(fork, target)
         is_rejected = is_challenged(gateway, branch)
         if is_rejected and self._prepare_credentials(gateway, target, branch):
             return self._send(target)
-        if self.authentication is not None:
-            self.authentication.restore_cseq()
-        if not self.is_replayed:
+        if self.trunk_auth is not None:
+            self.trunk_auth.restore_cseq()
+        if not self.failed_before_takeover:
             record_gateway_result(self.request, self.gateways, gateway, branch, self.started_at)
         if is_rejected:
             on_credentials_rejected(self.request.worker, self.gateways, gateway, branch)
@@ -384,11 +399,11 @@ class GatewayFailover:
             return None
         result.status = fork.best_failure_status(self.first_branch_index)
         result.response = fork.best_failed_branch(self.first_branch_index).response
-        if not self.is_replayed:
+        if not self.failed_before_takeover:
             release_channel(self.request, gateway, self.resource)
         may_fail_over = (
-            self.request.replay is not None
-            or (self.ringing_timer is not None and self.ringing_timer.has_expired)
+            self.request.stored_invite_replay is not None
+            or (self.post_dial_delay_timer is not None and self.post_dial_delay_timer.has_expired)
             or (not branch.ringing_since and branch.status in self.failover_statuses)
         )
         return self.try_next_gateway() if may_fail_over else None
@@ -397,17 +412,17 @@ class GatewayFailover:
         """Add the trunk's credentials to the request after a digest challenge. Return False if the
         gateway has already rejected them.
         """
-        if self.authentication is None:
-            self.authentication = TrunkAuthentication(
+        if self.trunk_auth is None:
+            self.trunk_auth = TrunkAuthentication(
                 self.gateways, self.request.relay_state, gateway, target
             )
-        return self.authentication.prepare_retry(branch)
+        return self.trunk_auth.prepare_retry(branch)
 
     def _on_accepted(self, fork: Fork, current_gateway: Gateway) -> None:
         """Record which gateway responded with 2xx; it may be an earlier one that had timed out."""
         accepting = current_gateway
         for index in range(len(self.targets) - 1):
-            if 200 <= _deciding_branch(fork, self.targets[index]).status < 300:
+            if 200 <= _branch_with_gateway_result(fork, self.targets[index]).status < 300:
                 accepting = self.result.tried[index]
                 release_channel(self.request, current_gateway, self.resource)
                 self._acquire_channel(accepting, False)
@@ -442,13 +457,13 @@ async def _relay_in_dialog(
         outcome = await request.relay(None, timeout, response_timeout)
         result.status, result.response = outcome.status, outcome.response
     else:
-        result.status = request.fallback_status = STATUS_NO_SUCH_DIALOG
+        result.status = request.fallback_response_status = STATUS_NO_SUCH_DIALOG
     return result
 
 
 def _target_at_gateway(request: ProxyRequest, gateway: Gateway) -> Target:
     """Return the target for a request to a gateway, with the number rewritten for it."""
-    request_uri, emergency = request.relay_state.request_uri, request.worker.emergency
+    request_uri, emergency = request.relay_state.request_uri, request.worker.emergency_matcher
     if gateway.our_name and _is_transfer_back_to_gateway(request):
         return gateway.target_with_uri(request_uri)
     uri = request._parsed_uri()
@@ -464,7 +479,7 @@ def _branches_to(fork: Fork, target: Target) -> list[Branch]:
     return [branch for branch in fork.branches if branch.target is target]
 
 
-def _deciding_branch(fork: Fork, target: Target) -> Branch:
+def _branch_with_gateway_result(fork: Fork, target: Target) -> Branch:
     """Return the branch of `fork` whose response counts as the result of the attempt at the gateway
     `target`.
 
@@ -488,10 +503,14 @@ def _is_transfer_back_to_gateway(request: ProxyRequest) -> bool:
     transfer target by the parameters of that URI.
     """
     server = request.server_transaction
-    if server is None or server.listener != LOCAL_LISTENER or request.forwarded_by is not None:
+    if (
+        server is None
+        or server.listener != LOCAL_REQUEST_LISTENER_ID
+        or request.forwarded_by is not None
+    ):
         return False
     is_named = (
         canonical_uri_host(request.relay_state.request_uri)
-        in request.worker.features[Gateways].host_names
+        in request.worker.features[Gateways].configured_host_names
     )
     return is_named and sending_gateway(request) is not None

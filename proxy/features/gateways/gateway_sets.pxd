@@ -3,10 +3,10 @@ cimport cython
 from proxy.core.context cimport WorkerContext
 from proxy.core.hooks cimport Feature
 from proxy.core.proxy_request cimport ProxyRequest
-from proxy.features.gateways.affinity cimport ChallengingGateways
+from proxy.features.gateways.affinity cimport DigestChallengeAffinity
 from proxy.gateways.choice cimport GatewaySelector
 from proxy.gateways.gateway cimport Gateway, GatewaySet
-from proxy.gateways.sources cimport GatewaySources
+from proxy.gateways.sources cimport GatewaySourceIndex
 from proxy.shm.gateway_table cimport GatewayTable
 from proxy.sip.address cimport Address
 
@@ -18,11 +18,11 @@ cdef class FailoverTimeouts:
     cdef readonly bint next_after_183
 
 cdef class Gateways(Feature):
-    cdef public dict sets, timeouts, loads
+    cdef public dict sets, timeouts_by_set_name, call_estimates
     cdef public GatewayTable table
-    cdef public object random_float, router, host_names
-    cdef public ChallengingGateways challenging_gateways
-    cdef public GatewaySources sources
+    cdef public object random_float, router, configured_host_names
+    cdef public DigestChallengeAffinity challenge_affinity
+    cdef public GatewaySourceIndex sources
     cdef dict _by_name, _sets_by_resource
     @cython.locals(gateway_set=GatewaySet)
     cpdef GatewaySet get_gateway_set(self, str name)

@@ -10,23 +10,23 @@ from proxy.core.context import WorkerContext
 from proxy.core.hooks import Feature
 from proxy.core.proxy_request import ProxyRequest
 from proxy.core.registry import Features
-from proxy.features.gateways.affinity import ChallengingGateways
+from proxy.features.gateways.affinity import DigestChallengeAffinity
 from proxy.features.gateways.channels import active_call_count
 from proxy.features.gateways.trunk_auth import retry_with_trunk_auth
 from proxy.features.toll_fraud.protected import ProtectedAddresses, canonical_uri_host
 from proxy.gateways.choice import ORDER_BY_FREE_CAPACITY, GatewaySelector
 from proxy.gateways.gateway import Gateway, GatewaySet
 from proxy.gateways.routes import DynamicRouter, Routes
-from proxy.gateways.sources import GatewaySources
+from proxy.gateways.sources import GatewaySourceIndex
 from proxy.shm.gateway_table import GatewayTable
 from proxy.sip.address import Address
 from proxy.sip.uri import Uri
 
 PREFIX_ROUTING_SET_NAME = ""  # stands for the set name in prefix-based routing
-LOAD_RECOUNT_INTERVAL_MS = 200  # interval between recounts of a gateway's calls for load balancing
+CALL_RECOUNT_INTERVAL_MS = 200  # interval between recounts of a gateway's calls for load balancing
 
 
-class GatewayLoad:
+class GatewayCallEstimate:
     """A gateway's estimated call count: the last count plus the calls routed to it since."""
 
     __slots__ = ("counted_at_ms", "estimated_calls")
@@ -64,14 +64,16 @@ class Gateways(Feature):
         self.table = table
         self.random_float = random_float
         self.router = router
-        self.timeouts: dict[str, FailoverTimeouts] = {}  # by configured set name
+        self.timeouts_by_set_name: dict[str, FailoverTimeouts] = {}  # by configured set name
         self._by_name = {member.name: member for group in sets.values() for member in group.members}
-        self.sources = GatewaySources(member for group in sets.values() for member in group.members)
-        self.challenging_gateways = ChallengingGateways()
+        self.sources = GatewaySourceIndex(
+            member for group in sets.values() for member in group.members
+        )
+        self.challenge_affinity = DigestChallengeAffinity()
         uris = {member.uri for group in sets.values() for member in group.members}
         # as configured, before any DNS lookup
-        self.host_names = frozenset(map(canonical_uri_host, uris))
-        self.loads: dict[tuple[int, str], GatewayLoad] = {}
+        self.configured_host_names = frozenset(map(canonical_uri_host, uris))
+        self.call_estimates: dict[tuple[int, str], GatewayCallEstimate] = {}
         self._sets_by_resource: dict[tuple[int, str], GatewaySet] = {}
 
     def attach_hooks(self, features: Features) -> None:
@@ -79,11 +81,11 @@ class Gateways(Feature):
         Feature.attach_hooks(self, features)
         features[ProtectedAddresses].set_gateways(self)
 
-    def is_trusted(self, address: Address) -> bool:
+    def is_in_trust_domain(self, address: Address) -> bool:
         """Return True if the address belongs to a gateway."""
         return self.sources.find_gateway(address, b"") is not None
 
-    def local_name_for(self, source: Address, socket: bytes) -> bytes:
+    def local_host_name_for_peer(self, source: Address, socket: bytes) -> bytes:
         """Return the `our_name` setting of the gateway at an address; empty if there is none."""
         gateway = self.sources.find_gateway(source, socket)
         return b"" if gateway is None else gateway.our_name
@@ -96,9 +98,9 @@ class Gateways(Feature):
         """Load each gateway set's failover timeouts from the configuration."""
         for title, item in sets.items():
             timeouts = FailoverTimeouts(item.silence, item.ringing_within, item.next_after_183)
-            self.timeouts[title] = timeouts
+            self.timeouts_by_set_name[title] = timeouts
             if item.table == "dr_gateways":
-                self.timeouts[PREFIX_ROUTING_SET_NAME] = timeouts
+                self.timeouts_by_set_name[PREFIX_ROUTING_SET_NAME] = timeouts
 
     def get_gateway_set(self, name: str) -> GatewaySet:
         """Return the gateway set with this name.
@@ -110,7 +112,7 @@ class Gateways(Feature):
         if gateway_set is not None:
             return gateway_set
         title, _, group = name.partition(":")
-        if group and title in self.timeouts and title not in self.sets:
+        if group and title in self.timeouts_by_set_name and title not in self.sets:
             return GatewaySet([], 0)
         raise ValueError(f"there is no [gateways.{name}]")
 
@@ -119,9 +121,9 @@ class Gateways(Feature):
 
         A group in a database table, named like `set:1`, has the timeouts configured for `set`.
         """
-        found = self.timeouts.get(name)
+        found = self.timeouts_by_set_name.get(name)
         if found is None:
-            found = self.timeouts.get(name.partition(":")[0])
+            found = self.timeouts_by_set_name.get(name.partition(":")[0])
         return FailoverTimeouts() if found is None else found
 
     def filter_by_resource(self, members: GatewaySet, resource: str) -> GatewaySet:
@@ -132,13 +134,15 @@ class Gateways(Feature):
         found = self._sets_by_resource.get((id(members), resource))
         if found is None:
             gateways = [
-                Gateway(item.entry._replace(calls=calls[resource]), item.row, item.keeps_uri)
+                Gateway(
+                    item.entry._replace(calls=calls[resource]), item.row, item.keeps_request_uri
+                )
                 for item, calls in (
                     (item, item.entry.call_limits_by_resource) for item in members.members
                 )
                 if resource in calls
             ]
-            found = GatewaySet(gateways, members.order, members.first_ignores_priority)
+            found = GatewaySet(gateways, members.order, members.first_try_ignores_priority)
             self._sets_by_resource[id(members), resource] = found
         return found
 
@@ -156,10 +160,10 @@ class Gateways(Feature):
 
     def estimated_calls(self, worker: WorkerContext, resource: str, gateway: Gateway) -> int:
         """Return a gateway's approximate call count, for load balancing but not for limits."""
-        load = self.loads.get((gateway.row, resource))
-        if load is None or not 0 <= worker.wall_ms - load.counted_at_ms < LOAD_RECOUNT_INTERVAL_MS:
-            load = GatewayLoad(active_call_count(worker, gateway, resource), worker.wall_ms)
-            self.loads[gateway.row, resource] = load
+        load = self.call_estimates.get((gateway.row, resource))
+        if load is None or not 0 <= worker.wall_ms - load.counted_at_ms < CALL_RECOUNT_INTERVAL_MS:
+            load = GatewayCallEstimate(active_call_count(worker, gateway, resource), worker.wall_ms)
+            self.call_estimates[gateway.row, resource] = load
         return load.estimated_calls
 
     def gateway(self, name: str) -> Gateway | None:

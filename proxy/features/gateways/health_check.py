@@ -16,7 +16,7 @@ from proxy.features.gateways.results import (
 )
 from proxy.gateways import health
 from proxy.gateways.gateway import Gateway
-from proxy.shm.shared_cluster_state import PEERS_UNREACHABLE_ISOLATED
+from proxy.shm.shared_cluster_state import PEERS_UNREACHABLE_AND_NO_SIP_TRAFFIC
 from proxy.sip.address import Address
 from proxy.transaction.timers import TimerOwner
 
@@ -92,11 +92,11 @@ class GatewayProbe(TimerOwner):
             self.send_options_ping(gateway, request.addresses, address_index + 1)
             return
         self.is_done = True
-        dialogs = self.worker.dialogs
+        dialogs = self.worker.dialog_tracker
         if (
             not is_alive
             and dialogs is not None
-            and dialogs.store.peer_state() == PEERS_UNREACHABLE_ISOLATED
+            and dialogs.store.peer_replication_state() == PEERS_UNREACHABLE_AND_NO_SIP_TRAFFIC
         ):
             return  # the fault may be this node's, and its peers would adopt the verdict
         now_ms, wall_ms = int(self.worker.now * 1_000), self.worker.wall_ms

@@ -9,13 +9,17 @@ import orjson
 from proxy.constants import SIP_PORT
 from proxy.core.client_request import STATUS_TIMEOUT, ClientRequest, ignore_status
 from proxy.core.context import WorkerContext
-from proxy.core.policy_errors import should_log_occurrence
+from proxy.core.policy_errors import should_log_nth_error
 from proxy.errors import BadMessage
 from proxy.features.gateways.gateway_sets import Gateways
 from proxy.features.gateways.trunk_auth import new_cnonce
 from proxy.gateways import health
 from proxy.gateways.gateway import REGISTRATION_FIELDS, GatewayEntry
-from proxy.shm.gateway_table import REGISTER_CSEQ, REGISTERED_UNTIL, REGISTRATION_STATE
+from proxy.shm.gateway_table import (
+    REGISTER_CSEQ_FIELD,
+    REGISTERED_UNTIL_FIELD,
+    REGISTRATION_STATE_FIELD,
+)
 from proxy.sip.address import Address
 from proxy.sip.digest_client import AUTH_HEADERS_BY_STATUS, DigestClient
 from proxy.sip.header_ids import CONTACT, EXPIRES
@@ -25,9 +29,15 @@ from proxy.sip.uri import parse_uri
 from proxy.transaction.layer import Transaction
 
 # OpenSIPS' states of a registrant, by number.
-NOT_REGISTERED, REGISTERING, AUTHENTICATING, REGISTERED, TIMEOUT = 0, 1, 2, 3, 4
-INTERNAL_ERROR, WRONG_CREDENTIALS, REGISTRAR_ERROR = 5, 6, 7
-UNREGISTERING, AUTHENTICATING_UNREGISTER = 8, 9
+(
+    STATE_NOT_REGISTERED,
+    STATE_REGISTERING,
+    STATE_AUTHENTICATING,
+    STATE_REGISTERED,
+    STATE_REGISTER_TIMEOUT,
+) = 0, 1, 2, 3, 4
+STATE_INTERNAL_ERROR, STATE_WRONG_CREDENTIALS, STATE_REGISTRAR_ERROR = 5, 6, 7
+STATE_UNREGISTERING, STATE_AUTHENTICATING_UNREGISTER = 8, 9
 REGISTRATION_STATE_NAMES = (
     "NOT_REGISTERED_STATE",
     "REGISTERING_STATE",
@@ -40,12 +50,14 @@ REGISTRATION_STATE_NAMES = (
     "UNREGISTERING_STATE",
     "AUTHENTICATING_UNREGISTER_STATE",
 )
-FAILED_STATES: Final = frozenset({TIMEOUT, INTERNAL_ERROR, WRONG_CREDENTIALS, REGISTRAR_ERROR})
-UNREGISTERING_STATES: Final = frozenset({UNREGISTERING, AUTHENTICATING_UNREGISTER})
+FAILED_REGISTRATION_STATES: Final = frozenset(
+    {STATE_REGISTER_TIMEOUT, STATE_INTERNAL_ERROR, STATE_WRONG_CREDENTIALS, STATE_REGISTRAR_ERROR}
+)
+UNREGISTERING_STATES: Final = frozenset({STATE_UNREGISTERING, STATE_AUTHENTICATING_UNREGISTER})
 AUTH_FAILURE_STATUSES: Final = frozenset({401, 403, 407})
 STATUS_INTERVAL_TOO_BRIEF: Final = 423
 # CSeq numbers reserved per registration, for retries after 401, 407 or 423
-CSEQS_PER_REGISTRATION: Final = 8
+CSEQS_RESERVED_PER_REGISTRATION: Final = 8
 
 
 class GatewayRegistration(NamedTuple):
@@ -84,12 +96,12 @@ class GatewayRegistration(NamedTuple):
         )
 
     @property
-    def binding_identity(self) -> tuple[str, str, str]:
+    def registrar_aor_and_contact(self) -> tuple[str, str, str]:
         """The registrar, AoR and contact that identify this binding."""
         return self.entry.registrar, self.entry.aor, self.entry.contact
 
     @property
-    def unregistration(self) -> GatewayRegistration:
+    def as_unregistration(self) -> GatewayRegistration:
         """A copy of this trunk registration order with an expiry of 0, which unregisters the
         trunk.
         """
@@ -116,10 +128,14 @@ class TrunkRegistration:
         server that issued it.
         """
         if self.entry.register:
-            self._store_state(AUTHENTICATING if self.digest_client.challenge_count else REGISTERING)
+            self._store_state(
+                STATE_AUTHENTICATING if self.digest_client.challenge_count else STATE_REGISTERING
+            )
         else:
             self._store_state(
-                AUTHENTICATING_UNREGISTER if self.digest_client.challenge_count else UNREGISTERING
+                STATE_AUTHENTICATING_UNREGISTER
+                if self.digest_client.challenge_count
+                else STATE_UNREGISTERING
             )
         name = f"{self.registration.call_id} {self.cseq}".encode()
         request = RegisterRequest(self.worker, "REGISTER", name, self.build_register, ignore_status)
@@ -156,15 +172,20 @@ class TrunkRegistration:
         as after a timeout.
         """
         if response is None:
-            self.on_failure(TIMEOUT if status == STATUS_TIMEOUT else INTERNAL_ERROR, status)
+            self.on_failure(
+                STATE_REGISTER_TIMEOUT if status == STATUS_TIMEOUT else STATE_INTERNAL_ERROR, status
+            )
         elif 200 <= status < 300:
             self._on_success(response)
-        elif self.retries + 1 < CSEQS_PER_REGISTRATION and self._prepare_retry(response):
+        elif self.retries + 1 < CSEQS_RESERVED_PER_REGISTRATION and self._prepare_retry(response):
             self.retries += 1
             self.send_register(addresses)
         else:
             self.on_failure(
-                WRONG_CREDENTIALS if status in AUTH_FAILURE_STATUSES else REGISTRAR_ERROR, status
+                STATE_WRONG_CREDENTIALS
+                if status in AUTH_FAILURE_STATUSES
+                else STATE_REGISTRAR_ERROR,
+                status,
             )
 
     def _prepare_retry(self, response: Message) -> bool:
@@ -185,18 +206,18 @@ class TrunkRegistration:
     def _on_success(self, response: Message) -> None:
         """Record a successful registration or unregistration from a 2xx response."""
         if not self.entry.register:
-            self._store_state(NOT_REGISTERED)
+            self._store_state(STATE_NOT_REGISTERED)
             return
         seconds = granted_expires(response, self.contact.encode(), self.expires)
         if not seconds:
-            self.on_failure(REGISTRAR_ERROR, response.status)
+            self.on_failure(STATE_REGISTRAR_ERROR, response.status)
             return
-        self._store_state(REGISTERED, self.worker.wall + seconds)
+        self._store_state(STATE_REGISTERED, self.worker.wall + seconds)
 
     def on_failure(self, state: int, status: int) -> None:
         """Record and log a failed registration; the timekeeper retries it."""
         self._store_state(state)
-        if should_log_occurrence(self.registration.attempt):
+        if should_log_nth_error(self.registration.attempt):
             self.worker.log.warning(
                 "registration at gateway failed",
                 gateway=self.entry.name,
@@ -214,12 +235,12 @@ class TrunkRegistration:
         gateway = gateways.gateway(self.entry.name)
         if (
             gateway is None
-            or gateways.table.read_u32(gateway.row, REGISTER_CSEQ) != self.registration.cseq
+            or gateways.table.read_u32(gateway.row, REGISTER_CSEQ_FIELD) != self.registration.cseq
         ):
             return
-        gateways.table.write_u32(gateway.row, REGISTRATION_STATE, state)
+        gateways.table.write_u32(gateway.row, REGISTRATION_STATE_FIELD, state)
         if expires_at:
-            gateways.table.write_u64(gateway.row, REGISTERED_UNTIL, expires_at)
+            gateways.table.write_u64(gateway.row, REGISTERED_UNTIL_FIELD, expires_at)
             now_ms = int(self.worker.now * 1_000)
             health.record_gateway_success(gateways.table, gateway.row, now_ms, self.worker.wall_ms)
 

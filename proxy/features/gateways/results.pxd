@@ -9,7 +9,8 @@ from proxy.gateways.health cimport record_gateway_success
 from proxy.shm.gateway_table cimport GatewayTable
 from proxy.sip.message cimport Message
 
-cdef size_t CALLS_ANSWERED, CALLS_ATTEMPTED, CALLS_RINGING, POST_DIAL_DELAY_MS
+cdef size_t CALLS_ANSWERED_COUNTER, CALLS_ATTEMPTED_COUNTER, CALLS_RUNG_COUNTER
+cdef size_t POST_DIAL_DELAY_MS_COUNTER
 
 @cython.locals(worker=WorkerContext, table=GatewayTable, row=int, status=int, response=Message,
                now_ms="long long", wall_ms="long long", will_be_retried=bint, is_up_again=bint)

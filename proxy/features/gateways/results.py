@@ -17,12 +17,12 @@ from proxy.gateways.health import (
     suspend_gateway,
 )
 from proxy.shm.gateway_table import (
-    CALLS_ANSWERED,
-    CALLS_ATTEMPTED,
-    CALLS_RINGING,
+    CALLS_ANSWERED_COUNTER,
+    CALLS_ATTEMPTED_COUNTER,
+    CALLS_RUNG_COUNTER,
     IS_DOWN_FIELD,
-    POST_DIAL_DELAY_MS,
-    RESPONSE_TIMEOUTS,
+    POST_DIAL_DELAY_MS_COUNTER,
+    RESPONSE_TIMEOUTS_COUNTER,
     GatewayTable,
 )
 
@@ -42,14 +42,14 @@ def record_gateway_result(
     will_be_retried = False
     # With a `username`, a challenge means that the gateway has rejected our credentials.
     if status >= 300 and status in CHALLENGE_STATUSES and not gateway.username:
-        gateways.challenging_gateways.remember(request.message.call_id, gateway)
+        gateways.challenge_affinity.record_challenge(request.message.call_id, gateway)
         will_be_retried = is_ordinary_challenge(request.relay_state, branch)
     if request.relay_state.is_invite and not will_be_retried:
         _count_gateway_call(table, row, branch, started_at, worker.now)
     if (
         200 <= status < 300
         or (response is not None and status != STATUS_UNAVAILABLE)
-        or branch.has_provisional
+        or branch.has_provisional_response
     ):
         is_up_again = record_gateway_success(table, row, now_ms, wall_ms)
     elif response is not None:
@@ -57,7 +57,7 @@ def record_gateway_result(
     elif request.cancelled:
         return  # the caller cancelled before the timeout
     else:
-        table.increment_counter(row, RESPONSE_TIMEOUTS)
+        table.increment_counter(row, RESPONSE_TIMEOUTS_COUNTER)
         is_up_again = record_gateway_failure(table, row, no_response_reason(branch), wall_ms)
     if response is not None and status == STATUS_UNAVAILABLE:
         for value in response.named(b"Retry-After"):
@@ -71,17 +71,17 @@ def _count_gateway_call(
 ) -> None:
     """Update a gateway's call counters from the result of an INVITE branch."""
     answered = 200 <= branch.status < 300
-    table.increment_counter(row, CALLS_ATTEMPTED)
+    table.increment_counter(row, CALLS_ATTEMPTED_COUNTER)
     if answered:
-        table.increment_counter(row, CALLS_ANSWERED)
+        table.increment_counter(row, CALLS_ANSWERED_COUNTER)
     elif branch.response is not None:
         table.count_failure(row, branch.status)
     if branch.ringing_since or answered:
-        table.increment_counter(row, CALLS_RINGING)
+        table.increment_counter(row, CALLS_RUNG_COUNTER)
         delay_ms = cython.cast(
             cython.longlong, ((branch.ringing_since or now) - started_at) * 1_000
         )
-        table.increment_counter(row, POST_DIAL_DELAY_MS, delay_ms)
+        table.increment_counter(row, POST_DIAL_DELAY_MS_COUNTER, delay_ms)
 
 
 def no_response_reason(branch: Branch) -> bytes:

@@ -14,14 +14,14 @@ from proxy.core.branch import Branch, suppress_challenge
 from proxy.core.context import WorkerContext
 from proxy.core.cseq import increase_cseq
 from proxy.core.fork import Fork, ForkOwner
-from proxy.core.policy_errors import should_log_occurrence
+from proxy.core.policy_errors import should_log_nth_error
 from proxy.core.relay import Relay
 from proxy.core.targets import target_for_request_uri
 from proxy.dialog.cseq_shift import allocate_cseq
 from proxy.dialog.decoded import DialogRecord
 from proxy.dialog.dialog import Dialog
 from proxy.dialog.layout import LEG_TAG_INDEX
-from proxy.dialog.profiles import GATEWAY_PROFILE
+from proxy.dialog.profiles import GATEWAY_CALLS_PROFILE
 from proxy.dialog.record import read_leg_string
 from proxy.dialog.validation import Validity, recipient_contact, validate_in_dialog_request
 from proxy.gateways.gateway import Gateway
@@ -184,7 +184,7 @@ def find_leg_gateway(
     The gateway that the call was routed to is named in the call's dialog `profiles`; any other is
     found by `address`. `gateways` is the worker's `Gateways` object.
     """
-    brought_to = dict(profiles).get(GATEWAY_PROFILE, b"").decode()
+    brought_to = dict(profiles).get(GATEWAY_CALLS_PROFILE, b"").decode()
     gateway: Gateway | None = gateways.gateway(brought_to) or gateways.sources.find_gateway(
         address, socket
     )
@@ -216,7 +216,7 @@ def on_credentials_rejected(
 ) -> None:
     """Log that a gateway rejected the trunk credentials, and fail its branch with 503."""
     times = gateways.table.failures_by_code(gateway.row).get(branch.status, 1)
-    if should_log_occurrence(times):
+    if should_log_nth_error(times):
         worker.log.warning(
             "gateway refuses our login", gateway=gateway.name, status=branch.status, times=times
         )

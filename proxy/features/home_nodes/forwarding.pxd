@@ -8,8 +8,8 @@ from proxy.core.context cimport WorkerContext
 from proxy.sip.message cimport Message
 
 cdef int RECORD_ROUTE, ROUTE
-cdef bytes HOME_NODE_ROUTE_PARAM, PUSH_WOKEN_URI_PARAM
-cdef double HOME_NODE_TIMEOUT_S
+cdef bytes HOME_NODE_ROUTE_PARAM, WOKEN_PHONE_URI_PARAM
+cdef double HOME_NODE_RESPONSE_TIMEOUT_S
 
 
 @cython.locals(phone=Target)
@@ -19,7 +19,7 @@ cdef class HomeNodeRouter(Feature):
     cdef readonly Signer signer
     cdef readonly bytes own_address
     cdef readonly dict peer_addresses
-    cpdef on_foreign_route(self, object request)
+    cpdef on_unsigned_route(self, object request)
     cpdef object on_request(self, object request, object policy)
     @cython.locals(best=dict, targets=list, target=Target, home=bytes, q=int)
     cpdef list select_contacts(self, object request, bytes called_uri, list contacts)

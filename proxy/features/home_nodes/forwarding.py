@@ -23,9 +23,9 @@ if TYPE_CHECKING:
     from proxy.core.proxy_request import ProxyRequest
 
 HOME_NODE_ROUTE_PARAM = b";home="
-PUSH_WOKEN_URI_PARAM = b";woken="  # Request-URI parameter that selects a single push-woken phone
-UNMATCHED_DIALOG_ID = b"0"  # matches no dialog, so in-dialog requests are not tracked here
-HOME_NODE_TIMEOUT_S = 2.0  # seconds; a live home node sends 100 Trying within 200 ms
+WOKEN_PHONE_URI_PARAM = b";woken="  # Request-URI parameter that selects a single push-woken phone
+PLACEHOLDER_DIALOG_ID = b"0"  # matches no dialog, so in-dialog requests are not tracked here
+HOME_NODE_RESPONSE_TIMEOUT_S = 2.0  # seconds; a live home node sends 100 Trying within 200 ms
 
 
 class HomeNodeRouter(Feature):
@@ -42,13 +42,13 @@ class HomeNodeRouter(Feature):
         self.own_address = own_address
         self.peer_addresses = peer_addresses
 
-    def on_foreign_route(self, request: Any) -> None:
+    def on_unsigned_route(self, request: Any) -> None:
         """Mark a request that another cluster node has forwarded for delivery to a local phone."""
         request.is_from_peer_node = self.is_from_peer(request.message)
 
     def on_request(self, request: Any, policy: PolicyHandler) -> PolicyHandler | None:
         """Bypass the routing policy for a request that another cluster node has already routed."""
-        return _deliver_from_peer if request.is_from_peer_node else policy
+        return _relay_peer_request_to_bindings if request.is_from_peer_node else policy
 
     def select_contacts(
         self, request: Any, called_uri: bytes, contacts: list[Target]
@@ -84,7 +84,10 @@ class HomeNodeRouter(Feature):
         if not home or phone.push_client is None:
             return None
         return self._target_via_home_node(
-            home, phone.q, message, called_uri + PUSH_WOKEN_URI_PARAM + phone.push_client.token_hash
+            home,
+            phone.q,
+            message,
+            called_uri + WOKEN_PHONE_URI_PARAM + phone.push_client.token_hash,
         )
 
     def _target_via_home_node(
@@ -100,7 +103,7 @@ class HomeNodeRouter(Feature):
             + b">"
         )
         target.q = q
-        target.response_timeout = HOME_NODE_TIMEOUT_S
+        target.response_timeout = HOME_NODE_RESPONSE_TIMEOUT_S
         return target
 
     def is_from_peer(self, message: Message) -> bool:
@@ -135,11 +138,11 @@ def _target_sort_key(target: Target) -> int:
     return -target.q
 
 
-async def _deliver_from_peer(request: ProxyRequest) -> None:
+async def _relay_peer_request_to_bindings(request: ProxyRequest) -> None:
     """Deliver a request from another cluster node to local bindings, bypassing the policy."""
     if request.message.has(RECORD_ROUTE):
         request.record_route()
-        request.relay_state.did = UNMATCHED_DIALOG_ID
+        request.relay_state.did = PLACEHOLDER_DIALOG_ID
     targets = request.lookup()
     woken = request.uri.param(b"woken")
     if woken:

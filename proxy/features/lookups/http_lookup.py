@@ -17,7 +17,7 @@ from urllib.parse import urlsplit
 import orjson
 
 from proxy.core.pending import TIMED_OUT, Pending, PendingOperations
-from proxy.limits.bounds import HTTP_REQUEST_BODY_BYTES, URI_BYTES
+from proxy.limits.bounds import MAX_HTTP_REQUEST_BODY_BYTES, MAX_SIP_URI_BYTES
 from proxy.limits.counters import LOOKUP_FAILURES, LOOKUPS
 from proxy.shm.process_table import Counters
 
@@ -36,7 +36,7 @@ FAILURE_TEXTS: Final = (
     LOOKUP_OK,
     LOOKUP_TIMED_OUT,
     LOOKUP_UNREACHABLE,
-    RESPONSE_TOO_LARGE,
+    LOOKUP_RESPONSE_TOO_LARGE,
     TOO_MANY_LOOKUPS,
     LOOKUPS_DISABLED,
 ) = range(len(FAILURE_TEXTS))
@@ -213,10 +213,10 @@ class HttpLookupClient:
     def _report_failure(self, lookup: HttpLookup, reason: str) -> None:
         """Log and count a lookup that got no HTTP response."""
         self.counters.add(LOOKUP_FAILURES, 1)
-        self.log.warning("HTTP lookup failed", server=describe_server(lookup.url), reason=reason)
+        self.log.warning("HTTP lookup failed", server=url_host_for_log(lookup.url), reason=reason)
 
 
-def describe_server(url: str) -> str:
+def url_host_for_log(url: str) -> str:
     """Return a lookup's host for the log, because the rest of its URL may be confidential.
 
     For a push notification or a certificate, return "push" or "certificate".
@@ -235,9 +235,13 @@ def failed_http_result(failure: int) -> HttpResult:
 
 def validate_http_request(url: str, body: bytes | None, content_type: str) -> None:
     """Raise ValueError if the URL, body or content type of a lookup is invalid."""
-    if not _URL_PATTERN.fullmatch(url) or len(url) > URI_BYTES:
-        raise ValueError(f"{url!r} is not an http or https URL of at most {URI_BYTES} characters")
-    if body is not None and len(body) > HTTP_REQUEST_BODY_BYTES:
-        raise ValueError(f"an HTTP request body must not exceed {HTTP_REQUEST_BODY_BYTES} bytes")
+    if not _URL_PATTERN.fullmatch(url) or len(url) > MAX_SIP_URI_BYTES:
+        raise ValueError(
+            f"{url!r} is not an http or https URL of at most {MAX_SIP_URI_BYTES} characters"
+        )
+    if body is not None and len(body) > MAX_HTTP_REQUEST_BODY_BYTES:
+        raise ValueError(
+            f"an HTTP request body must not exceed {MAX_HTTP_REQUEST_BODY_BYTES} bytes"
+        )
     if body is not None and not _CONTENT_TYPE_PATTERN.fullmatch(content_type):
         raise ValueError(f"{content_type!r} is not a valid content type")

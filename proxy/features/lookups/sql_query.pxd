@@ -1,7 +1,7 @@
 cimport cython
 from proxy.core.pending cimport Pending
 
-cdef class PendingSqlChange(Pending):
+cdef class PendingSqlWrite(Pending):
     cdef PolicySqlClient client
     cpdef finish(self, object result)
     cpdef object outcome(self)

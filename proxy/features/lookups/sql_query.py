@@ -15,24 +15,24 @@ from typing import TYPE_CHECKING, Any, Final
 
 from proxy.core.pending import TIMED_OUT, Pending
 from proxy.limits.bounds import (
+    MAX_SQL_PARAM_BYTES,
     MAX_SQL_PARAMS,
-    SQL_PARAM_BYTES,
-    SQL_STATEMENT_BYTES,
+    MAX_SQL_STATEMENT_BYTES,
     SQL_TIMEOUT_SECONDS,
 )
 from proxy.limits.counters import SQL_QUERIES, SQL_QUERY_FAILURES
 from proxy.shm.process_table import Counters
-from proxy.storage.queries import Fields, QueryKind, QueryStatus
+from proxy.storage.queries import FieldValues, QueryKind, QueryStatus
 
 if TYPE_CHECKING:
     from proxy.core.context import EventLog
 
 SqlParameterValue = str | bytes | int | float | None
-SendToStorage = Callable[[int, Fields, Pending, float], None]
+StorageRequestSender = Callable[[int, FieldValues, Pending, float], None]
 
 QUERY_STATUS_OK: Final = int(QueryStatus.ANSWERED)
-QUERY_KIND_PLAIN: Final = int(QueryKind.QUERY)
-QUERY_KIND_TYPED: Final = int(QueryKind.TYPED_QUERY)
+QUERY_KIND_UNTYPED_COLUMNS: Final = int(QueryKind.QUERY)
+QUERY_KIND_TYPED_COLUMNS: Final = int(QueryKind.TYPED_QUERY)
 FAILURE_TEXTS: Final = {
     QueryStatus.ANSWERED: "",
     QueryStatus.UNAVAILABLE: "no database can be asked",
@@ -42,11 +42,13 @@ FAILURE_TEXTS: Final = {
     QueryStatus.TOO_LATE: "no answer in time",
 }
 _READ_VERBS: Final = re.compile(r"\s*(SELECT|WITH)\b", re.IGNORECASE)
-_FORBIDDEN_IN_QUERY: Final = re.compile(
+_FORBIDDEN_IN_QUERY_PATTERN: Final = re.compile(
     r"['\"\\;#]|--|/\*|\bINTO\b|\bFOR\s+UPDATE\b", re.IGNORECASE
 )
 _WRITE_VERBS: Final = re.compile(r"\s*(INSERT|UPDATE|DELETE|REPLACE)\b", re.IGNORECASE)
-_FORBIDDEN_IN_WRITE: Final = re.compile(r"['\"\\;#]|--|/\*|\b(OUT|DUMP)FILE\b", re.IGNORECASE)
+_FORBIDDEN_IN_WRITE_PATTERN: Final = re.compile(
+    r"['\"\\;#]|--|/\*|\b(OUT|DUMP)FILE\b", re.IGNORECASE
+)
 PLACEHOLDER_PATTERN: Final = re.compile(r"(?<![:\w]):([A-Za-z_]\w*)")
 _TYPE_CAST_PATTERN: Final = re.compile(r"::(\w+)")
 
@@ -85,7 +87,7 @@ class SqlChange:
         return not self.failure
 
 
-class PendingSqlChange(Pending):
+class PendingSqlWrite(Pending):
     """A pending SQL write, which is executed whether or not it is awaited."""
 
     def __init__(self, client: PolicySqlClient) -> None:
@@ -126,7 +128,9 @@ class PolicySqlClient:
     process.
     """
 
-    def __init__(self, send_request: SendToStorage, counters: Counters, log: EventLog) -> None:
+    def __init__(
+        self, send_request: StorageRequestSender, counters: Counters, log: EventLog
+    ) -> None:
         self.send_request = send_request
         self.counters = counters
         self.log = log
@@ -148,17 +152,20 @@ class PolicySqlClient:
         self.counters.add(SQL_QUERIES, 1)
         pending = PendingSqlQuery(self)
         self.send_request(
-            QUERY_KIND_TYPED if is_typed else QUERY_KIND_PLAIN, fields, pending, seconds
+            QUERY_KIND_TYPED_COLUMNS if is_typed else QUERY_KIND_UNTYPED_COLUMNS,
+            fields,
+            pending,
+            seconds,
         )
         return pending
 
     def start_write(
         self, statement: str, values: dict[str, SqlParameterValue], seconds: float
-    ) -> PendingSqlChange:
+    ) -> PendingSqlWrite:
         """Start an SQL write; the returned object completes within `seconds`."""
         fields = encode_sql_write(statement, values, seconds)
         self.counters.add(SQL_QUERIES, 1)
-        pending = PendingSqlChange(self)
+        pending = PendingSqlWrite(self)
         self.send_request(int(QueryKind.CHANGE), fields, pending, seconds)
         return pending
 
@@ -178,22 +185,23 @@ def to_sql_result(result: Any) -> SqlResult:
 
 def encode_sql_write(
     statement: str, values: dict[str, SqlParameterValue], seconds: float
-) -> Fields:
+) -> FieldValues:
     """Validate and encode an INSERT, UPDATE, DELETE or REPLACE statement and its values."""
     return encode_sql_query(statement, values, seconds, False)
 
 
 def encode_sql_query(
     statement: str, values: dict[str, SqlParameterValue], seconds: float, is_query: bool = True
-) -> Fields:
+) -> FieldValues:
     """Validate and encode a statement for the storage process; raise ValueError if invalid."""
     if not 0 < seconds <= SQL_TIMEOUT_SECONDS:
         raise ValueError(
             f"the query timeout must be positive and at most {SQL_TIMEOUT_SECONDS} seconds"
         )
-    if len(statement) > SQL_STATEMENT_BYTES or len(values) > MAX_SQL_PARAMS:
+    if len(statement) > MAX_SQL_STATEMENT_BYTES or len(values) > MAX_SQL_PARAMS:
         raise ValueError(
-            f"a query is limited to {SQL_STATEMENT_BYTES} characters and {MAX_SQL_PARAMS} values"
+            f"a query is limited to {MAX_SQL_STATEMENT_BYTES} "
+            f"characters and {MAX_SQL_PARAMS} values"
         )
     placeholders = _validate_statement(statement, is_query)
     if values.keys() != placeholders:
@@ -202,7 +210,7 @@ def encode_sql_query(
         if parameter_names != set(values):
             odd = ", ".join(sorted(parameter_names ^ set(values)))
             raise ValueError(f"the query's placeholders and the given values do not match: {odd}")
-    fields: Fields = [b"%d" % round(seconds * 1_000), statement.encode()]
+    fields: FieldValues = [b"%d" % round(seconds * 1_000), statement.encode()]
     for name, value in values.items():
         fields.append(name.encode())
         fields.append(_encode_value(value))
@@ -216,7 +224,9 @@ def _validate_statement(statement: str, is_query: bool) -> frozenset[str]:
         raise ValueError("a query must begin with SELECT or WITH")
     if not is_query and not _WRITE_VERBS.match(statement):
         raise ValueError("a write statement must begin with INSERT, UPDATE, DELETE or REPLACE")
-    forbidden = (_FORBIDDEN_IN_QUERY if is_query else _FORBIDDEN_IN_WRITE).search(statement)
+    forbidden = (_FORBIDDEN_IN_QUERY_PATTERN if is_query else _FORBIDDEN_IN_WRITE_PATTERN).search(
+        statement
+    )
     if forbidden:
         raise ValueError(
             f"a query must not contain {forbidden[0]}: write :name and pass name=value"
@@ -238,12 +248,12 @@ def _encode_value(value: SqlParameterValue) -> bytes | None:
         text, kind = b"%d" % value, b"i"
     else:
         text, kind = b"%r" % float(value), b"f"
-    if len(text) > SQL_PARAM_BYTES:
-        raise ValueError(f"a query value must not exceed {SQL_PARAM_BYTES} bytes")
+    if len(text) > MAX_SQL_PARAM_BYTES:
+        raise ValueError(f"a query value must not exceed {MAX_SQL_PARAM_BYTES} bytes")
     return kind + text
 
 
-def decode_sql_query(fields: Fields) -> tuple[float, str, dict[str, SqlParameterValue]]:
+def decode_sql_query(fields: FieldValues) -> tuple[float, str, dict[str, SqlParameterValue]]:
     """Decode a query into (timeout in seconds, statement, values), or raise ValueError."""
     if len(fields) < 2 or len(fields) % 2 or fields[0] is None or fields[1] is None:
         raise ValueError("truncated query")

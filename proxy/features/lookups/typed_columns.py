@@ -6,8 +6,8 @@ from collections.abc import Callable, Iterable, Sequence
 from decimal import Decimal
 from typing import Final
 
-from proxy.limits.bounds import MAX_SQL_ROWS, SQL_RESULT_BYTES
-from proxy.storage.queries import Fields, column_to_field, encoded_fields_size
+from proxy.limits.bounds import MAX_SQL_RESULT_BYTES, MAX_SQL_ROWS
+from proxy.storage.queries import FieldValues, column_to_field, encoded_fields_size
 
 _PREFIX_BY_TYPE: Final[dict[type, bytes]] = {bool: b"t", int: b"i", float: b"f", Decimal: b"d"}
 _DECODER_BY_PREFIX: Final[dict[bytes, Callable[[str], object]]] = {
@@ -41,16 +41,16 @@ def typed_field_to_column(field: bytes | None) -> object:
 
 def encode_result_rows(
     names: Sequence[str], rows: Iterable[Sequence[object]], is_typed: bool
-) -> list[Fields] | None:
+) -> list[FieldValues] | None:
     """Encode the column names and rows of an SQL result for the worker that sent the query. Return
     None if the result exceeds the size limit.
     """
-    encoded: list[Fields] = [[column_to_field(name) for name in names]]
+    encoded: list[FieldValues] = [[column_to_field(name) for name in names]]
     size = encoded_fields_size(encoded[0])
     for row in rows:
         fields = [column_to_typed_field(v) if is_typed else column_to_field(v) for v in row]
         encoded.append(fields)
         size += encoded_fields_size(fields)
-        if len(encoded) > MAX_SQL_ROWS + 1 or size > SQL_RESULT_BYTES:
+        if len(encoded) > MAX_SQL_ROWS + 1 or size > MAX_SQL_RESULT_BYTES:
             return None
     return encoded

@@ -16,12 +16,12 @@ cdef int RESOLVING_DNS
 cpdef Fork create_anchored_fork(Relay relay, Dialog dialog)
 
 cdef class AnchoredFork(Fork):
-    cdef object media
+    cdef object media_anchor
     cdef readonly Message original_request
-    cdef readonly dict offers
-    cdef dict waiting_branches
+    cdef readonly dict rewritten_offers
+    cdef dict branches_awaiting_offer
     cdef Dialog anchored_dialog
-    cdef bint can_share_offer
+    cdef bint branches_can_share_offer
     cdef list queued_responses
     cdef init_media(self, object media, Message message, Dialog dialog)
     @cython.locals(message=Message, address=Address, name=bytes, offer=Message, branches=list)

@@ -41,13 +41,14 @@ class AnchoredFork(Fork):
 
     def init_media(self, media: MediaAnchor, message: Message, dialog: Dialog) -> None:
         """Initialise the media relay state of the fork."""
-        self.media = media
+        self.media_anchor = media
         self.original_request = message
         # rewritten requests by Via branch; b"": shared by all
-        self.offers: dict[bytes, Message | None] = {}
-        self.waiting_branches: dict[bytes, list[Branch]] = {}  # branches waiting for each of those
+        self.rewritten_offers: dict[bytes, Message | None] = {}
+        # branches waiting for each of those
+        self.branches_awaiting_offer: dict[bytes, list[Branch]] = {}
         self.anchored_dialog = dialog
-        self.can_share_offer = not message.to_tag and _is_plain_rtp_session(
+        self.branches_can_share_offer = not message.to_tag and _is_plain_rtp_session(
             load_media_session(dialog)
         )
         # queued responses, in order of arrival
@@ -58,21 +59,21 @@ class AnchoredFork(Fork):
     def send_branch(self, branch: Branch, now: float) -> None:
         """Send a branch's request once the media relay has rewritten its SDP."""
         message = self.relay.message
-        if message is not self.original_request and message not in self.offers.values():
+        if message is not self.original_request and message not in self.rewritten_offers.values():
             self.original_request = message  # the policy has replaced the body
-            self.offers.clear()
-        address = branch.address or branch.resolved_addresses[branch.address_index]
+            self.rewritten_offers.clear()
+        address = branch.address or branch.resolved_addresses[branch.resolved_address_index]
         name = self._offer_key(branch, address)
-        offer = self.offers.get(name)
+        offer = self.rewritten_offers.get(name)
         if offer is not None:
             self.relay.message = offer
             Fork.send_branch(self, branch, now)
             return
         branch.state = RESOLVING_DNS
-        branches = self.waiting_branches.setdefault(name, [])
+        branches = self.branches_awaiting_offer.setdefault(name, [])
         branches.append(branch)
         on_rewritten = partial(self._on_offer_rewritten, name)
-        if len(branches) == 1 and not self.media.rewrite_sdp(
+        if len(branches) == 1 and not self.media_anchor.rewrite_sdp(
             self.anchored_dialog, self.original_request, on_rewritten, address, name
         ):
             on_rewritten(self.original_request)
@@ -87,10 +88,13 @@ class AnchoredFork(Fork):
         source = self.relay.source
         is_plain = not (is_websocket(address.transport) or is_websocket(source.transport))
         if self.is_in_dialog or (
-            self.can_share_offer and is_plain and address.is_v6 == source.is_v6
+            self.branches_can_share_offer and is_plain and address.is_v6 == source.is_v6
         ):
             return b""
-        attempt = branch.address_index + MAX_RESOLVED_TARGETS * self.count_earlier_attempts(branch)
+        attempt = (
+            branch.resolved_address_index
+            + MAX_RESOLVED_TARGETS * self.count_earlier_target_attempts(branch)
+        )
         return self.relay.make_via_branch(branch.target, attempt)
 
     def _on_offer_rewritten(self, offer_key: bytes, offer: Message | None) -> None:
@@ -98,12 +102,12 @@ class AnchoredFork(Fork):
         `offer` is None, the relay has failed, and those branches fail with 503.
         """
         now = self.worker.now
-        self.offers[offer_key] = offer
-        for branch in self.waiting_branches.pop(offer_key):
+        self.rewritten_offers[offer_key] = offer
+        for branch in self.branches_awaiting_offer.pop(offer_key):
             if branch.state != RESOLVING_DNS:
                 continue  # cancelled meanwhile
             if offer is None:
-                self.relay.is_media_available = False
+                self.relay.is_media_relay_available = False
                 self.close_branch(branch, 503, None, now)
             else:
                 self.send_branch(branch, now)
@@ -114,7 +118,7 @@ class AnchoredFork(Fork):
         """
         Fork.free_failure_responses(self)
         if self.is_in_dialog:
-            self.media.roll_back_offer(self.anchored_dialog, self.original_request)
+            self.media_anchor.roll_back_offer(self.anchored_dialog, self.original_request)
 
     # -- responses ----------------------------------------------------------------------------
 
@@ -134,7 +138,7 @@ class AnchoredFork(Fork):
         """Process queued responses in order, until one has to wait for the media relay."""
         while self.queued_responses:
             branch, message = self.queued_responses[0]
-            if 100 < message.status < 300 and self.media.rewrite_sdp(
+            if 100 < message.status < 300 and self.media_anchor.rewrite_sdp(
                 self.anchored_dialog,
                 message,
                 self._on_response_rewritten,

@@ -4,7 +4,7 @@ from proxy.dialog.dialog cimport Dialog
 from proxy.dialog.fields cimport copy_with_extension, read_extension
 from proxy.dialog.tracker cimport DialogTracker
 from proxy.features.media.profiles cimport media_profile_options
-from proxy.features.media.quality cimport parse_relay_quality
+from proxy.features.media.quality cimport parse_media_relay_quality_stats
 from proxy.features.media.relays cimport MediaRelayClient
 from proxy.features.media.session cimport MediaSession, decode_media_session, sender_receiver_tags
 from proxy.gateways.choice cimport GatewaySelector
@@ -15,7 +15,7 @@ from proxy.sip.sdp cimport extract_sdp, with_sdp
 
 cdef bytes SESSION_FIELD
 cdef int ANSWERED_MS_OFFSET, FLAGS_OFFSET, UDP
-cdef unsigned int CDR_STARTED, USES_MEDIA_RELAY
+cdef unsigned int FLAG_CDR_WRITE_STARTED, FLAG_USES_MEDIA_RELAY
 
 cpdef bint is_media_anchored(Dialog dialog) except -1
 
@@ -27,7 +27,7 @@ cdef class MediaAnchor:
     cdef public str music_file
     cpdef bint anchor_call(self, Dialog dialog, MediaSession session) except -1
     @cython.locals(tracker=DialogTracker, found=Dialog)
-    cpdef Dialog reopen_dialog(self, Dialog dialog)
+    cpdef Dialog reload_dialog(self, Dialog dialog)
     @cython.locals(text=bytes, known=bytes, current=Dialog, session=MediaSession,
                    rewrite=SdpRewrite)
     cpdef bint rewrite_sdp(
@@ -45,12 +45,12 @@ cdef class SdpRewrite:
     cdef MediaAnchor media_anchor
     cdef Dialog dialog
     cdef Message message
-    cdef bytes sdp, via_branch, stored_session
+    cdef bytes sdp, via_branch, encoded_stored_session
     cdef MediaSession session
     cdef GatewaySelector relay_selector
     cdef object callback
-    cdef Address receiver
-    cdef bint no_endpoint_learning, modifies_session
+    cdef Address receiver_address
+    cdef bint disables_endpoint_learning, is_subsequent_offer
     cdef str relay_name
     cdef int attempts
     @cython.locals(relay_client=MediaRelayClient, is_offer=bint)
@@ -76,7 +76,7 @@ cpdef bytes dialog_caller_tag(Dialog dialog)
 cpdef MediaSession load_media_session(Dialog dialog)
 cdef _store_media_session(Dialog dialog, MediaSession session)
 @cython.locals(draft=bytearray)
-cpdef bytearray _copy_with_anchor(bytes session, bytes record)
+cpdef bytearray _copy_with_media_session(bytes session, bytes record)
 cpdef bytes copy_with_relay_quality(dict new_stats, bytes record)
 @cython.locals(draft=bytearray)
-cpdef bytearray _copy_without_anchor(dict new_stats, bytes record)
+cpdef bytearray _copy_without_media_session(dict new_stats, bytes record)

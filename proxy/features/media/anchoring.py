@@ -16,10 +16,15 @@ from proxy.constants import UDP
 from proxy.core.context import WorkerContext
 from proxy.dialog.dialog import Dialog
 from proxy.dialog.fields import copy_with_extension, read_extension
-from proxy.dialog.layout import ANSWERED_MS_OFFSET, CDR_STARTED, FLAGS_OFFSET, USES_MEDIA_RELAY
+from proxy.dialog.layout import (
+    ANSWERED_MS_OFFSET,
+    FLAG_CDR_WRITE_STARTED,
+    FLAG_USES_MEDIA_RELAY,
+    FLAGS_OFFSET,
+)
 from proxy.features.media.bencode import BencodeValue
 from proxy.features.media.profiles import (
-    NO_ENDPOINT_LEARNING,
+    ENDPOINT_LEARNING_OFF_OPTION,
     callee_codec_options,
     caller_codec_options,
     media_profile_options,
@@ -28,7 +33,7 @@ from proxy.features.media.quality import (
     QualityStats,
     add_earlier_packet_counts,
     merge_quality_stats,
-    parse_relay_quality,
+    parse_media_relay_quality_stats,
 )
 from proxy.features.media.relays import MediaRelayClient, NgResponse, ignore_response
 from proxy.features.media.session import MediaSession, decode_media_session, sender_receiver_tags
@@ -45,14 +50,14 @@ if not cython.compiled:
 SdpRewriteCallback = Callable[[Message | None], None]
 MAX_RELAY_ATTEMPTS: Final = 3  # attempts if there is no other relay, because it may just be busy
 # extension fields of the dialog record
-SESSION_RECORD_FIELD: Final = b"media"
-QUALITY_RECORD_FIELD: Final = b"heard"
+MEDIA_SESSION_RECORD_FIELD: Final = b"media"
+CALL_QUALITY_RECORD_FIELD: Final = b"heard"
 SDP_METHODS: Final = ("INVITE", "UPDATE", "PRACK", "ACK")
 
 
 def is_media_anchored(dialog: Dialog) -> bool:
     """Return True if a call's media is anchored at a media relay."""
-    return get_u32(dialog.encoded_record, FLAGS_OFFSET) & USES_MEDIA_RELAY != 0
+    return get_u32(dialog.encoded_record, FLAGS_OFFSET) & FLAG_USES_MEDIA_RELAY != 0
 
 
 class MediaAnchor:
@@ -71,11 +76,11 @@ class MediaAnchor:
 
     def anchor_call(self, dialog: Dialog, session: MediaSession) -> bool:
         """Mark a new call as anchored and store its media session; return False on failure."""
-        return dialog.edit_encoded(partial(_copy_with_anchor, session.encode()))
+        return dialog.edit_encoded_record(partial(_copy_with_media_session, session.encode()))
 
-    def reopen_dialog(self, dialog: Dialog) -> Dialog | None:
+    def reload_dialog(self, dialog: Dialog) -> Dialog | None:
         """Return the current state of a dialog, or None if its record is gone."""
-        tracker = self.worker.dialogs
+        tracker = self.worker.dialog_tracker
         found = None if tracker is None else tracker.get_dialog(dialog.key)
         return found if found is not None and found.did == dialog.did else None
 
@@ -97,13 +102,13 @@ class MediaAnchor:
         text = extract_sdp(message)
         if not text and (message.method != "INVITE" or 0 < message.status < 200):
             return False
-        current = self.reopen_dialog(dialog)
+        current = self.reload_dialog(dialog)
         if current is None or not is_media_anchored(current):
             return False
         session = load_media_session(current)
         if not text:
             return self._on_message_without_sdp(current, session, message)
-        known = session.cached_answer(message, text)
+        known = session.cached_sdp_answer(message, text)
         if known:
             callback(with_sdp(message, known))
         else:
@@ -143,7 +148,7 @@ class MediaAnchor:
         rtpengine has no rollback command, so the previous offer and answer are replayed, unless the
         offer went to a new relay session.
         """
-        current = self.reopen_dialog(dialog)
+        current = self.reload_dialog(dialog)
         # the same in the request and in its failure response
         by, to = message.from_tag, message.to_tag
         session = MediaSession() if current is None else load_media_session(current)
@@ -158,16 +163,16 @@ class MediaAnchor:
         session.sdp_by_tag[by].received = before
         name = relay_call_id(current, session.session_number)
         if session.previous_relay:
-            self.relay_client.deletes_for_down_relays.append((session.relay_name, name))
+            self.relay_client.deferred_session_deletes.append((session.relay_name, name))
             session.revert_to_previous_relay()
         else:
             answer = _answer_command(name, by, to, session.sdp_by_tag[to].received)
-            then_answer = partial(self._replay_answer, session.relay_name, answer)
+            then_answer = partial(self._resend_answer_command, session.relay_name, answer)
             offer = _offer_command(name, by, to, before)
             self.relay_client.send_command(session.relay_name, offer, then_answer)
         _store_media_session(current, session)
 
-    def _replay_answer(
+    def _resend_answer_command(
         self, relay_name: str, command: dict[str, BencodeValue], _response: NgResponse | None
     ) -> None:
         self.relay_client.send_command(relay_name, command, ignore_response)
@@ -189,12 +194,12 @@ class MediaAnchor:
 
         Its quality statistics are stored. If it did not respond, the `delete` is retried later.
         """
-        current = self.reopen_dialog(dialog)
+        current = self.reload_dialog(dialog)
         if ng_response is None:
-            self.relay_client.deletes_for_down_relays.append((relay_name, session_id))
+            self.relay_client.deferred_session_deletes.append((relay_name, session_id))
         elif current is not None:
-            found = parse_relay_quality(ng_response, dialog_caller_tag(current))
-            current.edit_encoded(partial(copy_with_relay_quality, found))
+            found = parse_media_relay_quality_stats(ng_response, dialog_caller_tag(current))
+            current.edit_encoded_record(partial(copy_with_relay_quality, found))
 
     def release_relay_sessions(self, dialog: Dialog) -> None:
         """Delete an ended call's media relay sessions; this is idempotent."""
@@ -224,12 +229,12 @@ class MediaAnchor:
         If the relay did not respond, the `delete` is retried later.
         """
         self.pending_deletes.discard(session_id)
-        current = self.reopen_dialog(dialog)
+        current = self.reload_dialog(dialog)
         if current is None or ng_response is None or current.is_live:
             return
         found = add_earlier_packet_counts(
-            current.extension(QUALITY_RECORD_FIELD),
-            parse_relay_quality(ng_response, dialog_caller_tag(current)),
+            current.extension(CALL_QUALITY_RECORD_FIELD),
+            parse_media_relay_quality_stats(ng_response, dialog_caller_tag(current)),
         )
         silent = [side for side, received in found.items() if not received["packets"]]
         if silent and get_u64(current.encoded_record, ANSWERED_MS_OFFSET):
@@ -237,7 +242,7 @@ class MediaAnchor:
             found["silent"] = sorted(silent)
         if recording:
             found["recording"] = recording
-        current.edit_encoded(partial(_copy_without_anchor, found))
+        current.edit_encoded_record(partial(_copy_without_media_session, found))
 
 
 class SdpRewrite:
@@ -250,25 +255,25 @@ class SdpRewrite:
         message: Message,
         sdp: bytes,
         callback: SdpRewriteCallback,
-        receiver: Address | None,
+        receiver_address: Address | None,
         via_branch: bytes,
-        no_endpoint_learning: bool,
+        disables_endpoint_learning: bool,
     ) -> None:
         self.media_anchor = media_anchor
         self.dialog = dialog
         self.message = message
         self.sdp = sdp
         self.callback = callback
-        self.receiver = receiver
+        self.receiver_address = receiver_address
         self.via_branch = via_branch
-        self.no_endpoint_learning = no_endpoint_learning
+        self.disables_endpoint_learning = disables_endpoint_learning
         self.relay_name = ""  # the relay being queried
         self.attempts = 0  # commands sent so far
         # the session as of the last command, and its stored form at that time
         self.session: MediaSession | None = None
-        self.stored_session = b""
+        self.encoded_stored_session = b""
         self.relay_selector: GatewaySelector | None = None  # relays left to fail over to
-        self.modifies_session = False  # True for a new offer in an established session
+        self.is_subsequent_offer = False  # True for a new offer in an established session
 
     def send_sdp_to_relay(self, session: MediaSession) -> None:
         """Send the SDP to the call's media relay, selecting one if it has none or it is down."""
@@ -276,16 +281,16 @@ class SdpRewrite:
         self.relay_name = session.relay_name
         by, to = sender_receiver_tags(self.message)
         is_offer = not session.carries_sdp_answer(self.message)
-        self.modifies_session = is_offer and session.has_sdp_of_both(by, to)
-        if self.modifies_session or not session.relay_name:
+        self.is_subsequent_offer = is_offer and session.has_sdp_of_both_parties(by, to)
+        if self.is_subsequent_offer or not session.relay_name:
             name = relay_call_id(self.dialog, session.session_number)
             self.relay_selector = relay_client.select_relays(name, session.relay_set)
         if not session.relay_name and not self._select_next_relay(session):
             self._fail()
             return
-        if self.modifies_session and relay_client.is_relay_down(session.relay_name):
+        if self.is_subsequent_offer and relay_client.is_relay_down(session.relay_name):
             self._select_next_relay(session)
-        elif self.modifies_session and session.would_lose_srtp_keys(self.message, self.sdp):
+        elif self.is_subsequent_offer and session.would_lose_srtp_keys(self.message, self.sdp):
             self._assign_relay(session.relay_name, session)
         self.send_command(session)
 
@@ -310,7 +315,7 @@ class SdpRewrite:
         This comes before the first command, so that another worker can delete the session after a
         crash.
         """
-        if self.modifies_session:
+        if self.is_subsequent_offer:
             session.move_to_relay(relay_name, self.media_anchor.worker.wall_ms)
         else:
             session.relay_name = relay_name
@@ -321,7 +326,9 @@ class SdpRewrite:
         self.relay_name = session.relay_name
         self.attempts += 1
         self.session = session
-        self.stored_session = read_extension(self.dialog.encoded_record, SESSION_RECORD_FIELD)
+        self.encoded_stored_session = read_extension(
+            self.dialog.encoded_record, MEDIA_SESSION_RECORD_FIELD
+        )
         self.media_anchor.relay_client.send_command(
             self.relay_name, self._build_command(session), self._on_relay_response
         )
@@ -335,17 +342,17 @@ class SdpRewrite:
         caller = dialog_caller_tag(self.dialog)
         name = relay_call_id(self.dialog, session.session_number)
         profile = session.caller_profile if to == caller else session.callee_profile
-        transport = self.receiver.transport if self.receiver else UDP
+        transport = self.receiver_address.transport if self.receiver_address else UDP
         command = dict(media_profile_options(profile, transport, self.sdp))
-        if self.no_endpoint_learning:
-            command.update(NO_ENDPOINT_LEARNING)
+        if self.disables_endpoint_learning:
+            command.update(ENDPOINT_LEARNING_OFF_OPTION)
         if session.carries_sdp_answer(self.message):
             command.update(_answer_command(name, to, by, self.sdp))
             if session.branches and self.message.branch in session.branches.split():
                 command["via-branch"] = self.message.branch
             return command
         command.update(_offer_command(name, by, to, self.sdp))
-        family = session.media_address_family(to, self.receiver)
+        family = session.media_address_family(to, self.receiver_address)
         if family:
             command["address-family"] = family
         if self.via_branch:
@@ -363,15 +370,15 @@ class SdpRewrite:
 
     def _on_relay_response(self, ng_response: NgResponse | None) -> None:
         """Handle the media relay's response or timeout: deliver the SDP, retry or fail."""
-        current = self.media_anchor.reopen_dialog(self.dialog)
+        current = self.media_anchor.reload_dialog(self.dialog)
         sent = None if ng_response is None else ng_response.get(b"sdp")
         if current is not None:
             self.dialog = current
             session, stored = (
                 self.session,
-                read_extension(current.encoded_record, SESSION_RECORD_FIELD),
+                read_extension(current.encoded_record, MEDIA_SESSION_RECORD_FIELD),
             )
-            if session is None or stored != self.stored_session:
+            if session is None or stored != self.encoded_stored_session:
                 session = decode_media_session(stored)
             if ng_response is not None and sent:
                 self._store_result(session, ng_response, sent)
@@ -391,13 +398,13 @@ class SdpRewrite:
         relay_client = self.media_anchor.relay_client
         failed_session = (self.relay_name, relay_call_id(self.dialog, session.session_number))
         # that relay keeps the session either way
-        is_established_relay = self.modifies_session and not session.previous_relay
+        is_established_relay = self.is_subsequent_offer and not session.previous_relay
         if self._select_next_relay(session):
             if ng_response is None and not is_established_relay:
-                relay_client.deletes_for_down_relays.append(failed_session)
+                relay_client.deferred_session_deletes.append(failed_session)
         elif ng_response is not None or self.attempts >= MAX_RELAY_ATTEMPTS:
-            if self.modifies_session and not is_established_relay:
-                relay_client.deletes_for_down_relays.append(failed_session)
+            if self.is_subsequent_offer and not is_established_relay:
+                relay_client.deferred_session_deletes.append(failed_session)
                 session.revert_to_previous_relay()
                 _store_media_session(self.dialog, session)
             return False
@@ -494,20 +501,20 @@ def dialog_caller_tag(dialog: Dialog) -> bytes:
 
 def load_media_session(dialog: Dialog) -> MediaSession:
     """Decode the media session stored in a dialog's record."""
-    return decode_media_session(read_extension(dialog.encoded_record, SESSION_RECORD_FIELD))
+    return decode_media_session(read_extension(dialog.encoded_record, MEDIA_SESSION_RECORD_FIELD))
 
 
 def _store_media_session(dialog: Dialog, session: MediaSession) -> None:
     """Store a media session in its dialog's record."""
-    dialog.set_extension(SESSION_RECORD_FIELD, session.encode())
+    dialog.set_extension(MEDIA_SESSION_RECORD_FIELD, session.encode())
 
 
-def _copy_with_anchor(session: bytes, record: bytes) -> bytearray:
+def _copy_with_media_session(session: bytes, record: bytes) -> bytearray:
     """Return a copy of a dialog record with the media anchoring flag set and the encoded media
     `session` stored in it.
     """
-    draft = mutable_copy(copy_with_extension(record, SESSION_RECORD_FIELD, session))
-    put_u32(draft, FLAGS_OFFSET, get_u32(record, FLAGS_OFFSET) | USES_MEDIA_RELAY)
+    draft = mutable_copy(copy_with_extension(record, MEDIA_SESSION_RECORD_FIELD, session))
+    put_u32(draft, FLAGS_OFFSET, get_u32(record, FLAGS_OFFSET) | FLAG_USES_MEDIA_RELAY)
     return draft
 
 
@@ -516,19 +523,19 @@ def copy_with_relay_quality(new_stats: QualityStats, record: bytes) -> bytes:
 
     Nothing is added if the record's statistics are already final.
     """
-    if not new_stats or get_u32(record, FLAGS_OFFSET) & CDR_STARTED:
+    if not new_stats or get_u32(record, FLAGS_OFFSET) & FLAG_CDR_WRITE_STARTED:
         return record
-    stored = read_extension(record, QUALITY_RECORD_FIELD)
+    stored = read_extension(record, CALL_QUALITY_RECORD_FIELD)
     merged = merge_quality_stats(stored, add_earlier_packet_counts(stored, new_stats))
-    return copy_with_extension(record, QUALITY_RECORD_FIELD, merged)
+    return copy_with_extension(record, CALL_QUALITY_RECORD_FIELD, merged)
 
 
-def _copy_without_anchor(new_stats: QualityStats, record: bytes) -> bytearray:
+def _copy_without_media_session(new_stats: QualityStats, record: bytes) -> bytearray:
     """Return a dialog record without its media session, and with the final call quality
     `new_stats`.
     """
-    merged = merge_quality_stats(read_extension(record, QUALITY_RECORD_FIELD), new_stats)
-    record = copy_with_extension(record, SESSION_RECORD_FIELD, b"")
-    draft = mutable_copy(copy_with_extension(record, QUALITY_RECORD_FIELD, merged))
-    put_u32(draft, FLAGS_OFFSET, get_u32(record, FLAGS_OFFSET) & ~USES_MEDIA_RELAY)
+    merged = merge_quality_stats(read_extension(record, CALL_QUALITY_RECORD_FIELD), new_stats)
+    record = copy_with_extension(record, MEDIA_SESSION_RECORD_FIELD, b"")
+    draft = mutable_copy(copy_with_extension(record, CALL_QUALITY_RECORD_FIELD, merged))
+    put_u32(draft, FLAGS_OFFSET, get_u32(record, FLAGS_OFFSET) & ~FLAG_USES_MEDIA_RELAY)
     return draft

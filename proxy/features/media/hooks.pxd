@@ -9,10 +9,12 @@ from proxy.shm.packed cimport get_u32
 from proxy.sip.address cimport Address
 from proxy.sip.message cimport Message
 
-cdef int FLAGS_OFFSET, USES_MEDIA_RELAY
+cdef int FLAGS_OFFSET, FLAG_USES_MEDIA_RELAY
 
 cdef class MediaHooks(Feature):
     cdef WorkerContext worker
     @cython.locals(dialog=Dialog, message=Message)
     cpdef object create_fork(self, Relay relay)
-    cpdef bint delay_stateless(self, Message message, object resume, Address receiver) except -1
+    cpdef bint delay_stateless_forwarding(
+        self, Message message, object resume, Address receiver
+    ) except -1

@@ -10,7 +10,7 @@ import cython
 from proxy.core.context import WorkerContext
 from proxy.core.hooks import Feature
 from proxy.core.relay import Relay
-from proxy.dialog.layout import FLAGS_OFFSET, USES_MEDIA_RELAY
+from proxy.dialog.layout import FLAG_USES_MEDIA_RELAY, FLAGS_OFFSET
 from proxy.features.media.anchored_fork import create_anchored_fork
 from proxy.features.media.anchoring import MediaAnchor
 from proxy.features.media.stateless_sdp import rewrite_stateless_sdp
@@ -34,7 +34,7 @@ class MediaHooks(Feature):
         dialog = relay.dialog
         if dialog is None:
             return None
-        if get_u32(dialog.encoded_record, FLAGS_OFFSET) & USES_MEDIA_RELAY:
+        if get_u32(dialog.encoded_record, FLAGS_OFFSET) & FLAG_USES_MEDIA_RELAY:
             return create_anchored_fork(relay, dialog)
         message = relay.message
         if dialog.callee_leg_offset >= 0 and (
@@ -43,7 +43,7 @@ class MediaHooks(Feature):
             return create_anchored_fork(relay, dialog)
         return None
 
-    def delay_stateless(
+    def delay_stateless_forwarding(
         self, message: Message, resume: Callable[[Message], None], receiver: Address | None
     ) -> bool:
         """Hold an ACK or response back until the media relay has rewritten its SDP."""
@@ -55,5 +55,5 @@ def install_media(worker: WorkerContext, media: MediaAnchor | None) -> None:
     is None.
     """
     worker.features[MediaAnchor] = media
-    is_needed = media is not None or worker.dialogs is not None
+    is_needed = media is not None or worker.dialog_tracker is not None
     worker.features[MediaHooks] = MediaHooks(worker) if is_needed else None

@@ -8,7 +8,7 @@ from proxy.constants import WS, WSS
 from proxy.features.media.bencode import BencodeValue
 from proxy.sip.sdp import parse_sdp
 
-WEBRTC: Final = "webrtc"
+WEBRTC_PROFILE: Final = "webrtc"
 DTMF_CODEC: Final = "telephone-event"
 # Pad SDES keys with base64 "=": some phones need it, and all must accept it (RFC 4568 §6.1).
 SDES_FLAGS: Final[BencodeValue] = ["pad"]
@@ -22,7 +22,7 @@ MEDIA_PROFILES: Final[dict[str, dict[str, BencodeValue]]] = {
         "SDES": SDES_FLAGS,
     },
     # rtpengine 10.5 lacks the WebRTC shorthand flag for these options
-    WEBRTC: {
+    WEBRTC_PROFILE: {
         "transport-protocol": "UDP/TLS/RTP/SAVPF",
         "ICE": "force",
         "rtcp-mux": ["offer", "require"],
@@ -30,7 +30,7 @@ MEDIA_PROFILES: Final[dict[str, dict[str, BencodeValue]]] = {
     },
 }
 # A replaced party may keep sending RTP briefly. rtpengine 10.5 accepts the value only as a list.
-NO_ENDPOINT_LEARNING: Final[dict[str, BencodeValue]] = {"endpoint-learning": ["off"]}
+ENDPOINT_LEARNING_OFF_OPTION: Final[dict[str, BencodeValue]] = {"endpoint-learning": ["off"]}
 PASSTHROUGH_PROFILE: Final[dict[str, BencodeValue]] = {  # keeps the sender's RTP or SRTP
     "ICE": "remove",
     "SDES": SDES_FLAGS,
@@ -70,7 +70,7 @@ def media_profile_options(profile: str, transport: int, sdp: bytes) -> dict[str,
     WebSocket, and only they need the WebRTC options.
     """
     if not profile and is_websocket(transport):
-        profile = WEBRTC
+        profile = WEBRTC_PROFILE
     elif not profile and b"RTP/SAVPF" in sdp:
         profile = "rtp"
     return MEDIA_PROFILES.get(profile, PASSTHROUGH_PROFILE)

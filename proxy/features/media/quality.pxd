@@ -1,1 +1,1 @@
-cpdef dict parse_relay_quality(dict ng_response, bytes caller)
+cpdef dict parse_media_relay_quality_stats(dict ng_response, bytes caller)

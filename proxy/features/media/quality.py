@@ -13,7 +13,7 @@ from proxy.features.media.relays import NgResponse
 QualityStats = dict[str, Any]
 
 
-def parse_relay_quality(ng_response: NgResponse, caller: bytes) -> QualityStats:
+def parse_media_relay_quality_stats(ng_response: NgResponse, caller: bytes) -> QualityStats:
     """Extract packets, loss (%) and jitter (ms) of caller and callee from a relay response.
 
     Of several callees, the one with the most packets counts. Loss and jitter come from the other

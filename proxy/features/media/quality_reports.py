@@ -13,7 +13,7 @@ from typing import TYPE_CHECKING, Final
 
 from proxy.core.signing.signer import Signer
 from proxy.dialog.decoded import DialogRecord
-from proxy.dialog.layout import CDR_STARTED
+from proxy.dialog.layout import FLAG_CDR_WRITE_STARTED
 from proxy.dialog.record import dialog_key, find_leg_offset
 from proxy.dialog.tracker import DialogTracker
 from proxy.features.blf.subscribe import event_package, requested_expires
@@ -37,7 +37,7 @@ def accept_quality_report(request: ProxyRequest) -> bool:
     message = request.message
     if request.method != "PUBLISH" or event_package(message) != b"vq-rtcpxr":
         return False
-    tracker = request.worker.dialogs
+    tracker = request.worker.dialog_tracker
     if tracker is not None:
         _store_quality_report(tracker, request.worker.signer, message)
     tag = request.worker.signer.local_to_tag(message)
@@ -83,7 +83,7 @@ def _add_reported_quality(record: DialogRecord, reporter: bytes, new_stats: Qual
     They describe the audio that the reporting phone received, so they are stored under the party
     that sent that audio. Return False if the CDR is already being written.
     """
-    if record.flags & CDR_STARTED:
+    if record.flags & FLAG_CDR_WRITE_STARTED:
         return False
     party = "callee" if _uri_user_part(record.from_uri) == reporter else "caller"
     record.media_stats = merge_quality_stats(record.media_stats, {party: new_stats})

@@ -15,7 +15,7 @@ cdef class NgCommand(TimerOwner):
     cdef bytes cookie, datagram
     cdef object callback
     cdef int send_count
-    cdef bint is_error_expected, is_delete
+    cdef bint is_error_expected, is_delete_command
     cdef send(self, double now)
     cpdef on_timer(self, int timer, double now)
 
@@ -28,7 +28,7 @@ cdef class MediaRelayClient:
     cdef unsigned long long cookie_counter
     cdef BytesBuilder builder
     cdef readonly dict pending_commands, relays_by_name, sets
-    cdef public object deletes_for_down_relays
+    cdef public object deferred_session_deletes
     cdef object queued_deletes
     cdef int deletes_in_flight
     cpdef GatewaySelector select_relays(self, bytes key, object set_number=*)

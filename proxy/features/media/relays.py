@@ -24,15 +24,15 @@ from proxy.transaction.timers import TimerOwner
 
 # seconds before each retransmission; the last one is the final timeout
 RETRANSMIT_INTERVALS_S: Final = (0.1, 0.2, 0.4)
-MAX_DELETES_PER_TICK: Final = 200
+MAX_SESSION_DELETES_PER_TICK: Final = 200
 # The dialog sweep ends a second's calls at once. Their responses, with some kB of statistics each,
 # would overflow the socket, and the responses to offers would be lost with them.
-MAX_DELETES_IN_FLIGHT: Final = 32
-UNREADABLE_RESPONSE: Final = {b"result": b"error", b"error-reason": b"unreadable"}
+MAX_SESSION_DELETES_IN_FLIGHT: Final = 32
+UNPARSABLE_NG_RESPONSE_ERROR: Final = {b"result": b"error", b"error-reason": b"unreadable"}
 
 NgResponse = dict[bytes, Any]
 NgCallback = Callable[[NgResponse | None], None]  # called with None on timeout
-SendToRelay = Callable[[str, bytes], None]  # sends a datagram to a relay, by name
+RelayDatagramSender = Callable[[str, bytes], None]  # sends a datagram to a relay, by name
 
 
 class NgCommand(TimerOwner):
@@ -53,7 +53,7 @@ class NgCommand(TimerOwner):
         self.callback = callback
         self.send_count = 0
         self.is_error_expected = False
-        self.is_delete = False
+        self.is_delete_command = False
 
     def send(self, now: float) -> None:
         """Send or retransmit the command and start its timer."""
@@ -80,7 +80,7 @@ class MediaRelayClient:
     """
 
     def __init__(
-        self, worker: WorkerContext, table: GatewayTable, send: SendToRelay, name: str
+        self, worker: WorkerContext, table: GatewayTable, send: RelayDatagramSender, name: str
     ) -> None:
         self.worker = worker
         self.table = table
@@ -92,7 +92,7 @@ class MediaRelayClient:
         self.queued_deletes: deque[NgCommand] = deque()  # pending, but not sent yet
         self.deletes_in_flight = 0
         # for relays that are down, as pairs of relay name and call ID
-        self.deletes_for_down_relays: deque[tuple[str, bytes]] = deque(
+        self.deferred_session_deletes: deque[tuple[str, bytes]] = deque(
             maxlen=MAX_PENDING_MEDIA_REQUESTS
         )
         self.relays_by_name: dict[str, Gateway] = {}
@@ -192,7 +192,7 @@ class MediaRelayClient:
         try:
             callback(response)
         finally:
-            if command.is_delete:
+            if command.is_delete_command:
                 self.deletes_in_flight -= 1
                 self._send_queued_deletes()
 
@@ -217,20 +217,20 @@ class MediaRelayClient:
     ) -> None:
         """Delete a call's session on a relay; with a party's `tag`, statistics are returned.
 
-        The command waits while `MAX_DELETES_IN_FLIGHT` others have no response yet.
+        The command waits while `MAX_SESSION_DELETES_IN_FLIGHT` others have no response yet.
         """
         fields: dict[str, BencodeValue] = {"command": "delete", "call-id": session_id}
         if tag:
             fields["from-tag"] = tag
         command = self._create_command(relay_name, fields, on_response)
         if command is not None:
-            command.is_delete = True
+            command.is_delete_command = True
             self.queued_deletes.append(command)
             self._send_queued_deletes()
 
     def _send_queued_deletes(self) -> None:
         """Send as many queued `delete` commands as may be in flight."""
-        while self.queued_deletes and self.deletes_in_flight < MAX_DELETES_IN_FLIGHT:
+        while self.queued_deletes and self.deletes_in_flight < MAX_SESSION_DELETES_IN_FLIGHT:
             command = self.queued_deletes.popleft()
             # its timeout would delay those of other relays
             if self.is_relay_down(command.relay_name):
@@ -249,10 +249,10 @@ class MediaRelayClient:
         for name in self.relays_by_name:
             if self.is_relay_down(name):
                 self.send_command(name, {"command": "ping"}, ignore_response)
-        for _ in range(min(len(self.deletes_for_down_relays), MAX_DELETES_PER_TICK)):
-            engine, call = self.deletes_for_down_relays.popleft()
+        for _ in range(min(len(self.deferred_session_deletes), MAX_SESSION_DELETES_PER_TICK)):
+            engine, call = self.deferred_session_deletes.popleft()
             if self.is_relay_down(engine):
-                self.deletes_for_down_relays.append((engine, call))
+                self.deferred_session_deletes.append((engine, call))
             else:
                 self.delete_session(engine, call, ignore_response)
 
@@ -270,17 +270,17 @@ def parse_ng_response(body: bytes) -> NgResponse:
     try:
         response = bencode_loads(body)
     except ValueError:
-        return UNREADABLE_RESPONSE
+        return UNPARSABLE_NG_RESPONSE_ERROR
     if not isinstance(response, dict) or not isinstance(response.get(b"sdp", b""), bytes):
-        return UNREADABLE_RESPONSE
+        return UNPARSABLE_NG_RESPONSE_ERROR
     files = response.get(b"recordings")
     if files is None:
         return response
     if not isinstance(files, list):
-        return UNREADABLE_RESPONSE
+        return UNPARSABLE_NG_RESPONSE_ERROR
     for file in files:
         if not isinstance(file, bytes):
-            return UNREADABLE_RESPONSE
+            return UNPARSABLE_NG_RESPONSE_ERROR
     return response
 
 

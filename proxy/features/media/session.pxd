@@ -18,12 +18,12 @@ cdef class MediaSession:
     @cython.locals(pairs=list, without_sdp=Py_ssize_t, tag=bytes, side=PartySdp, text=bytes,
                    packed=bytes)
     cpdef bytes encode(self)
-    cpdef bint has_sdp_of_both(self, bytes tag, bytes other_tag) except -1
+    cpdef bint has_sdp_of_both_parties(self, bytes tag, bytes other_tag) except -1
     cpdef str media_address_family(self, bytes tag, Address receiver)
     @cython.locals(by=bytes, to=bytes)
     cpdef bint carries_sdp_answer(self, Message message) except -1
     @cython.locals(by=bytes, side=PartySdp)
-    cpdef bytes cached_answer(self, Message message, bytes sdp)
+    cpdef bytes cached_sdp_answer(self, Message message, bytes sdp)
     @cython.locals(by=bytes, to=bytes, tag=bytes, crosses=bint)
     cpdef record_sdp(self, Message message, bytes received, bytes rewritten)
 

@@ -12,13 +12,17 @@ from typing import Final
 
 from proxy.errors import CorruptRecord
 from proxy.features.media.zlib_format import compress, decompress
-from proxy.limits.bounds import MAX_MEDIA_PARTIES, MAX_MEDIA_RECORD_BYTES, MAX_SDP_BYTES_PER_CALL
+from proxy.limits.bounds import (
+    MAX_MEDIA_RECORD_BYTES,
+    MAX_SDP_BYTES_PER_CALL,
+    MAX_SDP_PARTIES_PER_CALL,
+)
 from proxy.shm.named_values import NameValuePairs, decode_pairs, encode_pairs
 from proxy.sip.address import Address
 from proxy.sip.message import Message
 
 # Attributes of `MediaSession`, by their names in the record.
-TEXT_FIELDS: Final = {
+STR_ATTRIBUTES_BY_FIELD: Final = {
     b"engine": "relay_name",
     b"number": "session_number",
     b"former": "previous_relay",
@@ -30,7 +34,7 @@ TEXT_FIELDS: Final = {
     b"records": "is_recorded",
     b"recording": "recording_files",
 }
-BYTES_FIELDS: Final = {
+BYTES_ATTRIBUTES_BY_FIELD: Final = {
     b"offerer": "offerer",
     b"answerer": "answerer",
     b"before": "rollback_sdp",
@@ -104,7 +108,7 @@ class MediaSession:
         """
         return int(self.relay_set_number) if self.relay_set_number.isdecimal() else 0
 
-    def has_sdp_of_both(self, tag: bytes, other_tag: bytes) -> bool:
+    def has_sdp_of_both_parties(self, tag: bytes, other_tag: bytes) -> bool:
         """Return True if an SDP is stored for both parties."""
         return tag in self.sdp_by_tag and other_tag in self.sdp_by_tag
 
@@ -157,7 +161,7 @@ class MediaSession:
             return self.answerer in (b"", by)
         return not message.is_request or message.method == "ACK"
 
-    def cached_answer(self, message: Message, sdp: bytes) -> bytes:
+    def cached_sdp_answer(self, message: Message, sdp: bytes) -> bytes:
         """Return the relay's rewritten SDP for an SDP answer that it has already processed.
 
         The result is empty if `sdp` is new or is not an answer.
@@ -182,14 +186,16 @@ class MediaSession:
                         del self.sdp_by_tag[tag]
         else:
             crosses = (
-                self.offerer == to and self.rollback_sdp != b"" and self.has_sdp_of_both(by, to)
+                self.offerer == to
+                and self.rollback_sdp != b""
+                and self.has_sdp_of_both_parties(by, to)
             )
             if crosses:  # glare: both offers will be rejected (RFC 3261 §14.2)
                 self.sdp_by_tag[to].received = self.rollback_sdp
             if crosses or (self.answerer and by in self.sdp_by_tag):
                 self.rollback_sdp = self.sdp_by_tag[by].received
             self.offerer, self.answerer = by, b""
-        if by in self.sdp_by_tag or len(self.sdp_by_tag) < MAX_MEDIA_PARTIES:
+        if by in self.sdp_by_tag or len(self.sdp_by_tag) < MAX_SDP_PARTIES_PER_CALL:
             self.sdp_by_tag[by] = PartySdp(received, rewritten)
 
 
@@ -207,10 +213,10 @@ def decode_media_session(data: bytes) -> MediaSession:
             side.received = value
         elif name == b"sent":
             side.rewritten = value
-        elif name in BYTES_FIELDS:
-            setattr(session, BYTES_FIELDS[name], value)
-        elif name in TEXT_FIELDS:
-            setattr(session, TEXT_FIELDS[name], value.decode("utf-8", "replace"))
+        elif name in BYTES_ATTRIBUTES_BY_FIELD:
+            setattr(session, BYTES_ATTRIBUTES_BY_FIELD[name], value)
+        elif name in STR_ATTRIBUTES_BY_FIELD:
+            setattr(session, STR_ATTRIBUTES_BY_FIELD[name], value.decode("utf-8", "replace"))
     return session
 
 

@@ -41,7 +41,7 @@ def rewrite_stateless_sdp(
         media.roll_back_offer(dialog, message)
         return False
     return media.rewrite_sdp(
-        dialog, message, partial(_deliver_rewritten, message, callback), receiver
+        dialog, message, partial(_deliver_rewritten_message, message, callback), receiver
     )
 
 
@@ -50,11 +50,11 @@ def get_sdp_rewriter(worker: WorkerContext, dialog: Dialog) -> MediaAnchor | Non
     calls = worker.features.get(CallTracker)
     if calls is None or calls.bridge_manager is None or dialog.callee_leg_offset < 0:
         return worker.features.get(MediaAnchor)
-    handler: MediaAnchor | None = calls.bridge_manager.sdp_handler(dialog, calls.stores_sdp)
+    handler: MediaAnchor | None = calls.bridge_manager.sdp_rewriter_for(dialog, calls.stores_sdp)
     return handler
 
 
-def _deliver_rewritten(
+def _deliver_rewritten_message(
     original: Message, callback: Callable[[Message], None], rewritten_message: Message | None
 ) -> None:
     """Call `callback` with the rewritten message, or with the original if the relay failed."""
@@ -63,7 +63,7 @@ def _deliver_rewritten(
 
 def _find_message_dialog(worker: WorkerContext, message: Message) -> Dialog | None:
     """Return the dialog that a message belongs to or creates, or None."""
-    tracker = worker.dialogs
+    tracker = worker.dialog_tracker
     if tracker is None:
         return None
     found = None

@@ -1,15 +1,15 @@
 cimport cython
 from libc.stdint cimport uint64_t
-from proxy.shm.packed cimport frozen_copy, get_u32, put_u16, put_u32, zeroed_buffer
+from proxy.shm.packed cimport immutable_copy, get_u32, put_u16, put_u32, zeroed_buffer
 from proxy.sip.bytes_builder cimport put_bytes
 
 ctypedef const unsigned char *Input
 ctypedef unsigned char *Output
 
-cdef bytes STORED_BLOCK_START
+cdef bytes UNCOMPRESSED_STREAM_PREFIX
 cdef Py_ssize_t STORED_BLOCK_HEADER_BYTES, CHECKSUM_BYTES
 cdef Py_ssize_t MIN_MATCH_BYTES, MAX_MATCH_BYTES, MAX_MATCH_DISTANCE
-cdef int FIXED_BLOCK_START, FIXED_BLOCK_START_BITS, END_OF_BLOCK, HASH_BITS
+cdef int FIXED_HUFFMAN_PREFIX, FIXED_HUFFMAN_PREFIX_BITS, END_OF_BLOCK, MATCH_TABLE_HASH_BITS
 cdef uint64_t ADLER_MODULUS, HASH_MULTIPLIER, MASK_32_BITS
 cdef unsigned short SYMBOL_CODES[288]
 cdef unsigned char SYMBOL_WIDTHS[288]

@@ -13,22 +13,23 @@ from typing import Final
 import cython
 
 if not cython.compiled:
-    from proxy.shm.little_endian import frozen_copy, get_u32, put_u16, put_u32, zeroed_buffer
+    from proxy.shm.little_endian import get_u32, immutable_copy, put_u16, put_u32, zeroed_buffer
     from proxy.sip.bytes_builder import put_bytes
 
 # Up to this size, a text is written as one stored block (RFC 1951 §3.2.4), which is faster to read.
 MAX_UNCOMPRESSED_BYTES: Final = 768
-STORED_BLOCK_START: Final = b"\x78\x01\x01"  # the zlib header, and the flags of a final block
+# the zlib header, and the flags of a final block
+UNCOMPRESSED_STREAM_PREFIX: Final = b"\x78\x01\x01"
 STORED_BLOCK_HEADER_BYTES: Final = 7  # the start, the length, and its complement
-FIXED_BLOCK_START: Final = 0x03_01_78  # the same for a block with the fixed Huffman code
-FIXED_BLOCK_START_BITS: Final = 19
+FIXED_HUFFMAN_PREFIX: Final = 0x03_01_78  # the same for a block with the fixed Huffman code
+FIXED_HUFFMAN_PREFIX_BITS: Final = 19
 ADLER_MODULUS: Final = 65_521
 CHECKSUM_BYTES: Final = 4
 MIN_MATCH_BYTES: Final = 4
 MAX_MATCH_BYTES: Final = 257
 MAX_MATCH_DISTANCE: Final = 32_768
 END_OF_BLOCK: Final = 256  # the symbols above it are match lengths
-HASH_BITS: Final = 11
+MATCH_TABLE_HASH_BITS: Final = 11
 HASH_MULTIPLIER: Final = 2_654_435_761
 MASK_32_BITS: Final = 0xFFFF_FFFF
 
@@ -65,7 +66,7 @@ def decompress(data: bytes, max_bytes: int) -> bytes:
     """Decompress the zlib `data` and return at most `max_bytes` of it; raise `zlib.error` if it is
     invalid.
     """
-    if not data or data.startswith(STORED_BLOCK_START):
+    if not data or data.startswith(UNCOMPRESSED_STREAM_PREFIX):
         return data[STORED_BLOCK_HEADER_BYTES:-CHECKSUM_BYTES]
     return zlib.decompressobj(0).decompress(data, max_bytes)
 
@@ -75,7 +76,7 @@ def _build_stored_block(text: bytes) -> bytearray:
     size = len(text)
     block = zeroed_buffer(STORED_BLOCK_HEADER_BYTES + size + CHECKSUM_BYTES)
     q = block
-    put_bytes(q, 0, STORED_BLOCK_START, 0, 3)
+    put_bytes(q, 0, UNCOMPRESSED_STREAM_PREFIX, 0, 3)
     put_u16(q, 3, size)
     put_u16(q, 5, size ^ 0xFFFF)
     put_bytes(q, STORED_BLOCK_HEADER_BYTES, text, 0, size)
@@ -86,14 +87,18 @@ def _build_compressed_block(text: bytes) -> bytearray:
     """Return the zlib header and the compressed `text`, followed by room for the checksum."""
     size = len(text)
     block = zeroed_buffer(size + size // 8 + 16)  # a byte takes at most nine bits
-    last_offsets = zeroed_buffer(4 << HASH_BITS)  # of the text's four-byte strings, by their hash
+    # of the text's four-byte strings, by their hash
+    last_offsets = zeroed_buffer(4 << MATCH_TABLE_HASH_BITS)
     p, q, table = text, block, last_offsets
-    bit = _put_bits(q, 0, FIXED_BLOCK_START, FIXED_BLOCK_START_BITS)
+    bit = _put_bits(q, 0, FIXED_HUFFMAN_PREFIX, FIXED_HUFFMAN_PREFIX_BITS)
     offset = 0
     while offset < size:
         length = earlier = 0
         if offset + MIN_MATCH_BYTES <= size:
-            slot = 4 * ((get_u32(p, offset) * HASH_MULTIPLIER & MASK_32_BITS) >> (32 - HASH_BITS))
+            slot = 4 * (
+                (get_u32(p, offset) * HASH_MULTIPLIER & MASK_32_BITS)
+                >> (32 - MATCH_TABLE_HASH_BITS)
+            )
             earlier = get_u32(table, slot)
             put_u32(table, slot, offset)
             longest = min(size - offset, MAX_MATCH_BYTES)
@@ -146,4 +151,4 @@ def _append_checksum(block: bytearray, text: bytes) -> bytes:
     low, high = low % ADLER_MODULUS, high % ADLER_MODULUS
     end = len(block) - CHECKSUM_BYTES
     q[end], q[end + 1], q[end + 2], q[end + 3] = high >> 8, high & 0xFF, low >> 8, low & 0xFF
-    return frozen_copy(block)
+    return immutable_copy(block)

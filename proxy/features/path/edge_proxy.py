@@ -19,15 +19,18 @@ import re
 from contextlib import suppress
 from typing import Final
 
-from proxy.core.branch import FLOW_FAILED
+from proxy.core.branch import STATUS_FLOW_FAILED
 from proxy.core.hooks import Feature
 from proxy.core.next_hop.flows import is_reachable
 from proxy.core.relay import Relay
 from proxy.core.signing.flow_token import flow_token, flow_token_address
 from proxy.core.targets import retarget_if_flow_closed
 from proxy.errors import BadMessage, RequestRejected
-from proxy.features.path.granted_bindings import register_as_granted, unrestricted_registrar
-from proxy.registrar.layout import PROVENANCE_BINDING
+from proxy.features.path.granted_bindings import (
+    copy_register_with_granted_expiry,
+    registrar_without_expiry_limits,
+)
+from proxy.registrar.layout import URI_FROM_REGISTRATION
 from proxy.registrar.lookup import Target, target_for
 from proxy.registrar.methods import ALL_METHODS
 from proxy.registrar.rules import RegistrarRules
@@ -38,15 +41,15 @@ from proxy.sip.headers import parse_contacts, parse_name_addr
 from proxy.sip.message import parse
 from proxy.sip.uri import Uri, parse_uri
 
-PHONE_PARAM: Final = b";phone="
-CONTACT_PARAM: Final = b";contact="
-SOCKET_PARAM: Final = b";socket="
+FLOW_TOKEN_PATH_PARAM: Final = b";phone="
+CONTACT_PATH_PARAM: Final = b";contact="
+SOCKET_PATH_PARAM: Final = b";socket="
 # signed instead of a Call-ID, because the token outlives the REGISTER's
-PATH_TOKEN_CONTEXT: Final = b"path"
+PATH_TOKEN_ENCRYPTION_CONTEXT: Final = b"path"
 HOSTPORT_TRANSPORT_PATTERN: Final = (
     rb"([\w.:\[\]-]+)(?:~([a-z]+))?"  # host and port, then the transport
 )
-TRANSPORT_PARAM: Final = re.compile(rb";transport=[^;]*", re.IGNORECASE)
+TRANSPORT_PARAM_PATTERN: Final = re.compile(rb";transport=[^;]*", re.IGNORECASE)
 
 
 def add_path(relay: Relay) -> None:
@@ -61,10 +64,14 @@ def add_path(relay: Relay) -> None:
     params: list[bytes] = []
     for contact in parse_contacts(message.headers(CONTACT)):
         if contact.uri:
-            params.append(flow_token(signer, PHONE_PARAM, PATH_TOKEN_CONTEXT, contact.uri, reach))
-            params.append(_endpoint_param(CONTACT_PARAM, parse_uri(contact.uri)))
+            params.append(
+                flow_token(
+                    signer, FLOW_TOKEN_PATH_PARAM, PATH_TOKEN_ENCRYPTION_CONTEXT, contact.uri, reach
+                )
+            )
+            params.append(_build_endpoint_path_param(CONTACT_PATH_PARAM, parse_uri(contact.uri)))
     listener = relay.worker.identity.contact_address(relay.listener, b"")
-    params.append(_endpoint_param(SOCKET_PARAM, parse_uri(b"sip:" + listener)))
+    params.append(_build_endpoint_path_param(SOCKET_PATH_PARAM, parse_uri(b"sip:" + listener)))
     if message.via_count == 1:  # only the first hop has a flow to the phone (RFC 5626 §5.1)
         params.append(b";ob")
     relay.path_flow_tokens = b"".join(dict.fromkeys(params))
@@ -82,7 +89,7 @@ class EdgeProxy(Feature):
         # the registrar for accepted bindings, with the worker's rules that it was derived from
         self._registrar: tuple[RegistrarRules, Registrar] | None = None
 
-    def find_target(self, relay: Relay) -> Target | None:
+    def target_from_route_token(self, relay: Relay) -> Target | None:
         """Return the target for the phone that the flow token in this server's Path entry
         identifies, using the phone's current connection.
 
@@ -90,21 +97,21 @@ class EdgeProxy(Feature):
             RequestRejected: With 430 Flow Failed (RFC 5626 §5.3), if the phone has no open
                 connection, or if the token is invalid and the Request-URI leads back to us.
         """
-        if PHONE_PARAM not in relay.flow_tokens:
+        if FLOW_TOKEN_PATH_PARAM not in relay.flow_tokens:
             return None
-        target = _target_from_token(relay)
+        target = _target_from_flow_token(relay)
         if target.received == relay.source.uri_target:
             return None  # the phone itself uses the Path as its route (RFC 5626 §5.3)
         if relay.get_remaining_routes():
             return _target_behind_proxy(target, relay.get_remaining_routes()[0])
         if not target.received:
             if relay.worker.identity.is_ours(parse_uri(target.uri)):
-                raise RequestRejected("Flow Failed", FLOW_FAILED)
+                raise RequestRejected("Flow Failed", STATUS_FLOW_FAILED)
             return None
         target.methods = ALL_METHODS  # like a local contact, so a large request does not try TCP
         retarget_if_flow_closed(relay, target)
         if not is_reachable(relay.worker, target):
-            raise RequestRejected("Flow Failed", FLOW_FAILED)
+            raise RequestRejected("Flow Failed", STATUS_FLOW_FAILED)
         return target
 
     def on_fork_succeeded(self, relay: Relay) -> None:
@@ -112,18 +119,21 @@ class EdgeProxy(Feature):
         if not relay.path_flow_tokens:
             return
         worker = relay.worker
-        if relay.source.flow and worker.flows is not None:
-            worker.flows.mark_registered(relay.source.flow)
+        if relay.source.flow and worker.flow_tables is not None:
+            worker.flow_tables.mark_registered(relay.source.flow)
         if self._registrar is None or self._registrar[0] is not worker.registrar.rules:
-            self._registrar = worker.registrar.rules, unrestricted_registrar(worker.registrar)
+            self._registrar = (
+                worker.registrar.rules,
+                registrar_without_expiry_limits(worker.registrar),
+            )
         local: Address = worker.identity.listeners[relay.listener]
         with suppress(BadMessage):  # the phone already has its 200
             response = parse(worker.transaction_layer.last_response(relay.message))
-            granted = register_as_granted(relay.message, response)
+            granted = copy_register_with_granted_expiry(relay.message, response)
             self._registrar[1].save(granted, relay.source, local.uri_target, worker.wall_ms)
 
 
-def _target_from_token(relay: Relay) -> Target:
+def _target_from_flow_token(relay: Relay) -> Target:
     """Return the target for the phone that the flow token in this server's Path entry names.
 
     It has the phone's Contact and real address, and the phone's listener is selected for sending.
@@ -132,9 +142,11 @@ def _target_from_token(relay: Relay) -> Target:
     signer, tokens = relay.worker.signer, relay.flow_tokens
     for uri in (relay.request_uri, *_restored_contacts(relay)):
         with suppress(BadMessage):
-            if reach := flow_token_address(signer, tokens, PHONE_PARAM, PATH_TOKEN_CONTEXT, uri):
-                for endpoint in _endpoints_in_path_param(tokens, SOCKET_PARAM)[:1]:
-                    relay.outgoing_listener = relay.worker.identity.listener_of_route(
+            if reach := flow_token_address(
+                signer, tokens, FLOW_TOKEN_PATH_PARAM, PATH_TOKEN_ENCRYPTION_CONTEXT, uri
+            ):
+                for endpoint in _endpoints_in_path_param(tokens, SOCKET_PATH_PARAM)[:1]:
+                    relay.outgoing_listener = relay.worker.identity.listener_for_route_uri(
                         parse_uri(b"sip:" + endpoint), relay.outgoing_listener
                     )
                 target = target_for(uri)
@@ -153,7 +165,7 @@ def _target_behind_proxy(phone: Target, route: bytes) -> Target:
     hop = parse_uri(parse_name_addr(route).uri)
     target = target_for(phone.uri)
     if not phone.received or (hop.maddr or hop.host) != parse_uri(b"sip:" + phone.received).host:
-        target.provenance = PROVENANCE_BINDING
+        target.provenance = URI_FROM_REGISTRATION
     return target
 
 
@@ -166,14 +178,14 @@ def _restored_contacts(relay: Relay) -> list[bytes]:
     scheme, _, rest = relay.request_uri.partition(b":")
     user, at_sign, rest = rest.rpartition(b"@")
     _, semicolon, params = rest.partition(b";")
-    params = TRANSPORT_PARAM.sub(b"", semicolon + params)
+    params = TRANSPORT_PARAM_PATTERN.sub(b"", semicolon + params)
     return [
         scheme + b":" + user + at_sign + endpoint + params
-        for endpoint in _endpoints_in_path_param(relay.flow_tokens, CONTACT_PARAM)
+        for endpoint in _endpoints_in_path_param(relay.flow_tokens, CONTACT_PATH_PARAM)
     ]
 
 
-def _endpoint_param(name: bytes, uri: Uri) -> bytes:
+def _build_endpoint_path_param(name: bytes, uri: Uri) -> bytes:
     """Build the Path URI parameter `name` that holds the host, port and transport of `uri`. The
     result is empty if they cannot be written as a parameter.
     """

@@ -31,7 +31,7 @@ from proxy.sip.message import Message, parse
 from proxy.sip.uri import parse_uri, uri_equal
 
 # The headers of a REGISTER that a binding is made from, apart from Contact and Expires.
-COPIED_HEADERS: Final = (
+COPIED_REGISTER_HEADERS: Final = (
     (b"Via", VIA),
     (b"From", FROM),
     (b"To", TO),
@@ -43,7 +43,7 @@ COPIED_HEADERS: Final = (
 )
 
 
-def unrestricted_registrar(local_registrar: Registrar) -> Registrar:
+def registrar_without_expiry_limits(local_registrar: Registrar) -> Registrar:
     """Return a registrar for the same table and domains that grants every requested expiry."""
     rules = local_registrar.rules
     unrestricted = RegistrarRules(
@@ -68,13 +68,13 @@ def unrestricted_registrar(local_registrar: Registrar) -> Registrar:
     )
 
 
-def register_as_granted(request: Message, response: Message) -> Message:
+def copy_register_with_granted_expiry(request: Message, response: Message) -> Message:
     """Return a copy of a REGISTER in which each contact has the expiry that the registrar granted.
 
     The edge proxy saves this copy, so that its bindings last as long as those at the registrar.
     """
     lines = [b"REGISTER %b SIP/2.0" % request.to_uri]
-    for name, header in COPIED_HEADERS:
+    for name, header in COPIED_REGISTER_HEADERS:
         lines += [b"%b: %b" % (name, value) for value in request.headers(header)]
     requested = _expires_header(request)
     if requested >= 0:
@@ -83,7 +83,7 @@ def register_as_granted(request: Message, response: Message) -> Message:
         seconds = requested if contact.expires < 0 else contact.expires
         if (
             seconds != 0
-            and not contact.star
+            and not contact.is_wildcard
             and (granted := _granted_expiry_s(contact, response)) >= 0
         ):
             seconds = granted
@@ -102,7 +102,7 @@ def _granted_expiry_s(contact: ContactValue, response: Message) -> int:
         listed = [
             (parse_uri(item.uri), item)
             for item in parse_contacts(response.headers(CONTACT))
-            if not item.star
+            if not item.is_wildcard
         ]
     except BadMessage:
         return _expires_header(response)
@@ -122,7 +122,7 @@ def _contact_with_expiry(contact: ContactValue, seconds: int) -> bytes:
     """Build a Contact value with the URI, +sip.instance, reg-id and q of `contact`, and the expiry
     `seconds` unless that is -1.
     """
-    if contact.star:
+    if contact.is_wildcard:
         return b"*"
     value = b"<%b>" % contact.uri
     if contact.instance:

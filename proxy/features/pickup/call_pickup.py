@@ -13,7 +13,7 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, Final
 
-from proxy.constants import INTERNAL_LISTENER, PICKUP_MESSAGE
+from proxy.constants import CALL_PICKUP_MESSAGE_TYPE, INTERNAL_MESSAGE_LISTENER_ID
 from proxy.core.context import WorkerContext
 from proxy.core.proxy_request import is_same_tenant
 from proxy.core.targets import target_at_real_address
@@ -30,12 +30,12 @@ from proxy.features.toll_fraud.destinations import is_trusted_source
 from proxy.features.toll_fraud.protected import canonical_uri_host
 from proxy.features.topology_hiding.b2bua_tags import external_dialog_ref
 from proxy.features.uac.dialog_requests import find_initial_invites
-from proxy.registrar.layout import PROVENANCE_REFERRED
+from proxy.registrar.layout import URI_FROM_REDIRECT_OR_REFER
 from proxy.registrar.lookup import Target
 from proxy.shm.table import SharedHashTable
 from proxy.sip.header_ids import RECORD_ROUTE
 from proxy.sip.uri import parse_uri, uri_with
-from proxy.subscriptions.user_calls import UserCalls, normalize_contact
+from proxy.subscriptions.user_calls import UserCallIndex, normalize_contact
 
 if TYPE_CHECKING:
     from proxy.core.proxy_request import ProxyRequest
@@ -43,20 +43,22 @@ if TYPE_CHECKING:
 SCAN_BATCH_RECORDS: Final = 5_000  # dialog records scanned before yielding to the event loop
 PICKUP_STEP_DELAY_S: Final = 0.1
 PICKUP_TIMEOUT_S: Final = 5.0  # a phone that supports Replaces has cancelled its own call by then
-REPLACES_HEADERS: Final = b"Replaces: %b;to-tag=%b;from-tag=%b;early-only\r\nRequire: replaces\r\n"
+REPLACES_HEADERS_TEMPLATE: Final = (
+    b"Replaces: %b;to-tag=%b;from-tag=%b;early-only\r\nRequire: replaces\r\n"
+)
 
 
 async def pick_up(request: ProxyRequest, user: bytes, allow_anyone: bool) -> bool:
     """Connect an INVITE's sender to the call ringing at `user`; False if none is ringing."""
     worker = request.worker
-    if worker.dialogs is None:
+    if worker.dialog_tracker is None:
         return False
     pickup_user = await authenticate(request) if needs_authentication(request) else None
     if reject_unauthorized_pickup(request, pickup_user, allow_anyone):
         return True
     domains = worker.registrar.rules.domains
-    calls = UserCalls(worker.dialogs.store.table, worker.registrar.table, domains)
-    await _scan_early_dialogs(request, calls, worker.dialogs.store.table)
+    calls = UserCallIndex(worker.dialog_tracker.store.table, worker.registrar.table, domains)
+    await _scan_early_dialogs(request, calls, worker.dialog_tracker.store.table)
     aor = domains.aor_key_for_uri(parse_uri(uri_with(request.uri, user, None, None)))
     call_role = next(
         iter(calls.find_calls_of_user(aor, calls.registered_phones(aor, worker.wall))), None
@@ -108,7 +110,7 @@ def _may_pick_up(request: ProxyRequest, pickup_user: User | None) -> bool:
 
 
 async def _scan_early_dialogs(
-    request: ProxyRequest, calls: UserCalls, table: SharedHashTable
+    request: ProxyRequest, calls: UserCallIndex, table: SharedHashTable
 ) -> None:
     """Load all early dialogs into `calls`, scanning the table in chunks."""
     cursor = 0
@@ -145,7 +147,7 @@ async def _pick_up_external_call(request: ProxyRequest, call: DialogRecord, user
     lines += [b"Record-Route: %b\r\n" % value for value in message.values(RECORD_ROUTE)]
     request.reply(180, headers=b"".join(lines))
     tag = worker.signer.local_to_tag(message)
-    replacing = REPLACES_HEADERS % (message.call_id, message.from_tag, tag)
+    replacing = REPLACES_HEADERS_TEMPLATE % (message.call_id, message.from_tag, tag)
     contact = remote_target(message)
     reached = caller_real_address(message, request.source)
     # a PBX may be called at its address
@@ -160,9 +162,9 @@ async def _pick_up_external_call(request: ProxyRequest, call: DialogRecord, user
     socket = worker.identity.listeners[request.listener].uri_target
     fields = [socket, b"Call-ID: " + call.call_id, b"", call.key, user or message.from_uri]
     fields += [contact, reached, replacing]
-    data = PICKUP_MESSAGE.to_bytes(1, "little") + b"\r\n".join(fields)
-    if worker.hand_over_to_owner is None or not worker.hand_over_to_owner(
-        INTERNAL_LISTENER, b"", data
+    data = CALL_PICKUP_MESSAGE_TYPE.to_bytes(1, "little") + b"\r\n".join(fields)
+    if worker.hand_over_to_call_id_owner is None or not worker.hand_over_to_call_id_owner(
+        INTERNAL_MESSAGE_LISTENER_ID, b"", data
     ):
         add_pickup_branch(worker, data[1:])
     await request.pause(PICKUP_TIMEOUT_S)
@@ -178,7 +180,7 @@ def add_pickup_branch(worker: WorkerContext, data: bytes) -> None:
     target = _find_registered_contact(worker, user, contact)
     if target is None:
         target = target_at_real_address(contact, reached, socket)
-        target.provenance = 0 if reached else PROVENANCE_REFERRED
+        target.provenance = 0 if reached else URI_FROM_REDIRECT_OR_REFER
     target.headers = replacing
     for invite in find_initial_invites(worker, key):
         context = invite.fork

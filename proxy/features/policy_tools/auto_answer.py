@@ -12,7 +12,7 @@ from proxy.core.header_changes import HeaderChanges
 from proxy.sip.headers import split_commas
 
 AUTO_ANSWER_HEADERS = (b"Answer-Mode", b"Priv-Answer-Mode", b"P-Auto-Answer")
-AUTO_ANSWER_HINT_HEADERS = (b"Alert-Info", b"Call-Info")
+ALERT_AND_CALL_INFO_HEADERS = (b"Alert-Info", b"Call-Info")
 AUTO_ANSWER_PATTERN = re.compile(rb"answer|intercom", re.IGNORECASE)
 
 
@@ -21,8 +21,8 @@ def remove_auto_answer(changes: HeaderChanges) -> int:
     tones. Return the number of header lines changed.
     """
     removed = sum(changes.remove(name) for name in AUTO_ANSWER_HEADERS)
-    edits = dict(changes.edits)
-    for name in AUTO_ANSWER_HINT_HEADERS:
+    edits = dict(changes.line_edits)
+    for name in ALERT_AND_CALL_INFO_HEADERS:
         for index in changes.message.header_indexes_by_name(name):
             values = split_commas(edits.get(index, changes.message.value(index)) or b"")
             remaining = [value for value in values if not AUTO_ANSWER_PATTERN.search(value)]

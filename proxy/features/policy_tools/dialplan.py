@@ -10,12 +10,12 @@ import re
 from collections.abc import Iterable, Iterator, Sequence
 from typing import Final, NamedTuple
 
-from proxy.limits.bounds import DIALPLAN_NUMBER_BYTES
+from proxy.limits.bounds import MAX_DIALPLAN_NUMBER_BYTES
 from proxy.sip.grammar import as_bytes, as_text
 
 MATCH_EQUAL: Final = 0  # match_op
 MATCH_REGEX: Final = 1
-COLUMNS: Final = (
+DIALPLAN_TABLE_COLUMNS: Final = (
     *("dpid", "pr", "match_op", "match_exp", "match_flags", "subst_exp", "repl_exp", "timerec"),
     *("disabled", "attrs"),
 )
@@ -50,9 +50,11 @@ class Translation(NamedTuple):
 
 
 class DialplanRule(NamedTuple):
-    """One `dialplan` row; of two matching rules, the one with the lower `rank` wins."""
+    """One `dialplan` row; of two matching rules, the one with the lower `priority_and_row_index`
+    wins.
+    """
 
-    rank: tuple[int, int]
+    priority_and_row_index: tuple[int, int]
     match_expression: str
     pattern: re.Pattern[str] | None  # None: the number must equal `match_expression`
     is_case_sensitive: bool
@@ -110,7 +112,7 @@ class Dialplan:
 
     def __init__(self) -> None:
         self.bad_rows = 0
-        self.errors: list[str] = []  # error messages for the first invalid rows
+        self.bad_row_errors: list[str] = []  # error messages for the first invalid rows
         self._rule_sets_by_dpid: dict[int, DialplanRuleSet] = {}
 
     def replace_rules(self, rows: Iterable[DatabaseRow]) -> None:
@@ -142,14 +144,14 @@ class Dialplan:
                     rule_sets.setdefault(plan, DialplanRuleSet()).add(rule)
         for item in rule_sets.values():
             item.regex_rules.sort()
-        self._rule_sets_by_dpid, self.bad_rows, self.errors = rule_sets, bad, errors
+        self._rule_sets_by_dpid, self.bad_rows, self.bad_row_errors = rule_sets, bad, errors
 
     def translate(self, number: str | bytes, plan: int) -> Translation | None:
         """Translate `number` with the dial plan whose `dpid` is `plan`. Return None if no rule
         matches or the number is too long.
         """
         rules, text = self._rule_sets_by_dpid.get(plan), as_text(number)
-        if rules is None or len(text) > DIALPLAN_NUMBER_BYTES:
+        if rules is None or len(text) > MAX_DIALPLAN_NUMBER_BYTES:
             return None
         rule = rules.find_rule(text)
         return None if rule is None else rule.apply(text)
@@ -158,7 +160,7 @@ class Dialplan:
 def parse_rule_row(row: DatabaseRow, row_index: int) -> tuple[int, DialplanRule | None]:
     """Parse a row into (dpid, rule); the rule is None if disabled. Raises ValueError."""
     fields = [(value or b"").decode("utf-8", "replace") for value in row]
-    texts = dict(zip(COLUMNS, fields, strict=True))
+    texts = dict(zip(DIALPLAN_TABLE_COLUMNS, fields, strict=True))
     numbers = {
         name: _parse_int_column(texts[name], name)
         for name in ("dpid", "pr", "match_op", "disabled")

@@ -6,13 +6,13 @@ from typing import NamedTuple
 
 from proxy.core.context import WorkerContext
 from proxy.limits import algorithms, bounds
-from proxy.limits.algorithms import ALGORITHM_IDS
+from proxy.limits.algorithms import ALGORITHM_IDS_BY_NAME
 from proxy.limits.counters import PIPE_REFUSALS, PIPES_FULL
 from proxy.shm.pipes import RateLimitTable
 from proxy.shm.process_table import Counters
 
-_ADMITTED = 1
-_TABLE_FULL = 2
+_VERDICT_ADMITTED = 1
+_VERDICT_TABLE_FULL = 2
 
 
 class RateLimitPipeConfig(NamedTuple):
@@ -53,16 +53,16 @@ class Ratelimit:
                 limit = declared.limit
         if limit is None:
             raise ValueError(f"pipe {name} is not declared in [ratelimit] pipes and has no limit")
-        if not 0 <= limit <= bounds.MAX_PIPE_LIMIT:
-            raise ValueError(f"limit must be 0 to {bounds.MAX_PIPE_LIMIT}, not {limit}")
+        if not 0 <= limit <= bounds.MAX_RATE_LIMIT:
+            raise ValueError(f"limit must be 0 to {bounds.MAX_RATE_LIMIT}, not {limit}")
         if algorithm is not None:
-            known = ALGORITHM_IDS.get(algorithm)  # the usual spelling needs no call
+            known = ALGORITHM_IDS_BY_NAME.get(algorithm)  # the usual spelling needs no call
             chosen = algorithms.rate_limit_algorithm_id(algorithm) if known is None else known
         key = name.encode("utf-8", "surrogateescape")  # the name may come from non-UTF-8 bytes
         verdict = self.pipes.check_request(key, limit, chosen, int(now * 1000))
-        if verdict == _ADMITTED:
+        if verdict == _VERDICT_ADMITTED:
             return True
-        self.counters.add(PIPES_FULL if verdict == _TABLE_FULL else PIPE_REFUSALS, 1)
+        self.counters.add(PIPES_FULL if verdict == _VERDICT_TABLE_FULL else PIPE_REFUSALS, 1)
         return False
 
 

@@ -18,10 +18,10 @@ from typing import TYPE_CHECKING, Final, cast
 
 import orjson
 
-from proxy.core.branch_states import CALLING, FINAL, RESOLVING_DNS
+from proxy.core.branch_states import CALLING, FINAL_RESPONSE_RECEIVED, RESOLVING_DNS
 from proxy.core.hooks import Feature
 from proxy.core.next_hop.flows import is_reachable
-from proxy.core.privacy import is_anonymous_uri, withholds_identity
+from proxy.core.privacy import is_anonymous_uri, requests_identity_privacy
 from proxy.errors import ShmError
 from proxy.features.home_nodes.forwarding import HomeNodeRouter
 from proxy.features.lookups.http_lookup import PUSH_SERVICE_PSEUDO_URL, HttpLookupClient, HttpResult
@@ -29,7 +29,7 @@ from proxy.features.stored_requests.request_store import RequestStore, stored_re
 from proxy.limits import counters as ids
 from proxy.registrar.edit import LocationEditor
 from proxy.registrar.lookup import Target, lookup
-from proxy.registrar.push import PushClient
+from proxy.registrar.push import PushablePhone
 from proxy.sip.header_ids import FROM
 from proxy.sip.headers import parse_name_addr
 from proxy.sip.uri import parse_uri
@@ -46,14 +46,14 @@ if TYPE_CHECKING:
 PUSH_EVENT_BY_METHOD: Final = {"INVITE": "call", "MESSAGE": "message"}  # push event by SIP method
 REGISTRATION_POLL_S: Final = 0.2  # interval for polling the location record
 SLOW_REGISTRATION_POLL_S: Final = 1.0  # after FAST_POLL_PERIOD_S, when most phones have registered
-FAST_POLL_PERIOD_S: Final = 6.0
-PUSH_AFTER_NO_RESPONSE_S: Final = 1.0  # response timeout before a reachable phone gets a push
-PUSH_TIMEOUT_S: Final = 10.0  # timeout for the push service
+FAST_REGISTRATION_POLL_DURATION_S: Final = 6.0
+RESPONSE_TIMEOUT_BEFORE_PUSH_S: Final = 1.0  # response timeout before a reachable phone gets a push
+PUSH_SERVICE_TIMEOUT_S: Final = 10.0  # timeout for the push service
 STATUS_TIMEOUT: Final = 408  # after a transaction timeout the caller is gone
 # status of a branch whose phone did not wake; ranks below other 4xx
 STATUS_PHONE_NOT_WOKEN: Final = 430
 STATUS_PUSH_TOKEN_INVALID: Final = 410
-MAX_CALLER_CHARS: Final = 256  # limit on caller URI and name; APNs allows 4,096 bytes in all
+MAX_CALLER_ID_CHARS: Final = 256  # limit on caller URI and name; APNs allows 4,096 bytes in all
 
 
 class BranchAwaitingPush(TimerOwner):
@@ -67,7 +67,7 @@ class BranchAwaitingPush(TimerOwner):
         self,
         notifier: PushNotifier,
         branch: Branch,
-        push_contact: PushClient,
+        push_contact: PushablePhone,
         request: Message,
         now: float,
     ) -> None:
@@ -79,15 +79,16 @@ class BranchAwaitingPush(TimerOwner):
         self.waiting_since = now
         self.deadline = 0.0
         self.stored_request_key = b""
-        self.location_version = 0  # commit stamp of the user's location record at the last poll
-        self.caller: dict[str, str] = {}
+        # commit stamp of the user's location record at the last poll
+        self.location_commit_stamp = 0
+        self.caller_push_fields: dict[str, str] = {}
 
     def on_timer(self, timer: int, now: float) -> None:
         """Poll for the phone's registration and schedule the next poll."""
         if not self.is_done_waiting:
             pause = (
                 REGISTRATION_POLL_S
-                if now < self.waiting_since + FAST_POLL_PERIOD_S
+                if now < self.waiting_since + FAST_REGISTRATION_POLL_DURATION_S
                 else SLOW_REGISTRATION_POLL_S
             )
             # first, because the poll may raise
@@ -163,13 +164,13 @@ class PushNotifier(Feature):
         push = self.worker.registrar.rules.push
         key = stored_request_key(waiting_branch.request, waiting_branch.push_contact.token)
         # stored by a crashed worker, which already sent the push
-        known = self.request_store.stored_until(key)
+        known = self.request_store.stored_request_expiry(key)
         until = known or now_s + int(push.timeout_s if push else 0)
         if not self.request_store.store(key, relay, until):
             self.worker.counters.add(ids.PUSHES_REFUSED, 1)
             return False
         waiting_branch.stored_request_key, waiting_branch.deadline = key, now + until - now_s
-        waiting_branch.caller = push_caller_fields(relay)
+        waiting_branch.caller_push_fields = push_caller_fields(relay)
         if not known:
             self._send_push(waiting_branch, PUSH_EVENT_BY_METHOD[waiting_branch.request.method])
         return True
@@ -185,10 +186,10 @@ class PushNotifier(Feature):
             **waiting_branch.push_contact.push_parameters(event),
             "call_id": call_id,
         }
-        body = orjson.dumps(push | waiting_branch.caller)
+        body = orjson.dumps(push | waiting_branch.caller_push_fields)
         worker.counters.add(ids.PUSHES_SENT, 1)
         answer = worker.features[HttpLookupClient].start_lookup(
-            PUSH_SERVICE_PSEUDO_URL, body, "application/json", PUSH_TIMEOUT_S, worker.now
+            PUSH_SERVICE_PSEUDO_URL, body, "application/json", PUSH_SERVICE_TIMEOUT_S, worker.now
         )
         if answer.is_done:
             self.on_push_response(waiting_branch, answer.outcome())
@@ -206,7 +207,9 @@ class PushNotifier(Feature):
             self._remove_stored_request(waiting_branch)
             if waiting_branch.branch.state == RESOLVING_DNS:
                 self._close_waiting_branch(waiting_branch, worker.now)
-            editor = LocationEditor(worker.registrar.table, worker.registrar.rules, worker.clock)
+            editor = LocationEditor(
+                worker.registrar.table, worker.registrar.rules, worker.version_clock
+            )
             with suppress(ShmError):
                 editor.remove_push_token(
                     waiting_branch.push_contact.aor,
@@ -222,7 +225,7 @@ class PushNotifier(Feature):
         Return True if the branch has to keep waiting.
         """
         branch, context = waiting_branch.branch, waiting_branch.branch.fork
-        if branch.state == FINAL and not branch.status:
+        if branch.state == FINAL_RESPONSE_RECEIVED and not branch.status:
             return False  # taken over by another node, which needs the stored request
         if (
             context is None
@@ -233,7 +236,7 @@ class PushNotifier(Feature):
             if (
                 waiting_branch.stored_request_key
                 and branch.is_failover_stopped
-                and not branch.has_provisional
+                and not branch.has_provisional_response
             ):
                 self._send_cancel_push(waiting_branch)
             # a MESSAGE branch is never cancelled
@@ -252,7 +255,7 @@ class PushNotifier(Feature):
             return self._remove_stored_request(waiting_branch)
         if (
             not waiting_branch.stored_request_key
-            and now >= waiting_branch.waiting_since + PUSH_AFTER_NO_RESPONSE_S
+            and now >= waiting_branch.waiting_since + RESPONSE_TIMEOUT_BEFORE_PUSH_S
         ):
             return self._store_and_push(waiting_branch, now)
         return True
@@ -264,9 +267,9 @@ class PushNotifier(Feature):
         worker, push_client = self.worker, waiting_branch.push_contact
         table = worker.registrar.table
         commit_stamp = table.read_with_commit_stamp(push_client.aor)[1]
-        if commit_stamp == waiting_branch.location_version:
+        if commit_stamp == waiting_branch.location_commit_stamp:
             return None
-        waiting_branch.location_version = commit_stamp
+        waiting_branch.location_commit_stamp = commit_stamp
         for target in lookup(table, push_client.aor, "", worker.wall):
             found = target.push_client
             if (
@@ -345,10 +348,10 @@ def push_caller_fields(relay: Relay) -> dict[str, str]:
     message, changes = relay.message, relay.pending_header_changes
     changed_from = changes.changed_value(FROM) if changes is not None else b""
     address = parse_name_addr(changed_from or message.value(message.first_header_index(FROM)))
-    if withholds_identity(message, changes) or is_anonymous_uri(parse_uri(address.uri)):
+    if requests_identity_privacy(message, changes) or is_anonymous_uri(parse_uri(address.uri)):
         return {"caller": "", "name": ""}
     caller, name = (
-        part.decode("utf-8", "replace")[:MAX_CALLER_CHARS]
+        part.decode("utf-8", "replace")[:MAX_CALLER_ID_CHARS]
         for part in (address.uri, address.display)
     )
     return {"caller": caller, "name": name}

@@ -33,10 +33,10 @@ async def follow_redirect(
     if not 300 <= outcome.status < 400 or outcome.response is None:
         return outcome
     domains = request.worker.registrar.rules.domains
-    phone = _consume_redirects(request.fork, request.earlier_branch_count)
-    called, response, been = request.uri, outcome.response, request.visited_aors
+    phone = _take_redirecting_phone(request.fork, request.branch_count_before_last_relay)
+    called, response, been = request.uri, outcome.response, request.redirect_visited_aors
     if been is None:
-        been = request.visited_aors = []
+        been = request.redirect_visited_aors = []
     been.append(domains.aor_key_for_uri(called))
     best_uri = b""
     if phone is not None and len(been) <= max_redirects:
@@ -44,7 +44,7 @@ async def follow_redirect(
     if phone is None or not best_uri:
         return _completed_outcome(480)
     return await _route_redirected(
-        request, best_uri, phone.aor, _redirect_diversion(called, response), max_redirects
+        request, best_uri, phone.aor, _diversion_for_redirect(called, response), max_redirects
     )
 
 
@@ -64,32 +64,32 @@ async def _route_redirected(
     )
     # a copy of the current header changes
     changes = None if changes is None else changes.copy_without(())
-    referred_uri, relay.referred_uri = relay.referred_uri, new_uri
+    referred_uri, relay.redirect_or_refer_uri = relay.redirect_or_refer_uri, new_uri
     request.forwarded_by = user_for_aor(request.worker, owner)
-    _record_forwarder(request, owner)
+    _record_forwarding_user(request, owner)
     relay.header_changes().add(b"Diversion", diversion_header)
     request.set_request_uri(new_uri)
-    request.fallback_status, was_tracked = 0, request.dialog is not None
+    request.fallback_response_status, was_tracked = 0, request.dialog is not None
     try:
         assert request.policy is not None
         await request.policy(request)
         if not was_tracked:  # the policy may have begun to track the call only now
-            _record_forwarder(request, owner)
+            _record_forwarding_user(request, owner)
         outcome = request.outcome
         if outcome is None or outcome is before:
-            outcome = _completed_outcome(request.fallback_status or 480)
+            outcome = _completed_outcome(request.fallback_response_status or 480)
         elif not outcome.status:
             await outcome
         # further redirects are billed to the new callee
         last = await follow_redirect(request, outcome, max_redirects)
     finally:
-        request.forwarded_by, relay.referred_uri = forwarder, referred_uri
+        request.forwarded_by, relay.redirect_or_refer_uri = forwarder, referred_uri
     if last.status >= 300:
-        _record_forwarder(request, b"" if forwarder is None else forwarder.aor)
+        _record_forwarding_user(request, b"" if forwarder is None else forwarder.aor)
         request.set_request_uri(uri)
         relay.pending_header_changes, relay.message = changes, message
         # Rewritten headers stay in `originals`, because late responses still carry them.
-        for header, value in [*relay.original_headers.items()]:
+        for header, value in [*relay.headers_before_rewrite.items()]:
             relay.rewrite_dialog_header(
                 header, relay.header_changes().changed_value(header) or value
             )
@@ -99,12 +99,12 @@ async def _route_redirected(
 def _message_before_media_relay(request: ProxyRequest) -> Message:
     """Return the request with the policy's SDP, before the media relay rewrote it."""
     context, message = request.fork, request.relay_state.message
-    if isinstance(context, AnchoredFork) and message in context.offers.values():
+    if isinstance(context, AnchoredFork) and message in context.rewritten_offers.values():
         return context.original_request
     return message
 
 
-def _record_forwarder(request: ProxyRequest, user: bytes) -> None:
+def _record_forwarding_user(request: ProxyRequest, user: bytes) -> None:
     """Store the forwarding user, to whom the call is billed, in the dialog record."""
 
     def name(record: DialogRecord) -> bool:
@@ -144,7 +144,7 @@ def _next_redirect_uri(
     return b""
 
 
-def _redirect_diversion(called_uri: Uri, response: Message) -> bytes:
+def _diversion_for_redirect(called_uri: Uri, response: Message) -> bytes:
     """Build the Diversion header value (RFC 5806) with the forwarding user and the reason."""
     match = REASON_PARAM_PATTERN.search(b",".join(response.named(b"Diversion")))
     return diversion_value(called_uri.raw, match[1].lower() if match else b"unconditional")
@@ -155,7 +155,7 @@ def diversion_value(diverter: bytes, reason: bytes) -> bytes:
     return b"<%b>;reason=%b;counter=1" % (diverter, reason)
 
 
-def _consume_redirects(fork: Fork | None, first_branch: int) -> Target | None:
+def _take_redirecting_phone(fork: Fork | None, first_branch: int) -> Target | None:
     """Return the registered phone whose 3xx is to be followed, and turn all 3xx results into 480.
 
     No redirect can then reach the caller. Only branches from index `first_branch` on are

@@ -19,16 +19,16 @@ from proxy.registrar.record import binding_count
 from proxy.registrar.save import RegisterResult
 from proxy.shm.changes import ChangeRing
 from proxy.shm.process_table import Counters
-from proxy.storage.rejected_writes import RejectedWrites, aor_change_hash
+from proxy.storage.rejected_writes import RejectedWritesCache, aor_change_hash
 from proxy.versions.hlc import HybridClock
 
 
-class CommittedTable(Protocol):
+class LocationTableProtocol(Protocol):
     """The protocol with those members of the location table that are needed to check whether a
     REGISTER's change has reached the database.
     """
 
-    last_change_position: int
+    last_change_ring_position: int
 
     def read_with_commit_stamp(self, key: bytes) -> tuple[bytes | None, int]:
         """Return an AoR's record and its commit stamp, a number that changes with every write of
@@ -45,16 +45,16 @@ class DelayedRegisterResponses(Feature):
     def __init__(
         self,
         change_ring: ChangeRing,
-        ring_reader_index: int,
+        change_ring_reader_index: int,
         max_wait_s: float,
         max_queue_length: int,
         retry_after: bytes,
         counters: Counters,
         version_clock: HybridClock,
-        rejected_writes: RejectedWrites,
+        rejected_writes: RejectedWritesCache,
     ) -> None:
         self.change_ring = change_ring
-        self.ring_reader_index = ring_reader_index
+        self.change_ring_reader_index = change_ring_reader_index
         self.max_wait_s = max_wait_s
         self.max_queue_length = max_queue_length
         self.retry_after = retry_after
@@ -70,7 +70,11 @@ class DelayedRegisterResponses(Feature):
         return self.delay_response(request, result, worker.registrar.table, worker.now)
 
     def delay_response(
-        self, request: ServerRequest, result: RegisterResult, table: CommittedTable, now: float
+        self,
+        request: ServerRequest,
+        result: RegisterResult,
+        table: LocationTableProtocol,
+        now: float,
     ) -> bool:
         """Queue the 200 to a REGISTER until the database has stored the bindings.
 
@@ -79,13 +83,13 @@ class DelayedRegisterResponses(Feature):
         for all earlier changes.
         """
         if result.is_record_changed:
-            position, version = table.last_change_position, self.version_clock.last_version
+            position, version = table.last_change_ring_position, self.version_clock.last_version
         else:
             position, version = (
                 self.change_ring.head_position,
                 _newest_binding_version(request, result, table),
             )
-        if self.change_ring.processed_position(self.ring_reader_index) >= position:
+        if self.change_ring.processed_position(self.change_ring_reader_index) >= position:
             return self.rejected_writes.reload_if_changed() and self._reject_if_not_stored(
                 request, result, position, version
             )
@@ -100,7 +104,7 @@ class DelayedRegisterResponses(Feature):
 
     def send_responses_once_stored(self, data: bytes = b"") -> None:
         """Send the responses whose changes the database has stored."""
-        done = self.change_ring.processed_position(self.ring_reader_index)
+        done = self.change_ring.processed_position(self.change_ring_reader_index)
         # read after `done`, so it has all rejections up to there
         is_doubtful = self.rejected_writes.reload_if_changed()
         queue = self.queue
@@ -128,9 +132,9 @@ class DelayedRegisterResponses(Feature):
 
         The response is 500 if the database rejected the change, and 503 if the outcome is unknown.
         """
-        if position <= self.rejected_writes.incomplete_before_position:
+        if position <= self.rejected_writes.list_complete_after_position:
             self._reply_503(request)
-        elif aor_change_hash(result.aor, version) in self.rejected_writes.change_hashes:
+        elif aor_change_hash(result.aor, version) in self.rejected_writes.rejected_change_hashes:
             request.send_response(500, reason_phrase(500), b"", b"")
         else:
             return False
@@ -141,7 +145,7 @@ class DelayedRegisterResponses(Feature):
 
 
 def _newest_binding_version(
-    request: ServerRequest, result: RegisterResult, table: CommittedTable
+    request: ServerRequest, result: RegisterResult, table: LocationTableProtocol
 ) -> int:
     """Return the newest version among the bindings with this REGISTER's Call-ID, or 0."""
     record = table.read_with_commit_stamp(result.aor)[0]

@@ -20,19 +20,19 @@ from proxy.limits.counters import STORAGE_PARKED_LATE
 from proxy.registrar.commit import commit_location_record
 from proxy.registrar.record import binding_count
 from proxy.sip.uri import parse_uri
-from proxy.storage.queries import Fields, QueryKind
+from proxy.storage.queries import FieldValues, QueryKind
 
 if TYPE_CHECKING:
     from proxy.core.request import ServerRequest
 
-SendToStorage = Callable[[int, Fields, Pending], None]
+StorageRequestSender = Callable[[int, FieldValues, Pending], None]
 RECORD_CACHE_SECONDS = 5.0  # a suspended policy may still look the record up this much later
 
 
 class PendingRegisterSave:
     """A REGISTER that is waiting for the storage process to save it."""
 
-    def __init__(self, client: SqlOnlyClient, request: ServerRequest) -> None:
+    def __init__(self, client: SqlOnlyLocationClient, request: ServerRequest) -> None:
         self.client = client
         self.request = request
 
@@ -50,7 +50,7 @@ class PendingLocationFetch:
     """A request that is waiting for its Request-URI's bindings from the database."""
 
     def __init__(
-        self, client: SqlOnlyClient, request: ServerRequest, policy: Any, key: bytes
+        self, client: SqlOnlyLocationClient, request: ServerRequest, policy: Any, key: bytes
     ) -> None:
         self.client = client
         self.request = request
@@ -67,7 +67,7 @@ class PendingLocationFetch:
         self.request.start(self.policy)
 
 
-class SqlOnlyClient(Feature):
+class SqlOnlyLocationClient(Feature):
     """One worker's access to bindings that are kept only in a database (sql-only location mode).
 
     It passes each REGISTER to the storage process, and fetches the called user's bindings before
@@ -75,13 +75,13 @@ class SqlOnlyClient(Feature):
     """
 
     def __init__(
-        self, worker: WorkerContext, send_request: SendToStorage, retry_after: bytes
+        self, worker: WorkerContext, send_request: StorageRequestSender, retry_after: bytes
     ) -> None:
         self.worker = worker
         self.send_request = send_request
         self.retry_after = retry_after
         # expiry time per cached key, earliest first
-        self.cached_until: OrderedDict[bytes, float] = OrderedDict()
+        self.cache_expiry_by_key: OrderedDict[bytes, float] = OrderedDict()
 
     def on_request(self, request: Any, policy: PolicyHandler) -> PolicyHandler | None:
         """Delay the policy until the bindings of the Request-URI have been fetched."""
@@ -103,7 +103,7 @@ class SqlOnlyClient(Feature):
         pending.waiter = PendingRegisterSave(self, request)
         message, source = request.message, request.source
         listener = self.worker.identity.listeners[request.listener].uri_target
-        fields: Fields = [message.data, source.sockaddr, listener]
+        fields: FieldValues = [message.data, source.sockaddr, listener]
         self.send_request(int(QueryKind.REGISTER), fields, pending)
 
     def _prefetch_location(self, request: ServerRequest, policy: Any) -> bool:
@@ -133,8 +133,8 @@ class SqlOnlyClient(Feature):
         if count <= 0:
             payload = None
         else:
-            self.cached_until[key] = self.worker.now + RECORD_CACHE_SECONDS
-            self.cached_until.move_to_end(key)
+            self.cache_expiry_by_key[key] = self.worker.now + RECORD_CACHE_SECONDS
+            self.cache_expiry_by_key.move_to_end(key)
         try:
             commit_location_record(table, key, table.read_with_commit_stamp(key)[1], payload)
         except ShmError:
@@ -145,8 +145,8 @@ class SqlOnlyClient(Feature):
         table.
         """
         table = self.worker.registrar.table
-        while self.cached_until and next(iter(self.cached_until.values())) <= now:
-            key, _ = self.cached_until.popitem(last=False)
+        while self.cache_expiry_by_key and next(iter(self.cache_expiry_by_key.values())) <= now:
+            key, _ = self.cache_expiry_by_key.popitem(last=False)
             table.commit(key, table.read_with_commit_stamp(key)[1], None, 0, 0)
 
     def reply_unavailable(self, request: ServerRequest) -> None:

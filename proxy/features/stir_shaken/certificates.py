@@ -15,7 +15,11 @@ import orjson
 from proxy.core.pending import Pending
 from proxy.core.proxy_request import ProxyRequest
 from proxy.features.lookups.http_lookup import HttpResult
-from proxy.features.stir_shaken.verdict import BAD_IDENTITY_INFO, VERIFIED, VerificationError
+from proxy.features.stir_shaken.verdict import (
+    STATUS_BAD_IDENTITY_INFO,
+    STATUS_VERIFIED,
+    VerificationError,
+)
 
 CERTIFICATE_LOOKUP_PREFIX: Final = "certificate:"  # prefix of the URL in a request to `lookups`
 MAX_CACHED_CERTIFICATES: Final = 4_096
@@ -38,7 +42,7 @@ class CertificateResult(NamedTuple):
         return orjson.dumps(tuple(self))
 
 
-class Credential(NamedTuple):
+class SignerCertificate(NamedTuple):
     """The validated certificate of a STIR/SHAKEN signer: its public key, service provider code and
     expiry.
     """
@@ -48,7 +52,7 @@ class Credential(NamedTuple):
     expires_at: float
 
 
-class CredentialCache:
+class SignerCertificateCache:
     """One worker's trusted public keys by certificate URL; the least recently used is evicted.
 
     Args:
@@ -63,34 +67,34 @@ class CredentialCache:
         load_key: Callable[[bytes], SignatureCheck],
         trust_id: str,
     ) -> None:
-        self._start_lookup = start_lookup
-        self._load_key = load_key
-        self._trust_id = trust_id
-        self._credentials: OrderedDict[str, Credential] = OrderedDict()
+        self._start_http_lookup = start_lookup
+        self._load_public_key = load_key
+        self._trust_settings_id = trust_id
+        self._certificates_by_url: OrderedDict[str, SignerCertificate] = OrderedDict()
 
-    def cached(self, url: str, now: int) -> Credential | None:
+    def get_cached_certificate(self, url: str, now: int) -> SignerCertificate | None:
         """Return the credential for a URL; None if it is unknown or has expired."""
-        credential = self._credentials.get(url)
+        credential = self._certificates_by_url.get(url)
         if credential is None or credential.expires_at <= now:
             return None
-        self._credentials.move_to_end(url)
+        self._certificates_by_url.move_to_end(url)
         return credential
 
-    async def fetch(self, request: ProxyRequest, url: str) -> Credential:
+    async def fetch(self, request: ProxyRequest, url: str) -> SignerCertificate:
         """Get the credential for a URL from `lookups`; raise VerificationError if that fails."""
         request.count_policy_operation()
-        response: HttpResult = await self._start_lookup(CERTIFICATE_LOOKUP_PREFIX + url)
+        response: HttpResult = await self._start_http_lookup(CERTIFICATE_LOOKUP_PREFIX + url)
         if response.failure:
             detail = f"the certificate cannot be fetched: {response.failure}"
-            raise VerificationError(BAD_IDENTITY_INFO, detail)
+            raise VerificationError(STATUS_BAD_IDENTITY_INFO, detail)
         result = CertificateResult(*orjson.loads(response.body))
-        if result.status != VERIFIED:
+        if result.status != STATUS_VERIFIED:
             raise VerificationError(result.status, result.detail)
-        check = self._load_key(bytes.fromhex(result.public_key))
-        credential = Credential(check, result.provider, result.expires_at)
+        check = self._load_public_key(bytes.fromhex(result.public_key))
+        credential = SignerCertificate(check, result.provider, result.expires_at)
         # During a reload, `lookups` may still use the old revocation list for a moment.
-        if result.trust_id == self._trust_id:
-            self._credentials[url] = credential
-            if len(self._credentials) > MAX_CACHED_CERTIFICATES:
-                self._credentials.popitem(last=False)
+        if result.trust_id == self._trust_settings_id:
+            self._certificates_by_url[url] = credential
+            if len(self._certificates_by_url) > MAX_CACHED_CERTIFICATES:
+                self._certificates_by_url.popitem(last=False)
         return credential

@@ -13,16 +13,16 @@ from proxy.core.relay import Relay
 from proxy.features.stir_shaken.numbers import calling_number
 from proxy.features.stir_shaken.passport import ATTESTATION_LEVELS, ORIGID_PATTERN
 from proxy.features.stir_shaken.signing import AuthenticationService
-from proxy.features.stir_shaken.verdict import USE_IDENTITY_HEADER, Verdict
+from proxy.features.stir_shaken.verdict import STATUS_USE_IDENTITY_HEADER, Verdict
 from proxy.features.stir_shaken.verification import UNSIGNED_VERDICT, VerificationService
 from proxy.features.stir_shaken.verstat import set_verstat
 from proxy.limits.counters import STIR_FAILED, STIR_UNSIGNED, STIR_VERIFIED
 from proxy.registrar.lookup import Target
 from proxy.transaction.timers import TimerOwner
 
-SIGN_AGAIN_AFTER_S: Final = 10  # a later attempt, such as a failover, gets a fresh iat
-CLEANUP_INTERVAL_S: Final = 1.0
-MAX_CLEANUP_CHECKS: Final = 3_600
+PASSPORT_REUSE_WINDOW_S: Final = 10  # a later attempt, such as a failover, gets a fresh iat
+CALL_STATE_CLEANUP_INTERVAL_S: Final = 1.0
+MAX_CALL_STATE_CLEANUP_CHECKS: Final = 3_600
 
 
 def attest(request: ProxyRequest, level: str, origid: str | None = None) -> bool:
@@ -52,7 +52,7 @@ def attest(request: ProxyRequest, level: str, origid: str | None = None) -> bool
         raise RuntimeError("attest() needs [stir] key and certificate_url")
     if not request.relay_state.is_invite or request.in_dialog:
         return False
-    call = feature.state_of(request)
+    call = feature.get_or_create_call_state(request)
     call.attestation_level, call.requested_origid = level, origid or ""
     return call.sign(feature.signer)
 
@@ -74,9 +74,9 @@ async def verify_caller(request: ProxyRequest) -> Verdict:
     caller = calling_number(relay)
     verdict = await feature.verifier.verify(request, caller)
     set_verstat(relay, caller, verdict.verstat)
-    call = feature.state_of(request)
+    call = feature.get_or_create_call_state(request)
     if call.verdict is None:  # the policy runs again for each redirect
-        failure = STIR_UNSIGNED if verdict.status == USE_IDENTITY_HEADER else STIR_FAILED
+        failure = STIR_UNSIGNED if verdict.status == STATUS_USE_IDENTITY_HEADER else STIR_FAILED
         request.worker.counters.add(STIR_VERIFIED if verdict.ok else failure, 1)
     call.verdict = verdict
     call.update_cdr()
@@ -111,10 +111,12 @@ class StirShakenCallState(TimerOwner):
         request = self.request
         fork = request.fork
         is_finished = request.final_status or request.dropped or (fork and fork.final_status)
-        if is_finished or timer >= MAX_CLEANUP_CHECKS:
+        if is_finished or timer >= MAX_CALL_STATE_CLEANUP_CHECKS:
             del self.states_by_relay[request.relay_state]
         else:
-            request.worker.transaction_layer.timers.start(now, CLEANUP_INTERVAL_S, self, timer + 1)
+            request.worker.transaction_layer.timers.start(
+                now, CALL_STATE_CLEANUP_INTERVAL_S, self, timer + 1
+            )
 
     def sign(self, signer: AuthenticationService) -> bool:
         """Sign the INVITE, replacing any header lines that an earlier signing has added.
@@ -122,14 +124,14 @@ class StirShakenCallState(TimerOwner):
         Return True if the request now has a `shaken` PASSporT.
         """
         request, verdict = self.request, self.verdict
-        lines = request.relay_state.header_changes().lines
+        lines = request.relay_state.header_changes().lines_to_insert
         if self.added_header_lines:
             lines[:] = [line for line in lines if line not in self.added_header_lines]
         before = list(lines)
         may_divert = verdict is None or verdict.ok
         signature = signer.sign(request, self.attestation_level, self.requested_origid, may_divert)
         # Earlier lines stay listed, because a failed redirect restores the earlier changes.
-        lines = request.relay_state.header_changes().lines
+        lines = request.relay_state.header_changes().lines_to_insert
         self.added_header_lines += [line for line in lines if line not in before]
         self.signed_origid, self.signed_at = signature.origid, request.worker.wall
         self.signed_uri_and_headers = self._current_uri_and_headers()
@@ -140,12 +142,12 @@ class StirShakenCallState(TimerOwner):
         """Return True if the request has changed or aged since it was signed."""
         if not self.attestation_level:
             return False
-        is_recent = self.request.worker.wall - self.signed_at < SIGN_AGAIN_AFTER_S
+        is_recent = self.request.worker.wall - self.signed_at < PASSPORT_REUSE_WINDOW_S
         if is_recent and self.signed_uri_and_headers == self._current_uri_and_headers():
             return False
         # A policy may remove our Identity header on purpose, for a carrier that rejects it.
         ours = [line for line in self.added_header_lines if line.startswith(b"Identity:")]
-        lines = self.request.relay_state.header_changes().lines
+        lines = self.request.relay_state.header_changes().lines_to_insert
         return not ours or any(line in lines for line in ours)
 
     def update_cdr(self) -> None:
@@ -168,7 +170,7 @@ class StirShakenCallState(TimerOwner):
     def _current_uri_and_headers(self) -> object:
         relay = self.request.relay_state
         changes = relay.header_changes()
-        return relay.request_uri, changes.edits, tuple(changes.lines)
+        return relay.request_uri, changes.line_edits, tuple(changes.lines_to_insert)
 
 
 class StirShaken(Feature):
@@ -189,9 +191,9 @@ class StirShaken(Feature):
         It must be first because that hook stops at the first feature that creates a fork.
         """
         super().attach_hooks(features)
-        features.create_fork = (self, *features.create_fork[:-1])
+        features.create_fork_hooks = (self, *features.create_fork_hooks[:-1])
 
-    def state_of(self, request: ProxyRequest) -> StirShakenCallState:
+    def get_or_create_call_state(self, request: ProxyRequest) -> StirShakenCallState:
         """Return the STIR/SHAKEN state of an INVITE, creating it on first use."""
         call = self.states_by_relay.get(request.relay_state)
         if call is None:
@@ -199,7 +201,9 @@ class StirShaken(Feature):
                 request, self.states_by_relay
             )
             worker = request.worker
-            worker.transaction_layer.timers.start(worker.now, CLEANUP_INTERVAL_S, call, 0)
+            worker.transaction_layer.timers.start(
+                worker.now, CALL_STATE_CLEANUP_INTERVAL_S, call, 0
+            )
         return call
 
     def before_relay(self, request: Any, targets: list[Target] | None) -> None:

@@ -13,11 +13,11 @@ from proxy.sip.headers import parse_name_addr, split_commas
 from proxy.sip.uri import parse_uri
 
 ASSERTED_IDENTITY_HEADER_NAME: Final = b"P-Asserted-Identity"
-MAX_DIGITS: Final = 32
+MAX_PHONE_NUMBER_DIGITS: Final = 32
 
 _PHONE_NUMBER_PATTERN: Final = re.compile(r"\+?[0-9*#().-]+")
 # the fast path
-_PLAIN_NUMBER_URI_PATTERN: Final = re.compile(rb"sip:\+?([0-9]{1,%d})@" % MAX_DIGITS)
+_PLAIN_NUMBER_URI_PATTERN: Final = re.compile(rb"sip:\+?([0-9]{1,%d})@" % MAX_PHONE_NUMBER_DIGITS)
 _STRIP_SEPARATORS_TABLE: Final = str.maketrans("", "", "+().-")
 _NUMBER_URI_SCHEMES: Final = (b"sip", b"sips", b"tel")
 
@@ -29,7 +29,7 @@ def canonical_number(text: str) -> str:
         number = (
             text.translate(_STRIP_SEPARATORS_TABLE) if _PHONE_NUMBER_PATTERN.fullmatch(text) else ""
         )
-    return number if len(number) <= MAX_DIGITS else ""
+    return number if len(number) <= MAX_PHONE_NUMBER_DIGITS else ""
 
 
 def number_in_uri(uri: bytes) -> str:
@@ -46,7 +46,7 @@ def number_in_uri(uri: bytes) -> str:
     return canonical_number(unquote(user) if "%" in user else user)
 
 
-def number_in_address(value: bytes) -> str:
+def number_in_name_addr(value: bytes) -> str:
     """Return the number in a name-addr; "" if it has none or is malformed."""
     try:
         return number_in_uri(parse_name_addr(value).uri)
@@ -70,7 +70,7 @@ def split_addresses(lines: list[bytes]) -> list[bytes]:
 def asserted_identities(relay: Relay) -> list[bytes]:
     """Return the P-Asserted-Identity values after the policy's changes."""
     changes = relay.pending_header_changes
-    if changes is None or not (changes.lines or changes.edits):
+    if changes is None or not (changes.lines_to_insert or changes.line_edits):
         lines = relay.message.headers(P_ASSERTED_IDENTITY)
     else:
         lines = changes.final_values(ASSERTED_IDENTITY_HEADER_NAME)
@@ -80,20 +80,20 @@ def asserted_identities(relay: Relay) -> list[bytes]:
 def calling_number(relay: Relay) -> str:
     """Return the number in P-Asserted-Identity, else in From, after the policy's changes."""
     for value in asserted_identities(relay):
-        if number := number_in_address(value):
+        if number := number_in_name_addr(value):
             return number
     changed = (
         b""
         if relay.pending_header_changes is None
         else relay.pending_header_changes.changed_value(FROM)
     )
-    return number_in_address(changed) if changed else number_in_uri(relay.message.from_uri)
+    return number_in_name_addr(changed) if changed else number_in_uri(relay.message.from_uri)
 
 
 def received_calling_number(relay: Relay) -> str:
     """Return the number in P-Asserted-Identity, else in From, as the request was received."""
     for value in split_addresses(relay.message.headers(P_ASSERTED_IDENTITY)):
-        if number := number_in_address(value):
+        if number := number_in_name_addr(value):
             return number
     return number_in_uri(relay.message.from_uri)
 
@@ -105,5 +105,5 @@ def called_number(relay: Relay) -> str:
         if relay.pending_header_changes is None
         else relay.pending_header_changes.changed_value(TO)
     )
-    number = number_in_address(changed) if changed else number_in_uri(relay.message.to_uri)
+    number = number_in_name_addr(changed) if changed else number_in_uri(relay.message.to_uri)
     return number or number_in_uri(relay.request_uri)

@@ -15,16 +15,16 @@ import orjson
 
 from proxy.features.stir_shaken.numbers import canonical_number
 from proxy.features.stir_shaken.verdict import (
-    BAD_IDENTITY_INFO,
-    INVALID_IDENTITY_HEADER,
-    UNSUPPORTED_CREDENTIAL,
+    STATUS_BAD_IDENTITY_INFO,
+    STATUS_INVALID_IDENTITY_HEADER,
+    STATUS_UNSUPPORTED_CREDENTIAL,
     VerificationError,
 )
 
-SHAKEN: Final = "shaken"
-DIV: Final = "div"
+PPT_SHAKEN: Final = "shaken"
+PPT_DIV: Final = "div"
 ATTESTATION_LEVELS: Final = ("A", "B", "C")
-MAX_IDENTITY_VALUES: Final = 10  # each can cost a certificate download and a signature check
+MAX_IDENTITY_HEADER_VALUES: Final = 10  # each can cost a certificate download and a signature check
 CERTIFICATE_URL_PATTERN: Final = re.compile(r"[!#-;=?-~]{1,512}")  # printable ASCII without " < >
 ORIGID_PATTERN: Final = re.compile(r"[ -~]{1,128}")
 
@@ -47,8 +47,8 @@ class Passport(NamedTuple):
     iat: float
     orig: str
     dest: tuple[str, ...]
-    div: str  # the number that was forwarded; empty in a `shaken` PASSporT
-    attest: str  # empty in a `div` PASSporT, as is `origid`
+    diverted_number: str  # the number that was forwarded; empty in a `shaken` PASSporT
+    attest: str  # empty in a `diverted_number` PASSporT, as is `origid`
     origid: str
     signed_data: bytes
     signature: bytes
@@ -62,7 +62,7 @@ class PassportEncoder:
     def __init__(self, certificate_url: str, sign: Callable[[bytes], bytes]) -> None:
         self._sign = sign
         self._header_and_params_by_ppt: dict[str, tuple[bytes, bytes]] = {}
-        for ppt in (SHAKEN, DIV):
+        for ppt in (PPT_SHAKEN, PPT_DIV):
             header = {"alg": "ES256", "ppt": ppt, "typ": "passport", "x5u": certificate_url}
             parameters = f";info=<{certificate_url}>;alg=ES256;ppt={ppt}"
             self._header_and_params_by_ppt[ppt] = _encode_json(header) + b".", parameters.encode()
@@ -87,7 +87,7 @@ def parse_identity_headers(
     values: list[bytes] = []
     for line in lines:
         values += _IDENTITY_VALUE_PATTERN.findall(line) if b"," in line else (line,)
-    for value in values[:MAX_IDENTITY_VALUES]:
+    for value in values[:MAX_IDENTITY_HEADER_VALUES]:
         try:
             passport = parse_identity(value)
         except VerificationError as error:
@@ -116,7 +116,9 @@ def parse_identity(value: bytes) -> Passport | None:
         raise _invalid_identity_error("the Identity header has no PASSporT")
     header, payload, signature = parts
     claims = _decode_json(payload)
-    return _read_claims(ppt, url, claims, header + b"." + payload, _decode_base64url(signature))
+    return _passport_from_claims(
+        ppt, url, claims, header + b"." + payload, _decode_base64url(signature)
+    )
 
 
 def _read_header(encoded_header: bytes, parameter_text: bytes) -> tuple[str, str]:
@@ -126,24 +128,26 @@ def _read_header(encoded_header: bytes, parameter_text: bytes) -> tuple[str, str
         for name, bracketed, quoted, plain in _IDENTITY_PARAM_PATTERN.findall(parameter_text)
     }
     ppt = parameters.get(b"ppt")
-    if ppt not in (SHAKEN, DIV, None):
+    if ppt not in (PPT_SHAKEN, PPT_DIV, None):
         return "", ""
     if not encoded_header:
         raise _invalid_identity_error("the PASSporT is not in full form")
     header = _decode_json(encoded_header)
-    if ppt is None and header.get("ppt") not in (SHAKEN, DIV):
+    if ppt is None and header.get("ppt") not in (PPT_SHAKEN, PPT_DIV):
         return "", ""
     if ppt is None or header.get("ppt") != ppt:
         raise _invalid_identity_error("the ppt parameter does not match the PASSporT")
     if header.get("alg") != "ES256" or parameters.get(b"alg", "ES256") != "ES256":
-        raise VerificationError(UNSUPPORTED_CREDENTIAL, "the algorithm is not ES256")
+        raise VerificationError(STATUS_UNSUPPORTED_CREDENTIAL, "the algorithm is not ES256")
     if header.get("typ") != "passport" or "crit" in header:
         raise _invalid_identity_error("the token is not a plain PASSporT")
     url = parameters.get(b"info", "")
     if not CERTIFICATE_URL_PATTERN.fullmatch(url):
-        raise VerificationError(BAD_IDENTITY_INFO, "the info parameter is missing or malformed")
+        raise VerificationError(
+            STATUS_BAD_IDENTITY_INFO, "the info parameter is missing or malformed"
+        )
     if header.get("x5u") != url:
-        raise VerificationError(BAD_IDENTITY_INFO, "x5u does not match the info parameter")
+        raise VerificationError(STATUS_BAD_IDENTITY_INFO, "x5u does not match the info parameter")
     return ppt, url
 
 
@@ -151,7 +155,7 @@ def _read_header(encoded_header: bytes, parameter_text: bytes) -> tuple[str, str
 _read_header_cached: Final = lru_cache(1_024)(_read_header)
 
 
-def _read_claims(
+def _passport_from_claims(
     ppt: str, url: str, claims: dict[str, Any], signed_data: bytes, signature: bytes
 ) -> Passport:
     """Validate the required claims of a PASSporT's JSON payload, and return them as a
@@ -160,13 +164,13 @@ def _read_claims(
     iat = claims.get("iat")
     if isinstance(iat, bool) or not isinstance(iat, (int, float)):
         raise _invalid_identity_error("the iat claim is not a number")
-    orig = _canonical_claim_number(_tn_of_claim(claims, "orig"), "orig")
-    called = _tn_of_claim(claims, "dest")
+    orig = _canonical_claim_number(_telephone_number_of_claim(claims, "orig"), "orig")
+    called = _telephone_number_of_claim(claims, "dest")
     if not isinstance(called, list) or not called:
         called = [called]
     dest = tuple([_canonical_claim_number(item, "dest") for item in called])
-    if ppt == DIV:
-        div = _canonical_claim_number(_tn_of_claim(claims, "div"), "div")
+    if ppt == PPT_DIV:
+        div = _canonical_claim_number(_telephone_number_of_claim(claims, "div"), "div")
         return Passport(ppt, url, iat, orig, dest, div, "", "", signed_data, signature)
     attest, origid = claims.get("attest"), claims.get("origid")
     if not isinstance(attest, str) or attest not in ATTESTATION_LEVELS:
@@ -176,7 +180,7 @@ def _read_claims(
     return Passport(ppt, url, iat, orig, dest, "", attest, origid, signed_data, signature)
 
 
-def _tn_of_claim(claims: dict[str, Any], name: str) -> object:
+def _telephone_number_of_claim(claims: dict[str, Any], name: str) -> object:
     claim = claims.get(name)
     return claim.get("tn") if isinstance(claim, dict) else None
 
@@ -189,7 +193,7 @@ def _canonical_claim_number(value: object, claim: str) -> str:
 
 
 def _invalid_identity_error(detail: str) -> VerificationError:
-    return VerificationError(INVALID_IDENTITY_HEADER, detail)
+    return VerificationError(STATUS_INVALID_IDENTITY_HEADER, detail)
 
 
 def _encode_json(value: object) -> bytes:

@@ -16,8 +16,8 @@ from proxy.features.stir_shaken.numbers import (
     received_calling_number,
 )
 from proxy.features.stir_shaken.passport import (
-    DIV,
-    SHAKEN,
+    PPT_DIV,
+    PPT_SHAKEN,
     Passport,
     PassportEncoder,
     parse_identity_headers,
@@ -27,7 +27,7 @@ from proxy.limits.counters import STIR_DIVERTED, STIR_SIGNED
 from proxy.sip.header_ids import DATE, IDENTITY
 
 
-class Signature(NamedTuple):
+class SigningResult(NamedTuple):
     """The result of signing a request; `origid` is empty unless it got a `shaken` PASSporT."""
 
     has_passport: bool  # the request has a `shaken` PASSporT, ours or a received one
@@ -42,10 +42,12 @@ class AuthenticationService:
 
     def __init__(self, encoder: PassportEncoder, secret: bytes, fresh_seconds: int) -> None:
         self._encoder = encoder
-        self._origid_key = blake2b(secret, person=b"stir origid", digest_size=32).digest()
+        self._origid_hash_key = blake2b(secret, person=b"stir origid", digest_size=32).digest()
         self._max_passport_age_s = fresh_seconds
 
-    def sign(self, request: ProxyRequest, level: str, origid: str, may_divert: bool) -> Signature:
+    def sign(
+        self, request: ProxyRequest, level: str, origid: str, may_divert: bool
+    ) -> SigningResult:
         """Add a `shaken` PASSporT to an unsigned request, or a `div` PASSporT to a signed one.
 
         `may_divert` is False if the received PASSporTs have failed verification.
@@ -53,25 +55,25 @@ class AuthenticationService:
         relay = request.relay_state
         caller = calling_number(relay)
         passports = _passports_of(relay)
-        original = next((passport for passport in passports if passport.ppt == SHAKEN), None)
+        original = next((passport for passport in passports if passport.ppt == PPT_SHAKEN), None)
         if original is not None:
             if original.orig == caller:
                 if may_divert:
                     self._divert_signed_call(relay, original, passports)
-                return Signature(True)
+                return SigningResult(True)
             if not caller or caller == received_calling_number(relay):
-                return Signature(True)
+                return SigningResult(True)
             # The policy has replaced the calling number, so the call is signed as a new one.
             relay.header_changes().remove(b"Identity")
         callee = called_number(relay)
         if not caller or not callee:
-            return Signature(False)
+            return SigningResult(False)
         origid = origid or self._origid_of(relay)
-        self._add_passport(relay, SHAKEN, caller, callee, {"attest": level, "origid": origid})
+        self._add_passport(relay, PPT_SHAKEN, caller, callee, {"attest": level, "origid": origid})
         # After a 3xx, To still has the number of the forwarding user.
-        if request.forwarded_by is not None and request.visited_aors is not None:
+        if request.forwarded_by is not None and request.redirect_visited_aors is not None:
             self._add_diversion(relay, caller, callee)
-        return Signature(True, origid)
+        return SigningResult(True, origid)
 
     def _divert_signed_call(
         self, relay: Relay, original: Passport, passports: list[Passport]
@@ -83,7 +85,7 @@ class AuthenticationService:
         now = relay.worker.wall
         if any(abs(now - passport.iat) > self._max_passport_age_s for passport in passports):
             return
-        diversions = [passport for passport in passports if passport.ppt == DIV]
+        diversions = [passport for passport in passports if passport.ppt == PPT_DIV]
         destinations, _ = follow_diversions(original, diversions)
         if not diversions and number_in_uri(relay.request_uri) in destinations:
             return
@@ -95,7 +97,7 @@ class AuthenticationService:
         """Add a `div` PASSporT if the Request-URI has another number than `diverted_number`."""
         target = number_in_uri(relay.request_uri)
         if target and target != diverted_number:
-            self._add_passport(relay, DIV, caller, target, {"div": {"tn": diverted_number}})
+            self._add_passport(relay, PPT_DIV, caller, target, {"div": {"tn": diverted_number}})
 
     def _add_passport(
         self, relay: Relay, ppt: str, caller: str, callee: str, claims: dict[str, object]
@@ -105,16 +107,16 @@ class AuthenticationService:
         """
         worker, changes = relay.worker, relay.header_changes()
         claims.update(dest={"tn": [callee]}, iat=worker.wall, orig={"tn": caller})
-        may_have_date = changes.lines or relay.message.has(DATE)
+        may_have_date = changes.lines_to_insert or relay.message.has(DATE)
         if not (may_have_date and changes.final_values(b"Date")):
             changes.add(b"Date", _sip_date(worker.wall))
         changes.add(b"Identity", self._encoder.encode(ppt, claims))
-        worker.counters.add(STIR_SIGNED if ppt == SHAKEN else STIR_DIVERTED, 1)
+        worker.counters.add(STIR_SIGNED if ppt == PPT_SHAKEN else STIR_DIVERTED, 1)
 
     def _origid_of(self, relay: Relay) -> str:
         """Return a version 4 UUID for a call; every worker and node computes the same one."""
         call = relay.message.call_id + b" " + relay.message.from_tag
-        text = blake2b(call, key=self._origid_key, digest_size=16).hexdigest()
+        text = blake2b(call, key=self._origid_hash_key, digest_size=16).hexdigest()
         variant = "89ab"[int(text[16], 16) & 3]
         return f"{text[:8]}-{text[8:12]}-4{text[13:16]}-{variant}{text[17:20]}-{text[20:]}"
 
@@ -122,7 +124,7 @@ class AuthenticationService:
 def _passports_of(relay: Relay) -> list[Passport]:
     """Return the well-formed PASSporTs that a request has after the policy's changes."""
     changes = relay.header_changes()
-    if not changes.lines and not relay.message.has(IDENTITY):
+    if not changes.lines_to_insert and not relay.message.has(IDENTITY):
         return []
     return parse_identity_headers(changes.final_values(b"Identity"))[0]
 

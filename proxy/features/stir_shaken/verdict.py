@@ -5,20 +5,20 @@ from __future__ import annotations
 from dataclasses import dataclass
 from typing import Final
 
-VERIFIED: Final = 200
-STALE_DATE: Final = 403
-USE_IDENTITY_HEADER: Final = 428
-BAD_IDENTITY_INFO: Final = 436
-UNSUPPORTED_CREDENTIAL: Final = 437
-INVALID_IDENTITY_HEADER: Final = 438
+STATUS_VERIFIED: Final = 200
+STATUS_STALE_DATE: Final = 403
+STATUS_USE_IDENTITY_HEADER: Final = 428
+STATUS_BAD_IDENTITY_INFO: Final = 436
+STATUS_UNSUPPORTED_CREDENTIAL: Final = 437
+STATUS_INVALID_IDENTITY_HEADER: Final = 438
 
 REASON_PHRASES: Final = {
-    VERIFIED: "OK",
-    STALE_DATE: "Stale Date",
-    USE_IDENTITY_HEADER: "Use Identity Header",
-    BAD_IDENTITY_INFO: "Bad Identity Info",
-    UNSUPPORTED_CREDENTIAL: "Unsupported Credential",
-    INVALID_IDENTITY_HEADER: "Invalid Identity Header",
+    STATUS_VERIFIED: "OK",
+    STATUS_STALE_DATE: "Stale Date",
+    STATUS_USE_IDENTITY_HEADER: "Use Identity Header",
+    STATUS_BAD_IDENTITY_INFO: "Bad Identity Info",
+    STATUS_UNSUPPORTED_CREDENTIAL: "Unsupported Credential",
+    STATUS_INVALID_IDENTITY_HEADER: "Invalid Identity Header",
 }
 
 
@@ -41,12 +41,12 @@ class Verdict:
     detail: str = ""
 
     def __bool__(self) -> bool:
-        return self.status == VERIFIED
+        return self.status == STATUS_VERIFIED
 
     @property
     def ok(self) -> bool:
         """True if a trusted provider has signed this call."""
-        return self.status == VERIFIED
+        return self.status == STATUS_VERIFIED
 
     @property
     def reason(self) -> str:
@@ -56,9 +56,13 @@ class Verdict:
     @property
     def verstat(self) -> str:
         """The value of the `verstat` URI parameter, which tells phones the result."""
-        if self.status == VERIFIED:
+        if self.status == STATUS_VERIFIED:
             return "TN-Validation-Passed"
-        return "No-TN-Validation" if self.status == USE_IDENTITY_HEADER else "TN-Validation-Failed"
+        return (
+            "No-TN-Validation"
+            if self.status == STATUS_USE_IDENTITY_HEADER
+            else "TN-Validation-Failed"
+        )
 
 
 class VerificationError(Exception):

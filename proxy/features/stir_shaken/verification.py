@@ -4,27 +4,32 @@ from __future__ import annotations
 
 from proxy.core.proxy_request import ProxyRequest
 from proxy.core.relay import Relay
-from proxy.features.stir_shaken.certificates import Credential, CredentialCache
+from proxy.features.stir_shaken.certificates import SignerCertificate, SignerCertificateCache
 from proxy.features.stir_shaken.numbers import called_number, number_in_uri
-from proxy.features.stir_shaken.passport import DIV, SHAKEN, Passport, parse_identity_headers
+from proxy.features.stir_shaken.passport import (
+    PPT_DIV,
+    PPT_SHAKEN,
+    Passport,
+    parse_identity_headers,
+)
 from proxy.features.stir_shaken.verdict import (
-    INVALID_IDENTITY_HEADER,
-    STALE_DATE,
-    USE_IDENTITY_HEADER,
-    VERIFIED,
+    STATUS_INVALID_IDENTITY_HEADER,
+    STATUS_STALE_DATE,
+    STATUS_USE_IDENTITY_HEADER,
+    STATUS_VERIFIED,
     Verdict,
     VerificationError,
 )
 from proxy.sip.header_ids import IDENTITY
 
-UNSIGNED_VERDICT = Verdict(USE_IDENTITY_HEADER, detail="the call has no SHAKEN PASSporT")
+UNSIGNED_VERDICT = Verdict(STATUS_USE_IDENTITY_HEADER, detail="the call has no SHAKEN PASSporT")
 
 
 class VerificationService:
     """The STIR/SHAKEN verification service, which checks the PASSporTs of incoming calls."""
 
-    def __init__(self, credentials: CredentialCache, fresh_seconds: int) -> None:
-        self._credentials = credentials
+    def __init__(self, credentials: SignerCertificateCache, fresh_seconds: int) -> None:
+        self._certificate_cache = credentials
         self._max_passport_age_s = fresh_seconds
 
     async def verify(self, request: ProxyRequest, caller: str) -> Verdict:
@@ -33,10 +38,10 @@ class VerificationService:
         One valid `shaken` PASSporT is enough. If there is none, the first failure is reported.
         """
         passports, errors = parse_identity_headers(request.message.headers(IDENTITY))
-        diversions = [item for item in passports if item.ppt == DIV]
+        diversions = [item for item in passports if item.ppt == PPT_DIV]
         failures: list[Verdict] = []
         for passport in passports:
-            if passport.ppt == SHAKEN:
+            if passport.ppt == PPT_SHAKEN:
                 try:
                     return await self._verify_chain(request, caller, passport, diversions)
                 except VerificationError as error:
@@ -57,31 +62,35 @@ class VerificationService:
                 detail = (
                     f"iat is more than {self._max_passport_age_s} seconds from the current time"
                 )
-                raise VerificationError(STALE_DATE, detail)
+                raise VerificationError(STATUS_STALE_DATE, detail)
             if passport.orig != caller:
-                raise VerificationError(INVALID_IDENTITY_HEADER, "orig is not the calling number")
+                raise VerificationError(
+                    STATUS_INVALID_IDENTITY_HEADER, "orig is not the calling number"
+                )
         destinations, unlinked = follow_diversions(original, diversions)
         if unlinked:
             detail = "a div PASSporT forwards a number that was not called"
-            raise VerificationError(INVALID_IDENTITY_HEADER, detail)
-        if not _is_call_to(request.relay_state, destinations):
-            raise VerificationError(INVALID_IDENTITY_HEADER, "dest is not the called number")
+            raise VerificationError(STATUS_INVALID_IDENTITY_HEADER, detail)
+        if not _is_called_number_in(request.relay_state, destinations):
+            raise VerificationError(STATUS_INVALID_IDENTITY_HEADER, "dest is not the called number")
         credential = await self._check_signature(request, original)
         for passport in diversions:
             await self._check_signature(request, passport)
-        return Verdict(VERIFIED, original.attest, original.origid, credential.provider)
+        return Verdict(STATUS_VERIFIED, original.attest, original.origid, credential.provider)
 
-    async def _check_signature(self, request: ProxyRequest, passport: Passport) -> Credential:
+    async def _check_signature(
+        self, request: ProxyRequest, passport: Passport
+    ) -> SignerCertificate:
         """Verify a PASSporT's signature and return the signer's certificate; raise
         VerificationError if that fails.
         """
         url = passport.certificate_url
-        credential = self._credentials.cached(url, request.worker.wall)
+        credential = self._certificate_cache.get_cached_certificate(url, request.worker.wall)
         if credential is None:
-            credential = await self._credentials.fetch(request, url)
+            credential = await self._certificate_cache.fetch(request, url)
         if not credential.is_valid_signature(passport.signed_data, passport.signature):
             detail = f"the signature of the {passport.ppt} PASSporT is wrong"
-            raise VerificationError(INVALID_IDENTITY_HEADER, detail)
+            raise VerificationError(STATUS_INVALID_IDENTITY_HEADER, detail)
         return credential
 
 
@@ -95,7 +104,7 @@ def follow_diversions(
         forward none of these numbers.
     """
     destinations, unlinked = list(original.dest), list(diversions)
-    while linked := [item for item in unlinked if item.div in destinations]:
+    while linked := [item for item in unlinked if item.diverted_number in destinations]:
         # If a call was forwarded back to an earlier number, the older PASSporT comes first.
         earliest = min(linked, key=lambda item: item.iat)
         unlinked.remove(earliest)
@@ -103,7 +112,7 @@ def follow_diversions(
     return destinations, unlinked
 
 
-def _is_call_to(relay: Relay, numbers: list[str]) -> bool:
+def _is_called_number_in(relay: Relay, numbers: list[str]) -> bool:
     """Return True if the request's called number is in `numbers`, either as received or as changed
     by the policy.
     """

@@ -12,7 +12,7 @@ from proxy.core.relay import Relay
 from proxy.features.stir_shaken.numbers import (
     ASSERTED_IDENTITY_HEADER_NAME,
     asserted_identities,
-    number_in_address,
+    number_in_name_addr,
 )
 from proxy.sip.header_ids import FROM
 from proxy.sip.headers import parse_name_addr, rewrite_name_addr
@@ -48,7 +48,7 @@ def set_verstat(relay: Relay, number: str, verstat: str) -> None:
     changes, message = relay.header_changes(), relay.message
     current = changes.changed_value(FROM) or message.value(message.first_header_index(FROM))
     sender = current
-    if changes.lines or changes.edits or _may_contain_verstat(message.data):
+    if changes.lines_to_insert or changes.line_edits or _may_contain_verstat(message.data):
         sender = without_verstat(current)
         for name in _CALLER_HEADERS:
             lines = changes.final_values(name)
@@ -58,7 +58,7 @@ def set_verstat(relay: Relay, number: str, verstat: str) -> None:
     identities = asserted_identities(relay)
     marked = [
         with_verstat(identity, verstat)
-        if number and number_in_address(identity) == number
+        if number and number_in_name_addr(identity) == number
         else identity
         for identity in identities
     ]

@@ -84,18 +84,18 @@ class RequestStore(Feature):
         self.table = table
         self.pid = pid
 
-    def on_long_wait(self, relay: Relay, deadline: int) -> bytes:
+    def on_invite_still_ringing(self, relay: Relay, deadline: int) -> bytes:
         """Store a ringing INVITE, so that another worker can resume its policy after a crash (R22).
         Return its table key, or empty bytes if it could not be stored.
         """
         key = stored_request_key(relay.message)
         return key if self.store(key, relay, deadline) else b""
 
-    def on_wait_ended(self, key: bytes) -> None:
+    def on_ringing_ended(self, key: bytes) -> None:
         """Remove a stored INVITE once the policy is no longer waiting for its branches."""
         self.remove(key)
 
-    def stored_until(self, key: bytes) -> int:
+    def stored_request_expiry(self, key: bytes) -> int:
         """Return the expiry time of an already stored request, or 0 if it is not stored."""
         row = _decode_stored_request(self.table.read_with_commit_stamp(key)[0])
         return row.expires_at if row is not None else 0
@@ -118,7 +118,7 @@ class RequestStore(Feature):
         """Write a stored request, encoded as `binding`, to the shared table; return False on
         failure.
         """
-        binding.version = self.worker.clock.next_version(self.worker.wall_ms, 0)
+        binding.version = self.worker.version_clock.next_version(self.worker.wall_ms, 0)
         try:
             return commit_bindings(
                 self.table, key, self.table.read_with_commit_stamp(key)[1], [binding]

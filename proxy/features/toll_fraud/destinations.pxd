@@ -11,22 +11,23 @@ from proxy.sip.grammar cimport contains_text
 from proxy.sip.message cimport Message
 from proxy.sip.uri cimport parse_uri
 
-cdef int FLAGS_OFFSET, CALLER_TLS_VERIFIED, CALLER_CONTACT_INDEX, LEG_CONTACT_INDEX
+cdef int FLAGS_OFFSET, FLAG_CALLER_TLS_VERIFIED, CALLER_CONTACT_INDEX, LEG_CONTACT_INDEX
 cdef int LEG_DESTINATION_INDEX, SOURCE_ADDRESS_INDEX
-cdef int PROVENANCE_BINDING, PROVENANCE_DENIED, PROVENANCE_IN_DIALOG, PROVENANCE_REFERRED
-cdef int PROVENANCE_UNSIGNED_ROUTE
+cdef int URI_FROM_REGISTRATION, URI_DENIED_AS_TOLL_FRAUD, URI_FROM_SIGNED_ROUTE
+cdef int URI_FROM_REDIRECT_OR_REFER
+cdef int URI_FROM_UNSIGNED_ROUTE
 
 cpdef bint is_destination_allowed(Relay relay, Target target, Address address) except -1
 @cython.locals(protected=ProtectedAddresses)
 cpdef bint is_protected_address(WorkerContext worker, Address address) except -1
 @cython.locals(dialog=Dialog, method=str, payload=bytes, leg=Py_ssize_t, seen_at=bytes,
                source=bytes, is_known=bint, is_party=bint)
-cdef bint _dialog_may_reach(Relay relay, Target target, Address address) except -1
+cdef bint _is_allowed_for_dialog(Relay relay, Target target, Address address) except -1
 cdef bint _reinvite_dials_new_number(Dialog dialog, bytes request_uri) except -1
 @cython.locals(message=Message)
-cdef bint _has_trusted_party_token(Relay relay) except -1
-cdef bint _party_may_reach(
+cdef bint _has_trusted_party_route_param(Relay relay) except -1
+cdef bint _is_allowed_for_party(
     WorkerContext worker, bytes party_address, Address address, str method) except -1
 @cython.locals(message=Message, tokens=bytes)
-cpdef bytes protected_party_tokens(Relay relay, bint caller, bint callee)
-cdef bytes _trusted_party_token(Relay relay, bytes name, bytes caller_tag)
+cpdef bytes trusted_party_route_params(Relay relay, bint caller, bint callee)
+cdef bytes _trusted_party_route_param(Relay relay, bytes name, bytes caller_tag)

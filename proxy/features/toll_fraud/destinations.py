@@ -18,24 +18,24 @@ import cython
 
 from proxy.constants import SIP_PORT
 from proxy.core.context import WorkerContext
-from proxy.core.next_hop.locate import literal_address
+from proxy.core.next_hop.locate import address_if_ip_literal
 from proxy.core.relay import Relay
 from proxy.core.signing.flow_token import callee_contact_token
 from proxy.dialog.decoded import DialogRecord, Leg
 from proxy.dialog.dialog import Dialog
 from proxy.dialog.layout import (
     CALLER_CONTACT_INDEX,
-    CALLER_TLS_VERIFIED,
+    FLAG_CALLER_TLS_VERIFIED,
     FLAGS_OFFSET,
     LEG_CONTACT_INDEX,
     LEG_DESTINATION_INDEX,
     SOURCE_ADDRESS_INDEX,
 )
 from proxy.dialog.record import read_dialog_string, read_leg_string
-from proxy.dialog.rejection_sources import FORBIDDEN_TARGET
+from proxy.dialog.rejection_sources import REJECTED_FORBIDDEN_TARGET
 from proxy.errors import BadMessage
 from proxy.features.auth.address_groups import AddressGroups
-from proxy.features.home_nodes.forwarding import UNMATCHED_DIALOG_ID
+from proxy.features.home_nodes.forwarding import PLACEHOLDER_DIALOG_ID
 from proxy.features.toll_fraud.protected import (
     ProtectedAddresses,
     canonical_address_host,
@@ -45,11 +45,11 @@ from proxy.features.toll_fraud.protected import (
 from proxy.features.toll_fraud.reporting import report_denial
 from proxy.limits.counters import FORBIDDEN_TARGETS
 from proxy.registrar.layout import (
-    PROVENANCE_BINDING,
-    PROVENANCE_DENIED,
-    PROVENANCE_IN_DIALOG,
-    PROVENANCE_REFERRED,
-    PROVENANCE_UNSIGNED_ROUTE,
+    URI_DENIED_AS_TOLL_FRAUD,
+    URI_FROM_REDIRECT_OR_REFER,
+    URI_FROM_REGISTRATION,
+    URI_FROM_SIGNED_ROUTE,
+    URI_FROM_UNSIGNED_ROUTE,
 )
 from proxy.registrar.lookup import Target
 from proxy.sip.address import Address
@@ -75,16 +75,16 @@ def is_destination_allowed(relay: Relay, target: Target, address: Address) -> bo
     If not, the denial is logged and counted, and `target` is marked as denied.
     """
     worker = relay.worker
-    if not is_protected_address(worker, address) and not _names_gateway(
+    if not is_protected_address(worker, address) and not _uri_has_gateway_host_name(
         worker, relay.next_hop(target).raw
     ):
         return True
-    if target.provenance == PROVENANCE_BINDING:
-        allowed, origin = _binding_may_reach(worker, target, address), "registered contact"
-    elif target.provenance == PROVENANCE_IN_DIALOG:
-        allowed, origin = _dialog_may_reach(relay, target, address), "in-dialog target"
-    elif target.provenance == PROVENANCE_UNSIGNED_ROUTE:
-        is_known = bool(relay.account) or is_trusted_source(worker, relay.source)
+    if target.provenance == URI_FROM_REGISTRATION:
+        allowed, origin = _is_allowed_for_binding(worker, target, address), "registered contact"
+    elif target.provenance == URI_FROM_SIGNED_ROUTE:
+        allowed, origin = _is_allowed_for_dialog(relay, target, address), "in-dialog target"
+    elif target.provenance == URI_FROM_UNSIGNED_ROUTE:
+        is_known = bool(relay.authenticated_caller) or is_trusted_source(worker, relay.source)
         allowed, origin = (
             is_known or relay.message.method not in CHARGEABLE_METHODS,
             "in-dialog target",
@@ -92,10 +92,10 @@ def is_destination_allowed(relay: Relay, target: Target, address: Address) -> bo
     else:
         allowed, origin = False, "redirect or transfer target"
     if not allowed:
-        target.provenance |= PROVENANCE_DENIED
+        target.provenance |= URI_DENIED_AS_TOLL_FRAUD
         worker.counters.add(FORBIDDEN_TARGETS, 1)
         detail = b"%b %b leads to %b" % (origin.encode(), target.uri, address.hostport)
-        report_denial(relay, FORBIDDEN_TARGET, denial_status(target), detail, target.aor)
+        report_denial(relay, REJECTED_FORBIDDEN_TARGET, denial_status(target), detail, target.aor)
     return allowed
 
 
@@ -104,7 +104,7 @@ def denial_status(target: Target) -> int:
 
     A denied registered contact is treated like an unreachable phone.
     """
-    return STATUS_UNAVAILABLE if target.provenance & PROVENANCE_BINDING else STATUS_FORBIDDEN
+    return STATUS_UNAVAILABLE if target.provenance & URI_FROM_REGISTRATION else STATUS_FORBIDDEN
 
 
 def is_protected_address(worker: WorkerContext, address: Address) -> bool:
@@ -125,10 +125,10 @@ def _is_gateway_host(worker: WorkerContext, host: bytes) -> bool:
     return gateways is not None and host in gateways.sources.hosts
 
 
-def _names_gateway(worker: WorkerContext, uri: bytes) -> bool:
+def _uri_has_gateway_host_name(worker: WorkerContext, uri: bytes) -> bool:
     """Return True if a URI has the host name of a gateway, whatever DNS returns for it now."""
     gateways = worker.features[ProtectedAddresses].gateways
-    return gateways is not None and canonical_uri_host(uri) in gateways.host_names
+    return gateways is not None and canonical_uri_host(uri) in gateways.configured_host_names
 
 
 def address_in_uri(uri: bytes) -> Address | None:
@@ -137,25 +137,25 @@ def address_in_uri(uri: bytes) -> Address | None:
         parsed = parse_uri(uri)
     except BadMessage:
         return None
-    return literal_address(parsed.maddr or parsed.host, parsed.port or SIP_PORT)
+    return address_if_ip_literal(parsed.maddr or parsed.host, parsed.port or SIP_PORT)
 
 
-def mark_target_as_referred(relay: Relay, target: Target) -> None:
+def mark_target_as_redirected(relay: Relay, target: Target) -> None:
     """Mark a target whose URI came from a 3xx Contact or a Refer-To, so that toll fraud protection
     checks it.
 
     A target whose host the policy has replaced is not marked.
     """
     if not target.provenance and canonical_uri_host(target.uri) == canonical_uri_host(
-        relay.referred_uri
+        relay.redirect_or_refer_uri
     ):
-        target.provenance = PROVENANCE_REFERRED
+        target.provenance = URI_FROM_REDIRECT_OR_REFER
 
 
 # -- bindings --------------------------------------------------------------------------------------
 
 
-def _binding_may_reach(worker: WorkerContext, binding: Target, address: Address) -> bool:
+def _is_allowed_for_binding(worker: WorkerContext, binding: Target, address: Address) -> bool:
     """Return True if toll fraud protection allows a request for a registered contact to be sent to
     `address`, a gateway or trusted host.
 
@@ -164,7 +164,7 @@ def _binding_may_reach(worker: WorkerContext, binding: Target, address: Address)
     """
     if binding.next_hop:  # set by the policy
         return True
-    hosts, host = verified_register_hosts(worker, binding), canonical_address_host(address)
+    hosts, host = verified_register_source_hosts(worker, binding), canonical_address_host(address)
     if not binding.path:
         return host in hosts
     if host != hosts[0] and not _are_same_carrier_or_pbx(worker, hosts[0], host):
@@ -174,12 +174,12 @@ def _binding_may_reach(worker: WorkerContext, binding: Target, address: Address)
     hops = [(uri, [host, *hosts]) for uri in later] + [(binding.uri, hosts[-1:])]
     return not any(
         canonical_uri_host(uri) not in own
-        and _is_gateway_behind_edge(worker, uri, hosts[0], uri in later)
+        and _is_protected_host_behind_edge_proxy(worker, uri, hosts[0], uri in later)
         for uri, own in hops
     )
 
 
-def verified_register_hosts(worker: WorkerContext, binding: Target) -> list[bytes]:
+def verified_register_source_hosts(worker: WorkerContext, binding: Target) -> list[bytes]:
     """Return the hosts that the REGISTER is known to have passed, the nearest first.
 
     The first is its source. A further Via counts only if a trusted proxy has recorded it.
@@ -187,7 +187,7 @@ def verified_register_hosts(worker: WorkerContext, binding: Target) -> list[byte
     hosts: list[bytes] = []
     for text in binding.registered_from.split():
         hosts.append(canonical_host(text))
-        address = literal_address(hosts[-1], 0)
+        address = address_if_ip_literal(hosts[-1], 0)
         if address is None or not _is_protected_host(worker, address):
             break
     return hosts
@@ -202,7 +202,9 @@ def _is_protected_host(worker: WorkerContext, address: Address) -> bool:
     return own or is_protected_address(worker, address)
 
 
-def _is_gateway_behind_edge(worker: WorkerContext, uri: bytes, edge: bytes, is_path: bool) -> bool:
+def _is_protected_host_behind_edge_proxy(
+    worker: WorkerContext, uri: bytes, edge: bytes, is_path: bool
+) -> bool:
     """Return True if a Path entry or Contact beyond the edge proxy `edge` points to a protected
     host.
 
@@ -212,7 +214,7 @@ def _is_gateway_behind_edge(worker: WorkerContext, uri: bytes, edge: bytes, is_p
     """
     address = address_in_uri(uri)
     if address is None:
-        return _names_gateway(worker, uri)
+        return _uri_has_gateway_host_name(worker, uri)
     if not is_protected_address(worker, address):
         return False
     host = canonical_address_host(address)
@@ -247,7 +249,7 @@ def _are_same_carrier_or_pbx(worker: WorkerContext, host: bytes, other_host: byt
 # -- dialogs ---------------------------------------------------------------------------------------
 
 
-def _dialog_may_reach(relay: Relay, target: Target, address: Address) -> bool:
+def _is_allowed_for_dialog(relay: Relay, target: Target, address: Address) -> bool:
     """Return True if toll fraud protection lets an in-dialog request go to `address`.
 
     That address is a gateway or another trusted host. The dialog's receiving party must really be
@@ -261,12 +263,12 @@ def _dialog_may_reach(relay: Relay, target: Target, address: Address) -> bool:
         is_known = not source
         if dialog.from_caller:
             seen_at = read_leg_string(payload, leg, LEG_DESTINATION_INDEX)
-        elif get_u32(payload, FLAGS_OFFSET) & CALLER_TLS_VERIFIED:
+        elif get_u32(payload, FLAGS_OFFSET) & FLAG_CALLER_TLS_VERIFIED:
             is_known = True
         if is_known or seen_at:
-            is_party = is_known or _party_may_reach(relay.worker, seen_at, address, method)
+            is_party = is_known or _is_allowed_for_party(relay.worker, seen_at, address, method)
             # a spiral's second pass has tokens
-            if not is_party and not _has_trusted_party_token(relay):
+            if not is_party and not _has_trusted_party_route_param(relay):
                 return False
             return method != "INVITE" or not _reinvite_dials_new_number(dialog, target.uri)
     if method not in CHARGEABLE_METHODS:
@@ -279,7 +281,7 @@ def _dialog_may_reach(relay: Relay, target: Target, address: Address) -> bool:
         return True  # that node checks the next hop
     if is_dialog_record_missing(relay):
         return method != "REFER" and not _dials_unverified_number(relay, target.uri, address)
-    return _has_trusted_party_token(relay)
+    return _has_trusted_party_route_param(relay)
 
 
 def _dials_unverified_number(relay: Relay, request_uri: bytes, address: Address) -> bool:
@@ -302,7 +304,7 @@ def _reinvite_dials_new_number(dialog: Dialog, request_uri: bytes) -> bool:
     return _dials_new_number(request_uri, contact, dialog.extension(b"number"))
 
 
-def _has_trusted_party_token(relay: Relay) -> bool:
+def _has_trusted_party_route_param(relay: Relay) -> bool:
     """Return True if an in-dialog request's Route proves that its recipient is a gateway or another
     trusted host.
 
@@ -312,7 +314,7 @@ def _has_trusted_party_token(relay: Relay) -> bool:
     name = TRUSTED_CALLEE_PARAM if relay.from_caller else TRUSTED_CALLER_PARAM
     message = relay.message
     caller_tag = message.from_tag if relay.from_caller else message.to_tag
-    return contains_text(relay.flow_tokens, _trusted_party_token(relay, name, caller_tag))
+    return contains_text(relay.flow_tokens, _trusted_party_route_param(relay, name, caller_tag))
 
 
 def is_dialog_record_missing(relay: Relay) -> bool:
@@ -320,7 +322,7 @@ def is_dialog_record_missing(relay: Relay) -> bool:
 
     The call has ended, the request has an invented tag, or the record was lost in a failover.
     """
-    return relay.did not in (b"", UNMATCHED_DIALOG_ID)
+    return relay.did not in (b"", PLACEHOLDER_DIALOG_ID)
 
 
 def dials_number_at_protected_host(relay: Relay, target: Target) -> bool:
@@ -328,13 +330,13 @@ def dials_number_at_protected_host(relay: Relay, target: Target) -> bool:
     worker, hop = relay.worker, relay.next_hop(target).raw
     address = address_in_uri(hop)
     if address is None:
-        return _names_gateway(worker, hop) and _dials_new_number(target.uri, b"", b"")
+        return _uri_has_gateway_host_name(worker, hop) and _dials_new_number(target.uri, b"", b"")
     return is_protected_address(worker, address) and _dials_unverified_number(
         relay, target.uri, address
     )
 
 
-def _party_may_reach(
+def _is_allowed_for_party(
     worker: WorkerContext, party_address: bytes, address: Address, method: str
 ) -> bool:
     """Return True if an in-dialog request for a party may go to `address`, a gateway or trusted
@@ -353,12 +355,12 @@ def _party_may_reach(
         return True
     if not is_protected_address(worker, seen):
         return False
-    return method not in CHARGEABLE_METHODS or _may_use_other_host(
+    return method not in CHARGEABLE_METHODS or _may_reach_party_at_host(
         worker, host, canonical_address_host(address)
     )
 
 
-def _may_use_other_host(worker: WorkerContext, party_host: bytes, other_host: bytes) -> bool:
+def _may_reach_party_at_host(worker: WorkerContext, party_host: bytes, other_host: bytes) -> bool:
     """Return True if toll fraud protection allows in-dialog requests for a party at `party_host` to
     be sent to a different host, `other_host`.
 
@@ -389,7 +391,7 @@ def _dials_new_number(request_uri: bytes, contact: bytes, number: bytes) -> bool
     return not contact or user != parse_uri(contact).user
 
 
-def protected_party_tokens(relay: Relay, caller: bool, callee: bool) -> bytes:
+def trusted_party_route_params(relay: Relay, caller: bool, callee: bool) -> bytes:
     """Return the signed Record-Route parameters that mark a call's parties as gateways or trusted.
 
     `caller` and `callee` say which party is at such an address. Without dialog tracking, these
@@ -398,15 +400,17 @@ def protected_party_tokens(relay: Relay, caller: bool, callee: bool) -> bytes:
     message = relay.message
     if message.to_tag:
         return b""
-    tokens = _trusted_party_token(relay, TRUSTED_CALLER_PARAM, message.from_tag) if caller else b""
+    tokens = (
+        _trusted_party_route_param(relay, TRUSTED_CALLER_PARAM, message.from_tag) if caller else b""
+    )
     return (
-        tokens + _trusted_party_token(relay, TRUSTED_CALLEE_PARAM, message.from_tag)
+        tokens + _trusted_party_route_param(relay, TRUSTED_CALLEE_PARAM, message.from_tag)
         if callee
         else tokens
     )
 
 
-def _trusted_party_token(relay: Relay, name: bytes, caller_tag: bytes) -> bytes:
+def _trusted_party_route_param(relay: Relay, name: bytes, caller_tag: bytes) -> bytes:
     """Return the signed Record-Route parameter which says that a party of the call is a gateway or
     another trusted host.
     """
@@ -418,7 +422,7 @@ def _trusted_party_token(relay: Relay, name: bytes, caller_tag: bytes) -> bytes:
 # -- requests that the server originates -----------------------------------------------------------
 
 
-def own_request_may_reach(
+def is_generated_request_allowed(
     worker: WorkerContext,
     record: DialogRecord,
     leg: Leg,
@@ -431,14 +435,14 @@ def own_request_may_reach(
     """
     if not is_protected_address(worker, address):
         return True
-    if not record.source or (to_caller and record.flags & CALLER_TLS_VERIFIED):
+    if not record.source or (to_caller and record.flags & FLAG_CALLER_TLS_VERIFIED):
         return True  # OpenSIPS records no source
     seen_at = record.source if to_caller else leg.destination
-    allowed = _party_may_reach(worker, seen_at, address, method)
-    return allowed or _deny_own_request(worker, method, address)
+    allowed = _is_allowed_for_party(worker, seen_at, address, method)
+    return allowed or _deny_generated_request(worker, method, address)
 
 
-def own_request_may_reach_binding(
+def is_generated_request_to_binding_allowed(
     worker: WorkerContext, binding: Target, method: str, address: Address
 ) -> bool:
     """Return True if toll fraud protection lets a server-generated request for a registered contact
@@ -446,12 +450,12 @@ def own_request_may_reach_binding(
     """
     if not binding.provenance or not is_protected_address(worker, address):
         return True
-    return _binding_may_reach(worker, binding, address) or _deny_own_request(
+    return _is_allowed_for_binding(worker, binding, address) or _deny_generated_request(
         worker, method, address
     )
 
 
-def _deny_own_request(worker: WorkerContext, method: str, address: Address) -> bool:
+def _deny_generated_request(worker: WorkerContext, method: str, address: Address) -> bool:
     """Log and count a server-generated request that toll fraud protection has denied. The result is
     always False.
     """

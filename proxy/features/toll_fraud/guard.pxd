@@ -3,7 +3,9 @@ from proxy.core.hooks cimport Feature
 from proxy.core.local_names cimport ServerIdentity
 from proxy.core.relay cimport Relay
 from proxy.core.request cimport ServerRequest
-from proxy.features.toll_fraud.destinations cimport is_destination_allowed, protected_party_tokens
+from proxy.features.toll_fraud.destinations cimport (
+    is_destination_allowed, trusted_party_route_params,
+)
 from proxy.features.toll_fraud.protected cimport ProtectedAddresses
 from proxy.registrar.lookup cimport Target
 from proxy.sip.address cimport Address
@@ -11,11 +13,11 @@ from proxy.sip.message cimport Message
 
 cdef class TollFraudGuard(Feature):
     cdef ProtectedAddresses protected_addresses
-    cdef object record_wait
+    cdef object replication_wait
     cpdef object on_in_dialog_request(self, Relay relay, object policy)
     @cython.locals(received=ServerRequest)
     cpdef before_relay(self, object request, list targets)
-    cpdef on_default_target(self, Relay relay, Target target, bint has_own_route)
+    cpdef on_relay_without_targets(self, Relay relay, Target target, bint has_own_route)
     @cython.locals(protected=ProtectedAddresses, identity=ServerIdentity, is_suspect=bint,
                    to_protected=bint, from_trusted=bint)
     cpdef int check_destination(

@@ -13,17 +13,20 @@ from typing import Any
 from proxy.core.hooks import Feature, PolicyHandler
 from proxy.core.relay import Relay
 from proxy.core.request import ServerRequest
-from proxy.dialog.record_wait import RecordWait
+from proxy.dialog.record_wait import DialogReplicationWait
 from proxy.features.toll_fraud.destinations import (
     denial_status,
     is_destination_allowed,
-    mark_target_as_referred,
-    protected_party_tokens,
+    mark_target_as_redirected,
+    trusted_party_route_params,
 )
 from proxy.features.toll_fraud.protected import ProtectedAddresses
 from proxy.features.toll_fraud.refer import identify_refer_sender, reject_refer_if_unauthorized
-from proxy.features.toll_fraud.unreplicated import drop_until_retransmitted, needs_record_from_peer
-from proxy.registrar.layout import PROVENANCE_UNSIGNED_ROUTE
+from proxy.features.toll_fraud.unreplicated import (
+    drop_until_retransmitted,
+    needs_unreplicated_dialog_record,
+)
+from proxy.registrar.layout import URI_FROM_UNSIGNED_ROUTE
 from proxy.registrar.lookup import Target
 from proxy.sip.address import Address
 from proxy.sip.message import Message
@@ -38,15 +41,17 @@ class TollFraudGuard(Feature):
 
     def __init__(self, protected: ProtectedAddresses) -> None:
         self.protected_addresses = protected
-        self.record_wait = RecordWait()
+        self.replication_wait = DialogReplicationWait()
 
     def on_in_dialog_request(self, relay: Relay, policy: PolicyHandler) -> PolicyHandler:
         """Identify the sender of an in-dialog REFER before the policy runs. A request whose dialog
         record has not yet been replicated from a peer is dropped, so that it is retransmitted.
         """
         is_refer = _is_refer(relay.message)
-        lacks_record = (relay.is_invite or is_refer) and needs_record_from_peer(relay)
-        if lacks_record and self.record_wait.must_wait(relay.message, relay.worker.now):
+        lacks_record = (relay.is_invite or is_refer) and needs_unreplicated_dialog_record(relay)
+        if lacks_record and self.replication_wait.must_wait_for_record(
+            relay.message, relay.worker.now
+        ):
             return drop_until_retransmitted
         return partial(identify_refer_sender, policy) if is_refer else policy
 
@@ -56,14 +61,14 @@ class TollFraudGuard(Feature):
         if _is_refer(received.message) and not received.is_from_peer_node:
             reject_refer_if_unauthorized(request, targets)
 
-    def on_default_target(self, relay: Relay, target: Target, has_own_route: bool) -> None:
+    def on_relay_without_targets(self, relay: Relay, target: Target, has_own_route: bool) -> None:
         """Mark a target that a user agent chose, not the policy, so that it is checked for toll
         fraud.
         """
-        if relay.referred_uri:
-            mark_target_as_referred(relay, target)
+        if relay.redirect_or_refer_uri:
+            mark_target_as_redirected(relay, target)
         elif not has_own_route and len(relay.message.to_tag) > 0:
-            target.provenance = PROVENANCE_UNSIGNED_ROUTE
+            target.provenance = URI_FROM_UNSIGNED_ROUTE
 
     def check_destination(
         self, relay: Relay, target: Target, address: Address, is_from_dns: bool
@@ -84,7 +89,9 @@ class TollFraudGuard(Feature):
             from_trusted = protected.is_trusted_source(relay.source)
             relay.extra_route_params = b""
             if to_protected or from_trusted:
-                relay.extra_route_params = protected_party_tokens(relay, from_trusted, to_protected)
+                relay.extra_route_params = trusted_party_route_params(
+                    relay, from_trusted, to_protected
+                )
         return 0
 
 

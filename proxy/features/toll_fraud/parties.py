@@ -13,7 +13,7 @@ from proxy.dialog.bridge import is_party_present
 from proxy.dialog.decoded import DialogRecord, Leg
 from proxy.dialog.dialog import Dialog
 from proxy.dialog.ended_call import caller_account
-from proxy.dialog.layout import LEG_NOT_REGISTERED, LEG_TAG_INDEX
+from proxy.dialog.layout import LEG_FLAG_NOT_REGISTERED_PHONE, LEG_TAG_INDEX
 from proxy.dialog.record import read_leg_string
 from proxy.errors import BadMessage
 from proxy.features.auth.authentication import Authentication
@@ -21,7 +21,7 @@ from proxy.features.home_nodes.forwarding import HomeNodeRouter
 from proxy.features.toll_fraud.destinations import (
     address_in_uri,
     is_protected_address,
-    verified_register_hosts,
+    verified_register_source_hosts,
 )
 from proxy.features.toll_fraud.protected import canonical_uri_host
 from proxy.registrar.lookup import Target, lookup
@@ -69,7 +69,7 @@ def find_dialog_party(
     if not is_caller:
         aor = record.answered_by or local_aor(worker, record.to_uri)
         binding = _find_binding_at_host(
-            worker, aor, leg.contact, host, bool(leg.flags & LEG_NOT_REGISTERED)
+            worker, aor, leg.contact, host, bool(leg.flags & LEG_FLAG_NOT_REGISTERED_PHONE)
         )
         return DialogParty(aor if binding is not None else b"", host, binding)
     account, claimed = caller_account(record), local_aor(worker, record.from_uri)
@@ -122,7 +122,7 @@ def _is_reached_at(worker: WorkerContext, binding: Target, host: bytes) -> bool:
     home = b"" if homes is None else homes.peer_addresses.get(binding.origin, b"")
     if home and canonical_uri_host(b"sip:" + home) == host:
         return True
-    if host in verified_register_hosts(worker, binding):
+    if host in verified_register_source_hosts(worker, binding):
         return True
     if binding.path:
         hop = parse_name_addr(split_commas(binding.path)[0]).uri
@@ -156,4 +156,4 @@ def are_in_same_tenant(worker: WorkerContext, aor: bytes, other_aor: bytes) -> b
     domain of users.
     """
     same = aor.rpartition(b"@")[2] == other_aor.rpartition(b"@")[2]
-    return same or not worker.registrar.rules.domains.has_separate_users
+    return same or not worker.registrar.rules.domains.has_per_domain_users

@@ -21,7 +21,7 @@ def user_for_aor(worker: WorkerContext, aor: bytes) -> User:
     return User(name, realm, domain)
 
 
-def user_billed_for_recall(
+def user_billed_for_parking_recall(
     worker: WorkerContext, record: DialogRecord, target: bytes
 ) -> User | None:
     """Return the user to bill when a parked call is sent back to `target` after its timeout.

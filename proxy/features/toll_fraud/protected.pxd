@@ -1,7 +1,7 @@
 cimport cython
 from proxy.core.local_names cimport ServerIdentity
 from proxy.features.auth.address_groups cimport AddressGroups
-from proxy.gateways.sources cimport GatewaySources
+from proxy.gateways.sources cimport GatewaySourceIndex
 from proxy.sip.address cimport Address
 
 
@@ -9,9 +9,9 @@ from proxy.sip.address cimport Address
 cdef class ProtectedAddresses:
     cdef readonly AddressGroups table
     cdef readonly object gateways
-    cdef GatewaySources _gateway_sources
+    cdef GatewaySourceIndex _gateway_sources
     cdef readonly frozenset cluster_hosts
-    @cython.locals(host=bytes, sources=GatewaySources)
+    @cython.locals(host=bytes, sources=GatewaySourceIndex)
     cpdef bint contains(self, ServerIdentity identity, Address address) except -1
     cpdef Py_ssize_t address_group_id(self, bytes host) except -2
     cpdef bint is_trusted_source(self, Address source) except -1

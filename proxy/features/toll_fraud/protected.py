@@ -15,7 +15,7 @@ from proxy.core.local_names import ServerIdentity
 from proxy.core.registry import Features
 from proxy.errors import BadMessage
 from proxy.features.auth.address_groups import ANY_GROUP, AddressGroups
-from proxy.gateways.sources import GatewaySources
+from proxy.gateways.sources import GatewaySourceIndex
 from proxy.registrar.domains import normalize_domain
 from proxy.sip.address import Address, parse_address
 from proxy.sip.uri import parse_uri
@@ -48,7 +48,7 @@ class ProtectedAddresses:
     def set_gateways(self, gateways: Any) -> None:
         """Protect the gateways of a `Gateways` feature, which imports this one; None for none."""
         self.gateways = gateways
-        self._gateway_sources: GatewaySources | None = gateways and gateways.sources
+        self._gateway_sources: GatewaySourceIndex | None = gateways and gateways.sources
 
     def set_cluster_hosts(self, hosts: Iterable[bytes]) -> None:
         """Replace the hosts of the other cluster nodes and of the virtual IPs."""
@@ -84,9 +84,11 @@ class ProtectedAddresses:
         if gateways is not None:
             if source.host in gateways.sources.hosts:
                 return True
-            if source.name and not gateways.host_names.isdisjoint(source.name.split(b",")):
+            if source.name and not gateways.configured_host_names.isdisjoint(
+                source.name.split(b",")
+            ):
                 return True
-        return len(self.table.entries) > 0 and self.table.group_of(source) >= 0
+        return len(self.table.entries) > 0 and self.table.group_id_for_address(source) >= 0
 
 
 def canonical_address_host(address: Address) -> bytes:

@@ -13,10 +13,10 @@ from typing import Any, Final
 from proxy.core.proxy_request import ProxyRequest
 from proxy.core.relay import Relay
 from proxy.dialog.bridge import read_transfer_state
-from proxy.dialog.rejection_sources import FORBIDDEN_REFER
+from proxy.dialog.rejection_sources import REJECTED_FORBIDDEN_REFER
 from proxy.features.auth.authentication import Authentication
 from proxy.features.auth.sender import authenticate
-from proxy.features.home_nodes.forwarding import UNMATCHED_DIALOG_ID
+from proxy.features.home_nodes.forwarding import PLACEHOLDER_DIALOG_ID
 from proxy.features.toll_fraud.destinations import is_dialog_record_missing, is_trusted_source
 from proxy.features.toll_fraud.parties import (
     DialogParty,
@@ -37,22 +37,23 @@ REASON_OTHER_DOMAIN: Final = b"the recipient belongs to another domain"
 async def identify_refer_sender(
     policy: Callable[[Any], Coroutine[Any, Any, None]], request: ProxyRequest
 ) -> None:
-    """Store the user who sent an in-dialog REFER in `relay.account`, then run the policy.
+    """Store the user who sent an in-dialog REFER in `relay.authenticated_caller`, then run the
+    policy.
 
     A party that knows both tags can pose as the other one, so the dialog identifies the sender
     only if the REFER comes from that party's host. Otherwise a local From is challenged.
     """
     relay: Relay = request.relay_state
-    if not is_refer_sender_exempt(relay) and not _is_checked_by_peer(relay):
+    if not is_refer_sender_exempt(relay) and not _is_checked_by_peer_node(relay):
         dialog = request.dialog
         transfer_state = None if dialog is None else read_transfer_state(dialog.encoded_record)
         parties = _tracked_parties(relay)
         if (
-            transfer_state is not None and transfer_state.refer == request.message.data
+            transfer_state is not None and transfer_state.refer_request == request.message.data
         ):  # accepted by a dead worker
-            relay.account = b"@".join(transfer_state.billed_user.split(b"\0")[::2])
+            relay.authenticated_caller = b"@".join(transfer_state.billed_user.split(b"\0")[::2])
         elif parties is not None and _is_sent_by_user(relay, parties[0]):
-            relay.account = parties[0].aor
+            relay.authenticated_caller = parties[0].aor
         elif request.is_from_us and await authenticate(request, must_own_uri=False) is None:
             return
     await policy(request)
@@ -69,12 +70,12 @@ def _is_sent_by_user(relay: Relay, sender: DialogParty) -> bool:
     )
 
 
-def _is_checked_by_peer(relay: Relay) -> bool:
+def _is_checked_by_peer_node(relay: Relay) -> bool:
     """Return True if another cluster node is responsible for checking this REFER.
 
     That node tracks the dialog, and the request has passed it or will pass it.
     """
-    if relay.did != UNMATCHED_DIALOG_ID:
+    if relay.did != PLACEHOLDER_DIALOG_ID:
         return False
     return (
         not relay.from_caller
@@ -95,7 +96,7 @@ def _tracked_parties(relay: Relay) -> tuple[DialogParty, DialogParty] | None:
     """Return the sender and the recipient of an in-dialog request; None if it has no dialog
     record.
     """
-    calls = relay.worker.features.dialogs
+    calls = relay.worker.features.dialog_observer
     dialog = None if calls is None or not relay.message.to_tag else calls.find_dialog(relay)
     return (
         None
@@ -106,15 +107,19 @@ def _tracked_parties(relay: Relay) -> tuple[DialogParty, DialogParty] | None:
 
 def refer_denial_reason(relay: Relay, targets: list[Target] | None) -> bytes:
     """Return why a REFER may not be relayed to `targets`, or along its route; empty if it may."""
-    if is_refer_sender_exempt(relay) or _is_checked_by_peer(relay):
+    if is_refer_sender_exempt(relay) or _is_checked_by_peer_node(relay):
         return b""
-    if not relay.account:
+    if not relay.authenticated_caller:
         return REASON_UNKNOWN_SENDER
     parties = _tracked_parties(relay)
     if parties is None and is_dialog_record_missing(relay):
         return REASON_UNKNOWN_DIALOG
     recipients = [target.aor for target in targets or ()] + ([parties[1].aor] if parties else [])
-    if all(are_in_same_tenant(relay.worker, relay.account, aor) for aor in recipients if aor):
+    if all(
+        are_in_same_tenant(relay.worker, relay.authenticated_caller, aor)
+        for aor in recipients
+        if aor
+    ):
         return b""
     return REASON_OTHER_DOMAIN
 
@@ -124,7 +129,7 @@ def reject_refer_if_unauthorized(request: ProxyRequest, targets: list[Target] | 
     relay: Relay = request.relay_state
     # nor may a user address one to a gateway
     if not request.in_dialog and not is_refer_sender_exempt(relay):
-        relay.referred_uri = request.message.request_uri
+        relay.redirect_or_refer_uri = request.message.request_uri
     reason = refer_denial_reason(relay, targets)
     if reason and not request.final_status:
         reject_refer(request, reason)
@@ -133,5 +138,5 @@ def reject_refer_if_unauthorized(request: ProxyRequest, targets: list[Target] | 
 def reject_refer(request: ProxyRequest, reason: bytes) -> None:
     """Respond 403 to a REFER, and log and count it."""
     request.worker.counters.add(FORBIDDEN_REFERS, 1)
-    report_denial(request.relay_state, FORBIDDEN_REFER, STATUS_FORBIDDEN, reason)
+    report_denial(request.relay_state, REJECTED_FORBIDDEN_REFER, STATUS_FORBIDDEN, reason)
     request.reject(STATUS_FORBIDDEN)

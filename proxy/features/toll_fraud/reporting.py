@@ -21,14 +21,14 @@ def report_denial(
         source=relay.source.host,
         method=message.method,
         call_id=message.call_id,
-        user=owner or relay.account or message.from_uri,
+        user=owner or relay.authenticated_caller or message.from_uri,
         reason=detail,
     )
     if worker.log.has_history and message.method != "ACK":
         event = HistoryEvent(
             EventKind.CALL,
             worker.wall_ms,
-            relay.account or user_at_host(message.from_uri),
+            relay.authenticated_caller or user_at_host(message.from_uri),
             owner or user_at_host(message.to_uri),
             relay.source.hostport,
             message.call_id,

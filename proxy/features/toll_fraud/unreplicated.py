@@ -23,14 +23,14 @@ from proxy.limits.counters import DROP_REQUESTS
 from proxy.shm.shared_cluster_state import PEERS_IN_SYNC
 
 
-def needs_record_from_peer(relay: Relay) -> bool:
+def needs_unreplicated_dialog_record(relay: Relay) -> bool:
     """Return True if a re-INVITE or REFER over UDP would be denied only because its dialog record
     has not yet been replicated from a cluster peer.
     """
-    message, tracker = relay.message, relay.worker.dialogs
+    message, tracker = relay.message, relay.worker.dialog_tracker
     if tracker is None or not tracker.store.rules.replicated or relay.source.transport:
         return False
-    if not is_dialog_record_missing(relay) or _is_receiver_known(tracker, relay):
+    if not is_dialog_record_missing(relay) or _is_receiver_address_known(tracker, relay):
         return False
     caller_tag = message.from_tag if relay.from_caller else message.to_tag
     known = tracker.get_dialog(dialog_key(message.call_id, caller_tag))
@@ -38,7 +38,7 @@ def needs_record_from_peer(relay: Relay) -> bool:
         # A live call lacks the callee's address until a 2xx that the peer saw has been applied.
         if not known.is_live:
             return False
-    elif tracker.store.peer_state() == PEERS_IN_SYNC:
+    elif tracker.store.peer_replication_state() == PEERS_IN_SYNC:
         return False
     try:
         return not relay.is_invite or dials_number_at_protected_host(
@@ -48,7 +48,7 @@ def needs_record_from_peer(relay: Relay) -> bool:
         return False
 
 
-def _is_receiver_known(tracker: DialogTracker, relay: Relay) -> bool:
+def _is_receiver_address_known(tracker: DialogTracker, relay: Relay) -> bool:
     """Return True if the dialog record says where the receiver of an in-dialog request is."""
     dialog = tracker.match_dialog(relay.message, relay.did)
     if dialog is None or not dialog.from_caller or not dialog.is_live:

@@ -9,7 +9,7 @@ from proxy.sip.grammar cimport slice_bytes, contains_text
 from proxy.sip.message cimport Message, parse
 
 cdef bytes TAG_PREFIX, TAG_ENCRYPTION_CONTEXT
-cdef int CALL_ID, CSEQ, FROM, REPLACES, TAG_BYTES, TO
+cdef int CALL_ID, CSEQ, FROM, REPLACES, MAX_FROM_TO_TAG_BYTES, TO
 
 
 @cython.final
@@ -24,7 +24,7 @@ cpdef bytes internal_tag(Signer signer, bytes tag)
 @cython.locals(did=bytes, name=bytes, cached=bytes)
 cpdef bytes external_tag(Signer signer, TopologyHidingState hiding_state, bytes party, bytes tag)
 @cython.locals(changes=dict, caller=bytes)
-cpdef dict external_id_changes(
+cpdef dict external_dialog_id_changes(
     Signer signer, TopologyHidingState hiding_state, bint to_callee, Message message
 )
 @cython.locals(changes=dict, header=int, tag=bytes, shift="long long")
@@ -32,9 +32,9 @@ cpdef dict _b2bua_id_changes(
     Signer signer, TopologyHidingState hiding_state, bint to_callee, Message message
 )
 @cython.locals(translation=bytes)
-cpdef bytes encode_id_translation(TopologyHidingState hiding_state, bint to_callee)
+cpdef bytes encode_dialog_id_translation(TopologyHidingState hiding_state, bint to_callee)
 @cython.locals(changes=dict, header=int, tag=bytes, shift="long long")
-cpdef dict internal_id_changes(Signer signer, Message message, bytes translation)
+cpdef dict internal_dialog_id_changes(Signer signer, Message message, bytes translation)
 @cython.locals(changes=dict, header=int, tag=bytes)
 cpdef Message internalize_response(Signer signer, Message response)
 @cython.locals(offsets="int *", index=int)

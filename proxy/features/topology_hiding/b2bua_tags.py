@@ -27,12 +27,12 @@ from proxy.dialog.topology_hiding import (
 from proxy.errors import BadMessage
 from proxy.features.topology_hiding.call_ids import external_call_id, internal_call_id
 from proxy.features.topology_hiding.external_headers import HeaderLineChanges, rewrite_message
-from proxy.limits.bounds import TAG_BYTES
+from proxy.limits.bounds import MAX_FROM_TO_TAG_BYTES
 from proxy.sip.header_ids import CALL_ID, CSEQ, FROM, REPLACES, TO
 from proxy.sip.message import Message, parse
 from proxy.sip.references import (
     DIALOG_TAG_PARAM_PATTERN,
-    SAME_DIRECTION_METHODS,
+    METHODS_REFERRING_TO_OWN_CSEQ,
     shift_cseq_references,
     split_replaces_value,
 )
@@ -43,8 +43,8 @@ if not cython.compiled:
 B2BUA_PREFIX = b"B2B"  # as in OpenSIPS' b2b modules
 TAG_PREFIX = B2BUA_PREFIX + b"."
 TAG_ENCRYPTION_CONTEXT = b"a tag"  # encryption context; differs from any Call-ID
-TRANSLATE_CALL_ID = b"c"  # translation flag: the Call-ID is replaced
-TRANSLATE_TAGS = b"t"  # translation flag: the other party's tag is replaced
+FLAG_TRANSLATE_CALL_ID = b"c"  # translation flag: the Call-ID is replaced
+FLAG_TRANSLATE_TAGS = b"t"  # translation flag: the other party's tag is replaced
 TAG_PARAM_PATTERN = re.compile(rb"(?i)(;\s*tag\s*=\s*)[^;\s]*")
 # the receiver's own tag in Replaces, Join or Target-Dialog
 RECEIVER_TAG_PARAM_NAMES = (b"to", b"local")
@@ -83,19 +83,19 @@ def external_tag(
         return tag
     did = hiding_state.dialog_id()
     name = party + b"\0" + did + b"\0" + tag
-    cached = signer.masked_id_cache.get(name)
+    cached = signer.masked_call_id_and_tag_cache.get(name)
     if cached is None:
         cached = TAG_PREFIX + encrypt_token(signer, TAG_ENCRYPTION_CONTEXT, [party, did, tag])
-        if len(cached) > TAG_BYTES:
+        if len(cached) > MAX_FROM_TO_TAG_BYTES:
             raise BadMessage("Tag too long for B2BUA mode")
-        put_in_bounded_cache(signer.masked_id_cache, name, cached)
+        put_in_bounded_cache(signer.masked_call_id_and_tag_cache, name, cached)
     return cached
 
 
 # -- messages -------------------------------------------------------------------------------------
 
 
-def external_id_changes(
+def external_dialog_id_changes(
     signer: Signer, hiding_state: TopologyHidingState, to_callee: bool, message: Message
 ) -> HeaderLineChanges:
     """Return the Call-ID, tag and CSeq changes that hide one party from the other."""
@@ -142,31 +142,35 @@ def externalize_request(
     return rewrite_message(message, _b2bua_id_changes(signer, hiding_state, not to_caller, message))
 
 
-def encode_id_translation(hiding_state: TopologyHidingState, to_callee: bool) -> bytes:
+def encode_dialog_id_translation(hiding_state: TopologyHidingState, to_callee: bool) -> bytes:
     """Encode how topology hiding changes a request's Call-ID, tag and CSeq.
 
-    The result holds flags and the CSeq offset. `internal_id_changes` uses it to undo the changes in
-    a received message.
+    The result holds flags and the CSeq offset. `internal_dialog_id_changes` uses it to undo the
+    changes in a received message.
     """
-    translation: bytes = TRANSLATE_CALL_ID if to_callee and hiding_state.call_id_prefix else b""
+    translation: bytes = (
+        FLAG_TRANSLATE_CALL_ID if to_callee and hiding_state.call_id_prefix else b""
+    )
     if hiding_state.is_b2bua:
-        translation += TRANSLATE_TAGS + b"%d" % hiding_state.cseq_offset(to_callee)
+        translation += FLAG_TRANSLATE_TAGS + b"%d" % hiding_state.cseq_offset(to_callee)
     return translation
 
 
-def internal_id_changes(signer: Signer, message: Message, translation: bytes) -> HeaderLineChanges:
+def internal_dialog_id_changes(
+    signer: Signer, message: Message, translation: bytes
+) -> HeaderLineChanges:
     """Return the header changes that undo topology hiding in a received message by restoring its
     original Call-ID, tag and CSeq.
     """
     changes: HeaderLineChanges = {}
     if not translation:
         return changes
-    if contains_text(translation, TRANSLATE_TAGS):
+    if contains_text(translation, FLAG_TRANSLATE_TAGS):
         header, tag = (TO, message.to_tag) if message.is_request else (FROM, message.from_tag)
         changes |= header_changes_for_tag(message, header, internal_tag(signer, tag))
-    if contains_text(translation, TRANSLATE_CALL_ID):
+    if contains_text(translation, FLAG_TRANSLATE_CALL_ID):
         changes[message.first_header_index(CALL_ID)] = internal_call_id(signer, message.call_id)
-    shift = int(translation.strip(TRANSLATE_CALL_ID + TRANSLATE_TAGS) or 0)
+    shift = int(translation.strip(FLAG_TRANSLATE_CALL_ID + FLAG_TRANSLATE_TAGS) or 0)
     return changes | (cseq_shift_changes(message, shift) if shift else {})
 
 
@@ -205,7 +209,7 @@ def cseq_shift_changes(message: Message, shift: int) -> HeaderLineChanges:
     changes: HeaderLineChanges = {
         message.first_header_index(CSEQ): b"%d %b" % (message.cseq + shift, method.encode())
     }
-    if message.is_request and method in SAME_DIRECTION_METHODS:
+    if message.is_request and method in METHODS_REFERRING_TO_OWN_CSEQ:
         changes |= shift_cseq_references(message, partial(add, shift))
     return changes
 

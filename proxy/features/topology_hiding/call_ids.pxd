@@ -5,8 +5,8 @@ from proxy.core.signing.signer cimport Signer
 from proxy.sip.grammar cimport Bytes, find_byte
 from proxy.sip.scanner cimport hash_call_id
 
-cdef bytes CALL_ID_ENCRYPTION_CONTEXT, SHARD_SUFFIX_ALPHABET
-cdef int CALL_ID_BYTES, ASCII_LIMIT
+cdef bytes CALL_ID_ENCRYPTION_CONTEXT, WORKER_AFFINITY_SUFFIX_ALPHABET
+cdef int MAX_CALL_ID_BYTES, ASCII_CODE_COUNT
 cdef unsigned int FNV_PRIME_INVERSE, FNV_PRIME, SHARD_COUNT
 
 @cython.locals(name=bytes, cached=bytes, texts=list)
@@ -15,6 +15,6 @@ cpdef bytes external_call_id(Signer signer, bytes prefix, bytes call_id, bytes c
     letters=Bytes, count=int, i=int, k=int, partial_hash="unsigned int", third="unsigned int",
     before_last="unsigned int",
 )
-cdef bytes _shard_suffix(unsigned int prefix_hash, unsigned int target_hash)
+cdef bytes _worker_affinity_suffix(unsigned int prefix_hash, unsigned int target_hash)
 @cython.locals(offset=Py_ssize_t, texts=list)
 cpdef bytes internal_call_id(Signer signer, bytes call_id)

@@ -15,16 +15,16 @@ import cython
 from proxy.constants import FNV_PRIME
 from proxy.core.signing.encryption import decrypt_token, encrypt_token, put_in_bounded_cache
 from proxy.core.signing.signer import Signer
-from proxy.limits.bounds import CALL_ID_BYTES
+from proxy.limits.bounds import MAX_CALL_ID_BYTES
 from proxy.shm.shards import SHARD_COUNT
 from proxy.sip.scanner import hash_call_id
 
 if not cython.compiled:
     from proxy.sip.grammar import find_byte
 
-SHARD_SUFFIX_ALPHABET = b"ABCDEFGHIJKLMNOPQRSTUVWXYZabcdefghijklmnopqrstuvwxyz0123456789"
+WORKER_AFFINITY_SUFFIX_ALPHABET = b"ABCDEFGHIJKLMNOPQRSTUVWXYZabcdefghijklmnopqrstuvwxyz0123456789"
 FNV_PRIME_INVERSE = pow(FNV_PRIME, -1, SHARD_COUNT)
-ASCII_LIMIT = 128  # upper bound of an ASCII character
+ASCII_CODE_COUNT = 128  # upper bound of an ASCII character
 CALL_ID_ENCRYPTION_CONTEXT = b"a Call-ID"  # encryption context; differs from any real Call-ID
 
 
@@ -37,14 +37,14 @@ def external_call_id(signer: Signer, prefix: bytes, call_id: bytes, caller_tag: 
         return call_id
     # the NULs keep this key distinct from tag keys
     name = call_id + b"\0\0" + caller_tag + b"\0" + prefix
-    cached = signer.masked_id_cache.get(name)
+    cached = signer.masked_call_id_and_tag_cache.get(name)
     if cached is None:
         texts = [call_id, b"%08x" % hash_call_id(caller_tag)]
         cached = prefix + b"." + encrypt_token(signer, CALL_ID_ENCRYPTION_CONTEXT, texts)
-        if len(cached) + 3 > CALL_ID_BYTES:
+        if len(cached) + 3 > MAX_CALL_ID_BYTES:
             return call_id
-        cached += _shard_suffix(hash_call_id(cached), hash_call_id(call_id))
-        put_in_bounded_cache(signer.masked_id_cache, name, cached)
+        cached += _worker_affinity_suffix(hash_call_id(cached), hash_call_id(call_id))
+        put_in_bounded_cache(signer.masked_call_id_and_tag_cache, name, cached)
     return cached
 
 
@@ -52,18 +52,18 @@ def new_call_id_for_same_worker(token: bytes, call_id: bytes) -> bytes:
     """Return a new Call-ID that starts with `token` and hashes to the same worker process as
     `call_id`.
     """
-    return token + _shard_suffix(hash_call_id(token), hash_call_id(call_id))
+    return token + _worker_affinity_suffix(hash_call_id(token), hash_call_id(call_id))
 
 
-def _shard_suffix(prefix_hash: int, target_hash: int) -> bytes:
+def _worker_affinity_suffix(prefix_hash: int, target_hash: int) -> bytes:
     """Return a three-letter suffix that makes a masked Call-ID hash to the same worker as the
     original.
 
     `prefix_hash` is the hash of the masked Call-ID without the suffix, and `target_hash` is the
     hash of the original Call-ID.
     """
-    letters = SHARD_SUFFIX_ALPHABET
-    count = len(SHARD_SUFFIX_ALPHABET)
+    letters = WORKER_AFFINITY_SUFFIX_ALPHABET
+    count = len(WORKER_AFFINITY_SUFFIX_ALPHABET)
     # required hash state before the last multiplication
     before_last = target_hash % SHARD_COUNT * FNV_PRIME_INVERSE % SHARD_COUNT
     for i in range(count):
@@ -72,7 +72,7 @@ def _shard_suffix(prefix_hash: int, target_hash: int) -> bytes:
             third = (
                 (partial_hash ^ letters[k]) % SHARD_COUNT * FNV_PRIME ^ before_last
             ) % SHARD_COUNT
-            if third < ASCII_LIMIT and find_byte(letters, 0, count, third) >= 0:
+            if third < ASCII_CODE_COUNT and find_byte(letters, 0, count, third) >= 0:
                 return bytes((letters[i], letters[k], third))
     raise AssertionError("no three letters lead there")
 

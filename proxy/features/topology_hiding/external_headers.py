@@ -32,7 +32,7 @@ def _external_contact(
     `party` says whether that party is the caller or the callee. Without dialog tracking, the real
     Contact travels encrypted in a URI parameter.
     """
-    if hiding_state.is_tracked:
+    if hiding_state.has_dialog_record:
         return build_hiding_contact(hiding_state, party, contact)
     info = b";thinfo=" + encrypt_token(
         signer, EMPTY_ENCRYPTION_CONTEXT, [party, contact, *hiding_state.to_fields()], True

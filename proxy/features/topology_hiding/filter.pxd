@@ -20,7 +20,7 @@ cdef class TopologyHiding(TopologyFilter):
     cpdef Message restore_response(self, Message response)
     cpdef bytes restore_replaces(self, bytes value)
     cpdef object hiding_state_of_invite(self, Message request)
-    cpdef bytes build_request(
+    cpdef bytes build_hidden_branch_request(
         self, Relay relay, Target target, bytes branch, int listener, int breadth)
     @cython.locals(token=ViaToken)
     cpdef bytes rewrite_response(self, Message response, bytes datagram, Dialog dialog)

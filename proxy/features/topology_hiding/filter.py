@@ -67,7 +67,7 @@ class TopologyHiding(TopologyFilter):
         known = find_invite_hiding_state(self.worker, request)
         return TopologyHidingState() if known is None and self.used_by_policy else known
 
-    def build_request(
+    def build_hidden_branch_request(
         self, relay: Relay, target: Target, branch: bytes, listener: int, breadth: int
     ) -> bytes:
         """Build the outgoing request for a branch with the topology hidden, so that it shows only

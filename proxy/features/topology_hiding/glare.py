@@ -29,7 +29,7 @@ def reply_locally_if_needed(relay: Relay, dialog: Dialog) -> None:
     """
     if relay.is_invite:
         check_session_interval(relay.message)
-        _check_reinvite_glare(relay, dialog)
+        _reject_reinvite_on_glare(relay, dialog)
     elif (
         relay.message.method == "UPDATE"
         and relay.topology_hiding.has_session_timers
@@ -38,7 +38,7 @@ def reply_locally_if_needed(relay: Relay, dialog: Dialog) -> None:
         reply_to_session_refresh(relay, dialog)
 
 
-def _check_reinvite_glare(relay: Relay, dialog: Dialog) -> None:
+def _reject_reinvite_on_glare(relay: Relay, dialog: Dialog) -> None:
     """Reject a re-INVITE with 491 or 500 if another INVITE is pending in the dialog.
 
     The rejection is raised as `RequestRejected`. An admitted re-INVITE gets 100 Trying at once, as

@@ -5,7 +5,9 @@ from proxy.dialog.dialog cimport Dialog
 from proxy.dialog.topology_hiding cimport TopologyHidingState, read_hiding_state
 from proxy.dialog.record cimport dialog_key
 from proxy.dialog.route_set cimport remote_target
-from proxy.features.topology_hiding.b2bua_tags cimport external_id_changes, encode_id_translation
+from proxy.features.topology_hiding.b2bua_tags cimport (
+    external_dialog_id_changes, encode_dialog_id_translation,
+)
 from proxy.features.topology_hiding.external_headers cimport (
     external_contact_changes,
     remove_header_lines,
@@ -18,8 +20,9 @@ from proxy.shm.packed cimport get_u32
 from proxy.sip.grammar cimport contains_text
 from proxy.sip.message cimport Message, parse
 
-cdef bytes FLAG_TRACKED, TO_CALLEE, TO_CALLER
-cdef int FLAGS_OFFSET, LEG_COUNT_OFFSET, HEADER_BYTES, HAS_BRIDGE_STATE, RECORD_ROUTE, VIA
+cdef bytes FLAG_HAS_DIALOG_RECORD, TO_CALLEE, TO_CALLER
+cdef int FLAGS_OFFSET, LEG_COUNT_OFFSET, RECORD_HEADER_BYTES, FLAG_HAS_BRIDGE_STATE, RECORD_ROUTE
+cdef int VIA
 
 @cython.locals(hiding_state=TopologyHidingState, outgoing_state=TopologyHidingState,
                message=Message, received=Message, dialog=Dialog, signer=Signer, from_caller=bint,
@@ -29,8 +32,8 @@ cdef int FLAGS_OFFSET, LEG_COUNT_OFFSET, HEADER_BYTES, HAS_BRIDGE_STATE, RECORD_
 cpdef bytes build_hidden_request(
     Relay relay, Target target, bytes branch, int listener, int breadth
 )
-cdef TopologyHidingState _outgoing_leg_hiding(Dialog dialog, TopologyHidingState hiding_state)
+cdef TopologyHidingState _outgoing_leg_hiding_state(Dialog dialog, TopologyHidingState hiding_state)
 @cython.locals(routes=list, flags=bytes, own=int, ours=bytes, to_caller=bytes, cseq="long long")
-cdef TopologyHidingState _hiding_from_request(
+cdef TopologyHidingState _hiding_state_from_request(
     Message request, TopologyHidingState hiding_state, Relay relay
 )

@@ -13,19 +13,27 @@ import cython
 from proxy.core.relay import Relay
 from proxy.core.signing.encryption import encrypt_token
 from proxy.dialog.dialog import Dialog
-from proxy.dialog.layout import FLAGS_OFFSET, HAS_BRIDGE_STATE, HEADER_BYTES, LEG_COUNT_OFFSET
+from proxy.dialog.layout import (
+    FLAG_HAS_BRIDGE_STATE,
+    FLAGS_OFFSET,
+    LEG_COUNT_OFFSET,
+    RECORD_HEADER_BYTES,
+)
 from proxy.dialog.nat import sender_real_address
 from proxy.dialog.record import dialog_key
 from proxy.dialog.route_set import remote_target
 from proxy.dialog.topology_hiding import (
-    FLAG_TRACKED,
+    FLAG_HAS_DIALOG_RECORD,
     TO_CALLEE,
     TO_CALLER,
     TopologyHidingState,
     hiding_state_for_bridge,
     read_hiding_state,
 )
-from proxy.features.topology_hiding.b2bua_tags import encode_id_translation, external_id_changes
+from proxy.features.topology_hiding.b2bua_tags import (
+    encode_dialog_id_translation,
+    external_dialog_id_changes,
+)
 from proxy.features.topology_hiding.external_headers import (
     HeaderLineChanges,
     external_contact_changes,
@@ -33,7 +41,7 @@ from proxy.features.topology_hiding.external_headers import (
     rewrite_message,
 )
 from proxy.features.topology_hiding.session_timers import (
-    REFRESH_METHODS,
+    SESSION_REFRESH_METHODS,
     parse_session_timer,
     session_timer_request_changes,
 )
@@ -50,7 +58,7 @@ if TYPE_CHECKING:
     from proxy.sip.address import Address
 
 
-INITIAL_REQUEST = b"n"  # an initial or out-of-dialog request
+VIA_TOKEN_KIND_INITIAL = b"n"  # an initial or out-of-dialog request
 
 
 def build_hidden_request(
@@ -72,10 +80,12 @@ def build_hidden_request(
     party = TO_CALLER if from_caller else TO_CALLEE  # the direction of its responses
     kind = party
     if not message.to_tag and message.method != "CANCEL":
-        kind = INITIAL_REQUEST
-        hiding_state = _hiding_from_request(message, hiding_state, relay)
-    elif not from_caller and not hiding_state.routes_to_callee and not hiding_state.is_tracked:
-        back = _route_back_to_callee(received, relay.source)
+        kind = VIA_TOKEN_KIND_INITIAL
+        hiding_state = _hiding_state_from_request(message, hiding_state, relay)
+    elif (
+        not from_caller and not hiding_state.routes_to_callee and not hiding_state.has_dialog_record
+    ):
+        back = _route_set_to_callee(received, relay.source)
         flags, prefix, own_routes, to_caller, _ = hiding_state.to_fields()
         hiding_state = TopologyHidingState(flags, prefix, own_routes, to_caller, back)
     top = message.first_header_index(VIA)
@@ -84,29 +94,32 @@ def build_hidden_request(
     remove_header_lines(changes, message, message.first_header_index(RECORD_ROUTE))
     to_callee, outgoing_state = from_caller, hiding_state
     if message.to_tag and dialog is not None:
-        to_callee, outgoing_state = dialog.from_caller, _outgoing_leg_hiding(dialog, hiding_state)
+        to_callee, outgoing_state = (
+            dialog.from_caller,
+            _outgoing_leg_hiding_state(dialog, hiding_state),
+        )
     if message.method != "ACK":  # an ACK gets no response
         lower_vias = b", ".join(message.headers(VIA)[1:])
         sender_target = (
             _sender_remote_target(relay)
-            if hiding_state.is_tracked and kind != INITIAL_REQUEST
+            if hiding_state.has_dialog_record and kind != VIA_TOKEN_KIND_INITIAL
             else b""
         )
         timer = parse_session_timer(received, b"uas") if hiding_state.has_session_timers else None
         encoded_timer = b"" if timer is None else timer.encode()
-        translation = kind + encode_id_translation(outgoing_state, to_callee)
+        translation = kind + encode_dialog_id_translation(outgoing_state, to_callee)
         texts = [translation, lower_vias, sender_target, encoded_timer, *hiding_state.to_fields()]
         token = encrypt_token(signer, message.branch, texts, True)
         changes[top] = message.value(top) + b";th=" + token
     if outgoing_state.call_id_prefix or outgoing_state.is_b2bua:
-        changes |= external_id_changes(signer, outgoing_state, to_callee, message)
+        changes |= external_dialog_id_changes(signer, outgoing_state, to_callee, message)
     changes |= external_contact_changes(
         signer, outgoing_state, TO_CALLER if to_callee else TO_CALLEE, message
     )
     lines = b""
     if (
         hiding_state.has_session_timers or outgoing_state.has_session_timers
-    ) and message.method in REFRESH_METHODS:
+    ) and message.method in SESSION_REFRESH_METHODS:
         timer_changes, lines = session_timer_request_changes(
             message, dialog, outgoing_state, to_callee
         )
@@ -114,13 +127,15 @@ def build_hidden_request(
     return rewrite_message(message, changes, lines)
 
 
-def _outgoing_leg_hiding(dialog: Dialog, hiding_state: TopologyHidingState) -> TopologyHidingState:
+def _outgoing_leg_hiding_state(
+    dialog: Dialog, hiding_state: TopologyHidingState
+) -> TopologyHidingState:
     """Return the topology hiding state for the dialog in which a request is forwarded.
 
     After a transfer, that is another dialog than the one in which the request arrived.
     """
     if (
-        not get_u32(dialog.encoded_record, FLAGS_OFFSET) & HAS_BRIDGE_STATE
+        not get_u32(dialog.encoded_record, FLAGS_OFFSET) & FLAG_HAS_BRIDGE_STATE
         or dialog.callee_leg_offset < 0
     ):
         return hiding_state
@@ -129,7 +144,7 @@ def _outgoing_leg_hiding(dialog: Dialog, hiding_state: TopologyHidingState) -> T
     ) or hiding_state_for_bridge(hiding_state)
 
 
-def _hiding_from_request(
+def _hiding_state_from_request(
     request: Message, hiding_state: TopologyHidingState, relay: Relay
 ) -> TopologyHidingState:
     """Build the topology hiding state for an initial request whose top Record-Route is this
@@ -138,7 +153,7 @@ def _hiding_from_request(
     routes, flags = request.values(RECORD_ROUTE), hiding_state.flags
     own = 2 if routes and contains_text(routes[0], b";r2=on") else 1
     if relay.dialog is not None:
-        flags += FLAG_TRACKED
+        flags += FLAG_HAS_DIALOG_RECORD
         if hiding_state.is_b2bua:
             cseq = relay.message.cseq  # signed when compiled, because it may be 0
             flags += b"%d" % (cseq - 1)
@@ -165,16 +180,16 @@ def find_invite_hiding_state(worker: WorkerContext, request: Message) -> Topolog
     if that call does not use topology hiding.
     """
     key = dialog_key(request.call_id, request.from_tag)
-    dialog = None if worker.dialogs is None else worker.dialogs.get_dialog(key)
+    dialog = None if worker.dialog_tracker is None else worker.dialog_tracker.get_dialog(key)
     known = None
     if dialog is not None and dialog.encoded_record[LEG_COUNT_OFFSET]:
-        known = read_hiding_state(dialog.encoded_record, HEADER_BYTES)
+        known = read_hiding_state(dialog.encoded_record, RECORD_HEADER_BYTES)
     if known is None:
         return None
     return TopologyHidingState(known.flags, known.call_id_prefix, known.own_routes)
 
 
-def _route_back_to_callee(request: Message, source: Address) -> bytes:
+def _route_set_to_callee(request: Message, source: Address) -> bytes:
     """Derive the route set to the callee from its request, when none was stored.
 
     Record-Route is used if the proxies repeat it; otherwise the previous hop is the route.

@@ -29,7 +29,7 @@ def find_referenced_dialog(worker: Any, request: Message, did: bytes) -> Dialog 
         tags = [match[3] for match in DIALOG_TAG_PARAM_PATTERN.finditer(tag_params)]
         for tag in tags:
             for key in (dialog_key(call_id, tag), dialog_key(call_id, tag) + b"\0" + did):
-                dialog: Dialog | None = worker.dialogs.get_dialog(key)
+                dialog: Dialog | None = worker.dialog_tracker.get_dialog(key)
                 if dialog is None or dialog.did != did:
                     continue
                 legs = [find_leg_offset(dialog.encoded_record, other) for other in tags]
@@ -62,14 +62,14 @@ def translate_replaces(worker: Any, request: Message) -> Message | None:
 
     Return None if the header needs no change.
     """
-    if worker.dialogs is None:
+    if worker.dialog_tracker is None:
         return None
     index = request.first_header_index(REPLACES)
     written = request.value(index)
     shown = internal_value = internal_dialog_ref(worker.signer, written)
     call_id, own, other = split_replaces_value(internal_value)
     for caller, callee in ((other, own), (own, other)):
-        dialog = worker.dialogs.get_dialog(dialog_key(call_id, caller))
+        dialog = worker.dialog_tracker.get_dialog(dialog_key(call_id, caller))
         record = None if dialog is None else dialog.record()
         leg = None if record is None else record.find_callee(callee)
         hiding_state = None if record is None or leg is None else hiding_state_of_leg(record, leg)

@@ -5,14 +5,14 @@ from proxy.dialog.dialog cimport Dialog
 from proxy.dialog.topology_hiding cimport (
     TopologyHidingState,
     read_hiding_state,
-    restore_hiding_parameters,
+    move_user_part_to_parameters,
 )
 from proxy.dialog.record cimport read_leg_string, read_dialog_string
 from proxy.features.topology_hiding.b2bua_tags cimport (
     DecodedB2buaTag,
-    internal_id_changes,
+    internal_dialog_id_changes,
     decode_b2bua_tag,
-    encode_id_translation,
+    encode_dialog_id_translation,
 )
 from proxy.features.topology_hiding.external_headers cimport remove_header_lines, rewrite_message
 from proxy.core.signing.encryption cimport decrypt_token
@@ -34,10 +34,10 @@ cdef Message _with_internal_ids(Signer signer, Message request, bytes translatio
 cdef tuple _restore_target_and_route(
     Signer signer, Message request, bytes party, bytes contact, TopologyHidingState hiding_state
 )
-cdef tuple _state_from_contact(WorkerContext worker, Uri uri)
+cdef tuple _hiding_state_from_contact(WorkerContext worker, Uri uri)
 @cython.locals(dialog=Dialog, hiding_state=TopologyHidingState, is_caller=bint, payload=bytes,
                leg=Py_ssize_t,
                contact=bytes)
-cdef tuple _state_from_dialog(WorkerContext worker, Message request, bytes did, bytes party)
+cdef tuple _hiding_state_from_dialog(WorkerContext worker, Message request, bytes did, bytes party)
 @cython.locals(ours=bytes, behind=bytes)
-cdef bytes _unhidden_route(TopologyHidingState hiding_state, bytes party)
+cdef bytes _route_without_hiding(TopologyHidingState hiding_state, bytes party)

@@ -17,22 +17,22 @@ from proxy.core.signing.signer import Signer
 from proxy.dialog.layout import CALLER_CONTACT_INDEX, LEG_CONTACT_INDEX
 from proxy.dialog.record import read_dialog_string, read_leg_string
 from proxy.dialog.topology_hiding import (
-    FLAG_KEEP_USER,
-    HIDING_FIELD_COUNT,
+    FLAG_KEEP_CONTACT_USER,
+    HIDING_STATE_FIELD_COUNT,
     TO_CALLEE,
     TO_CALLER,
     TopologyHidingState,
     cseq_offset_extension_fields,
+    move_user_part_to_parameters,
     read_hiding_state,
-    restore_hiding_parameters,
 )
 from proxy.errors import BadMessage
 from proxy.features.topology_hiding.b2bua_tags import (
-    TRANSLATE_CALL_ID,
-    TRANSLATE_TAGS,
+    FLAG_TRANSLATE_CALL_ID,
+    FLAG_TRANSLATE_TAGS,
     decode_b2bua_tag,
-    encode_id_translation,
-    internal_id_changes,
+    encode_dialog_id_translation,
+    internal_dialog_id_changes,
     to_tag_from_replaces,
 )
 from proxy.features.topology_hiding.external_headers import (
@@ -76,21 +76,25 @@ def unhide_request(
     ):
         is_new = not request.to_tag and request.has(REPLACES)
         return _unhide_replaces(worker, request) if is_new else None
-    uri, tag_flag = parse_uri(restore_hiding_parameters(request_uri)), b""
+    uri, tag_flag = parse_uri(move_user_part_to_parameters(request_uri)), b""
     side, did = uri.param(b"th"), uri.param(b"did")
     if side is None and party is not None:
-        side, did, tag_flag = party.party, party.did, TRANSLATE_TAGS
+        side, did, tag_flag = party.party, party.did, FLAG_TRANSLATE_TAGS
     if side not in (TO_CALLER, TO_CALLEE) or not worker.identity.is_ours(uri):
         return None
     from_callee = side == TO_CALLER
-    found = _state_from_contact(worker, uri)
+    found = _hiding_state_from_contact(worker, uri)
     if found is not None:
-        restored = _with_internal_ids(signer, request, encode_id_translation(found[1], from_callee))
+        restored = _with_internal_ids(
+            signer, request, encode_dialog_id_translation(found[1], from_callee)
+        )
         return _restore_target_and_route(signer, restored, side, found[0], found[1])
     # In a spiral, the internal Call-ID may itself be a masked one.
-    for translation in (tag_flag + TRANSLATE_CALL_ID, tag_flag) if from_callee else (tag_flag,):
+    for translation in (
+        (tag_flag + FLAG_TRANSLATE_CALL_ID, tag_flag) if from_callee else (tag_flag,)
+    ):
         restored = _with_internal_ids(signer, request, translation)
-        found = _state_from_dialog(worker, restored, did, side)
+        found = _hiding_state_from_dialog(worker, restored, did, side)
         if found is not None and (not tag_flag or _is_b2bua_contact(uri, found[1])):
             return _restore_target_and_route(signer, restored, side, found[0], found[1])
     return _unhide_replaces(worker, request) if tag_flag and not request.to_tag else None
@@ -113,17 +117,17 @@ def _is_b2bua_contact(uri: Uri, hiding_state: TopologyHidingState) -> bool:
     That Contact normally has no user part. The ACK for a non-2xx is addressed to the callee
     instead.
     """
-    return not uri.user or contains_text(hiding_state.flags, FLAG_KEEP_USER)
+    return not uri.user or contains_text(hiding_state.flags, FLAG_KEEP_CONTACT_USER)
 
 
 def _with_internal_ids(signer: Signer, request: Message, translation: bytes) -> Message:
     """Return an in-dialog request with its original Call-ID, tag and CSeq restored.
 
-    `translation` describes how they were changed; see `encode_id_translation`.
+    `translation` describes how they were changed; see `encode_dialog_id_translation`.
     """
     if not request.to_tag or not translation:
         return request
-    return parse(rewrite_message(request, internal_id_changes(signer, request, translation)))
+    return parse(rewrite_message(request, internal_dialog_id_changes(signer, request, translation)))
 
 
 def _restore_target_and_route(
@@ -143,7 +147,7 @@ def _restore_target_and_route(
             changes |= shift_cseq_references(
                 request, partial(add, hiding_state.cseq_offset(party == TO_CALLER))
             )
-        lines = b"Route: " + _unhidden_route(hiding_state, party) + b"\r\n"
+        lines = b"Route: " + _route_without_hiding(hiding_state, party) + b"\r\n"
     else:
         changes = dialog_ref_changes(signer, request, hiding_state, party == TO_CALLEE)
     if not contact:
@@ -151,7 +155,7 @@ def _restore_target_and_route(
     return parse(rewrite_message(request, changes, lines, contact)), dialog_state
 
 
-def _state_from_contact(
+def _hiding_state_from_contact(
     worker: WorkerContext, uri: Uri
 ) -> tuple[bytes, TopologyHidingState] | None:
     """Decrypt a party's real Contact and the topology hiding state from a URI's `thinfo` parameter.
@@ -161,19 +165,19 @@ def _state_from_contact(
     if not text:
         return None
     texts = decrypt_token(worker.signer, EMPTY_ENCRYPTION_CONTEXT, text, True)
-    if len(texts) != 2 + HIDING_FIELD_COUNT or texts[0] != uri.param(b"th"):
+    if len(texts) != 2 + HIDING_STATE_FIELD_COUNT or texts[0] != uri.param(b"th"):
         return None
     return texts[1], TopologyHidingState(*texts[2:])
 
 
-def _state_from_dialog(
+def _hiding_state_from_dialog(
     worker: WorkerContext, request: Message, did: bytes | None, party: bytes
 ) -> tuple[bytes, TopologyHidingState] | None:
     """Return a party's real Contact and the hiding state from the dialog record, or None."""
-    if worker.dialogs is None or not did:
+    if worker.dialog_tracker is None or not did:
         return None
     dialog = (
-        worker.dialogs.match_dialog(request, did)
+        worker.dialog_tracker.match_dialog(request, did)
         if request.to_tag
         else find_referenced_dialog(worker, request, did)
     )
@@ -207,7 +211,7 @@ def _state_from_dialog(
     return (contact, hiding_state) if contact and hiding_state is not None else None
 
 
-def _unhidden_route(hiding_state: TopologyHidingState, party: bytes) -> bytes:
+def _route_without_hiding(hiding_state: TopologyHidingState, party: bytes) -> bytes:
     """Return the Route value that a request to `party` would have without topology hiding."""
     if not hiding_state.own_routes:
         raise BadMessage("Topology-hidden Contact without our Route")

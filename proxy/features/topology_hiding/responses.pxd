@@ -7,7 +7,9 @@ from proxy.dialog.topology_hiding cimport (
     build_hiding_contact,
     record_has_own_routes,
 )
-from proxy.features.topology_hiding.b2bua_tags cimport internal_id_changes, external_id_changes
+from proxy.features.topology_hiding.b2bua_tags cimport (
+    internal_dialog_id_changes, external_dialog_id_changes,
+)
 from proxy.features.topology_hiding.call_ids cimport external_call_id
 from proxy.features.topology_hiding.via_token cimport ViaToken, read_via_token
 from proxy.features.topology_hiding.external_headers cimport (
@@ -21,7 +23,7 @@ from proxy.sip.headers cimport Via, parse_via, split_commas
 from proxy.sip.message cimport Message, parse
 
 cdef int CONTACT, RECORD_ROUTE, VIA
-cdef bytes INITIAL_REQUEST, TO_CALLEE, TO_CALLER
+cdef bytes VIA_TOKEN_KIND_INITIAL, TO_CALLEE, TO_CALLER
 
 @cython.locals(hiding_state=TopologyHidingState, top=int, changes=dict, lines=bytes)
 cpdef Message unhide_response(WorkerContext worker, Message response, ViaToken token=*)
@@ -31,7 +33,7 @@ cpdef bytes hide_response(
     WorkerContext worker, Message response, bytes datagram, Dialog dialog=*, ViaToken token=*
 )
 @cython.locals(top=int, head=int, rest_at=int, rest=int)
-cdef bint _lacks_only_top_via(bytes datagram, Message response) except -1
+cdef bint _is_response_minus_top_via(bytes datagram, Message response) except -1
 @cython.locals(token=ViaToken)
 cpdef apply_stateless_refresh(WorkerContext worker, Message response)
 @cython.locals(below=Via)

@@ -21,9 +21,9 @@ from proxy.dialog.topology_hiding import (
     record_has_own_routes,
 )
 from proxy.features.topology_hiding.b2bua_tags import (
-    TRANSLATE_TAGS,
-    external_id_changes,
-    internal_id_changes,
+    FLAG_TRANSLATE_TAGS,
+    external_dialog_id_changes,
+    internal_dialog_id_changes,
 )
 from proxy.features.topology_hiding.call_ids import external_call_id
 from proxy.features.topology_hiding.external_headers import (
@@ -31,8 +31,11 @@ from proxy.features.topology_hiding.external_headers import (
     remove_header_lines,
     rewrite_message,
 )
-from proxy.features.topology_hiding.outgoing import INITIAL_REQUEST
-from proxy.features.topology_hiding.session_timers import REFRESH_METHODS, session_timer_2xx_changes
+from proxy.features.topology_hiding.outgoing import VIA_TOKEN_KIND_INITIAL
+from proxy.features.topology_hiding.session_timers import (
+    SESSION_REFRESH_METHODS,
+    session_timer_2xx_changes,
+)
 from proxy.features.topology_hiding.via_token import ViaToken, read_via_token
 from proxy.sip.header_ids import CONTACT, RECORD_ROUTE, VIA
 from proxy.sip.headers import parse_via, split_commas
@@ -58,10 +61,10 @@ def unhide_response(
     if token is None:
         return response
     hiding_state, top = token.hiding_state, response.first_header_index(VIA)
-    changes = internal_id_changes(worker.signer, response, token.id_translation)
-    changes[top] = response.value(top) + b"\r\nVia: " + token.lower_vias
+    changes = internal_dialog_id_changes(worker.signer, response, token.id_translation)
+    changes[top] = response.value(top) + b"\r\nVia: " + token.hidden_via_values
     lines = b""
-    if token.kind == INITIAL_REQUEST and hiding_state.own_routes and response.status < 300:
+    if token.kind == VIA_TOKEN_KIND_INITIAL and hiding_state.own_routes and response.status < 300:
         behind = b", " + hiding_state.routes_to_caller if hiding_state.routes_to_caller else b""
         lines = b"Record-Route: " + hiding_state.own_routes + behind + b"\r\n"
     return parse(rewrite_message(response, changes, lines))
@@ -84,17 +87,19 @@ def hide_response(
     if token is None:
         return datagram
     kind, hiding_state = token.kind, token.hiding_state
-    message = response if _lacks_only_top_via(datagram, response) else parse(datagram)
-    changes = external_id_changes(worker.signer, hiding_state, kind == TO_CALLEE, message)
+    message = response if _is_response_minus_top_via(datagram, response) else parse(datagram)
+    changes = external_dialog_id_changes(worker.signer, hiding_state, kind == TO_CALLEE, message)
     if message is response:
         changes[response.first_header_index(VIA)] = None
     first_route = message.first_header_index(RECORD_ROUTE)
     remove_header_lines(changes, message, first_route)
     if message.status >= 300:
         return rewrite_message(message, changes)
-    if dialog is None and hiding_state.is_tracked:
-        dialog = _find_response_dialog(worker, response, hiding_state, kind == INITIAL_REQUEST)
-    if kind == INITIAL_REQUEST and hiding_state.own_routes:
+    if dialog is None and hiding_state.has_dialog_record:
+        dialog = _find_response_dialog(
+            worker, response, hiding_state, kind == VIA_TOKEN_KIND_INITIAL
+        )
+    if kind == VIA_TOKEN_KIND_INITIAL and hiding_state.own_routes:
         hiding_state = _with_callee_routes(hiding_state, message.values(RECORD_ROUTE))
         if first_route >= 0 and hiding_state.routes_to_caller:
             changes[first_route] = hiding_state.routes_to_caller
@@ -104,10 +109,10 @@ def hide_response(
     changes |= external_contact_changes(worker.signer, hiding_state, party, message)
     # after a transfer, only the responder's leg may have a session timer
     has_timers = hiding_state.has_session_timers or (
-        hiding_state.is_tracked and contains_text(token.id_translation, TRANSLATE_TAGS)
+        hiding_state.has_dialog_record and contains_text(token.id_translation, FLAG_TRANSLATE_TAGS)
     )
     lines = b""
-    if has_timers and message.status >= 200 and message.cseq_method in REFRESH_METHODS:
+    if has_timers and message.status >= 200 and message.cseq_method in SESSION_REFRESH_METHODS:
         timer_changes, lines = session_timer_2xx_changes(
             worker, dialog, message, token.session_timer, kind != TO_CALLEE
         )
@@ -115,7 +120,7 @@ def hide_response(
     return rewrite_message(message, changes, lines)
 
 
-def _lacks_only_top_via(datagram: bytes, response: Message) -> bool:
+def _is_response_minus_top_via(datagram: bytes, response: Message) -> bool:
     """Return True if `datagram` is exactly `response` without its first Via line."""
     top = response.first_header_index(VIA)
     head, rest_at = response.name_start[top] - response.start, response.name_start[top + 1]
@@ -131,17 +136,17 @@ def _find_response_dialog(
     worker: WorkerContext, response: Message, hiding_state: TopologyHidingState, is_new: bool
 ) -> Dialog | None:
     """Return the tracked dialog that a response belongs to, or None."""
-    if worker.dialogs is None:
+    if worker.dialog_tracker is None:
         return None
     if is_new:
         below = parse_via(response.values(VIA)[1])
-        found: Dialog | None = worker.dialogs.match_invite(
+        found: Dialog | None = worker.dialog_tracker.match_invite(
             response, below.branch, hiding_state.dialog_id()
         )
     else:
-        found = worker.dialogs.match_dialog(response, hiding_state.dialog_id())
+        found = worker.dialog_tracker.match_dialog(response, hiding_state.dialog_id())
         if found is None:  # the request may come from a bridged leg without hiding
-            dialog = worker.dialogs.match_dialog(response)
+            dialog = worker.dialog_tracker.match_dialog(response)
             found = (
                 dialog if dialog is not None and has_bridge_state(dialog.encoded_record) else None
             )
@@ -215,7 +220,9 @@ def hide_local_response(relay: Relay, datagram: bytes) -> bytes:
     if hiding_state is None or not hiding_state.call_id_prefix or not relay.message.to_tag:
         return datagram
     message = parse(datagram)
-    changes = external_id_changes(relay.worker.signer, hiding_state, not relay.from_caller, message)
+    changes = external_dialog_id_changes(
+        relay.worker.signer, hiding_state, not relay.from_caller, message
+    )
     lines = b""
     if 200 <= message.status < 300 and not message.has(CONTACT):
         party = TO_CALLEE if relay.from_caller else TO_CALLER

@@ -8,12 +8,12 @@ from __future__ import annotations
 
 from typing import Any, Final
 
-from proxy.dialog.bridge import CallEnd, read_bridge, read_extension_field
+from proxy.dialog.bridge import CallEndpoint, read_bridge, read_extension_field
 from proxy.dialog.bridged import bridged_dialog
 from proxy.dialog.deadlines import next_check_time
 from proxy.dialog.decoded import DialogRecord
 from proxy.dialog.dialog import Dialog
-from proxy.dialog.layout import FLAGS_OFFSET, HAS_SESSION_TIMER
+from proxy.dialog.layout import FLAG_HAS_SESSION_TIMER, FLAGS_OFFSET
 from proxy.dialog.nat import sender_real_address
 from proxy.dialog.route_set import remote_target
 from proxy.dialog.session_timers import (
@@ -26,7 +26,7 @@ from proxy.dialog.session_timers import (
 from proxy.dialog.topology_hiding import TopologyHidingState, is_b2bua_record
 from proxy.errors import RequestRejected
 from proxy.features.topology_hiding.external_headers import HeaderLineChanges, header_line_indexes
-from proxy.limits.bounds import DIALOG_SDP_BYTES
+from proxy.limits.bounds import MAX_DIALOG_SDP_BYTES
 from proxy.shm.little_endian import get_u32
 from proxy.sip.header_ids import (
     ALLOW,
@@ -43,7 +43,7 @@ from proxy.sip.message import Message
 Relay = Any  # avoids a circular import
 MIN_SESSION_EXPIRES_S: Final = 90  # §5
 TIMER_OPTION_TAG: Final = b"timer"
-REFRESH_METHODS: Final = ("INVITE", "UPDATE")
+SESSION_REFRESH_METHODS: Final = ("INVITE", "UPDATE")
 
 
 def parse_session_timer(message: Message, local_refresher: bytes) -> SessionTimer | None:
@@ -174,18 +174,22 @@ def session_timer_2xx_changes(
     if dialog is not None and bridge is None:
         store_session_timers(worker, dialog, {by_caller: session_timer, not by_caller: answering})
     elif dialog is not None and bridge is not None:
-        has_asked = bool(bridge.is_caller_vacant) != dialog.from_caller
+        has_asked = bool(bridge.has_caller_left) != dialog.from_caller
         sender_timer, receiver_timer = (
             (session_timer, answering) if has_asked else (answering, session_timer)
         )
-        _store_bridged_leg_timer(worker, dialog, sender_timer)
-        _store_bridged_leg_timer(worker, bridged_dialog(worker.dialogs, dialog), receiver_timer)
+        _store_bridged_leg_session_timer(worker, dialog, sender_timer)
+        _store_bridged_leg_session_timer(
+            worker, bridged_dialog(worker.dialog_tracker, dialog), receiver_timer
+        )
     return strip_timer_headers(response), b"" if session_timer is None else _granted_timer_headers(
         session_timer
     )
 
 
-def on_own_refresh_2xx(worker: Any, dialog: Dialog, to_caller: bool, response: Message) -> None:
+def on_generated_refresh_2xx(
+    worker: Any, dialog: Dialog, to_caller: bool, response: Message
+) -> None:
     """Restart a leg's session timer on the 2xx to a server-generated re-INVITE."""
     timer, session_timer = (
         active_session_timers(dialog.record()).get(to_caller),
@@ -200,7 +204,7 @@ def on_own_refresh_2xx(worker: Any, dialog: Dialog, to_caller: bool, response: M
         )
 
 
-def _store_bridged_leg_timer(
+def _store_bridged_leg_session_timer(
     worker: Any, dialog: Dialog | None, timer: SessionTimer | None
 ) -> None:
     """Store the session timer of the party that remains in `dialog` after a transfer has bridged it
@@ -208,7 +212,7 @@ def _store_bridged_leg_timer(
     """
     bridge = None if dialog is None else read_bridge(dialog.encoded_record)
     if dialog is not None and bridge is not None and is_b2bua_record(dialog.encoded_record):
-        store_session_timers(worker, dialog, {not bridge.is_caller_vacant: timer})
+        store_session_timers(worker, dialog, {not bridge.has_caller_left: timer})
 
 
 def store_session_timers(
@@ -228,7 +232,9 @@ def store_session_timers(
                 timers[party] = timer._replace(refreshed_at=worker.wall)
         record.session_timers = encode_session_timers(timers)
         record.flags = (
-            record.flags | HAS_SESSION_TIMER if timers else record.flags & ~HAS_SESSION_TIMER
+            record.flags | FLAG_HAS_SESSION_TIMER
+            if timers
+            else record.flags & ~FLAG_HAS_SESSION_TIMER
         )
         if record.answered_ms:
             record.next_check_at = next_check_time(
@@ -238,20 +244,20 @@ def store_session_timers(
 
     if (
         any(timers_by_leg.values())
-        or get_u32(dialog.encoded_record, FLAGS_OFFSET) & HAS_SESSION_TIMER
+        or get_u32(dialog.encoded_record, FLAGS_OFFSET) & FLAG_HAS_SESSION_TIMER
     ):
         dialog.edit_record(edit)
 
 
-def store_sent_sdp(dialog: Dialog, call_end: CallEnd, sdp: bytes) -> None:
+def store_sent_sdp(dialog: Dialog, call_end: CallEndpoint, sdp: bytes) -> None:
     """Store the SDP last sent to a party in B2BUA mode, so that a session refresh can repeat it.
 
     See RFC 4028 §7.4. The SDP is stored in the dialog record as that of the party's peer.
     """
-    stored_sdp = sdp if len(sdp) <= DIALOG_SDP_BYTES else b""
+    stored_sdp = sdp if len(sdp) <= MAX_DIALOG_SDP_BYTES else b""
 
     def edit(record: DialogRecord) -> bool:
-        leg = record.find_callee(call_end.tag)
+        leg = record.find_callee(call_end.callee_tag)
         if leg is not None:
             (leg if call_end.is_caller else record.caller).sdp = stored_sdp
         return leg is not None

@@ -11,7 +11,7 @@ cdef int VIA_TOKEN_FIELD_COUNT
 
 @cython.final
 cdef class ViaToken:
-    cdef bytes kind, id_translation, lower_vias, sender_remote_target, session_timer
+    cdef bytes kind, id_translation, hidden_via_values, sender_remote_target, session_timer
     cdef TopologyHidingState hiding_state
 
 

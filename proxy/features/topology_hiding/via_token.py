@@ -9,7 +9,7 @@ import cython
 from proxy.core.signing.encryption import decrypt_token
 from proxy.core.signing.signer import Signer
 from proxy.dialog.topology_hiding import (
-    HIDING_FIELD_COUNT,
+    HIDING_STATE_FIELD_COUNT,
     TopologyHidingState,
     find_parameter_value,
 )
@@ -18,15 +18,16 @@ from proxy.sip.message import Message
 if not cython.compiled:
     from proxy.sip.grammar import slice_bytes
 
-VIA_TOKEN_FIELD_COUNT = 4 + HIDING_FIELD_COUNT
+VIA_TOKEN_FIELD_COUNT = 4 + HIDING_STATE_FIELD_COUNT
 
 
 class ViaToken:
     """The decrypted content of the token that `build_hidden_request` has put into our Via."""
 
-    kind: bytes  # `INITIAL_REQUEST`, or the party that the responses go to
-    id_translation: bytes  # how Call-ID, tag and CSeq were changed; see `encode_id_translation`
-    lower_vias: bytes  # the Via values below ours
+    kind: bytes  # `VIA_TOKEN_KIND_INITIAL`, or the party that the responses go to
+    # how Call-ID, tag and CSeq were changed; see `encode_dialog_id_translation`
+    id_translation: bytes
+    hidden_via_values: bytes  # the Via values below ours
     sender_remote_target: bytes  # Contact and real address of the sender of a target refresh
     session_timer: bytes  # the encoded session timer that the sender has requested
     hiding_state: TopologyHidingState
@@ -40,12 +41,16 @@ def read_via_token(signer: Signer, response: Message) -> ViaToken | None:
         return None
     texts = decrypt_token(signer, response.branch, text, True)
     if response.status >= 200:  # rarely needed again, and a small cache stays in the CPU cache
-        signer.token_cache.pop(text, None)
+        signer.decrypted_token_cache.pop(text, None)
     if len(texts) != VIA_TOKEN_FIELD_COUNT:
         return None
     token = ViaToken.__new__(ViaToken)
     first = texts[0]
     token.kind, token.id_translation = first[:1], first[1:]
-    token.lower_vias, token.sender_remote_target, token.session_timer = texts[1], texts[2], texts[3]
+    token.hidden_via_values, token.sender_remote_target, token.session_timer = (
+        texts[1],
+        texts[2],
+        texts[3],
+    )
     token.hiding_state = TopologyHidingState(texts[4], texts[5], texts[6], texts[7], texts[8])
     return token

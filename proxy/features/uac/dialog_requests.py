@@ -12,15 +12,15 @@ from dataclasses import replace
 from functools import partial
 from typing import Any
 
-from proxy.cluster.tags import NODE_ID_BITS
+from proxy.cluster.tags import EPOCH_NODE_ID_BITS
 from proxy.core.client_request import STATUS_UNREACHABLE, ClientRequest, ignore_status
 from proxy.core.context import WorkerContext
-from proxy.core.next_hop.flows import current_received_address
+from proxy.core.next_hop.flows import current_party_address
 from proxy.core.request import ServerRequest
 from proxy.dialog import layout as at
 from proxy.dialog.bridge import (
     STEP_CALLING_TARGET,
-    CallEnd,
+    CallEndpoint,
     is_departed_party_caller,
     is_leg_answered_by_server,
     is_party_present,
@@ -29,13 +29,13 @@ from proxy.dialog.bridge import (
 )
 from proxy.dialog.cseq_shift import allocate_cseq
 from proxy.dialog.deadlines import (
-    DialogPing,
+    DialogKeepalivePing,
     DialogTimerSettings,
     confirm_without_ack,
+    due_end_reason,
     is_parked_call_check_due,
     next_check_time,
     pings_due,
-    reason_to_end_now,
 )
 from proxy.dialog.decoded import DialogRecord, Leg
 from proxy.dialog.dialog import Dialog
@@ -58,7 +58,7 @@ from proxy.features.dialog_tracking.call_tracker import CallTracker
 from proxy.features.gateways.failover import Gateways
 from proxy.features.gateways.trunk_auth import find_leg_gateway, new_cnonce
 from proxy.features.media.anchoring import MediaAnchor
-from proxy.features.toll_fraud.destinations import own_request_may_reach
+from proxy.features.toll_fraud.destinations import is_generated_request_allowed
 from proxy.features.topology_hiding.b2bua_tags import (
     cseq_shift_changes,
     externalize_request,
@@ -86,8 +86,8 @@ STATUS_REQUEST_PENDING = 491
 GLARE_STATUSES = frozenset({STATUS_REQUEST_PENDING, 500})  # glare, RFC 3261 §14.2
 GLARE_RETRY_S = 5
 # a node that runs a transfer changes its record every two or three seconds
-PEER_NODE_IDLE_AFTER_MS = 5_000
-SESSION_METHODS = ("INVITE", "UPDATE")
+PEER_TRANSFER_STALE_AFTER_MS = 5_000
+SESSION_UPDATE_METHODS = ("INVITE", "UPDATE")
 STATUS_REQUEST_TERMINATED = 487
 PING_END_REASONS = {
     "OPTIONS": EndReason.PING_TIMEOUT,
@@ -96,7 +96,7 @@ PING_END_REASONS = {
 }
 NO_RESPONSE_END_REASONS = (EndReason.SETUP_TIMEOUT, EndReason.PING_TIMEOUT)
 ResponseHandler = Callable[[Message], bool]  # returns True if the handler sends the ACK itself
-PENDING_BYE_FLAGS = ((at.BYE_TO_CALLEE_PENDING, False), (at.BYE_TO_CALLER_PENDING, True))
+PENDING_BYE_FLAGS = ((at.FLAG_BYE_TO_CALLEE_PENDING, False), (at.FLAG_BYE_TO_CALLER_PENDING, True))
 
 
 class InDialogSender:
@@ -105,7 +105,7 @@ class InDialogSender:
     def __init__(self, worker: WorkerContext, tracker: DialogTracker) -> None:
         self.worker = worker
         self.tracker = tracker
-        self.intervals = tracker.store.rules.timer_settings
+        self.timer_settings = tracker.store.rules.timer_settings
         self.recent_481_responses = RecentMessages()  # 481 responses, by dialog key and `to_caller`
 
     @property
@@ -114,7 +114,7 @@ class InDialogSender:
         calls = self.worker.features.get(CallTracker)
         return None if calls is None else calls.bridge_manager
 
-    def run_due_actions(self, key: bytes, has_message: bool = False) -> None:
+    def run_pending_dialog_actions(self, key: bytes, has_message: bool = False) -> None:
         """Do what the record of the dialog `key` says is due, such as sending a BYE or a keepalive
         ping.
 
@@ -136,21 +136,21 @@ class InDialogSender:
             ):
                 return
             confirm_without_ack(record)
-        reason = reason_to_end_now(record, self.worker.wall, self.intervals)
-        is_silence = reason in NO_RESPONSE_END_REASONS and not record.flags & at.END_REQUESTED
-        if is_silence and self.tracker.store.peer_state() != PEERS_IN_SYNC:
+        reason = due_end_reason(record, self.worker.wall, self.timer_settings)
+        is_silence = reason in NO_RESPONSE_END_REASONS and not record.flags & at.FLAG_END_REQUESTED
+        if is_silence and self.tracker.store.peer_replication_state() != PEERS_IN_SYNC:
             return  # the peer may have received the ACK or the session refresh
         if reason or (record.bridge_state and self._has_bridged_call_ended(dialog)):
             self.end_call(dialog, reason or EndReason.PING_TIMEOUT)
         elif record.transfer_state or is_parked_call_check_due(record, self.worker.wall):
-            self._refresh_during_transfer(
-                dialog, pings_due(record, self.worker.wall, self.intervals)
+            self._refresh_session_in_transfer(
+                dialog, pings_due(record, self.worker.wall, self.timer_settings)
             )
-            self.bridge_manager.run_due_actions(dialog)
+            self.bridge_manager.continue_transfer_or_parking(dialog)
         elif record.next_check_at <= self.worker.wall:
-            self._ping(dialog, pings_due(record, self.worker.wall, self.intervals))
+            self._send_due_pings(dialog, pings_due(record, self.worker.wall, self.timer_settings))
         elif not record.bridge_state and self.tracker.store.is_split_brain():
-            self.probe_dialog(key)  # requested by `LimitRecheck`
+            self.probe_dialog(key)  # requested by `SplitBrainCallLimitCheck`
 
     def _has_bridged_call_ended(self, dialog: Dialog) -> bool:
         """Return True if `dialog` is still live although the call that it is bridged with has
@@ -159,11 +159,15 @@ class InDialogSender:
         That happens if a node saw the BYE before it learned of the transfer.
         """
         store, bridge = self.tracker.store, read_bridge(dialog.encoded_record)
-        if not store.rules.replicated or store.peer_state() != PEERS_IN_SYNC:
+        if not store.rules.replicated or store.peer_replication_state() != PEERS_IN_SYNC:
             return False
-        if bridge is None or bridge.partner is None or read_transfer_state(dialog.encoded_record):
+        if (
+            bridge is None
+            or bridge.bridged_endpoint is None
+            or read_transfer_state(dialog.encoded_record)
+        ):
             return False
-        partner = self.tracker.get_dialog(bridge.partner_key)
+        partner = self.tracker.get_dialog(bridge.bridged_dialog_key)
         return partner is None or not partner.is_live
 
     def _is_peer_still_handling_call(self, dialog: Dialog) -> bool:
@@ -175,20 +179,20 @@ class InDialogSender:
         """
         store, payload = self.tracker.store, dialog.encoded_record
         changed_ms = version_milliseconds(dialog_record_version(payload))
-        activated_ms = store.sharing_tag_epoch(payload) >> NODE_ID_BITS
+        activated_ms = store.sharing_tag_epoch(payload) >> EPOCH_NODE_ID_BITS
         is_recent = (
             0 < activated_ms < changed_ms
-            and abs(store.wall_ms - changed_ms) < PEER_NODE_IDLE_AFTER_MS
+            and abs(store.wall_ms - changed_ms) < PEER_TRANSFER_STALE_AFTER_MS
         )
-        return is_recent and store.peer_state() != PEERS_IN_SYNC
+        return is_recent and store.peer_replication_state() != PEERS_IN_SYNC
 
     def _clean_up_ended_call(self, dialog: Dialog) -> None:
         """Send an ended call's pending BYEs, release its media and notify its bridged call."""
         payload = dialog.encoded_record
         flags = get_u32(payload, at.FLAGS_OFFSET)
-        if flags & at.BYES_PENDING:
+        if flags & at.BYE_PENDING_FLAGS:
             self._send_byes(dialog.record())
-        if flags & at.USES_MEDIA_RELAY and MediaAnchor in self.worker.features:
+        if flags & at.FLAG_USES_MEDIA_RELAY and MediaAnchor in self.worker.features:
             self.worker.features[MediaAnchor].release_relay_sessions(dialog)
         if read_extension(payload, b"joined"):
             self.bridge_manager.on_call_ended(
@@ -209,20 +213,22 @@ class InDialogSender:
     def end_call(self, dialog: Dialog, reason: EndReason) -> None:
         """End a call: send BYE to both parties, or cancel it if it is not yet answered."""
         if dialog.state in (DialogState.UNCONFIRMED, DialogState.EARLY):
-            dialog.end(DialogEvent.TERMINATE, reason, STATUS_REQUEST_TERMINATED)
-            self._cancel(dialog.key)
+            dialog.end(DialogEvent.ENDED_BY_SERVER, reason, STATUS_REQUEST_TERMINATED)
+            self._cancel_initial_invites(dialog.key)
             return
         dialog.edit_record(partial(mark_byes_pending, reason=reason, now=self.worker.wall))
         event = (
-            DialogEvent.TIMEOUT if reason == EndReason.LIFETIME_TIMEOUT else DialogEvent.TERMINATE
+            DialogEvent.LIFETIME_EXPIRED
+            if reason == EndReason.LIFETIME_TIMEOUT
+            else DialogEvent.ENDED_BY_SERVER
         )
-        if dialog.end(event, reason, 0, at.BYES_PENDING):
+        if dialog.end(event, reason, 0, at.BYE_PENDING_FLAGS):
             record = dialog.record()
             self._send_byes(record)
             if record.bridge_state or record.transfer_state:
                 self.bridge_manager.on_call_ended(dialog, reason)
 
-    def _cancel(self, key: bytes) -> None:
+    def _cancel_initial_invites(self, key: bytes) -> None:
         """Cancel the dialog's initial INVITE if this worker received it."""
         for invite in find_initial_invites(self.worker, key):
             invite.cancel(b"", self.worker.now)
@@ -249,10 +255,10 @@ class InDialogSender:
         """
         dialog = self._load_owned_dialog(key) if status != STATUS_UNREACHABLE else None
         if dialog is not None and not dialog.is_live:
-            now, intervals = self.worker.wall, self.intervals
+            now, intervals = self.worker.wall, self.timer_settings
             dialog.edit_record(
                 partial(
-                    mark_bye_done,
+                    clear_pending_bye,
                     tag=tag,
                     pending_bye_flag=pending_bye_flag,
                     now=now,
@@ -263,9 +269,9 @@ class InDialogSender:
 
     # -- pings --------------------------------------------------------------------------------
 
-    def _ping(self, dialog: Dialog, pings: list[DialogPing]) -> None:
+    def _send_due_pings(self, dialog: Dialog, pings: list[DialogKeepalivePing]) -> None:
         """Send the due keepalive pings and schedule the next ones."""
-        taken: list[tuple[DialogPing, bytes, int]] = []
+        taken: list[tuple[DialogKeepalivePing, bytes, int]] = []
 
         def take(record: DialogRecord) -> bool:
             taken.clear()
@@ -279,7 +285,7 @@ class InDialogSender:
                         taken.append((ping, leg.tag, number))
                 if ping.method != "OPTIONS":
                     record_session_refresh(record, ping.to_caller, self.worker.wall)
-            record.next_check_at = next_check_time(record, self.worker.wall, self.intervals)
+            record.next_check_at = next_check_time(record, self.worker.wall, self.timer_settings)
             return True
 
         if not dialog.edit_record(take):
@@ -291,7 +297,9 @@ class InDialogSender:
             if leg is not None:
                 self._send_ping(record, leg, ping, number, since)
 
-    def _refresh_during_transfer(self, dialog: Dialog, pings: list[DialogPing]) -> None:
+    def _refresh_session_in_transfer(
+        self, dialog: Dialog, pings: list[DialogKeepalivePing]
+    ) -> None:
         """Send the session refreshes (RFC 4028) that fall due while a call is being transferred.
 
         They are needed because the transfer target may ring for minutes. A refresh by re-INVITE
@@ -302,7 +310,7 @@ class InDialogSender:
         if transfer_state is None or not pings:
             return
         dialog_pings, asker = (
-            [DialogPing(not transfer_state.transferor_is_caller, "UPDATE")],
+            [DialogKeepalivePing(not transfer_state.transferor_is_caller, "UPDATE")],
             bool(transfer_state.transferor_is_caller),
         )
         timer = active_session_timers(dialog.record()).get(asker)
@@ -311,17 +319,19 @@ class InDialogSender:
             and transfer_state.has_both_parties
             and timer.deadline <= self.worker.wall
         ):
-            dialog_pings.append(DialogPing(asker, "UPDATE"))
+            dialog_pings.append(DialogKeepalivePing(asker, "UPDATE"))
             if (
                 transfer_state.step == STEP_CALLING_TARGET
-                and not self.bridge_manager.get_or_create_transfer(dialog.key).is_hold_pending
+                and not self.bridge_manager.get_or_create_transfer(
+                    dialog.key
+                ).is_hold_reinvite_pending
             ):
-                dialog_pings.append(DialogPing(asker, "INVITE"))
+                dialog_pings.append(DialogKeepalivePing(asker, "INVITE"))
         if due := [ping for ping in pings if ping in dialog_pings]:
-            self._ping(dialog, due)
+            self._send_due_pings(dialog, due)
 
     def _send_ping(
-        self, record: DialogRecord, leg: Leg, ping: DialogPing, cseq: int, sent_epoch: int
+        self, record: DialogRecord, leg: Leg, ping: DialogKeepalivePing, cseq: int, sent_epoch: int
     ) -> None:
         method, timer = ping.method, active_session_timers(record).get(ping.to_caller)
         headers = sdp = b""
@@ -353,8 +363,8 @@ class InDialogSender:
             report = partial(self._on_refresh_result, record.key, ping.to_caller, report)
         result = None
         if method != "OPTIONS" and (ping.to_caller or not is_leg_answered_by_server(record, leg)):
-            result = self.bridge_manager.refresh_response_handler(
-                CallEnd(record.key, b"", leg.tag, ping.to_caller)
+            result = self.bridge_manager.session_refresh_handler(
+                CallEndpoint(record.key, b"", leg.tag, ping.to_caller)
             )
         self.send_in_dialog_request(
             record, leg, ping.to_caller, method, cseq, report, content, None, result
@@ -370,7 +380,7 @@ class InDialogSender:
 
         def again(record: DialogRecord) -> bool:
             is_noted = record_session_refresh(record, to_caller, self.worker.wall, GLARE_RETRY_S)
-            record.next_check_at = next_check_time(record, self.worker.wall, self.intervals)
+            record.next_check_at = next_check_time(record, self.worker.wall, self.timer_settings)
             return is_noted
 
         if dialog is not None and dialog.is_live:
@@ -393,7 +403,7 @@ class InDialogSender:
         store = self.tracker.store
         if store.sharing_tag_epoch(dialog.encoded_record) != sent_epoch:
             return
-        if store.peer_state() != PEERS_IN_SYNC and (
+        if store.peer_replication_state() != PEERS_IN_SYNC and (
             status != STATUS_NO_SUCH_DIALOG
             or not self._on_481_while_peer_unreachable(dialog, to_caller)
         ):
@@ -404,7 +414,7 @@ class InDialogSender:
             and bool(transfer_state.transferor_is_caller) == to_caller
             and not transfer_state.cancel_on_hangup
         ):
-            self.bridge_manager.get_or_create_transfer(key).on_transferor_left()
+            self.bridge_manager.get_or_create_transfer(key).on_transferor_hung_up()
         else:
             self.end_call(dialog, reason)
 
@@ -491,7 +501,7 @@ class InDialogSender:
         if not to_caller and is_leg_answered_by_server(record, leg):
             self._send_to_local_leg(record, leg, method, cseq, on_status, content, on_response)
             return
-        party = CallEnd(record.key, b"", leg.tag, to_caller)
+        party = CallEndpoint(record.key, b"", leg.tag, to_caller)
         name = via_branch_seed(party, method, cseq)
         try:
             routing = current_routing_to_party(self.worker, record, leg, to_caller)
@@ -510,8 +520,8 @@ class InDialogSender:
 
         request = InDialogRequest(self.worker, method, name, build, on_status)
         request.on_response, request.internal_cseq = on_response, cseq
-        request.is_destination_allowed = partial(
-            own_request_may_reach, self.worker, record, leg, to_caller, method
+        request.destination_check = partial(
+            is_generated_request_allowed, self.worker, record, leg, to_caller, method
         )
         request.on_challenge = partial(
             self._resend_with_credentials,
@@ -540,14 +550,14 @@ class InDialogSender:
         return replace(content, headers=content.headers + lines)
 
     def _with_next_sdp_version(
-        self, party: CallEnd, method: str, content: RequestContent
+        self, party: CallEndpoint, method: str, content: RequestContent
     ) -> RequestContent:
         """Return the `content` of a re-INVITE or UPDATE with its SDP o= line rewritten to continue
         the SDP session that `party` has seen.
 
         The party then sees a new version of the same SDP session (RFC 3264 §8).
         """
-        if method not in SESSION_METHODS or not content.body:
+        if method not in SESSION_UPDATE_METHODS or not content.body:
             return content
         return replace(content, body=self.bridge_manager.rewrite_sdp_origin(party, content.body))
 
@@ -564,7 +574,7 @@ class InDialogSender:
         """Deliver an in-dialog request to a callee that is this server itself."""
 
         def deliver() -> None:
-            self.bridge_manager.local_callee.on_local_request(
+            self.bridge_manager.local_uas.on_generated_request(
                 record, leg, method, cseq, content.body, on_response
             )
             on_status(STATUS_OK)
@@ -679,11 +689,11 @@ class InDialogRequest(ClientRequest):
         )
 
 
-def via_branch_seed(call_end: CallEnd, method: str, cseq: int) -> bytes:
+def via_branch_seed(call_end: CallEndpoint, method: str, cseq: int) -> bytes:
     """Return the string from which the Via branch of an in-dialog request is derived."""
     return b"%b %b %d %b %d" % (
-        call_end.key,
-        call_end.tag,
+        call_end.dialog_key,
+        call_end.callee_tag,
         call_end.is_caller,
         method.encode(),
         cseq,
@@ -698,7 +708,7 @@ def current_routing_to_party(
     """
     side = record.caller if to_caller else leg
     aor = record.from_uri if to_caller else record.to_uri
-    side.real_address = current_received_address(worker, aor, side.contact, side.real_address)
+    side.real_address = current_party_address(worker, aor, side.contact, side.real_address)
     return routing_to_party(side)
 
 
@@ -738,15 +748,15 @@ def mark_byes_pending(record: DialogRecord, reason: EndReason, now: int) -> bool
             if allocate_cseq(leg, to_caller):
                 leg.flags |= bit
                 planned = True
-    if not record.flags & at.END_REQUESTED:
-        record.flags |= at.END_REQUESTED
+    if not record.flags & at.FLAG_END_REQUESTED:
+        record.flags |= at.FLAG_END_REQUESTED
         record.end_reason = reason
         record.next_check_at = now
         planned = True
     return planned
 
 
-def mark_bye_done(
+def clear_pending_bye(
     record: DialogRecord,
     tag: bytes,
     pending_bye_flag: int,
@@ -762,11 +772,11 @@ def mark_bye_done(
     if status == STATUS_OK:
         # The call has lasted until this BYE, unless a ping had found a party gone before.
         is_exact = record.end_reason not in PING_END_REASONS.values()
-        record.flags &= ~(at.END_INFERENCE_FLAGS if is_exact else at.ENDED_WHILE_ISOLATED)
+        record.flags &= ~(at.UNCONFIRMED_END_FLAGS if is_exact else at.FLAG_ENDED_DURING_OUTAGE)
     if not any(
-        callee.flags & (at.BYE_TO_CALLEE_PENDING | at.BYE_TO_CALLER_PENDING)
+        callee.flags & (at.FLAG_BYE_TO_CALLEE_PENDING | at.FLAG_BYE_TO_CALLER_PENDING)
         for callee in record.callees
     ):
-        record.flags &= ~at.BYES_PENDING
+        record.flags &= ~at.BYE_PENDING_FLAGS
         record.next_check_at = next_check_time(record, now, intervals)
     return True

@@ -11,8 +11,8 @@ import re
 from functools import partial
 from typing import Final, NamedTuple
 
-from proxy.constants import BRANCH_COOKIE
-from proxy.core.client_request import STATUS_TIMEOUT, BuildRequest, ClientRequest
+from proxy.constants import VIA_BRANCH_MAGIC_COOKIE
+from proxy.core.client_request import STATUS_TIMEOUT, ClientRequest, RequestBuilder
 from proxy.core.context import WorkerContext
 from proxy.core.next_hop.flows import filter_reachable_targets
 from proxy.core.pending import TIMED_OUT, Pending
@@ -20,7 +20,7 @@ from proxy.core.targets import is_secure_target
 from proxy.dialog.local_requests import HEADER_LINES_PATTERN, MAX_FORWARDS
 from proxy.errors import BadMessage
 from proxy.features.policy_tools.toolbox import PolicyServices
-from proxy.features.toll_fraud.destinations import own_request_may_reach_binding
+from proxy.features.toll_fraud.destinations import is_generated_request_to_binding_allowed
 from proxy.limits.bounds import MAX_LOCAL_REQUEST_BYTES
 from proxy.limits.counters import OWN_REQUESTS
 from proxy.registrar.lookup import Target, is_sips, target_for
@@ -93,13 +93,13 @@ class PolicyRequestSender(Pending):
         super().__init__()
         self.worker = worker
         self.request_spec = request_spec
-        self.from_tag = self._derive_id(b"tag " + cause)
+        self.from_tag = self._derive_unique_token(b"tag " + cause)
         number = 0
-        self.call_id = self._derive_id(b"call " + cause)
+        self.call_id = self._derive_unique_token(b"call " + cause)
         owns = worker.features[PolicyServices].owns_call_id
         while not owns(self.call_id):  # the responses must reach this worker
             number += 1
-            self.call_id = self._derive_id(b"call %d %b" % (number, cause))
+            self.call_id = self._derive_unique_token(b"call %d %b" % (number, cause))
         self.pending_branches = 0
         self.best_result = SendResult(STATUS_NO_CONTACT)
 
@@ -121,8 +121,10 @@ class PolicyRequestSender(Pending):
         """
         return self
 
-    def _derive_id(self, purpose: bytes) -> bytes:
-        return self.worker.signer.via_branch_for_own_request(purpose)[len(BRANCH_COOKIE) :]
+    def _derive_unique_token(self, purpose: bytes) -> bytes:
+        return self.worker.signer.via_branch_for_own_request(purpose)[
+            len(VIA_BRANCH_MAGIC_COOKIE) :
+        ]
 
     def send(self) -> None:
         """Send the request to all of its targets."""
@@ -135,8 +137,8 @@ class PolicyRequestSender(Pending):
             name = self.call_id + b" " + target.uri + b" " + target.received + target.path
             build = partial(self._build_request, target)
             copy = PolicyRequestBranch(self.worker, self.request_spec.method, name, build, self)
-            copy.is_destination_allowed = partial(
-                own_request_may_reach_binding, self.worker, target, copy.method
+            copy.destination_check = partial(
+                is_generated_request_to_binding_allowed, self.worker, target, copy.method
             )
             copy.send_to(_next_hop_of(target), target.socket)
 
@@ -151,7 +153,7 @@ class PolicyRequestSender(Pending):
         phones = worker.registrar.lookup_targets(uri, self.request_spec.method, worker.wall)
         if is_sips(self.request_spec.uri):
             phones = [phone for phone in phones if is_secure_target(phone)]
-        for feature in worker.features.select_contacts:
+        for feature in worker.features.select_contacts_hooks:
             phones = feature.select_contacts(self, self.request_spec.uri, phones)
         return filter_reachable_targets(worker, phones)
 
@@ -209,7 +211,7 @@ class PolicyRequestBranch(ClientRequest):
         worker: WorkerContext,
         method: str,
         name: bytes,
-        build: BuildRequest,
+        build: RequestBuilder,
         sender: PolicyRequestSender,
     ) -> None:
         super().__init__(worker, method, name, build, self._report_result)

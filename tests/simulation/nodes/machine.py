@@ -91,7 +91,7 @@ class Machine:
     @contextmanager
     def installed(self) -> Iterator[None]:
         """Replace the system calls. Nothing else may run in this interpreter meanwhile."""
-        idle = SimpleNamespace(tick=lambda _now: None, has_load_based_pipes=False)
+        idle = SimpleNamespace(tick=lambda _now: None, has_load_based_rate_limits=False)
         replacements: dict[Any, dict[str, Any]] = {
             time: {
                 name: getattr(self, name)
@@ -136,7 +136,9 @@ def _shrink_shared_files() -> dict[Any, dict[str, Any]]:
         declare_transient_file("traced", "traced.ring", Inbox, 1 << 18),
         declare_transient_file("gateways", "gateways.table", GatewayTable, 16),
     ]
-    files = {each.tables_attribute: each for each in (*shared_files.SHARED_FILE_SPECS, *small)}
+    files = {
+        each.shared_tables_field_name: each for each in (*shared_files.SHARED_FILE_SPECS, *small)
+    }
     open_table = persistent.open_and_resize_table
     return {
         attach: {"_MIN_TABLE_BYTES": 0},

@@ -21,7 +21,7 @@ import orjson
 from loadtests.reliability.ledger import setup
 from loadtests.reliability.ledger.agent import DOMAIN, PASSWORD
 from loadtests.reliability.ledger.traffic import VIRTUAL_IP
-from proxy.shm.changes import MAX_READERS
+from proxy.shm.changes import MAX_RING_READERS
 from proxy.shm.worker_table import WorkerCommand
 from proxy.sip.address import Address
 from proxy.storage import queries
@@ -29,10 +29,10 @@ from tests.simulation.nodes.machine import Crash, Machine
 from workers.clusterer.process import ClustererProcess
 from workers.runtime.child import ChildProcessContext
 from workers.runtime.internal_messages import InternalMessage, send_internal_message
-from workers.runtime.log_levels import FIRST_WORKER_ROW, SharedLogLevels
-from workers.runtime.logs import Log, LogStyle
+from workers.runtime.log_levels import FIRST_WORKER_PROCESS_TABLE_ROW, SharedLogLevels
+from workers.runtime.logs import Log, LoggerSettings
 from workers.runtime.mailbox import Mailbox
-from workers.runtime.revision import ConfigRevisionBoard
+from workers.runtime.revision import SharedConfigReloadState
 from workers.settings.file import load_config
 from workers.settings.policy_script import compile_script
 from workers.settings.sections import Config
@@ -45,7 +45,11 @@ if TYPE_CHECKING:
 
 TIMEKEEPER, CLUSTERER = "timekeeper", "clusterer"
 WORKERS: Final = ("udp worker 1", "udp worker 2")
-ROWS: Final = {TIMEKEEPER: 1, CLUSTERER: 2, **dict(zip(WORKERS, count(FIRST_WORKER_ROW)))}
+ROWS: Final = {
+    TIMEKEEPER: 1,
+    CLUSTERER: 2,
+    **dict(zip(WORKERS, count(FIRST_WORKER_PROCESS_TABLE_ROW))),
+}
 IDLE_S: Final = 1.0  # real processes wake up more often, but only for work that can wait
 CLUSTERER_TIMER_S: Final = 0.5  # its timers fire this coarsely, which saves most of the CPU time
 WAKE_UP_S: Final = 0.000_2
@@ -81,10 +85,10 @@ def _load_settings(
 
 
 @cache
-def _shared_resources() -> tuple[SharedLogLevels, ConfigRevisionBoard, list[int]]:
+def _shared_resources() -> tuple[SharedLogLevels, SharedConfigReloadState, list[int]]:
     """Return the objects that all simulations use. The descriptors are never waited for."""
     fds = [os.eventfd(0, os.EFD_NONBLOCK) for _ in range(7)]
-    return SharedLogLevels("notice"), ConfigRevisionBoard(), fds
+    return SharedLogLevels("notice"), SharedConfigReloadState(), fds
 
 
 class _Started(BaseException):
@@ -164,7 +168,7 @@ class SimulatedNode:
         if (clusterer := self._processes.get(CLUSTERER)) is not None:
             self._machine.node = self
             for cluster in clusterer.clusters.values():
-                cluster.announce_shutdown(idle=True)
+                cluster.announce_shutdown(accepts_no_calls=True)
             clusterer.send_frames()
         self.kill(is_clean=True)
 
@@ -232,37 +236,38 @@ class SimulatedNode:
                 self.errors.append(text)
             return True
 
-        return Log(LogStyle(role, 0, is_json=False), _shared_resources()[0], write)
+        return Log(LoggerSettings(role, 0, is_json=False), _shared_resources()[0], write)
 
     def _create_context(self, role: str) -> ChildProcessContext:
         assert self.tables is not None
-        levels, board, (stop_fd, parent_fd, wakeup_fd, bell, *_) = _shared_resources()
+        levels, board, (stop_fd, supervisor_liveness_fd, wakeup_fd, bell, *_) = _shared_resources()
         index = WORKERS.index(role) if role in WORKERS else 0
         return ChildProcessContext(
             lambda: None,
             config=self.config,
             role=role,
             index=index,
-            is_first_of_role=index == 0,
+            is_first_process_of_role=index == 0,
             process_row=ROWS[role],
             sockets=[[self._sockets[index]]],
-            neighbour_sockets=[[]],
+            next_worker_sockets=[[]],
             listeners=[Address.parse(VIRTUAL_IP.encode(), 5060)],
-            draining_listener_maps={},
+            listener_ids_by_draining_worker={},
             inbox_eventfds=[bell] * len(self.tables.inboxes),
-            reader_eventfds=[bell] * MAX_READERS,
+            change_reader_eventfds=[bell] * MAX_RING_READERS,
             lookups_mailbox=None,
             clusterer_mailbox=self._mailbox,
             stream_tables=None,
             wakeup_fd=wakeup_fd,
-            previous_heartbeat_at=self._machine.monotonic(),  # skips the slow check of the policy
+            # skips the slow check of the policy
+            predecessor_last_heartbeat_at=self._machine.monotonic(),
             tables=self.tables,
             stop_fd=stop_fd,
-            parent_fd=parent_fd,
+            supervisor_liveness_fd=supervisor_liveness_fd,
             secret=b"the secret of both simulated nodes",
             log=self._create_log(role),
             log_levels=levels,
-            revision_board=board,
+            config_reload_state=board,
             policy_bytecode=self._policy,
         )
 
@@ -330,8 +335,8 @@ class SimulatedNode:
             self.kill_process(role)
             self.on_crash(role)
             return inf
-        if not worker.child.tables.storage_queries.is_empty:
-            self._answer_queries(worker.child)
+        if not worker.process_context.tables.storage_queries.is_empty:
+            self._answer_queries(worker.process_context)
         if has_more or worker.transaction_layer.outbox:
             return 0.0
         deadline = worker.transaction_layer.timers.next_deadline() or inf
@@ -386,7 +391,9 @@ class SimulatedNode:
 
         unused = ("set_peers", "authenticate_peers", "reopen_failed_connections")
         return SimpleNamespace(
-            **dict.fromkeys((*unused, "drain_rejected_addresses", "drain_rejecting_peers"), ignore),
+            **dict.fromkeys(
+                (*unused, "drain_rejected_addresses", "drain_peers_rejecting_our_auth"), ignore
+            ),
             poller=SimpleNamespace(register=ignore),
             counters=Counter(),
             has_failed_send=False,

@@ -10,8 +10,8 @@ from typing import Final
 
 from loadtests.reliability.ledger import audit, setup
 from loadtests.reliability.ledger.audit import Violation
-from loadtests.reliability.ledger.traffic import CALL_KINDS, GATEWAYS, Call
-from proxy.dialog.profiles import GATEWAY_PROFILE
+from loadtests.reliability.ledger.traffic import CALL_KINDS, GATEWAY_IP_BY_ROLE, Call
+from proxy.dialog.profiles import GATEWAY_CALLS_PROFILE
 from tests.simulation.nodes.faults import FAULTS, SYNC_S, Faults
 from tests.simulation.nodes.machine import Machine
 from tests.simulation.nodes.network import Network
@@ -137,7 +137,7 @@ class Simulation:
     def _trace_cdrs(self) -> None:
         for node in self.network.nodes:
             for cdr in audit.read_cdrs([node.directory / setup.CDR_FILE]):
-                call = self.network.traffic.find_call(cdr["callee"])
+                call = self.network.traffic.find_call_by_dialled_uri(cdr["callee"])
                 self.network.trace(f"node {node.number} has the CDR {cdr}", call)
 
     def _had_unreplicated_changes(self, call: Call) -> bool:
@@ -158,7 +158,7 @@ class Simulation:
     def _audit_nodes(self) -> Iterator[Violation]:
         payers = {f"{call.billed_user}@example.com".encode() for call in self.calls.values()}
         keys = [b"caller\0" + payer for payer in sorted(payers)]
-        keys += [GATEWAY_PROFILE + b"\0" + name.encode() for name in GATEWAYS]
+        keys += [GATEWAY_CALLS_PROFILE + b"\0" + name.encode() for name in GATEWAY_IP_BY_ROLE]
         for node in self.network.nodes:
             assert node.tables is not None
             assert node.tables.profiles is not None

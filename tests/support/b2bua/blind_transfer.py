@@ -83,7 +83,9 @@ def follow(harness, asked) -> list[str]:
     before = asked.last("INVITE")
     harness.new_methods(asked)
     harness.world.start_worker()
-    harness.world.bridge_manager.sender.run_due_actions(transferred_call_key(harness))
+    harness.world.bridge_manager.in_dialog_sender.run_pending_dialog_actions(
+        transferred_call_key(harness)
+    )
     harness.hand_out(harness.world.collect())
     heard = harness.new_methods(asked)
     assert heard[-1] == "INVITE"

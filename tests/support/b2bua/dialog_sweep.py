@@ -12,5 +12,5 @@ class NotifyingSweep(DialogSweep):
         super().__init__(bridge_manager.tracker)
         self.bridge_manager = bridge_manager
 
-    def on_live_dialog_due(self, dialog) -> None:
-        self.bridge_manager.sender.run_due_actions(dialog.key)
+    def on_live_dialog_timer(self, dialog) -> None:
+        self.bridge_manager.in_dialog_sender.run_pending_dialog_actions(dialog.key)

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from proxy.dialog.profiles import GATEWAY_PROFILE
+from proxy.dialog.profiles import GATEWAY_CALLS_PROFILE
 from tests.support.b2bua.blind_transfer import CARRIER, build_sdp
 from tests.support.b2bua.transferor_phone import SDP, Phone
 from tests.support.calls.policies import parks, with_registrar
@@ -23,7 +23,7 @@ class ParkRetrieval(Harness):
         ((key, _),) = self.world.dialog_table.scan(0, 9)[0]
         # the call keeps counting against its gateway
         assert self.world.bridge_manager.load_dialog(key).join_profile(
-            GATEWAY_PROFILE, b"carrier", 0
+            GATEWAY_CALLS_PROFILE, b"carrier", 0
         )
         self.call(self.desk, own)
 

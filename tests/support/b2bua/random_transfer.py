@@ -133,7 +133,7 @@ class Mixture(BlindTransfer):
             self.send(phone, refer)
         elif what == "is ended":
             key, _ = self.world.dialog_table.scan(0, 9)[0][-1]
-            self.world.bridge_manager.sender.end_call(
+            self.world.bridge_manager.in_dialog_sender.end_call(
                 self.world.bridge_manager.load_dialog(key), EndReason.MI_TERMINATION
             )
         else:
@@ -157,7 +157,10 @@ class Mixture(BlindTransfer):
     def assert_nothing_is_left(self) -> None:
         """Assert that the worker holds no transfer state and has logged no error."""
         world = self.world
-        assert (world.bridge_manager.transfers, world.bridge_manager.loopback.handlers) == ({}, {})
+        assert (
+            world.bridge_manager.transfers,
+            world.bridge_manager.loopback.handlers_by_via_branch,
+        ) == ({}, {})
         assert world.remaining_state() == (0, 0, 0)
         assert not [event for event in world.log.events if event[0] == "error"]
 

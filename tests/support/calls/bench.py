@@ -11,8 +11,15 @@ from proxy.api.request import Request
 from proxy.core.pending import Pending, PendingOperations
 from proxy.core.relay import Relay
 from proxy.dialog.decoded import DialogRecord, decode
-from proxy.limits.bounds import MAX_PENDING_LOOKUPS
-from proxy.limits.overload import INVITE, OPTIONS, OTHER, REFRESH, REGISTER, OverloadRules
+from proxy.limits.bounds import MAX_PENDING_POLICY_LOOKUPS
+from proxy.limits.overload import (
+    KIND_NEW_INVITE,
+    KIND_NEW_REGISTER,
+    KIND_OPTIONS,
+    KIND_OTHER_REQUEST,
+    KIND_REGISTER_REFRESH,
+    OverloadRules,
+)
 from proxy.registrar.lookup import Target, lookup
 from proxy.sip.message import Message, parse
 from tests.support.calls.scripted_phone import ScriptedPhone
@@ -74,7 +81,7 @@ def world(directory: Path, *listeners: str) -> World:
 
 def fill_pending_slots(pendings: PendingOperations) -> None:
     """Fill all slots for suspended policies."""
-    while pendings.count < MAX_PENDING_LOOKUPS:
+    while pendings.count < MAX_PENDING_POLICY_LOOKUPS:
         assert pendings.start_operation(Pending(), 300, 0)
 
 
@@ -86,7 +93,13 @@ def registered(here: World, contact: str, source: str = "", path: str = "") -> T
     return lookup(here.location, b"bob@example.com", "INVITE", here.worker.wall)[0]
 
 
-KINDS = (OPTIONS, REGISTER, INVITE, OTHER, REFRESH)
+KINDS = (
+    KIND_OPTIONS,
+    KIND_NEW_REGISTER,
+    KIND_NEW_INVITE,
+    KIND_OTHER_REQUEST,
+    KIND_REGISTER_REFRESH,
+)
 
 
 def press(world: World, refreshes: bool = True) -> None:
@@ -99,11 +112,11 @@ def press(world: World, refreshes: bool = True) -> None:
         for kind in KINDS:
             shedder.decide_admission(kind, 0xFFFFFFFF)
         for _ in range(11):  # as much load as all other kinds together
-            shedder.decide_admission(REFRESH, 0xFFFFFFFF)
-    shedder.shed_count = 0
+            shedder.decide_admission(KIND_REGISTER_REFRESH, 0xFFFFFFFF)
+    shedder.shed_request_count = 0
     shedder.observe_queue_delay(0.0, 0.0, world.now)
-    assert shedder.shedding_threshold(INVITE) == 65_536
-    assert shedder.shedding_threshold(REFRESH) == (65_536 if refreshes else 0)
+    assert shedder.shedding_threshold(KIND_NEW_INVITE) == 65_536
+    assert shedder.shedding_threshold(KIND_REGISTER_REFRESH) == (65_536 if refreshes else 0)
 
 
 def raises(error: BaseException) -> Callable[[Request], object]:

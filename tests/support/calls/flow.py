@@ -62,11 +62,11 @@ from dataclasses import fields
 from functools import partial
 from pathlib import Path
 
-from proxy.constants import FIRST_STREAM_LISTENER, TCP
+from proxy.constants import FIRST_STREAM_LISTENER_ID, TCP
 from proxy.dialog.decoded import DialogRecord, Leg, decode
 from proxy.dialog.dialog import Dialog
-from proxy.dialog.layout import NEXT_CHECK_OFFSET, STATE_OFFSET
-from proxy.dialog.record import dialog_gauge_weight
+from proxy.dialog.layout import NEXT_CHECK_TIME_OFFSET, STATE_OFFSET
+from proxy.dialog.record import dialog_gauge_increment
 from proxy.dialog.removal import is_dialog_removable
 from proxy.dialog.states import DialogState
 from proxy.dialog.sweep import DialogSweep
@@ -114,13 +114,13 @@ class CollectingSweep(DialogSweep):
         super().__init__(tracker)
         self.due_keys: list[bytes] = []
 
-    def on_live_dialog_due(self, dialog: Dialog) -> None:
+    def on_live_dialog_timer(self, dialog: Dialog) -> None:
         self.due_keys.append(dialog.key)
 
-    def on_ended_dialog_due(self, dialog: Dialog) -> None:
+    def on_ended_dialog_timer(self, dialog: Dialog) -> None:
         store = self.tracker.store
         if is_dialog_removable(dialog.encoded_record, store.wall, store.rules.delete_delay):
-            super().on_ended_dialog_due(dialog)
+            super().on_ended_dialog_timer(dialog)
         else:
             self.due_keys.append(dialog.key)
 
@@ -323,13 +323,13 @@ class Flow:
             self.connections.mark_connection_closed(place)
         at = address(phone.address)
         flow = self.connections.add_connection(
-            place, FIRST_STREAM_LISTENER, TCP, False, 0, at.sockaddr
+            place, FIRST_STREAM_LISTENER_ID, TCP, False, 0, at.sockaddr
         )
         phone.at, self.listener_of[name] = (
             address_with_transport(at, TCP, flow),
-            FIRST_STREAM_LISTENER,
+            FIRST_STREAM_LISTENER_ID,
         )
-        self.world.worker.flows = FlowTables([self.connections])
+        self.world.worker.flow_tables = FlowTables([self.connections])
         return []
 
     def wait(self, seconds: str) -> list[str]:
@@ -366,8 +366,8 @@ class Flow:
             _, stamp = table.read_with_commit_stamp(key)
             assert table.commit(key, stamp, None, 0, 0)
         for key, payload in self.known_elsewhere:
-            units = dialog_gauge_weight(payload[STATE_OFFSET])
-            assert table.commit(key, 0, payload, get_u32(payload, NEXT_CHECK_OFFSET), units)
+            units = dialog_gauge_increment(payload[STATE_OFFSET])
+            assert table.commit(key, 0, payload, get_u32(payload, NEXT_CHECK_TIME_OFFSET), units)
         self.world.node += 1
         self.world.start_worker()
         return []
@@ -384,8 +384,8 @@ class Flow:
             if bridge_manager is None
             else [
                 bridge_manager.transfers,
-                bridge_manager.offer_requests,
-                bridge_manager.loopback.handlers,
+                bridge_manager.target_offer_reinvites,
+                bridge_manager.loopback.handlers_by_via_branch,
             ]
         )
         moving = sum(map(len, kept))
@@ -420,7 +420,7 @@ class Flow:
         return sorted(lines)
 
     def profile(self, name: str, value: str = "") -> list[str]:
-        tracker = self.world.worker.dialogs
+        tracker = self.world.worker.dialog_tracker
         assert tracker is not None
         size = tracker.store.profiles.count_dialogs(
             name.encode(), value.encode(), tracker.store.wall
@@ -431,24 +431,24 @@ class Flow:
         """Set the state of a sharing tag, as the clusterer would."""
         assert self.page is not None
         self.page.set_sharing_tag_state(
-            name.encode(), self.page.tag_epoch(name.encode()) + 1, state == "active"
+            name.encode(), self.page.sharing_tag_epoch(name.encode()) + 1, state == "active"
         )
         return []
 
     def sweep(self) -> list[str]:
         """Run the timekeeper's once-per-second sweep and the worker's follow-up actions."""
-        assert self.world.worker.dialogs is not None
-        sweep = CollectingSweep(self.world.worker.dialogs)
+        assert self.world.worker.dialog_tracker is not None
+        sweep = CollectingSweep(self.world.worker.dialog_tracker)
         due = sweep.process_due_dialogs()
-        agent = InDialogSender(self.world.worker, self.world.worker.dialogs)
+        agent = InDialogSender(self.world.worker, self.world.worker.dialog_tracker)
         for key in sweep.due_keys:
-            agent.run_due_actions(key)
+            agent.run_pending_dialog_actions(key)
         removed = sweep.remove_stale_profile_members()
         return [f"due {due}, members removed {removed}", *self.describe(self.world.collect())]
 
     def end(self, call_id: str) -> list[str]:
         """Mark a call as ended by an operator, without notifying the worker yet."""
-        tracker = self.world.worker.dialogs
+        tracker = self.world.worker.dialog_tracker
         assert tracker is not None
         for key, _ in self.world.dialog_table.scan(0, 1000)[0]:
             if key.startswith(call_id.encode() + b"\0"):

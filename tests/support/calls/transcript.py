@@ -137,8 +137,8 @@ class Transcript:
 
     def do_size(self, profile: str, value: str) -> list[str]:
         worker = self.kit.world.worker
-        assert worker.dialogs is not None
-        profiles = worker.dialogs.store.profiles
+        assert worker.dialog_tracker is not None
+        profiles = worker.dialog_tracker.store.profiles
         return [str(profiles.count_dialogs(profile.encode(), value.encode(), worker.wall))]
 
     def do_log(self) -> list[str]:

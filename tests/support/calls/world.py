@@ -24,7 +24,7 @@ def script_of(policy: Policy, on_reply: Any = None) -> RoutingScript:
     functions = (policy, *getattr(policy, "__globals__", {}).values())
     codes = [getattr(function, "__code__", None) for function in functions]
     named = frozenset(name for code in codes for name in getattr(code, "co_names", ()))
-    return RoutingScript(policy, on_reply, used_names=named - {"hide", "stand_between"})
+    return RoutingScript(policy, on_reply, referenced_identifiers=named - {"hide", "stand_between"})
 
 
 class World(FakeWorker):

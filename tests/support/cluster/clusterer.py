@@ -49,7 +49,7 @@ class Clusterer:
             counters=Counter(),
             set_peers=lambda urls, keys: self.peers.append(set(urls)),
             drain_rejected_addresses=lambda: self.refused,
-            drain_rejecting_peers=list,
+            drain_peers_rejecting_our_auth=list,
         )
         memory = saved_state.load_saved_state(child, WALL)
         self.topology = ClusterTopology(child, self.bus, memory, lambda: None)
@@ -64,19 +64,23 @@ class Clusterer:
 
     def reach(self, *nodes: int, over: int = 0) -> None:
         for cluster in self.topology.clusters.values():
-            for node, link in cluster.links.items():
-                link.next_hop = (over or node) if node in nodes else 0
+            for node, link in cluster.link_by_peer.items():
+                link.next_hop_node_id = (over or node) if node in nodes else 0
 
     @property
     def nodes(self) -> dict[int, set[int]]:
         """Peer node IDs, by cluster."""
-        return {number: set(cluster.links) for number, cluster in self.topology.clusters.items()}
+        return {
+            number: set(cluster.link_by_peer) for number, cluster in self.topology.clusters.items()
+        }
 
     def sent(self, kind: FrameKind) -> list[tuple[int, bytes]]:
         """Return the destination and body of each outgoing frame of this kind."""
         ready = [each for one in self.topology.clusters.values() for each in one.drain_outbox()]
         frames = [decode(data) for _, _, data in ready]
-        return sorted((frame.destination, frame.body) for frame in frames if frame.kind == kind)
+        return sorted(
+            (frame.destination_node_id, frame.body) for frame in frames if frame.kind == kind
+        )
 
     def order(self, name: str, **arguments: object) -> str:
         self.number = getattr(self, "number", 0) + 1

@@ -34,7 +34,7 @@ class Node:
         self.table = DialogTable.create(
             str(directory / f"dialogs-{number}.table"), 64, seed=number * 7_919
         )
-        self.table.begin_id_epoch(WALL_MS // 1000)
+        self.table.begin_dialog_id_epoch(WALL_MS // 1000)
         self.members = ProfileTable.create(None, 64, 256, seed=number)
         self.slots = ProcessTable.create(None, 2, ids.COUNTER_COUNT)
         profiles = DialogProfiles(self.members, ("caller",), ("all",))

@@ -4,12 +4,12 @@ from __future__ import annotations
 
 from proxy.cluster.frames import Frame, decode_records
 from proxy.cluster.messages import (
-    DATA_HEADER_STRUCT,
+    CHANGE_BATCH_HEADER_STRUCT,
     CountsReport,
     FrameKind,
     Hello,
     ReplicationAck,
-    SyncAck,
+    SnapshotAck,
     Welcome,
 )
 from proxy.cluster.quota_messages import QuotaAssignmentMessage, QuotaReportMessage
@@ -26,34 +26,37 @@ def describe_frame(frame: Frame) -> str:
         case FrameKind.HELLO:
             hello = Hello.decode(frame.body)
             return (
-                f"{name} {hello.epoch}.{hello.stream_position}"
-                + " with places" * hello.supports_quotas
+                f"{name} {hello.recipient_start_epoch}.{hello.received_change_position}"
+                + " with places" * hello.supports_gateway_quotas
             )
         case FrameKind.WELCOME:
             welcome = Welcome.decode(frame.body)
-            return f"{name} {welcome.stream_position}" + " resumed" * welcome.is_stream_resumed
+            return (
+                f"{name} {welcome.first_change_position}"
+                + " resumed" * welcome.is_replication_resumed
+            )
         case FrameKind.DATA | FrameKind.SNAPSHOT:
-            return f"{name} {len(decode_records(frame.body, DATA_HEADER_STRUCT.size))}"
+            return f"{name} {len(decode_records(frame.body, CHANGE_BATCH_HEADER_STRUCT.size))}"
         case FrameKind.ACK:
             ack = ReplicationAck.decode(frame.body)
             return (
                 f"{name} {frame.sequence}"
                 + " gap" * ack.has_missing_changes
-                + " whole" * ack.is_synced
+                + " whole" * ack.has_all_older_changes
             )
-        case FrameKind.SYNC_ACK:
-            return name + " gap" * SyncAck.decode(frame.body).has_missing_frames
+        case FrameKind.SNAPSHOT_ACK:
+            return name + " gap" * SnapshotAck.decode(frame.body).has_missing_frames
         case FrameKind.COUNTS:
             counts = CountsReport.decode(frame.body).counts
             return f"{name} {' '.join(str(count) for _, _, count in counts)}"
-        case FrameKind.PLACES:
+        case FrameKind.QUOTA_REPORT:
             told = QuotaReportMessage.decode(frame.body)
-            shares = {each.gateway_name: each.demand.quota for each in told.gateways}
+            shares = {each.gateway_name: each.channel_demand.quota for each in told.gateway_reports}
             of_all = f" among {told.gateway_count}" if told.gateway_count else ""
-            return f"{name} of {told.leader} {listed(shares)}".strip() + of_all
+            return f"{name} of {told.leader_node_id} {listed(shares)}".strip() + of_all
         case FrameKind.BYE:
             return name + " idle" * (frame.body == b"\1")
-        case FrameKind.ALLOT:
+        case FrameKind.QUOTA_ASSIGNMENT:
             orders = QuotaAssignmentMessage.decode(frame.body).assignments
             return f"{name} {listed({each.gateway_name: each.quota for each in orders})}"
     return name

@@ -4,15 +4,15 @@ from __future__ import annotations
 
 from typing import Any
 
-from proxy.cluster.digests import BUCKET_COUNT
+from proxy.cluster.digests import CHECKSUM_BUCKET_COUNT
 from proxy.cluster.messages import (
     ClusterHeartbeat,
     CountsReport,
     Hello,
     ReplicationAck,
+    SnapshotAck,
     SnapshotEnd,
-    SyncAck,
-    SyncRequest,
+    SnapshotRequest,
     Welcome,
 )
 from proxy.cluster.quota_division import ChannelDemand
@@ -23,17 +23,17 @@ from proxy.cluster.quota_messages import (
     QuotaReportMessage,
 )
 
-BEAT = ClusterHeartbeat(
+HEARTBEAT = ClusterHeartbeat(
     17, 11, 2**64 - 1, 5, True, False, 2, True, ((2, True), (3, False)), (("vip", 1 << 60, 3),)
 )
 MESSAGES: list[Any] = [
     Hello(1, 2, 3, 4, (1, 2), b"mark of a secret"),
     Welcome(9, 10, True),
     ReplicationAck(7, 32, True, False),
-    SyncRequest(4, bytes(range(256)) * (8 * BUCKET_COUNT // 256)),
+    SnapshotRequest(4, bytes(range(256)) * (8 * CHECKSUM_BUCKET_COUNT // 256)),
     SnapshotEnd(1, 2, 2**64 - 1),
-    SyncAck(1, True),
-    BEAT,
+    SnapshotAck(1, True),
+    HEARTBEAT,
     CountsReport(((1, b"trunk", 3), (2, b"", 2**40))),
     QuotaReportMessage(
         1, 2**60, 3, 2, (GatewayQuotaReport(b"north", 4, 30, ChannelDemand(15, 14, 2), 1),)

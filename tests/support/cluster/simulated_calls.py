@@ -4,9 +4,9 @@ from __future__ import annotations
 
 from proxy.dialog.layout import (
     ANSWERED_MS_OFFSET,
-    CDR_STARTED,
     CREATED_MS_OFFSET,
     ENDED_MS_OFFSET,
+    FLAG_CDR_WRITE_STARTED,
     FLAGS_OFFSET,
     NO_DEADLINE,
     OWNER_NODE_OFFSET,
@@ -43,7 +43,7 @@ def next_record(before: bytes | None, way: float, version: int, node: int, did: 
     if state == DialogState.DELETED:
         if way < 0.1:
             return _ringing(before, version, node, did)
-        sealed = get_u32(before, FLAGS_OFFSET) & CDR_STARTED
+        sealed = get_u32(before, FLAGS_OFFSET) & FLAG_CDR_WRITE_STARTED
         draft = _sealed(before) if way < 0.4 and not sealed else make_dialog_tombstone(before)
     elif state == DialogState.EARLY and way < 0.4:
         draft = _answered(before, version >> 16)
@@ -79,5 +79,5 @@ def _answered(before: bytes, now_ms: int) -> bytearray:
 
 def _sealed(before: bytes) -> bytearray:
     draft = bytearray(before)
-    put_u32(draft, FLAGS_OFFSET, get_u32(draft, FLAGS_OFFSET) | CDR_STARTED)
+    put_u32(draft, FLAGS_OFFSET, get_u32(draft, FLAGS_OFFSET) | FLAG_CDR_WRITE_STARTED)
     return draft

@@ -5,9 +5,9 @@ from __future__ import annotations
 from collections.abc import Callable
 
 from proxy.cluster.change_encoder import ChangeEncoder
-from proxy.cluster.frames import Record
-from proxy.cluster.merge import WholeRecordCodec
-from proxy.cluster.store import CHANGES_LOST, ExpiryCutoffs
+from proxy.cluster.frames import ReplicatedRecord
+from proxy.cluster.merge import LastWriterWinsCodec
+from proxy.cluster.store import RESULT_CHANGES_LOST, ExpiryCutoffs
 from proxy.dialog.replica import DialogCodec
 from proxy.registrar.replica import BindingsCodec
 from proxy.versions.record_codec import RecordCodec, merge_peer_record
@@ -20,8 +20,8 @@ CONTACTS = [b"sip:phone%d@192.0.2.%d" % (number, number) for number in range(1, 
 FORMS: dict[int, RecordCodec] = {
     LOCATION: BindingsCodec(),
     DIALOGS: DialogCodec(),
-    DESTINATIONS: WholeRecordCodec(),
-    LATER: WholeRecordCodec(),
+    DESTINATIONS: LastWriterWinsCodec(),
+    LATER: LastWriterWinsCodec(),
 }
 
 
@@ -59,19 +59,19 @@ class MemoryStore:
         if self.overrun:
             self.overrun = False
             self.notes.clear()
-            return CHANGES_LOST
+            return RESULT_CHANGES_LOST
         taken = self.notes[:limit]
         del self.notes[:limit]
         for note in taken:
             if note[0] not in self.hidden:
-                encoder.select_record(*note)
-                encoder.add_record_state(self.records.get(note))
+                encoder.set_current_record(*note)
+                encoder.add_record_if_changed(self.records.get(note))
         return len(taken)
 
     def read_record(self, table: int, key: bytes) -> bytes | None:
         return self.records.get((table, key))
 
-    def prefetch(self, records: list[Record]) -> int:
+    def prefetch(self, records: list[ReplicatedRecord]) -> int:
         return 0
 
     def merge_peer_record(
@@ -83,7 +83,7 @@ class MemoryStore:
             self.commit(table, key, merged, "applied")
         return merged
 
-    def scan_records(self, cursor: int, limit: int) -> tuple[list[Record], int]:
+    def scan_records(self, cursor: int, limit: int) -> tuple[list[ReplicatedRecord], int]:
         if cursor == 0:
             self._order = list(self.records)
         names = self._order[cursor : cursor + limit]

@@ -9,8 +9,8 @@ from pathlib import Path
 from textwrap import wrap
 
 from tests.support.convert.conversion import REFUSAL, convert_text
-from workers.convert.destinations import NOTE_ACK_DESTINATION
-from workers.convert.runtime_source import HELPER_SOURCES
+from workers.convert.destinations import NOTE_ACK_IGNORES_DESTINATION
+from workers.convert.runtime_source import SOURCE_BY_HELPER_FUNCTION
 
 BOILERPLATE = (  # boilerplate present in every conversion
     '[listen]\ntcp = ["127.0.0.1:5060"]\nudp = ["127.0.0.1:5060"]\n\n',
@@ -24,7 +24,7 @@ HEAD = re.compile(r" *(?:if|elif|else|for|while)\b.*:$")
 NO_PART = re.compile(r"^ *(?:if|for|while|async|try|with)\b|:$|  # ")
 SETTING = re.compile(r"(?:#!|;|modparam|loadmodule|[a-z][\w.]* *=[^=])")
 # Fragments do not set in-dialog requests aside, so most changes of the destination get this note.
-ACK_NOTE = re.compile(f"; {NOTE_ACK_DESTINATION}|{NOTE_ACK_DESTINATION}(?:; )?")
+ACK_NOTE = re.compile(f"; {NOTE_ACK_IGNORES_DESTINATION}|{NOTE_ACK_IGNORES_DESTINATION}(?:; )?")
 
 
 def script_of(title: str, lines: str) -> str:
@@ -56,7 +56,7 @@ def condensed_output(directory: Path, title: str, lines: str, width: int = WIDTH
         "",
         policy,
     )
-    for text in (*BOILERPLATE, REFUSAL, *HELPER_SOURCES.values()):
+    for text in (*BOILERPLATE, REFUSAL, *SOURCE_BY_HELPER_FUNCTION.values()):
         settings, policy = settings.replace(text, ""), policy.replace(text.strip("\n"), "")
     policy = re.sub(r'async def on_request.*\n    """The main route."""\n', "", policy)
     policy = re.sub(r": sipherd\.Re\w+|(?<=\)) -> None", "", policy)

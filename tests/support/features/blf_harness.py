@@ -18,7 +18,7 @@ from proxy.sip.message import Message
 from proxy.subscriptions.notification import Notification
 from proxy.subscriptions.notifier import Notifier
 from proxy.subscriptions.subscriptions import watched_aor
-from proxy.subscriptions.user_calls import UserCalls
+from proxy.subscriptions.user_calls import UserCallIndex
 from tests.support.calls.scripted_phone import ScriptedPhone
 from tests.support.calls.world import Sent, World, address
 from workers.settings.storage import DialogSettings
@@ -100,20 +100,22 @@ class Harness:
     def start_notifier(self) -> None:
         """Start a new notifier with empty state."""
         worker = self.world.worker
-        assert worker.dialogs is not None
+        assert worker.dialog_tracker is not None
         domains = worker.registrar.rules.domains
-        calls = UserCalls(self.world.dialog_table, self.world.location, domains)
+        calls = UserCallIndex(self.world.dialog_table, self.world.location, domains)
         horizon = lambda wall: standalone_expiry_cutoffs(1, wall)  # noqa: E731
         self.is_active, self.works = True, True
-        self.notifying = NotifySender(worker, worker.dialogs.subscriptions)
+        self.notifying = NotifySender(worker, worker.dialog_tracker.subscriptions)
         ways = (lambda _: self.is_active, self.send_notify, self.ask, horizon)
         self.notifier = Notifier(
-            worker.dialogs.subscriptions, calls, *ways, shows_callers=self.shows_callers
+            worker.dialog_tracker.subscriptions, calls, *ways, shows_callers=self.shows_callers
         )
         for key, payload in self.world.dialog_table.scan(0, 1_000)[0]:
             self.notifier.on_call_change(calls.update_call(key, payload), self.world.now)
         for key, _ in self.world.subscription_table.scan(0, 1_000)[0]:
-            self.notifier.on_user_scanned(watched_aor(key), self.world.now, worker.wall)
+            self.notifier.on_watched_user_found_by_scan(
+                watched_aor(key), self.world.now, worker.wall
+            )
 
     def send_notify(self, notice: Notification) -> bool:
         if self.works:
@@ -122,9 +124,9 @@ class Harness:
 
     def ask(self, key: bytes) -> bool:
         worker = self.world.worker
-        assert worker.dialogs is not None
+        assert worker.dialog_tracker is not None
         if self.works:
-            InDialogSender(worker, worker.dialogs).probe_dialog(key)
+            InDialogSender(worker, worker.dialog_tracker).probe_dialog(key)
         return self.works
 
     def send(self, phone: ScriptedPhone, data: bytes) -> list[Message]:

@@ -14,8 +14,8 @@ from proxy.features.auth.result_cache import UserCache
 from proxy.features.auth.user_lookup import UserLookup
 from proxy.features.auth.user_queries import (
     ALIAS_QUERY_KIND,
+    ALLOWED_URIS_QUERY_KIND,
     SUBSCRIBER_QUERY_KIND,
-    URIS_QUERY_KIND,
 )
 from proxy.shm.nonce_table import NonceTable
 from proxy.shm.query_cache_table import QueryCacheTable
@@ -92,7 +92,7 @@ class Database:
             return [[name, domain, self.users[name], None, None, None]]
         if kind == ALIAS_QUERY_KIND and (name, domain) in self.aliases:
             return [[name, domain, *self.aliases[name, domain or b""]]]
-        if kind == URIS_QUERY_KIND:
+        if kind == ALLOWED_URIS_QUERY_KIND:
             return [[self.equal or name, user] for user in self.uris.get(name, [])]
         return []
 

@@ -123,7 +123,7 @@ class FakeRelaySet:
         engines = MediaRelayClient(
             worker, self.table, lambda name, data: by_name[name].send(data), "t"
         )
-        rows = {name: self.table.claim_row(name.encode(), 1) for name in by_name}
+        rows = {name: self.table.find_or_allocate_row(name.encode(), 1) for name in by_name}
         engines.set_relays(
             {0: [Gateway(GatewayEntry(name, ""), row) for name, row in rows.items()]}
         )

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from pathlib import Path
 
-from proxy.dialog.profiles import GATEWAY_PROFILE
+from proxy.dialog.profiles import GATEWAY_CALLS_PROFILE
 from proxy.sip.digest_client import parse_challenge
 from proxy.sip.header_ids import CONTACT, FROM, RECORD_ROUTE, TO
 from proxy.sip.headers import parse_contacts
@@ -68,10 +68,10 @@ def digest_params(sent: Sent) -> dict[bytes, bytes]:
 
 
 def calls_on(kit: PolicyKit, name: str) -> int:
-    tracker = kit.world.worker.dialogs
+    tracker = kit.world.worker.dialog_tracker
     assert tracker is not None
     return tracker.store.profiles.count_dialogs(
-        GATEWAY_PROFILE, name.encode(), kit.world.worker.wall
+        GATEWAY_CALLS_PROFILE, name.encode(), kit.world.worker.wall
     )
 
 

@@ -75,11 +75,11 @@ class Call:
     def sweep(self, seconds: float = 5.0) -> None:
         """Advance time and run the timekeeper's sweep, letting the worker handle what is due."""
         self.stage.wait(seconds)
-        tracker = self.stage.world.worker.dialogs
+        tracker = self.stage.world.worker.dialog_tracker
         sweep = CollectingSweep(tracker)
         sweep.process_due_dialogs()
         for key in sweep.due_keys:
-            InDialogSender(self.stage.world.worker, tracker).run_due_actions(key)
+            InDialogSender(self.stage.world.worker, tracker).run_pending_dialog_actions(key)
 
     def ended(self) -> dict:
         """Hang up from the caller and return the CDR."""

@@ -6,7 +6,7 @@ import json
 import os
 from pathlib import Path
 
-from proxy.constants import FIRST_STREAM_LISTENER, TCP
+from proxy.constants import FIRST_STREAM_LISTENER_ID, TCP
 from proxy.core.local_names import ServerIdentity
 from proxy.features.lookups.http_lookup import PUSH_SERVICE_PSEUDO_URL, HttpLookupClient
 from proxy.features.push.wake_up import PushNotifier
@@ -46,7 +46,7 @@ class Phones:
         worker.registrar.rules = RegistrarRules(
             [b"example.com"], push=PushRules((b"apns",), 604_800), expires_jitter=0.0
         )
-        worker.flows = FlowTables([self.open])
+        worker.flow_tables = FlowTables([self.open])
         worker.features[HttpLookupClient] = self.kit.web
         worker.features[RequestStore] = RequestStore(worker, self.table, process)
         worker.features[PushNotifier] = PushNotifier(worker, worker.features.get(RequestStore))
@@ -59,7 +59,7 @@ class Phones:
         if connects:
             place = address(f"203.0.113.9:{40_000 + self.slot}")
             flow = self.open.add_connection(
-                self.slot, FIRST_STREAM_LISTENER, TCP, False, 0, place.sockaddr
+                self.slot, FIRST_STREAM_LISTENER_ID, TCP, False, 0, place.sockaddr
             )
             self.way = address_with_transport(place, TCP, flow)
         text = f"""
@@ -76,7 +76,7 @@ class Phones:
             Content-Length: 0
             """
         data = "\r\n".join(line.strip() for line in text.strip().splitlines()) + "\r\n\r\n"
-        (answer,) = self.kit.world.deliver(data.encode(), self.way, FIRST_STREAM_LISTENER)
+        (answer,) = self.kit.world.deliver(data.encode(), self.way, FIRST_STREAM_LISTENER_ID)
         assert answer.message.status == 200
 
     def sleep(self) -> None:

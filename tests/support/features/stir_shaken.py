@@ -124,7 +124,7 @@ class Provider:
 
     def cdr(self) -> dict[str, object]:
         """Return the STIR/SHAKEN fields of the CDR for the policy's last `dialogs` entry."""
-        tracker = self.kit.world.worker.dialogs
+        tracker = self.kit.world.worker.dialog_tracker
         assert tracker is not None
         cdr = build_cdr(tracker.get_dialog(self.globals["dialogs"][-1].key).record())
         return {name: cdr[name] for name in ("attest", "origid", "verstat") if name in cdr}

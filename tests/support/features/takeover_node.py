@@ -74,7 +74,7 @@ class Node(PolicyKit):
 
     def crash(self, resumes: bool = True) -> list[Sent]:
         """Replace the worker, and return what the new one sends at its start."""
-        self._replace_worker(self.takeover.owner[1] + 1)
+        self._replace_worker(self.takeover.own_node_and_pid[1] + 1)
         if resumes:
             self.takeover.resume_orphaned_calls()
         return self.advance(0)
@@ -82,7 +82,9 @@ class Node(PolicyKit):
     def set_active(self, *states: bool) -> list[Sent]:
         """Move the virtual IP once per state before the worker notices; return what it sends."""
         for active in states:
-            self.cluster.set_sharing_tag_state(b"vip", self.cluster.tag_epoch(b"vip") + 1, active)
+            self.cluster.set_sharing_tag_state(
+                b"vip", self.cluster.sharing_tag_epoch(b"vip") + 1, active
+            )
         self.watcher.poll()
         return self.advance(0)
 

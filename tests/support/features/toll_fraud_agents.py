@@ -261,7 +261,7 @@ class Site:
         """Let time pass, and do what is due in the dialogs as the timekeeper would ask for."""
         self._queue += self.kit.world.wait(seconds)
         for key, _ in self._records():
-            self.kit.world.bridge_manager.sender.run_due_actions(key)
+            self.kit.world.bridge_manager.in_dialog_sender.run_pending_dialog_actions(key)
         self.until(lambda: True)
 
     def cdrs(self) -> list[CallDetailRecord]:
@@ -275,8 +275,8 @@ class Site:
         ]
 
     def _records(self) -> Sequence[tuple[bytes, bytes]]:
-        assert self.worker.dialogs is not None
-        return self.worker.dialogs.store.table.scan(0, 10_000)[0]
+        assert self.worker.dialog_tracker is not None
+        return self.worker.dialog_tracker.store.table.scan(0, 10_000)[0]
 
 
 INNER_VIA = "Via: SIP/2.0/UDP 10.0.0.5;branch=z9hG4bK-inner"

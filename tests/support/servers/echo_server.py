@@ -29,7 +29,7 @@ def echo(child: ChildProcessContext) -> int:
     """Reply to each datagram with this process's PID, or misbehave as it requests."""
     member = socket.socket(fileno=child.sockets[0][0])
     poll = select.poll()
-    for fd in (member.fileno(), child.stop_fd, child.parent_fd):
+    for fd in (member.fileno(), child.stop_fd, child.supervisor_liveness_fd):
         poll.register(fd, select.POLLIN)
     while True:
         child.heartbeat()
@@ -86,7 +86,7 @@ def main(file: str, worker: str) -> int:
     try:
         config = load_config(Path(file))
         specs = [
-            replace(spec, entry_point=WORKERS[worker]) if spec.reads_sockets else spec
+            replace(spec, entry_point=WORKERS[worker]) if spec.reads_sip_udp_sockets else spec
             for spec in build_child_specs(config)
         ]
         return serve(config, specs)

@@ -12,7 +12,7 @@ def put(table: LocationTable, key: bytes, payload: bytes | None, units: int = 1)
 
 
 def slot_of(table: LocationTable, key: bytes) -> int:
-    return (table.read_with_commit_stamp(key)[1] & 0xFFFF_FFFF) << layout.SLOT_REFERENCE_SHIFT
+    return (table.read_with_commit_stamp(key)[1] & 0xFFFF_FFFF) << layout.SLOT_REF_TO_OFFSET_SHIFT
 
 
 def restarted(table: LocationTable) -> LocationTable:

@@ -25,7 +25,7 @@ def parse_fully(data: bytes) -> Message:
         for route in parse_routes(message.headers(number)):
             parse_uri(route.uri)
     for contact in parse_contacts(message.headers(h.CONTACT)):
-        if not contact.star:
+        if not contact.is_wildcard:
             parse_uri(contact.uri)
     expires = message.header(h.EXPIRES)
     if expires is not None:

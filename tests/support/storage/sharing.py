@@ -73,7 +73,8 @@ class Node:
             ),
         )
         alive = {
-            name: partial(self.counted.update, [name]) for name in ("heartbeat", "heartbeat_only")
+            name: partial(self.counted.update, [name])
+            for name in ("heartbeat", "heartbeat_without_reload")
         }
         self.errors: list[tuple[str, dict[str, Any]]] = []
         told = {"error": lambda event, **fields: self.errors.append((event, fields))}

@@ -9,7 +9,7 @@ from collections.abc import Iterator
 from types import SimpleNamespace
 from typing import Any
 
-from proxy.constants import FIRST_STREAM_LISTENER, INTERNAL_LISTENER, TCP
+from proxy.constants import FIRST_STREAM_LISTENER_ID, INTERNAL_MESSAGE_LISTENER_ID, TCP
 from proxy.limits import measures
 from proxy.shm.flows import FlowTable
 from proxy.shm.inbox import Inbox
@@ -82,7 +82,7 @@ class Workers:
             worker_table=None,
             inboxes=self.inboxes,
             shards=ShardTable.create(None, count),
-            process_table=ProcessTable.create(None, 1, measures.TOTAL_COLUMNS),
+            process_table=ProcessTable.create(None, 1, measures.METRIC_COLUMN_COUNT),
         )
         eventfds = [-1] * (count - 1) + [self.eventfd]
         child = SimpleNamespace(tables=tables, process_row=0, inbox_eventfds=eventfds)
@@ -90,7 +90,7 @@ class Workers:
 
     def listen(self) -> None:
         for listener, sockaddr, received_ns, data in self.inbox.pop_batch(1_000):
-            if listener == INTERNAL_LISTENER:
+            if listener == INTERNAL_MESSAGE_LISTENER_ID:
                 self.returned.append(data.removeprefix(UNSENT))
             else:
                 self.received.append((address_from_sockaddr(sockaddr), data))
@@ -126,7 +126,9 @@ class Harness:
         self.mailbox = Mailbox.open(1 << 20)
         sock = open_listening_socket(transport, Endpoint(host, 0))
         self.port = sock.getsockname()[1]
-        listener = StreamListener(FIRST_STREAM_LISTENER, transport, Endpoint(host, self.port), sock)
+        listener = StreamListener(
+            FIRST_STREAM_LISTENER_ID, transport, Endpoint(host, self.port), sock
+        )
         bounds = StreamLimits(
             values.connections,
             values.per_source,
@@ -166,7 +168,7 @@ class Harness:
 
     def send(self, to: Address, data: bytes) -> None:
         """Queue `data` for sending, as a worker would."""
-        self.mailbox.inbox.push(FIRST_STREAM_LISTENER, to.sockaddr, 0, data)
+        self.mailbox.inbox.push(FIRST_STREAM_LISTENER_ID, to.sockaddr, 0, data)
 
     def close(self) -> None:
         for connection in list(self.loop.connections.values()):

@@ -13,8 +13,8 @@ import pytest
 
 from workers.runtime.child import ChildProcessContext
 from workers.runtime.log_levels import SharedLogLevels
-from workers.runtime.logs import Log, LogStyle
-from workers.runtime.revision import ConfigRevisionBoard
+from workers.runtime.logs import Log, LoggerSettings
+from workers.runtime.revision import SharedConfigReloadState
 from workers.settings.sections import Config
 from workers.tables.shared_files import open_shared_tables
 
@@ -52,13 +52,13 @@ def lines() -> Lines:
 @pytest.fixture
 def log(lines: Lines) -> Iterator[Log]:
     levels = SharedLogLevels("debug")
-    yield Log(LogStyle("test", 0, False), levels, lines.take)
+    yield Log(LoggerSettings("test", 0, False), levels, lines.take)
     os.close(levels.fd)
 
 
 @pytest.fixture
 def child(config: Config, log: Log) -> Iterator[ChildProcessContext]:
-    page, board = SharedLogLevels(), ConfigRevisionBoard()
+    page, board = SharedLogLevels(), SharedConfigReloadState()
     bell = os.eventfd(0, os.EFD_NONBLOCK)
     tables = open_shared_tables(config, log)
     tables.process_table.claim_row(0, os.getpid(), "supervisor", 1_000)
@@ -68,22 +68,22 @@ def child(config: Config, log: Log) -> Iterator[ChildProcessContext]:
         config=config,
         role="control",
         index=0,
-        is_first_of_role=True,
-        draining_listener_maps={},
+        is_first_process_of_role=True,
+        listener_ids_by_draining_worker={},
         process_row=2,
         sockets=[],
-        neighbour_sockets=[],
+        next_worker_sockets=[],
         listeners=[],
         inbox_eventfds=[-1 for _ in tables.inboxes],  # no worker needs a wakeup
         wakeup_fd=bell,
         tables=tables,
         stop_fd=-1,
-        parent_fd=-1,
+        supervisor_liveness_fd=-1,
         secret=b"s" * 32,
         log=log,
         log_levels=page,
-        revision_board=board,
-        previous_heartbeat_at=0.0,
+        config_reload_state=board,
+        predecessor_last_heartbeat_at=0.0,
         policy_bytecode=b"",
         stream_tables=None,
         clusterer_mailbox=None,

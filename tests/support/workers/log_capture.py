@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from workers.runtime.log_levels import SharedLogLevels
-from workers.runtime.logs import Log, LogStyle
+from workers.runtime.logs import Log, LoggerSettings
 
 
 def log(lines: list[bytes], *, level: str = "info", json: bool = False) -> Log:
@@ -11,4 +11,4 @@ def log(lines: list[bytes], *, level: str = "info", json: bool = False) -> Log:
         lines.append(line)
         return True
 
-    return Log(LogStyle("udp worker 1", 3, json), SharedLogLevels(level), write)
+    return Log(LoggerSettings("udp worker 1", 3, json), SharedLogLevels(level), write)

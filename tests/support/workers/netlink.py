@@ -9,7 +9,7 @@ import struct
 from workers.system import kernel_addresses as module
 from workers.system.kernel_addresses import LocalAddressTable
 
-RUNNING = module.UP_AND_RUNNING
+RUNNING = module.IFF_UP_AND_RUNNING
 
 
 def message(kind: int, body: bytes, sequence: int = 0, flags: int = 0) -> bytes:
@@ -44,7 +44,7 @@ def completed(*messages: bytes) -> LocalAddressTable:
     """Return an address table after a complete dump that contains `messages`."""
     table = LocalAddressTable()
     assert not table.is_complete
-    table.start_dump()
+    table.start_netlink_dump()
     assert not table.is_complete
     assert table.feed_netlink_datagram(b"".join(messages) + message(module.NLMSG_DONE, bytes(4), 1))
     table.build_dump_request()

@@ -11,7 +11,7 @@ from pathlib import Path
 from typing import Any
 
 from loadtests.machine.ports import free_port
-from workers.runtime.revision import ConfigRevisionBoard
+from workers.runtime.revision import SharedConfigReloadState
 from workers.settings.file import load_config
 from workers.supervisor.upgrade_state import UpgradeState
 
@@ -51,7 +51,7 @@ class Running:
             "events": events,
             "pipes": {name: os.pipe2(os.O_NONBLOCK) for name in form["pipes"]},
             "children": children,
-            "before": form["before"] | {"area": ConfigRevisionBoard().fd},
+            "before": form["before"] | {"area": SharedConfigReloadState().fd},
         }
 
     def open(self, name: str) -> int:

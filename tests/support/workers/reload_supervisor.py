@@ -8,13 +8,13 @@ from types import SimpleNamespace
 from typing import Any
 
 from proxy.shm.shared_byte_string import SharedByteString
-from workers.runtime.child import ConfigReloadFollower
-from workers.runtime.revision import ConfigRevision, ConfigRevisionBoard
+from workers.runtime.child import ConfigReloadApplier
+from workers.runtime.revision import ConfigRevision, SharedConfigReloadState
 from workers.settings.sections import Config
 from workers.supervisor.process import ReloadUpgradeScheduler
 from workers.supervisor.slots import NO_DEADLINE, ChildSlot, ProcessExit
 from workers.supervisor.systemd import SystemdNotifier
-from workers.supervisor.upgrade_state import ProgramHistory
+from workers.supervisor.upgrade_state import LiveUpgradeHistory
 
 OLD = Config()
 NEW = Config.model_validate({"registrar": {"max_contacts": 3}})
@@ -25,7 +25,7 @@ class World:
     """The supervisor's reload logic with two fake children and a fake OS."""
 
     def __init__(self) -> None:
-        self.revision_board = ConfigRevisionBoard()
+        self.config_reload_state = SharedConfigReloadState()
         self.config = OLD
         self.policy_bytecode = CODE
         self.systemd_notifier = SystemdNotifier()
@@ -42,12 +42,12 @@ class World:
             process_table=SimpleNamespace(counters=lambda row: count),
         )
         self.slots = [slot(1), slot(2)]
-        self.children = [Process(self.revision_board, 1), Process(self.revision_board, 2)]
-        self.program_history = ProgramHistory()
+        self.children = [Process(self.config_reload_state, 1), Process(self.config_reload_state, 2)]
+        self.live_upgrade_history = LiveUpgradeHistory()
         self.generations = SimpleNamespace(  # a stub: no new workers are needed here
             can_start_generation=True,
             target_worker_count=2,
-            incoming=None,
+            starting_generation=None,
             serving=SimpleNamespace(slots=self.slots, endpoints=OLD.listen.udp),
             next_deadline=lambda now: NO_DEADLINE,
             tick=lambda now: None,
@@ -63,7 +63,7 @@ class World:
             raise self.fork_fails
         self.trials += 1
         assert child.args[0].args == (
-            self.revision_board,
+            self.config_reload_state,
             self.config,
             self.policy_bytecode,
             self.child_nice_value,
@@ -99,7 +99,7 @@ class World:
         self.changes.queue_reload()
         self.tick()
         if found is not None:
-            self.revision_board.store_revision(found)
+            self.config_reload_state.store_revision(found)
         self.trial_ends(ProcessExit(77, status), said)
 
     def trial_ends(self, exit: ProcessExit, said: bytes = b"") -> None:
@@ -114,9 +114,9 @@ class World:
 
 
 class Process:
-    """Fake child process, as its `ConfigReloadFollower` sees it."""
+    """Fake child process, as its `ConfigReloadApplier` sees it."""
 
-    def __init__(self, board: ConfigRevisionBoard, row: int) -> None:
+    def __init__(self, board: SharedConfigReloadState, row: int) -> None:
         self.config = OLD
         self.policy_bytecode = CODE
         self.row = row
@@ -124,7 +124,7 @@ class Process:
         self.is_busy = False
         self.commits = 0
         self.log = SimpleNamespace(error=lambda event, **fields: None)
-        self.follower = ConfigReloadFollower(board, row)
+        self.follower = ConfigReloadApplier(board, row)
 
     def prepare_reload(self, candidate: Any) -> Any:
         assert candidate.config is not self.config

@@ -33,10 +33,10 @@ class Harness:
             3,
             getattr(child, "lookups_mailbox", None),
         )
-        child.sockets, child.neighbour_sockets = [[each.fileno()] for each in ours], [[]]
-        child.stop_fd, child.parent_fd = os.eventfd(0), os.eventfd(0)
+        child.sockets, child.next_worker_sockets = [[each.fileno()] for each in ours], [[]]
+        child.stop_fd, child.supervisor_liveness_fd = os.eventfd(0), os.eventfd(0)
         child.inbox_eventfds[0] = os.eventfd(0, os.EFD_NONBLOCK)
-        for fd in (child.stop_fd, child.parent_fd, child.inbox_eventfds[0]):
+        for fd in (child.stop_fd, child.supervisor_liveness_fd, child.inbox_eventfds[0]):
             open.callback(os.close, fd)
         child.listeners = [Address.parse(b"127.0.0.1", each.getsockname()[1]) for each in ours]
         child.policy_bytecode = compile_script(child.config.routing.script)
@@ -48,7 +48,7 @@ class Harness:
         """Give the worker a command; return False if it then exits."""
         self.places.set_retained_listeners(0, left)
         self.places.set_command(0, command)
-        self.places.announce_change()
+        self.places.increment_version()
         return self.worker.lifecycle.poll_command()
 
     def ask(self, request: bytes = b"") -> list[Message]:

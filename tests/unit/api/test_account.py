@@ -24,7 +24,7 @@ PREFERRED = {"P-Preferred-Identity": "<sip:alice@example.com>", "Privacy": "id"}
 
 def record_of(kit: PolicyKit) -> DialogRecord:
     """Return the record of the only call."""
-    ((key, payload),) = kit.world.worker.dialogs.store.table.scan(0, 100)[0]
+    ((key, payload),) = kit.world.worker.dialog_tracker.store.table.scan(0, 100)[0]
     return decode(key, payload)
 
 
@@ -87,7 +87,9 @@ def test_account_is_set_if_dialog_is_created_before_authentication(tmp_path):
     )
     kit = with_bob(with_policy(tmp_path, policy, profiles=[], users={"alice": "pw"}))
     kit.answer(call_anonymously(kit), 200)
-    dialog_records = [decode(*row) for row in kit.world.worker.dialogs.store.table.scan(0, 100)[0]]
+    dialog_records = [
+        decode(*row) for row in kit.world.worker.dialog_tracker.store.table.scan(0, 100)[0]
+    ]
     (account,) = [
         build_cdr(dialog_record)["account"]
         for dialog_record in dialog_records

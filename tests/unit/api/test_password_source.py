@@ -120,9 +120,9 @@ def test_replaced_script_is_kept_while_find_password_runs(tmp_path):
     log_in(kit, "alice")
     kit.advance(2.1)  # the request has already timed out
     kit.world.core.policy = load_policy(script).on_request
-    assert not kit.world.script.release_if_idle()
+    assert not kit.world.script.unload_if_no_handler_running()
     kit.advance(9)
-    assert kit.world.script.release_if_idle()
+    assert kit.world.script.unload_if_no_handler_running()
 
 
 def test_error_in_find_password_fails_only_that_lookup(kit):

@@ -8,7 +8,7 @@ from proxy.api.periodic_tasks import PeriodicJobs
 from proxy.errors import ConfigError
 from proxy.features.policy_tools.toolbox import PolicyServices
 from proxy.shm.named_integers import NamedSharedIntegers
-from proxy.shm.periodic_task_runs import PeriodicTaskRuns
+from proxy.shm.periodic_task_runs import PeriodicTaskCoordinator
 from tests.support.shm.processes import killed_at
 from workers.settings.policy_script import load_policy
 from workers.testing.policy_kit import PolicyKit
@@ -53,7 +53,7 @@ def test_task_runs_at_its_interval(kit):
 
 def test_only_node_active_for_tag_runs_task(kit, tmp_path):
     tags = set()
-    worker, runs = kit.world.worker, PeriodicTaskRuns(NamedSharedIntegers.create(None, 4), 1)
+    worker, runs = kit.world.worker, PeriodicTaskCoordinator(NamedSharedIntegers.create(None, 4), 1)
     works = PeriodicJobs(worker, runs, lambda row: True, tags.__contains__)
     works.set_jobs(load_policy(tmp_path / "policy.py").periodic_tasks)
     begun = worker.features[PolicyServices].tables["begun"]
@@ -67,7 +67,7 @@ def test_only_node_active_for_tag_runs_task(kit, tmp_path):
 def test_task_of_crashed_worker_is_rerun_until_removed_from_policy(kit, tmp_path):
     worker, words, there = kit.world.worker, NamedSharedIntegers.create(None, 4), {1, 2}
     both = [
-        PeriodicJobs(worker, PeriodicTaskRuns(words, row), there.__contains__, bool)
+        PeriodicJobs(worker, PeriodicTaskCoordinator(words, row), there.__contains__, bool)
         for row in (1, 2)
     ]
     for works in both:
@@ -113,7 +113,7 @@ def test_invalid_task_definition_is_rejected(tmp_path, text, told):
 
 def test_running_task_is_released_when_its_process_exits():
     words, there = NamedSharedIntegers.create(None, 4), {1, 2}
-    runs = {row: PeriodicTaskRuns(words, row) for row in there}
+    runs = {row: PeriodicTaskCoordinator(words, row) for row in there}
 
     def begins(row, now_ms, name=b"x"):
         return runs[row].try_begin_run(name, 1_000, now_ms, there.__contains__)
@@ -122,7 +122,7 @@ def test_running_task_is_released_when_its_process_exits():
     assert begins(2, 5_000, b"y")
     there.remove(1)
     assert [begins(2, 5_999), begins(2, 7_000), begins(2, 9_000)] == [False, True, False]
-    runs[2] = PeriodicTaskRuns(words, 2)  # the replacement process
+    runs[2] = PeriodicTaskCoordinator(words, 2)  # the replacement process
     assert begins(2, 9_000)
     runs[1].end_run(b"x")
     assert not begins(1, 11_000)
@@ -137,7 +137,7 @@ def test_crash_at_any_memory_write_starts_run_atomically():
     while not survived:
         store += 1
         words = NamedSharedIntegers.create(None, 4)
-        dying, living = PeriodicTaskRuns(words, 1), PeriodicTaskRuns(words, 2)
+        dying, living = PeriodicTaskCoordinator(words, 1), PeriodicTaskCoordinator(words, 2)
         survived = not killed_at(store, dying.try_begin_run, b"x", 1_000, 5_000, lambda row: True)
         begun = not living.try_begin_run(b"x", 1_000, 5_001, lambda row: False)
         assert begun >= survived

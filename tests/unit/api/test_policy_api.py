@@ -123,7 +123,7 @@ def test_core_headers_cannot_be_added_or_removed(kit: Make, name: str) -> None:
 
 @pytest.mark.parametrize(("more", "sent"), [(0, "INVITE"), (1, "500")])
 def test_added_headers_are_limited_in_number_and_size(kit: Make, more: int, sent: str) -> None:
-    half = bounds.ADDED_HEADERS_BYTES // 2 - len("X: \r\n")
+    half = bounds.MAX_ADDED_HEADERS_BYTES // 2 - len("X: \r\n")
     for sizes in ([1] * (bounds.MAX_ADDED_HEADERS + more), [half, half + more]):
         harness = kit(f"for size in {sizes}:\n    request.add_header('X', '\\t' * size)\n{TO_BOB}")
         assert one(harness.receive(INVITE), sent)
@@ -436,9 +436,12 @@ def test_policy_with_too_many_awaits_is_stopped(kit: Make, work: str) -> None:
     assert harness.count("sipherd:policy_errors") == 1
     assert (
         sum(datagram.line.startswith("INVITE") for datagram in sent)
-        < 10 * bounds.MAX_POLICY_OPERATIONS
+        < 10 * bounds.MAX_POLICY_OPERATIONS_PER_REQUEST
     )
-    assert len(harness.web.asked + harness.database.asked) in (0, bounds.MAX_POLICY_OPERATIONS)
+    assert len(harness.web.asked + harness.database.asked) in (
+        0,
+        bounds.MAX_POLICY_OPERATIONS_PER_REQUEST,
+    )
 
 
 # -- bodies ---------------------------------------------------------------------------------------

@@ -13,7 +13,7 @@ from proxy.core.pending import Pending
 from proxy.features.lookups.http_lookup import HttpLookupClient, HttpResult
 from proxy.features.policy_tools.toolbox import PolicyServices
 from proxy.shm.named_integers import NamedSharedIntegers
-from proxy.shm.periodic_task_runs import PeriodicTaskRuns
+from proxy.shm.periodic_task_runs import PeriodicTaskCoordinator
 from tests.support.calls import policies
 from tests.support.calls.scripted_phone import ScriptedPhone
 from workers.testing.fake_worker import address
@@ -119,7 +119,7 @@ def test_task_for_another_node_does_not_block_other_tasks(kit):
     async def ours(server: Server) -> None:
         server.count("ours", 2)
 
-    runs = PeriodicTaskRuns(NamedSharedIntegers.create(None, 4), 1)
+    runs = PeriodicTaskCoordinator(NamedSharedIntegers.create(None, 4), 1)
     works = PeriodicJobs(kit.world.worker, runs, lambda row: True, lambda tag: False)
     works.set_jobs([every(1, "vip")(theirs), ours])
     for passed, counted in ((2.4, 2), (0.2, 2), (0, 4)):

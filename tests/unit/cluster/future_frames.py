@@ -5,8 +5,8 @@ from __future__ import annotations
 import struct
 from zlib import crc32
 
-from proxy.cluster.frames import FRAME_HEADER_STRUCT, HEADER_BYTES, PROTOCOL_VERSION
-from proxy.cluster.messages import DATA_HEADER_STRUCT, FrameKind
+from proxy.cluster.frames import FRAME_HEADER_BYTES, FRAME_HEADER_STRUCT, PROTOCOL_VERSION
+from proxy.cluster.messages import CHANGE_BATCH_HEADER_STRUCT, FrameKind
 
 MORE_HEADER = b"later fields"
 MORE = b"and what they mean, of any length"
@@ -16,15 +16,17 @@ LATER_KIND = 99
 def with_extra_fields(data: bytes) -> bytes:
     """Return the frame with extra fields in its header, body and records."""
     fields = list(FRAME_HEADER_STRUCT.unpack_from(data))
-    body = data[HEADER_BYTES:]
+    body = data[FRAME_HEADER_BYTES:]
     if fields[2] in (FrameKind.DATA, FrameKind.SNAPSHOT):
-        body = body[: DATA_HEADER_STRUCT.size] + longer_records(body, DATA_HEADER_STRUCT.size)
+        body = body[: CHANGE_BATCH_HEADER_STRUCT.size] + longer_records(
+            body, CHANGE_BATCH_HEADER_STRUCT.size
+        )
     body += MORE
     fields[1] = PROTOCOL_VERSION + 1
-    fields[3] = HEADER_BYTES + len(MORE_HEADER)
+    fields[3] = FRAME_HEADER_BYTES + len(MORE_HEADER)
     fields[10] = len(body)
     fields[13] = crc32(body)
-    head = FRAME_HEADER_STRUCT.pack(*fields)[: HEADER_BYTES - 4]
+    head = FRAME_HEADER_STRUCT.pack(*fields)[: FRAME_HEADER_BYTES - 4]
     return head + crc32(head).to_bytes(4, "little") + MORE_HEADER + body
 
 
@@ -44,7 +46,7 @@ def with_unknown_kind(data: bytes) -> bytes:
     """Return a frame of a kind that this version does not know."""
     fields = list(FRAME_HEADER_STRUCT.unpack_from(data))
     fields[2] = LATER_KIND
-    head = FRAME_HEADER_STRUCT.pack(*fields[:10], 0, *fields[11:13], 0, 0)[: HEADER_BYTES - 4]
+    head = FRAME_HEADER_STRUCT.pack(*fields[:10], 0, *fields[11:13], 0, 0)[: FRAME_HEADER_BYTES - 4]
     return head + crc32(head).to_bytes(4, "little")
 
 

@@ -12,10 +12,10 @@ import zlib
 from pathlib import Path
 
 from proxy.cluster.cluster import Cluster
-from proxy.cluster.counts import PROFILE_COUNT
-from proxy.cluster.frames import HEADER_BYTES, decode
+from proxy.cluster.counts import COUNT_KIND_DIALOG_PROFILE
+from proxy.cluster.frames import FRAME_HEADER_BYTES, decode
 from proxy.cluster.merge import encode_live_record, encode_tombstone
-from proxy.cluster.messages import DATA_HEADER_STRUCT, FrameKind
+from proxy.cluster.messages import CHANGE_BATCH_HEADER_STRUCT, FrameKind
 from proxy.cluster.settings import ClusterProtocolSettings, make_secret_fingerprint
 from proxy.registrar.binding import Binding, encode
 from proxy.registrar.layout import TOMBSTONE_FLAG, WILDCARD_CONTACT
@@ -102,13 +102,14 @@ def record() -> tuple[list[bytes], str]:
     pair.work(b"late...")
     pair.run(1_000)
     cluster = pair.clusters[1]
-    cluster.activate_tag("vip", pair.now, WALL + pair.now)
-    cluster.counts.set_local_count(PROFILE_COUNT, b"trunk\0alice", 4)
+    cluster.activate_sharing_tag("vip", pair.now, WALL + pair.now)
+    cluster.cluster_wide_counts.set_local_count(COUNT_KIND_DIALOG_PROFILE, b"trunk\0alice", 4)
     pair.run(400)
     cluster.announce_shutdown()
     pair.run(20)
     assert (
-        cluster.replication.digests.root_digest == pair.clusters[2].replication.digests.root_digest
+        cluster.replication.record_checksums.root_digest
+        == pair.clusters[2].replication.record_checksums.root_digest
     )
     return fewer_beats(pair.kept), result(pair.clusters[2])
 
@@ -118,7 +119,7 @@ def fewer_beats(frames: list[bytes]) -> list[bytes]:
     kept: list[bytes] = []
     same: dict[bytes, int] = {}
     for data in frames:
-        if data[3] == FrameKind.BEAT:
+        if data[3] == FrameKind.HEARTBEAT:
             said = decode(data).body[16:]  # skip the clock fields
             same[said] = same.get(said, 0) + 1
             if same[said] > BEATS:
@@ -129,11 +130,11 @@ def fewer_beats(frames: list[bytes]) -> list[bytes]:
 
 def result(cluster: Cluster) -> str:
     """Return a node's state: root digest, record and tombstone counts, tag holder and epoch."""
-    sums = cluster.replication.digests
-    tag = cluster.tags.get("vip")
+    sums = cluster.replication.record_checksums
+    tag = cluster.sharing_tags.get("vip")
     return (
         f"{sums.root_digest:016x} {sums.live_record_count} {sums.tombstone_record_count} "
-        f"{tag.active_node} {tag.epoch}"
+        f"{tag.active_node} {tag.activation_epoch}"
     )
 
 
@@ -159,14 +160,16 @@ class Player:
                 if self.now >= until:
                     return number
                 self.pass_time()
-            if data[3] == FrameKind.BEAT:
+            if data[3] == FrameKind.HEARTBEAT:
                 self.beat = data
             elif data[3] == FrameKind.BYE:
                 self.beat = b""
             self.cluster.on_frame(self.answering(data), self.now, WALL + self.now)
             self.counted = max(
                 self.counted,
-                self.cluster.counts.cluster_total(PROFILE_COUNT, b"trunk\0alice", self.now),
+                self.cluster.cluster_wide_counts.cluster_total(
+                    COUNT_KIND_DIALOG_PROFILE, b"trunk\0alice", self.now
+                ),
             )
             self.pass_time()
         return len(frames)
@@ -179,7 +182,7 @@ class Player:
         self.cluster.tick(self.now, WALL + self.now)
         for _, _, data in self.cluster.drain_outbox():
             frame = decode(data)
-            if frame.kind in (FrameKind.HELLO, FrameKind.SYNC_ASK):
+            if frame.kind in (FrameKind.HELLO, FrameKind.SNAPSHOT_REQUEST):
                 self.asked[frame.kind] = frame.body[:8]
 
     def is_due(self, data: bytes) -> bool:
@@ -187,18 +190,20 @@ class Player:
         if data[3] == FrameKind.WELCOME:
             return FrameKind.HELLO in self.asked
         if data[3] in (FrameKind.SNAPSHOT, FrameKind.SNAPSHOT_END):
-            return FrameKind.SYNC_ASK in self.asked
-        return data[3] != FrameKind.DATA or self.cluster.links[1].receiver.accepts_changes
+            return FrameKind.SNAPSHOT_REQUEST in self.asked
+        return data[3] != FrameKind.DATA or self.cluster.link_by_peer[1].receiver.accepts_changes
 
     def answering(self, data: bytes) -> bytes:
         """Return the frame with its request ID replaced by that of the current request."""
         if data[3] not in ANSWERS:
             return data
-        asked = self.asked[FrameKind.HELLO if data[3] == FrameKind.WELCOME else FrameKind.SYNC_ASK]
+        asked = self.asked[
+            FrameKind.HELLO if data[3] == FrameKind.WELCOME else FrameKind.SNAPSHOT_REQUEST
+        ]
         at = int.from_bytes(data[4:6], "little")
-        body = asked + data[at + DATA_HEADER_STRUCT.size :]
+        body = asked + data[at + CHANGE_BATCH_HEADER_STRUCT.size :]
         head = data[:36] + zlib.crc32(body).to_bytes(4, "little")
-        further = data[HEADER_BYTES:at]
+        further = data[FRAME_HEADER_BYTES:at]
         return head + zlib.crc32(head).to_bytes(4, "little") + further + body
 
 

@@ -7,12 +7,12 @@ from zlib import crc32
 from proxy.cluster.backlog import decode_backlog_entries
 from proxy.cluster.change_encoder import ChangeEncoder
 from proxy.cluster.digests import AntiEntropyDigests
-from proxy.cluster.frames import Frame, Record, decode_records
+from proxy.cluster.frames import Frame, ReplicatedRecord, decode_records
 from proxy.cluster.merge import encode_live_record
-from proxy.cluster.messages import DATA_HEADER_STRUCT, FrameKind
+from proxy.cluster.messages import CHANGE_BATCH_HEADER_STRUCT, FrameKind
 from proxy.limits import bounds
 from proxy.registrar.binding import Binding, decode, encode
-from proxy.registrar.layout import DELTA_FORMAT
+from proxy.registrar.layout import DELTA_RECORD_FORMAT_VERSION
 from tests.support.cluster.manual_cluster import ManualCluster
 from tests.support.cluster.simulated_store import DESTINATIONS, FORMS, LOCATION
 
@@ -29,25 +29,25 @@ def telling_of(states: list[tuple[int, bytes, bytes | None]], start: int = 2**40
 
 
 def take(telling: ChangeEncoder, states: list[tuple[int, bytes, bytes | None]], start: int) -> None:
-    telling.begin_iteration(start)
+    telling.begin_collecting_changes(start)
     for table, key, body in states:
-        telling.select_record(table, key)
-        telling.add_record_state(body)
+        telling.set_current_record(table, key)
+        telling.add_record_if_changed(body)
 
 
-def encoded_records(telling: ChangeEncoder) -> list[Record]:
+def encoded_records(telling: ChangeEncoder) -> list[ReplicatedRecord]:
     """Return the records of all batches, asserting that the batches have no gaps."""
-    found: list[Record] = []
-    after = telling.start_position
+    found: list[ReplicatedRecord] = []
+    after = telling.first_backlog_position
     while after in telling.batches:
         upto, body, body_sum, records, _ = telling.batches[after]
-        assert DATA_HEADER_STRUCT.unpack_from(body) == (after,)
+        assert CHANGE_BATCH_HEADER_STRUCT.unpack_from(body) == (after,)
         assert crc32(body) == body_sum
-        here = decode_records(body, DATA_HEADER_STRUCT.size)
+        here = decode_records(body, CHANGE_BATCH_HEADER_STRUCT.size)
         assert len(here) == records
         found += here
         after = upto
-    assert after == telling.start_position + telling.change_count
+    assert after == telling.first_backlog_position + telling.change_count
     return found
 
 
@@ -62,7 +62,7 @@ def test_new_changes_are_encoded_in_order_and_logged():
     bodies = [encode_live_record(number, 1, b"state") for number in range(1, 5)]
     states = [(DESTINATIONS, key_of(n), body) for n, body in enumerate(bodies)]
     telling = telling_of([*states, states[0], states[3]])
-    notes = telling.finish_iteration()
+    notes = telling.finish_collecting_changes()
     assert encoded_records(telling) == states
     assert telling.change_count == 4
     assert decode_backlog_entries(notes, 0, 9) == [
@@ -74,19 +74,23 @@ def test_new_changes_are_encoded_in_order_and_logged():
 def test_purged_record_is_not_replicated():
     telling = telling_of([(DESTINATIONS, key_of(1), encode_live_record(5, 1, b"state"))])
     take(telling, [(DESTINATIONS, key_of(1), None)], 8)
-    assert (telling.finish_iteration(), telling.change_count, telling.batches) == (b"", 0, {})
+    assert (telling.finish_collecting_changes(), telling.change_count, telling.batches) == (
+        b"",
+        0,
+        {},
+    )
     assert telling.digests.root_digest == 0
 
 
 def test_batch_is_limited_to_batch_records():
     states = [
         (DESTINATIONS, key_of(n), encode_live_record(n, 1, b""))
-        for n in range(1, bounds.MAX_BATCH_RECORDS + 2)
+        for n in range(1, bounds.MAX_REPLICATION_BATCH_RECORDS + 2)
     ]
     telling = telling_of(list(states))
-    telling.finish_iteration()
-    ends = [batch[0] - telling.start_position for batch in telling.batches.values()]
-    assert ends == [bounds.MAX_BATCH_RECORDS, bounds.MAX_BATCH_RECORDS + 1]
+    telling.finish_collecting_changes()
+    ends = [batch[0] - telling.first_backlog_position for batch in telling.batches.values()]
+    assert ends == [bounds.MAX_REPLICATION_BATCH_RECORDS, bounds.MAX_REPLICATION_BATCH_RECORDS + 1]
     assert encoded_records(telling) == states
 
 
@@ -96,7 +100,7 @@ def test_a_batch_ends_with_the_record_that_fills_it():
     large = bytes((bounds.MAX_REPLICATION_BATCH_BYTES - 12) // 2 - heads)
     states = [(DESTINATIONS, key_of(n), encode_live_record(n, 1, large)) for n in range(1, 6)]
     telling = telling_of(list(states))
-    telling.finish_iteration()
+    telling.finish_collecting_changes()
     assert [batch[3] for batch in telling.batches.values()] == [2, 2, 1]
     assert encoded_records(telling) == states
 
@@ -108,7 +112,7 @@ def test_disabled_table_advances_the_position_but_sends_no_records():
         (LOCATION, b"alice@example.com", phone(5)),
     ]
     take(telling, list(states), 0)
-    telling.finish_iteration()
+    telling.finish_collecting_changes()
     assert telling.change_count == 2
     assert encoded_records(telling) == states[1:]
 
@@ -116,25 +120,31 @@ def test_disabled_table_advances_the_position_but_sends_no_records():
 def test_refresh_is_brief_once_its_strings_were_sent():
     alice = b"alice@example.com"
     telling = telling_of([(LOCATION, alice, phone(5))])
-    telling.finish_iteration()
-    assert [body[0] == DELTA_FORMAT for _, _, body in encoded_records(telling)] == [False]
+    telling.finish_collecting_changes()
+    assert [body[0] == DELTA_RECORD_FORMAT_VERSION for _, _, body in encoded_records(telling)] == [
+        False
+    ]
     for version, call_id, brief in ((6, b"c", True), (7, b"d", False), (8, b"d", True)):
         take(telling, [(LOCATION, alice, phone(version, call_id))], version)
-        telling.finish_iteration()
-        assert [body[0] == DELTA_FORMAT for _, _, body in encoded_records(telling)] == [brief]
+        telling.finish_collecting_changes()
+        assert [
+            body[0] == DELTA_RECORD_FORMAT_VERSION for _, _, body in encoded_records(telling)
+        ] == [brief]
         assert [batch[4] for batch in telling.batches.values()] == [brief]
 
 
 def test_a_brief_record_is_counted_with_the_batch_that_it_fills():
-    users = [b"%d@example.com" % number for number in range(bounds.MAX_BATCH_RECORDS + 1)]
+    users = [
+        b"%d@example.com" % number for number in range(bounds.MAX_REPLICATION_BATCH_RECORDS + 1)
+    ]
     disabled: set[int] = set()
     telling, counted = ChangeEncoder(AntiEntropyDigests(), FORMS, disabled), []
     for version in (5, 6, 7):
         disabled |= {LOCATION} if version == 7 else set()
         take(telling, [(LOCATION, user, phone(version)) for user in users], 0)
-        telling.finish_iteration()
+        telling.finish_collecting_changes()
         counted.append([batch[4] for batch in telling.batches.values()])
-    assert counted == [[0, 0], [bounds.MAX_BATCH_RECORDS, 1], [0, 0]]
+    assert counted == [[0, 0], [bounds.MAX_REPLICATION_BATCH_RECORDS, 1], [0, 0]]
 
 
 # -- Refreshes omit the strings that the peer already has -----------------------------------------
@@ -158,9 +168,9 @@ def refresh(
 def reached(frames: list[Frame]) -> list[bool]:
     """Return, for each record in the frames, whether it was in brief form."""
     return [
-        body[0] == DELTA_FORMAT
+        body[0] == DELTA_RECORD_FORMAT_VERSION
         for frame in frames
-        for _, _, body in decode_records(frame.body, DATA_HEADER_STRUCT.size)
+        for _, _, body in decode_records(frame.body, CHANGE_BATCH_HEADER_STRUCT.size)
     ]
 
 
@@ -236,7 +246,9 @@ def test_retransmitted_record_is_sent_in_full(pair):
 
 def test_unsynced_peer_gets_full_records(pair):
     refresh(pair)
-    pair.keep = lambda s, t, frame: frame.kind not in (FrameKind.SYNC_ASK, FrameKind.SNAPSHOT)
+    pair.keep = lambda s, t, frame: (
+        frame.kind not in (FrameKind.SNAPSHOT_REQUEST, FrameKind.SNAPSHOT)
+    )
     pair.boot(2)
     pair.run(1_000)
     record = refresh(pair)
@@ -257,7 +269,7 @@ def test_record_last_changed_by_a_peer_is_sent_in_full(pair):
 
 def test_brief_record_in_a_snapshot_is_rejected(pair):
     refresh(pair)
-    link, cluster = pair.clusters[2].links[1], pair.clusters[2]
+    link, cluster = pair.clusters[2].link_by_peer[1], pair.clusters[2]
     form = pair.stores[1].codecs[LOCATION]
     whole = here(pair, 1)
     brief = form.encode_delta(whole, form.hash_static_part(whole))

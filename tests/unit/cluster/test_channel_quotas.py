@@ -14,8 +14,8 @@ from proxy.cluster.frames import Frame, decode, encode
 from proxy.cluster.messages import FrameKind
 from proxy.cluster.quota_division import (
     ChannelDemand,
+    compute_desired_quotas,
     compute_grantable_quotas,
-    compute_target_quotas,
 )
 from proxy.cluster.quota_leader import PeerQuotaState
 from proxy.cluster.quota_messages import (
@@ -63,7 +63,7 @@ def nothing(source: int, target: int, frame: Frame) -> bool:
 
 def test_lost_quota_assignments_are_retransmitted():
     cluster = Nodes()
-    cluster.keep = lose(FrameKind.ALLOT)
+    cluster.keep = lose(FrameKind.QUOTA_ASSIGNMENT)
     cluster.run(SOON)
     assert cluster.shares()[1] == 0
     assert cluster.shares()[0] <= CHANNELS - CHANNELS // 2
@@ -78,10 +78,10 @@ def test_all_pending_assignments_are_retransmitted_within_a_second(in_a_frame, m
     cluster = Nodes(3)
     for places in cluster.quotas.values():
         places.limits = {NORTH: 3, b"south": 6}
-    cluster.keep = lose(FrameKind.ALLOT)
+    cluster.keep = lose(FrameKind.QUOTA_ASSIGNMENT)
     cluster.run(SOON, 50)
     cluster.keep = deliver_all
-    cluster.run(ClusterTimers().quota_refresh_ms, 50)
+    cluster.run(ClusterTimers().quota_report_interval_ms, 50)
     assert [each.shares for each in cluster.quotas.values()] == [{NORTH: 1, b"south": 2}] * 3
 
 
@@ -91,9 +91,9 @@ def test_leader_assigns_quotas_for_all_reported_gateways_at_once():
     entries = tuple(
         GatewayQuotaReport(name, 0, 4, ChannelDemand(0, 0), 0) for name in (b"new", b"newer")
     )
-    session = cluster.clusters[2].quotas._quota_session_id
+    session = cluster.clusters[2].quota_coordinator._quota_session_id
     told = QuotaReportMessage(1, cluster.epochs[1], session, len(LIMITS) + 2, entries)
-    cluster.inject_frame(FrameKind.PLACES, 2, 1, told.encode())
+    cluster.inject_frame(FrameKind.QUOTA_REPORT, 2, 1, told.encode())
     (said,) = (
         QuotaAssignmentMessage.decode(decode(data).body)
         for _, _, data in cluster.clusters[1].drain_outbox()
@@ -122,7 +122,7 @@ def test_stale_quota_assignments_are_ignored():
             cluster.run(100)
         cluster.quotas[number].calls.clear()
     shares = cluster.shares()
-    orders = cluster.sent(FrameKind.ALLOT, 1)
+    orders = cluster.sent(FrameKind.QUOTA_ASSIGNMENT, 1)
     said = [
         order.quota
         for each in orders
@@ -142,7 +142,7 @@ def test_split_brain_halves_keep_their_quotas_until_the_lease_expires():
     assert sum(cluster.shares()) == CHANNELS
     cluster.run(3 * SOON, 100)
     assert cluster.shares() == [CHANNELS, CHANNELS]
-    former = cluster.sent(FrameKind.ALLOT, 1)
+    former = cluster.sent(FrameKind.QUOTA_ASSIGNMENT, 1)
     cluster.keep = deliver_all
     cluster.run(3 * SOON)
     shares = cluster.shares()
@@ -150,7 +150,8 @@ def test_split_brain_halves_keep_their_quotas_until_the_lease_expires():
     for frame in former:
         allotting = QuotaAssignmentMessage.decode(frame.body)
         orders = tuple(
-            assignment._replace(serial=99, quota=CHANNELS) for assignment in allotting.assignments
+            assignment._replace(serial_number=99, quota=CHANNELS)
+            for assignment in allotting.assignments
         )
         frame.body = allotting._replace(assignments=orders).encode()
         cluster.clusters[2].on_frame(encode(frame), cluster.now, cluster.wall(2))
@@ -172,12 +173,12 @@ def test_lowest_of_three_leaders_is_followed_at_once():
     cluster = Nodes(3)
     cluster.keep = nothing
     cluster.run(2 * SOON, 100)
-    cluster.keep = lose(FrameKind.PLACES)
+    cluster.keep = lose(FrameKind.QUOTA_REPORT)
     cluster.run(SOON, 50)
     third = cluster.clusters[3]
     for number in (2, 1):
         told = QuotaReportMessage(number, cluster.epochs[number], 1, 0, ())
-        cluster.inject_frame(FrameKind.PLACES, number, 3, told.encode())
+        cluster.inject_frame(FrameKind.QUOTA_REPORT, number, 3, told.encode())
     cluster.run(100, 50)
     followed = [
         what for event, what in third.drain_log_events() if event == "gateway quota leader changed"
@@ -229,10 +230,10 @@ def test_calls_of_a_node_never_seen_keep_their_channels():
 def test_channel_taken_during_a_quota_reduction_is_not_reassigned():
     cluster = Nodes()
     cluster.run(SOON, 50)
-    session, places = cluster.clusters[2].quotas._quota_session_id, cluster.quotas[2]
+    session, places = cluster.clusters[2].quota_coordinator._quota_session_id, cluster.quotas[2]
     assert places.call(NORTH)
     cluster.inject_frame(
-        FrameKind.ALLOT,
+        FrameKind.QUOTA_ASSIGNMENT,
         1,
         2,
         QuotaAssignmentMessage(session, (QuotaAssignment(NORTH, 99, 0),)).encode(),
@@ -241,7 +242,7 @@ def test_channel_taken_during_a_quota_reduction_is_not_reassigned():
         QuotaReportMessage.decode(decode(data).body)
         for _, _, data in cluster.clusters[2].drain_outbox()
     )
-    assert [gateway.demand for gateway in told.gateways] == [ChannelDemand(0, 1)]
+    assert [gateway.channel_demand for gateway in told.gateway_reports] == [ChannelDemand(0, 1)]
 
 
 def test_report_of_the_latest_session_wins():
@@ -252,20 +253,25 @@ def test_report_of_the_latest_session_wins():
             NORTH, 90 - 10 * session, CHANNELS, ChannelDemand(calls, calls), 0
         )
         told = QuotaReportMessage(1, cluster.epochs[1], session, 1, (entry,))
-        cluster.inject_frame(FrameKind.PLACES, 2, 1, told.encode())
+        cluster.inject_frame(FrameKind.QUOTA_REPORT, 2, 1, told.encode())
         assert cluster.shares()[0] <= CHANNELS - 5
-    assert cluster.clusters[1].quotas.allocator.peer_states[2].reserved_channels(NORTH) >= 5
+    assert (
+        cluster.clusters[1]
+        .quota_coordinator.allocator.quota_state_by_peer[2]
+        .reserved_channels(NORTH)
+        >= 5
+    )
 
 
 def test_only_the_leader_assigns_quotas_and_only_for_this_session():
     cluster = Nodes(3)
     cluster.run(SOON)
     shares = cluster.shares()
-    session = cluster.clusters[2].quotas._quota_session_id
+    session = cluster.clusters[2].quota_coordinator._quota_session_id
     orders = QuotaAssignment(b"unknown", 99, 1), QuotaAssignment(NORTH, 99, CHANNELS)
     for sender, ago, is_taken in ((3, 0, False), (1, 1, False), (1, 0, True)):
         body = QuotaAssignmentMessage(session - ago, orders).encode()
-        frame = Frame(FrameKind.ALLOT, 1, sender, 2, cluster.epochs[sender], 0, body)
+        frame = Frame(FrameKind.QUOTA_ASSIGNMENT, 1, sender, 2, cluster.epochs[sender], 0, body)
         cluster.clusters[2].on_frame(encode(frame), cluster.now, cluster.wall(2))
         assert (cluster.shares() != shares) == is_taken
 
@@ -346,7 +352,7 @@ def test_node_gets_no_quota_until_its_calls_are_known():
 
 def test_quota_of_a_removed_node_is_redistributed():
     cluster = Nodes(3)
-    cluster.keep = lose(FrameKind.ALLOT)
+    cluster.keep = lose(FrameKind.QUOTA_ASSIGNMENT)
     cluster.run(SOON)
     del cluster.clusters[3]
     for number in (1, 2):
@@ -362,12 +368,14 @@ def test_leader_removed_and_readded_at_once_is_followed_again():
     follower = cluster.clusters[2]
     follower.set_peers((), {})
     follower.set_peers((1,), {})
-    follower.on_frame(encode(cluster.sent(FrameKind.BEAT, 1)[-1]), cluster.now, cluster.wall(2))
-    cluster.keep = lose(FrameKind.PLACES)
+    follower.on_frame(
+        encode(cluster.sent(FrameKind.HEARTBEAT, 1)[-1]), cluster.now, cluster.wall(2)
+    )
+    cluster.keep = lose(FrameKind.QUOTA_REPORT)
     cluster.run(100)
     cluster.keep = deliver_all
     cluster.run(3 * SOON)
-    assert (follower.quotas.leader, sum(cluster.shares())) == (1, CHANNELS)
+    assert (follower.quota_coordinator.leader_node_id, sum(cluster.shares())) == (1, CHANNELS)
 
 
 @pytest.mark.parametrize("number", [1, 2])
@@ -383,7 +391,7 @@ def test_isolated_node_starts_with_an_equal_share(alone, part):
     cluster = Nodes(3)
     cluster.clusters = {alone: cluster.clusters[alone]}
     cluster.now = 10 * LEASE
-    silence = ClusterTimers().failure_timeout_ms
+    silence = ClusterTimers().peer_failure_timeout_ms
     for ms, share in ((silence, 0), (100, part), (LEASE - silence - 100, part), (100, CHANNELS)):
         cluster.run(ms, 100)  # its first tick comes after 100 ms
         assert cluster.shares() == [share]
@@ -397,20 +405,28 @@ def test_peer_is_not_a_follower_until_it_has_reported_all_gateways():
     assert not peer.follows_leader(1, 7)
     peer.on_report(QuotaReportMessage(1, 7, 1, 1, (one._replace(gateway_name=b"south"),)))
     assert [peer.follows_leader(*who) for who in ((1, 7), (1, 8), (2, 7))] == [True, False, False]
-    peer.assignments[NORTH] = QuotaAssignment(NORTH, 4, 9)
+    peer.assignment_by_gateway[NORTH] = QuotaAssignment(NORTH, 4, 9)
     assert (peer.has_pending_assignment(NORTH), peer.reserved_channels(NORTH)) == (True, 9)
     # stale report
-    peer.on_report(QuotaReportMessage(1, 7, 1, 1, (one._replace(assignment_serial=2),)))
-    assert peer.reports[NORTH].assignment_serial == 3
+    peer.on_report(QuotaReportMessage(1, 7, 1, 1, (one._replace(last_assignment_serial=2),)))
+    assert peer.report_by_gateway[NORTH].last_assignment_serial == 3
     peer.on_report(
         QuotaReportMessage(
-            1, 7, 1, 1, (one._replace(assignment_serial=4, demand=ChannelDemand(9, 4, 0)),)
+            1,
+            7,
+            1,
+            1,
+            (one._replace(last_assignment_serial=4, channel_demand=ChannelDemand(9, 4, 0)),),
         )
     )
     assert (peer.has_pending_assignment(NORTH), peer.reserved_channels(NORTH)) == (False, 9)
     peer.on_report(
         QuotaReportMessage(
-            1, 7, 1, 1, (one._replace(assignment_serial=5, demand=ChannelDemand(2, 4, 0)),)
+            1,
+            7,
+            1,
+            1,
+            (one._replace(last_assignment_serial=5, channel_demand=ChannelDemand(2, 4, 0)),),
         )
     )
     assert peer.reserved_channels(NORTH) == 4, "only its calls count, not a completed assignment"
@@ -420,9 +436,15 @@ def test_gateways_per_peer_are_limited():
     peer, one = PeerQuotaState(1), GatewayQuotaReport(b"0", 3, 30, ChannelDemand(5, 4, 0), 0)
     many = [one._replace(gateway_name=b"%d" % number) for number in range(MAX_GATEWAYS + 1)]
     peer.on_report(
-        QuotaReportMessage(1, 7, 1, len(many), (*many, one._replace(demand=ChannelDemand(6, 4, 0))))
+        QuotaReportMessage(
+            1, 7, 1, len(many), (*many, one._replace(channel_demand=ChannelDemand(6, 4, 0)))
+        )
     )
-    assert (len(peer.reports), peer.reserved_channels(b"0"), peer.follows_leader(1, 7)) == (
+    assert (
+        len(peer.report_by_gateway),
+        peer.reserved_channels(b"0"),
+        peer.follows_leader(1, 7),
+    ) == (
         MAX_GATEWAYS,
         6,
         True,
@@ -494,7 +516,7 @@ def test_node_without_gateways_takes_no_part(number):
     ],
 )
 def test_channels_are_divided_by_demand(places, needs, shares):
-    assert compute_target_quotas(places, needs) == shares
+    assert compute_desired_quotas(places, needs) == shares
 
 
 def test_channels_still_held_by_others_are_not_assigned():
@@ -512,7 +534,7 @@ def test_quotas_never_exceed_the_limit_for_random_demand():
         ]
         places = chance.randrange(50)
         shares, given = (
-            compute_target_quotas(places, needs),
+            compute_desired_quotas(places, needs),
             compute_grantable_quotas(places, needs),
         )
         calls = [need.active_calls for need in needs]

@@ -10,20 +10,20 @@ import pytest
 
 from proxy.cluster.anti_entropy import AntiEntropy
 from proxy.cluster.cluster import Cluster
-from proxy.cluster.digests import ALL_CHECKSUMS_BYTES
+from proxy.cluster.digests import BUCKET_CHECKSUM_ARRAY_BYTES
 from proxy.cluster.frames import Frame, decode, decode_records, encode, encode_records
 from proxy.cluster.link import LinkState
 from proxy.cluster.merge import encode_live_record
 from proxy.cluster.messages import (
-    DATA_HEADER_STRUCT,
+    CHANGE_BATCH_HEADER_STRUCT,
     SNAPSHOT_HEADER_STRUCT,
     CountsReport,
     FrameKind,
     Hello,
     ReplicationAck,
+    SnapshotAck,
     SnapshotEnd,
-    SyncAck,
-    SyncRequest,
+    SnapshotRequest,
     Welcome,
 )
 from proxy.cluster.peer_status import describe_peer_status
@@ -54,10 +54,10 @@ def test_tombstone_retention_horizon():
     settled = replication.fully_replicated_version()
     assert before < settled
     lead = replication.settings.max_clock_lead_ms
-    assert lead <= wall - (settled >> 16) <= lead + pace.heartbeat_ms + 50
-    replication.is_low_on_space = True
+    assert lead <= wall - (settled >> 16) <= lead + pace.heartbeat_interval_ms + 50
+    replication.is_low_on_table_space = True
     assert replication.tombstone_cutoff_version(wall) == settled
-    replication.is_low_on_space = False
+    replication.is_low_on_table_space = False
     assert replication.tombstone_cutoff_version(wall + 2_000_000) == settled, (
         "no later version has been replicated"
     )
@@ -80,11 +80,13 @@ def test_change_is_acknowledged_after_the_commit(pair):
 
 
 def test_short_peer_timeout_keeps_the_heartbeat_rate_when_idle():
-    pair = ManualCluster(timers=ClusterTimers(heartbeat_ms=250, failure_timeout_ms=750))
+    pair = ManualCluster(
+        timers=ClusterTimers(heartbeat_interval_ms=250, peer_failure_timeout_ms=750)
+    )
     pair.run(7000)
     pair.frames.clear()
     pair.run(5000)
-    assert len(pair.sent(FrameKind.BEAT, 1)) >= 17
+    assert len(pair.sent(FrameKind.HEARTBEAT, 1)) >= 17
 
 
 @pytest.mark.parametrize("lie", ["record_count", "digest"])
@@ -189,8 +191,8 @@ def test_node_removed_by_one_peer_syncs_with_the_others(is_asked):
         trio.run(2, 2)
     trio.clusters[1].set_peers((3,), {})
     trio.run(20_000, 50)
-    link = joiner.links[1]
-    assert link.next_hop == 3, "reachable through node 3"
+    link = joiner.link_by_peer[1]
+    assert link.next_hop_node_id == 3, "reachable through node 3"
     assert trio.holds(2, b"before")
     assert joiner.anti_entropy.describe_sync_state() == "synced: by a snapshot of node 3, 1 records"
     assert joiner.anti_entropy.is_synced()
@@ -225,12 +227,12 @@ def test_counts_over_the_per_node_limit_increment_a_counter(pair, monkeypatch):
 def test_replication_resumes_after_one_way_loss_unnoticed_by_the_peer(pair):
     pair.run(1_000)
     pair.keep = lambda source, target, frame: source != 1
-    while pair.clusters[2].links[1].next_hop:
+    while pair.clusters[2].link_by_peer[1].next_hop_node_id:
         pair.run(10)
     pair.keep = deliver_all
-    pair.inject_frame(FrameKind.BEAT, 1, 2, pair.sent(FrameKind.BEAT, 1)[-1].body)
+    pair.inject_frame(FrameKind.HEARTBEAT, 1, 2, pair.sent(FrameKind.HEARTBEAT, 1)[-1].body)
     pair.run(1_000)
-    assert pair.clusters[2].links[1].receiver.state == LinkState.FOLLOWING
+    assert pair.clusters[2].link_by_peer[1].receiver.state == LinkState.FOLLOWING
 
 
 def test_frames_for_an_earlier_sync_request_are_ignored():
@@ -245,15 +247,18 @@ def test_frames_for_an_earlier_sync_request_are_ignored():
     before = replace(pull), serving.next_frame_number, len(serving.frames_in_flight)
     old = pull.request_id - 1
     head = SNAPSHOT_HEADER_STRUCT.pack(old)
-    pair.inject_frame(FrameKind.SYNC_LATER, 1, 2, head)
+    pair.inject_frame(FrameKind.SNAPSHOT_DEFERRED, 1, 2, head)
     pair.inject_frame(FrameKind.SNAPSHOT, 1, 2, encode_records(head, []), pull.next_frame_number)
-    end = SnapshotEnd(old, pull.record_count, pull.digest)
+    end = SnapshotEnd(old, pull.record_count, pull.records_checksum)
     pair.inject_frame(FrameKind.SNAPSHOT_END, 1, 2, end.encode(), pull.next_frame_number)
     pair.inject_frame(
-        FrameKind.SYNC_ASK, 2, 1, SyncRequest(old, bytes(ALL_CHECKSUMS_BYTES)).encode()
+        FrameKind.SNAPSHOT_REQUEST,
+        2,
+        1,
+        SnapshotRequest(old, bytes(BUCKET_CHECKSUM_ARRAY_BYTES)).encode(),
     )
     pair.inject_frame(
-        FrameKind.SYNC_ACK, 2, 1, SyncAck(old, False).encode(), serving.next_frame_number
+        FrameKind.SNAPSHOT_ACK, 2, 1, SnapshotAck(old, False).encode(), serving.next_frame_number
     )
     assert joiner.incoming_snapshot is pull
     assert donor.outgoing_snapshot is serving
@@ -289,17 +294,20 @@ def test_lost_snapshot_frames_are_resent_but_not_for_every_nack():
     pair.keep = lambda source, target, frame: frame.kind != FrameKind.SNAPSHOT
     while donor.outgoing_snapshot is None or len(donor.outgoing_snapshot.frames_in_flight) < 16:
         pair.run(2, 2)
-    complaint, again = SyncAck(donor.outgoing_snapshot.request_id, True).encode(), []
+    complaint, again = SnapshotAck(donor.outgoing_snapshot.request_id, True).encode(), []
     for wait_ms, has in ((99, 3), (1, 3), (99, 5), (1, 5)):
         pair.now += wait_ms
-        pair.inject_frame(FrameKind.SYNC_ACK, 2, 1, complaint, has)
+        pair.inject_frame(FrameKind.SNAPSHOT_ACK, 2, 1, complaint, has)
         again.append([decode(data).sequence for _, _, data in pair.clusters[1].drain_outbox()])
     assert again == [[], [*range(3, 16)], [], [*range(5, 16)]]
 
 
 def test_removed_peer_gets_no_snapshot(pair):
     pair.inject_frame(
-        FrameKind.SYNC_ASK, 2, 1, SyncRequest(1 << 60, bytes(ALL_CHECKSUMS_BYTES)).encode()
+        FrameKind.SNAPSHOT_REQUEST,
+        2,
+        1,
+        SnapshotRequest(1 << 60, bytes(BUCKET_CHECKSUM_ARRAY_BYTES)).encode(),
     )
     pair.clusters[1].set_peers((), {})
     pair.run(100)
@@ -338,11 +346,11 @@ def test_resync_notice_is_repeated_until_the_peer_is_in_sync(pair, why, lost):
     pair.inject_frame(
         FrameKind.ACK, 2, 1, ReplicationAck(pair.epochs[1], 32, False, True).encode(), 0
     )
-    assert describe_peer_status(one, one.links[2], pair.now) == "compares, catching up"
+    assert describe_peer_status(one, one.link_by_peer[2], pair.now) == "compares, catching up"
     pair.keep = deliver_all
     pair.run(1_500, 50)
     assert pair.holds(2, b"call")
-    assert describe_peer_status(one, one.links[2], pair.now) == "has everything"
+    assert describe_peer_status(one, one.link_by_peer[2], pair.now) == "has everything"
     pair.frames.clear()
     pair.run(1_500, 50)
     assert not pair.sent(FrameKind.WELCOME)
@@ -368,7 +376,7 @@ def test_disabled_table_stays_disabled_and_other_tables_replicate(pair):
 def test_tombstone_is_kept_until_a_node_with_the_table_disabled_has_it(remover):
     """Otherwise that node would resurrect the record."""
     pair = ManualCluster(
-        max_clock_lead_ms=100, timers=ClusterTimers(seed_wait_ms=0, min_tombstone_age_s=0)
+        max_clock_lead_ms=100, timers=ClusterTimers(seed_fallback_delay_ms=0, min_tombstone_age_s=0)
     )
 
     def may_forget() -> list[bool]:
@@ -381,7 +389,9 @@ def test_tombstone_is_kept_until_a_node_with_the_table_disabled_has_it(remover):
     pair.clusters[2].set_table_replication(DESTINATIONS, False, pair.now)
     removed = pair.put(remover, b"call", None)
     assert may_forget() == [False, False]
-    pair.keep = lambda source, target, frame: (frame.kind, target) != (FrameKind.SYNC_ASK, remover)
+    pair.keep = lambda source, target, frame: (
+        (frame.kind, target) != (FrameKind.SNAPSHOT_REQUEST, remover)
+    )
     pair.clusters[2].set_table_replication(DESTINATIONS, True, pair.now)
     assert may_forget() == [False, False], "the peer has not compared the table yet"
     pair.keep = deliver_all
@@ -395,14 +405,14 @@ def test_only_the_welcome_for_the_latest_hello_is_accepted():
     pair.run(1_500)
     pair.boot(1)  # the restart triggers a new HELLO
     pair.run(1_500)
-    following = pair.clusters[2].links[1].receiver
-    last = following.hello_id
+    following = pair.clusters[2].link_by_peer[1].receiver
+    last = following.last_hello_id
     assert last > 1
     for greeting, state in ((last - 1, LinkState.GREETING), (last, LinkState.CATCHING_UP)):
         pair.inject_frame(FrameKind.WELCOME, 1, 2, Welcome(greeting, 0, False).encode())
         assert following.state == state
     pair.inject_frame(FrameKind.WELCOME, 1, 2, Welcome(last, 9, False).encode())
-    assert following.position == 0, "the HELLO already has its WELCOME"
+    assert following.applied_change_position == 0, "the HELLO already has its WELCOME"
 
 
 def test_concurrent_changes_on_two_nodes_both_reach_the_third():
@@ -424,7 +434,7 @@ def test_concurrent_changes_on_two_nodes_both_reach_the_third():
         (FrameKind.COUNTS, 2, 1, 0, False),
         (FrameKind.COUNTS, 1, 3, 0, True),
         (FrameKind.COUNTS, 1, 3, 1, False),  # a frame is relayed only once
-        (FrameKind.BEAT, 1, 3, 0, False),
+        (FrameKind.HEARTBEAT, 1, 3, 0, False),
         (FrameKind.BYE, 1, 3, 0, False),
         (FrameKind.COUNTS, 1, 9, 0, False),
     ],
@@ -441,13 +451,13 @@ def test_frames_are_accepted_relayed_or_rejected_by_their_header(
     passed = [
         decode(data).relay_hop_count
         for _, _, data in node.drain_outbox()
-        if decode(data).sender == 2
+        if decode(data).sender_node_id == 2
     ]
     assert passed == [1] * (is_taken and target == 3)
     assert node.outbox.counters["bad_frames"] - bad == (not is_taken)
     assert node.outbox.counters["relayed"] - relayed == (is_taken and target == 3)
     if target == 3:
-        node.settings = replace(node.settings, rerouting=False)
+        node.settings = replace(node.settings, allows_relay_via_peers=False)
         node.on_frame(encode(frame), trio.now, trio.wall(1))
         assert node.outbox.counters["bad_frames"] - bad == 1 + (not is_taken)
 
@@ -457,12 +467,12 @@ def test_starting_node_scans_its_tables_before_reporting_drained():
     for number in range(3_000):
         pair.put(1, b"call%d" % number)
     replication = pair.boot(1, keep_tables=True).replication
-    while not replication.are_digests_complete:
-        assert not replication.are_digests_current
+    while not replication.is_checksum_scan_complete:
+        assert not replication.are_checksums_current
         pair.run(10)
     pair.run(10)
-    assert replication.are_digests_current
-    assert replication.digests.live_record_count == 3_000
+    assert replication.are_checksums_current
+    assert replication.record_checksums.live_record_count == 3_000
 
 
 def test_peer_without_a_hello_hides_no_table():
@@ -470,7 +480,7 @@ def test_peer_without_a_hello_hides_no_table():
     pair = ManualCluster(optional_tables=(LATER,))
     pair.keep = lambda s, t, frame: frame.kind != FrameKind.HELLO
     pair.run(1_000)
-    assert pair.clusters[1].links[2].next_hop == 2
+    assert pair.clusters[1].link_by_peer[2].next_hop_node_id == 2
     assert pair.clusters[1].replication.unsupported_tables == set()
 
 
@@ -520,7 +530,7 @@ def test_snapshot_completes_under_continuous_writes():
         pair.put(1, b"call%d" % (number % 1000), b"fresh")
         pair.run(10)
     assert joiner.anti_entropy.is_synced()
-    stable_ms = pair.clusters[1].replication.replicated_until_ms
+    stable_ms = pair.clusters[1].replication.fully_replicated_until_ms
     assert pair.wall(1) - stable_ms < 100, "tombstones are not kept longer under continuous writes"
     pair.run(30)
     assert pair.stores[2].records == pair.stores[1].records
@@ -540,10 +550,10 @@ def test_cluster_events_are_reported_for_logging(pair):
     two = pair.boot(2)
     assert told(2_000) == up
     for node, act, words in (
-        (two, Cluster.activate_tag, "held by 2"),
-        (two, Cluster.deactivate_tag, "held by no node"),
-        (one, Cluster.activate_tag, "active here"),
-        (one, Cluster.deactivate_tag, "backup here"),
+        (two, Cluster.activate_sharing_tag, "held by 2"),
+        (two, Cluster.deactivate_sharing_tag, "held by no node"),
+        (one, Cluster.activate_sharing_tag, "active here"),
+        (one, Cluster.deactivate_sharing_tag, "backup here"),
     ):
         epoch = act(node, "vip", pair.now, pair.wall(1))
         assert told(500) == [f"sharing tag changed: vip is {words} since {epoch}"]
@@ -572,7 +582,7 @@ def test_frames_are_not_relayed_through_a_disabled_node():
     trio.run(2_500, 50)
     trio.put(1, b"call")
     trio.run(100)
-    assert trio.clusters[1].links[2].next_hop == 4
+    assert trio.clusters[1].link_by_peer[2].next_hop_node_id == 4
     assert trio.holds(2, b"call")
     assert not trio.holds(3, b"call")
     assert trio.clusters[3].membership.is_peer_alive(1, trio.now), (
@@ -588,34 +598,36 @@ def test_quarantine_ends_when_its_records_arrive_by_another_path():
     trio.put(3, b"call")
     trio.run(100)
     cluster = trio.clusters[2]
-    following = cluster.links[3].receiver
+    following = cluster.link_by_peer[3].receiver
     sent = [(DESTINATIONS, b"call", trio.stores[3].records[DESTINATIONS, b"call"])]
-    assert cluster.replication.apply_records(cluster.links[3], sent, WALL - 2 * 3_600_000) == 0
-    assert following.rejected_future_version
+    assert (
+        cluster.replication.apply_records(cluster.link_by_peer[3], sent, WALL - 2 * 3_600_000) == 0
+    )
+    assert following.rejected_future_record_version
     assert not cluster.anti_entropy.is_synced()
-    assert cluster.replication.apply_records(cluster.links[1], sent, WALL) == 2
+    assert cluster.replication.apply_records(cluster.link_by_peer[1], sent, WALL) == 2
     trio.run(1_000)
     assert trio.holds(2, b"call")
-    assert not following.rejected_future_version
+    assert not following.rejected_future_record_version
     assert cluster.anti_entropy.is_synced()
-    assert describe_peer_status(cluster, cluster.links[3], trio.now) == "has everything"
+    assert describe_peer_status(cluster, cluster.link_by_peer[3], trio.now) == "has everything"
 
 
 def test_version_hours_ahead_is_quarantined_until_the_clock_catches_up(pair):
     pair.put(1, b"call", later=3_700_000)
     pair.run(1000)
     assert not pair.holds(2, b"call")
-    assert "lead" in pair.clusters[2].links[1].stall_reason
+    assert "lead" in pair.clusters[2].link_by_peer[1].replication_stall_reason
     pair.run(99_000, 500)
     while not pair.holds(2, b"call") and pair.now < 120_000:
         pair.run(50, 50)
     assert pair.holds(2, b"call")
-    link = pair.clusters[2].links[1]
-    assert (link.receiver.rejected_future_version, link.stall_reason) == (0, "")
+    link = pair.clusters[2].link_by_peer[1]
+    assert (link.receiver.rejected_future_record_version, link.replication_stall_reason) == (0, "")
     pair.run(6_000, 100)
     assert pair.clusters[2].anti_entropy.is_synced()
     assert (
-        describe_peer_status(pair.clusters[2], pair.clusters[2].links[1], pair.now)
+        describe_peer_status(pair.clusters[2], pair.clusters[2].link_by_peer[1], pair.now)
         == "has everything"
     )
 
@@ -631,23 +643,25 @@ def test_batch_is_applied_only_if_its_last_record_is_valid_too(lead_ms, origin, 
         (DESTINATIONS, b"first", encode_live_record(pair.wall(2) << 16, 1, b"")),
         (DESTINATIONS, b"last", encode_live_record(pair.wall(2) + lead_ms << 16, origin, b"")),
     ]
-    pair.inject_frame(FrameKind.DATA, 1, 2, encode_records(DATA_HEADER_STRUCT.pack(0), records), 2)
+    pair.inject_frame(
+        FrameKind.DATA, 1, 2, encode_records(CHANGE_BATCH_HEADER_STRUCT.pack(0), records), 2
+    )
     assert pair.clusters[2].outbox.counters[counted]
     assert len(pair.stores[2].records) == 2 * (counted == "applied")
 
 
 def test_operations_apply_to_every_tag_and_peer():
-    trio = ManualCluster(3, tags=("vip", "other"), timers=ClusterTimers(seed_wait_ms=0))
+    trio = ManualCluster(3, tags=("vip", "other"), timers=ClusterTimers(seed_fallback_delay_ms=0))
     one = trio.clusters[1]
     for tag, node in (("vip", 2), ("other", 3)):
-        trio.clusters[node].activate_tag(tag, trio.now, trio.wall(node))
+        trio.clusters[node].activate_sharing_tag(tag, trio.now, trio.wall(node))
     trio.run(2_000, 50)
-    assert [one.tags.get(tag).active_node for tag in one.tags.names] == [2, 3]
+    assert [one.sharing_tags.get(tag).active_node for tag in one.sharing_tags.names] == [2, 3]
     for enabled in (False, True):
         one.set_table_replication(DESTINATIONS, enabled, trio.now)
     assert one.anti_entropy.describe_sync_state() == "comparing with node 2, 3"
     one.set_peers((), {})
-    assert (one.links, one.anti_entropy.is_synced()) == ({}, True)
+    assert (one.link_by_peer, one.anti_entropy.is_synced()) == ({}, True)
 
 
 def test_rejected_peer_is_logged_once_a_minute():
@@ -685,22 +699,22 @@ def test_full_table_is_reported(pair):
     assert cluster.outbox.counters["refused"] == 2
     assert not cluster.anti_entropy.is_synced()
     assert "holds its 1 records" in cluster.anti_entropy.describe_sync_state()
-    assert not pair.sent(FrameKind.SYNC_ASK, 2), "a full table requests no snapshot"
+    assert not pair.sent(FrameKind.SNAPSHOT_REQUEST, 2), "a full table requests no snapshot"
     store.merge_peer_record = apply.__get__(store)  # type: ignore[method-assign]
     pair.run(6_000, 50)
     assert pair.holds(2, b"call")
     assert cluster.anti_entropy.is_synced()
-    assert describe_peer_status(cluster, cluster.links[1], pair.now) == "has everything"
+    assert describe_peer_status(cluster, cluster.link_by_peer[1], pair.now) == "has everything"
 
 
 def test_nodes_with_different_tables_do_not_replicate(pair):
-    link = pair.clusters[1].links[2]
+    link = pair.clusters[1].link_by_peer[2]
     hello = Hello(1, 0, 0, 0, (1,)).encode()
     frame = Frame(FrameKind.HELLO, 1, 2, 1, pair.epochs[2], 0, hello)
-    before = link.sender.sent_position
+    before = link.sender.sent_backlog_position
     pair.clusters[1].on_frame(encode(frame), pair.now, WALL)
-    assert link.stall_reason == "it keeps the tables (1,) and we (1, 3)"
-    assert link.sender.sent_position == before
+    assert link.replication_stall_reason == "it keeps the tables (1,) and we (1, 3)"
+    assert link.sender.sent_backlog_position == before
     pair.put(1, b"call")
     pair.run(100)
     assert not pair.holds(2, b"call")
@@ -732,13 +746,18 @@ def test_a_table_that_an_older_node_lacks_waits_for_its_upgrade():
         record
         for _, target, frame in trio.frames
         if target == 3 and frame.kind in (FrameKind.DATA, FrameKind.SNAPSHOT)
-        for record in decode_records(frame.body, DATA_HEADER_STRUCT.size)
+        for record in decode_records(frame.body, CHANGE_BATCH_HEADER_STRUCT.size)
     ]
     assert told
     assert all(table != LATER for table, _, _ in told)
     assert all(trio.holds(number, b"call") for number in (2, 3))
     assert all(cluster.anti_entropy.is_synced() for cluster in trio.clusters.values())
-    assert len({cluster.replication.digests.root_digest for cluster in trio.clusters.values()}) == 1
+    assert (
+        len(
+            {cluster.replication.record_checksums.root_digest for cluster in trio.clusters.values()}
+        )
+        == 1
+    )
 
     assert not is_shown()
     trio.clusters[3].announce_shutdown()
@@ -750,7 +769,12 @@ def test_a_table_that_an_older_node_lacks_waits_for_its_upgrade():
     assert is_shown()
     for key in (b"before", b"meanwhile", b"after"):
         assert holders(key) == [1, 2, 3]
-    assert len({cluster.replication.digests.root_digest for cluster in trio.clusters.values()}) == 1
+    assert (
+        len(
+            {cluster.replication.record_checksums.root_digest for cluster in trio.clusters.values()}
+        )
+        == 1
+    )
 
 
 def test_changes_missed_while_a_table_was_hidden_are_fetched_later():
@@ -773,10 +797,10 @@ def test_relay_with_the_lower_priority_value_is_chosen():
     trio = ManualCluster(4)
     trio.keep = lambda source, target, frame: {source, target} != {1, 4}
     trio.run(3_000)
-    assert trio.clusters[1].links[4].next_hop == 2
+    assert trio.clusters[1].link_by_peer[4].next_hop_node_id == 2
     trio.clusters[1].set_peers((2, 3, 4), {2: 90, 3: 10})
     trio.run(500)
-    assert trio.clusters[1].links[4].next_hop == 3
+    assert trio.clusters[1].link_by_peer[4].next_hop_node_id == 3
 
 
 def test_heartbeats_use_their_own_channel_and_frames_carry_the_cluster_id():
@@ -789,9 +813,9 @@ def test_heartbeats_use_their_own_channel_and_frames_carry_the_cluster_id():
     one.tick(trio.now + 500, WALL)
     one.announce_shutdown()
     left = {(FrameKind(decode(data).kind).name, channel) for _, channel, data in one.drain_outbox()}
-    assert left == {("COUNTS", 0), ("DATA", 0), ("BEAT", 1), ("BYE", 1)}
-    assert {frame.cluster for _, _, frame in trio.frames} == {7}
-    beats = [frame.sequence for frame in trio.sent(FrameKind.BEAT, 2)]
+    assert left == {("COUNTS", 0), ("DATA", 0), ("HEARTBEAT", 1), ("BYE", 1)}
+    assert {frame.cluster_id for _, _, frame in trio.frames} == {7}
+    beats = [frame.sequence for frame in trio.sent(FrameKind.HEARTBEAT, 2)]
     assert beats == [*range(1, len(beats) + 1)]
 
 
@@ -802,22 +826,27 @@ def test_disabled_node_neither_accepts_nor_relays_frames():
     one.set_enabled(False)
     for target in (1, 3):
         one.on_frame(encode(Frame(FrameKind.COUNTS, 1, 2, target, 1, 99, told)), trio.now, WALL)
-    assert (one.drain_outbox(), one.counts.cluster_total(1, b"trunk", trio.now)) == ([], 0)
+    assert (one.drain_outbox(), one.cluster_wide_counts.cluster_total(1, b"trunk", trio.now)) == (
+        [],
+        0,
+    )
 
 
 def test_cluster_honours_its_settings():
-    trio = ManualCluster(3, rerouting=False, max_clock_lead_ms=5_000, tables=(3, 1))
+    trio = ManualCluster(3, allows_relay_via_peers=False, max_clock_lead_ms=5_000, tables=(3, 1))
     trio.keep = lambda source, target, frame: {source, target} != {1, 3}
     trio.skew_ms[2] = 9_000
-    trio.clusters[2].activate_tag("vip", trio.now, trio.wall(2))
+    trio.clusters[2].activate_sharing_tag("vip", trio.now, trio.wall(2))
     trio.run(900, 50)
     one = trio.clusters[1]
-    assert [(link.next_hop, link.stall_reason) for link in one.links.values()] == [(2, ""), (0, "")]
+    assert [
+        (link.next_hop_node_id, link.replication_stall_reason) for link in one.link_by_peer.values()
+    ] == [(2, ""), (0, "")]
     assert Hello.decode(trio.sent(FrameKind.HELLO)[0].body).replicated_tables == (1, 3)
-    assert one.tags.get("vip").active_node == 0
+    assert one.sharing_tags.get("vip").active_node == 0
     trio.skew_ms[2] = 300
     trio.run(500, 50)
-    assert one.tags.get("vip").active_node == 2, "its clock skew is within the limit now"
+    assert one.sharing_tags.get("vip").active_node == 2, "its clock skew is within the limit now"
 
 
 @pytest.mark.parametrize(
@@ -830,7 +859,7 @@ def test_stream_resumes_only_from_a_valid_epoch_and_position(pair, epoch, positi
     assert [decode(data).body for _, _, data in pair.clusters[1].drain_outbox()] == [
         Welcome(9, 1, False).encode()
     ]
-    assert not pair.clusters[1].links[2].supports_opensips_dids
+    assert not pair.clusters[1].link_by_peer[2].supports_opensips_dialog_ids
 
 
 @pytest.mark.parametrize(("credit", "frames"), [(2, 2), (9, 3)])
@@ -874,7 +903,7 @@ def test_a_change_is_stable_once_it_is_confirmed_though_later_ones_are_not():
         FrameKind.ACK, 2, 1, ReplicationAck(pair.epochs[1], 32, False, True).encode(), 1
     )
     pair.run(10)
-    assert versions[0] < pair.clusters[1].replication.replicated_until_ms << 16 <= versions[1]
+    assert versions[0] < pair.clusters[1].replication.fully_replicated_until_ms << 16 <= versions[1]
 
 
 def test_tick_is_due_immediately_while_changes_are_pending(pair):
@@ -884,10 +913,10 @@ def test_tick_is_due_immediately_while_changes_are_pending(pair):
         pair.put(1, b"%d" % number, None if number % 2 else b"")
     for has_more in (True, True, False):
         assert (one.tick(pair.now, 2 * WALL) == pair.now) == has_more
-        assert (one.replication.replicated_until_ms < 2 * WALL) == has_more
+        assert (one.replication.fully_replicated_until_ms < 2 * WALL) == has_more
     assert (
-        one.replication.digests.live_record_count,
-        one.replication.digests.tombstone_record_count,
+        one.replication.record_checksums.live_record_count,
+        one.replication.record_checksums.tombstone_record_count,
     ) == (550, 550)
 
 
@@ -898,28 +927,28 @@ def test_change_from_a_peer_is_not_sent_back(pair):
         phone.version, phone.origin = pair.put(number, b"call", None), number
         pair.stores[number].commit(LOCATION, b"alice", encode_bindings([phone]), "edge")
         pair.run(50)
-        assert [frame.sender for frame in pair.sent(FrameKind.DATA)] == [number]
+        assert [frame.sender_node_id for frame in pair.sent(FrameKind.DATA)] == [number]
 
 
 def test_change_missed_between_hello_and_welcome_prevents_resuming(pair):
-    cluster, following = pair.clusters[2], pair.clusters[2].links[1].receiver
+    cluster, following = pair.clusters[2], pair.clusters[2].link_by_peer[1].receiver
     cluster.set_table_replication(DESTINATIONS, False, pair.now)
     pair.keep = lambda source, target, frame: False
     pair.run(2_000, 100)
     pair.keep = lambda source, target, frame: frame.kind != FrameKind.WELCOME
     pair.run(1_000, 50)
     pair.inject_frame(FrameKind.WELCOME, 1, 2, Welcome(0, 9, False).encode())
-    assert following.position == 0, "no WELCOME has been accepted"
+    assert following.applied_change_position == 0, "no WELCOME has been accepted"
     cluster.set_table_replication(DESTINATIONS, True, pair.now)
-    pair.inject_frame(FrameKind.WELCOME, 1, 2, Welcome(following.hello_id, 0, True).encode())
+    pair.inject_frame(FrameKind.WELCOME, 1, 2, Welcome(following.last_hello_id, 0, True).encode())
     assert following.state == LinkState.CATCHING_UP
 
 
 def test_sync_does_not_wait_for_an_unresponsive_peer():
-    trio = ManualCluster(3, timers=ClusterTimers(seed_wait_ms=0))
+    trio = ManualCluster(3, timers=ClusterTimers(seed_fallback_delay_ms=0))
     trio.run(2_000, 50)
     trio.clusters[1].set_peers((3,), {})
     trio.clusters[2].resync_now(trio.now)
     trio.run(12_000, 100)
-    assert trio.clusters[2].links[1].next_hop == 3
+    assert trio.clusters[2].link_by_peer[1].next_hop_node_id == 3
     assert trio.clusters[2].anti_entropy.is_synced()

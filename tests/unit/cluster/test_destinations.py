@@ -9,9 +9,9 @@ import pytest
 
 from proxy.cluster.change_encoder import ChangeEncoder
 from proxy.cluster.destinations import (
-    ADMIN_STATE_RECORD,
-    HEALTH_RECORD,
     MIN_TOMBSTONE_AGE_S,
+    RECORD_KIND_ADMIN_STATE,
+    RECORD_KIND_GATEWAY_HEALTH,
     GatewayStateStore,
     decode_state_record,
     state_record_key,
@@ -20,12 +20,12 @@ from proxy.cluster.destinations import (
 from proxy.cluster.digests import AntiEntropyDigests
 from proxy.cluster.frames import decode_records
 from proxy.cluster.merge import encode_tombstone
-from proxy.cluster.messages import DATA_HEADER_STRUCT
+from proxy.cluster.messages import CHANGE_BATCH_HEADER_STRUCT
 from proxy.cluster.store import ExpiryCutoffs
 from proxy.errors import TableFull
 from proxy.limits import bounds
 from proxy.shm.changes import ChangeRing
-from proxy.shm.destination_table import DestinationTable
+from proxy.shm.destination_table import DestinationHealthTable
 from proxy.shm.table_ids import GATEWAY_STATES
 from proxy.versions.hlc import HybridClock
 from workers.clusterer.replicated import GatewayStateAdapter
@@ -41,7 +41,7 @@ class Side:
     """One cluster node with its destination table."""
 
     def __init__(self, number: int, directory: Path) -> None:
-        self.table = DestinationTable.create(str(directory / f"{number}.table"), 64)
+        self.table = DestinationHealthTable.create(str(directory / f"{number}.table"), 64)
         self.ring = ChangeRing.create(None, 256)
         self.table.enable_change_log(self.ring, GATEWAY_STATES)
         self.known = GatewayStateStore(self.table, number, HybridClock())
@@ -50,13 +50,13 @@ class Side:
     def replicate_to(self, other: Side) -> int:
         """Replicate the local changes to `other`; return how many were new there."""
         telling = ChangeEncoder(AntiEntropyDigests(), self.store.codecs, set())
-        telling.begin_iteration(0)
+        telling.begin_collecting_changes(0)
         assert self.store.read_changes(100, 0, telling) >= 0
-        telling.finish_iteration()
+        telling.finish_collecting_changes()
         return sum(
             other.store.merge_peer_record(*record, AT_ONCE) is not None
             for batch in telling.batches.values()
-            for record in decode_records(batch[1], DATA_HEADER_STRUCT.size)
+            for record in decode_records(batch[1], CHANGE_BATCH_HEADER_STRUCT.size)
         )
 
 
@@ -70,17 +70,21 @@ def pair(tmp_path: Path) -> Iterator[tuple[Side, Side]]:
 
 def test_state_is_stored_and_unchanged_state_is_not_rewritten(pair):
     one, _ = pair
-    assert one.known.get(HEALTH_RECORD, NORTH) is None
-    assert one.known.write_state(HEALTH_RECORD, NORTH, DOWN, NOW)
-    assert not one.known.write_state(HEALTH_RECORD, NORTH, DOWN, NOW + 1)
-    found = one.known.get(HEALTH_RECORD, NORTH)
+    assert one.known.get(RECORD_KIND_GATEWAY_HEALTH, NORTH) is None
+    assert one.known.write_state(RECORD_KIND_GATEWAY_HEALTH, NORTH, DOWN, NOW)
+    assert not one.known.write_state(RECORD_KIND_GATEWAY_HEALTH, NORTH, DOWN, NOW + 1)
+    found = one.known.get(RECORD_KIND_GATEWAY_HEALTH, NORTH)
     assert found is not None
-    assert (found.subject, found.payload, found.writer_node) == ((b"berlin", b"north"), DOWN, 1)
+    assert (found.gateway_or_node_key, found.payload, found.writer_node) == (
+        (b"berlin", b"north"),
+        DOWN,
+        1,
+    )
     assert found.written_at_ms == NOW
-    assert list(one.known.records_of_kind(HEALTH_RECORD)) == [found]
+    assert list(one.known.records_of_kind(RECORD_KIND_GATEWAY_HEALTH)) == [found]
     assert (
-        list(one.known.records_of_kind(ADMIN_STATE_RECORD))
-        == list(one.known.records_of_kind(HEALTH_RECORD[:-1]))
+        list(one.known.records_of_kind(RECORD_KIND_ADMIN_STATE))
+        == list(one.known.records_of_kind(RECORD_KIND_GATEWAY_HEALTH[:-1]))
         == []
     )
     assert not one.table.scan_expired(2**32 - 1, 0, 99)[0]
@@ -89,14 +93,19 @@ def test_state_is_stored_and_unchanged_state_is_not_rewritten(pair):
 
 def test_last_writer_wins_on_both_nodes(pair):
     one, two = pair
-    one.known.write_state(HEALTH_RECORD, NORTH, DOWN, NOW)
-    two.known.write_state(HEALTH_RECORD, NORTH, UP, NOW + 5)
+    one.known.write_state(RECORD_KIND_GATEWAY_HEALTH, NORTH, DOWN, NOW)
+    two.known.write_state(RECORD_KIND_GATEWAY_HEALTH, NORTH, UP, NOW + 5)
     assert one.replicate_to(two) == 0
     assert two.replicate_to(one) == 1
-    assert one.known.get(HEALTH_RECORD, NORTH) == two.known.get(HEALTH_RECORD, NORTH)
-    assert one.known.write_state(HEALTH_RECORD, NORTH, DOWN, NOW - 60_000)  # the clock is behind
+    assert one.known.get(RECORD_KIND_GATEWAY_HEALTH, NORTH) == two.known.get(
+        RECORD_KIND_GATEWAY_HEALTH, NORTH
+    )
+    # the clock is behind
+    assert one.known.write_state(RECORD_KIND_GATEWAY_HEALTH, NORTH, DOWN, NOW - 60_000)
     assert one.replicate_to(two) == 1
-    assert [each.payload for each in two.known.records_of_kind(HEALTH_RECORD)] == [DOWN]
+    assert [each.payload for each in two.known.records_of_kind(RECORD_KIND_GATEWAY_HEALTH)] == [
+        DOWN
+    ]
 
 
 def test_write_is_retried_after_a_concurrent_write(pair):
@@ -104,44 +113,51 @@ def test_write_is_retried_after_a_concurrent_write(pair):
 
     class Slow:
         def next_version(self, now_ms: int, floor: int) -> int:
-            one.known.write_state(HEALTH_RECORD, NORTH, UP, NOW)
+            one.known.write_state(RECORD_KIND_GATEWAY_HEALTH, NORTH, UP, NOW)
             return floor + 1
 
-    assert GatewayStateStore(one.table, 1, Slow()).write_state(HEALTH_RECORD, NORTH, DOWN, NOW)  # type: ignore[arg-type]
-    assert [each.payload for each in one.known.records_of_kind(HEALTH_RECORD)] == [DOWN]
+    assert GatewayStateStore(one.table, 1, Slow()).write_state(
+        RECORD_KIND_GATEWAY_HEALTH, NORTH, DOWN, NOW
+    )  # type: ignore[arg-type]
+    assert [each.payload for each in one.known.records_of_kind(RECORD_KIND_GATEWAY_HEALTH)] == [
+        DOWN
+    ]
 
 
 def test_each_site_has_its_own_gateway_state(pair):
     one, two = pair
-    one.known.write_state(HEALTH_RECORD, NORTH, DOWN, NOW)
-    two.known.write_state(HEALTH_RECORD, b"munich\0north", UP, NOW + 5)
+    one.known.write_state(RECORD_KIND_GATEWAY_HEALTH, NORTH, DOWN, NOW)
+    two.known.write_state(RECORD_KIND_GATEWAY_HEALTH, b"munich\0north", UP, NOW + 5)
     one.replicate_to(two)
     two.replicate_to(one)
-    found = {each.subject[0]: each.payload for each in one.known.records_of_kind(HEALTH_RECORD)}
+    found = {
+        each.gateway_or_node_key[0]: each.payload
+        for each in one.known.records_of_kind(RECORD_KIND_GATEWAY_HEALTH)
+    }
     assert found == {b"berlin": DOWN, b"munich": UP}
 
 
 def test_removed_state_is_not_resurrected(pair):
     one, two = pair
-    one.known.write_state(HEALTH_RECORD, NORTH, DOWN, NOW)
-    late = one.table.read_with_commit_stamp(state_record_key(HEALTH_RECORD, NORTH))[0]
+    one.known.write_state(RECORD_KIND_GATEWAY_HEALTH, NORTH, DOWN, NOW)
+    late = one.table.read_with_commit_stamp(state_record_key(RECORD_KIND_GATEWAY_HEALTH, NORTH))[0]
     one.replicate_to(two)
-    assert two.known.remove_state(HEALTH_RECORD, NORTH, NOW + 1)
-    assert not two.known.remove_state(HEALTH_RECORD, NORTH, NOW + 2)
+    assert two.known.remove_state(RECORD_KIND_GATEWAY_HEALTH, NORTH, NOW + 1)
+    assert not two.known.remove_state(RECORD_KIND_GATEWAY_HEALTH, NORTH, NOW + 2)
     two.replicate_to(one)
     assert (
-        list(one.known.records_of_kind(HEALTH_RECORD))
-        == list(two.known.records_of_kind(HEALTH_RECORD))
+        list(one.known.records_of_kind(RECORD_KIND_GATEWAY_HEALTH))
+        == list(two.known.records_of_kind(RECORD_KIND_GATEWAY_HEALTH))
         == []
     )
     assert late is not None
     assert (
         one.store.merge_peer_record(
-            GATEWAY_STATES, state_record_key(HEALTH_RECORD, NORTH), late, AT_ONCE
+            GATEWAY_STATES, state_record_key(RECORD_KIND_GATEWAY_HEALTH, NORTH), late, AT_ONCE
         )
         is None
     )
-    assert two.table.read_with_commit_stamp(state_record_key(HEALTH_RECORD, NORTH))[
+    assert two.table.read_with_commit_stamp(state_record_key(RECORD_KIND_GATEWAY_HEALTH, NORTH))[
         0
     ] == encode_tombstone(NOW + 1 << 16, 2)
     assert (two.table.count, two.table.gauge_total) == (1, 0)
@@ -153,37 +169,41 @@ def test_removed_state_is_not_resurrected(pair):
 
 
 def test_listing_and_sweep_span_several_scan_steps(pair, monkeypatch):
-    monkeypatch.setattr("proxy.cluster.destinations.SCAN_BATCH_SIZE", 2)
+    monkeypatch.setattr("proxy.cluster.destinations.RECORDS_PER_TABLE_SCAN", 2)
     (one, _), names = pair, [b"%02d" % number for number in range(40)]
     for name in names:
-        one.known.write_state(ADMIN_STATE_RECORD, name, UP, NOW)
+        one.known.write_state(RECORD_KIND_ADMIN_STATE, name, UP, NOW)
     assert (
-        sorted(each.subject[0] for each in one.known.records_of_kind(ADMIN_STATE_RECORD)) == names
+        sorted(
+            each.gateway_or_node_key[0]
+            for each in one.known.records_of_kind(RECORD_KIND_ADMIN_STATE)
+        )
+        == names
     )
     for name in names:
-        one.known.remove_state(ADMIN_STATE_RECORD, name, NOW)
+        one.known.remove_state(RECORD_KIND_ADMIN_STATE, name, NOW)
     assert (sweep_tombstones(one.table, 2**32 - 1, 2**64 - 1), one.table.count) == (40, 0)
 
 
 def test_corrupt_record_is_treated_as_absent(pair):
     one, _ = pair
-    key = state_record_key(HEALTH_RECORD, NORTH)
+    key = state_record_key(RECORD_KIND_GATEWAY_HEALTH, NORTH)
     assert decode_state_record(key, b"garbage") is None
     one.table.commit(key, 0, b"garbage", 0, 1)
-    assert one.known.write_state(HEALTH_RECORD, NORTH, UP, NOW)
+    assert one.known.write_state(RECORD_KIND_GATEWAY_HEALTH, NORTH, UP, NOW)
 
 
 def test_long_names_are_truncated_and_a_full_table_accepts_updates(pair):
     one, _ = pair
-    assert one.known.write_state(HEALTH_RECORD, b"x" * 1_000, b"r" * 1_000, NOW)
-    (found,) = one.known.records_of_kind(HEALTH_RECORD)
-    assert len(found.subject[0]) == bounds.MAX_GATEWAY_URI_BYTES
+    assert one.known.write_state(RECORD_KIND_GATEWAY_HEALTH, b"x" * 1_000, b"r" * 1_000, NOW)
+    (found,) = one.known.records_of_kind(RECORD_KIND_GATEWAY_HEALTH)
+    assert len(found.gateway_or_node_key[0]) == bounds.MAX_GATEWAY_URI_BYTES
     assert len(found.payload) == bounds.MAX_GATEWAY_DOWN_REASON_BYTES
 
     def fill() -> None:
         for number in range(1_000):
-            one.known.write_state(HEALTH_RECORD, b"%d" % number, UP, NOW)
+            one.known.write_state(RECORD_KIND_GATEWAY_HEALTH, b"%d" % number, UP, NOW)
 
     with pytest.raises(TableFull):
         fill()
-    assert one.known.write_state(HEALTH_RECORD, b"x" * 1_000, DOWN, NOW)
+    assert one.known.write_state(RECORD_KIND_GATEWAY_HEALTH, b"x" * 1_000, DOWN, NOW)

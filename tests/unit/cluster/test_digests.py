@@ -9,7 +9,7 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from proxy.cluster import digests
-from proxy.cluster.digests import BUCKET_COUNT, AntiEntropyDigests
+from proxy.cluster.digests import CHECKSUM_BUCKET_COUNT, AntiEntropyDigests
 from proxy.cluster.fingerprints import FingerprintTable
 from proxy.shm.hash_functions import fnv1a, fnv1a_slice, mix64
 
@@ -60,15 +60,15 @@ def test_known_stamps_are_not_reported_as_a_change():
 
 def test_unchanged_strings_are_recognized_until_a_peer_writes():
     made = AntiEntropyDigests()
-    assert made.update_record(1, b"a", 5, 0, 77) == digests.CHANGED
-    assert made.update_record(1, b"a", 6, 0, 77) == digests.SAME_STATIC_PART
+    assert made.update_record(1, b"a", 5, 0, 77) == digests.RECORD_CHANGED
+    assert made.update_record(1, b"a", 6, 0, 77) == digests.ONLY_DELTA_FIELDS_CHANGED
     assert made.update_record(1, b"a", 6, 0, 77) == 0
-    assert made.update_record(1, b"a", 7, 0, 78) == digests.CHANGED
+    assert made.update_record(1, b"a", 7, 0, 78) == digests.RECORD_CHANGED
     # written by a peer, so not every node may have it
-    assert made.update_record(1, b"a", 8, 0) == digests.CHANGED
-    assert made.update_record(1, b"a", 9, 0, 78) == digests.CHANGED
-    assert made.update_record(1, b"a", 0, 0) == digests.CHANGED
-    assert made.update_record(1, b"a", 9, 0, 78) == digests.CHANGED
+    assert made.update_record(1, b"a", 8, 0) == digests.RECORD_CHANGED
+    assert made.update_record(1, b"a", 9, 0, 78) == digests.RECORD_CHANGED
+    assert made.update_record(1, b"a", 0, 0) == digests.RECORD_CHANGED
+    assert made.update_record(1, b"a", 9, 0, 78) == digests.RECORD_CHANGED
 
 
 def test_one_differing_record_marks_one_bucket():
@@ -76,15 +76,15 @@ def test_one_differing_record_marks_one_bucket():
     for number in range(500):
         ours.update_record(1, b"%d" % number, number + 1, 0)
         theirs.update_record(1, b"%d" % number, number + 1, 0)
-    assert ours.differing_buckets(theirs.bucket_checksums) == bytes(BUCKET_COUNT)
+    assert ours.differing_buckets(theirs.bucket_checksums) == bytes(CHECKSUM_BUCKET_COUNT)
     theirs.update_record(1, b"77", 1, 0)
     expected = ours.differing_buckets(theirs.bucket_checksums)
-    assert [bucket for bucket in range(BUCKET_COUNT) if expected[bucket]] == [
+    assert [bucket for bucket in range(CHECKSUM_BUCKET_COUNT) if expected[bucket]] == [
         digests.digest_bucket_index(1, b"77")
     ]
     assert (
-        AntiEntropyDigests().differing_buckets((bytes(7) + b"\1") * BUCKET_COUNT)
-        == b"\1" * BUCKET_COUNT
+        AntiEntropyDigests().differing_buckets((bytes(7) + b"\1") * CHECKSUM_BUCKET_COUNT)
+        == b"\1" * CHECKSUM_BUCKET_COUNT
     )
 
 
@@ -95,7 +95,7 @@ def test_tombstone_changes_the_digest():
 
 
 def test_digests_of_the_wrong_size_are_rejected():
-    for size in (0, 8 * BUCKET_COUNT - 1, 8 * BUCKET_COUNT + 8):
+    for size in (0, 8 * CHECKSUM_BUCKET_COUNT - 1, 8 * CHECKSUM_BUCKET_COUNT + 8):
         with pytest.raises(ValueError, match=f"{size} bytes"):
             AntiEntropyDigests().differing_buckets(bytes(size))
 
@@ -103,9 +103,9 @@ def test_digests_of_the_wrong_size_are_rejected():
 def test_keys_spread_over_the_buckets():
     filled = {
         digests.digest_bucket_index(1, b"user%06d@example.com" % number)
-        for number in range(4 * BUCKET_COUNT)
+        for number in range(4 * CHECKSUM_BUCKET_COUNT)
     }
-    assert len(filled) > 0.95 * BUCKET_COUNT
+    assert len(filled) > 0.95 * CHECKSUM_BUCKET_COUNT
 
 
 def test_hash_values_match_the_protocol():
@@ -115,7 +115,7 @@ def test_hash_values_match_the_protocol():
     assert digests.hash_bytes(b"", 0) == mix64(0xCBF29CE484222325)
     assert digests.hash_bytes(b"a", 0) == mix64(0xAF63DC4C8601EC8C)
     assert digests.hash_bytes(b"", 1) == mix64(0xCBF29CE484222325 ^ mix64(1))
-    assert digests.part_fingerprint(1, 2, 3) == mix64(mix64(3) ^ 2)
+    assert digests.record_part_fingerprint(1, 2, 3) == mix64(mix64(3) ^ 2)
 
 
 def test_table_id_does_not_collide_with_the_first_key_byte():

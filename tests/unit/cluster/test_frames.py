@@ -10,7 +10,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from proxy.cluster.frames import (
-    HEADER_BYTES,
+    FRAME_HEADER_BYTES,
     Frame,
     decode,
     decode_records,
@@ -21,8 +21,8 @@ from proxy.cluster.messages import (
     ClusterHeartbeat,
     CountsReport,
     Hello,
-    SyncRequest,
-    decode_request_id,
+    SnapshotRequest,
+    decode_snapshot_request_id,
 )
 from proxy.cluster.quota_division import ChannelDemand
 from proxy.cluster.quota_messages import (
@@ -31,9 +31,9 @@ from proxy.cluster.quota_messages import (
     QuotaAssignmentMessage,
     QuotaReportMessage,
 )
-from proxy.errors import BadFrame
+from proxy.errors import BadClusterFrame
 from proxy.limits import bounds
-from tests.support.cluster.sample_messages import BEAT, MESSAGES
+from tests.support.cluster.sample_messages import HEARTBEAT, MESSAGES
 
 RECORD_HEAD = 12  # bytes of a record before its key
 FIELDS = (
@@ -74,45 +74,48 @@ def test_frame_round_trips(kind, ids, epoch, sequence, body):
     assert encode(frame, crc32(body)) == encode(frame)
 
 
-@given(place=st.integers(0, HEADER_BYTES + 49), change=st.integers(1, 255))
+@given(place=st.integers(0, FRAME_HEADER_BYTES + 49), change=st.integers(1, 255))
 def test_single_corrupt_byte_is_detected(place, change):
     data = bytearray(encode(Frame(3, 1, 1, 2, 9, 17, b"x" * 50)))
     data[place] ^= change
-    with pytest.raises(BadFrame):
+    with pytest.raises(BadClusterFrame):
         decode(bytes(data))
 
 
 @given(st.binary(max_size=200))
 def test_random_bytes_are_rejected(data):
-    with pytest.raises(BadFrame):
+    with pytest.raises(BadClusterFrame):
         decode(data)
 
 
 def test_frame_with_the_wrong_length_is_rejected():
     data = encode(Frame(3, 1, 1, 2, 9, 17, b"body"))
-    for wrong in (data[:-1], data + b"x", data[:HEADER_BYTES], data[:10], b""):
-        with pytest.raises(BadFrame):
+    for wrong in (data[:-1], data + b"x", data[:FRAME_HEADER_BYTES], data[:10], b""):
+        with pytest.raises(BadClusterFrame):
             decode(wrong)
 
 
 def test_oversized_frame_is_rejected():
-    most = bounds.MAX_CLUSTER_FRAME_BYTES - HEADER_BYTES
+    most = bounds.MAX_CLUSTER_FRAME_BYTES - FRAME_HEADER_BYTES
     assert len(decode(encode(Frame(3, 1, 1, 2, 9, 17, bytes(most)))).body) == most
-    with pytest.raises(BadFrame, match="a frame of"):
+    with pytest.raises(BadClusterFrame, match="a frame of"):
         decode(encode(Frame(3, 1, 1, 2, 9, 17, bytes(most + 1))))
 
 
 def test_a_longer_header_of_a_later_version_is_skipped():
     data = bytearray(encode(Frame(3, 1, 1, 2, 9, 17, b"body")))
     data[2] = 2
-    data[4] = HEADER_BYTES + 8
+    data[4] = FRAME_HEADER_BYTES + 8
     later = sealed(data)
-    assert decode(later[:HEADER_BYTES] + b"12345678" + later[HEADER_BYTES:]).body == b"body"
+    assert (
+        decode(later[:FRAME_HEADER_BYTES] + b"12345678" + later[FRAME_HEADER_BYTES:]).body
+        == b"body"
+    )
 
 
 @pytest.mark.parametrize(("sender", "epoch"), [(0, 9), (1, 0)])
 def test_frame_without_sender_or_epoch_is_rejected(sender, epoch):
-    with pytest.raises(BadFrame, match="without a sender"):
+    with pytest.raises(BadClusterFrame, match="without a sender"):
         decode(encode(Frame(3, 1, sender, 2, epoch, 17)))
 
 
@@ -124,7 +127,7 @@ def test_records_round_trip(head, records):
 @given(records=RECORDS.filter(len), cut=st.integers(1, 300))
 def test_truncated_records_are_rejected(records, cut):
     data = encode_records(b"", records)
-    with pytest.raises(BadFrame):
+    with pytest.raises(BadClusterFrame):
         decode_records(data[: max(0, len(data) - cut)], 0)
 
 
@@ -138,7 +141,7 @@ def test_extra_fields_after_a_record_are_skipped():
 @pytest.mark.parametrize(
     ("count", "key", "body"),
     [
-        (bounds.MAX_FRAME_RECORDS + 1, 0, 0),
+        (bounds.MAX_RECORDS_PER_CLUSTER_FRAME + 1, 0, 0),
         (1, bounds.MAX_REPLICATED_KEY_BYTES + 1, 0),
         (1, 0, bounds.MAX_REPLICATED_RECORD_BYTES + 1),
         (0xFFFFFFFF, 0, 0),
@@ -147,12 +150,14 @@ def test_extra_fields_after_a_record_are_skipped():
 def test_records_over_the_limits_are_rejected(count, key, body):
     data = bytearray(4 + RECORD_HEAD)
     pack_into("<IIBBHI", data, 0, count, RECORD_HEAD + key + body, 1, 0, key, body)
-    with pytest.raises(BadFrame, match=rf"of {count} records|a key of {key} and a body of {body}"):
+    with pytest.raises(
+        BadClusterFrame, match=rf"of {count} records|a key of {key} and a body of {body}"
+    ):
         decode_records(bytes(data) + bytes(key + body), 0)
 
 
 def test_records_at_the_limits_are_accepted():
-    many = [(1, b"", b"")] * bounds.MAX_FRAME_RECORDS
+    many = [(1, b"", b"")] * bounds.MAX_RECORDS_PER_CLUSTER_FRAME
     large = [(1, bytes(bounds.MAX_REPLICATED_KEY_BYTES), bytes(bounds.MAX_REPLICATED_RECORD_BYTES))]
     for records in (many, large):
         assert decode_records(encode_records(b"", records), 0) == records
@@ -162,7 +167,7 @@ def test_records_at_the_limits_are_accepted():
 def test_record_with_a_wrong_length_field_is_rejected(length):
     data = bytearray(encode_records(b"", [(1, b"key", b"body")]))
     pack_into("<I", data, 4, length)
-    with pytest.raises(BadFrame):
+    with pytest.raises(BadClusterFrame):
         decode_records(bytes(data), 0)
 
 
@@ -181,7 +186,7 @@ def test_truncated_message_is_rejected(message):
     body = message.encode()
     for end in range(0, len(body), 1 + len(body) // 200):
         if isinstance(message, Hello) and len(body) - end in (
-            len(message.secret_fingerprint) + 3,
+            len(message.node_secret_fingerprint) + 3,
             3,
             2,
             1,
@@ -190,21 +195,25 @@ def test_truncated_message_is_rejected(message):
         if isinstance(message, ClusterHeartbeat) and len(body) - end <= 8:
             assert ClusterHeartbeat.decode(body[:end]) == message._replace(steady_clock_ms=0)
             continue  # an earlier version sends no steady clock
-        with pytest.raises(BadFrame):
+        with pytest.raises(BadClusterFrame):
             type(message).decode(body[:end])
 
 
 def test_hello_of_an_earlier_version_has_no_secret_fingerprint():
-    hello = Hello(1, 2, 3, 4, (1, 2), supports_opensips_dids=False)
+    hello = Hello(1, 2, 3, 4, (1, 2), supports_opensips_dialog_ids=False)
     assert Hello.decode(hello.encode()) == hello
 
 
 def test_hello_capabilities_default_to_off_for_earlier_versions():
     hello = Hello(1, 2, 3, 4, (1, 2), b"mark of a secret")
-    assert Hello.decode(hello.encode()).supports_opensips_dids
-    assert not Hello.decode(hello.encode()[:-3]).supports_opensips_dids
-    assert Hello.decode(hello._replace(supports_quotas=True).encode()).supports_quotas
-    assert not Hello.decode(hello._replace(supports_quotas=True).encode()[:-2]).supports_quotas
+    assert Hello.decode(hello.encode()).supports_opensips_dialog_ids
+    assert not Hello.decode(hello.encode()[:-3]).supports_opensips_dialog_ids
+    assert Hello.decode(
+        hello._replace(supports_gateway_quotas=True).encode()
+    ).supports_gateway_quotas
+    assert not Hello.decode(
+        hello._replace(supports_gateway_quotas=True).encode()[:-2]
+    ).supports_gateway_quotas
     assert Hello.decode(hello._replace(optional_tables=(4, 5)).encode()).optional_tables == (4, 5)
     assert Hello.decode(hello._replace(optional_tables=(4, 5)).encode()[:-3]).optional_tables == ()
 
@@ -212,36 +221,36 @@ def test_hello_capabilities_default_to_off_for_earlier_versions():
 def test_sync_request_with_another_bucket_count_is_rejected():
     body = bytearray(MESSAGES[3].encode())
     body[8] ^= 1
-    with pytest.raises(BadFrame, match="buckets"):
-        SyncRequest.decode(bytes(body))
+    with pytest.raises(BadClusterFrame, match="buckets"):
+        SnapshotRequest.decode(bytes(body))
 
 
 def test_heartbeat_size_limits():
     neighbours = tuple((number, True) for number in range(1, bounds.MAX_CLUSTER_NODES + 1))
     tags = tuple((f"tag{number}", number, 0) for number in range(bounds.MAX_SHARING_TAGS))
     tags = (*tags[1:], ("é" * (bounds.MAX_SHARING_TAG_BYTES // 2), 1, 0))
-    full = BEAT._replace(live_peers=neighbours, sharing_tags=tags)
+    full = HEARTBEAT._replace(live_peers=neighbours, sharing_tags=tags)
     assert ClusterHeartbeat.decode(full.encode()) == full
     for wrong in (
         full._replace(live_peers=(*neighbours, (99, True))),
         full._replace(sharing_tags=(*tags, ("one more", 1, 0))),
-        BEAT._replace(sharing_tags=(("", 1, 0),)),
-        BEAT._replace(sharing_tags=(("x" * (bounds.MAX_SHARING_TAG_BYTES + 1), 1, 0),)),
+        HEARTBEAT._replace(sharing_tags=(("", 1, 0),)),
+        HEARTBEAT._replace(sharing_tags=(("x" * (bounds.MAX_SHARING_TAG_BYTES + 1), 1, 0),)),
     ):
-        with pytest.raises(BadFrame):
+        with pytest.raises(BadClusterFrame):
             ClusterHeartbeat.decode(wrong.encode())
 
 
 def test_tag_name_with_invalid_utf8_is_rejected():
-    body = BEAT.encode().replace(b"vip", b"v\xffp")
-    with pytest.raises(BadFrame, match="not UTF-8"):
+    body = HEARTBEAT.encode().replace(b"vip", b"v\xffp")
+    with pytest.raises(BadClusterFrame, match="not UTF-8"):
         ClusterHeartbeat.decode(body)
 
 
 def test_counts_frame_size_limit():
     most = tuple((1, b"%d" % number, 1) for number in range(bounds.MAX_SHARED_COUNTS_PER_FRAME))
     assert CountsReport.decode(CountsReport(most).encode()).counts == most
-    with pytest.raises(BadFrame):
+    with pytest.raises(BadClusterFrame):
         CountsReport.decode(CountsReport((*most, (1, b"one more", 1))).encode())
 
 
@@ -253,13 +262,15 @@ def test_channel_quota_frame_size_limits():
     )
     assert QuotaReportMessage.decode(most.encode()) == most
     assert QuotaAssignmentMessage.decode(orders.encode()) == orders
-    with pytest.raises(BadFrame):
-        QuotaReportMessage.decode(most._replace(gateways=(*most.gateways, one)).encode())
-    with pytest.raises(BadFrame):
+    with pytest.raises(BadClusterFrame):
+        QuotaReportMessage.decode(
+            most._replace(gateway_reports=(*most.gateway_reports, one)).encode()
+        )
+    with pytest.raises(BadClusterFrame):
         QuotaAssignmentMessage.decode(orders._replace(assignments=orders.assignments * 2).encode())
 
 
 def test_request_id_is_read_from_a_snapshot_frame():
-    assert decode_request_id(b"\x07" + bytes(7) + b"records") == 7
-    with pytest.raises(BadFrame):
-        decode_request_id(b"short")
+    assert decode_snapshot_request_id(b"\x07" + bytes(7) + b"records") == 7
+    with pytest.raises(BadClusterFrame):
+        decode_snapshot_request_id(b"short")

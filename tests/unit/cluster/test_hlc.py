@@ -4,7 +4,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from proxy.errors import ClockExhausted
+from proxy.errors import VersionClockExhausted
 from proxy.versions.hlc import HybridClock, version_counter, version_milliseconds
 
 LAST = 2**64 - 1
@@ -48,7 +48,7 @@ def test_tick_exceeds_the_floor_even_with_a_slow_clock():
     ("lead", "adopted"), [(0, True), (60_000, True), (60_001, False), (10**9, False)]
 )
 def test_peer_version_is_adopted_only_within_max_lead(lead, adopted):
-    clock = HybridClock(max_clock_lead_ms=60_000)
+    clock = HybridClock(max_peer_clock_lead_ms=60_000)
     mine = clock.next_version(1_000)
     theirs = (1_000 + lead) << 16 | 3
     assert clock.observe_peer_version(theirs, 1_000) is adopted
@@ -65,14 +65,14 @@ def test_an_older_version_changes_nothing():
 def test_tick_after_the_last_version_raises():
     clock = HybridClock()
     assert clock.next_version(1, LAST - 1) == LAST
-    with pytest.raises(ClockExhausted):
+    with pytest.raises(VersionClockExhausted):
         clock.next_version(1)
 
 
 def test_negative_max_lead_is_rejected():
     with pytest.raises((ValueError, OverflowError)):
-        HybridClock(max_clock_lead_ms=-1)
-    assert HybridClock(max_clock_lead_ms=0).observe_peer_version(7 << 16, 7)
+        HybridClock(max_peer_clock_lead_ms=-1)
+    assert HybridClock(max_peer_clock_lead_ms=0).observe_peer_version(7 << 16, 7)
 
 
 @given(st.lists(st.tuples(WALLS, st.integers(0, 2**63)), min_size=1, max_size=50))
@@ -95,7 +95,7 @@ def test_tick_exceeds_every_observed_version(steps):
         if observes:
             if clock.observe_peer_version(theirs << 16, wall):
                 seen = max(seen, theirs << 16)
-                assert theirs <= wall + clock.max_clock_lead_ms
+                assert theirs <= wall + clock.max_peer_clock_lead_ms
         else:
             version = clock.next_version(wall)
             assert version > seen

@@ -23,7 +23,7 @@ def test_state_table_covers_every_state_and_event():
 
 @pytest.mark.parametrize("state", LinkState)
 def test_lost_peer_is_down_and_restarted_peer_needs_a_handshake(state):
-    assert LINK_TRANSITIONS[state][LinkEvent.LOST] == LinkState.DOWN
+    assert LINK_TRANSITIONS[state][LinkEvent.PEER_UNREACHABLE] == LinkState.DOWN
     assert LINK_TRANSITIONS[state][LinkEvent.PEER_RESTARTED] in (LinkState.DOWN, LinkState.GREETING)
 
 
@@ -35,26 +35,31 @@ def test_only_resume_or_comparison_leads_to_following():
         if LINK_TRANSITIONS[state][event] == LinkState.FOLLOWING and state != LinkState.FOLLOWING
     }
     assert ways == {
-        (LinkState.GREETING, LinkEvent.RESUMED),
+        (LinkState.GREETING, LinkEvent.REPLICATION_RESUMED),
         (LinkState.CATCHING_UP, LinkEvent.SNAPSHOT_COMPLETED),
     }
 
 
 def test_complete_stream_is_resumable_until_a_change_is_missed():
     following = LinkReceiver()
-    for event in (LinkEvent.UP, LinkEvent.RESUME_FAILED):
+    for event in (LinkEvent.PEER_REACHABLE, LinkEvent.REPLICATION_NOT_RESUMED):
         following.handle_event(event)
-    assert not following.can_resume
+    assert not following.can_resume_replication
     following.handle_event(LinkEvent.SNAPSHOT_COMPLETED)
-    following.handle_event(LinkEvent.LOST)
-    assert following.can_resume
-    for event in (LinkEvent.UP, LinkEvent.RESUMED, LinkEvent.CHANGES_MISSED, LinkEvent.LOST):
+    following.handle_event(LinkEvent.PEER_UNREACHABLE)
+    assert following.can_resume_replication
+    for event in (
+        LinkEvent.PEER_REACHABLE,
+        LinkEvent.REPLICATION_RESUMED,
+        LinkEvent.CHANGES_MISSED,
+        LinkEvent.PEER_UNREACHABLE,
+    ):
         following.handle_event(event)
-    assert not following.can_resume
-    for event in (LinkEvent.PEER_RESTARTED, LinkEvent.RESUME_FAILED):
-        following.state, following.can_resume = LinkState.GREETING, True
+    assert not following.can_resume_replication
+    for event in (LinkEvent.PEER_RESTARTED, LinkEvent.REPLICATION_NOT_RESUMED):
+        following.state, following.can_resume_replication = LinkState.GREETING, True
         following.handle_event(event)
-        assert not following.can_resume
+        assert not following.can_resume_replication
 
 
 @pytest.mark.parametrize(
@@ -63,8 +68,8 @@ def test_complete_stream_is_resumable_until_a_change_is_missed():
 )
 def test_batch_is_classified_as_next_duplicate_or_early(after, upto, verdict):
     following = LinkReceiver()
-    following.position = 10
-    assert following.classify_batch(after, upto) == verdict
+    following.applied_change_position = 10
+    assert following.check_batch_order(after, upto) == verdict
 
 
 def started(window: int = 2) -> LinkSender:
@@ -89,18 +94,18 @@ def test_window_limits_frames_in_flight():
 def test_unacknowledged_frames_are_resent_with_backoff():
     sending = started()
     sending.on_frame_sent(1, 100)
-    assert not sending.check_retransmit_timeout(100 + PACE.retransmit_ms - 1)
-    now = 100 + PACE.retransmit_ms
+    assert not sending.check_retransmit_timeout(100 + PACE.retransmit_timeout_ms - 1)
+    now = 100 + PACE.retransmit_timeout_ms
     waits = []
     for _ in range(6):
         assert sending.check_retransmit_timeout(now)
-        sending.rewind_for_retransmit(sending.acked_position, now)
+        sending.rewind_for_retransmit(sending.acked_backlog_position, now)
         sending.on_frame_sent(1, now)
         waits.append(sending.retransmit_timeout_ms)
         now += sending.retransmit_timeout_ms
     assert waits == [800, 1600, 2000, 2000, 2000, 2000]
     sending.on_ack(1, 2, False, now)
-    assert sending.retransmit_timeout_ms == PACE.retransmit_ms
+    assert sending.retransmit_timeout_ms == PACE.retransmit_timeout_ms
     assert not sending.check_retransmit_timeout(now + 10**6)
 
 
@@ -108,8 +113,8 @@ def test_ack_wait_is_measured_from_the_first_unacknowledged_frame():
     sending = started(4)
     assert sending.ack_wait_ms(50) == 0
     sending.on_frame_sent(1, 100)
-    sending.on_frame_sent(2, 90 + PACE.retransmit_ms)
-    assert sending.check_retransmit_timeout(100 + PACE.retransmit_ms)
+    sending.on_frame_sent(2, 90 + PACE.retransmit_timeout_ms)
+    assert sending.check_retransmit_timeout(100 + PACE.retransmit_timeout_ms)
     assert sending.ack_wait_ms(1_000) == 900
     sending.on_ack(1, 4, False, 1_100)
     assert sending.ack_wait_ms(1_110) == 10
@@ -128,7 +133,7 @@ def test_begin_resets_all_sending_state():
     known.on_frame_sent(1, 0)
     known.on_ack(1, 2, True, 5)
     known.on_frame_sent(3, 6)
-    assert known.check_retransmit_timeout(6 + PACE.retransmit_ms)
+    assert known.check_retransmit_timeout(6 + PACE.retransmit_timeout_ms)
     for link_sender in (known, new):
         link_sender.start_sending(7, 900)
     assert vars(known) == vars(new)
@@ -144,8 +149,8 @@ def test_late_ack_cancels_a_pending_retransmission():
     sending = started(4)
     for upto in (1, 2, 3):
         sending.on_frame_sent(upto, 0)
-    sending.on_ack(1, 4, False, PACE.retransmit_ms - 1)
-    assert not sending.check_retransmit_timeout(PACE.retransmit_ms), "an ACK has arrived"
+    sending.on_ack(1, 4, False, PACE.retransmit_timeout_ms - 1)
+    assert not sending.check_retransmit_timeout(PACE.retransmit_timeout_ms), "an ACK has arrived"
     assert sending.rewind_for_retransmit(1, 2_000)
     sending.on_ack(3, 4, True, 2_001)
     assert not sending.may_send(3)
@@ -167,7 +172,11 @@ def test_an_old_acknowledgement_changes_nothing():
     sending.on_frame_sent(4, 0)
     sending.on_ack(4, 2, True, 1)
     sending.on_ack(2, 2, True, 2)
-    assert (sending.acked_position, sending.sent_position, sending.frames_in_flight) == (4, 4, 0)
+    assert (
+        sending.acked_backlog_position,
+        sending.sent_backlog_position,
+        sending.frames_in_flight,
+    ) == (4, 4, 0)
 
 
 # -- The change backlog ---------------------------------------------------------------------------
@@ -179,8 +188,11 @@ def test_backlog_behaves_like_the_tail_of_a_list(most, length, data):
     notes = [(1, b"%d" % number) for number in range(length)]
     for note in notes:
         backlog.add(*note)
-    assert (backlog.oldest_position, backlog.head_position) == (max(0, length - most), length)
-    position = data.draw(st.integers(backlog.oldest_position, length))
+    assert (backlog.oldest_change_position, backlog.next_change_position) == (
+        max(0, length - most),
+        length,
+    )
+    position = data.draw(st.integers(backlog.oldest_change_position, length))
     limit = data.draw(st.integers(0, 12))
     assert backlog.changes_since(position, limit) == notes[position : position + limit]
 
@@ -194,8 +206,8 @@ def test_backlog_frees_evicted_entries():
     held, _ = tracemalloc.get_traced_memory()
     tracemalloc.stop()
     assert held < 9 * len(many)
-    assert backlog.changes_since(backlog.oldest_position, 9_000) == (notes * 3)[-1_500:]
-    assert backlog.changes_since(backlog.oldest_position, 900) == (notes * 3)[-1_500:-600]
+    assert backlog.changes_since(backlog.oldest_change_position, 9_000) == (notes * 3)[-1_500:]
+    assert backlog.changes_since(backlog.oldest_change_position, 900) == (notes * 3)[-1_500:-600]
 
 
 def test_reading_an_evicted_position_raises():
@@ -210,6 +222,9 @@ def test_skip_empties_the_backlog():
     backlog = ReplicationBacklog(4)
     backlog.add(1, b"a")
     backlog.mark_changes_lost()
-    assert backlog.oldest_position == backlog.head_position == 2
+    assert backlog.oldest_change_position == backlog.next_change_position == 2
     backlog.add(1, b"long" * 256)
-    assert (backlog.oldest_position, backlog.changes_since(2, 9)) == (2, [(1, b"long" * 256)])
+    assert (backlog.oldest_change_position, backlog.changes_since(2, 9)) == (
+        2,
+        [(1, b"long" * 256)],
+    )

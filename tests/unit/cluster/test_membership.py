@@ -7,7 +7,7 @@ from typing import Any
 import pytest
 
 from proxy.cluster import status
-from proxy.cluster.membership import UNREACHABLE, Membership
+from proxy.cluster.membership import NO_NEXT_HOP, Membership
 from proxy.cluster.messages import ClusterHeartbeat, FrameKind
 from proxy.cluster.settings import ClusterProtocolSettings
 from proxy.limits.bounds import (
@@ -67,21 +67,21 @@ def test_next_hop_is_chosen_by_priority_then_lowest_node_id():
     known = members()
     known.on_heartbeat(4, 1, beat((1, True), (2, True)), 0, 0)
     known.on_heartbeat(3, 1, beat((1, True), (2, True)), 0, 0)
-    assert known.next_hop(2, 0) == 3
+    assert known.next_hop_node_id(2, 0) == 3
     for priority, hop in ((49, 4), (51, 3)):  # the others have 50
         known.set_peers((2, 3, 4), {4: priority})
-        assert known.next_hop(2, 0) == hop
+        assert known.next_hop_node_id(2, 0) == hop
     known.on_heartbeat(3, 1, beat((1, True), (2, False)), 0, 0)
-    assert known.next_hop(2, 0) == 4
-    assert known.next_hop(2, 1500) == UNREACHABLE
-    assert known.next_hop(9, 0) == UNREACHABLE
+    assert known.next_hop_node_id(2, 0) == 4
+    assert known.next_hop_node_id(2, 1500) == NO_NEXT_HOP
+    assert known.next_hop_node_id(9, 0) == NO_NEXT_HOP
 
 
 def test_without_rerouting_only_direct_links_are_used():
     known = members(rerouting=False)
     known.on_heartbeat(3, 1, beat((1, True), (2, True)), 0, 0)
-    assert known.next_hop(2, 0) == UNREACHABLE
-    assert known.next_hop(3, 0) == 3
+    assert known.next_hop_node_id(2, 0) == NO_NEXT_HOP
+    assert known.next_hop_node_id(3, 0) == 3
 
 
 def test_clock_offsets_of_peers_are_tracked():
@@ -106,7 +106,7 @@ def test_clusterer_commands_use_the_opensips_format():
     ]
     trio.run(7000)
     cluster.set_table_replication(3, False, trio.now)
-    cluster.activate_tag("vip", trio.now, WALL + trio.now)
+    cluster.activate_sharing_tag("vip", trio.now, WALL + trio.now)
     assert status.clusterer_list(cluster, trio.now) == {
         "cluster_id": 1,
         "Nodes": [
@@ -143,7 +143,7 @@ def test_link_states_are_reported():
     trio.keep = lambda s, t, frame: (s, t) != (1, 2)
     trio.run(2500)
     cluster = trio.clusters[1]
-    assert status.link_state(cluster, cluster.links[2], trio.now) == "Probe"
+    assert status.link_state(cluster, cluster.link_by_peer[2], trio.now) == "Probe"
     assert status.clusterer_list(cluster, trio.now)["Nodes"] == [
         {"node_id": 2, "link_state": "Probe", "state": "enabled", "next_hop": "none"}
     ]
@@ -154,14 +154,14 @@ def test_link_states_are_reported():
     ]
     del trio.clusters[2]
     trio.run(2000)
-    assert status.link_state(cluster, cluster.links[2], trio.now) == "Down"
+    assert status.link_state(cluster, cluster.link_by_peer[2], trio.now) == "Down"
 
 
 def test_cluster_status_reports_peer_state_and_lag():
     trio = ManualCluster(2)
     trio.skew_ms[1] = 300
     trio.run(7000)
-    trio.keep = lambda s, t, frame: frame.kind == FrameKind.BEAT
+    trio.keep = lambda s, t, frame: frame.kind == FrameKind.HEARTBEAT
     for number in range(5):
         trio.put(1, b"call%d" % number)
     trio.run(300)
@@ -198,7 +198,7 @@ def test_cluster_status_reports_problems():
         3, cluster=7, tables=(3,), optional_tables=(1,), secret_fingerprint=b"the same on all."
     )
     trio.keep = lambda source, target, frame: {source, target} != {1, 2}
-    trio.clusters[2].anti_entropy.declare_baseline("")
+    trio.clusters[2].anti_entropy.mark_copy_complete("")
     assert trio.clusters[2].anti_entropy.describe_sync_state() == "synced"
     trio.run(2_500, 50)
     trio.put(1, b"gone", None)

@@ -6,7 +6,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from proxy.cluster.merge import (
-    WholeRecordCodec,
+    LastWriterWinsCodec,
     encode_live_record,
     encode_tombstone,
     extract_record_payload,
@@ -14,7 +14,7 @@ from proxy.cluster.merge import (
 from proxy.cluster.store import ExpiryCutoffs
 from proxy.versions.record_codec import merge_peer_record
 
-FORM = WholeRecordCodec()
+FORM = LastWriterWinsCodec()
 VERSIONS = st.integers(1, 5)  # few values, so that they collide
 BODIES = st.one_of(
     st.builds(

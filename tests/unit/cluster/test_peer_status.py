@@ -21,7 +21,7 @@ def test_unsynced_peer_with_all_our_changes_is_catching_up():
     trio = ManualCluster(2)
     trio.boot(1, seed=False)
     trio.run(8_000)
-    assert trio.clusters[1].links[2].sender.is_peer_synced
+    assert trio.clusters[1].link_by_peer[2].sender.is_peer_synced
     assert peer_statuses(trio) == {"node 2": "compares, catching up"}
 
 

@@ -5,11 +5,11 @@ from __future__ import annotations
 import pytest
 
 from proxy.cluster.messages import FrameKind
-from proxy.cluster.peer_watch import PeerWatch
+from proxy.cluster.peer_watch import PeerDialogSyncTracker
 from proxy.shm.shared_cluster_state import (
     PEERS_IN_SYNC,
     PEERS_RESYNC_PENDING,
-    PEERS_UNREACHABLE_ISOLATED,
+    PEERS_UNREACHABLE_AND_NO_SIP_TRAFFIC,
 )
 from tests.support.cluster.manual_cluster import WALL, ManualCluster, deliver_all
 
@@ -21,7 +21,7 @@ class WatchedPair(ManualCluster):
 
     def __init__(self) -> None:
         super().__init__()
-        self.watch = PeerWatch(self.clusters[2], WAIT_S * 1_000)
+        self.watch = PeerDialogSyncTracker(self.clusters[2], WAIT_S * 1_000)
         self.messages = 0
         assert self.after(9) == PEERS_IN_SYNC
 
@@ -64,7 +64,7 @@ def test_heartbeat_is_late_before_the_peer_counts_as_down(pair):
 
 def test_node_without_traffic_waits_until_some_arrives(pair):
     pair.cut()
-    assert pair.after(2 * WAIT_S) == PEERS_UNREACHABLE_ISOLATED
+    assert pair.after(2 * WAIT_S) == PEERS_UNREACHABLE_AND_NO_SIP_TRAFFIC
     assert [pair.after(1, 1), pair.after(WAIT_S - 2), pair.after(2)] == [
         PEERS_RESYNC_PENDING,
         PEERS_RESYNC_PENDING,
@@ -102,7 +102,7 @@ def test_steady_clock_follows_the_active_node(pair, active, base, lag):
     """An earlier version has no steady clock, and its wall clock counts."""
     pair.skew_ms[1] = 700
     pair.clusters[1].steady_clock_base_ms, pair.clusters[2].steady_clock_base_ms = base, WALL
-    pair.clusters[active].activate_tag("vip", pair.now, pair.wall(active))
+    pair.clusters[active].activate_sharing_tag("vip", pair.now, pair.wall(active))
     lags = []
     for _ in range(3):
         pair.after(1)

@@ -10,15 +10,15 @@ import pytest
 from proxy.cluster.frames import Frame, decode, encode, encode_records
 from proxy.cluster.link import LinkState
 from proxy.cluster.messages import (
-    DATA_HEADER_STRUCT,
+    CHANGE_BATCH_HEADER_STRUCT,
     SNAPSHOT_HEADER_STRUCT,
     FrameKind,
     ReplicationAck,
     SnapshotEnd,
-    SyncRequest,
+    SnapshotRequest,
 )
 from proxy.cluster.settings import make_secret_fingerprint
-from proxy.errors import BadFrame
+from proxy.errors import BadClusterFrame
 from tests.support.cluster.manual_cluster import WALL, ManualCluster
 from tests.support.cluster.simulated_store import DESTINATIONS
 from tests.unit.cluster.future_frames import LATER_KIND, MORE, later, with_extra_fields
@@ -27,23 +27,26 @@ from tests.unit.cluster.tape import Player, load, result
 
 def state_of(pair: ManualCluster) -> list[object]:
     cluster = pair.clusters[2]
-    following, sending = cluster.links[1].receiver, cluster.links[1].sender
+    following, sending = cluster.link_by_peer[1].receiver, cluster.link_by_peer[1].sender
     return [
         dict(pair.stores[2].records),
         (
             following.state,
-            following.peer_epoch,
-            following.position,
-            following.rejected_future_version,
+            following.peer_start_epoch,
+            following.applied_change_position,
+            following.rejected_future_record_version,
         ),
-        (sending.sent_position, sending.acked_position, sending.is_peer_synced),
-        (cluster.replication.digests.root_digest, cluster.replication.version_clock.last_version),
+        (sending.sent_backlog_position, sending.acked_backlog_position, sending.is_peer_synced),
+        (
+            cluster.replication.record_checksums.root_digest,
+            cluster.replication.version_clock.last_version,
+        ),
         (
             cluster.anti_entropy.incoming_snapshot,
             cluster.anti_entropy.outgoing_snapshot,
-            cluster.anti_entropy.has_baseline,
+            cluster.anti_entropy.has_complete_copy,
         ),
-        cluster.tags.heartbeat_entries(),
+        cluster.sharing_tags.heartbeat_entries(),
     ]
 
 
@@ -53,11 +56,20 @@ def hostile(pair: ManualCluster) -> list[Frame]:
 
     def data(*records: tuple[int, bytes, bytes]) -> bytes:
         return encode_records(
-            DATA_HEADER_STRUCT.pack(pair.clusters[2].links[1].receiver.position), [*records]
+            CHANGE_BATCH_HEADER_STRUCT.pack(
+                pair.clusters[2].link_by_peer[1].receiver.applied_change_position
+            ),
+            [*records],
         )
 
     def frame(kind: int, body: bytes, sequence: int = 99, **other: int) -> Frame:
-        to = {"cluster": 1, "sender": 1, "destination": 2, "epoch": epoch, **other}
+        to = {
+            "cluster_id": 1,
+            "sender_node_id": 1,
+            "destination_node_id": 2,
+            "sender_start_epoch": epoch,
+            **other,
+        }
         return Frame(kind, sequence=sequence, body=body, **to)
 
     return [
@@ -71,18 +83,20 @@ def hostile(pair: ManualCluster) -> list[Frame]:
         frame(FrameKind.ACK, ReplicationAck(pair.epochs[2], 1, False, True).encode(), 2**40),
         frame(FrameKind.ACK, ReplicationAck(77, 1, True, True).encode(), 0),
         frame(
-            FrameKind.SYNC_ASK,
-            SyncRequest(1, pair.clusters[1].replication.digests.bucket_checksums).encode()[:-1],
+            FrameKind.SNAPSHOT_REQUEST,
+            SnapshotRequest(
+                1, pair.clusters[1].replication.record_checksums.bucket_checksums
+            ).encode()[:-1],
         ),
         frame(FrameKind.HELLO, b"?"),
         frame(FrameKind.WELCOME, bytes(17)),
         frame(FrameKind.COUNTS, b"\xff\xff"),
-        frame(FrameKind.BEAT, b"\x00" * 10),
+        frame(FrameKind.HEARTBEAT, b"\x00" * 10),
         frame(200, b"a later kind"),
-        frame(FrameKind.DATA, data(good), cluster=9),
-        frame(FrameKind.DATA, data(good), sender=9),
-        frame(FrameKind.DATA, data(good), destination=9),
-        frame(FrameKind.BYE, b"", destination=1),
+        frame(FrameKind.DATA, data(good), cluster_id=9),
+        frame(FrameKind.DATA, data(good), sender_node_id=9),
+        frame(FrameKind.DATA, data(good), destination_node_id=9),
+        frame(FrameKind.BYE, b"", destination_node_id=1),
         frame(
             FrameKind.SNAPSHOT, encode_records(SNAPSHOT_HEADER_STRUCT.pack(5), [(77, b"key", b"x")])
         ),
@@ -120,8 +134,8 @@ def test_nodes_with_different_secrets_do_not_sync_and_report_it():
     pair.run(125_000, 50)
     for number, peer in ((1, 2), (2, 1)):
         cluster = pair.clusters[number]
-        link = cluster.links[peer]
-        assert link.next_hop == peer, "the nodes reach each other directly"
+        link = cluster.link_by_peer[peer]
+        assert link.next_hop_node_id == peer, "the nodes reach each other directly"
         assert link.receiver.state == LinkState.GREETING
         assert not cluster.anti_entropy.is_synced()
         assert "its [node] secret differs from ours" in cluster.anti_entropy.describe_sync_state()
@@ -134,9 +148,11 @@ def test_nodes_with_different_secrets_do_not_sync_and_report_it():
     assert (
         not pair.sent(FrameKind.WELCOME) + pair.sent(FrameKind.DATA) + pair.sent(FrameKind.SNAPSHOT)
     )
-    pair.clusters[1].activate_tag("vip", pair.now, WALL + pair.now)
+    pair.clusters[1].activate_sharing_tag("vip", pair.now, WALL + pair.now)
     pair.run(100)
-    assert pair.clusters[2].tags.get("vip").active_node == 1, "sharing tags are still replicated"
+    assert pair.clusters[2].sharing_tags.get("vip").active_node == 1, (
+        "sharing tags are still replicated"
+    )
 
 
 @pytest.mark.parametrize("first", [b"", make_secret_fingerprint(b"one", 1)])
@@ -174,7 +190,7 @@ def test_recorded_stream_is_replayed_correctly(stream):
     player = Player()
     assert player.play(frames[:-1]) == len(frames) - 1
     cluster = player.cluster
-    following = cluster.links[1].receiver
+    following = cluster.link_by_peer[1].receiver
     assert (following.state, cluster.anti_entropy.is_synced()) == (LinkState.FOLLOWING, True)
     assert player.play(frames[-1:]) == 1
     assert not cluster.membership.is_peer_alive(1, player.now), "the peer has sent BYE"
@@ -183,7 +199,7 @@ def test_recorded_stream_is_replayed_correctly(stream):
     assert not cluster.outbox.counters["bad_frames"]
     kinds = {frame[3] for frame in frames}
     since = {kind for kind in FrameKind if kind > FrameKind.BYE}
-    assert kinds >= set(FrameKind) - {FrameKind.SYNC_LATER} - since, (
+    assert kinds >= set(FrameKind) - {FrameKind.SNAPSHOT_DEFERRED} - since, (
         "the recording contains every frame kind"
     )
     assert cluster.outbox.counters["unknown_frames"] == sum(f[3] == LATER_KIND for f in frames)
@@ -200,24 +216,31 @@ def test_two_versions_share_a_cluster():
     pair.put(1, b"before 7", None)
     pair.run(2_000)
     one, two = pair.clusters[1], pair.clusters[2]
-    assert one.replication.digests.root_digest == two.replication.digests.root_digest
-    assert two.replication.digests.live_record_count == 899
-    assert two.links[1].receiver.state == LinkState.FOLLOWING
+    assert (
+        one.replication.record_checksums.root_digest == two.replication.record_checksums.root_digest
+    )
+    assert two.replication.record_checksums.live_record_count == 899
+    assert two.link_by_peer[1].receiver.state == LinkState.FOLLOWING
     assert two.anti_entropy.is_synced()
     assert not two.outbox.counters["bad_frames"]
     assert two.outbox.counters["unknown_frames"] > 10
 
 
 def test_frame_of_a_later_version_is_decoded():
-    frame = Frame(FrameKind.BEAT, 1, 1, 2, 3, 4, b"body")
+    frame = Frame(FrameKind.HEARTBEAT, 1, 1, 2, 3, 4, b"body")
     read = decode(with_extra_fields(encode(frame)))
-    assert (read.kind, read.sender, read.epoch, read.sequence) == (FrameKind.BEAT, 1, 3, 4)
+    assert (read.kind, read.sender_node_id, read.sender_start_epoch, read.sequence) == (
+        FrameKind.HEARTBEAT,
+        1,
+        3,
+        4,
+    )
     assert read.body == b"body" + MORE
 
 
 def test_frame_version_zero_is_rejected():
-    data = bytearray(with_extra_fields(encode(Frame(FrameKind.BEAT, 1, 1, 2, 3, 4))))
+    data = bytearray(with_extra_fields(encode(Frame(FrameKind.HEARTBEAT, 1, 1, 2, 3, 4))))
     data[2] = 0
     data[40:44] = crc32(bytes(data[:40])).to_bytes(4, "little")
-    with pytest.raises(BadFrame, match="version 0"):
+    with pytest.raises(BadClusterFrame, match="version 0"):
         decode(bytes(data))

@@ -17,7 +17,7 @@ class Slow(ManualCluster):
     """Seed nodes with a fixed delay on every frame, as on an overloaded machine."""
 
     def __init__(self, nodes: int, way_ms: int) -> None:
-        super().__init__(nodes, timers=ClusterTimers(seed_wait_ms=0))
+        super().__init__(nodes, timers=ClusterTimers(seed_fallback_delay_ms=0))
         for number in self.numbers:
             self.boot(number, seed=True)
         self.way_ms = way_ms
@@ -36,7 +36,7 @@ class Slow(ManualCluster):
         return {
             describe_peer_status(cluster, link, self.now)
             for cluster in clusters
-            for link in cluster.links.values()
+            for link in cluster.link_by_peer.values()
         }
 
 

@@ -4,16 +4,16 @@ from __future__ import annotations
 
 import pytest
 
-from proxy.cluster.digests import ALL_CHECKSUMS_BYTES
-from proxy.cluster.frames import Frame, Record, encode_records
+from proxy.cluster.digests import BUCKET_CHECKSUM_ARRAY_BYTES
+from proxy.cluster.frames import Frame, ReplicatedRecord, encode_records
 from proxy.cluster.merge import encode_live_record
 from proxy.cluster.messages import (
     SNAPSHOT_HEADER_STRUCT,
     FrameKind,
     Hello,
+    SnapshotAck,
     SnapshotEnd,
-    SyncAck,
-    SyncRequest,
+    SnapshotRequest,
 )
 from proxy.cluster.settings import ClusterTimers
 from proxy.cluster.sync import (
@@ -53,7 +53,8 @@ def test_keys_count_towards_the_snapshot_frame_size():
     quarter = bytes(bounds.MAX_SNAPSHOT_FRAME_BYTES // 4)
     assert count_records_fitting_frame([(DESTINATIONS, quarter, quarter)] * 3) == 2
     assert (
-        count_records_fitting_frame([(DESTINATIONS, b"", b"")] * 9_000) == bounds.MAX_BATCH_RECORDS
+        count_records_fitting_frame([(DESTINATIONS, b"", b"")] * 9_000)
+        == bounds.MAX_REPLICATION_BATCH_RECORDS
     )
 
 
@@ -61,13 +62,13 @@ class Scripted(ManualCluster):
     """Synced nodes; node 1 receives only the snapshot frames that the test injects."""
 
     def __init__(self, nodes: int = 3) -> None:
-        super().__init__(nodes, timers=ClusterTimers(seed_wait_ms=0))
+        super().__init__(nodes, timers=ClusterTimers(seed_fallback_delay_ms=0))
         self.run(3_000, 50)
         self.said: list[str] = []
         self.keep = self.intercept
 
     def intercept(self, source: int, target: int, frame: Frame) -> bool:
-        is_kept = not FrameKind.SYNC_ASK <= frame.kind <= FrameKind.SYNC_ACK
+        is_kept = not FrameKind.SNAPSHOT_REQUEST <= frame.kind <= FrameKind.SNAPSHOT_ACK
         if source == 1 and not is_kept:
             self.said.append(f"{target} {describe_frame(frame)}")
         return is_kept
@@ -81,11 +82,14 @@ class Scripted(ManualCluster):
     def ask(self, *nodes: int) -> None:
         for node in nodes:
             self.inject_frame(
-                FrameKind.SYNC_ASK, node, 1, SyncRequest(5, bytes(ALL_CHECKSUMS_BYTES)).encode()
+                FrameKind.SNAPSHOT_REQUEST,
+                node,
+                1,
+                SnapshotRequest(5, bytes(BUCKET_CHECKSUM_ARRAY_BYTES)).encode(),
             )
 
     def confirm(self, node: int, frames: int, gap: bool = False) -> None:
-        self.inject_frame(FrameKind.SYNC_ACK, node, 1, SyncAck(5, gap).encode(), frames)
+        self.inject_frame(FrameKind.SNAPSHOT_ACK, node, 1, SnapshotAck(5, gap).encode(), frames)
 
     def asked(self) -> tuple[int, bytes]:
         """Return node 1's current donor and the header that its snapshot frames must have."""
@@ -93,11 +97,11 @@ class Scripted(ManualCluster):
         assert pull is not None
         return pull.source_node, SNAPSHOT_HEADER_STRUCT.pack(pull.request_id)
 
-    def give(self, number: int, *records: Record) -> None:
+    def give(self, number: int, *records: ReplicatedRecord) -> None:
         donor, head = self.asked()
         self.inject_frame(FrameKind.SNAPSHOT, donor, 1, encode_records(head, [*records]), number)
 
-    def end(self, frames: int, *records: Record) -> None:
+    def end(self, frames: int, *records: ReplicatedRecord) -> None:
         donor, head = self.asked()
         end = SnapshotEnd(
             *SNAPSHOT_HEADER_STRUCT.unpack(head), len(records), snapshot_checksum([*records])
@@ -110,7 +114,7 @@ def test_donor_serves_one_joiner_until_it_acknowledges_the_end():
     donor = nodes.clusters[1].anti_entropy
     nodes.put(1, b"call")
     nodes.ask(2, 2, 3, 4)
-    assert nodes.answers() == ["3 SYNC_LATER", "4 SYNC_LATER", "2 SNAPSHOT 1"]
+    assert nodes.answers() == ["3 SNAPSHOT_DEFERRED", "4 SNAPSHOT_DEFERRED", "2 SNAPSHOT 1"]
     assert donor.count_snapshots_to_serve(nodes.now) == 3
     nodes.confirm(3, 1)
     assert nodes.answers() == []
@@ -138,11 +142,11 @@ def test_joiner_tries_another_donor_and_reports_why_it_waits():
     assert joiner.describe_sync_state() == "not synced: just started"
     nodes.answers(1_500)
     first, head = nodes.asked()
-    nodes.inject_frame(FrameKind.SYNC_LATER, 5 - first, 1, head)
+    nodes.inject_frame(FrameKind.SNAPSHOT_DEFERRED, 5 - first, 1, head)
     assert nodes.asked() == (first, head), "a response from a node that was not asked is ignored"
-    nodes.inject_frame(FrameKind.SYNC_LATER, first, 1, head)
+    nodes.inject_frame(FrameKind.SNAPSHOT_DEFERRED, first, 1, head)
     assert joiner.describe_sync_state() == f"not synced: node {first} is busy with another snapshot"
-    assert nodes.answers() == [f"{5 - first} SYNC_ASK"]
+    assert nodes.answers() == [f"{5 - first} SNAPSHOT_REQUEST"]
     nodes.clusters[1].set_peers((first,), {})
     assert (
         joiner.describe_sync_state()
@@ -154,11 +158,14 @@ def test_joiner_tries_another_donor_and_reports_why_it_waits():
 def test_donor_that_is_serving_a_snapshot_is_asked_last(busy):
     nodes = Scripted()
     nodes.inject_frame(
-        FrameKind.SYNC_ASK, 5 - busy, busy, SyncRequest(5, bytes(ALL_CHECKSUMS_BYTES)).encode()
+        FrameKind.SNAPSHOT_REQUEST,
+        5 - busy,
+        busy,
+        SnapshotRequest(5, bytes(BUCKET_CHECKSUM_ARRAY_BYTES)).encode(),
     )
     nodes.answers(500)
     nodes.clusters[1].resync_now(nodes.now)
-    assert nodes.answers() == [f"{5 - busy} SYNC_ASK"]
+    assert nodes.answers() == [f"{5 - busy} SNAPSHOT_REQUEST"]
     assert nodes.clusters[1].anti_entropy.describe_sync_state() == "comparing with node 2, 3"
     nodes.inject_frame(FrameKind.HELLO, busy, 1, Hello(9, 0, 0, 0, (1,)).encode())
     trouble = "it keeps the tables (1,) and we (1, 3)"
@@ -178,16 +185,16 @@ def test_snapshot_is_accepted_only_in_order_and_complete(frames):
     (request_id,) = SNAPSHOT_HEADER_STRUCT.unpack(nodes.asked()[1])
     nodes.give(1, OTHER)
     nodes.give(0, ONE)
-    assert nodes.answers() == ["2 SYNC_ACK gap"]
+    assert nodes.answers() == ["2 SNAPSHOT_ACK gap"]
     nodes.give(1, OTHER)
-    assert nodes.answers() == ["2 SYNC_ACK"]
+    assert nodes.answers() == ["2 SNAPSHOT_ACK"]
     for each in (request_id, request_id, request_id - 1):
         end = SnapshotEnd(each, 2, snapshot_checksum([ONE, OTHER]))
         nodes.inject_frame(FrameKind.SNAPSHOT_END, 2, 1, end.encode(), frames)
     assert taker.is_synced() == (frames == 2)
     if frames == 2:
         assert taker.last_snapshot_summary == {"node": 2, "records": 2, "new": 1, "at": nodes.now}
-    assert nodes.answers() == ["2 SYNC_ACK"] * 2 * (frames == 2)
+    assert nodes.answers() == ["2 SNAPSHOT_ACK"] * 2 * (frames == 2)
 
 
 def test_joiner_reports_received_and_new_record_counts():
@@ -209,7 +216,7 @@ def test_started_snapshot_is_not_requested_again_and_times_out_after_5_s():
     nodes.clusters[1].resync_now(nodes.now)
     nodes.answers()
     nodes.give(0, ONE)
-    assert (nodes.answers(4_950), taker.is_transferring_snapshot) == (["2 SYNC_ACK"], True)
+    assert (nodes.answers(4_950), taker.is_transferring_snapshot) == (["2 SNAPSHOT_ACK"], True)
     assert (nodes.answers(50), taker.is_transferring_snapshot) == ([], False)
 
 
@@ -221,7 +228,10 @@ def test_complete_snapshot_ends_a_quarantine_even_if_empty():
     nodes.answers()
     assert "its versions lead our clock" in cluster.anti_entropy.describe_sync_state()
     nodes.end(0)
-    assert (cluster.anti_entropy.is_synced(), cluster.links[2].stall_reason) == (True, "")
+    assert (cluster.anti_entropy.is_synced(), cluster.link_by_peer[2].replication_stall_reason) == (
+        True,
+        "",
+    )
 
 
 def test_node_that_cannot_resume_compares_at_once():
@@ -229,16 +239,16 @@ def test_node_that_cannot_resume_compares_at_once():
     nodes.put(2, b"call")
     nodes.answers()
     nodes.boot(2)
-    assert "2 SYNC_ASK" in nodes.answers(1_000)
+    assert "2 SNAPSHOT_REQUEST" in nodes.answers(1_000)
 
 
 @pytest.mark.parametrize("error", [TableFull, LockTimeout])
 def test_failed_repair_is_reported_and_retried_soon(error):
     nodes = Scripted(2)
     cluster = nodes.clusters[1]
-    cluster.links[2].receiver.resync_at = 0
+    cluster.link_by_peer[2].receiver.next_resync_at = 0
     cluster.set_enabled(True)
-    assert (nodes.answers(), cluster.anti_entropy.is_synced()) == (["2 SYNC_ASK"], True)
+    assert (nodes.answers(), cluster.anti_entropy.is_synced()) == (["2 SNAPSHOT_REQUEST"], True)
 
     def refuse(*record: object) -> None:
         raise error("no room")
@@ -247,8 +257,8 @@ def test_failed_repair_is_reported_and_retried_soon(error):
     nodes.give(0, ONE, OTHER)
     assert cluster.anti_entropy.describe_sync_state() == "comparing with node 2; no room"
     assert [cluster.outbox.counters[each] for each in ("refused", "snapshots_failed")] == [1, 1]
-    assert nodes.answers(ClusterTimers().first_resync_ms - 50) == []
-    assert nodes.answers(100) == ["2 SYNC_ASK"]
+    assert nodes.answers(ClusterTimers().first_resync_delay_ms - 50) == []
+    assert nodes.answers(100) == ["2 SNAPSHOT_REQUEST"]
 
 
 def test_donor_pauses_while_its_window_is_full():
@@ -266,17 +276,17 @@ def test_no_sync_request_until_local_digests_are_current():
     nodes = Scripted(2)
     nodes.stores[1].overrun = True
     nodes.clusters[1].resync_now(nodes.now)
-    assert [nodes.answers(), nodes.answers()] == [[], ["2 SYNC_ASK"]]
+    assert [nodes.answers(), nodes.answers()] == [[], ["2 SNAPSHOT_REQUEST"]]
 
 
 def test_peer_restart_aborts_snapshots_and_quarantine():
     nodes = Scripted(2)
-    cluster, link = nodes.clusters[1], nodes.clusters[1].links[2]
+    cluster, link = nodes.clusters[1], nodes.clusters[1].link_by_peer[2]
     cluster.resync_now(nodes.now)
     nodes.ask(2)
     nodes.put(2, b"call", later=4_000_000)
     nodes.answers()
-    assert link.receiver.rejected_future_version
+    assert link.receiver.rejected_future_record_version
     nodes.inject_frame(FrameKind.DATA, 2, 1, encode_records(bytes([9]) + bytes(7), []), 10)
     nodes.boot(2)
     nodes.confirm(2, 0)
@@ -285,7 +295,7 @@ def test_peer_restart_aborts_snapshots_and_quarantine():
     assert cluster.drain_outbox() == []
     assert (
         cluster.anti_entropy.is_transferring_snapshot,
-        link.receiver.rejected_future_version,
+        link.receiver.rejected_future_record_version,
     ) == (
         False,
         0,

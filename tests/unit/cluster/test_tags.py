@@ -6,7 +6,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from proxy.cluster.tags import NODE_ID_MASK, SharingTags
+from proxy.cluster.tags import EPOCH_NODE_ID_MASK, SharingTags
 
 WALL = 1_700_000_000_000
 
@@ -26,28 +26,28 @@ def test_a_tag_boots_as_backup():
 def test_an_activation_has_an_epoch_above_all_seen():
     one = tags()
     ahead = (WALL + 60_000) << 16 | 2
-    assert one.on_peer_tag("vip", ahead, 2, WALL)
-    assert one.step_down("vip", WALL) == one.get("vip").epoch == ahead, (
+    assert one.on_peer_tag_state("vip", ahead, 2, WALL)
+    assert one.deactivate("vip", WALL) == one.get("vip").activation_epoch == ahead, (
         "the tag was not active on this node"
     )
     epoch = one.activate("vip", WALL)
     assert epoch > ahead
-    assert epoch & NODE_ID_MASK == 1
+    assert epoch & EPOCH_NODE_ID_MASK == 1
     assert one.state("vip") == "active"
 
 
 @pytest.mark.parametrize(
     ("epoch", "holder"),
-    [((WALL + 60_001) << 16 | 2, 2), (2**64 - 1, NODE_ID_MASK), (WALL << 16 | 2, 3)],
+    [((WALL + 60_001) << 16 | 2, 2), (2**64 - 1, EPOCH_NODE_ID_MASK), (WALL << 16 | 2, 3)],
 )
 def test_invalid_epoch_is_rejected(epoch, holder):
     one = tags()
-    assert not one.on_peer_tag("vip", epoch, holder, WALL)
-    assert one.get("vip").epoch == 0
+    assert not one.on_peer_tag_state("vip", epoch, holder, WALL)
+    assert one.get("vip").activation_epoch == 0
 
 
 def test_unconfigured_tags_are_ignored():
-    assert not tags().on_peer_tag("other", WALL << 16 | 2, 2, WALL)
+    assert not tags().on_peer_tag_state("other", WALL << 16 | 2, 2, WALL)
 
 
 @given(st.lists(st.tuples(st.integers(1, 3), st.sampled_from(["activate", "step"])), max_size=12))
@@ -57,12 +57,12 @@ def test_nodes_agree_after_exchanging_all_tag_states(moves):
         if move == "activate":
             nodes[number].activate("vip", WALL)
         else:
-            nodes[number].step_down("vip", WALL)
+            nodes[number].deactivate("vip", WALL)
     for _ in range(3):
         told = [each for node in nodes.values() for each in node.heartbeat_entries()]
         for node in nodes.values():
             for name, epoch, holder in reversed(told):
-                node.on_peer_tag(name, epoch, holder, WALL)
+                node.on_peer_tag_state(name, epoch, holder, WALL)
     assert len({node.get("vip") for node in nodes.values()}) == 1
     assert sum(node.is_active("vip") for node in nodes.values()) <= 1
 
@@ -74,8 +74,8 @@ def test_restarted_clusterer_resumes_its_old_epoch():
     after.restore_saved_state("vip", epoch, 1)
     after.restore_saved_state("nobody's", epoch, 1)
     assert after.is_active("vip")
-    assert after.get("vip").epoch == epoch
+    assert after.get("vip").activation_epoch == epoch
     other = SharingTags(2, ("vip",), 60_000)
-    assert after.on_peer_tag("vip", other.activate("vip", 1_001), 2, 1_001)
+    assert after.on_peer_tag_state("vip", other.activate("vip", 1_001), 2, 1_001)
     after.restore_saved_state("vip", epoch, 1)
     assert not after.is_active("vip"), "another node was activated meanwhile"

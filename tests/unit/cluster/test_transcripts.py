@@ -19,7 +19,7 @@ from textwrap import fill
 import pytest
 
 from proxy.cluster.cluster import Cluster
-from proxy.cluster.counts import PROFILE_COUNT
+from proxy.cluster.counts import COUNT_KIND_DIALOG_PROFILE
 from proxy.cluster.frames import decode
 from proxy.cluster.messages import (
     FrameKind,
@@ -83,7 +83,7 @@ class TranscriptCluster(ManualCluster):
         frame = decode(data)
         names = (FrameKind(frame.kind).name, f"{source}>{target}", f"{source}>", "all")
         lost = next((name for name in names if self.losses[name]), "")
-        if frame.kind == FrameKind.BEAT:
+        if frame.kind == FrameKind.HEARTBEAT:
             self.beats[source] += 1
         else:
             text = describe_frame(frame) + " (lost)" * bool(lost)
@@ -120,20 +120,24 @@ class TranscriptCluster(ManualCluster):
         now, news = {}, dict[str, list[str]]()
         for number, cluster in self.clusters.items():
             now[f"{number}"] = cluster.anti_entropy.describe_sync_state()
-            now[f"{number} of vip"] = f"held by {cluster.tags.get('vip').active_node or 'nobody'}"
+            now[f"{number} of vip"] = (
+                f"held by {cluster.sharing_tags.get('vip').active_node or 'nobody'}"
+            )
             now[f"{number} of calls"] = str(
-                cluster.counts.cluster_total(PROFILE_COUNT, b"trunk", self.now)
+                cluster.cluster_wide_counts.cluster_total(
+                    COUNT_KIND_DIALOG_PROFILE, b"trunk", self.now
+                )
             )
             if number in self.quotas:
                 now[f"{number} of places"] = listed(self.quotas[number].shares)
-            for link in cluster.links.values():
-                beat = cluster.membership.peers[link.peer].last_heartbeat
+            for link in cluster.link_by_peer.values():
+                beat = cluster.membership.peers[link.peer_node_id].last_heartbeat
                 serves = (
-                    f", serves {beat.snapshots_to_serve}"
-                    if beat and beat.snapshots_to_serve
+                    f", serves {beat.pending_snapshot_count}"
+                    if beat and beat.pending_snapshot_count
                     else ""
                 )
-                now[f"{number} of {link.peer}"] = (
+                now[f"{number} of {link.peer_node_id}"] = (
                     describe_peer_status(cluster, link, self.now) + serves
                 )
         for who, said in now.items():
@@ -161,14 +165,14 @@ COMMANDS: dict[str, Callable[..., object]] = {
     "start": lambda talk, node, how="": talk.boot(node, how == "kept"),
     "kill": lambda talk, node: talk.clusters.pop(node),
     "leave": lambda talk, node, how="": talk.leave(node, how == "idle"),
-    "activate": lambda talk, node: talk.clusters[node].activate_tag(
+    "activate": lambda talk, node: talk.clusters[node].activate_sharing_tag(
         "vip", talk.now, talk.wall(node)
     ),
-    "retire": lambda talk, node: talk.clusters[node].deactivate_tag(
+    "retire": lambda talk, node: talk.clusters[node].deactivate_sharing_tag(
         "vip", talk.now, talk.wall(node)
     ),
-    "count": lambda talk, node, count: talk.clusters[node].counts.set_local_count(
-        PROFILE_COUNT, b"trunk", count
+    "count": lambda talk, node, count: talk.clusters[node].cluster_wide_counts.set_local_count(
+        COUNT_KIND_DIALOG_PROFILE, b"trunk", count
     ),
     "enable": lambda talk, node, on: talk.clusters[node].set_enabled(on > 0),
     "table": lambda talk, node, on: talk.clusters[node].set_table_replication(
@@ -199,7 +203,7 @@ def played(nodes: str, *lines: str) -> str:
             out += [line, fill(talk.do(line), WIDTH, initial_indent="  ", subsequent_indent="  ")]
     for number, cluster in sorted(talk.clusters.items()):
         counted = sorted((+cluster.outbox.counters).items())
-        ago = talk.wall(number) - cluster.replication.replicated_until_ms
+        ago = talk.wall(number) - cluster.replication.fully_replicated_until_ms
         settled = f"settled {ago} ms ago" if ago < WALL else "nothing settled"
         words = [f"{name} {count}" for name, count in counted] + [settled]
         out.append(f"  {number}: " + " ".join(words))

@@ -12,7 +12,7 @@ from proxy.errors import SipherdError
 from tests.support.convert.conversion import ROUTE, body, convert_text
 from workers.convert import command, generated_tests, preprocessor, reading
 from workers.convert.code import (
-    BOOL,
+    BOOL_TYPE,
     COMPARISON_PRECEDENCE,
     PythonExpression,
     logical_and,
@@ -22,10 +22,10 @@ from workers.convert.code import (
     regex_literal,
     split_outside_brackets,
 )
-from workers.convert.layout import IfNode, LineNode, PythonFunctionWriter, wrap_statement
-from workers.convert.policy import HELPER_SOURCES, IMPORTS
+from workers.convert.layout import IfNode, PythonFunctionWriter, SimpleStatementNode, wrap_statement
+from workers.convert.policy import IMPORT_LINE_BY_NAME, SOURCE_BY_HELPER_FUNCTION
 from workers.convert.reading import MAX_SCRIPT_BYTES
-from workers.convert.scope import RESERVED_NAMES
+from workers.convert.scope import RESERVED_PYTHON_NAMES
 from workers.convert.settings import format_toml
 
 
@@ -152,7 +152,7 @@ def test_exponential_includes_are_limited(tmp_path, monkeypatch):
 
 def test_quoted_text_and_side_effects_are_not_simplified():
     def compared(text):
-        return PythonExpression(text, BOOL, COMPARISON_PRECEDENCE)
+        return PythonExpression(text, BOOL_TYPE, COMPARISON_PRECEDENCE)
 
     assert split_outside_brackets("""a == b'"' or b""", (" or ",)) == ["""a == b'"'""", " or b"]
     assert negate_expression(compared('f("a == b") is x')).text == 'not f("a == b") is x'
@@ -238,10 +238,11 @@ def test_code_that_fits_on_one_line_is_not_wrapped(length):
     word = "a" * length
     writer = PythonFunctionWriter({})
     writer.write_body(
-        [IfNode(PythonExpression(f"{word} or b"), [LineNode(f"{word}()", "note")], [])], 1
+        [IfNode(PythonExpression(f"{word} or b"), [SimpleStatementNode(f"{word}()", "note")], [])],
+        1,
     )
     others = PythonFunctionWriter({})
-    others.write_body([LineNode(f"f({word})", comments=["# c", f"# {word[1:]} b"])], 1)
+    others.write_body([SimpleStatementNode(f"f({word})", comments=["# c", f"# {word[1:]} b"])], 1)
     assert (
         (f"    # {word[1:]} b" in others.lines)
         == (f"    f({word})" in others.lines)
@@ -333,8 +334,10 @@ modparam("tls_mgm", "private_key", "[default]{tmp_path}/b.pem")
 
 def test_names_used_by_policy_helpers_are_reserved():
     """No variable or route of a script may shadow them."""
-    table = symtable.symtable("\n\n".join(HELPER_SOURCES.values()), "helpers", "exec")
+    table = symtable.symtable("\n\n".join(SOURCE_BY_HELPER_FUNCTION.values()), "helpers", "exec")
     found = {name for child in table.get_children() for name in child.get_globals()}
     assert {
-        name for name in {*HELPER_SOURCES, *IMPORTS, *found} if name.islower()
-    } <= RESERVED_NAMES
+        name
+        for name in {*SOURCE_BY_HELPER_FUNCTION, *IMPORT_LINE_BY_NAME, *found}
+        if name.islower()
+    } <= RESERVED_PYTHON_NAMES

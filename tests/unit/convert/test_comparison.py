@@ -13,7 +13,7 @@ from proxy.errors import SipherdError
 from tests.support.convert.oracle.converted import KitNetwork
 from workers.convert import isolated_network
 from workers.convert.comparison import (
-    ComparisonPlan,
+    ServerComparisonPlan,
     _example_number,
     build_comparison_plan,
     compare_servers,
@@ -23,7 +23,13 @@ from workers.convert.comparison import (
 from workers.convert.conversion import convert_script
 from workers.convert.differences import find_differences
 from workers.convert.preprocessor import Preprocessor
-from workers.convert.scenarios import MAX_STEPS, CapturedMessage, Flow, Scenario, ScenarioPlayer
+from workers.convert.scenarios import (
+    MAX_STEPS_PER_SCENARIO,
+    CapturedMessage,
+    Flow,
+    Scenario,
+    ScenarioPlayer,
+)
 from workers.testing.policy_kit import PolicyKit
 
 BOB = "sip:bob@192.0.2.50"
@@ -79,7 +85,9 @@ def test_caller_responds_to_one_challenge_only(tmp_path):
 
 def test_scenario_ends_if_the_server_retries_for_ever(tmp_path):
     scenario = Scenario("", "MESSAGE", BOB, responses=["404"])
-    assert len(play(tmp_path, "while True: await request.relay()", scenario)) <= MAX_STEPS
+    assert (
+        len(play(tmp_path, "while True: await request.relay()", scenario)) <= MAX_STEPS_PER_SCENARIO
+    )
 
 
 def edited(old: bytes, new: bytes) -> CapturedMessage:
@@ -141,7 +149,7 @@ def test_example_number_is_derived_from_a_pattern(pattern, number):
     assert _example_number(pattern) == number
 
 
-def plan_of(directory: Path, script: str) -> ComparisonPlan:
+def plan_of(directory: Path, script: str) -> ServerComparisonPlan:
     file = directory / "kamailio.cfg"
     file.write_text(script)
     return build_comparison_plan(convert_script(file, {}), Preprocessor(file, {}).lines)
@@ -197,7 +205,7 @@ loadmodule "sl.so" # honeymoon
 # modparam("usrloc", "db_url", "postgres://a:b@127.0.0.9/c")
 request_route { moon_is_full(); }
 """)
-    plan = ComparisonPlan(("127.0.0.1", 5070), "example.com", [], [])
+    plan = ServerComparisonPlan(("127.0.0.1", 5070), "example.com", [], [])
     read, made = Preprocessor(script, {}), convert_script(script, {})
     lines = prepare_original_script(tmp_path, read, made, plan, "kamailio")
     with pytest.raises(SipherdError, match=r"script\.cfg:13: .*; missing modules: moon$"):

@@ -10,7 +10,7 @@ import pytest
 
 from tests.support.convert.oracle.cases import load_cases, load_exemptions
 from workers.convert.mappings import FUNCTION_MAP
-from workers.convert.setting_converters import CONVERTERS
+from workers.convert.setting_converters import SETTING_CONVERTER_BY_MODE
 from workers.convert.setting_map import SETTING_MAP, SETTING_TABLE_TEXT
 from workers.convert.value_functions import VALUE_FUNCTIONS
 
@@ -57,4 +57,4 @@ def test_every_setting_has_one_row_and_a_known_mode():
     ]
     assert [name for name in set(names) if names.count(name) > 1] == []
     modes = {word.conversion_mode for word in SETTING_MAP.values()}
-    assert modes == {*CONVERTERS, "nothing", "missing"}
+    assert modes == {*SETTING_CONVERTER_BY_MODE, "nothing", "missing"}

@@ -27,10 +27,10 @@ from tests.support.recorded import recorded, sections
 from workers.convert.conversion import (
     NOTE_NO_LISTEN_ADDRESS,
     NOTE_PRELOADED_ROUTE,
-    NOTE_UNSUPPORTED,
+    NOTE_UNCONVERTED_STATEMENTS,
 )
-from workers.convert.report import GENERAL_DIFFERENCES
-from workers.convert.runtime_source import HELPER_SOURCES
+from workers.convert.report import GENERAL_DIFFERENCES_NOTE
+from workers.convert.runtime_source import SOURCE_BY_HELPER_FUNCTION
 
 FILES = Path(__file__).parent / "files.txt"
 MAIN = re.compile(r"\b(?:request_)?route *\{")
@@ -57,8 +57,13 @@ def shown(directory: Path, title: str, files: str) -> str:
         report = re.split("Carried over:|Nothing to do:", report)[0]
         report = re.sub("For you to decide.*|The conversion is.*|\n      .*", "", report)
     policy = re.sub(r"(?m)^(?:from|import) .*", "", made.files["routing.py"].split('"""', 2)[2])
-    remarks = NOTE_NO_LISTEN_ADDRESS, NOTE_UNSUPPORTED, NOTE_PRELOADED_ROUTE, GENERAL_DIFFERENCES
-    for usual in (*BOILERPLATE, REFUSAL, *remarks, *HELPER_SOURCES.values()):
+    remarks = (
+        NOTE_NO_LISTEN_ADDRESS,
+        NOTE_UNCONVERTED_STATEMENTS,
+        NOTE_PRELOADED_ROUTE,
+        GENERAL_DIFFERENCES_NOTE,
+    )
+    for usual in (*BOILERPLATE, REFUSAL, *remarks, *SOURCE_BY_HELPER_FUNCTION.values()):
         report, settings, policy = (each.replace(usual, "") for each in (report, settings, policy))
     tables = [
         section_of(each, WIDTH) if " = " in each else each for each in settings.split("\n\n")[1:]

@@ -10,8 +10,8 @@ from sipherd.testing import PolicyKit
 from tests.support.convert.conversion import convert_text
 from tests.support.convert.oracle.converted import list_decisions
 from workers.convert.code import PythonExpression, is_side_effect_free
-from workers.convert.conversion import NOTE_NO_DATABASE, NOTE_NO_TRACKED_CALLS
-from workers.convert.destinations import NOTE_ACK_DESTINATION
+from workers.convert.conversion import NOTE_DIALOGS_NOT_TRACKED, NOTE_NO_DATABASE
+from workers.convert.destinations import NOTE_ACK_IGNORES_DESTINATION
 
 ALARM = 'route[ALARM] { if ($si == "a") xlog("a"); else raise_event("a"); }'
 
@@ -51,7 +51,7 @@ def test_action_after_a_result_that_sipherd_never_has_is_reported(tmp_path, main
 @pytest.mark.parametrize("change", ['$du = "sip:a";', 'sethost("a");', "ds_select_dst(1, 0);"])
 def test_destination_that_an_ack_would_get_is_reported(tmp_path, before, change, is_reported):
     assert (
-        NOTE_ACK_DESTINATION in decisions(tmp_path, f"{before} {change} t_relay();")
+        NOTE_ACK_IGNORES_DESTINATION in decisions(tmp_path, f"{before} {change} t_relay();")
     ) == is_reported
 
 
@@ -74,7 +74,7 @@ def test_unconverted_route_is_minor_only_without_actions(tmp_path, route, is_com
     ("main", "note"),
     [
         ('if (www_authorize("", "subscriber")) save("location");', NOTE_NO_DATABASE),
-        ('do_accounting("log"); t_relay();', NOTE_NO_TRACKED_CALLS),
+        ('do_accounting("log"); t_relay();', NOTE_DIALOGS_NOT_TRACKED),
     ],
 )
 def test_missing_precondition_makes_the_conversion_incomplete(tmp_path, main, note):

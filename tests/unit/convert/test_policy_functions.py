@@ -12,7 +12,7 @@ from tests.support.convert.conversion import ROUTE, convert_text
 from tests.support.convert.converted_policy import GATEWAY, converted_kit
 from workers.convert.calls import HANDLERS
 from workers.convert.mappings import FUNCTION_MAP, FUNCTION_TABLE_TEXT
-from workers.convert.runtime_source import HELPER_SOURCES, IMPORTS
+from workers.convert.runtime_source import IMPORT_LINE_BY_NAME, SOURCE_BY_HELPER_FUNCTION
 from workers.convert.value_functions import VALUE_FUNCTIONS
 from workers.policy_kit import PolicyKit
 
@@ -20,7 +20,12 @@ from workers.policy_kit import PolicyKit
 @pytest.fixture(scope="module")
 def names() -> dict[str, Any]:
     found: dict[str, Any] = {}
-    exec("\n".join(["import sipherd", *IMPORTS.values(), *HELPER_SOURCES.values()]), found)
+    exec(
+        "\n".join(
+            ["import sipherd", *IMPORT_LINE_BY_NAME.values(), *SOURCE_BY_HELPER_FUNCTION.values()]
+        ),
+        found,
+    )
     return found
 
 

@@ -120,7 +120,7 @@ def test_prepaid_timeout_ends_the_call(tmp_path, lines):
     kit = converted_kit(tmp_path, settings + KAMAILIO.format(script))
     invite = kit.request("INVITE", "sip:1@192.0.2.9")[-1]
     answer = kit.answer(invite, 200)[-1]
-    dialog = kit.world.worker.dialogs.match_dialog(answer.message)
+    dialog = kit.world.worker.dialog_tracker.match_dialog(answer.message)
     assert dialog.record().lifetime_s == 90
 
 

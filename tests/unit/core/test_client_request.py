@@ -13,10 +13,14 @@ from proxy.constants import TCP, UDP
 from proxy.core.client_request import ClientRequest
 from proxy.dialog.deadlines import DialogTimerSettings
 from proxy.dialog.decoded import DialogRecord, Leg
-from proxy.dialog.layout import BYE_TO_CALLEE_PENDING, BYE_TO_CALLER_PENDING, BYES_PENDING
+from proxy.dialog.layout import (
+    BYE_PENDING_FLAGS,
+    FLAG_BYE_TO_CALLEE_PENDING,
+    FLAG_BYE_TO_CALLER_PENDING,
+)
 from proxy.dialog.states import DialogState, EndReason
 from proxy.features.gateways.health_check import build_options_ping
-from proxy.features.uac.dialog_requests import mark_bye_done, mark_byes_pending
+from proxy.features.uac.dialog_requests import clear_pending_bye, mark_byes_pending
 from tests.support.calls.scripted_phone import ScriptedPhone
 from tests.support.calls.world import Sent, World, address
 
@@ -160,15 +164,17 @@ def test_byes_planned_again_after_crash_keep_their_cseq():
     planned = replace(leg)
     assert not mark_byes_pending(record, EndReason.LIFETIME_TIMEOUT, 9)
     assert (leg, record.next_check_at) == (planned, 7)
-    assert leg.flags == BYE_TO_CALLEE_PENDING | BYE_TO_CALLER_PENDING
+    assert leg.flags == FLAG_BYE_TO_CALLEE_PENDING | FLAG_BYE_TO_CALLER_PENDING
 
 
-@pytest.mark.parametrize("last", [BYE_TO_CALLEE_PENDING, BYE_TO_CALLER_PENDING])
+@pytest.mark.parametrize("last", [FLAG_BYE_TO_CALLEE_PENDING, FLAG_BYE_TO_CALLER_PENDING])
 def test_byes_stay_pending_until_last_callee_completes(last):
-    legs = [Leg(b"a", flags=BYE_TO_CALLEE_PENDING), Leg(b"b", flags=last)]
-    record = DialogRecord(b"key", state=int(DialogState.DELETED), flags=BYES_PENDING, callees=legs)
-    for tag, bit, flags in ((b"a", BYE_TO_CALLEE_PENDING, BYES_PENDING), (b"b", last, 0)):
-        assert mark_bye_done(record, tag, bit, 7, DialogTimerSettings())
+    legs = [Leg(b"a", flags=FLAG_BYE_TO_CALLEE_PENDING), Leg(b"b", flags=last)]
+    record = DialogRecord(
+        b"key", state=int(DialogState.DELETED), flags=BYE_PENDING_FLAGS, callees=legs
+    )
+    for tag, bit, flags in ((b"a", FLAG_BYE_TO_CALLEE_PENDING, BYE_PENDING_FLAGS), (b"b", last, 0)):
+        assert clear_pending_bye(record, tag, bit, 7, DialogTimerSettings())
         assert record.flags == flags
 
 

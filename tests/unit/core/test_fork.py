@@ -231,7 +231,7 @@ def test_contact_with_other_port_is_still_reached_at_called_address(called, name
 def test_contact_with_registered_host_is_reached_at_nat_address(host, reached):
     """The phone's NAT has public addresses on both sides."""
     seen = address("203.0.113.8:40001")
-    way = Gateway(GatewayEntry("nat", "sip:203.0.113.8:40001"), 0, keeps_uri=True)
+    way = Gateway(GatewayEntry("nat", "sip:203.0.113.8:40001"), 0, keeps_request_uri=True)
     # a target reached at another address than its URI
     target = way.target(b"sip:bob@198.51.100.9", b"bob")
     contact = b"Contact: <sip:bob@198.51.100.%d:6000>\r\n" % host
@@ -546,7 +546,7 @@ def test_timer_c_does_not_spin_just_before_expiry(tmp_path, rings_after):
 
 def test_configured_timer_c_restarts_on_provisional_response(tmp_path):
     kit = kit_of(tmp_path, "request.relay(request.lookup())")
-    kit.world.worker.timer_c = 12.0
+    kit.world.worker.timer_c_s = 12.0
     ringing = kit.request("INVITE", "sip:bob@example.com")[-1]
     kit.advance(5)
     kit.answer(ringing, 180)
@@ -767,7 +767,7 @@ def test_call_joining_profile_after_relay_leaves_it_again(tmp_path, then, status
     kit.answer(invite, status), kit.hang_up()
     assert Task(kit.world.worker).profile_size("caller") == 0
     ((key, _),) = kit.world.dialog_table.scan(0, 99)[0]
-    assert kit.world.worker.dialogs.get_dialog(key).record().end_code == code
+    assert kit.world.worker.dialog_tracker.get_dialog(key).record().end_code == code
 
 
 def test_200_to_update_refreshes_remote_target(tmp_path):
@@ -776,7 +776,8 @@ def test_200_to_update_refreshes_remote_target(tmp_path):
     kit.answer(kit.follow_up(answer, "UPDATE")[-1], 200, headers={"Contact": "<sip:new@192.0.2.2>"})
     ((key, _),) = kit.world.dialog_table.scan(0, 99)[0]
     assert (
-        kit.world.worker.dialogs.get_dialog(key).record().callees[0].contact == b"sip:new@192.0.2.2"
+        kit.world.worker.dialog_tracker.get_dialog(key).record().callees[0].contact
+        == b"sip:new@192.0.2.2"
     )
 
 

@@ -23,7 +23,7 @@ class Elsewhere:
     def __init__(self, world: World, owns: bool = True) -> None:
         self.owns = owns
         self.taken: list[tuple[int, bytes, bytes]] = []
-        world.worker.hand_over_to_owner = self
+        world.worker.hand_over_to_call_id_owner = self
 
     def __call__(self, listener: int, sockaddr: bytes, data: bytes) -> bool:
         self.taken.append((listener, sockaddr, data))

@@ -2,9 +2,9 @@
 
 from __future__ import annotations
 
-from proxy.core.header_changes import HeaderChanges, change_body, contact_set_by_policy
+from proxy.core.header_changes import HeaderChanges, change_body, find_policy_contact_uri
 from proxy.core.local_names import ServerIdentity
-from proxy.limits.bounds import DIALOG_CONTACT_BYTES
+from proxy.limits.bounds import MAX_DIALOG_CONTACT_BYTES
 from proxy.sip.body import with_body
 from proxy.sip.header_ids import CONTACT, CONTENT_TYPE
 from tests.support.calls.bench import CALLER, request
@@ -34,10 +34,10 @@ def test_content_type_given_with_body_overrides_added_header():
 
 def test_contact_too_long_for_dialog_record_is_not_stored():
     changes, ours = HeaderChanges(request()), ServerIdentity([CALLER], ())
-    longest = b"sip:a@b;".ljust(DIALOG_CONTACT_BYTES, b"x")
+    longest = b"sip:a@b;".ljust(MAX_DIALOG_CONTACT_BYTES, b"x")
     for uri, kept in ((longest, longest), (longest + b"x", b"")):
         changes.replace(b"Contact", b"<%b>" % uri)
-        assert contact_set_by_policy(changes, ours) == kept
+        assert find_policy_contact_uri(changes, ours) == kept
 
 
 def test_replaced_body_does_not_count_against_size_limit():

@@ -7,7 +7,7 @@ from tests.support.calls.bench import CALLER, request, world
 
 
 class Trusting(Feature):
-    def is_trusted(self, address):
+    def is_in_trust_domain(self, address):
         return True
 
 
@@ -29,8 +29,9 @@ def test_registry_lists_every_hook_of_the_base_class():
 def test_feature_subscribes_only_to_the_hooks_that_it_overrides():
     features = Features()
     trusting = features[Trusting] = Trusting()
-    assert {name: getattr(features, name) for name in HOOK_NAMES if getattr(features, name)} == {
-        "is_trusted": (trusting,)
+    subscribers = {name: getattr(features, f"{name}_hooks") for name in HOOK_NAMES}
+    assert {name: found for name, found in subscribers.items() if found} == {
+        "is_in_trust_domain": (trusting,)
     }
 
 
@@ -42,14 +43,18 @@ def test_replaced_feature_keeps_its_position_among_the_subscribers():
     features[Trusting] = Trusting()
     second = features[Second] = Second()
     reloaded = features[Trusting] = Trusting()
-    assert features.is_trusted == (reloaded, second)
+    assert features.is_in_trust_domain_hooks == (reloaded, second)
 
 
 def test_removed_feature_leaves_its_hooks():
     features = Features()
     features[Trusting] = Trusting()
     features[Trusting] = None
-    assert (features.is_trusted, features.get(Trusting), Trusting in features) == ((), None, False)
+    assert (features.is_in_trust_domain_hooks, features.get(Trusting), Trusting in features) == (
+        (),
+        None,
+        False,
+    )
 
 
 def test_feature_can_replace_the_policy_for_a_request(tmp_path):

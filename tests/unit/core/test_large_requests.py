@@ -24,7 +24,7 @@ class Node(World):
 
     def __init__(self, directory: Path) -> None:
         super().__init__(directory, streams=("tcp:192.0.2.100:5060",))
-        self.worker.large_request_selector = LargeRequestTcpSelector(1_300)
+        self.worker.large_request_tcp_selector = LargeRequestTcpSelector(1_300)
         self.alice = ScriptedPhone("alice", ALICE)
 
     def ask(self, uri: str, body: str = LARGE, **options: str) -> list[Sent]:
@@ -65,7 +65,9 @@ def test_large_request_uses_tcp_unless_transport_is_fixed(node, uri, body, trans
 )
 def test_which_large_requests_stay_on_udp(to_tag, next_hop, by_tcp):
     target = target_for(b"sip:49301@192.0.2.50", next_hop)
-    way = LargeRequestTcpSelector(1_300).tcp_address(request(to_tag=to_tag), target, CARRIER, 0.0)
+    way = LargeRequestTcpSelector(1_300).tcp_address_if_large(
+        request(to_tag=to_tag), target, CARRIER, 0.0
+    )
     assert way == (address_with_transport(CARRIER, TCP) if by_tcp else None)
 
 
@@ -73,7 +75,7 @@ def test_request_of_exactly_the_limit_uses_udp(node):
     uri = "sip:49301@192.0.2.50"
     size = len(node.ask(uri)[0].data)
     for limit, transport in ((size, UDP), (size - 1, TCP)):
-        node.worker.large_request_selector = LargeRequestTcpSelector(limit)
+        node.worker.large_request_tcp_selector = LargeRequestTcpSelector(limit)
         assert node.ask(uri)[0].to.transport == transport
 
 
@@ -106,7 +108,9 @@ def test_tcp_failure_cache_is_limited():
     hops = [address(f"192.0.2.50:{port + 1}") for port in range(TCP_UNAVAILABLE_CACHE_SIZE + 1)]
     for hop in hops:
         large.mark_tcp_unavailable(hop, 0.0)
-    assert [large.tcp_address(request(), target, hops[at], 1.0) is None for at in (0, -1)] == [
+    assert [
+        large.tcp_address_if_large(request(), target, hops[at], 1.0) is None for at in (0, -1)
+    ] == [
         False,
         True,
     ]

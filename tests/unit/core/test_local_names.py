@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from proxy.constants import FIRST_STREAM_LISTENER, TCP, TLS
+from proxy.constants import FIRST_STREAM_LISTENER_ID, TCP, TLS
 from proxy.core.local_names import ServerIdentity
 from proxy.sip.address import address_with_transport
 from proxy.sip.uri import parse_uri
@@ -118,7 +118,7 @@ def test_via_and_route_prefixes_are_prebuilt():
 def test_listener_with_route_to_destination_is_chosen(leading, preferred, listener):
     here = [address(one) for one in ("192.0.2.1:5060", "198.51.100.1:5070", "198.51.100.1:5060")]
     ours = ServerIdentity(here, (), (), here, lambda _: leading)
-    assert ours.find_listener_with_route(address("203.0.113.9:5060"), preferred) == listener
+    assert ours.find_listener_with_ip_route(address("203.0.113.9:5060"), preferred) == listener
 
 
 def test_advertised_address_is_local():
@@ -135,24 +135,26 @@ def test_multihomed_listener_choice_for_every_transport():
     streams = tuple(
         address_with_transport(one, transport) for transport in (TCP, TLS) for one in here
     )
-    outside = 0b10 | 0b1010 << FIRST_STREAM_LISTENER
+    outside = 0b10 | 0b1010 << FIRST_STREAM_LISTENER_ID
     ours = ServerIdentity(here, (), streams, (), lambda _: outside)
     to = address("198.51.100.1:5060")
-    assert ours.find_listener_with_route(to, 0) == 1
+    assert ours.find_listener_with_ip_route(to, 0) == 1
     assert (
-        ours.find_listener_with_route(address_with_transport(to, TCP), 0)
-        == FIRST_STREAM_LISTENER + 1
+        ours.find_listener_with_ip_route(address_with_transport(to, TCP), 0)
+        == FIRST_STREAM_LISTENER_ID + 1
     )
     assert (
-        ours.find_listener_with_route(address_with_transport(to, TLS), FIRST_STREAM_LISTENER + 2)
-        == FIRST_STREAM_LISTENER + 3
+        ours.find_listener_with_ip_route(
+            address_with_transport(to, TLS), FIRST_STREAM_LISTENER_ID + 2
+        )
+        == FIRST_STREAM_LISTENER_ID + 3
     )
     assert ours.select_listener(to, 0, 1) == 0  # an explicitly chosen listener
     both = tuple(address_with_transport(address(listener), TCP) for listener in LISTENERS[1::-1])
     mixed = ServerIdentity([address(listener) for listener in LISTENERS[:2]], (), both)
     assert (
         mixed.find_compatible_listener(address_with_transport(to, TCP), 0)
-        == FIRST_STREAM_LISTENER + 1
+        == FIRST_STREAM_LISTENER_ID + 1
     )
 
 
@@ -160,10 +162,12 @@ def test_stream_listeners_use_advertised_address():
     here, known = address("10.0.0.5:5060"), address("203.0.113.5:5060")
     by_tcp = address_with_transport(here, TCP), address_with_transport(known, TCP)
     ours = ServerIdentity([here], (), by_tcp[:1], [known, by_tcp[1]])
-    assert ours.via_prefixes[FIRST_STREAM_LISTENER] == b"Via: SIP/2.0/TCP 203.0.113.5:5060;branch="
-    assert ours.contact_address(FIRST_STREAM_LISTENER, b"") == b"203.0.113.5:5060;transport=tcp"
+    assert (
+        ours.via_prefixes[FIRST_STREAM_LISTENER_ID] == b"Via: SIP/2.0/TCP 203.0.113.5:5060;branch="
+    )
+    assert ours.contact_address(FIRST_STREAM_LISTENER_ID, b"") == b"203.0.113.5:5060;transport=tcp"
     assert [ours.listener_by_socket[one.uri_target] for one in by_tcp] == [
-        FIRST_STREAM_LISTENER
+        FIRST_STREAM_LISTENER_ID
     ] * 2
 
 
@@ -177,8 +181,8 @@ def test_first_domain_is_default_domain():
 def test_preferred_listener_wins_if_it_has_a_route():
     here = [address("192.0.2.1:5060"), address("192.0.2.2:5060")]
     ours = ServerIdentity(here, (), (), here, lambda _: 0b11)
-    assert ours.find_listener_with_route(address("203.0.113.9:5060"), 1) == 1
-    assert ours.find_listener_with_route(address("[2001:db8::9]:5060"), 1) == -1
+    assert ours.find_listener_with_ip_route(address("203.0.113.9:5060"), 1) == 1
+    assert ours.find_listener_with_ip_route(address("[2001:db8::9]:5060"), 1) == -1
 
 
 def test_our_name_aliases_are_local():
@@ -192,24 +196,26 @@ def test_our_name_aliases_are_local():
     )
     ours.add_host_names([b"SBC.example.net:5071", b"plain.example.net"])
     for uri, side in (
-        (b"sip:sbc.example.net:5071;transport=tls;lr", FIRST_STREAM_LISTENER + 1),
-        (b"sip:sbc.example.net:5071;transport=tcp;lr", FIRST_STREAM_LISTENER),
+        (b"sip:sbc.example.net:5071;transport=tls;lr", FIRST_STREAM_LISTENER_ID + 1),
+        (b"sip:sbc.example.net:5071;transport=tcp;lr", FIRST_STREAM_LISTENER_ID),
         (b"sip:sbc.example.net:5071;lr", -1),  # UDP: any listener with a route
         (b"sip:plain.example.net:5060;lr", -1),
     ):
         assert ours.is_ours(parse_uri(uri))
-        assert ours.listener_of_route(parse_uri(uri), 7) == side
+        assert ours.listener_for_route_uri(parse_uri(uri), 7) == side
     assert ours.domains.aor_key_for_uri(parse_uri(b"sip:bob@sbc.example.net")) == b"bob@example.com"
     assert ours.is_listening_address(b"sbc.example.net", 5071)
     assert sorted(ours.transports) == [b"tcp", b"tls", b"udp"]
     of_three = ServerIdentity([here], (), streams, node=3)
-    vias = of_three.via_prefixes[0], of_three.via_prefixes[FIRST_STREAM_LISTENER]
+    vias = of_three.via_prefixes[0], of_three.via_prefixes[FIRST_STREAM_LISTENER_ID]
     # needed by a node that does not have the connection
     assert [b";node=3;" in via for via in vias] == [True, False]
-    assert ours.listener_of_route(parse_uri(b"sip:10.0.0.5;lr"), 7) == 0
-    assert ours.find_compatible_listener(streams[1], 0) == FIRST_STREAM_LISTENER + 1
-    assert ours.contact_address(FIRST_STREAM_LISTENER + 1, b"sbc:1") == b"sbc:1;transport=tls"
-    assert ours.via_prefix(FIRST_STREAM_LISTENER + 1, b"sbc:1") == b"Via: SIP/2.0/TLS sbc:1;branch="
+    assert ours.listener_for_route_uri(parse_uri(b"sip:10.0.0.5;lr"), 7) == 0
+    assert ours.find_compatible_listener(streams[1], 0) == FIRST_STREAM_LISTENER_ID + 1
+    assert ours.contact_address(FIRST_STREAM_LISTENER_ID + 1, b"sbc:1") == b"sbc:1;transport=tls"
+    assert (
+        ours.via_prefix(FIRST_STREAM_LISTENER_ID + 1, b"sbc:1") == b"Via: SIP/2.0/TLS sbc:1;branch="
+    )
     # UDP responses are sent to the address
     assert ours.via_prefix(0, b"sbc:1") == ours.via_prefixes[0]
 
@@ -218,4 +224,4 @@ def test_listener_of_other_address_family_is_not_chosen():
     here = [address(one) for one in ("[2001:db8::1]:5060", "192.0.2.1:5070", "192.0.2.2:5060")]
     for leading, found in ((0b101, 2), (0b001, 1)):
         ours = ServerIdentity(here, (), (), here, lambda _, ways=leading: ways)
-        assert ours.find_listener_with_route(address("203.0.113.9:5060"), 1) == found
+        assert ours.find_listener_with_ip_route(address("203.0.113.9:5060"), 1) == found

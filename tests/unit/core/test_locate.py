@@ -14,15 +14,15 @@ from proxy.core.next_hop.dns_cache import DnsCache, DnsQuery, DnsResult, Naptr, 
 from proxy.core.next_hop.locate import (
     NextHop,
     NextHopResult,
+    address_if_ip_literal,
     hop_address_if_ip_literal,
-    literal_address,
     locate_sip_server,
     next_hop,
     order_srv_records,
     static_addresses,
     with_default_transport,
 )
-from proxy.errors import LocateError
+from proxy.errors import NextHopUnreachable
 from proxy.sip.uri import parse_uri
 
 FAILED = DnsResult(failed=True)
@@ -121,7 +121,7 @@ def test_uri_without_transport_gets_default_transport():
     ],
 )
 def test_unsupported_transport_raises_locate_error(uri, served):
-    with pytest.raises(LocateError):
+    with pytest.raises(NextHopUnreachable):
         next_hop(parse_uri(uri), (served,))
 
 
@@ -136,7 +136,7 @@ def test_unsupported_transport_raises_locate_error(uri, served):
 def test_ip_literal_needs_no_dns_query(host, port, hostport):
     located, dns_queries = search(NextHop(host, port, b""), {})
     assert (found(located), dns_queries) == ([hostport], [])
-    address = literal_address(host, port)
+    address = address_if_ip_literal(host, port)
     assert address is not None
     assert address.hostport == hostport
 
@@ -156,7 +156,7 @@ def test_ip_literal_needs_no_dns_query(host, port, hostport):
     ],
 )
 def test_non_unicast_address_is_neither_used_nor_resolved(host):
-    assert literal_address(host, 0) is None
+    assert address_if_ip_literal(host, 0) is None
     located, dns_queries = search(NextHop(host, 5060, b""), {})
     assert (located, dns_queries) == (NextHopResult((), "not a host name"), [])
 

@@ -31,10 +31,10 @@ def test_another_node_decrypts_any_bytes_for_same_call_only():
 
 def test_token_cache_is_limited():
     signer = Signer(b"sixteen bytes or more")
-    signer.token_cache.update(dict.fromkeys(range(16_383)))
+    signer.decrypted_token_cache.update(dict.fromkeys(range(16_383)))
     for call_id, size in ((b"one", 16_384), (b"another", 1)):
         encode_from_to_token(signer, call_id, NAMES)
-        assert len(signer.token_cache) == size
+        assert len(signer.decrypted_token_cache) == size
 
 
 def test_foreign_or_corrupt_token_yields_nothing():

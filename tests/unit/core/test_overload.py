@@ -8,12 +8,12 @@ import pytest
 
 from proxy.core.overload import classify_for_load_shedding, retry_after_header
 from proxy.limits.overload import (
-    ESTABLISHED,
-    INVITE,
-    OPTIONS,
-    OTHER,
-    REFRESH,
-    REGISTER,
+    KIND_ESTABLISHED_CALL,
+    KIND_NEW_INVITE,
+    KIND_NEW_REGISTER,
+    KIND_OPTIONS,
+    KIND_OTHER_REQUEST,
+    KIND_REGISTER_REFRESH,
     OverloadRules,
 )
 from proxy.sip.message import parse
@@ -68,7 +68,7 @@ def test_light_overload_sheds_only_some_requests(world, alice):
     shedder = world.worker.load_shedder
     shedder.apply_settings(OverloadRules(target_delay_s=0.0))
     shedder.shed_fraction = 0.5
-    shedder.decide_admission(OPTIONS, 0xFFFFFFFF)
+    shedder.decide_admission(KIND_OPTIONS, 0xFFFFFFFF)
     shedder.observe_queue_delay(0.0, 0.0, world.now)
     asked = (alice.request("OPTIONS", "sip:example.com") for _ in range(40))
     told = {line for data in asked for line in lines(world, alice, data)}
@@ -129,7 +129,7 @@ def test_registration_refresh_has_priority_over_new_requests(world, alice, bob):
 def test_request_queued_too_long_is_dropped(world, alice):
     shedder = world.worker.load_shedder
     shedder.is_shedding = True
-    shedder.reject_cutoff_ns = shedder.serve_cutoff_ns = 5_000
+    shedder.oldest_arrival_to_reject_ns = shedder.oldest_arrival_to_serve_ns = 5_000
     data = alice.request("OPTIONS", "sip:example.com")
     world.core.receive_batch([(0, ALICE.sockaddr, 4_999, data), (0, ALICE.sockaddr, 5_000, data)])
     assert [one.line for one in world.collect()] == ["200 OK"]
@@ -148,24 +148,25 @@ def test_requests_are_accepted_again_after_overload(world, alice):
 @pytest.mark.parametrize(
     ("method", "kind"),
     [
-        ("INVITE", INVITE),
-        ("OPTIONS", OPTIONS),
-        ("MESSAGE", OTHER),
-        ("SUBSCRIBE", OTHER),
-        ("PUBLISH", OTHER),
-        ("NOTIFY", OTHER),
-        ("FOO", OTHER),
-        ("BYE", ESTABLISHED),
-        ("PRACK", ESTABLISHED),
-        ("UPDATE", ESTABLISHED),
-        ("REGISTER", REGISTER),
+        ("INVITE", KIND_NEW_INVITE),
+        ("OPTIONS", KIND_OPTIONS),
+        ("MESSAGE", KIND_OTHER_REQUEST),
+        ("SUBSCRIBE", KIND_OTHER_REQUEST),
+        ("PUBLISH", KIND_OTHER_REQUEST),
+        ("NOTIFY", KIND_OTHER_REQUEST),
+        ("FOO", KIND_OTHER_REQUEST),
+        ("BYE", KIND_ESTABLISHED_CALL),
+        ("PRACK", KIND_ESTABLISHED_CALL),
+        ("UPDATE", KIND_ESTABLISHED_CALL),
+        ("REGISTER", KIND_NEW_REGISTER),
     ],
 )
 def test_request_classification(world, alice, method, kind):
     new = parse(alice.request(method, "sip:example.com"))
     assert classify_for_load_shedding(world.worker, new, ALICE) == kind
     within = parse(alice.request(method, "sip:example.com", to="<sip:b@example.com>;tag=x"))
-    expected = REGISTER if method == "REGISTER" else ESTABLISHED  # a REGISTER is never in a dialog
+    # a REGISTER is never in a dialog
+    expected = KIND_NEW_REGISTER if method == "REGISTER" else KIND_ESTABLISHED_CALL
     assert classify_for_load_shedding(world.worker, within, ALICE) == expected
 
 
@@ -180,12 +181,14 @@ def test_register_with_valid_nonce_has_refresh_priority(tmp_path):
             here.worker, parse(phone.text(b"REGISTER", headers)), PHONE
         )
 
-    assert kind(b"") == REGISTER
-    assert kind(answering) == REFRESH
-    assert kind(answering.replace(challenge.nonce, b"0" * len(challenge.nonce))) == REGISTER
-    assert kind(b"Authorization: Digest nonsense\r\n") == REGISTER
+    assert kind(b"") == KIND_NEW_REGISTER
+    assert kind(answering) == KIND_REGISTER_REFRESH
+    assert (
+        kind(answering.replace(challenge.nonce, b"0" * len(challenge.nonce))) == KIND_NEW_REGISTER
+    )
+    assert kind(b"Authorization: Digest nonsense\r\n") == KIND_NEW_REGISTER
     here.wait(301)
-    assert kind(answering) == REGISTER, "the nonce has expired"
+    assert kind(answering) == KIND_NEW_REGISTER, "the nonce has expired"
 
 
 def test_shedding_decision_depends_on_salt(world, alice):

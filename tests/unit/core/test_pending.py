@@ -12,13 +12,13 @@ from typing import Any
 import pytest
 
 from proxy.api.request import Request
-from proxy.constants import INTERNAL_LISTENER
+from proxy.constants import INTERNAL_MESSAGE_LISTENER_ID
 from proxy.core.outcome import Outcome
 from proxy.core.pending import TIMED_OUT, Pending, round_timeout
 from proxy.features.lookups.http_lookup import (
     FAILURE_TEXTS,
     LOOKUP_OK,
-    RESPONSE_TOO_LARGE,
+    LOOKUP_RESPONSE_TOO_LARGE,
     HttpLookupClient,
     HttpLookupRequest,
     HttpResult,
@@ -26,7 +26,7 @@ from proxy.features.lookups.http_lookup import (
     validate_http_request,
 )
 from proxy.features.lookups.sql_query import (
-    PendingSqlChange,
+    PendingSqlWrite,
     PolicySqlClient,
     SqlResult,
     decode_sql_query,
@@ -36,13 +36,13 @@ from proxy.features.lookups.sql_query import (
 )
 from proxy.limits import bounds
 from proxy.limits.bounds import (
+    MAX_SQL_PARAM_BYTES,
     MAX_SQL_PARAMS,
     MAX_SQL_ROWS,
-    SQL_PARAM_BYTES,
-    SQL_STATEMENT_BYTES,
+    MAX_SQL_STATEMENT_BYTES,
     SQL_TIMEOUT_SECONDS,
 )
-from proxy.storage.queries import Fields, QueryStatus
+from proxy.storage.queries import FieldValues, QueryStatus
 from tests.support.calls.bench import fill_pending_slots, raises
 from tests.support.calls.world import World, address
 from workers.runtime.storage_client import StorageResult
@@ -77,7 +77,7 @@ class AwaitingPolicy:
 
 def world_of(tmp_path: Path) -> tuple[World, AwaitingPolicy]:
     policy = AwaitingPolicy()
-    return World(tmp_path, policy=policy, capacity=2 * bounds.MAX_PENDING_LOOKUPS), policy
+    return World(tmp_path, policy=policy, capacity=2 * bounds.MAX_PENDING_POLICY_LOOKUPS), policy
 
 
 def test_result_resumes_the_policy(tmp_path):
@@ -123,9 +123,9 @@ def test_result_may_arrive_before_await(tmp_path):
 @pytest.mark.compiled  # reaching the limit is slow in plain Python
 def test_operations_over_limit_are_late_immediately(tmp_path):
     world, policy = world_of(tmp_path)
-    for number in range(bounds.MAX_PENDING_LOOKUPS):
+    for number in range(bounds.MAX_PENDING_POLICY_LOOKUPS):
         world.deliver(invite(number), PHONE)
-    (answer,) = world.deliver(invite(bounds.MAX_PENDING_LOOKUPS), PHONE)
+    (answer,) = world.deliver(invite(bounds.MAX_PENDING_POLICY_LOOKUPS), PHONE)
     assert answer.message.status == 503
     assert policy.told == [TIMED_OUT]
     assert world.count("sipherd:pendings_refused") == 1
@@ -175,10 +175,10 @@ def test_timeouts_are_rounded_to_few_distinct_values():
 def test_internal_messages_reach_their_handler(tmp_path):
     world = World(tmp_path)
     told: list[bytes] = []
-    world.worker.internal_messages[7] = told.append
-    world.worker.internal_messages[9] = raises(RuntimeError())
+    world.worker.internal_message_handlers[7] = told.append
+    world.worker.internal_message_handlers[9] = raises(RuntimeError())
     for data in (b"\x09fails", b"\x07hello", b"\x08nobody knows", b""):
-        world.core.receive_batch([(INTERNAL_LISTENER, b"", 0, data)])
+        world.core.receive_batch([(INTERNAL_MESSAGE_LISTENER_ID, b"", 0, data)])
     assert (told, world.collect()) == ([b"hello"], [])
     assert [world.count(f"sipherd:internal_{what}") for what in ("messages", "errors")] == [4, 1]
 
@@ -187,7 +187,7 @@ def test_internal_messages_reach_their_handler(tmp_path):
 
 
 URL = "http://192.0.2.80/route?to=bob"
-LONGEST = "https://x/".ljust(bounds.URI_BYTES, "y")
+LONGEST = "https://x/".ljust(bounds.MAX_SIP_URI_BYTES, "y")
 
 
 class HttpGetScenario:
@@ -288,9 +288,11 @@ def test_only_2xx_http_status_is_ok(status, ok):
 def test_lookup_failure_has_a_description(tmp_path):
     asking = HttpGetScenario(tmp_path)
     asking.world.deliver(invite(1), PHONE)
-    asking.lookups.on_result(encode_http_result(asking.queries[0].lookup_id, 0, RESPONSE_TOO_LARGE))
+    asking.lookups.on_result(
+        encode_http_result(asking.queries[0].lookup_id, 0, LOOKUP_RESPONSE_TOO_LARGE)
+    )
     (answer,) = asking.answers
-    assert (answer.ok, answer.failure) == (False, FAILURE_TEXTS[RESPONSE_TOO_LARGE])
+    assert (answer.ok, answer.failure) == (False, FAILURE_TEXTS[LOOKUP_RESPONSE_TOO_LARGE])
     assert answer.json("nothing") == "nothing"
 
 
@@ -310,14 +312,14 @@ def test_http_query_encoding_round_trip():
         ("http://x/ y", None, ""),
         ("http://x/\r\nHost: y", None, ""),
         (LONGEST + "y", None, ""),
-        ("http://x/", b"x" * (bounds.HTTP_REQUEST_BODY_BYTES + 1), "text/plain"),
+        ("http://x/", b"x" * (bounds.MAX_HTTP_REQUEST_BODY_BYTES + 1), "text/plain"),
         ("http://x/", b"", "text/plain\r\nX: y"),
         ("http://x/", b"", "x" * 129),
         ("http://ü/", None, ""),
     ],
 )
 def test_invalid_http_query_raises_value_error(url, body, kind):
-    validate_http_request(LONGEST, b"x" * bounds.HTTP_REQUEST_BODY_BYTES, "x" * 128)
+    validate_http_request(LONGEST, b"x" * bounds.MAX_HTTP_REQUEST_BODY_BYTES, "x" * 128)
     with pytest.raises(ValueError, match=r"not an http|must not exceed|at most|content type"):
         validate_http_request(url, body, kind)
 
@@ -430,7 +432,7 @@ def test_invalid_sql_call_is_a_policy_error(kit, call):
         ("SELECT prefix INTO OUTFILE :f FROM routes", "not contain INTO:"),
         ("SELECT 1 FROM routes for  update", "not contain for  update:"),
         ("SELECT :a, :b", "do not match: a, b"),
-        ("SELECT 1".ljust(SQL_STATEMENT_BYTES + 1), "characters"),
+        ("SELECT 1".ljust(MAX_SQL_STATEMENT_BYTES + 1), "characters"),
     ],
 )
 def test_invalid_query_statement_is_rejected(statement, reason):
@@ -471,7 +473,7 @@ def test_insert_replace_update_and_delete_are_accepted(verb):
 
 def test_write_that_fails_after_timeout_counts_as_one_failure(tmp_path):
     world = World(tmp_path)
-    change = PendingSqlChange(PolicySqlClient(print, world.worker.counters, world.worker.log))
+    change = PendingSqlWrite(PolicySqlClient(print, world.worker.counters, world.worker.log))
     world.worker.pending_operations.start_operation(change, 1, world.now)
     world.wait(2)
     change.finish(StorageResult(QueryStatus.FAILED, []))
@@ -491,10 +493,10 @@ def test_number_of_query_parameters_is_limited():
 
 
 def test_oversized_value_or_invalid_timeout_is_rejected():
-    statement = "SELECT :a".ljust(SQL_STATEMENT_BYTES)
-    encode_sql_query(statement, {"a": b"x" * SQL_PARAM_BYTES}, SQL_TIMEOUT_SECONDS)
+    statement = "SELECT :a".ljust(MAX_SQL_STATEMENT_BYTES)
+    encode_sql_query(statement, {"a": b"x" * MAX_SQL_PARAM_BYTES}, SQL_TIMEOUT_SECONDS)
     with pytest.raises(ValueError, match="must not exceed"):
-        encode_sql_query("SELECT :a", {"a": b"x" * (SQL_PARAM_BYTES + 1)}, 1.0)
+        encode_sql_query("SELECT :a", {"a": b"x" * (MAX_SQL_PARAM_BYTES + 1)}, 1.0)
     for seconds in (0, -1, SQL_TIMEOUT_SECONDS + 1, float("nan")):
         with pytest.raises(ValueError, match="timeout must be"):
             encode_sql_query("SELECT 1", {}, seconds)
@@ -534,7 +536,7 @@ def test_malformed_encoded_query_is_rejected(fields):
 
 
 def test_storage_result_is_converted_to_sql_result():
-    rows: list[Fields] = [[b"a", b"b"], [b"1", None], [b"2", b"x"]]
+    rows: list[FieldValues] = [[b"a", b"b"], [b"1", None], [b"2", b"x"]]
     answer = to_sql_result(StorageResult(QueryStatus.ANSWERED, rows))
     assert answer == SqlResult([{"a": b"1", "b": None}, {"a": b"2", "b": b"x"}])
     assert answer.ok

@@ -13,15 +13,15 @@ import pytest
 from proxy.api.request import Request
 from proxy.core.policy_errors import (
     MAX_TRACEBACK_CHARACTERS,
-    PolicyErrors,
+    PolicyErrorCounter,
     policy_error_location,
-    should_log_occurrence,
+    should_log_nth_error,
 )
 from proxy.features.gateways.failover import Gateways
 from proxy.features.lookups.sql_query import PolicySqlClient
 from proxy.features.policy_tools.ratelimit import Ratelimit
 from proxy.features.policy_tools.toolbox import PolicyServices
-from proxy.limits.bounds import MAX_POLICY_ERROR_KINDS
+from proxy.limits.bounds import MAX_DISTINCT_POLICY_ERRORS
 from proxy.registrar.lookup import target_for
 from proxy.shm.shared_cluster_state import SharedClusterState
 from tests.support.calls.bench import raises, with_policy
@@ -216,19 +216,19 @@ def test_use_of_disabled_feature_is_explained_in_log(tmp_path: Path, call: str) 
 
 
 def test_distinct_errors_beyond_limit_share_one_counter() -> None:
-    faults = PolicyErrors()
+    faults = PolicyErrorCounter()
     kinds = [
-        type(f"Error{number}", (Exception,), {}) for number in range(MAX_POLICY_ERROR_KINDS + 9)
+        type(f"Error{number}", (Exception,), {}) for number in range(MAX_DISTINCT_POLICY_ERRORS + 9)
     ]
-    assert [faults.record_error(kind())[0] for kind in kinds] == [1] * MAX_POLICY_ERROR_KINDS + [
-        *range(1, 10)
-    ]
-    assert len(faults.count_by_signature) == MAX_POLICY_ERROR_KINDS + 1
+    assert [faults.record_error(kind())[0] for kind in kinds] == [
+        1
+    ] * MAX_DISTINCT_POLICY_ERRORS + [*range(1, 10)]
+    assert len(faults.count_by_signature) == MAX_DISTINCT_POLICY_ERRORS + 1
     assert faults.record_error(kinds[0]())[0] == 2, "a known error keeps its own counter"
 
 
 def test_repeated_error_is_logged_at_powers_of_ten() -> None:
-    assert [times for times in range(1, 2_001) if should_log_occurrence(times)] == [
+    assert [times for times in range(1, 2_001) if should_log_nth_error(times)] == [
         1,
         10,
         100,
@@ -250,7 +250,7 @@ def test_error_is_identified_and_logged_by_its_last_frames() -> None:
     """The call depth does not matter, and the locals of the frames are released."""
     script, names = "x" * 900, {"__name__": "proxy_rules"}
     exec(compile(DEEP, script, "exec"), names)
-    faults, noted = PolicyErrors(), []
+    faults, noted = PolicyErrorCounter(), []
     for depth, which in ((20, 0), (30, 0), (20, 1)):
         with pytest.raises(KeyError) as raised:
             names["down"](depth, which, "much")

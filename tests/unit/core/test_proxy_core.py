@@ -7,7 +7,7 @@ from typing import Any
 
 import pytest
 
-from proxy.constants import FIRST_STREAM_LISTENER, INTERNAL_LISTENER, TCP
+from proxy.constants import FIRST_STREAM_LISTENER_ID, INTERNAL_MESSAGE_LISTENER_ID, TCP
 from proxy.limits.bounds import MAX_SPIRALS
 from proxy.limits.counters import COLUMN_BY_NAME
 from proxy.sip.address import address_with_transport
@@ -122,7 +122,7 @@ def test_register_with_locked_aor_is_dropped_until_retransmitted(tmp_path):
     here, phone = world(tmp_path), ScriptedPhone("alice", CALLER)
     table = here.location
     text = phone.register()
-    table.lock_stripe(table.hash_key(b"alice@example.com") & table.stripe_mask)
+    table.lock_stripe(table.hash_key(b"alice@example.com") & table.lock_stripe_mask)
     assert here.deliver(text, CALLER) == []
     table.arena.unlock(table.stripe_lock_offset(table.hash_key(b"alice@example.com")))
     assert [datagram.message.status for datagram in here.deliver(text, CALLER)] == [200]
@@ -155,7 +155,7 @@ def test_stateless_cancel_is_forwarded_only_from_registered_address(tmp_path, ho
 def test_stateless_ack_and_cancel_are_anonymised_if_policy_changes_from(tmp_path, method):
     here = world(tmp_path)
     registered(here, "sip:bob@192.0.2.2:5060")
-    here.core.rewrites_caller = True
+    here.core.policy_rewrites_caller_id = True
     (sent,) = here.deliver(request(method, uri="sip:bob@example.com").data, CALLER)
     assert sent.header("From") == '"Anonymous" <sip:anonymous@anonymous.invalid>;tag=a'
 
@@ -170,10 +170,10 @@ def test_cancel_with_malformed_header_gets_400(tmp_path):
 def test_response_after_crash_returns_over_connection_of_request(tmp_path):
     here = World(tmp_path, streams=("tcp:192.0.2.100:5060",))
     caller = address_with_transport(CALLER, TCP, 7)
-    *_, invite = here.deliver(request().data, caller, FIRST_STREAM_LISTENER)
+    *_, invite = here.deliver(request().data, caller, FIRST_STREAM_LISTENER_ID)
     here.start_worker()
     (answer,) = here.deliver(build_response(invite.message, 200, b"OK", b"b"), invite.to)
-    assert (answer.to, answer.listener, answer.line) == (caller, FIRST_STREAM_LISTENER, "200 OK")
+    assert (answer.to, answer.listener, answer.line) == (caller, FIRST_STREAM_LISTENER_ID, "200 OK")
 
 
 def test_batch_handles_responses_first_and_loses_nothing(tmp_path):
@@ -239,7 +239,7 @@ def test_wall_clock_seconds_are_rounded_down(tmp_path):
 
 def test_internal_message_reaches_its_handler_intact(tmp_path):
     here, heard = world(tmp_path), []
-    here.worker.internal_messages[7] = heard.append
+    here.worker.internal_message_handlers[7] = heard.append
     came = b"\7" + b"x" * 60_000, b"\x08of a later version", b""
-    here.core.receive_batch([(INTERNAL_LISTENER, b"", 0, each) for each in came])
+    here.core.receive_batch([(INTERNAL_MESSAGE_LISTENER_ID, b"", 0, each) for each in came])
     assert (heard, here.log.events) == ([came[0][1:]], [])

@@ -38,7 +38,7 @@ CARRIERS = {
 
 def records(kit: PolicyKit) -> list[CallDetailRecord]:
     """Return the CDRs of all calls, ordered by start time."""
-    table = kit.world.worker.dialogs.store.table
+    table = kit.world.worker.dialog_tracker.store.table
     found = [build_cdr(decode(key, payload)) for key, payload in table.scan(0, 100)[0]]
     return sorted(found, key=lambda one: float(str(one["start"])))
 
@@ -297,7 +297,7 @@ def test_history_has_gateways_and_account_of_anonymous_caller(tmp_path, shown, w
         "if await request.authorize('example.com', own=False): await request.relay_to('carriers')"
     )
     kit = with_policy(tmp_path, policy, users={"alice": "pw"}, gateways=CARRIERS)
-    kit.world.worker.features[CallTracker] = kit.world.worker.dialogs = None
+    kit.world.worker.features[CallTracker] = kit.world.worker.dialog_tracker = None
     sent = kit.request("INVITE", BOB, password="pw", headers={"From": f"<sip:{shown}>;tag=a"})
     kit.answer(kit.answer(sent[-1], 503)[-1], 404)
     assert [(one.user, one.gateways) for one in kit.world.worker.log.history_events] == [

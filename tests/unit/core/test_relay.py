@@ -6,9 +6,13 @@ import pytest
 from hypothesis import HealthCheck, given, settings
 from hypothesis import strategies as st
 
-from proxy.constants import FIRST_STREAM_LISTENER, TCP, TLS, WS
+from proxy.constants import FIRST_STREAM_LISTENER_ID, TCP, TLS, WS
 from proxy.core.local_names import ServerIdentity
-from proxy.core.signing.flow_token import CALLEE_PARAM, CALLER_PARAM, flow_token
+from proxy.core.signing.flow_token import (
+    CALLEE_FLOW_TOKEN_PARAM,
+    CALLER_FLOW_TOKEN_PARAM,
+    flow_token,
+)
 from proxy.errors import BadMessage
 from proxy.limits.bounds import MAX_CACHED_TEXT_BYTES
 from proxy.registrar.lookup import target_for
@@ -53,7 +57,10 @@ def test_nated_contact_is_fixed_unless_policy_sets_another(tmp_path, methods, th
 
 @pytest.mark.parametrize(
     ("from_caller", "own", "other"),
-    [(True, CALLER_PARAM, CALLEE_PARAM), (False, CALLEE_PARAM, CALLER_PARAM)],
+    [
+        (True, CALLER_FLOW_TOKEN_PARAM, CALLEE_FLOW_TOKEN_PARAM),
+        (False, CALLEE_FLOW_TOKEN_PARAM, CALLER_FLOW_TOKEN_PARAM),
+    ],
 )
 def test_contact_is_not_rewritten_if_flow_token_matches_source(tmp_path, from_caller, own, other):
     relay = relay_of(world(tmp_path), request(headers="Contact: <sip:a@10.0.0.1>", to_tag="b"))
@@ -67,11 +74,11 @@ def test_contact_is_not_rewritten_if_flow_token_matches_source(tmp_path, from_ca
 def test_contact_is_not_rewritten_if_it_matches_source_again(tmp_path):
     relay = relay_of(world(tmp_path), request(headers="Contact: <sip:a@192.0.2.1>", to_tag="b"))
     relay.flow_tokens = flow_token(
-        relay.worker.signer, CALLER_PARAM, b"c1", b"sip:a@192.0.2.1", b"1.2.3.4:5"
+        relay.worker.signer, CALLER_FLOW_TOKEN_PARAM, b"c1", b"sip:a@192.0.2.1", b"1.2.3.4:5"
     )
     relay.flow_tokens += b";names=forged"
     relay.fix_contact_after_nat_change()
-    relay.translate_from_to()
+    relay.rewrite_in_dialog_from_to()
     assert relay.pending_header_changes is None
 
 
@@ -161,11 +168,11 @@ def test_next_hop_precedence_is_policy_path_route_received_target(tmp_path):
     ("listener", "uri", "transport"),
     [
         (0, b"sip:gw@192.0.2.50:5060", b""),
-        (FIRST_STREAM_LISTENER, b"sip:gw@192.0.2.50:5060", b"tcp"),
-        (FIRST_STREAM_LISTENER + 1, b"sip:gw@192.0.2.50", b"tls"),
-        (FIRST_STREAM_LISTENER + 1, b"sip:gw@192.0.2.50;transport=udp", b"udp"),
+        (FIRST_STREAM_LISTENER_ID, b"sip:gw@192.0.2.50:5060", b"tcp"),
+        (FIRST_STREAM_LISTENER_ID + 1, b"sip:gw@192.0.2.50", b"tls"),
+        (FIRST_STREAM_LISTENER_ID + 1, b"sip:gw@192.0.2.50;transport=udp", b"udp"),
         # no connection can be opened to a browser
-        (FIRST_STREAM_LISTENER + 2, b"sip:gw@192.0.2.50", b""),
+        (FIRST_STREAM_LISTENER_ID + 2, b"sip:gw@192.0.2.50", b""),
     ],
 )
 def test_in_dialog_transport_follows_record_route(tmp_path, listener, uri, transport):
@@ -179,8 +186,10 @@ def test_in_dialog_transport_follows_record_route(tmp_path, listener, uri, trans
     assert relay.next_hop(target).transport == transport
     assert (relay.get_cached_target_address(target) is None) == (listener > 0)
     relay.cache_target_address(target, here.listeners[0])
-    relay.outgoing_listener = FIRST_STREAM_LISTENER
-    assert (relay.get_cached_target_address(target) is None) == (listener != FIRST_STREAM_LISTENER)
+    relay.outgoing_listener = FIRST_STREAM_LISTENER_ID
+    assert (relay.get_cached_target_address(target) is None) == (
+        listener != FIRST_STREAM_LISTENER_ID
+    )
 
 
 @pytest.mark.parametrize(

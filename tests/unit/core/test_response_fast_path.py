@@ -9,7 +9,7 @@ from hypothesis import HealthCheck, given, settings
 from hypothesis import strategies as st
 
 from proxy.api.request import Policy, Request
-from proxy.constants import FIRST_STREAM_LISTENER, TCP
+from proxy.constants import FIRST_STREAM_LISTENER_ID, TCP
 from proxy.core.local_names import ServerIdentity
 from proxy.limits import counters
 from proxy.sip.address import address_with_transport
@@ -124,7 +124,7 @@ class PathPair:
         self.alice, self.bob = ScriptedPhone("alice", ALICE), ScriptedPhone("bob", BOB)
         self.listener = 0
         if by_stream:
-            self.listener = FIRST_STREAM_LISTENER
+            self.listener = FIRST_STREAM_LISTENER_ID
             self.alice.at, self.bob.at = (
                 address_with_transport(ALICE, TCP, 5),
                 address_with_transport(BOB, TCP, 6),
@@ -192,7 +192,7 @@ def seen(world: World) -> tuple[object, ...]:
         len(layer.outbox),
         len(layer.timers),
         layer.get_stats(),
-        layer.slots_used,
+        layer.capacity_slots_used,
         records,
     )
 

@@ -9,8 +9,8 @@ import pytest
 from proxy.core.loop_detection import has_looped, spiral_count, via_branch_before_spiral
 from proxy.core.route import remove_own_routes
 from proxy.core.signing.flow_token import (
-    CALLEE_PARAM,
-    CALLER_PARAM,
+    CALLEE_FLOW_TOKEN_PARAM,
+    CALLER_FLOW_TOKEN_PARAM,
     callee_token_edits,
     contact_with_address,
     flow_token,
@@ -146,10 +146,10 @@ def test_call_set_up_by_opensips_needs_no_dialog_id(tmp_path, epoch, heard):
     ((key, _),) = flow.world.dialog_table.scan(0, 1_000)[0]
 
     def take_over(record: DialogRecord) -> bool:
-        record.epoch = epoch
+        record.dialog_id_epoch = epoch
         return True
 
-    assert flow.world.worker.dialogs.get_dialog(key).edit_record(take_over)
+    assert flow.world.worker.dialog_tracker.get_dialog(key).edit_record(take_over)
     (line,) = flow.run(['dialog bob INFO swap=";did=[^;>]+;k=[0-9a-f]+ -> "'])
     assert line.startswith(heard)
     (line,) = flow.run(['dialog bob INFO swap="Route: \\S+ -> Route: <sip:192.0.2.9;lr>"'])
@@ -244,24 +244,29 @@ CONTACT = b"sip:bob@10.0.0.5:5060;ob"
     [b"203.0.113.8:40001", b"[2001:db8::9]:5062", b"203.0.113.8:4000;transport=tls;flow=1a2b"],
 )
 def test_flow_token_gives_reachable_address_of_contact(reach):
-    token = flow_token(SIGNER, CALLEE_PARAM, b"call", CONTACT, reach)
+    token = flow_token(SIGNER, CALLEE_FLOW_TOKEN_PARAM, b"call", CONTACT, reach)
     assert parse_uri(b"sip:192.0.2.100:5060;lr" + token).param(b"callee")
-    assert flow_token_address(SIGNER, token, CALLEE_PARAM, b"call", CONTACT) == reach
+    assert flow_token_address(SIGNER, token, CALLEE_FLOW_TOKEN_PARAM, b"call", CONTACT) == reach
     for same in (b"sip:10.0.0.5", b"sip:bob@10.0.0.5:5060?Subject=x"):
-        assert flow_token_address(SIGNER, token, CALLEE_PARAM, b"call", same) == reach
+        assert flow_token_address(SIGNER, token, CALLEE_FLOW_TOKEN_PARAM, b"call", same) == reach
     assert (
-        flow_token_address(SIGNER, b";caller=x" + token + b";x=y", CALLEE_PARAM, b"call", CONTACT)
+        flow_token_address(
+            SIGNER, b";caller=x" + token + b";x=y", CALLEE_FLOW_TOKEN_PARAM, b"call", CONTACT
+        )
         == reach
     )
-    other = flow_token(SIGNER, CALLEE_PARAM, b"call", b"sip:another@10.0.0.9", b"203.0.113.9:1")
-    assert flow_token_address(SIGNER, other + token, CALLEE_PARAM, b"call", CONTACT) == reach, (
-        "the Route has tokens of two phones"
+    other = flow_token(
+        SIGNER, CALLEE_FLOW_TOKEN_PARAM, b"call", b"sip:another@10.0.0.9", b"203.0.113.9:1"
     )
+    assert (
+        flow_token_address(SIGNER, other + token, CALLEE_FLOW_TOKEN_PARAM, b"call", CONTACT)
+        == reach
+    ), "the Route has tokens of two phones"
 
 
 def test_flow_token_is_same_on_every_node():
     token = flow_token(
-        SIGNER, CALLEE_PARAM, b"call", CONTACT, b"203.0.113.8:4000;transport=tls;flow=1a"
+        SIGNER, CALLEE_FLOW_TOKEN_PARAM, b"call", CONTACT, b"203.0.113.8:4000;transport=tls;flow=1a"
     )
     assert token == b";callee=203.0.113.8:4000~transport+tls~flow+1a~f3354d7679183fca"
 
@@ -271,7 +276,9 @@ def test_callee_flow_token_is_added_to_response_once():
     answer = response(200, routes=b"Record-Route: %b;k=0123456789abcdef>\r\n" % route)
     ((_, told),) = callee_token_edits(SIGNER, route, answer, CONTACT, reach)
     assert told is not None
-    assert flow_token_address(SIGNER, told, CALLEE_PARAM, answer.call_id, CONTACT) == reach
+    assert (
+        flow_token_address(SIGNER, told, CALLEE_FLOW_TOKEN_PARAM, answer.call_id, CONTACT) == reach
+    )
     assert callee_token_edits(SIGNER, b"<sip:192.0.2.101:5060;lr", answer, CONTACT, reach) == ()
     assert callee_token_edits(SIGNER, route, answer, b"", reach) == ()
     for routes in (b"Record-Route: %b\r\n" % told, b"Record-Route: %b>\r\n" % route, b""):
@@ -279,14 +286,14 @@ def test_callee_flow_token_is_added_to_response_once():
 
 
 def test_flow_token_is_invalid_for_other_party_call_or_contact():
-    token = flow_token(SIGNER, CALLEE_PARAM, b"call", CONTACT, b"203.0.113.8:40001")
-    assert not flow_token_address(SIGNER, token, CALLER_PARAM, b"call", CONTACT)
-    assert not flow_token_address(SIGNER, token, CALLEE_PARAM, b"other", CONTACT)
+    token = flow_token(SIGNER, CALLEE_FLOW_TOKEN_PARAM, b"call", CONTACT, b"203.0.113.8:40001")
+    assert not flow_token_address(SIGNER, token, CALLER_FLOW_TOKEN_PARAM, b"call", CONTACT)
+    assert not flow_token_address(SIGNER, token, CALLEE_FLOW_TOKEN_PARAM, b"other", CONTACT)
     for elsewhere in (b"sip:bob@10.0.0.5:5062", b"sip:10.0.0.5:5062", b"sip:bob@10.0.0.6:5060"):
-        assert not flow_token_address(SIGNER, token, CALLEE_PARAM, b"call", elsewhere)
+        assert not flow_token_address(SIGNER, token, CALLEE_FLOW_TOKEN_PARAM, b"call", elsewhere)
     forged = token.replace(b"203.0.113.8", b"203.0.113.9")
-    assert not flow_token_address(SIGNER, forged, CALLEE_PARAM, b"call", CONTACT)
-    assert not flow_token_address(SIGNER, b";callee=", CALLEE_PARAM, b"call", CONTACT)
+    assert not flow_token_address(SIGNER, forged, CALLEE_FLOW_TOKEN_PARAM, b"call", CONTACT)
+    assert not flow_token_address(SIGNER, b";callee=", CALLEE_FLOW_TOKEN_PARAM, b"call", CONTACT)
 
 
 def test_contact_is_rewritten_to_reachable_address():

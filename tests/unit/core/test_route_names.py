@@ -86,7 +86,7 @@ def test_dns_timeout_rejects_preloaded_route_after_two_seconds(world):
 
 def test_pending_route_lookups_are_limited(world, monkeypatch):
     # the count is shared by all test nodes
-    monkeypatch.setattr(RouteNameLookup, "pending_count", 0)
+    monkeypatch.setattr(RouteNameLookup, "pending_lookup_count", 0)
     world.delays_dns = True
     alice = ScriptedPhone("alice", ALICE)
     for number in range(MAX_PENDING_LOOKUPS + 1):

@@ -6,8 +6,8 @@ from pathlib import Path
 
 import pytest
 
-from proxy.constants import FIRST_STREAM_LISTENER, TCP
-from proxy.core.next_hop.flows import current_received_address
+from proxy.constants import FIRST_STREAM_LISTENER_ID, TCP
+from proxy.core.next_hop.flows import current_party_address
 from proxy.dialog.decoded import DialogRecord
 from proxy.shm.flows import FlowTable, FlowTables
 from proxy.sip.address import address_with_transport
@@ -51,14 +51,14 @@ def test_invite_with_replaces_reaches_party_of_that_dialog(kit, side, came_back)
     )
     if came_back:  # Carol's connection has closed and she has registered again
         worker = kit.world.worker
-        worker.flows = FlowTables([FlowTable.create(0, 7)])
+        worker.flow_tables = FlowTables([FlowTable.create(0, 7)])
         ((key, _),) = kit.world.dialog_table.scan(0, 10_000)[0]
 
         def lose(record: DialogRecord) -> bool:
             (record.caller if side == "caller" else record.callees[0]).real_address = CLOSED
             return True
 
-        assert worker.dialogs.get_dialog(key).edit_record(lose)
+        assert worker.dialog_tracker.get_dialog(key).edit_record(lose)
     tags = [answer[-1].message.from_tag.decode(), answer[-1].message.to_tag.decode()]
     theirs, hers = tags if side == "callee" else tags[::-1]
     call = invite.message.call_id.decode()
@@ -154,21 +154,21 @@ def test_reconnected_phone_is_matched_by_its_contact(kit, contact, reached):
         place = f"203.0.113.{host}:40001"
         kit.register("sip:bob@example.com", f"sip:bob@10.0.0.{host}", source=place)
     worker = kit.world.worker
-    worker.flows = FlowTables([FlowTable.create(0, 7)])
-    assert current_received_address(worker, b"sip:bob@example.com", contact, CLOSED) == reached
+    worker.flow_tables = FlowTables([FlowTable.create(0, 7)])
+    assert current_party_address(worker, b"sip:bob@example.com", contact, CLOSED) == reached
 
 
 def test_phone_is_reached_over_its_connection_until_it_closes(kit):
     kit.register("sip:bob@example.com", "sip:bob@10.0.0.7", source=OUTSIDE)
     worker, table, place = kit.world.worker, FlowTable.create(0, 7), address("198.51.100.1:1")
     table.reset()
-    worker.flows = FlowTables([table])
-    flow = table.add_connection(1, FIRST_STREAM_LISTENER, TCP, False, 0, place.sockaddr)
+    worker.flow_tables = FlowTables([table])
+    flow = table.add_connection(1, FIRST_STREAM_LISTENER_ID, TCP, False, 0, place.sockaddr)
     phone = (
         b"sip:bob@example.com",
         b"sip:bob@10.0.0.7",
         address_with_transport(place, TCP, flow).uri_target,
     )
-    assert current_received_address(worker, *phone) == phone[-1]
+    assert current_party_address(worker, *phone) == phone[-1]
     table.mark_connection_closed(1)
-    assert current_received_address(worker, *phone) == OUTSIDE.encode()
+    assert current_party_address(worker, *phone) == OUTSIDE.encode()

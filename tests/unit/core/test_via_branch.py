@@ -2,9 +2,13 @@
 
 import pytest
 
-from proxy.constants import BRANCH_BYTES
+from proxy.constants import OWN_VIA_BRANCH_BYTES
 from proxy.core.signing.encryption import encrypt_token
-from proxy.core.signing.flow_token import CALLEE_PARAM, CALLER_PARAM, flow_token
+from proxy.core.signing.flow_token import (
+    CALLEE_FLOW_TOKEN_PARAM,
+    CALLER_FLOW_TOKEN_PARAM,
+    flow_token,
+)
 from proxy.core.signing.signer import Signer
 from proxy.core.signing.siphash import siphash
 from proxy.dialog.topology_hiding import TO_CALLER, TopologyHidingState
@@ -60,7 +64,7 @@ def branch_of(
 def test_same_request_gets_same_branch_from_any_worker():
     one, other = Signer(b"a secret of the cluster"), Signer(b"a secret of the cluster")
     assert branch_of(one, invite()) == branch_of(other, invite())
-    assert len(branch_of(one, invite())) == BRANCH_BYTES
+    assert len(branch_of(one, invite())) == OWN_VIA_BRANCH_BYTES
 
 
 def test_loop_hash_covers_all_routing_inputs():
@@ -147,7 +151,7 @@ def signed() -> dict[str, object]:
     signer, call = Signer(b"a secret of the cluster"), b"c1"
     others = [parse(invite().data.replace(b"INVITE", each)) for each in (b"ACK", b"REGISTER")]
     nonces = DigestNonceIssuer(
-        b"a secret of the cluster", 1, lifetime_ms=1, binds_source=True, node=7
+        b"a secret of the cluster", 1, lifetime_ms=1, binds_nonce_to_source=True, node=7
     )
     hidden = TopologyHidingState(b"tb3", b"PBX", b"<sip:h;lr;did=1.2>")
     reach = b"203.0.113.8:5062;transport=tcp;flow=1f"
@@ -160,8 +164,10 @@ def signed() -> dict[str, object]:
         "own": signer.via_branch_for_own_request(b"BYE 1"),
         "nonce issued at": nonces.verified_issue_time_ms(RELEASED_NONCE, b"example.com", 3, HOST),
         "twin": nonces.retransmission_hash(b"REGISTER sip:example.com", b"192.0.2.1:5060"),
-        "flow": flow_token(signer, CALLEE_PARAM, call, b"sip:bob@10.0.0.1:5070;x", reach),
-        "name": flow_token(signer, CALLER_PARAM, call, b"sip:bob@pc.example", reach),
+        "flow": flow_token(
+            signer, CALLEE_FLOW_TOKEN_PARAM, call, b"sip:bob@10.0.0.1:5070;x", reach
+        ),
+        "name": flow_token(signer, CALLER_FLOW_TOKEN_PARAM, call, b"sip:bob@pc.example", reach),
         "texts": encrypt_token(
             signer, call, [b"SIP/2.0/UDP 10.0.0.1;branch=z9hG4bKa;rport=1", b""], True
         ),

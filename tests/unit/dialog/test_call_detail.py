@@ -16,10 +16,16 @@ BEGAN = 1_700_000_000_000
 
 def call(**more: object) -> DialogRecord:
     """Return the record of a call that forked to two phones and ended after 61.5 s."""
-    record = DialogRecord(b"call\0from", node=17, epoch=26, dialog_id_number=0x99, created_ms=BEGAN)
+    record = DialogRecord(
+        b"call\0from", node=17, dialog_id_epoch=26, dialog_id_number=0x99, created_ms=BEGAN
+    )
     record.ended_ms, record.end_reason = BEGAN + 61_500, EndReason.DOWNSTREAM_BYE
     record.from_uri, record.to_uri, record.source = b"sip:a@x", b"sip:b@x", b"192.0.2.1:5060"
-    record.gateways_tried, record.sent_number, record.rejected_by = b"one two", b"+49", b"policy"
+    record.gateways_tried, record.outgoing_called_number, record.rejected_by = (
+        b"one two",
+        b"+49",
+        b"policy",
+    )
     record.rejection_phrase, record.end_code, record.profiles = (
         b"No",
         480,
@@ -123,7 +129,9 @@ def test_cdr_durations_are_not_negative_under_clock_skew():
 @given(st.binary(max_size=12), st.integers(0, 10**9))
 @example(b'"\\\n\x7f\xff', 10)
 def test_line_is_what_a_json_library_writes(text, talked_ms):
-    record = call(answered_ms=BEGAN + 1, ended_ms=BEGAN + 1 + talked_ms, sent_number=text)
+    record = call(
+        answered_ms=BEGAN + 1, ended_ms=BEGAN + 1 + talked_ms, outgoing_called_number=text
+    )
     record.variables, record.media_stats = {text: text}, b'{"mos":\n4.25}'
     line = format_cdr(record.key, encode(record), (text, text))
     cdr, shown = orjson.loads(line), text.decode("utf-8", "backslashreplace")

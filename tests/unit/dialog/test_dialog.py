@@ -15,13 +15,13 @@ from proxy.dialog import layout
 from proxy.dialog import layout as at
 from proxy.dialog.bridge import Bridge, ParkingState, TransferState
 from proxy.dialog.deadlines import (
-    DialogPing,
+    DialogKeepalivePing,
     DialogTimerSettings,
     confirm_without_ack,
+    due_end_reason,
     is_parked_call_check_due,
     next_check_time,
     pings_due,
-    reason_to_end_now,
 )
 from proxy.dialog.decoded import DialogRecord, Leg, encode
 from proxy.dialog.dialog import Dialog
@@ -34,21 +34,21 @@ from proxy.dialog.route_set import has_contact_uri
 from proxy.dialog.rules import DialogTrackingSettings, parse_dialog_flag_letters
 from proxy.dialog.session_timers import SessionTimer, encode_session_timers
 from proxy.dialog.states import (
+    DIALOG_EVENT_COUNT,
     DIALOG_TRANSITIONS,
     END_REASON_TEXTS,
-    EVENT_COUNT,
     DialogEvent,
     DialogState,
     EndReason,
     flatten_transitions,
 )
-from proxy.dialog.store import MAX_QUEUED_RETRIES, RETRY_BATCH_SIZE, DialogStore
+from proxy.dialog.store import COMMIT_RETRY_BATCH_SIZE, MAX_QUEUED_COMMIT_RETRIES, DialogStore
 from proxy.dialog.sweep import DialogSweep
 from proxy.dialog.tracker import DialogTracker
 from proxy.dialog.transitions import storable_sdp
 from proxy.dialog.unreplicated import placeholder_dialog
 from proxy.dialog.validation import Validity, validate_in_dialog_request
-from proxy.errors import PolicyAborted, ProfileUnknown, TableFull
+from proxy.errors import PolicyAborted, TableFull, UnknownDialogProfile
 from proxy.features.dialog_tracking.early_legs import end_early_legs
 from proxy.limits import counters as ids
 from proxy.shm.dialog_table import DIALOG_IDS_PER_BLOCK, DialogTable
@@ -67,7 +67,7 @@ class TrackerPair:
 
     def __init__(self, directory: Path, **rules: Any) -> None:
         self.table = DialogTable.create(str(directory / "dialogs.table"), 100)
-        self.table.begin_id_epoch(WALL_MS // 1000)
+        self.table.begin_dialog_id_epoch(WALL_MS // 1000)
         self.members = ProfileTable.create(None, 100, 1_000)
         self.slots = ProcessTable.create(None, 2, ids.COUNTER_COUNT)
         self.one = self.tracker(0, **rules)
@@ -104,7 +104,7 @@ def hands(tmp_path: Path) -> TrackerPair:
 def test_dialog_ids_are_never_reused(hands, tmp_path):
     seen = set()
     for round_ in range(3):
-        hands.table.begin_id_epoch(5)  # the clock was set back
+        hands.table.begin_dialog_id_epoch(5)  # the clock was set back
         # other header fields must not overlap the ID fields
         hands.table.set_legacy_timestamp(WALL_MS)
         for tracker in (hands.tracker(0), hands.tracker(1)):
@@ -112,15 +112,15 @@ def test_dialog_ids_are_never_reused(hands, tmp_path):
         assert len(seen) == 10_000 * (round_ + 1)
     hands.table.close(clean=True)
     again = DialogTable.open_and_recover(str(tmp_path / "dialogs.table"))
-    epoch = again.id_epoch()
-    assert again.begin_id_epoch(5) == epoch + 1
-    assert again.begin_id_epoch(2**31) == 2**31, "a new file takes its epoch from the time"
-    assert again.reserve_id_block() >= 30_000
+    epoch = again.dialog_id_epoch()
+    assert again.begin_dialog_id_epoch(5) == epoch + 1
+    assert again.begin_dialog_id_epoch(2**31) == 2**31, "a new file takes its epoch from the time"
+    assert again.reserve_dialog_id_block() >= 30_000
 
 
 def test_dialog_id_consists_of_counter_epoch_and_node(hands):
     """Each process allocates IDs from its own block of counter values."""
-    store, epoch = hands.tracker(0, node=0xABCD).store, hands.table.id_epoch()
+    store, epoch = hands.tracker(0, node=0xABCD).store, hands.table.dialog_id_epoch()
     assert store.new_dialog_id()[8:] == epoch.to_bytes(4, "little") + b"\xcd\xab\0\0"
     theirs = hands.other.store.new_dialog_id()
     assert theirs[:8] not in {store.new_dialog_id()[:8] for _ in range(DIALOG_IDS_PER_BLOCK)}
@@ -133,7 +133,10 @@ def test_dialog_and_record_format_the_dialog_id_identically(hands):
 
 def test_new_record_contains_all_initial_call_data(hands):
     hands.one.store.rules = DialogTrackingSettings(tag=b"usual")
-    flags, later = at.PING_CALLER | at.STORE_CALLER_SDP, encode_pairs([(b"account", b"a@x")])
+    flags, later = (
+        at.FLAG_OPTIONS_PING_CALLER | at.FLAG_STORE_CALLER_SDP,
+        encode_pairs([(b"account", b"a@x")]),
+    )
     message = parse(invite(cseq=7).data.replace(b"\r\n\r\n", b"\r\nContent-Length: 3\r\n\r\nv=0"))
     places = b"s:1", flags, 20, b"192.0.2.1:5060", b"192.0.2.9:1"
     dialog = hands.one.create(message, *places, b"vip", later)
@@ -144,7 +147,7 @@ def test_new_record_contains_all_initial_call_data(hands):
         dialog.key,
         node=1,
         owner_node=1,
-        epoch=record.epoch,
+        dialog_id_epoch=record.dialog_id_epoch,
         dialog_id_number=record.dialog_id_number,
         version=record.version,
         invite_branch_hash=record.invite_branch_hash,
@@ -160,10 +163,10 @@ def test_new_record_contains_all_initial_call_data(hands):
         caller_account=b"a@x",
         caller=caller,
     )
-    dialog.pending_extensions = {b"phrase": b"Gone"}
+    dialog.staged_extension_fields = {b"phrase": b"Gone"}
     dialog.on_answer(response(200, cseq=7), b"s:2", b"192.0.2.2:5060")
     record = dialog.record()
-    assert (record.caller_account, record.rejection_phrase, dialog.pending_extensions) == (
+    assert (record.caller_account, record.rejection_phrase, dialog.staged_extension_fields) == (
         b"a@x",
         b"Gone",
         None,
@@ -171,10 +174,12 @@ def test_new_record_contains_all_initial_call_data(hands):
     assert hands.create(2).record().sharing_tag == b"usual"
     assert record.timeout_at == record.next_check_at == WALL_MS // 1_000 + 20
     dialog.update_extensions(lambda payload: {b"phrase": b"Back"})
-    assert dialog.end(DialogEvent.TERMINATE, EndReason.MI_TERMINATION, 0, at.BYES_PENDING)
+    assert dialog.end(
+        DialogEvent.ENDED_BY_SERVER, EndReason.MI_TERMINATION, 0, at.BYE_PENDING_FLAGS
+    )
     assert (dialog.record().rejection_phrase, dialog.record().flags) == (
         b"Back",
-        flags | at.BYES_PENDING,
+        flags | at.BYE_PENDING_FLAGS,
     )
 
 
@@ -202,14 +207,17 @@ def test_long_uris_and_routes_are_limited_to_what_peers_accept(hands):
 
 
 def test_flag_letters_match_opensips():
-    assert parse_dialog_flag_letters("PpP") == at.PING_CALLER | at.PING_CALLEE
+    assert (
+        parse_dialog_flag_letters("PpP")
+        == at.FLAG_OPTIONS_PING_CALLER | at.FLAG_OPTIONS_PING_CALLEE
+    )
     with pytest.raises(ValueError, match="not x"):
         parse_dialog_flag_letters("Px")
 
 
 def test_watcher_is_notified_once_per_state_change(hands):
     heard = []
-    hands.one.store.on_state_change = lambda key, before, now: heard.append(
+    hands.one.store.on_dialog_state_change = lambda key, before, now: heard.append(
         (before, now[at.STATE_OFFSET])
     )
     assert hands.confirmed().set_variable(b"account", b"17")
@@ -224,7 +232,7 @@ def test_watcher_is_notified_once_per_state_change(hands):
 def test_second_call_with_same_key_has_later_creation_time(hands):
     """This holds even within one millisecond, because other nodes order calls by that time."""
     first = hands.create()
-    assert first.end(DialogEvent.TERMINATE, EndReason.MI_TERMINATION, 0)
+    assert first.end(DialogEvent.ENDED_BY_SERVER, EndReason.MI_TERMINATION, 0)
     second = hands.one.create(invite(cseq=2, branch=b"z9hG4bKnew"), b"s:1")
     assert second.record().created_ms > first.record().created_ms
     assert hands.table.read(first.key + b"\0" + first.did) == first.encoded_record
@@ -238,10 +246,11 @@ def test_new_call_replaces_one_already_set_aside_by_crashed_worker(hands):
 
 
 @pytest.mark.parametrize(
-    ("flags", "count"), [(at.CDR_STARTED, 2), (at.CDR_STARTED | at.CDR_WRITTEN, 1)]
+    ("flags", "count"),
+    [(at.FLAG_CDR_WRITE_STARTED, 2), (at.FLAG_CDR_WRITE_STARTED | at.FLAG_CDR_WRITTEN, 1)],
 )
 def test_ended_call_is_kept_beside_its_successor_until_cdr_is_written(hands, flags, count):
-    assert hands.create().end(DialogEvent.TERMINATE, EndReason.MI_TERMINATION, 0, flags)
+    assert hands.create().end(DialogEvent.ENDED_BY_SERVER, EndReason.MI_TERMINATION, 0, flags)
     assert hands.one.create(invite(cseq=2, branch=b"z9hG4bKnew"), b"s:1") is not None
     assert hands.table.count == count
 
@@ -288,8 +297,8 @@ def test_change_is_applied_to_latest_record(hands, change):
 def test_only_one_process_ends_a_dialog(hands):
     dialog = hands.confirmed()
     elsewhere = hands.other.get_dialog(dialog.key)
-    assert elsewhere.end(DialogEvent.TERMINATE, EndReason.MI_TERMINATION, 0)
-    assert not dialog.end(DialogEvent.TIMEOUT, EndReason.LIFETIME_TIMEOUT, 0)
+    assert elsewhere.end(DialogEvent.ENDED_BY_SERVER, EndReason.MI_TERMINATION, 0)
+    assert not dialog.end(DialogEvent.LIFETIME_EXPIRED, EndReason.LIFETIME_TIMEOUT, 0)
     dialog.on_answer(response(200), b"s:2", b"192.0.2.2:5060")  # retransmission
     found = hands.one.match_dialog(in_dialog_request(b"BYE", 2))
     assert not found.on_bye_response(2, 200)
@@ -317,7 +326,7 @@ def test_which_bye_responses_end_the_dialog(hands):
 def test_call_ends_on_bye_response_with_bye_arrival_as_end_time(hands, came, ended):
     hands.confirmed()
     found = hands.one.match_dialog(in_dialog_request(b"BYE", 2))
-    found.request_received_ms = WALL_MS + came
+    found.bye_received_ms = WALL_MS + came
     hands.one.store.set_time(WALL_MS + 9_000)
     assert found.on_bye_response(2, 200)
     record = found.record()
@@ -337,7 +346,7 @@ def test_2xx_after_bye_ends_call_only_if_replicated(tmp_path, replicated):
     dialog.on_provisional(response(180), b"s:2", b"192.0.2.2:5060")
     assert dialog.join_profile(b"all", b"", 0)
     found = hands.other.match_dialog(in_dialog_request(b"BYE", 2))
-    found.request_received_ms = WALL_MS - 5
+    found.bye_received_ms = WALL_MS - 5
     assert not found.on_bye_response(2, 200)
     (leg,) = found.record().callees
     assert (leg.ended_at_ms, leg.end_reason) == (WALL_MS - 5, EndReason.DOWNSTREAM_BYE)
@@ -405,7 +414,7 @@ def test_bye_from_callee_implies_call_was_answered(hands, status, at_ms):
     hands.create().on_provisional(response(180), b"s:2", b"192.0.2.2:5060")
     hands.one.store.set_time(WALL_MS + 9_000)
     found = hands.one.match_dialog(in_dialog_request(b"BYE", 2, b"b", b"a"))
-    found.request_received_ms = WALL_MS + 5_000
+    found.bye_received_ms = WALL_MS + 5_000
     assert found.on_bye_response(2, status) == (at_ms > 0)
     record = found.record()
     assert (record.answered_ms, record.ended_ms) == (at_ms, at_ms)
@@ -414,7 +423,7 @@ def test_bye_from_callee_implies_call_was_answered(hands, status, at_ms):
 def test_write_blocked_by_busy_lock_is_retried(hands):
     dialog = hands.create()
     store, table = hands.one.store, hands.table
-    stripe = table.hash_key(dialog.key) & table.stripe_mask
+    stripe = table.hash_key(dialog.key) & table.lock_stripe_mask
 
     def blocked(change: Callable[[], object]) -> None:
         table.lock_stripe(stripe)
@@ -422,46 +431,54 @@ def test_write_blocked_by_busy_lock_is_retried(hands):
         store.retry_failed_commits(0.0)
         table.arena.unlock(table.stripe_lock_offset(table.hash_key(dialog.key)))
         store.retry_failed_commits(0.1)
-        assert len(store.retry_queue) == 1, "not retried before the backoff has passed"
+        assert len(store.commit_retry_queue) == 1, "not retried before the backoff has passed"
         store.retry_failed_commits(0.3)
-        assert len(store.retry_queue) == 0
+        assert len(store.commit_retry_queue) == 0
 
-    where = b"s:2", b"192.0.2.2:5060", b"sip:there", b"192.0.2.7:1", at.LEG_NOT_REGISTERED
+    where = (
+        b"s:2",
+        b"192.0.2.2:5060",
+        b"sip:there",
+        b"192.0.2.7:1",
+        at.LEG_FLAG_NOT_REGISTERED_PHONE,
+    )
     blocked(lambda: dialog.on_answer(response(202), *where))
     (leg,) = dialog.record().callees
     assert (leg.socket, leg.destination, leg.contact, leg.real_address, leg.flags) == where
     assert (dialog.state, dialog.record().end_code) == (DialogState.CONFIRMED_NA, 202)
     found = hands.one.match_dialog(in_dialog_request(b"ACK", 1))
-    store.next_retry_at = 0.0
+    store.next_commit_retry_at = 0.0
     blocked(found.on_ack)
     assert DialogState(found.state) == DialogState.CONFIRMED
     dialog = found
     assert dialog.join_profile(b"all", b"", 0)
-    store.next_retry_at = 0.0
+    store.next_commit_retry_at = 0.0
     blocked(lambda: dialog.on_bye_response(2, 401))
     assert dialog.is_live
     found = hands.one.match_dialog(in_dialog_request(b"BYE", 3))
-    found.request_received_ms = WALL_MS + 5
-    store.next_retry_at = 0.0
+    found.bye_received_ms = WALL_MS + 5
+    store.next_commit_retry_at = 0.0
     blocked(lambda: found.on_bye_response(3, 200))
     assert found.record().callees[0].caller_cseq == 3
     assert (found.record().ended_ms, hands.members.member_count(b"all\0", 0)) == (WALL_MS + 5, 0)
     other = hands.create(2)
-    stripe = table.hash_key(other.key) & table.stripe_mask
+    stripe = table.hash_key(other.key) & table.lock_stripe_mask
     dialog = other
-    store.next_retry_at = 0.0
+    store.next_commit_retry_at = 0.0
     blocked(lambda: other.on_failure(486))
     assert (other.state, hands.count("dialog:failed_dialogs")) == (DialogState.DELETED, 1)
-    dialog, store.next_retry_at = hands.create(3), 0.0
-    stripe = table.hash_key(dialog.key) & table.stripe_mask
+    dialog, store.next_commit_retry_at = hands.create(3), 0.0
+    stripe = table.hash_key(dialog.key) & table.lock_stripe_mask
     blocked(
-        lambda: dialog.end(DialogEvent.TERMINATE, EndReason.MI_TERMINATION, 487, at.BYES_PENDING)
+        lambda: dialog.end(
+            DialogEvent.ENDED_BY_SERVER, EndReason.MI_TERMINATION, 487, at.BYE_PENDING_FLAGS
+        )
     )
     record = dialog.record()
     assert (record.end_reason_text, record.end_code, record.flags) == (
         "MI Termination",
         487,
-        at.BYES_PENDING,
+        at.BYE_PENDING_FLAGS,
     )
     assert hands.count("sipherd:lock_timeouts") == 12
 
@@ -472,8 +489,8 @@ def test_ended_call_is_not_removed_while_lock_is_busy(tmp_path, replicated):
     call = hands.create()
     assert call.on_failure(486)
     table, hash32 = hands.table, hands.table.hash_key(call.key)
-    table.lock_stripe(hash32 & table.stripe_mask)
-    is_gone = hands.one.store.release_ended_dialog(call.key, call.commit_stamp, call.encoded_record)
+    table.lock_stripe(hash32 & table.lock_stripe_mask)
+    is_gone = hands.one.store.remove_ended_dialog(call.key, call.commit_stamp, call.encoded_record)
     table.arena.unlock(table.stripe_lock_offset(hash32))
     assert (is_gone, hands.count("sipherd:lock_timeouts")) == (False, 1)
 
@@ -486,9 +503,9 @@ def test_bye_waiting_for_replicated_record_changes_only_that_call(tmp_path):
     assert waiting(call.did).on_bye_response(2, 200)
     (leg,) = hands.one.get_dialog(call.key).record().callees
     assert (leg.tag, leg.cseq, leg.caller_cseq) == (b"b", 2, 7)
-    assert store.release_if_finished(call.key)
+    assert store.remove_dialog_if_finished(call.key)
     waiting(call.did).on_bye_response(3, 200)
-    assert len(hands.one.get_dialog(call.key).encoded_record) == at.HEADER_BYTES, (
+    assert len(hands.one.get_dialog(call.key).encoded_record) == at.RECORD_HEADER_BYTES, (
         "a tombstone is not revived"
     )
     answers = [response(status, number=2).data.replace(b"INVITE", b"BYE") for status in (100, 200)]
@@ -501,7 +518,7 @@ def test_bye_waits_30_seconds_for_replicated_record(hands):
     for after_ms, waiting in ((29_999, 1), (30_000, 0)):
         store.set_time(WALL_MS + after_ms)
         store.retry_failed_commits(after_ms)
-        assert len(store.replication_waiters) == waiting
+        assert len(store.changes_awaiting_replication) == waiting
 
 
 def test_evicted_callee_leg_is_not_recreated(hands):
@@ -529,15 +546,16 @@ def test_deferred_changes_stop_at_first_one_deferred_again(hands):
 
 def test_oldest_deferred_changes_are_dropped_when_queue_is_full(hands):
     store = hands.one.store
-    for number in range(MAX_QUEUED_RETRIES + 1):
+    for number in range(MAX_QUEUED_COMMIT_RETRIES + 1):
         store.queue_retry(partial(int, number)), store.retry_until_replicated(partial(int, number))
-    assert [(len(each), each[0]()) for each in (store.retry_queue, store.replication_waiters)] == [
-        (MAX_QUEUED_RETRIES, 1)
-    ] * 2
+    assert [
+        (len(each), each[0]())
+        for each in (store.commit_retry_queue, store.changes_awaiting_replication)
+    ] == [(MAX_QUEUED_COMMIT_RETRIES, 1)] * 2
     store.retry_failed_commits(0.0)
-    assert (len(store.retry_queue), len(store.replication_waiters)) == (
+    assert (len(store.commit_retry_queue), len(store.changes_awaiting_replication)) == (
         0,
-        MAX_QUEUED_RETRIES - RETRY_BATCH_SIZE,
+        MAX_QUEUED_COMMIT_RETRIES - COMMIT_RETRY_BATCH_SIZE,
     )
 
 
@@ -554,7 +572,7 @@ def test_sweep_resumes_where_previous_sweep_stopped(tmp_path, monkeypatch):
             assert call.edit_record(
                 lambda record: not setattr(record, "state", DialogState.DELETED)
             )
-            assert store.release_if_finished(call.key)
+            assert store.remove_dialog_if_finished(call.key)
     hands.members.store_peer_count(
         b"caller\0elsewhere", 2, 1, 4, WALL_MS // 1_000 + 1, WALL_MS // 1_000
     )
@@ -563,7 +581,7 @@ def test_sweep_resumes_where_previous_sweep_stopped(tmp_path, monkeypatch):
         (sweep.remove_stale_profile_members(), sweep.sweep_tombstones(1 << 62)) for _ in range(200)
     ]
     assert [*map(sum, zip(*removed, strict=True))] == [20, 20]
-    assert not hands.members.has_group(b"caller\0elsewhere"), "the peer's count has expired"
+    assert not hands.members.has_profile_entry(b"caller\0elsewhere"), "the peer's count has expired"
 
 
 def test_sweep_yields_between_batches_of_calls(hands):
@@ -597,7 +615,7 @@ def test_removed_record_rejects_changes(hands):
     dialog = hands.confirmed()
     hands.one.store.remove_record(dialog.key, dialog.commit_stamp)
     assert not dialog.set_variable(b"a", b"b")
-    assert not dialog.end(DialogEvent.TERMINATE, EndReason.MI_TERMINATION, 0)
+    assert not dialog.end(DialogEvent.ENDED_BY_SERVER, EndReason.MI_TERMINATION, 0)
     assert not dialog.join_profile(b"all", b"", 0)
     assert hands.members.member_count(b"all\0", 0) == 0
     assert hands.table.count == 0
@@ -676,11 +694,11 @@ def test_retransmitted_invite_maps_to_same_dialog(hands, first, second, is_same)
     assert hands.count("dialog:processed_dialogs") == 2 - is_same
 
 
-@pytest.mark.parametrize(("flags", "is_same"), [(0, True), (at.CDR_STARTED, False)])
+@pytest.mark.parametrize(("flags", "is_same"), [(0, True), (at.FLAG_CDR_WRITE_STARTED, False)])
 def test_retransmission_of_failed_invite_restarts_under_same_dialog_id(hands, flags, is_same):
     """A new ID is used if the CDR is already being written."""
     dialog = hands.create()
-    assert dialog.end(DialogEvent.FAILURE, EndReason.FAILED, 408, flags)
+    assert dialog.end(DialogEvent.INVITE_FAILED, EndReason.FAILED, 408, flags)
     hands.other.store.set_time(WALL_MS + 5_000)
     again = hands.other.create(invite(), b"s:1")
     assert (again.did == dialog.did, again.state) == (is_same, DialogState.UNCONFIRMED)
@@ -697,7 +715,7 @@ def test_invite_arriving_after_its_cancel_is_not_forwarded(hands):
         hands.other.create(invite(), b"s:1")
 
 
-@pytest.mark.parametrize(("cseq", "flags"), [(2, 0), (1, at.HAS_BRIDGE_STATE)])
+@pytest.mark.parametrize(("cseq", "flags"), [(2, 0), (1, at.FLAG_HAS_BRIDGE_STATE)])
 def test_next_cseq_or_locally_generated_invite_is_not_treated_as_late(hands, cseq, flags):
     dialog = hands.create()
     dialog.cancelled = True
@@ -755,18 +773,26 @@ def test_each_response_updates_callee_address(hands, reached, kept):
     """Fields that the response does not provide keep their values."""
     dialog = hands.create()
     where = b"s:2", b"192.0.2.2:5060"
-    dialog.on_provisional(response(180), *where, b"sip:here", b"192.0.2.7:1", at.LEG_NOT_REGISTERED)
+    dialog.on_provisional(
+        response(180), *where, b"sip:here", b"192.0.2.7:1", at.LEG_FLAG_NOT_REGISTERED_PHONE
+    )
     leg = Leg(
-        b"b", b"sip:here", b"", b"s:2", DialogState.EARLY, at.LEG_NOT_REGISTERED, caller_cseq=1
+        b"b",
+        b"sip:here",
+        b"",
+        b"s:2",
+        DialogState.EARLY,
+        at.LEG_FLAG_NOT_REGISTERED_PHONE,
+        caller_cseq=1,
     )
     leg.destination, leg.real_address = b"192.0.2.2:5060", b"192.0.2.7:1"
     assert dialog.record().callees == [leg]
     ours = b"Record-Route: <sip:p1;lr>\r\nRecord-Route: <sip:192.0.2.100;lr;did=%b;k=0>\r\n"
     answer = response(200, routes=ours % dialog.did)
     answer = parse(answer.data.replace(b"\r\n\r\n", b"\r\nContent-Length: 3\r\n\r\nv=0"))
-    dialog.on_answer(answer, *where, b"sip:there", reached, at.LEG_STORE_SDP)
+    dialog.on_answer(answer, *where, b"sip:there", reached, at.LEG_FLAG_STORE_SDP)
     leg.contact, leg.route_set, leg.real_address = b"sip:there", b"<sip:p1;lr>", kept
-    leg.flags, leg.sdp = leg.flags | at.LEG_STORE_SDP, b"v=0"
+    leg.flags, leg.sdp = leg.flags | at.LEG_FLAG_STORE_SDP, b"v=0"
     leg.state, leg.answered_at_ms = DialogState.CONFIRMED_NA, WALL_MS
     assert dialog.record().callees == [leg]
 
@@ -811,7 +837,7 @@ def test_race_between_2xx_and_cancel_is_flagged(hands):
     dialog = hands.create()
     dialog.cancelled = True
     dialog.on_answer(response(200), b"s:2", b"192.0.2.2:5060")
-    assert dialog.record().flags == at.CANCEL_RACE | at.CANCELLED
+    assert dialog.record().flags == at.FLAG_CANCEL_CROSSED_2XX | at.FLAG_CANCELLED
     hands.one.match_dialog(in_dialog_request(b"ACK", 1)).on_ack()
     with pytest.raises(PolicyAborted):
         hands.other.create(invite(), b"s:1")
@@ -819,7 +845,7 @@ def test_race_between_2xx_and_cancel_is_flagged(hands):
     other.cancelled = True
     assert other.on_failure(487)
     record = other.record()
-    assert (record.flags, record.end_reason) == (at.CANCELLED, EndReason.CANCELLED)
+    assert (record.flags, record.end_reason) == (at.FLAG_CANCELLED, EndReason.CANCELLED)
 
 
 def test_2xx_is_tracked_when_early_legs_exceed_limit(hands):
@@ -987,21 +1013,21 @@ def test_dialogs_join_and_leave_profiles(hands):
         == profiles.count_dialogs(b"caller", b"alice", 0)
         == 3
     )
-    assert profiles.sizes_by_value(b"caller", 0) == [(b"alice", 3)]
+    assert profiles.dialog_counts_by_value(b"caller", 0) == [(b"alice", 3)]
     assert len(profiles.local_dialog_ids(b"all", b"")) == 5
     hands.members.store_peer_count(b"caller\0bob", 2, 1, 4, 9, 0)  # on another node
     hands.members.store_peer_count(b"callers\0bob", 2, 1, 1, 9, 0)
     assert profiles.count_dialogs(b"caller", None, 0) == 7
-    assert profiles.sizes_by_value(b"caller", 0) == [(b"alice", 3), (b"bob", 4)]
+    assert profiles.dialog_counts_by_value(b"caller", 0) == [(b"alice", 3), (b"bob", 4)]
     hands.members.store_peer_count(b"caller\0bob", 2, 1, 0, 9, 0)
     assert dialogs[0].leave_profile(b"caller", b"alice")
     assert not dialogs[0].leave_profile(b"caller", b"alice")
     assert is_valid_dialog_record(dialogs[0].encoded_record), "peers accept the record"
-    assert dialogs[1].end(DialogEvent.TIMEOUT, EndReason.LIFETIME_TIMEOUT, 0)
+    assert dialogs[1].end(DialogEvent.LIFETIME_EXPIRED, EndReason.LIFETIME_TIMEOUT, 0)
     assert not dialogs[1].join_profile(b"caller", b"bob", 0), (
         "an ended dialog cannot join a profile"
     )
-    assert profiles.sizes_by_value(b"caller", 0) == [(b"alice", 1)]
+    assert profiles.dialog_counts_by_value(b"caller", 0) == [(b"alice", 1)]
     assert profiles.count_dialogs(b"all", None, 0) == 4
     assert dialogs[2].profiles() == [(b"caller", b"alice"), (b"all", b"")]
 
@@ -1027,10 +1053,10 @@ def test_invalid_profile_name_or_value_is_rejected(hands):
         (b"all", b"x", "all takes no value"),
         (b"caller", b"x" * 97, "not exceed 96 bytes"),
     ):
-        with pytest.raises(ProfileUnknown, match=reason):
+        with pytest.raises(UnknownDialogProfile, match=reason):
             dialog.join_profile(name, value, 0)
-    with pytest.raises(ProfileUnknown):
-        hands.one.store.profiles.sizes_by_value(b"unknown", 0)
+    with pytest.raises(UnknownDialogProfile):
+        hands.one.store.profiles.dialog_counts_by_value(b"unknown", 0)
     for value in (b"x" * 96, *(b"%d" % number for number in range(7))):
         assert dialog.join_profile(b"caller", value, 0)
     assert not dialog.join_profile(b"caller", b"one more", 0)
@@ -1054,10 +1080,10 @@ def test_locked_profile_rejects_joins_and_is_cleaned_up_by_sweep(hands):
     sweep, store = DialogSweep(hands.other), hands.other.store
     assert first.join_profile(b"all", b"", 0)
     assert first.join_profile(b"caller", b"alice", 0)
-    stripe_at = HEADER_BYTES + (members.hash_group_key(b"all\0") & 255) * CACHE_LINE_BYTES
+    stripe_at = HEADER_BYTES + (members.hash_profile_key(b"all\0") & 255) * CACHE_LINE_BYTES
     members.arena.lock(stripe_at)
     assert (second.join_profile(b"all", b"", 5), second.profiles()) == (False, [])
-    assert first.end(DialogEvent.TERMINATE, EndReason.MI_TERMINATION, 0)
+    assert first.end(DialogEvent.ENDED_BY_SERVER, EndReason.MI_TERMINATION, 0)
     assert [members.member_count(key, 0) for key in (b"all\0", b"caller\0alice")] == [1, 0]
     store.set_time(WALL_MS + 5_000)
     assert sweep.remove_stale_profile_members() == 0
@@ -1089,7 +1115,7 @@ def test_dialog_revived_by_late_2xx_rejoins_its_profiles(hands):
 
 def test_late_2xx_does_not_revive_call_whose_cdr_is_being_written(hands):
     dialog = hands.create()
-    assert dialog.end(DialogEvent.FAILURE, EndReason.FAILED, 408, at.CDR_STARTED)
+    assert dialog.end(DialogEvent.INVITE_FAILED, EndReason.FAILED, 408, at.FLAG_CDR_WRITE_STARTED)
     dialog.on_answer(response(200), b"s:2", b"192.0.2.2:5060")
     assert dialog.state == DialogState.DELETED
 
@@ -1099,7 +1125,7 @@ def test_expired_dialog_lifetime_is_counted(hands):
     assert dialog.record().next_check_at == WALL_MS // 1_000 + 60
     store.set_time(WALL_MS + store.rules.default_timeout * 1_000)
     assert DialogSweep(hands.other).process_due_dialogs() == 1
-    assert dialog.end(DialogEvent.TIMEOUT, EndReason.LIFETIME_TIMEOUT, 0) is False
+    assert dialog.end(DialogEvent.LIFETIME_EXPIRED, EndReason.LIFETIME_TIMEOUT, 0) is False
     found = hands.one.get_dialog(dialog.key)
     assert found.record().end_reason == EndReason.LIFETIME_TIMEOUT
     assert hands.count("dialog:expired_dialogs") == 1
@@ -1108,7 +1134,7 @@ def test_expired_dialog_lifetime_is_counted(hands):
 
 @pytest.mark.parametrize("plan", [b"", TransferState(b"calling").encode()])
 def test_sweep_leaves_timed_out_local_call_to_its_transfer_plan_if_any(hands, plan):
-    call = hands.one.create(invite(), b"s:1", at.HAS_BRIDGE_STATE)
+    call = hands.one.create(invite(), b"s:1", at.FLAG_HAS_BRIDGE_STATE)
     assert call.edit_record(lambda record: not setattr(record, "transfer_state", plan))
     hands.other.store.set_time(WALL_MS + 400_000)
     assert DialogSweep(hands.other).process_due_dialogs() == 1
@@ -1149,7 +1175,7 @@ def test_sweep_keeps_member_whose_dialog_shares_a_hash_bucket(hands):
 
 
 def test_sweep_frees_member_slot_of_worker_that_crashed_during_join(hands):
-    arena, first = hands.members.arena, hands.members.members_offset
+    arena, first = hands.members.arena, hands.members.member_slots_offset
     arena.put_u32(first, 1 << 31 | 1)  # claimed for the first group
     assert DialogSweep(hands.other).remove_stale_profile_members() == 0
     assert arena.u32(first) == 0
@@ -1171,14 +1197,14 @@ def test_ended_dialog_is_removed_once_no_work_is_pending(hands):
     store = hands.other.store
     live, ended, asked = hands.create(1), hands.create(2), hands.confirmed(3)
     ended.on_failure(486)
-    asked.end(DialogEvent.TERMINATE, EndReason.MI_TERMINATION, 0, layout.BYES_PENDING)
+    asked.end(DialogEvent.ENDED_BY_SERVER, EndReason.MI_TERMINATION, 0, layout.BYE_PENDING_FLAGS)
     assert asked.record().next_check_at == WALL_MS // 1_000 + 3
-    assert [store.release_if_finished(each.key) for each in (live, ended, asked)] == [
+    assert [store.remove_dialog_if_finished(each.key) for each in (live, ended, asked)] == [
         False,
         True,
         False,
     ]
-    assert not store.release_if_finished(b"nobody")
+    assert not store.remove_dialog_if_finished(b"nobody")
     gone = [hands.one.get_dialog(each.key) is None for each in (live, ended, asked)]
     assert gone == [False, True, False]
 
@@ -1190,7 +1216,7 @@ def test_tombstone_version_exceeds_version_written_by_fast_clock(tmp_path):
     ahead = dialog.record()
     ahead.version += 1 << 40
     assert table.commit(dialog.key, dialog.commit_stamp, encode(ahead), ahead.next_check_at, 0)
-    assert hands.other.store.release_if_finished(dialog.key)
+    assert hands.other.store.remove_dialog_if_finished(dialog.key)
     left = hands.one.get_dialog(dialog.key)
     assert is_dialog_tombstone(left.encoded_record)
     assert left.record().version > ahead.version
@@ -1240,7 +1266,7 @@ def test_gauges_track_dialog_states(hands):
         dialog.on_answer(response(200, number=number), b"s", b"d")
     assert hands.table.count_early_and_active() == (5, 15)
     for dialog in dialogs:
-        dialog.end(DialogEvent.TERMINATE, EndReason.MI_TERMINATION, 0)
+        dialog.end(DialogEvent.ENDED_BY_SERVER, EndReason.MI_TERMINATION, 0)
     assert hands.table.count_early_and_active() == (0, 0)
     assert hands.count("dialog:failed_dialogs") == 5
 
@@ -1252,23 +1278,23 @@ def test_gauges_track_dialog_states(hands):
 def test_state_table_lists_every_state_and_event(state):
     assert set(DIALOG_TRANSITIONS[state]) == set(DialogEvent)
     for event, to in DIALOG_TRANSITIONS[state].items():
-        assert flatten_transitions()[state * EVENT_COUNT + event] == (to or 0)
+        assert flatten_transitions()[state * DIALOG_EVENT_COUNT + event] == (to or 0)
 
 
 @pytest.mark.parametrize(
     ("event", "states"),
     [
-        (DialogEvent.PROVISIONAL, {1: 2, 2: 2}),
-        (DialogEvent.SUCCESS, {1: 3, 2: 3, 5: 3}),
-        (DialogEvent.SUCCESS_AFTER_BYE, {1: 3, 2: 3}),
+        (DialogEvent.INVITE_1XX, {1: 2, 2: 2}),
+        (DialogEvent.INVITE_2XX, {1: 3, 2: 3, 5: 3}),
+        (DialogEvent.INVITE_2XX_AFTER_BYE, {1: 3, 2: 3}),
         (DialogEvent.ACK, {3: 4}),
         (DialogEvent.BYE, {3: 5, 4: 5}),
-        (DialogEvent.REQUEST, {}),
+        (DialogEvent.OTHER_IN_DIALOG_REQUEST, {}),
         (DialogEvent.CANCEL, {}),
-        (DialogEvent.FAILURE, {1: 5, 2: 5}),
-        (DialogEvent.GONE, {1: 5, 2: 5}),
-        (DialogEvent.TIMEOUT, {3: 5, 4: 5}),
-        (DialogEvent.TERMINATE, {1: 5, 2: 5, 3: 5, 4: 5}),
+        (DialogEvent.INVITE_FAILED, {1: 5, 2: 5}),
+        (DialogEvent.INVITE_ABANDONED, {1: 5, 2: 5}),
+        (DialogEvent.LIFETIME_EXPIRED, {3: 5, 4: 5}),
+        (DialogEvent.ENDED_BY_SERVER, {1: 5, 2: 5, 3: 5, 4: 5}),
     ],
 )
 def test_state_transitions_per_event(event, states):
@@ -1305,22 +1331,22 @@ def test_each_callee_has_its_own_ack_timeout():
     """This also applies if the call was confirmed with a callee that has since hung up."""
     record, waits = confirmed_record(), DialogState.CONFIRMED_NA
     record.callees = [Leg(b"%d" % s, state=waits, answered_at_ms=(T0 + s) * 1_000) for s in (0, 20)]
-    assert reason_to_end_now(record, T0 + 79, EVERY) == EndReason.NONE
-    assert reason_to_end_now(record, T0 + 80, EVERY) == EndReason.SETUP_TIMEOUT
+    assert due_end_reason(record, T0 + 79, EVERY) == EndReason.NONE
+    assert due_end_reason(record, T0 + 80, EVERY) == EndReason.SETUP_TIMEOUT
 
 
 def test_one_confirmed_callee_prevents_ack_timeout():
     record = confirmed_record()
     states = DialogState.CONFIRMED, DialogState.CONFIRMED_NA
     record.callees = [Leg(b"%d" % s, state=s, answered_at_ms=T0 * 1_000) for s in states]
-    assert reason_to_end_now(record, T0 + 60, EVERY) == EndReason.NONE
+    assert due_end_reason(record, T0 + 60, EVERY) == EndReason.NONE
 
 
 def test_bridged_end_of_dialog_is_not_pinged():
     """The transferor has left the call."""
-    record = confirmed_record(at.PING_CALLER | at.PING_CALLEE)
-    record.bridge_state = Bridge(is_caller_vacant=1).encode()
-    assert pings_due(record, T0 + 30, EVERY) == [DialogPing(False, "OPTIONS")]
+    record = confirmed_record(at.FLAG_OPTIONS_PING_CALLER | at.FLAG_OPTIONS_PING_CALLEE)
+    record.bridge_state = Bridge(has_caller_left=1).encode()
+    assert pings_due(record, T0 + 30, EVERY) == [DialogKeepalivePing(False, "OPTIONS")]
 
 
 def test_missing_session_refresh_ends_call():
@@ -1332,26 +1358,26 @@ def test_missing_session_refresh_ends_call():
     record.session_timers = encode_session_timers(dict(zip((True, False), sides, strict=True)))
     record.next_check_at = next_check_time(record, T0, EVERY)
     assert (record.next_check_at, pings_due(record, record.next_check_at, EVERY)) == (T0 + 60, [])
-    ends = [reason_to_end_now(record, T0 + seconds, EVERY) for seconds in (59, 60)]
+    ends = [due_end_reason(record, T0 + seconds, EVERY) for seconds in (59, 60)]
     assert ends == [EndReason.NONE, EndReason.PING_TIMEOUT]
     record.bridge_state = Bridge(b"to").encode()
     record.next_check_at = next_check_time(record, T0, EVERY)
-    assert (record.next_check_at, reason_to_end_now(record, record.next_check_at, EVERY)) == (
+    assert (record.next_check_at, due_end_reason(record, record.next_check_at, EVERY)) == (
         T0 + 300,
         EndReason.NONE,
     )
-    assert pings_due(record, record.next_check_at, EVERY) == [DialogPing(True, "UPDATE")]
+    assert pings_due(record, record.next_check_at, EVERY) == [DialogKeepalivePing(True, "UPDATE")]
 
 
 @pytest.mark.parametrize("method", ["UPDATE", "INVITE"])
 def test_options_ping_does_not_replace_session_refresh(method):
     """OPTIONS does not refresh a session (RFC 4028 §2), and both are often due together."""
-    record = confirmed_record(at.PING_CALLER | at.PING_CALLEE)
+    record = confirmed_record(at.FLAG_OPTIONS_PING_CALLER | at.FLAG_OPTIONS_PING_CALLEE)
     record.session_timers = encode_session_timers({True: SessionTimer(600, T0, method.encode())})
     record.next_check_at = next_check_time(record, T0 + 270, EVERY)
     assert pings_due(record, T0 + 300, EVERY) == [
-        DialogPing(True, method),
-        DialogPing(False, "OPTIONS"),
+        DialogKeepalivePing(True, method),
+        DialogKeepalivePing(False, "OPTIONS"),
     ]
 
 
@@ -1365,7 +1391,7 @@ def test_options_ping_does_not_replace_session_refresh(method):
             DialogState.CONFIRMED_NA,
             b"t",
             20,
-            {"bridge_state": Bridge(is_caller_vacant=1).encode()},
+            {"bridge_state": Bridge(has_caller_left=1).encode()},
             20,
         ),
         (DialogState.CONFIRMED, b"t", 20, {}, 20),
@@ -1390,20 +1416,22 @@ def test_answered_call_ends_when_lifetime_expires(state):
     record = confirmed_record()
     record.state = state
     assert record.next_check_at == T0 + 3_600
-    assert reason_to_end_now(record, T0 + 3_599, EVERY) == EndReason.NONE
+    assert due_end_reason(record, T0 + 3_599, EVERY) == EndReason.NONE
     end = EndReason.LIFETIME_TIMEOUT if state == DialogState.CONFIRMED else EndReason.NONE
-    assert reason_to_end_now(record, T0 + 3_600, EVERY) == end
+    assert due_end_reason(record, T0 + 3_600, EVERY) == end
 
 
 def test_due_time_of_zero_means_never():
-    record = replace(confirmed_record(at.PING_CALLER), timeout_at=0, next_check_at=0)
-    assert reason_to_end_now(record, T0 + 30, EVERY) == EndReason.NONE
+    record = replace(confirmed_record(at.FLAG_OPTIONS_PING_CALLER), timeout_at=0, next_check_at=0)
+    assert due_end_reason(record, T0 + 30, EVERY) == EndReason.NONE
     assert pings_due(record, T0 + 30, EVERY) == []
     assert next_check_time(replace(record, flags=0), T0, EVERY) == 0
 
 
 def test_pings_are_due_at_multiples_of_their_interval():
-    record = confirmed_record(at.PING_CALLER | at.PING_CALLEE | at.REINVITE_PING_CALLEE)
+    record = confirmed_record(
+        at.FLAG_OPTIONS_PING_CALLER | at.FLAG_OPTIONS_PING_CALLEE | at.FLAG_REINVITE_PING_CALLEE
+    )
     pinged = []
     for now in range(T0, T0 + 400):
         for ping in pings_due(record, now, EVERY):
@@ -1416,14 +1444,14 @@ def test_pings_are_due_at_multiples_of_their_interval():
 
 
 def test_missed_pings_cause_one_ping_and_schedule_is_kept():
-    record = confirmed_record(at.PING_CALLER)
-    assert pings_due(record, T0 + 101, EVERY) == [DialogPing(True, "OPTIONS")]
+    record = confirmed_record(at.FLAG_OPTIONS_PING_CALLER)
+    assert pings_due(record, T0 + 101, EVERY) == [DialogKeepalivePing(True, "OPTIONS")]
     assert next_check_time(record, T0 + 101, EVERY) == T0 + 120
 
 
 @pytest.mark.parametrize("state", [DialogState.CONFIRMED_NA, DialogState.DELETED])
 def test_only_confirmed_dialog_is_pinged(state):
-    record = confirmed_record(at.PING_CALLER)
+    record = confirmed_record(at.FLAG_OPTIONS_PING_CALLER)
     assert pings_due(record, record.next_check_at, EVERY)
     record.state = state
     assert pings_due(record, record.next_check_at, EVERY) == []
@@ -1443,37 +1471,40 @@ def test_dialog_timers_use_configured_intervals(tmp_path):
     hands = TrackerPair(
         tmp_path, intervals=DialogTimerSettings(options_ping_interval_s=17, delete_delay=9)
     )
-    dialog = hands.one.create(invite(), b"s:1", at.PING_CALLER)
+    dialog = hands.one.create(invite(), b"s:1", at.FLAG_OPTIONS_PING_CALLER)
     dialog.on_answer(response(200), b"s:2", b"192.0.2.2:5060")
     found = hands.one.match_dialog(in_dialog_request(b"ACK", 1))
     found.on_ack()
     assert found.record().next_check_at == WALL_MS // 1_000 + 17
-    assert found.end(DialogEvent.TERMINATE, EndReason.MI_TERMINATION, 0)
+    assert found.end(DialogEvent.ENDED_BY_SERVER, EndReason.MI_TERMINATION, 0)
     assert found.record().next_check_at == WALL_MS // 1_000 + 9
 
 
 @pytest.mark.parametrize("after", [0, 29, 31])
 def test_dialog_due_for_another_reason_is_not_pinged(after):
-    record = confirmed_record(at.PING_CALLER)
+    record = confirmed_record(at.FLAG_OPTIONS_PING_CALLER)
     record.next_check_at = T0 + after if after > 30 else T0
     assert pings_due(record, T0 + after, EVERY) == []
 
 
 def test_cancel_race_ends_call_only_with_end_on_race_flag():
-    record = confirmed_record(at.CANCEL_RACE | at.END_ON_CANCEL_RACE)
+    record = confirmed_record(at.FLAG_CANCEL_CROSSED_2XX | at.FLAG_END_ON_CANCEL_RACE)
     assert record.next_check_at == T0 + 5
-    assert reason_to_end_now(record, T0 + 4, EVERY) == EndReason.NONE
-    assert reason_to_end_now(record, T0 + 5, EVERY) == EndReason.SIP_RACE_CONDITION
-    assert reason_to_end_now(confirmed_record(at.CANCEL_RACE), T0 + 5, EVERY) == EndReason.NONE
+    assert due_end_reason(record, T0 + 4, EVERY) == EndReason.NONE
+    assert due_end_reason(record, T0 + 5, EVERY) == EndReason.SIP_RACE_CONDITION
+    assert (
+        due_end_reason(confirmed_record(at.FLAG_CANCEL_CROSSED_2XX), T0 + 5, EVERY)
+        == EndReason.NONE
+    )
 
 
 def test_requested_termination_is_due_immediately_in_any_state():
-    record = confirmed_record(at.END_REQUESTED)
+    record = confirmed_record(at.FLAG_END_REQUESTED)
     record.end_reason = EndReason.FAILED
     assert record.next_check_at == T0
     for state in (DialogState.EARLY, DialogState.CONFIRMED):
         record.state = state
-        assert reason_to_end_now(record, T0, EVERY) == EndReason.FAILED
+        assert due_end_reason(record, T0, EVERY) == EndReason.FAILED
 
 
 def test_2xx_does_not_change_reason_of_requested_termination(hands):
@@ -1482,7 +1513,7 @@ def test_2xx_does_not_change_reason_of_requested_termination(hands):
     dialog.on_answer(response(200), b"s:2", b"192.0.2.2:5060")
     record = dialog.record()
     assert (record.end_reason, record.next_check_at) == (EndReason.MI_TERMINATION, WALL_MS // 1_000)
-    assert reason_to_end_now(dialog.record(), T0, EVERY) == EndReason.MI_TERMINATION
+    assert due_end_reason(dialog.record(), T0, EVERY) == EndReason.MI_TERMINATION
 
 
 def test_ended_dialog_is_kept_for_late_messages_and_pending_work():
@@ -1492,9 +1523,9 @@ def test_ended_dialog_is_kept_for_late_messages_and_pending_work():
     assert [is_dialog_removable(encode(record), T0 + now, 7) for now in (6, 7)] == [False, True]
     at_once = DialogTimerSettings(delete_delay=0)
     for flag, due, timeout_s in (
-        (at.BYES_PENDING, 12, 40),
-        (at.USES_MEDIA_RELAY, 12, 300),
-        (at.HAS_BRIDGE_STATE, 0, 5),
+        (at.BYE_PENDING_FLAGS, 12, 40),
+        (at.FLAG_USES_MEDIA_RELAY, 12, 300),
+        (at.FLAG_HAS_BRIDGE_STATE, 0, 5),
     ):
         record.flags = flag
         assert next_check_time(record, T0 + 9, at_once) == T0 + due
@@ -1515,11 +1546,11 @@ def test_nearly_full_table_keeps_live_calls_and_newest_tombstones(tmp_path):
     assert crowded.count(False) == 75
     for call in calls[:10]:
         assert call.on_failure(486)
-    assert all(store.release_if_finished(call.key) for call in calls[:4])
+    assert all(store.remove_dialog_if_finished(call.key) for call in calls[:4])
     store.set_time(WALL_MS + 1_000)
     assert sweep.sweep_tombstones(0) == 0
     assert sweep.sweep_tombstones(1 << 62) == 4, "tombstones that every node has are removed"
-    assert store.release_if_finished(calls[4].key)
+    assert store.remove_dialog_if_finished(calls[4].key)
     store.set_time(WALL_MS + 3_000)
     assert (sweep.sweep_tombstones(0), hands.table.count) == (1, 85)
     assert hands.count("sipherd:dialogs_forgotten") == 1
@@ -1527,7 +1558,7 @@ def test_nearly_full_table_keeps_live_calls_and_newest_tombstones(tmp_path):
 
 def test_only_gateway_channels_are_divided_between_nodes(hands):
     """An operator's profile with the same name as a built-in one keeps its declared behaviour."""
-    profiles = DialogProfiles(hands.members, ("user",), ("parked",), uses_quotas=True)
+    profiles = DialogProfiles(hands.members, ("user",), ("parked",), uses_gateway_quotas=True)
     keys = [
         profiles.make_table_key(*each)
         for each in ((b"user", b"a"), (b"parked", b""), (b"gateway", b"a"))
@@ -1539,5 +1570,5 @@ def test_profile_values_exclude_profile_with_longer_name(hands):
     profiles = DialogProfiles(hands.members, ("user", "users"), ())
     for name in (b"user", b"users"):
         assert profiles.add_member(profiles.make_table_key(name, b"of " + name), bytes(16), 1, 0, 0)
-    assert profiles.sizes_by_value(b"user", 0) == [(b"of user", 1)]
+    assert profiles.dialog_counts_by_value(b"user", 0) == [(b"of user", 1)]
     assert profiles.count_dialogs(b"user", None, 0) == 1

@@ -8,7 +8,7 @@ from hypothesis import strategies as st
 
 from proxy.dialog.decoded import DialogRecord, encode
 from proxy.dialog.ended_call import call_history_event, encode_call_event, user_at_host
-from proxy.dialog.layout import ANONYMOUS_FROM
+from proxy.dialog.layout import FLAG_CALLER_ANONYMOUS
 from proxy.shm.event_file import MIN_FILE_BYTES
 from proxy.shm.history import MAX_TEXT_BYTES, EventCategory, EventKind, History, HistoryEvent
 from proxy.shm.history_codec import add_answered_call
@@ -55,14 +55,18 @@ def test_event_names_rejecting_party_unless_call_was_answered():
     record = DialogRecord(b"c\0t", created_ms=1_000, ended_ms=9_000, end_code=480)
     record.from_uri, record.to_uri, record.source = b"sip:a@x", b"sip:b@x", b"192.0.2.1:5060"
     record.rejected_by, record.rejection_phrase, record.caller_account = b"policy", b"No", b"c@x"
-    record.gateways_tried, record.sent_number, record.transferred_by = b"one two", b"+49", b"t@x"
+    record.gateways_tried, record.outgoing_called_number, record.transferred_by = (
+        b"one two",
+        b"+49",
+        b"t@x",
+    )
     texts = b"a@x", b"b@x", b"192.0.2.1:5060", b"c", b"policy", b"No", b"one two", b"+49"
     event = HistoryEvent(EventKind.CALL, 1_000, *texts, 480, account=b"c@x", transferred_by=b"t@x")
     assert call_history_event(record) == event
     record.answered_ms = 4_000
     event = event._replace(rejected_by=b"", phrase=b"", code=200, duration_ms=5_000)
     assert call_history_event(record) == event
-    record.flags = ANONYMOUS_FROM
+    record.flags = FLAG_CALLER_ANONYMOUS
     assert call_history_event(record) == event._replace(user=b"c@x", account=b"")
 
 

@@ -45,14 +45,14 @@ def test_unchanged_fields_return_the_same_object():
 
 def test_tombstone_with_a_length_but_no_data_has_no_fields():
     tombstone = make_dialog_tombstone(encode(full()))
-    tombstone[layout.STRING_LENGTHS_OFFSET + 2 * layout.EXTENSIONS_INDEX] = 11
+    tombstone[layout.STRING_LENGTHS_OFFSET + 2 * layout.EXTENSION_FIELDS_INDEX] = 11
     assert read_extension(bytes(tombstone), b"media") == b""
 
 
 def test_truncated_list_and_oversized_value_are_rejected():
     with pytest.raises(CorruptRecord):
         read_extension(
-            copy_with_dialog_string(encode(full()), layout.EXTENSIONS_INDEX, b"no"), b"media"
+            copy_with_dialog_string(encode(full()), layout.EXTENSION_FIELDS_INDEX, b"no"), b"media"
         )
     with pytest.raises(CorruptRecord):
         copy_with_extension(encode(full()), b"media", bytes(0xFFFF))
@@ -63,13 +63,13 @@ def test_dialog_keeps_fields_that_another_process_has_written(tmp_path):
     dialog = node.tracker.create(invite(), b"s:1")
     node.dialog().set_extension(b"media", b"relay")
     dialog.set_extension(b"branches", b"two")
-    assert dialog.edit_encoded(lambda payload: copy_with_extension(payload, b"number", b"1"))
-    assert not dialog.edit_encoded(lambda payload: payload)
+    assert dialog.edit_encoded_record(lambda payload: copy_with_extension(payload, b"number", b"1"))
+    assert not dialog.edit_encoded_record(lambda payload: payload)
     assert dialog.extension(b"branches") == b"two"
-    dialog.stage_extension(b"branches", b"")
+    dialog.stage_extension_field(b"branches", b"")
     dialog.on_answer(response(200), b"s:2", b"192.0.2.2:5060")
     record = dialog.record()
-    assert (record.media_relay_state, record.sent_number, record.unknown_extensions) == (
+    assert (record.media_relay_state, record.outgoing_called_number, record.unknown_extensions) == (
         b"relay",
         b"1",
         [],

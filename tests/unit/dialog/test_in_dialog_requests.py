@@ -164,7 +164,7 @@ def test_only_complete_header_lines_are_accepted():
 
 
 KEY = dialog_key(b"call", b"caller")
-LEG_AT = layout.HEADER_BYTES
+LEG_AT = layout.RECORD_HEADER_BYTES
 
 
 class Direction:
@@ -284,7 +284,7 @@ def test_cseq_offset_continues_from_renumbered_invite():
 @pytest.mark.parametrize("to_caller", [False, True])
 @pytest.mark.parametrize(("last", "since"), [(9, 4), (4, 9)])
 def test_new_peer_continues_above_last_cseq_the_party_received(to_caller, last, since):
-    leg = Leg(caller_cseq=2, cseq=3, previous_cseq_offset=5, caller_previous_cseq_offset=5)
+    leg = Leg(caller_cseq=2, cseq=3, previous_cseq_shift=5, caller_previous_cseq_shift=5)
     assert (last_received_cseq(leg, True), last_received_cseq(leg, False)) == (2, 3)
     assert last_sent_cseq(leg, to_caller) == last_received_cseq(leg, not to_caller)
     rebase_cseq(leg, to_caller, last, since)

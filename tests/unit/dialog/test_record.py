@@ -16,7 +16,7 @@ from proxy.dialog.record import (
     copy_with_added_leg,
     copy_with_dialog_string,
     copy_with_leg_string,
-    dialog_gauge_weight,
+    dialog_gauge_increment,
     dialog_key,
     find_leg_offset,
     format_dialog_id,
@@ -38,7 +38,7 @@ def full() -> DialogRecord:
     return DialogRecord(
         key=KEY,
         node=7,
-        epoch=0x68E4F2A1,
+        dialog_id_epoch=0x68E4F2A1,
         dialog_id_number=2**40 + 5,
         state=4,
         version=2**63 + 1,
@@ -84,7 +84,9 @@ def test_dialog_id_text_is_same_from_payload_and_record(counter, epoch, node):
     """A counter with the highest bit set is an OpenSIPS `dlg_id`."""
     edges = 0x8000_0010_0000_0010, 0x8000_000F_0000_000F
     for number in (counter & ~(1 << 63), counter | 1 << 63, *edges):
-        record = DialogRecord(KEY, node=node, epoch=epoch, dialog_id_number=number, state=1)
+        record = DialogRecord(
+            KEY, node=node, dialog_id_epoch=epoch, dialog_id_number=number, state=1
+        )
         assert format_dialog_id(encode(record)) == record.did.encode()
 
 
@@ -119,7 +121,7 @@ def test_legs_are_added_and_found():
         assert is_record_well_formed(payload)
     for number in range(5):
         at = find_leg_offset(payload, b"tag%d" % number)
-        assert at == layout.HEADER_BYTES + number * layout.LEG_BYTES
+        assert at == layout.RECORD_HEADER_BYTES + number * layout.LEG_HEADER_BYTES
         assert read_leg_string(payload, at, layout.LEG_TAG_INDEX) == b"tag%d" % number
     assert find_leg_offset(payload, b"tag") == find_leg_offset(payload, b"tag55") == -1
     assert read_dialog_string(payload, layout.TO_URI_INDEX) == b"to"
@@ -137,7 +139,7 @@ def test_record_may_exceed_64_kib():
     record.callees.append(last)
     assert payload == encode(record)
     leg = find_leg_offset(payload, b"last")
-    assert leg == layout.HEADER_BYTES + 15 * layout.LEG_BYTES
+    assert leg == layout.RECORD_HEADER_BYTES + 15 * layout.LEG_HEADER_BYTES
     record.to_uri, last.contact = b"sip:x", b"sip:y"
     payload = copy_with_dialog_string(payload, layout.TO_URI_INDEX, b"sip:x")
     payload = copy_with_leg_string(payload, leg, layout.LEG_CONTACT_INDEX, b"sip:y")
@@ -174,7 +176,7 @@ def test_any_string_field_can_be_replaced_in_payload():
             which = draw.randrange(len(record.callees))
             field, name = draw.choice(((1, "contact"), (2, "route_set"), (3, "socket")))
             payload = copy_with_leg_string(
-                payload, layout.HEADER_BYTES + which * layout.LEG_BYTES, field, value
+                payload, layout.RECORD_HEADER_BYTES + which * layout.LEG_HEADER_BYTES, field, value
             )
             setattr(record.callees[which], name, value)
         else:
@@ -192,8 +194,8 @@ class NextLeg(Leg):
 
 
 def test_extension_field_is_preserved_by_versions_that_do_not_know_it():
-    form = RecordLayout(NextLeg, layout.LEG_STRING_COUNT)
-    texts = form.encode_fields(bytearray(layout.LEG_BYTES), NextLeg(b"bob", colour=b"red"))
+    form = RecordLayout(NextLeg, layout.LEG_STRING_FIELD_COUNT)
+    texts = form.encode_fields(bytearray(layout.LEG_HEADER_BYTES), NextLeg(b"bob", colour=b"red"))
     record = full()
     record.callees = [Leg(b"bob", unknown_extensions=decode_pairs(texts[-1]))]
     record.unknown_extensions = [(b"weather", b"\r\n" * 3_000), (b"wind", b"")]
@@ -209,12 +211,13 @@ def test_extension_field_is_preserved_by_versions_that_do_not_know_it():
     assert [leg.unknown_extensions for leg in dialog_record.callees] == [[(b"colour", b"red")], []]
     assert decode(KEY, encode(dialog_record)) == dialog_record
     read = form.decode_fields(
-        bytes(layout.LEG_BYTES), lambda at: read_leg_string(payload, layout.HEADER_BYTES, at)
+        bytes(layout.LEG_HEADER_BYTES),
+        lambda at: read_leg_string(payload, layout.RECORD_HEADER_BYTES, at),
     )
     assert NextLeg(**read).colour == b"red"
     for each in (payload, encode(DialogRecord(KEY))):
         assert not is_valid_dialog_record(
-            copy_with_dialog_string(each, layout.EXTENSIONS_INDEX, b"no list")
+            copy_with_dialog_string(each, layout.EXTENSION_FIELDS_INDEX, b"no list")
         )
 
 
@@ -223,10 +226,10 @@ def test_tombstone_written_by_0_1_0_is_read_as_ended():
     record.state, record.unknown_extensions = 5, [(b"media", b"v=0")]
     left = make_dialog_tombstone(encode(record))
     # that version does not know this length
-    left[layout.STRING_LENGTHS_OFFSET + 2 * layout.EXTENSIONS_INDEX] = 11
+    left[layout.STRING_LENGTHS_OFFSET + 2 * layout.EXTENSION_FIELDS_INDEX] = 11
     assert DialogCodec().is_valid_body(bytes(left))
     assert decode(KEY, bytes(left)).unknown_extensions == []
-    assert read_dialog_string(bytes(left), layout.EXTENSIONS_INDEX) == b""
+    assert read_dialog_string(bytes(left), layout.EXTENSION_FIELDS_INDEX) == b""
 
 
 def test_corruption_is_detected():
@@ -235,7 +238,7 @@ def test_corruption_is_detected():
         assert not is_record_well_formed(payload[:size])
     for where in (
         layout.STATE_OFFSET,
-        layout.HEADER_BYTES + layout.LEG_BYTES + layout.LEG_STATE_OFFSET,
+        layout.RECORD_HEADER_BYTES + layout.LEG_HEADER_BYTES + layout.LEG_STATE_OFFSET,
     ):
         states = [payload[:where] + bytes([state]) + payload[where + 1 :] for state in range(7)]
         assert [*map(is_record_well_formed, states)] == [False, *[True] * 5, False]
@@ -255,7 +258,7 @@ def test_legs_with_overlapping_strings_are_rejected():
     """Changing one leg's strings would corrupt those of the other leg."""
     payload = bytearray(encode(DialogRecord(KEY, callees=[Leg(b"a", state=2)] * 2)))
     assert is_valid_dialog_record(bytes(payload))
-    payload[layout.HEADER_BYTES + layout.LEG_STRINGS_OFFSET] += 1
+    payload[layout.RECORD_HEADER_BYTES + layout.LEG_STRINGS_OFFSET] += 1
     assert not is_valid_dialog_record(bytes(payload))
 
 
@@ -300,7 +303,7 @@ def test_name_value_list_encoding():
 def test_peers_accept_record_with_maximum_length_names():
     record = full()
     record.variables = {b"n" * 255: b"v"}
-    name, value = b"p" * bounds.PROFILE_NAME_BYTES, b"v" * bounds.PROFILE_VALUE_BYTES
+    name, value = b"p" * bounds.MAX_PROFILE_NAME_BYTES, b"v" * bounds.MAX_PROFILE_VALUE_BYTES
     for profile, is_taken in (
         ((name, value), 1),
         ((name + b"p", b""), 0),
@@ -311,4 +314,4 @@ def test_peers_accept_record_with_maximum_length_names():
 
 
 def test_gauge_units_per_dialog_state():
-    assert [dialog_gauge_weight(state) for state in range(1, 6)] == [0, 1, 1 << 16, 1 << 16, 0]
+    assert [dialog_gauge_increment(state) for state in range(1, 6)] == [0, 1, 1 << 16, 1 << 16, 0]

@@ -47,7 +47,7 @@ def record(**more: Any) -> DialogRecord:
     dialog_record = DialogRecord(
         KEY,
         node=1,
-        epoch=7,
+        dialog_id_epoch=7,
         dialog_id_number=3,
         state=DialogState.CONFIRMED,
         version=9 << 16,
@@ -86,7 +86,7 @@ def record_of(
         dialog_id_number=counter,
         answered_ms=CREATED + 9 if answered else 0,
         state=DialogState.DELETED if end else DialogState.CONFIRMED,
-        flags=at.CDR_STARTED if end > 1 else 0,
+        flags=at.FLAG_CDR_WRITE_STARTED if end > 1 else 0,
         user_flags=flags,
     )
     return bytes(make_dialog_tombstone(made)) if end == 3 else made
@@ -142,14 +142,20 @@ def test_different_records_have_different_stamps(a, b):
         # a node partitioned during ringing gave up the call after another node saw it answered
         (body(version=1), ended(version=2, answered_ms=0)),
         # the CDR is being written, so updates from a node unaware of that are ignored
-        (ended(version=1, flags=at.CDR_STARTED), body(version=2)),
-        (bytes(make_dialog_tombstone(ended(version=1))), ended(version=2, flags=at.CDR_STARTED)),
+        (ended(version=1, flags=at.FLAG_CDR_WRITE_STARTED), body(version=2)),
+        (
+            bytes(make_dialog_tombstone(ended(version=1))),
+            ended(version=2, flags=at.FLAG_CDR_WRITE_STARTED),
+        ),
         # a new call with the same key
         (body(version=1, created_ms=CREATED + 1), bytes(make_dialog_tombstone(ended(version=2)))),
         # in the same millisecond, on two nodes
         (body(version=1, node=2, answered_ms=0), body(version=2)),
         (body(version=1, dialog_id_number=4, answered_ms=0), body(version=2)),
-        (body(dialog_id_number=4), ended(callees=[Leg(b"to", state=5, flags=at.LEG_HAS_BYE)])),
+        (
+            body(dialog_id_number=4),
+            ended(callees=[Leg(b"to", state=5, flags=at.LEG_FLAG_BYE_SEEN)]),
+        ),
     ],
 )
 def test_merge_prefers_more_advanced_record(winner, loser):
@@ -164,12 +170,12 @@ def talking(state: DialogState = DialogState.CONFIRMED, **more: Any) -> Leg:
     return Leg(b"to", b"sip:b@192.0.2.2", state=state, answered_at_ms=ANSWERED, **more)
 
 
-def gone(flags: int = at.LEG_HAS_BYE, ended_ms: int = HUNG_UP) -> Leg:
+def gone(flags: int = at.LEG_FLAG_BYE_SEEN, ended_ms: int = HUNG_UP) -> Leg:
     end = {"ended_at_ms": ended_ms, "end_reason": EndReason.UPSTREAM_BYE}
     return talking(DialogState.DELETED, flags=flags, **end)
 
 
-@pytest.mark.parametrize("flags", [at.LEG_HAS_BYE, 0])
+@pytest.mark.parametrize("flags", [at.LEG_FLAG_BYE_SEEN, 0])
 def test_call_end_survives_merge_with_higher_version(flags):
     ringing = Leg(b"x", state=DialogState.EARLY)
     live = body(version=9, callees=[ringing, talking()], user_flags=7)
@@ -215,7 +221,7 @@ CALLEES = st.builds(
     ),
     st.sampled_from([b"one", b"two"]),
     st.integers(2, 5),
-    st.sampled_from([0, at.LEG_HAS_BYE]),
+    st.sampled_from([0, at.LEG_FLAG_BYE_SEEN]),
     st.integers(0, 3),
     st.integers(0, 2),
 )
@@ -245,7 +251,7 @@ CALLS = st.builds(
 
 def test_same_invite_on_two_anycast_nodes_gets_same_dialog_id(tmp_path):
     nodes = TwoNodes(tmp_path)
-    nodes.table.set_hash_size(4_096)
+    nodes.table.set_opensips_hash_size(4_096)
     dialogs = []
     for tracker in (nodes.one, nodes.two):
         tracker.store.rules = DialogTrackingSettings(node=tracker.store.rules.node, anycast=True)
@@ -288,7 +294,7 @@ def test_ack_survives_merge():
 def test_bye_that_overtakes_2xx_survives_merge(known):
     """The node that sees the 2xx last has the higher version because its clock is ahead."""
     over = {"ended_at_ms": HUNG_UP, "end_reason": EndReason.DOWNSTREAM_BYE}
-    hung_up = Leg(b"to", state=DialogState.EARLY, flags=at.LEG_HAS_BYE, caller_cseq=7, **over)
+    hung_up = Leg(b"to", state=DialogState.EARLY, flags=at.LEG_FLAG_BYE_SEEN, caller_cseq=7, **over)
     ringing = {"state": DialogState.EARLY, "answered_ms": 0}
     both = FORM.merge(
         body(version=9, callees=known, **ringing),
@@ -297,7 +303,7 @@ def test_bye_that_overtakes_2xx_survives_merge(known):
     dialog_record = decode(KEY, both)
     assert (dialog_record.version, dialog_record.state) == (9, DialogState.EARLY)
     assert [(leg.state, leg.flags) for leg in dialog_record.callees] == [
-        (DialogState.EARLY, at.LEG_HAS_BYE)
+        (DialogState.EARLY, at.LEG_FLAG_BYE_SEEN)
     ]
     assert known or dialog_record.callees[0].caller_cseq == 7
     answered = FORM.merge(both, body(version=10, callees=[talking()]))
@@ -308,7 +314,12 @@ def test_bye_that_overtakes_2xx_survives_merge(known):
 def test_leg_known_only_to_losing_record_is_merged_up_to_leg_limit(others):
     ways = b"sip:b@h", b"<sip:p;lr>", OURS
     leg = Leg(
-        b"to", *ways, DialogState.EARLY, at.LEG_HAS_BYE, destination=b"d:1", real_address=b"r:1"
+        b"to",
+        *ways,
+        DialogState.EARLY,
+        at.LEG_FLAG_BYE_SEEN,
+        destination=b"d:1",
+        real_address=b"r:1",
     )
     ringing = [Leg(b"%d" % number, state=DialogState.EARLY) for number in range(others)]
     early = partial(body, state=DialogState.EARLY, answered_ms=0)
@@ -336,19 +347,21 @@ def test_codec_reports_record_version():
 
 
 def test_tombstone_keeps_only_identity_and_end_of_call():
-    full = ended(flags=at.CANCEL_RACE, invite_branch_hash=77)
+    full = ended(flags=at.FLAG_CANCEL_CROSSED_2XX, invite_branch_hash=77)
     grave = bytes(make_dialog_tombstone(full))
-    assert len(grave) == at.HEADER_BYTES
+    assert len(grave) == at.RECORD_HEADER_BYTES
     assert FORM.is_valid_body(grave)
     assert is_dialog_tombstone(grave)
     assert not is_dialog_tombstone(full)
     left, was = decode(KEY, grave), decode(KEY, full)
     assert (left.did, left.version, left.created_ms) == (was.did, was.version, was.created_ms)
     assert (left.answered_ms, left.end_reason, left.invite_branch_hash) == (was.answered_ms, 1, 77)
-    assert left.flags == at.CANCEL_RACE | at.CDR_STARTED | at.CDR_WRITTEN
+    assert (
+        left.flags == at.FLAG_CANCEL_CROSSED_2XX | at.FLAG_CDR_WRITE_STARTED | at.FLAG_CDR_WRITTEN
+    )
     assert (left.profiles, left.callees, left.from_uri) == ([], [], b"")
     assert left.next_check_at == at.NO_DEADLINE
-    hung_up = Leg(b"to", state=DialogState.DELETED, flags=at.LEG_HAS_BYE)
+    hung_up = Leg(b"to", state=DialogState.DELETED, flags=at.LEG_FLAG_BYE_SEEN)
     assert FORM.merge(grave, ended(callees=[hung_up])) is grave
 
 
@@ -359,7 +372,11 @@ def test_tombstone_is_pruned_once_all_nodes_have_it():
         assert (
             merge_peer_record(FORM, None, grave, ExpiryCutoffs(1, 0, 0, before)) is grave
         ) == stays
-    for other in (body(version=7), ended(version=7), ended(version=7, flags=at.CDR_STARTED)):
+    for other in (
+        body(version=7),
+        ended(version=7),
+        ended(version=7, flags=at.FLAG_CDR_WRITE_STARTED),
+    ):
         assert FORM.remove_expired_parts(other, 1, 10**9, 0, 8) is other, (
             "kept until its CDR is written"
         )
@@ -379,7 +396,7 @@ def leg_with(**more: Any) -> bytes:
     "hostile",
     [
         b"",
-        bytes(at.HEADER_BYTES),
+        bytes(at.RECORD_HEADER_BYTES),
         body()[:-1],
         body(version=0),
         body(owner_node=0),
@@ -390,30 +407,35 @@ def leg_with(**more: Any) -> bytes:
         body(end_reason=max(EndReason) + 1),
         body(invite_cseq=bounds.MAX_CSEQ + 1),
         body(from_uri=b"sip:a@b\r\nEvil: 1"),
-        body(to_uri=b"x" * (bounds.DIALOG_URI_BYTES + 1)),
+        body(to_uri=b"x" * (bounds.MAX_DIALOG_URI_BYTES + 1)),
         body(sharing_tag=b"\0"),
         body(profiles=[(b"n" * 32, b"")]),
         body(profiles=[(b"n", b"%d" % number) for number in range(9)]),
         body(variables={b"%d" % number: b"x" * 1_000 for number in range(9)}),
         body(callees=[Leg(state=DialogState.EARLY)] * (bounds.MAX_DIALOG_LEGS + 1)),
         body(caller=Leg(b"from", b"sip:a@b>\r\n")),
-        body(caller=Leg(sdp=b"x" * (bounds.DIALOG_SDP_BYTES + 1))),
+        body(caller=Leg(sdp=b"x" * (bounds.MAX_DIALOG_SDP_BYTES + 1))),
         spoilt(at.PROFILE_COUNT_OFFSET, 1),
         spoilt(at.STATE_OFFSET, 6),
-        spoilt(at.HEADER_BYTES + at.LEG_STRING_LENGTHS_OFFSET + 2 * at.LEG_EXTENSIONS_INDEX, 9_999),
+        spoilt(
+            at.RECORD_HEADER_BYTES
+            + at.LEG_STRING_LENGTHS_OFFSET
+            + 2 * at.LEG_EXTENSION_FIELDS_INDEX,
+            9_999,
+        ),
         # overlaps the strings of other fields
-        spoilt(at.HEADER_BYTES + at.LEG_BYTES + at.LEG_STRINGS_OFFSET, 0),
+        spoilt(at.RECORD_HEADER_BYTES + at.LEG_HEADER_BYTES + at.LEG_STRINGS_OFFSET, 0),
         leg_with(route_set=b"<sip:p;lr>\nRoute: <sip:q>"),
-        leg_with(tag=b"t" * (bounds.TAG_BYTES + 1)),
+        leg_with(tag=b"t" * (bounds.MAX_FROM_TO_TAG_BYTES + 1)),
         leg_with(destination=b"\x7f"),
         leg_with(generated_cseq=2**32 - 1),
         leg_with(cseq=2**32 - 1),
-        leg_with(caller_offset_base_cseq=2**32 - 1),
+        leg_with(caller_cseq_shift_base=2**32 - 1),
         leg_with(ended_at_ms=2**62),
         leg_with(end_reason=99),
-        body(flags=at.CDR_WRITTEN | at.CDR_STARTED),
-        body(flags=at.CDR_STARTED),
-        ended(flags=at.CDR_WRITTEN | at.CDR_STARTED),
+        body(flags=at.FLAG_CDR_WRITTEN | at.FLAG_CDR_WRITE_STARTED),
+        body(flags=at.FLAG_CDR_WRITE_STARTED),
+        ended(flags=at.FLAG_CDR_WRITTEN | at.FLAG_CDR_WRITE_STARTED),
     ],
 )
 def test_impossible_record_is_rejected(hostile):
@@ -430,7 +452,7 @@ def test_record_with_maximum_values_is_accepted():
         "sdp": b"\r\n" + b"v" * 4_094,
     }
     numbers = dict.fromkeys(
-        ("cseq", "caller_cseq", "generated_cseq", "caller_previous_cseq_offset"), 2**31 - 1
+        ("cseq", "caller_cseq", "generated_cseq", "caller_previous_cseq_shift"), 2**31 - 1
     )
     times = {"answered_at_ms": last, "ended_at_ms": last, "end_reason": max(EndReason)}
     leg = Leg(b"t" * 255, state=DialogState.DELETED, destination=b"d" * 64, **sides, **numbers)
@@ -458,7 +480,7 @@ def test_unterminated_lists_are_rejected():
         (6, b"\x09"),
     ):
         whole = body(variables={b"0123456789": b""}, profiles=[(b"0123456789", b"")])
-        start = at.HEADER_BYTES + 2 * at.LEG_BYTES
+        start = at.RECORD_HEADER_BYTES + 2 * at.LEG_HEADER_BYTES
         for before in range(field):
             start += int.from_bytes(whole[at.STRING_LENGTHS_OFFSET + 2 * before :][:2], "little")
         hostile = bytearray(whole)
@@ -471,7 +493,7 @@ def test_leg_overlapping_extension_fields_of_another_is_rejected():
     first = Leg(b"x", unknown_extensions=[(b"colour", b"red")])
     whole = bytearray(body(callees=[first, Leg(b"to")]))
     assert FORM.is_valid_body(bytes(whole))
-    whole[at.HEADER_BYTES + at.LEG_BYTES + at.LEG_STRINGS_OFFSET] -= 1
+    whole[at.RECORD_HEADER_BYTES + at.LEG_HEADER_BYTES + at.LEG_STRINGS_OFFSET] -= 1
     assert not FORM.is_valid_body(bytes(whole))
     assert not FORM.is_valid_body(body(callees=[first]).replace(b"\x06colour", b"\x60colour"))
 
@@ -511,7 +533,7 @@ class TwoNodes:
 
     def __init__(self, directory: Path, tag: str = "") -> None:
         self.table = DialogTable.create(str(directory / "dialogs.table"), 100)
-        self.table.begin_id_epoch(WALL_MS // 1000)
+        self.table.begin_dialog_id_epoch(WALL_MS // 1000)
         self.members = ProfileTable.create(None, 100, 1_000)
         self.slots = ProcessTable.create(None, 2, ids.COUNTER_COUNT)
         self.pages = [SharedClusterState.create(None, node, ("vip",)) for node in (1, 2)]
@@ -580,7 +602,7 @@ def test_profile_with_only_remote_counts_expires(untagged):
     for seconds in (8, 9):
         untagged.one.store.set_time(WALL_MS + seconds * 1_000)
         DialogSweep(untagged.one).remove_stale_profile_members()
-        assert untagged.members.has_group(b"all\0") == (seconds == 8)
+        assert untagged.members.has_profile_entry(b"all\0") == (seconds == 8)
 
 
 def test_anycast_call_is_handled_by_its_creator_unless_overdue(untagged):
@@ -588,7 +610,7 @@ def test_anycast_call_is_handled_by_its_creator_unless_overdue(untagged):
     for store in stores:
         store.rules = DialogTrackingSettings(node=store.rules.node, anycast=True)
     call = untagged.two.get_dialog(untagged.call().key)
-    call.callee_leg_offset = at.HEADER_BYTES
+    call.callee_leg_offset = at.RECORD_HEADER_BYTES
     assert call.on_bye_response(2, 200)  # on node 2; node 1 may have seen the same BYE
     assert [store.is_responsible_for(call.encoded_record) for store in stores] == [True, False]
     for late, acts in ((9, [True, False]), (10, [False, True])):
@@ -596,7 +618,7 @@ def test_anycast_call_is_handled_by_its_creator_unless_overdue(untagged):
             store.set_time(WALL_MS + (store.rules.delete_delay + late) * 1000)
         assert [store.is_responsible_for(call.encoded_record) for store in stores] == acts
     sealed = bytearray(call.encoded_record)
-    put_u32(sealed, at.FLAGS_OFFSET, at.CDR_STARTED)
+    put_u32(sealed, at.FLAGS_OFFSET, at.FLAG_CDR_WRITE_STARTED)
     stores[0].set_time(WALL_MS)
     assert not stores[0].is_responsible_for(bytes(sealed))
 
@@ -641,15 +663,15 @@ def test_call_with_sharing_tag_is_never_adopted(tagged):
 )
 def test_call_is_adopted_when_overdue_for_ten_minutes(untagged, what, due_s):
     """Overdue pings do not count. A call is adopted only to end it and write its CDR."""
-    made, wall = untagged.one.create(invite(), b"s:1", at.PING_CALLER), WALL_MS // 1000
+    made, wall = untagged.one.create(invite(), b"s:1", at.FLAG_OPTIONS_PING_CALLER), WALL_MS // 1000
     if what != "invited":
         made.on_answer(response(200), b"s:2", b"192.0.2.2:5060")
     if what == "up":
-        made.callee_leg_offset = at.HEADER_BYTES
+        made.callee_leg_offset = at.RECORD_HEADER_BYTES
         made.on_ack()
     elif what == "ended":
-        made.end(DialogEvent.TERMINATE, EndReason.MI_TERMINATION, 0)
-        assert not untagged.two.store.release_if_finished(made.key)
+        made.end(DialogEvent.ENDED_BY_SERVER, EndReason.MI_TERMINATION, 0)
+        assert not untagged.two.store.remove_dialog_if_finished(made.key)
     assert what != "wanted" or made.edit_record(partial(mark_for_termination, now=wall))
     assert [
         is_dialog_long_overdue(made.encoded_record, wall + due_s + late) for late in (599, 600)

@@ -23,14 +23,14 @@ from proxy.dialog.opensips_fields import (
 )
 from proxy.dialog.rows import (
     COLUMN_WIDTHS,
+    EMBEDDED_RECORD_VARIABLE,
     MAX_VARS_COLUMN_BYTES,
     OPENSIPS_REQUIRED_FLAGS,
-    RECORD_VARIABLE,
     ascii_only_row,
     dialog_record_from_row,
     dialog_row,
-    read_row_base_version,
     read_row_version,
+    read_version_before_foreign_edit,
 )
 from proxy.dialog.states import DialogState
 from proxy.errors import CorruptRecord
@@ -49,7 +49,7 @@ def up(**more: Any) -> DialogRecord:
     dialog_record = DialogRecord(
         key=b"call@host\0from",
         node=7,
-        epoch=5,
+        dialog_id_epoch=5,
         dialog_id_number=2**40,
         state=DialogState.CONFIRMED,
         version=(1_700_000_000_000 << 16) + 3,
@@ -59,7 +59,7 @@ def up(**more: Any) -> DialogRecord:
         timeout_at=1_700_040_000,
         lifetime_s=40_000,
         next_check_at=1_700_000_030,
-        flags=at.BYE_ON_TIMEOUT | at.REINVITE_PING_CALLEE,
+        flags=at.FLAG_BYE_ON_TIMEOUT | at.FLAG_REINVITE_PING_CALLEE,
         user_flags=8,
         invite_cseq=9,
         from_uri=b"sip:alice@example.com",
@@ -129,7 +129,7 @@ def test_long_text_is_truncated_to_column_width():
 
 def test_policy_variable_cannot_spoof_version():
     row = dialog_row(up(variables={b"_v": b"0" * 16}))
-    assert read_row_base_version(row) == up().version
+    assert read_version_before_foreign_edit(row) == up().version
 
 
 def test_nul_is_replaced_and_trailing_blanks_may_be_stripped():
@@ -182,7 +182,10 @@ def test_column_changed_by_opensips_overrides_stored_record():
     dialog_record = dialog_record_from_row(dialog_row(up(variables={})) | changed)
     assert dialog_record.variables.pop(OPENSIPS_DATA_VARIABLE), "keeps the OpenSIPS-specific data"
     record = up(variables={}, version=0, state=5, timeout_at=1_800_000_000, lifetime_s=100_000_005)
-    record.profiles, record.flags = [(b"caller", b"bob")], at.PING_CALLER | at.CANCEL_RACE
+    record.profiles, record.flags = (
+        [(b"caller", b"bob")],
+        at.FLAG_OPTIONS_PING_CALLER | at.FLAG_CANCEL_CROSSED_2XX,
+    )
     caller, leg = record.caller, record.callees[1]
     caller.contact, caller.route_set = b"sip:a@192.0.2.77", b"<sip:p8;lr>"
     leg.contact, leg.route_set, leg.state = b"sip:b@192.0.2.77", b"<sip:p9;lr>", 5
@@ -197,7 +200,11 @@ def test_row_written_only_by_opensips_is_read():
         "callee_contact": "<sip:b@h>",
     }
     dialog_record = dialog_record_from_row(row)
-    assert (dialog_record.epoch, dialog_record.version, read_row_version(row)) == (0, 0, 0)
+    assert (dialog_record.dialog_id_epoch, dialog_record.version, read_row_version(row)) == (
+        0,
+        0,
+        0,
+    )
     assert (dialog_record.call_id, dialog_record.caller.tag, dialog_record.callees[0].tag) == (
         b"call@host",
         b"from",
@@ -226,13 +233,13 @@ def test_all_fields_of_opensips_row_are_read():
     caller.state = dialog_record.caller.state
     assert dialog_record == DialogRecord(
         up().key,
-        dialog_id_number=at.OPENSIPS_DID_BIT | row["dlg_id"],
+        dialog_id_number=at.OPENSIPS_DIALOG_ID_BIT | row["dlg_id"],
         state=DialogState.CONFIRMED,
         created_ms=began,
         answered_ms=began,
         timeout_at=1,  # without a timeout the dialog would never expire
         lifetime_s=1,
-        flags=at.REINVITE_PING_CALLER,
+        flags=at.FLAG_REINVITE_PING_CALLER,
         invite_cseq=9,
         from_uri=up().from_uri,
         to_uri=up().to_uri,
@@ -254,14 +261,14 @@ def test_all_fields_of_opensips_row_are_read():
 
 
 def test_row_values_are_read_up_to_their_limits():
-    longest = b"v" * bounds.DIALOG_SDP_BYTES
+    longest = b"v" * bounds.MAX_DIALOG_SDP_BYTES
     row = dialog_row(up()) | {"flags": 1 << 12, "dlg_id": 2**64 - 1, "caller_cseq": "-1"}
     row |= {"vars": b"uCSDP#1#%b|ucSDP#1#%b0|" % (longest, longest), "callee_cseq": "9" * 10}
     found = dialog_record_from_row(row)
     (leg,) = found.callees
     assert (found.caller.sdp, leg.sdp) == (longest, b"")
     assert (found.dialog_id_number, leg.cseq, leg.caller_cseq) == (
-        2 * at.OPENSIPS_DID_BIT - 1,
+        2 * at.OPENSIPS_DIALOG_ID_BIT - 1,
         0,
         bounds.MAX_CSEQ,
     )
@@ -272,7 +279,7 @@ def test_row_values_are_read_up_to_their_limits():
     row["vars"] = encode_opensips_list([(name, b"v") for name in names])
     assert [*dialog_record_from_row(row).variables] == names[:1]
     row["vars"] = encode_opensips_list(
-        [(b"all", b"v" * (bounds.DIALOG_VARIABLES_BYTES - 3)), (b"n", b"")]
+        [(b"all", b"v" * (bounds.MAX_DIALOG_VARIABLES_BYTES - 3)), (b"n", b"")]
     )
     assert [*dialog_record_from_row(row).variables] == [b"all"]
     names = [b"%016d" % number for number in range(256)]
@@ -286,7 +293,7 @@ def test_row_values_are_read_up_to_their_limits():
         row | dict.fromkeys(uris, "u" * 999) | numbers | {"timeout": float("inf")}
     )
     (leg,) = found.callees
-    assert {len(getattr(found, name)) for name in uris} == {bounds.DIALOG_URI_BYTES}
+    assert {len(getattr(found, name)) for name in uris} == {bounds.MAX_DIALOG_URI_BYTES}
     assert {leg.cseq, leg.caller_generated_cseq, leg.generated_cseq} == {bounds.MAX_CSEQ}
 
 
@@ -324,7 +331,7 @@ def test_profiles_are_read_up_to_their_limits():
         {"to_tag": "a\nb"},
         {"from_uri": "sip:a@b\r\nEvil: 1"},
         {"caller_contact": "sip:a@b>\r\nEvil: 1"},
-        {"callee_contact": "sip:" + "x" * bounds.DIALOG_CONTACT_BYTES},
+        {"callee_contact": "sip:" + "x" * bounds.MAX_DIALOG_CONTACT_BYTES},
         {"callee_route_set": "<sip:p;lr>\r\nRoute: <sip:q;lr>"},
         {"caller_sock": "udp:\x01"},
         {"state": 0},
@@ -357,8 +364,8 @@ def test_arbitrary_bytes_in_vars_are_tolerated(blob):
     for vars_ in (
         blob,
         b"_v#" + blob,
-        encode_opensips_list([(RECORD_VARIABLE, b64encode(b"\0\0" + blob))]),
-        b"_v#0000000000000001|" + RECORD_VARIABLE + b"#" + blob,
+        encode_opensips_list([(EMBEDDED_RECORD_VARIABLE, b64encode(b"\0\0" + blob))]),
+        b"_v#0000000000000001|" + EMBEDDED_RECORD_VARIABLE + b"#" + blob,
         None,
         "text",
     ):
@@ -436,14 +443,14 @@ def test_row_rewritten_by_opensips_counts_as_externally_changed():
     row = dialog_row(record)
     anew = encode_opensips_list(list(parse_opensips_list(row["vars"]))[::-1])
     assert (read_row_version(row), read_row_version(row | {"vars": anew})) == (record.version, 0)
-    assert read_row_base_version(row | {"vars": anew}) == record.version
+    assert read_version_before_foreign_edit(row | {"vars": anew}) == record.version
     for dropped in (None, b"_v#1#17|", b"_v#1#17", b"_v#1#%b|" % (b"x" * 16)):
         assert (
-            read_row_base_version(row | {"vars": dropped})
+            read_version_before_foreign_edit(row | {"vars": dropped})
             == read_row_version(row | {"vars": dropped})
             == 0
         )
-    assert read_row_base_version(row | {"vars": b"_v#1#%b|" % (b"1" * 17)}) == 0
+    assert read_version_before_foreign_edit(row | {"vars": b"_v#1#%b|" % (b"1" * 17)}) == 0
     assert dialog_record_from_row(row | {"vars": anew}) == record, (
         "the rewritten row has no new data"
     )
@@ -464,7 +471,7 @@ def test_columns_cleared_by_opensips_are_restored_from_known_record():
         "flags": 1 << 5,
     }
     dialog_record = dialog_record_from_row(row, deepcopy(record))
-    assert dialog_record.flags == at.PING_CALLER
+    assert dialog_record.flags == at.FLAG_OPTIONS_PING_CALLER
     assert dialog_record.caller == record.caller
     assert (dialog_record.variables, dialog_record.profiles) == (record.variables, record.profiles)
     assert (dialog_record.did, dialog_record.version, dialog_record.callees[1].cseq) == (
@@ -512,7 +519,10 @@ def test_row_written_by_0_1_0_is_read_completely():
     record = up(variables={b"account": b"1#7|\\"})
     row = dialog_row(record)
     text = dict(parse_opensips_list(row["vars"]))
-    former = b"_v#%016x|_sipherd#%b|account#1\\#7\\|\\\\|" % (record.version, text[RECORD_VARIABLE])
+    former = b"_v#%016x|_sipherd#%b|account#1\\#7\\|\\\\|" % (
+        record.version,
+        text[EMBEDDED_RECORD_VARIABLE],
+    )
     row |= {"vars": former, "profiles": "caller#alice|all#|", "dlg_id": 5}
     assert read_row_version(row) == record.version
     assert dialog_record_from_row(row) == record

@@ -18,15 +18,15 @@ from proxy.dialog.replica import is_dialog_tombstone
 from proxy.dialog.rules import DialogTrackingSettings
 from proxy.dialog.states import DialogEvent, EndReason
 from proxy.dialog.store import DialogStore
-from proxy.dialog.supersession import cdr_rank
+from proxy.dialog.supersession import cdr_precedence
 from proxy.dialog.sweep import DialogSweep
 from proxy.dialog.tracker import DialogTracker
 from proxy.dialog.unreplicated import placeholder_dialog
-from proxy.shm.continuity import mark_table_complete
+from proxy.shm.continuity import mark_no_records_lost_since
 from proxy.shm.shared_cluster_state import (
     PEERS_IN_SYNC,
     PEERS_RESYNC_PENDING,
-    PEERS_UNREACHABLE_ISOLATED,
+    PEERS_UNREACHABLE_AND_NO_SIP_TRAFFIC,
     SharedClusterState,
 )
 from proxy.versions.hlc import HybridClock
@@ -41,12 +41,12 @@ class BillingSweep(DialogSweep):
 
     cdrs: list[Any]
 
-    def on_live_dialog_due(self, dialog: Dialog) -> None:
+    def on_live_dialog_timer(self, dialog: Dialog) -> None:
         """Do nothing, because the tests end their calls."""
 
-    def on_ended_dialog_due(self, dialog: Dialog) -> None:
+    def on_ended_dialog_timer(self, dialog: Dialog) -> None:
         self.cdrs.append(build_cdr(dialog.record()))
-        super().on_ended_dialog_due(dialog)
+        super().on_ended_dialog_timer(dialog)
 
 
 class TaggedNode(Node):
@@ -88,13 +88,13 @@ class Pair:
         self.is_split = True
         for node, state in zip(self.nodes, states or (PEERS_RESYNC_PENDING,) * 2, strict=True):
             node.page.set_sharing_tag_state(b"vip", 1, True)
-            node.page.set_peer_state(state)
+            node.page.set_peer_sync_state(state)
 
     def heal(self, active: int = 1, seconds: int = 0) -> None:
         self.is_split = False
         for node in self.nodes:
             node.page.set_sharing_tag_state(b"vip", 2, node.number == active)
-            node.page.set_peer_state(PEERS_IN_SYNC)
+            node.page.set_peer_sync_state(PEERS_IN_SYNC)
             node.set_time(self.seconds)
         self.wait(seconds)
 
@@ -127,7 +127,7 @@ class Pair:
 
     def time_out(self, node: TaggedNode) -> None:
         call = node.dialog()
-        call.stage_extension(b"refuser", b"no answer")
+        call.stage_extension_field(b"refuser", b"no answer")
         call.on_failure(480)
 
     def billed(self) -> list[tuple[int, float]]:
@@ -200,9 +200,9 @@ def test_timeout_on_a_node_that_is_cut_off_ends_no_call(pair, is_answered):
     if is_answered:
         pair.answer(pair.one)
         pair.wait(1)
-    pair.split(PEERS_RESYNC_PENDING, PEERS_UNREACHABLE_ISOLATED)
+    pair.split(PEERS_RESYNC_PENDING, PEERS_UNREACHABLE_AND_NO_SIP_TRAFFIC)
     pair.wait(25)
-    assert pair.two.dialog().end(DialogEvent.TERMINATE, EndReason.PING_TIMEOUT, 0)
+    assert pair.two.dialog().end(DialogEvent.ENDED_BY_SERVER, EndReason.PING_TIMEOUT, 0)
     pair.wait(10)
     pair.heal(2, 12)
     assert [(node.dialog().is_live, node.size()) for node in pair.nodes] == [(True, 1)] * 2
@@ -269,7 +269,7 @@ def test_cdr_written_after_the_wait_is_superseded(pair, guess):
     pair.answer(pair.one)
     pair.wait(12)
     pair.hang_up(pair.two, False) if guess == "answer" else pair.time_out(pair.two)
-    pair.two.page.set_peer_state(PEERS_IN_SYNC)  # it gives up waiting
+    pair.two.page.set_peer_sync_state(PEERS_IN_SYNC)  # it gives up waiting
     pair.wait(8)
     pair.heal(1, 3)
     if guess == "end":
@@ -280,14 +280,14 @@ def test_cdr_written_after_the_wait_is_superseded(pair, guess):
     )
     first, second = pair.cdrs
     assert (first["did"], first["inferred"]) == (second["did"], [guess])
-    assert cdr_rank(second) > cdr_rank(first)
+    assert cdr_precedence(second) > cdr_precedence(first)
 
 
 @pytest.mark.parametrize("is_ended", [False, True])
 def test_ack_on_the_other_node_keeps_what_was_stored_with_the_2xx(pair, is_ended):
     pair.ring()
     call = pair.one.dialog()
-    call.stage_extension(b"gateways", b"north")
+    call.stage_extension_field(b"gateways", b"north")
     call.on_answer(response(200, b"c"), b"s:2", b"192.0.2.3:5060")
     pair.two.set_time(pair.seconds + 1)
     pair.two.in_dialog(pair.did, b"c").on_ack(True)
@@ -330,7 +330,7 @@ def test_bye_of_a_party_wins_over_a_later_bye_of_the_other_node(pair, reason):
     pair.wait(6)
     pair.hang_up(pair.two)
     pair.wait(2)
-    assert pair.one.dialog().end(DialogEvent.TERMINATE, reason, 0)
+    assert pair.one.dialog().end(DialogEvent.ENDED_BY_SERVER, reason, 0)
     pair.heal(1, 12)
     assert pair.billed() == [(200, 7.0)]
 
@@ -381,7 +381,9 @@ def test_restored_node_does_not_bring_an_ended_call_back(pair, has_lost_records)
     assert [node.sweep.sweep_tombstones(1 << 63, 1 << 63) for node in pair.nodes] == [1, 1]
     marks = PeerSyncTimes(pair.one.table)
     marks.on_synced(WALL_MS + 90_000, WALL_MS + 30_000, 2)
-    mark_table_complete(pair.one.table, WALL_MS / 1_000 + (100 if has_lost_records else -100))
+    mark_no_records_lost_since(
+        pair.one.table, WALL_MS / 1_000 + (100 if has_lost_records else -100)
+    )
     assert marks.replicated_until_ms(3) == 0, "a new peer has calls that were never replicated"
     pair.one.adapter.get_stale_call_cutoff_ms = lambda: marks.replicated_until_ms(2)
     assert pair.two.take(KEY, snapshot)
@@ -401,4 +403,4 @@ def test_full_table_keeps_the_ends_that_an_absent_peer_needs(pair):
         pair.one.tracker.create(invite(number), b"s:1").on_failure(486)
     pair.wait(8)
     assert pair.one.sweep.sweep_tombstones(0) == 50
-    assert len(pair.one.body()) == at.HEADER_BYTES
+    assert len(pair.one.body()) == at.RECORD_HEADER_BYTES

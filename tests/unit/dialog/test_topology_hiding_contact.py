@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from proxy.dialog.decoded import DialogRecord, Leg, encode
-from proxy.dialog.layout import EXTENSIONS_INDEX, HEADER_BYTES
+from proxy.dialog.layout import EXTENSION_FIELDS_INDEX, RECORD_HEADER_BYTES
 from proxy.dialog.record import copy_with_dialog_string
 from proxy.dialog.topology_hiding import (
     TO_CALLEE,
@@ -16,8 +16,8 @@ from proxy.dialog.topology_hiding import (
     hiding_state_extension_fields,
     hiding_state_for_bridge,
     is_b2bua_record,
+    move_user_part_to_parameters,
     read_hiding_state,
-    restore_hiding_parameters,
 )
 from proxy.shm.named_values import decode_pairs, encode_pairs
 
@@ -47,7 +47,7 @@ def test_contact_points_to_proxy_and_identifies_dialog(flags, info, uri):
         plain = build_hiding_contact(
             TopologyHidingState(b"t", own_routes=OURS), TO_CALLEE, CONTACT, info
         )
-        assert b"<%b>" % restore_hiding_parameters(uri) == plain
+        assert b"<%b>" % move_user_part_to_parameters(uri) == plain
 
 
 def test_missing_contact_yields_no_user_part():
@@ -71,7 +71,7 @@ def test_each_party_sees_proxy_address_on_its_own_network():
 
 @pytest.mark.parametrize("uri", [b"sip:bob@h", b"sip:bob.th.2@h", b"sip:h;x=.th.1"])
 def test_foreign_contacts_are_unchanged(uri):
-    assert restore_hiding_parameters(uri) == uri
+    assert move_user_part_to_parameters(uri) == uri
 
 
 def test_cseq_offset_is_tracked_per_direction():
@@ -91,10 +91,12 @@ def test_cseq_continues_after_locally_generated_request(generated, used):
     record.topology_hiding = encode_pairs([(b"", b"tb7 "), (b"b", OURS)])
     payload = copy_with_dialog_string(
         encode(record),
-        EXTENSIONS_INDEX,
-        encode_pairs(list(cseq_offset_extension_fields(encode(record), HEADER_BYTES, 70).items())),
+        EXTENSION_FIELDS_INDEX,
+        encode_pairs(
+            list(cseq_offset_extension_fields(encode(record), RECORD_HEADER_BYTES, 70).items())
+        ),
     )
-    hidden = read_hiding_state(payload, HEADER_BYTES)
+    hidden = read_hiding_state(payload, RECORD_HEADER_BYTES)
     assert (hidden.cseq_offset(to_callee=False), hidden.needs_callee_cseq_offset()) == (used, False)
 
 
@@ -105,7 +107,7 @@ def test_latest_response_of_callee_determines_its_route():
         record.topology_hiding = hiding_state_extension_fields(b"b", hidden, b"", encode(record))[
             b"hidden"
         ]
-    assert read_hiding_state(encode(record), HEADER_BYTES).to_fields() == hidden.to_fields()
+    assert read_hiding_state(encode(record), RECORD_HEADER_BYTES).to_fields() == hidden.to_fields()
     assert hiding_state_extension_fields(b"b", hidden, b"", encode(record)) == {}
     assert not is_b2bua_record(encode(record)), "letters in a prefix are not parsed as flags"
 
@@ -134,4 +136,4 @@ def test_many_early_dialogs_leave_space_in_record_for_2xx():
 
 def test_user_part_may_resemble_encoded_parameters():
     uri = b"sip:dr.th.did.x.did.1.2.3.th.2@192.0.2.100"
-    assert restore_hiding_parameters(uri) == b"sip:192.0.2.100;did=1.2.3;th=2"
+    assert move_user_part_to_parameters(uri) == b"sip:192.0.2.100;did=1.2.3;th=2"

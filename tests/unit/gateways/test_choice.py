@@ -18,10 +18,10 @@ from proxy.gateways.choice import (
 )
 from proxy.gateways.gateway import Gateway, GatewayEntry, GatewaySet
 from proxy.shm.gateway_table import (
-    CALLS_ATTEMPTED,
+    CALLS_ATTEMPTED_COUNTER,
     IS_DISABLED_FIELD,
     IS_DOWN_FIELD,
-    OTHER_STATUS_FAILURES,
+    OTHER_STATUS_FAILURES_COUNTER,
     STATE_CHANGED_AT_FIELD,
     GatewayTable,
 )
@@ -35,7 +35,9 @@ def table() -> GatewayTable:
 
 
 def gateway(table: GatewayTable, name: str, **more: int) -> Gateway:
-    return Gateway(GatewayEntry(name, "sip:192.0.2.1", **more), table.claim_row(name.encode(), 1))
+    return Gateway(
+        GatewayEntry(name, "sip:192.0.2.1", **more), table.find_or_allocate_row(name.encode(), 1)
+    )
 
 
 def gateways(table: GatewayTable, **weights: int) -> list[Gateway]:
@@ -137,7 +139,7 @@ def test_priority_sets_failover_order_when_all_gateways_share_traffic(table: Gat
     ]
     found = Counter[str]()
     for _ in range(100):
-        turns = GatewaySet(members, ORDER_BY_WEIGHT, first_ignores_priority=True)
+        turns = GatewaySet(members, ORDER_BY_WEIGHT, first_try_ignores_priority=True)
         selection = GatewaySelector(turns, table, random.random, lambda gateway: 0, NOW)
         chosen = [selection.next_gateway(NOW) for _ in members]
         found["".join(each.name for each in chosen if each)] += 1
@@ -148,7 +150,7 @@ def test_priority_sets_failover_order_when_all_gateways_share_traffic(table: Gat
 def test_all_priorities_share_traffic_also_when_a_gateway_is_down(table: GatewayTable) -> None:
     members = [gateway(table, name, priority=rank) for rank, name in enumerate("abc")]
     health.set_gateway_health(table, members[0].row, True, b"", NOW)
-    turns = GatewaySet(members, ORDER_BY_WEIGHT, first_ignores_priority=True)
+    turns = GatewaySet(members, ORDER_BY_WEIGHT, first_try_ignores_priority=True)
     draws = iter([0.0, 0.99])
     chosen = GatewaySelector(
         turns, table, lambda: next(draws), lambda gateway: 0, NOW
@@ -222,13 +224,13 @@ def test_keys_are_distributed_by_weight(table: GatewayTable) -> None:
 
 
 def test_failures_are_counted_per_status_code_until_slots_run_out(healths: GatewayTable) -> None:
-    row = healths.claim_row(b"many", 1)
+    row = healths.find_or_allocate_row(b"many", 1)
     for code in range(400, 440):
         healths.count_failure(row, code)
         healths.count_failure(row, 400)
     codes = healths.failures_by_code(row)
     assert (codes[400], codes[401]) == (41, 1)
-    assert sum(codes.values()) + healths.read_counter(row, OTHER_STATUS_FAILURES) == 80
+    assert sum(codes.values()) + healths.read_counter(row, OTHER_STATUS_FAILURES_COUNTER) == 80
     with pytest.raises(ShmError, match="no row"):
         healths.count_failure(10_000, 400)
 
@@ -288,7 +290,7 @@ WALL = 1_700_000_000_000
 @pytest.fixture
 def healths() -> GatewayTable:
     healths = GatewayTable.create(None, 4)
-    healths.claim_row(b"north", 1)
+    healths.find_or_allocate_row(b"north", 1)
     return healths
 
 
@@ -369,31 +371,34 @@ def test_health_row_is_stable_and_reused_only_when_unclaimed(
     healths: GatewayTable, row: int
 ) -> None:
     healths.write_u32(row, IS_DOWN_FIELD, 1)
-    healths.increment_counter(row, CALLS_ATTEMPTED, 3)
+    healths.increment_counter(row, CALLS_ATTEMPTED_COUNTER, 3)
     for code in (486, 486, 500):
         healths.count_failure(row, code)
-    assert healths.claim_row(b"north", 100) == row
-    assert (healths.read_u32(row, IS_DOWN_FIELD), healths.read_counter(row, CALLS_ATTEMPTED)) == (
+    assert healths.find_or_allocate_row(b"north", 100) == row
+    assert (
+        healths.read_u32(row, IS_DOWN_FIELD),
+        healths.read_counter(row, CALLS_ATTEMPTED_COUNTER),
+    ) == (
         1,
         3,
     )
     assert healths.failures_by_code(row) == {486: 2, 500: 1}
-    others = [healths.claim_row(*each) for each in ((b"a", 50), (b"b", 40), (b"c", 60))]
+    others = [healths.find_or_allocate_row(*each) for each in ((b"a", 50), (b"b", 40), (b"c", 60))]
     assert sorted([row, *others]) == [0, 1, 2, 3]
     for other in others:
-        healths.increment_counter(other, CALLS_ATTEMPTED, 5)
+        healths.increment_counter(other, CALLS_ATTEMPTED_COUNTER, 5)
         for reason in (b"no answer for a minute", b"500"):
             healths.set_down_reason(other, reason)
             assert healths.down_reason(other) == reason
-    taken = healths.claim_row(b"new", 100)
+    taken = healths.find_or_allocate_row(b"new", 100)
     assert taken == others[1]
-    assert (healths.gateway_name(taken), healths.read_counter(taken, CALLS_ATTEMPTED)) == (
+    assert (healths.gateway_name(taken), healths.read_counter(taken, CALLS_ATTEMPTED_COUNTER)) == (
         b"new",
         0,
     )
     assert healths.down_reason(taken) == b""
     assert healths.find_row(b"north") == row
     with pytest.raises(TableFull):
-        healths.claim_row(b"more", 50)
+        healths.find_or_allocate_row(b"more", 50)
     with pytest.raises(ShmError):
-        healths.claim_row(b"x" * 65, 50)
+        healths.find_or_allocate_row(b"x" * 65, 50)

@@ -223,7 +223,7 @@ def test_new_route_snapshot_reloads_its_recurrences():
     for text, expected in (("UTC|20440229", True), ("UTC|20440301", False)):
         holds = dict.fromkeys(range(3), not expected)
         source.snapshot = SimpleNamespace(
-            is_recurrence_active=holds.get, set_recurrence_active=holds.__setitem__
+            is_time_window_active=holds.get, set_time_window_active=holds.__setitem__
         )
         source.table_data = {"times": [text, f"!{text}", text]}
         timekeeper.update_active_flags(source, int(LEAP_MONDAY.timestamp()))

@@ -11,7 +11,7 @@ from sqlalchemy import create_engine
 from proxy.gateways.gateway import PROBE_ALWAYS, PROBE_NEVER, Gateway, GatewayEntry
 from proxy.gateways.route_table import MAX_PREFIX_DIGITS, RouteTable
 from proxy.gateways.routes import DynamicRouter
-from proxy.limits.bounds import GATEWAY_NAME_BYTES, MAX_GATEWAYS
+from proxy.limits.bounds import MAX_GATEWAY_NAME_BYTES, MAX_GATEWAYS
 from proxy.storage.schema import METADATA
 from workers.runtime.gateways import build_gateway_set_definitions, decode_routing_rules
 from workers.settings.gateways import GatewaySetSettings, GatewaySettings
@@ -158,7 +158,7 @@ def test_omitted_columns_get_opensips_defaults(
 
 def test_sloppy_but_unambiguous_values_are_accepted() -> None:
     assert one("dr_gateways", {**GATEWAY, "address": "<sip:192.0.2.70>"}).uri == "sip:192.0.2.70"
-    row = {**GATEWAY, "gwid": "X" * GATEWAY_NAME_BYTES, "pri_prefix": 0, "strip": " +2 "}
+    row = {**GATEWAY, "gwid": "X" * MAX_GATEWAY_NAME_BYTES, "pri_prefix": 0, "strip": " +2 "}
     entry = one("dr_gateways", row)
     assert (entry.name, entry.prefix, entry.strip) == (row["gwid"], "0", 2)
     carrier = {"id": 1, "carrierid": " c1 ", "gwlist": "gw1 = 3; gw2; gw1=0", "sort_alg": "weight"}
@@ -211,7 +211,7 @@ def test_load_balancer_capacity_is_that_of_scarcest_resource() -> None:
         ("load_balancer", {"id": 7, "dst_uri": "sip:a", "resources": f"a={1 << 31}"}, "2147483648"),
         *(
             ("dr_gateways", {**GATEWAY, "id": 7, "gwid": name}, "not a valid gateway name")
-            for name in ("", "a\x07", "ü" * (GATEWAY_NAME_BYTES // 2 + 1))
+            for name in ("", "a\x07", "ü" * (MAX_GATEWAY_NAME_BYTES // 2 + 1))
         ),
         ("dr_gateways", {**GATEWAY, "id": 7}, "duplicate gateway gw1"),
         ("dr_gateways", {**GATEWAY, "id": 7, "address": "10.2.0.0/24"}, "10.2.0.0/24"),
@@ -342,7 +342,7 @@ def test_longest_currently_active_prefix_wins() -> None:
     assert way(dynamic_router, "493012") == ["gw1"]
     routes = dynamic_router.select_gateways("493012", 0, random.random)
     assert (routes.prefix, routes.attrs) == ("4930", "x")
-    dynamic_router.route_table.set_recurrence_active(0, False)
+    dynamic_router.route_table.set_time_window_active(0, False)
     assert way(dynamic_router, "+493012") == ["gw1", "gw2"]
     assert way(dynamic_router, "4989") == ["gw2"]
     assert way(dynamic_router, "1") == ["gw3"]
@@ -362,7 +362,7 @@ def test_each_time_recurrence_is_evaluated_separately() -> None:
     times = [{"prefix": f"{n}", "gwlist": "gw1", "timerec": f"203{n}0101T000000"} for n in range(3)]
     times.insert(2, {**times[1], "prefix": "3"})
     dynamic_router = router(times)
-    dynamic_router.route_table.set_recurrence_active(1, False)
+    dynamic_router.route_table.set_time_window_active(1, False)
     assert [way(dynamic_router, f"{n}") for n in range(4)] == [["gw1"], [], ["gw1"], []]
 
 

@@ -40,12 +40,15 @@ def test_counter_columns_are_unique():
 
 def test_released_columns_do_not_move():
     """Processes of the released version keep counting in them during an upgrade."""
-    assert (measures.RECEIVED_BY_METHOD_COLUMN, measures.MEASURES_END_COLUMN) == (256, 1_576)
+    assert (measures.RECEIVED_BY_METHOD_COLUMN, measures.FIRST_COLUMN_AFTER_HISTOGRAMS) == (
+        256,
+        1_576,
+    )
     assert counters.COLUMN_BY_NAME["core:rcv_requests"] == 0
     assert counters.COLUMN_BY_NAME["sipherd:upgrades_failed"] == 162
     assert [counters.column_of(place) for place in (255, 256)] == [255, 1_576]
     steps = [100, 250, 500, 1_000, 2_500, 5_000, 10_000, 25_000, 50_000, 100_000]
-    assert [*measures.BUCKET_BOUNDS_US] == [*steps, 250_000, 500_000, 1_000_000]
+    assert [*measures.HISTOGRAM_BUCKET_BOUNDS_US] == [*steps, 250_000, 500_000, 1_000_000]
 
 
 def test_gauges_are_exactly_the_per_process_current_values():

@@ -6,32 +6,42 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from proxy.limits.algorithms import FEEDBACK, SBT, rate_limit_algorithm_id
+from proxy.limits.algorithms import (
+    ALGORITHM_CPU_FEEDBACK,
+    ALGORITHM_SLOT_BASED_TAILDROP,
+    rate_limit_algorithm_id,
+)
 from proxy.limits.feedback import (
-    FULL_DROP_RATE,
+    DROP_RATE_100_PERCENT,
     PidControllerState,
     PidGains,
     pid_state_from_drop_rate,
     run_pid_step,
 )
 from proxy.limits.overload import (
-    ADMIT,
-    DROP,
-    ESTABLISHED,
-    INVITE,
-    OPTIONS,
-    OTHER,
-    REFRESH,
-    REGISTER,
-    REJECT,
+    KIND_ESTABLISHED_CALL,
+    KIND_NEW_INVITE,
+    KIND_NEW_REGISTER,
+    KIND_OPTIONS,
+    KIND_OTHER_REQUEST,
+    KIND_REGISTER_REFRESH,
     REQUEST_KIND_COUNT,
+    VERDICT_ADMIT,
+    VERDICT_DROP,
+    VERDICT_REJECT,
     LoadShedder,
     OverloadRules,
     shedding_hash,
 )
-from proxy.limits.rates import is_sampled, sliding_window_count
+from proxy.limits.rates import is_in_sample_fraction, sliding_window_count
 
-ORDER = (OPTIONS, REGISTER, INVITE, OTHER, REFRESH)
+ORDER = (
+    KIND_OPTIONS,
+    KIND_NEW_REGISTER,
+    KIND_NEW_INVITE,
+    KIND_OTHER_REQUEST,
+    KIND_REGISTER_REFRESH,
+)
 TURN = 0.005
 DRAWS = st.integers(0, 0xFFFFFFFF)
 DELAYS = st.lists(st.floats(0, 10), max_size=200)
@@ -65,7 +75,7 @@ class Queue:
         self.waiting = 0.0
         self.number = 0
 
-    def run(self, seconds: float, load: float, kind: int = INVITE) -> list[float]:
+    def run(self, seconds: float, load: float, kind: int = KIND_NEW_INVITE) -> list[float]:
         """Simulate `seconds` of load and return the delay of each iteration."""
         delays = []
         for _ in range(round(seconds / TURN)):
@@ -74,7 +84,7 @@ class Queue:
                 self.number += 1
                 if (
                     self.shedder.decide_admission(kind, shedding_hash(b"%064d" % self.number, 1))
-                    == ADMIT
+                    == VERDICT_ADMIT
                 ):
                     self.waiting += TURN * load / 10
             standing = self.waiting = max(self.waiting - TURN, 0.0)
@@ -85,11 +95,11 @@ class Queue:
 
 @given(DELAYS, DRAWS, st.booleans())
 def test_established_traffic_is_never_shed(delays, drawn, late):
-    load_shedder = pressed(delays, {INVITE: 3, OPTIONS: 1})
+    load_shedder = pressed(delays, {KIND_NEW_INVITE: 3, KIND_OPTIONS: 1})
     load_shedder.is_too_old_to_reject = late
-    assert load_shedder.decide_admission(ESTABLISHED, drawn) == ADMIT
+    assert load_shedder.decide_admission(KIND_ESTABLISHED_CALL, drawn) == VERDICT_ADMIT
     # nor is an unknown kind
-    assert load_shedder.decide_admission(REQUEST_KIND_COUNT, drawn) == ADMIT
+    assert load_shedder.decide_admission(REQUEST_KIND_COUNT, drawn) == VERDICT_ADMIT
 
 
 @given(DELAYS, st.dictionaries(st.sampled_from(ORDER), st.integers(0, 5)))
@@ -97,25 +107,25 @@ def test_less_important_requests_are_shed_first(delays, offered):
     load_shedder = pressed(delays, offered)
     assert 0 <= load_shedder.shed_fraction <= 1
     assert (
-        load_shedder.shedding_threshold(OPTIONS)
-        >= load_shedder.shedding_threshold(INVITE)
-        >= load_shedder.shedding_threshold(REFRESH)
+        load_shedder.shedding_threshold(KIND_OPTIONS)
+        >= load_shedder.shedding_threshold(KIND_NEW_INVITE)
+        >= load_shedder.shedding_threshold(KIND_REGISTER_REFRESH)
         >= 0
     )
     assert (
-        load_shedder.shedding_threshold(INVITE)
-        == load_shedder.shedding_threshold(REGISTER)
-        == load_shedder.shedding_threshold(OTHER)
+        load_shedder.shedding_threshold(KIND_NEW_INVITE)
+        == load_shedder.shedding_threshold(KIND_NEW_REGISTER)
+        == load_shedder.shedding_threshold(KIND_OTHER_REQUEST)
     )
-    assert load_shedder.shedding_threshold(OPTIONS) <= 65_536
-    if load_shedder.shedding_threshold(REFRESH):
-        assert load_shedder.shedding_threshold(INVITE) == 65_536
+    assert load_shedder.shedding_threshold(KIND_OPTIONS) <= 65_536
+    if load_shedder.shedding_threshold(KIND_REGISTER_REFRESH):
+        assert load_shedder.shedding_threshold(KIND_NEW_INVITE) == 65_536
 
 
 @given(st.lists(st.floats(0, 1), min_size=60, max_size=60), st.floats(0, 0.5))
 def test_longer_queues_shed_more(delays, more):
-    less = pressed(sorted(delays), {INVITE: 1})
-    longer = pressed([delay + more for delay in sorted(delays)], {INVITE: 1})
+    less = pressed(sorted(delays), {KIND_NEW_INVITE: 1})
+    longer = pressed([delay + more for delay in sorted(delays)], {KIND_NEW_INVITE: 1})
     assert longer.shed_fraction >= less.shed_fraction - 1e-9
 
 
@@ -207,11 +217,12 @@ def test_rejection_responses_are_rate_limited():
     queue = Queue(load_shedder)
     queue.run(2, 3.0)
     said = [
-        load_shedder.decide_admission(INVITE, shedding_hash(b"%064d" % n, 1)) for n in range(10_000)
+        load_shedder.decide_admission(KIND_NEW_INVITE, shedding_hash(b"%064d" % n, 1))
+        for n in range(10_000)
     ]
     # Of 2,000 requests per second two thirds are shed, and 100 of those get a response.
-    assert 0.04 < said.count(REJECT) / (10_000 - said.count(ADMIT)) < 0.16
-    assert said.count(DROP) > 4_000
+    assert 0.04 < said.count(VERDICT_REJECT) / (10_000 - said.count(VERDICT_ADMIT)) < 0.16
+    assert said.count(VERDICT_DROP) > 4_000
 
 
 def test_kernel_drops_count_as_shed_requests():
@@ -234,29 +245,30 @@ def test_kernel_drops_count_as_shed_requests():
 def test_under_pressure_the_oldest_requests_are_shed_first():
     load_shedder = shedder(target_delay_s=0.01, stale_after_s=0.5)
     load_shedder.set_age_cutoffs(0.2, 0.2, 10**12)
-    assert load_shedder.serve_cutoff_ns == 0  # no pressure yet; the worker may have just started
+    # no pressure yet; the worker may have just started
+    assert load_shedder.oldest_arrival_to_serve_ns == 0
     load_shedder.shed_fraction = 0.1
     load_shedder.set_age_cutoffs(0.2, 0.0, 10**12)
-    assert load_shedder.serve_cutoff_ns == 0  # a burst that one iteration has drained
+    assert load_shedder.oldest_arrival_to_serve_ns == 0  # a burst that one iteration has drained
     load_shedder.set_age_cutoffs(0.2, 0.2, 10**12)
-    assert load_shedder.serve_cutoff_ns == 10**12 - 50_000_000
-    assert load_shedder.reject_cutoff_ns == 0
+    assert load_shedder.oldest_arrival_to_serve_ns == 10**12 - 50_000_000
+    assert load_shedder.oldest_arrival_to_reject_ns == 0
     fates = []
     for age_ms in (0, 49, 51, 400):
         load_shedder.classify_message_age(10**12 - age_ms * 10**6)
-        fates.append(load_shedder.decide_admission(INVITE, 0xFFFFFFFF))
-        assert load_shedder.decide_admission(ESTABLISHED, 0xFFFFFFFF) == ADMIT
-    assert fates == [ADMIT, ADMIT, REJECT, REJECT]
+        fates.append(load_shedder.decide_admission(KIND_NEW_INVITE, 0xFFFFFFFF))
+        assert load_shedder.decide_admission(KIND_ESTABLISHED_CALL, 0xFFFFFFFF) == VERDICT_ADMIT
+    assert fates == [VERDICT_ADMIT, VERDICT_ADMIT, VERDICT_REJECT, VERDICT_REJECT]
     load_shedder.classify_message_age(0)  # unknown arrival time
-    assert load_shedder.decide_admission(INVITE, 0xFFFFFFFF) == ADMIT
+    assert load_shedder.decide_admission(KIND_NEW_INVITE, 0xFFFFFFFF) == VERDICT_ADMIT
     load_shedder.set_age_cutoffs(0.6, 0.6, 10**12)
-    for age_ms, fate in ((450, REJECT), (550, DROP)):
+    for age_ms, fate in ((450, VERDICT_REJECT), (550, VERDICT_DROP)):
         load_shedder.classify_message_age(10**12 - age_ms * 10**6)
-        assert load_shedder.decide_admission(INVITE, 0xFFFFFFFF) == fate
+        assert load_shedder.decide_admission(KIND_NEW_INVITE, 0xFFFFFFFF) == fate
     load_shedder.set_age_cutoffs(0.0, 0.0, 10**12)
     assert not load_shedder.is_too_old_to_serve
     assert not load_shedder.is_too_old_to_reject
-    assert load_shedder.decide_admission(INVITE, 0) == ADMIT, (
+    assert load_shedder.decide_admission(KIND_NEW_INVITE, 0) == VERDICT_ADMIT, (
         "the lowest hash value is admitted too"
     )
 
@@ -284,26 +296,26 @@ def test_registration_refreshes_are_shed_last():
     """To shed half of the work, all keepalives go first, then other requests by cost."""
     load_shedder = shedder()
     for number in range(200):
-        for kind in (*ORDER, REFRESH):
+        for kind in (*ORDER, KIND_REGISTER_REFRESH):
             load_shedder.decide_admission(kind, 0xFFFFFFFF)
         load_shedder.observe_queue_delay(0.0, 0.0, number * 0.06)
         load_shedder.shed_fraction = 0.5
     load_shedder.observe_queue_delay(0.0, 0.0, 13.0)
     others = (load_shedder.shed_fraction * (1 + 1 + 7 + 3 + 2) - 1) / (1 + 7 + 3)
-    assert load_shedder.shedding_threshold(OPTIONS) == 65_536
-    assert load_shedder.shedding_threshold(INVITE) == pytest.approx(65_536 * others, abs=2)
-    assert load_shedder.shedding_threshold(REFRESH) == 0
+    assert load_shedder.shedding_threshold(KIND_OPTIONS) == 65_536
+    assert load_shedder.shedding_threshold(KIND_NEW_INVITE) == pytest.approx(65_536 * others, abs=2)
+    assert load_shedder.shedding_threshold(KIND_REGISTER_REFRESH) == 0
 
 
 def test_old_traffic_does_not_affect_the_thresholds():
     load_shedder = shedder()
     for _ in range(1_000):
-        load_shedder.decide_admission(OPTIONS, 0xFFFFFFFF)
+        load_shedder.decide_admission(KIND_OPTIONS, 0xFFFFFFFF)
     for number in range(200):
-        load_shedder.decide_admission(INVITE, 0xFFFFFFFF)
+        load_shedder.decide_admission(KIND_NEW_INVITE, 0xFFFFFFFF)
         load_shedder.observe_queue_delay(0.0, 0.0, number * 0.06)
         load_shedder.shed_fraction = 0.5
-    assert abs(load_shedder.shedding_threshold(INVITE) - 65_536 * 0.46) < 655
+    assert abs(load_shedder.shedding_threshold(KIND_NEW_INVITE) - 65_536 * 0.46) < 655
 
 
 def test_new_rules_take_effect_at_once():
@@ -357,8 +369,8 @@ def test_controller_recovers_at_once_from_dropping_everything():
     course = PidControllerState()
     for _ in range(1000):
         rate, course = run_pid_step(PidGains(), 0.1, 1.0, course)
-    assert rate == FULL_DROP_RATE
-    assert run_pid_step(PidGains(), 0.5, 0.4, course)[0] < FULL_DROP_RATE
+    assert rate == DROP_RATE_100_PERCENT
+    assert run_pid_step(PidGains(), 0.5, 0.4, course)[0] < DROP_RATE_100_PERCENT
 
 
 @given(st.lists(LOADS, max_size=60), LOADS, st.floats(-1e6, 1e6), st.floats(-1e6, 1e6))
@@ -366,15 +378,15 @@ def test_drop_rate_stays_in_range_for_any_gains(loads, target, ki, kp):
     course = PidControllerState()
     for load in loads:
         rate, course = run_pid_step(PidGains(ki, kp, 0.0), target, load, course)
-        assert 0 <= rate <= FULL_DROP_RATE
+        assert 0 <= rate <= DROP_RATE_100_PERCENT
 
 
 def test_a_controller_settles_where_the_load_is_on_target():
     """The load follows what is admitted; the offered load is twice the target."""
     course, rate = PidControllerState(), 0
     for _ in range(200):
-        rate, course = run_pid_step(PidGains(), 0.5, 1.0 - rate / FULL_DROP_RATE, course)
-    assert abs(rate - FULL_DROP_RATE / 2) < 200
+        rate, course = run_pid_step(PidGains(), 0.5, 1.0 - rate / DROP_RATE_100_PERCENT, course)
+    assert abs(rate - DROP_RATE_100_PERCENT / 2) < 200
 
 
 def test_restarted_timekeeper_resumes_the_current_drop_rate():
@@ -406,17 +418,22 @@ def test_previous_interval_is_weighted_by_its_remaining_overlap(previous, curren
 def test_a_share_is_spread_evenly(first, part, whole):
     """Any run of consecutive numbers admits the given fraction, give or take a few."""
     run = 500
-    admitted = sum(is_sampled(number, part, whole) for number in range(first, first + run))
+    admitted = sum(
+        is_in_sample_fraction(number, part, whole) for number in range(first, first + run)
+    )
     assert abs(admitted - run * min(part / whole, 1)) <= 4
 
 
 def test_full_share_admits_all_and_zero_share_none():
-    assert all(is_sampled(number, 7, 7) for number in range(1000))
-    assert not any(is_sampled(number, 0, 7) for number in range(1000))
-    assert is_sampled(2**32 - 1, 2**32 - 1, 2**32 - 1)
+    assert all(is_in_sample_fraction(number, 7, 7) for number in range(1000))
+    assert not any(is_in_sample_fraction(number, 0, 7) for number in range(1000))
+    assert is_in_sample_fraction(2**32 - 1, 2**32 - 1, 2**32 - 1)
 
 
 def test_algorithm_names_are_case_insensitive_and_accept_the_old_alias():
-    assert [rate_limit_algorithm_id(name) for name in ("Feedback", "history")] == [FEEDBACK, SBT]
+    assert [rate_limit_algorithm_id(name) for name in ("Feedback", "history")] == [
+        ALGORITHM_CPU_FEEDBACK,
+        ALGORITHM_SLOT_BASED_TAILDROP,
+    ]
     with pytest.raises(ValueError, match=r"unknown algorithm x: use one of TAILDROP, .*, HISTORY"):
         rate_limit_algorithm_id("x")

@@ -9,7 +9,7 @@ import pytest
 
 from loadtests.comparison import capacity, report, rounds
 from loadtests.comparison.cases import ALL_CASES
-from loadtests.comparison.rounds import LoadFailed, compare_costs, run_alternating_rounds
+from loadtests.comparison.rounds import LoadFailed, compare_cpu_costs, run_alternating_rounds
 from loadtests.nodes.setups import settings
 
 RATE = 1_000
@@ -67,9 +67,9 @@ def clock(monkeypatch) -> Clock:
 
 def compare(*servers: Any) -> dict[str, Any]:
     ours, theirs = run_alternating_rounds(servers, 5, 2.0)
-    ours.add_deferred_work()
-    theirs.add_deferred_work()
-    return compare_costs(ours, theirs, "Trunk", 0.7)
+    ours.add_cleanup_cpu_time()
+    theirs.add_cleanup_cpu_time()
+    return compare_cpu_costs(ours, theirs, "Trunk", 0.7)
 
 
 def test_deferred_work_counts_and_idle_time_between_rounds_does_not(clock):
@@ -105,7 +105,7 @@ def test_search_ends_just_below_the_highest_rate(clock, highest):
         return server
 
     assert (
-        highest / capacity.RATE_RESOLUTION_FACTOR
+        highest / capacity.RATE_SEARCH_PRECISION_FACTOR
         <= capacity.find_sustained_rate(start_server, 2.0)
         <= highest
     )

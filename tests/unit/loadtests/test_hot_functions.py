@@ -8,7 +8,7 @@ import subprocess
 import pytest
 
 from loadtests.nodes.servers import PROJECT_ROOT
-from loadtests.speed.hot_functions import linker_pattern
+from loadtests.speed.hot_functions import linker_glob_for_symbol
 
 
 @pytest.mark.parametrize(
@@ -21,7 +21,7 @@ from loadtests.speed.hot_functions import linker_pattern
     ],
 )
 def test_pattern_survives_a_new_method_in_the_module(symbol, pattern):
-    assert linker_pattern("proxy.core.fork", symbol) == pattern
+    assert linker_glob_for_symbol("proxy.core.fork", symbol) == pattern
 
 
 @pytest.mark.compiled

@@ -10,9 +10,9 @@ import pytest
 
 import proxy.sip.message
 from loadtests.speed.instructions import (
-    COUNTED_BATCHES,
-    OPERATIONS,
-    count_interpreted_calls,
+    BENCHMARK_OPERATIONS,
+    PROFILED_BATCH_COUNT,
+    count_uncompiled_function_calls,
     instructions_per_operation,
     run_profiler,
 )
@@ -65,7 +65,7 @@ def test_no_operation_exceeds_its_instruction_limit(operation, costs, tmp_path):
     cost = costs[operation]
     for run in (1, 2, 3):  # retry, because memory layout alone changes the count by about 1 %
         if cost > BOUNDS[operation]:
-            again = run_profiler([operation], COUNTED_BATCHES, tmp_path, 1_000 * run)
+            again = run_profiler([operation], PROFILED_BATCH_COUNT, tmp_path, 1_000 * run)
             cost = min(cost, instructions_per_operation(again[operation]))
     assert cost <= BOUNDS[operation]
 
@@ -74,10 +74,10 @@ def test_no_operation_exceeds_its_instruction_limit(operation, costs, tmp_path):
 
 
 @pytest.mark.compiled
-@pytest.mark.parametrize("operation", [*OPERATIONS, "hidden"])
+@pytest.mark.parametrize("operation", [*BENCHMARK_OPERATIONS, "hidden"])
 def test_no_project_code_is_interpreted_on_the_message_path(operation, tmp_path, monkeypatch):
     monkeypatch.setattr(event_loop, "time", event_loop.time)  # the simulation replaces the clock
-    assert count_interpreted_calls(operation, tmp_path, 4) == {}
+    assert count_uncompiled_function_calls(operation, tmp_path, 4) == {}
 
 
 # The TCP benchmark scenario runs to completion, here without counting instructions.
@@ -100,5 +100,5 @@ def test_phones_on_tcp_are_served(mode, tmp_path, monkeypatch):
         counted_streams.run_batches(world, mode, 1)
     finally:
         world.close()
-    assert asked[-1] == ValgrindCounter.STOP
-    assert asked.count(ValgrindCounter.TOGGLE) % 2 == 0
+    assert asked[-1] == ValgrindCounter.STOP_INSTRUMENTATION_REQUEST
+    assert asked.count(ValgrindCounter.TOGGLE_COLLECT_REQUEST) % 2 == 0

@@ -6,8 +6,12 @@ from importlib.util import find_spec
 
 import pytest
 
-from loadtests.results.charts import SecondStats, Timeline, draw_timeline, percentile
-from loadtests.results.samples import ResourceSample, fitted_growth, second_half_growth_by_key
+from loadtests.results.charts import PerSecondStats, Timeline, draw_timeline, percentile
+from loadtests.results.samples import (
+    ResourceSample,
+    least_squares_growth,
+    second_half_growth_by_key,
+)
 
 
 def run() -> Timeline:
@@ -22,8 +26,8 @@ def run() -> Timeline:
 
 def test_results_are_grouped_by_second():
     busy, quiet = run().stats_per_second
-    assert busy == SecondStats(0, 100, 1, (50.0, 95.0, 99.0))
-    assert quiet == SecondStats(3, 2, 1, (7.0, 7.0, 7.0))
+    assert busy == PerSecondStats(0, 100, 1, (50.0, 95.0, 99.0))
+    assert quiet == PerSecondStats(3, 2, 1, (7.0, 7.0, 7.0))
     assert percentile([], 0.5) == 0.0
 
 
@@ -33,7 +37,7 @@ def test_chart_is_a_png(tmp_path):
     draw_timeline(course, tmp_path / "run.png", "a run")
     plain = (tmp_path / "run.png").read_bytes()
     assert plain.startswith(b"\x89PNG")
-    course.stats_per_second.append(SecondStats(4, 1, 0, (1.0, 1.0, 1.0), {"resent": 7}))
+    course.stats_per_second.append(PerSecondStats(4, 1, 0, (1.0, 1.0, 1.0), {"resent": 7}))
     draw_timeline(course, tmp_path / "run.png", "a run")
     assert len((tmp_path / "run.png").read_bytes()) > len(plain), (
         "the chart has an extra panel for events"
@@ -49,18 +53,18 @@ def sample(at: float, **memory: int) -> ResourceSample:
 
 def test_growth_of_a_straight_line():
     points = [(float(at), 100.0 + 2 * at) for at in range(50)]
-    assert fitted_growth(points) == pytest.approx(98)
-    assert fitted_growth([(at, -value) for at, value in points]) == pytest.approx(-98)
+    assert least_squares_growth(points) == pytest.approx(98)
+    assert least_squares_growth([(at, -value) for at, value in points]) == pytest.approx(-98)
 
 
 def test_noise_around_a_constant_is_not_growth():
     points = [(float(at), 100.0 + (-1) ** at) for at in range(100)]
-    assert abs(fitted_growth(points)) < 0.5
+    assert abs(least_squares_growth(points)) < 0.5
 
 
 def test_growth_is_zero_with_too_few_points():
-    assert fitted_growth([]) == 0
-    assert fitted_growth([(1.0, 5.0)]) == 0
+    assert least_squares_growth([]) == 0
+    assert least_squares_growth([(1.0, 5.0)]) == 0
 
 
 def test_growth_uses_the_second_half_and_only_continuous_processes():

@@ -168,9 +168,9 @@ def test_ack_and_bye_follow_the_route_set(call):
 
 def test_a_re_invite_does_not_change_the_route(call):
     call.acknowledge(answered(call.transaction.request_text))
-    routes = call.dialog.routes
+    routes = call.dialog.route_headers
     call.acknowledge(answered(call.create_invite_transaction().request_text, "192.0.2.3:5090"))
-    assert call.dialog.routes == routes
+    assert call.dialog.route_headers == routes
     assert call.dialog.target == "sip:b@192.0.2.3:5090"
 
 

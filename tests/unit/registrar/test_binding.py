@@ -20,7 +20,7 @@ from proxy.registrar.record import (
     find_contact_offset,
     format_q,
     highest_version,
-    location_gauge_weight,
+    location_gauge_increment,
     next_expiry,
 )
 from proxy.shm.layout import TOMBSTONE_GAUGE_VALUE
@@ -101,7 +101,7 @@ def test_round_trip(stored):
     assert highest_version(payload, len(stored)) == max(b.version for b in stored)
     assert next_expiry(payload, len(stored)) == min(map(due, stored))
     units = sum(not b.flags & TOMBSTONE_FLAG for b in stored)
-    assert location_gauge_weight(payload, len(stored)) == (units or TOMBSTONE_GAUGE_VALUE)
+    assert location_gauge_increment(payload, len(stored)) == (units or TOMBSTONE_GAUGE_VALUE)
     assert count_live_bindings(payload, len(stored), 77) == sum(b.is_live(77) for b in stored)
 
 

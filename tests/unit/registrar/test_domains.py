@@ -4,7 +4,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from proxy.limits.bounds import MAX_DOMAINS_SEARCHED
+from proxy.limits.bounds import MAX_FALLBACK_LOOKUP_DOMAINS
 from proxy.registrar.binding import Binding
 from proxy.registrar.domains import Domains
 from proxy.registrar.methods import ALL_METHODS, OTHER_METHOD_BIT, methods_mask
@@ -106,9 +106,12 @@ def test_alternative_aors_in_other_domains(names, apart, called, keys):
 
 def test_number_of_domains_searched_is_limited():
     domains = Domains(
-        [b"d%d.example" % number for number in range(1_000)], has_separate_users=False
+        [b"d%d.example" % number for number in range(1_000)], has_per_domain_users=False
     )
-    assert len(domains.fallback_aors(parse_uri(b"sip:bob@d999.example"))) == MAX_DOMAINS_SEARCHED
+    assert (
+        len(domains.fallback_aors(parse_uri(b"sip:bob@d999.example")))
+        == MAX_FALLBACK_LOOKUP_DOMAINS
+    )
 
 
 def test_lookup_in_other_domains_also_filters_by_method(registrar):

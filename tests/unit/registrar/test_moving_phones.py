@@ -4,7 +4,7 @@ import pytest
 
 from proxy.constants import TCP, UDP
 from proxy.registrar.binding import Binding
-from proxy.registrar.layout import BEHIND_NAT
+from proxy.registrar.layout import FLAG_BEHIND_NAT
 from proxy.registrar.lookup import lookup
 from proxy.sip.address import Address, address_with_transport
 from tests.unit.registrar.conftest import AOR, LISTENER, NOW, contact, register
@@ -140,7 +140,7 @@ def test_nat_flag_is_cleared_when_the_phone_leaves_the_nat(registrar):
     by_hand.flags = 6  # flags set by the operator
     registrar.editor.add_binding(AOR, by_hand, NOW, NOW * 1000)
     flow = b';+sip.instance="<urn:uuid:A>";reg-id=1'
-    for cseq, host, flags in ((1, b"192.168.1.5", 6 | BEHIND_NAT), (2, b"198.51.100.7", 6)):
+    for cseq, host, flags in ((1, b"192.168.1.5", 6 | FLAG_BEHIND_NAT), (2, b"198.51.100.7", 6)):
         registrar.register(b"Contact: <sip:alice@%b>%b" % (host, flow), cseq=cseq)
         (binding,) = registrar.bindings()
         assert (binding.flags, binding.received != b"") == (flags, flags != 6)

@@ -8,7 +8,7 @@ import pytest
 
 from proxy.constants import TCP
 from proxy.registrar.binding import Binding
-from proxy.registrar.layout import BEHIND_NAT
+from proxy.registrar.layout import FLAG_BEHIND_NAT
 from proxy.registrar.lookup import lookup
 from proxy.registrar.nat_pings import NatPing, NatPingScheduler, parse_ping_response
 from proxy.registrar.push import PushRules
@@ -106,7 +106,7 @@ def test_unresponsive_push_contact_is_kept_until_it_expires(registrar):
 @pytest.mark.parametrize("received", [b"nat.example:5060", b"203.0.113.1:" + b"9" * 11])
 def test_invalid_received_address_does_not_block_other_pings(registrar, received):
     binding = Binding(b"sip:door@192.168.1.9")
-    binding.received, binding.socket, binding.flags = received, LISTENER, BEHIND_NAT
+    binding.received, binding.socket, binding.flags = received, LISTENER, FLAG_BEHIND_NAT
     registrar.editor.add_binding(AOR, binding, NOW, NOW * 1_000)
     registrar.register(CONTACT)
     assert len(Round(registrar).play(2 * INTERVAL)) == 2
@@ -114,7 +114,7 @@ def test_invalid_received_address_does_not_block_other_pings(registrar, received
 
 def test_unresponsive_permanent_contact_is_tried_last_but_kept(registrar):
     binding = Binding(b"sip:door@192.168.1.9")
-    binding.received, binding.socket, binding.flags = b"203.0.113.1:5060", LISTENER, BEHIND_NAT
+    binding.received, binding.socket, binding.flags = b"203.0.113.1:5060", LISTENER, FLAG_BEHIND_NAT
     registrar.editor.add_binding(AOR, binding, NOW, NOW * 1_000)
     Round(registrar).play(6 * INTERVAL, answering=False)
     assert [phone.q for phone in lookup(registrar.table, AOR, "", NOW)] == [-1]
@@ -291,7 +291,7 @@ def test_locked_record_does_not_block_other_pings(registrar):
     clock = Round(registrar)
     clock.play(2 * INTERVAL, answering=False)
     table = registrar.table
-    table.lock_stripe(table.hash_key(AOR) & table.stripe_mask)
+    table.lock_stripe(table.hash_key(AOR) & table.lock_stripe_mask)
     before = len(clock.play(5 * INTERVAL, answering=False))
     table.arena.unlock(table.stripe_lock_offset(table.hash_key(AOR)))
     assert before == 10
@@ -301,7 +301,7 @@ def test_locked_record_does_not_block_ping_responses(registrar):
     registrar.register(CONTACT)
     clock, table = Round(registrar), registrar.table
     *_, (ping, _, _) = clock.play(6 * INTERVAL, answering=False)
-    table.lock_stripe(table.hash_key(AOR) & table.stripe_mask)
+    table.lock_stripe(table.hash_key(AOR) & table.lock_stripe_mask)
     assert clock.pings.on_response(parse(ping).branch, clock.now_ms)
     table.arena.unlock(table.stripe_lock_offset(table.hash_key(AOR)))
     clock.play(INTERVAL)

@@ -7,7 +7,7 @@ import pytest
 
 from proxy.registrar.layout import PUSH_TOKEN_FIELD
 from proxy.registrar.lookup import lookup
-from proxy.registrar.push import PushClient, PushRules
+from proxy.registrar.push import PushablePhone, PushRules
 from proxy.sip.address import Address
 from tests.unit.registrar.conftest import AOR, NOW, register
 
@@ -39,7 +39,7 @@ def test_token_is_stored_but_not_exposed(phones):
     assert b"00fc13ad" not in repr(binding).encode()
     (target,) = lookup(phones.table, AOR, "INVITE", NOW)
     last = struct.pack("<II", 1, NOW) + b"198.51.100.7:40000" + b"c1@phone"
-    assert target.push_client == PushClient(AOR, TOKEN, last)
+    assert target.push_client == PushablePhone(AOR, TOKEN, last)
     assert target.push_client.token_hash == b"02e051b38397938a", (
         "all nodes must compute the same hash"
     )
@@ -281,7 +281,7 @@ APP, REMOTE, VOIP = b"TEAM123456.org.example", ("org.example", "AA"), ("org.exam
     ],
 )
 def test_linphone_token_formats(param, prid, call, message):
-    sleeper = PushClient(AOR, b" ".join((b"apns", param, prid)), b"")
+    sleeper = PushablePhone(AOR, b" ".join((b"apns", param, prid)), b"")
     for event, (app, token) in (("call", call), ("cancel", call), ("message", message)):
         expected = {"provider": "apns", "param": f"TEAM123456.{app}", "prid": token}
         assert sleeper.push_parameters(event) == expected
@@ -305,7 +305,7 @@ def test_linphone_token_formats(param, prid, call, message):
     ],
 )
 def test_legacy_and_other_token_formats(token, wanted):
-    assert tuple(PushClient(AOR, token, b"").push_parameters("call").values()) == wanted
+    assert tuple(PushablePhone(AOR, token, b"").push_parameters("call").values()) == wanted
 
 
 @pytest.mark.parametrize(("asked", "left"), [(WEEK, 7200), (300, 300)])

@@ -9,7 +9,7 @@ from hypothesis import strategies as st
 
 from proxy.registrar.binding import Binding, decode, encode
 from proxy.registrar.layout import TOMBSTONE_FLAG, WILDCARD_CONTACT
-from proxy.registrar.replica import BindingsCodec, binding_identity
+from proxy.registrar.replica import BindingsCodec, binding_merge_key
 from proxy.registrar.tombstones import binding_key
 from proxy.versions.record_codec import merge_peer_record
 
@@ -127,13 +127,13 @@ def test_merged_record_is_valid_and_loses_nothing(a, b):
     both: dict[bytes, tuple[int, int]] = {}
     for record in (a, b):
         for i, one in enumerate(decode(record)):
-            name = binding_identity(record, 8 + 56 * i)
+            name = binding_merge_key(record, 8 + 56 * i)
             assert name == binding_key(one)
             both[name] = max(both.get(name, (0, 0)), (one.version, one.origin))
     floor = both.get(WILDCARD_CONTACT, (0, 0))
     left = {name: version for name, version in both.items() if version >= floor}
     found = [(one.version, one.origin) for one in decode(merged)]
-    assert {binding_identity(merged, 8 + 56 * i): each for i, each in enumerate(found)} == left
+    assert {binding_merge_key(merged, 8 + 56 * i): each for i, each in enumerate(found)} == left
 
 
 @given(RECORDS, RECORDS)
@@ -143,7 +143,7 @@ def test_stamps_depend_on_versions_but_not_on_order(a, b):
     def essence(record: bytes) -> set[tuple[object, ...]]:
         return {
             (
-                binding_identity(record, 8 + 56 * i),
+                binding_merge_key(record, 8 + 56 * i),
                 o.version,
                 o.origin,
                 o.expires,
@@ -269,7 +269,10 @@ def test_joining_a_peer_record_with_the_local_one():
         (None, mine, None, False),  # expired
         (None, theirs, theirs, False),  # another node's binding has a grace period
     ):
-        assert (merge_peer_record(form, ours, told, horizon), form.last_merge_combined_both) == (
+        assert (
+            merge_peer_record(form, ours, told, horizon),
+            form.last_merge_used_both_records,
+        ) == (
             becomes,
             mixed,
         )

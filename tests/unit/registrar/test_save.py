@@ -399,9 +399,9 @@ def test_invalid_contact_gets_400(registrar, line):
 @pytest.mark.parametrize(
     ("most", "around", "line"),
     [
-        (bounds.CONTACT_BYTES, 17, b"Contact: <sip:%b@198.51.100.7>"),
+        (bounds.MAX_CONTACT_BYTES, 17, b"Contact: <sip:%b@198.51.100.7>"),
         (bounds.MAX_SIP_INSTANCE_BYTES, 0, C1 + b';+sip.instance="%b"'),
-        (bounds.PATH_BYTES, 6, C1 + b"\r\nPath: <sip:%b>"),
+        (bounds.MAX_PATH_HEADER_BYTES, 6, C1 + b"\r\nPath: <sip:%b>"),
     ],
 )
 def test_stored_fields_are_accepted_up_to_their_size_limit(registrar, most, around, line):
@@ -530,7 +530,7 @@ def test_lock_timeout_gives_no_response(registrar):
     table = registrar.table
     for cseq in (1, 2):  # the second REGISTER takes the refresh fast path, if it is compiled
         before = registrar.bindings()
-        table.lock_stripe(table.hash_key(AOR) & table.stripe_mask)
+        table.lock_stripe(table.hash_key(AOR) & table.lock_stripe_mask)
         assert registrar.register(C1, cseq=cseq).status == 0
         assert (registrar.faults.lock_timeouts, registrar.bindings()) == (cseq, before)
         table.arena.unlock(table.stripe_lock_offset(table.hash_key(AOR)))

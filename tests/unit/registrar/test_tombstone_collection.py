@@ -73,7 +73,7 @@ def test_tombstones_known_to_all_nodes_are_removed_first(table, limit):
     walk(graves, settled, limit)
     assert not has_excess_tombstones(table)
     assert set(versions(table)) >= set(range(settled, SHARE + 11))
-    assert graves.unreplicated_drop_count == 0
+    assert graves.deleted_unreplicated_count == 0
 
 
 def test_oldest_tombstones_are_removed_next(table):
@@ -82,7 +82,7 @@ def test_oldest_tombstones_are_removed_next(table):
     graves = TombstoneCollector(table)
     # The first scan collects ages and the second removes.
     assert [graves.scan_next_batch(1, 10 * CAPACITY) for _ in range(2)] == [0, 10]
-    assert graves.unreplicated_drop_count == 10
+    assert graves.deleted_unreplicated_count == 10
     assert versions(table) == list(range(11, SHARE + 11))
     for number in range(SHARE + 11, SHARE + 21):  # add more, then scan in small steps
         bury(table, number)
@@ -115,7 +115,7 @@ def test_last_free_slots_are_reserved_for_registrations(table):
         bury(table, number)
     graves = TombstoneCollector(table)
     walk(graves, settled=0)
-    assert (graves.unreplicated_drop_count, versions(table)) == (4, [5, 6, 7, 8, 9])
+    assert (graves.deleted_unreplicated_count, versions(table)) == (4, [5, 6, 7, 8, 9])
     for number in range(ALL - 5, CAPACITY - 5):
         register(table, number)
     walk(graves, settled=0)
@@ -156,7 +156,7 @@ def test_lock_timeout_postpones_removal_to_a_later_scan(table):
         raise LockTimeout("held")
 
     graves = TombstoneCollector(Other(table, commit=held))
-    assert walk(graves, settled=1000) == graves.unreplicated_drop_count == 0
+    assert walk(graves, settled=1000) == graves.deleted_unreplicated_count == 0
     assert walk(TombstoneCollector(table), settled=1000) == SHARE + 2
 
 

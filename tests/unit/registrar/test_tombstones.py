@@ -9,7 +9,7 @@ from proxy.registrar.binding import Binding, decode, encode
 from proxy.registrar.expire import BindingExpiryCutoffs, expire_bindings, standalone_expiry_cutoffs
 from proxy.registrar.layout import MIN_TOMBSTONE_AGE_S, PUSH_TOKEN_FIELD, TOMBSTONE_FLAG
 from proxy.registrar.lookup import lookup
-from proxy.registrar.replica import BindingsCodec, binding_identity
+from proxy.registrar.replica import BindingsCodec, binding_merge_key
 from proxy.registrar.tombstones import binding_key, make_binding_tombstone
 from proxy.shm.layout import TOMBSTONE_GAUGE_VALUE
 from proxy.versions.hlc import HybridClock
@@ -96,7 +96,7 @@ def test_flow_tombstone_has_instance_and_reg_id(node):
     node.register(contact(C1, FLOW + b";expires=0"), cseq=2)
     (left,) = node.bindings()
     assert (left.contact, left.instance, left.reg_id) == (b"", b"<urn:uuid:A>", 1)
-    assert binding_key(left) == binding_identity(record(node), 8) == b"<urn:uuid:a>\x001"
+    assert binding_key(left) == binding_merge_key(record(node), 8) == b"<urn:uuid:a>\x001"
     assert FORM.is_valid_body(record(node))
 
 

@@ -6,7 +6,7 @@ from ipaddress import ip_network
 
 from proxy.limits.source import TrustedNetworks, parse_source_key
 from proxy.script_tables.bans import apply_ban_record
-from proxy.script_tables.record import RecordPart, ScriptRecord, encode
+from proxy.script_tables.record import PerNodeValue, ScriptTableRecord, encode
 from proxy.shm.flood_sources import FloodSourceTable
 
 WALL, NOW = 1_700_000_000_000, 50_000
@@ -16,8 +16,11 @@ def test_ban_lasts_until_expiry_or_lifting_and_skips_trusted_sources():
     sources = FloodSourceTable.create(
         None, 16, sampling_interval_ms=1_000, max_datagrams_per_interval=3, seed=7
     )
-    banned = ScriptRecord(
-        parts=(RecordPart((4, 2), 1, WALL + 9, 1), RecordPart((5, 1), 1, WALL + 60_000, 1))
+    banned = ScriptTableRecord(
+        node_values=(
+            PerNodeValue((4, 2), 1, WALL + 9, 1),
+            PerNodeValue((5, 1), 1, WALL + 60_000, 1),
+        )
     )
     lifted = banned.as_tombstone((6, 1), WALL)
     name = b"\x00192.0.2.1"
@@ -38,7 +41,7 @@ def test_ban_evicts_the_one_that_expires_first():
         None, 16, sampling_interval_ms=1_000, max_datagrams_per_interval=3, seed=7
     )
     for number, lasts_ms in enumerate((60_000, *range(1_000, 1_100))):
-        record = ScriptRecord(parts=(RecordPart((4, 2), 1, WALL + lasts_ms, 1),))
+        record = ScriptTableRecord(node_values=(PerNodeValue((4, 2), 1, WALL + lasts_ms, 1),))
         apply_ban_record(
             sources, TrustedNetworks([]), b"\x00192.0.2.%d" % number, encode(record), WALL, NOW
         )

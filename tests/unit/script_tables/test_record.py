@@ -9,9 +9,15 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from proxy.errors import CorruptRecord
-from proxy.limits.bounds import MAX_SCRIPT_RECORD_PARTS, SCRIPT_VALUE_BYTES
+from proxy.limits.bounds import MAX_NODES_PER_SCRIPT_COUNTER, MAX_SCRIPT_TABLE_VALUE_BYTES
 from proxy.script_tables.codec import ScriptRecordCodec
-from proxy.script_tables.record import NEVER_EXPIRES, RecordPart, ScriptRecord, decode, encode
+from proxy.script_tables.record import (
+    NEVER_EXPIRES,
+    PerNodeValue,
+    ScriptTableRecord,
+    decode,
+    encode,
+)
 
 CODEC = ScriptRecordCodec()
 NOW = 1_000_000
@@ -21,18 +27,20 @@ def mark(at_ms: int, node: int) -> tuple[int, int]:
     return at_ms << 16, node
 
 
-def altered(part: RecordPart, **fields) -> RecordPart:
+def altered(part: PerNodeValue, **fields) -> PerNodeValue:
     names = ("created_version", "change_count", "expires_at_ms", "value")
-    return RecordPart(**{name: getattr(part, name) for name in names} | fields)
+    return PerNodeValue(**{name: getattr(part, name) for name in names} | fields)
 
 
-def counted(record: ScriptRecord, node: int, by: int = 1, at_ms: int = NOW) -> ScriptRecord:
+def counted(
+    record: ScriptTableRecord, node: int, by: int = 1, at_ms: int = NOW
+) -> ScriptTableRecord:
     return record.incremented(by, at_ms + 1_000, mark(at_ms, node), at_ms)
 
 
 def test_concurrent_increments_on_two_nodes_add_up():
-    one = counted(counted(ScriptRecord(), 1), 1, at_ms=NOW + 1)
-    two = counted(ScriptRecord(), 2, by=40)
+    one = counted(counted(ScriptTableRecord(), 1), 1, at_ms=NOW + 1)
+    two = counted(ScriptTableRecord(), 2, by=40)
     assert one.merged_with(two) == two.merged_with(one)
     assert one.merged_with(two).value(NOW) == 42
     assert CODEC.merge(encode(one), encode(two)) == encode(one.merged_with(two))
@@ -44,27 +52,27 @@ def test_concurrent_increments_on_two_nodes_add_up():
     assert both.value(NOW + 1_001) is None  # the increment did not extend its lifetime
     third = counted(one, 3, at_ms=NOW + 500)
     assert (third.value(NOW + 999), third.value(NOW + 1_001)) == (3, None)
-    late = counted(ScriptRecord(), 2, by=40, at_ms=NOW + 500)
+    late = counted(ScriptTableRecord(), 2, by=40, at_ms=NOW + 500)
     assert one.merged_with(late).value(NOW + 1_200) == 40, "expired parts no longer count"
     assert third.merged_with(counted(one, 1, at_ms=NOW + 600)).value(NOW + 600) == 4
 
 
 def test_decrement_wins_over_the_earlier_higher_count():
-    more = counted(ScriptRecord(), 1, by=5)
+    more = counted(ScriptTableRecord(), 1, by=5)
     less = counted(more, 1, by=-2)
     assert less.merged_with(more) == more.merged_with(less) == less
     assert less.value(NOW) == 3
 
 
 def test_node_that_lost_its_tables_continues_counting():
-    before = counted(counted(ScriptRecord(), 1), 1, at_ms=NOW + 1)
-    anew = counted(ScriptRecord(), 1, at_ms=NOW + 5)
+    before = counted(counted(ScriptTableRecord(), 1), 1, at_ms=NOW + 1)
+    anew = counted(ScriptTableRecord(), 1, at_ms=NOW + 5)
     assert anew.merged_with(before).value(NOW + 5) == 3
     assert counted(anew.merged_with(before), 1, at_ms=NOW + 6).value(NOW + 6) == 4
 
 
 def test_set_or_remove_overrides_earlier_but_not_later_increments():
-    old = counted(ScriptRecord(), 2, by=7)
+    old = counted(ScriptTableRecord(), 2, by=7)
     for new, value in (
         (old.with_value(b"text", NOW + 900, mark(NOW + 1, 1), NOW + 1), b"text"),
         (old.with_value(5, NOW + 900, mark(NOW + 1, 1), NOW + 1), 5),
@@ -79,17 +87,17 @@ def test_set_or_remove_overrides_earlier_but_not_later_increments():
 
 
 def test_one_of_two_concurrent_sets_wins():
-    for before in (ScriptRecord(), counted(ScriptRecord(), 3, at_ms=NOW - 1)):
+    for before in (ScriptTableRecord(), counted(ScriptTableRecord(), 3, at_ms=NOW - 1)):
         one, two = (before.with_value(5, NOW + 900, mark(NOW, node), NOW) for node in (1, 2))
         assert one.merged_with(two) == two.merged_with(one) == two
 
 
 def test_numeric_string_can_be_incremented():
-    record = ScriptRecord().with_value(b"-5", NEVER_EXPIRES, mark(NOW, 1), NOW)
+    record = ScriptTableRecord().with_value(b"-5", NEVER_EXPIRES, mark(NOW, 1), NOW)
     assert counted(record, 2, at_ms=NOW + 1).value(NOW + 1) == -4
     with pytest.raises(ValueError, match="stored value is a string"):
         counted(
-            ScriptRecord().with_value(b"5 calls", NEVER_EXPIRES, mark(NOW, 1), NOW),
+            ScriptTableRecord().with_value(b"5 calls", NEVER_EXPIRES, mark(NOW, 1), NOW),
             2,
             at_ms=NOW + 1,
         )
@@ -98,34 +106,38 @@ def test_numeric_string_can_be_incremented():
 def test_change_discards_expired_and_replaced_parts():
     """No other node can bring back an expired or replaced part."""
     over, live = (
-        RecordPart(mark(NOW - 9, 2), 1, NOW, 7),
-        RecordPart(mark(NOW - 8, 3), 1, NOW + 9, 8),
+        PerNodeValue(mark(NOW - 9, 2), 1, NOW, 7),
+        PerNodeValue(mark(NOW - 8, 3), 1, NOW + 9, 8),
     )
-    record, now = ScriptRecord((5, 1), 50, (over, live)), mark(NOW, 1)
-    own = RecordPart(now, 1, NOW + 9, 2)
-    assert record.incremented(2, NOW + 1_000, now, NOW) == ScriptRecord(
+    record, now = ScriptTableRecord((5, 1), 50, (over, live)), mark(NOW, 1)
+    own = PerNodeValue(now, 1, NOW + 9, 2)
+    assert record.incremented(2, NOW + 1_000, now, NOW) == ScriptTableRecord(
         over.created_version, 50, (live, own)
     )
-    assert record.as_tombstone(now, NOW) == ScriptRecord(now, NOW + 9)
-    assert record.with_value(2, NOW + 9, now, NOW) == ScriptRecord(mark(NOW, 0), NOW + 9, (own,))
-    assert [script_record.newest_version for script_record in (record, ScriptRecord(now))] == [
+    assert record.as_tombstone(now, NOW) == ScriptTableRecord(now, NOW + 9)
+    assert record.with_value(2, NOW + 9, now, NOW) == ScriptTableRecord(
+        mark(NOW, 0), NOW + 9, (own,)
+    )
+    assert [script_record.newest_version for script_record in (record, ScriptTableRecord(now))] == [
         live.created_version[0],
         now[0],
     ]
-    changed = ScriptRecord((5, 1), 50, (over, altered(live, change_count=2, expires_at_ms=NOW + 1)))
+    changed = ScriptTableRecord(
+        (5, 1), 50, (over, altered(live, change_count=2, expires_at_ms=NOW + 1))
+    )
     assert changed.merged_with(record) == record.merged_with(changed) == changed
 
 
 def test_record_lifetime_covers_all_of_its_parts():
     ends = NOW - 1, NOW, NOW + 5, NOW + 9, NOW + 7
-    parts = tuple(RecordPart(mark(NOW - 9, node), 1, end, 1) for node, end in enumerate(ends, 1))
-    record = ScriptRecord(parts=parts)
+    parts = tuple(PerNodeValue(mark(NOW - 9, node), 1, end, 1) for node, end in enumerate(ends, 1))
+    record = ScriptTableRecord(node_values=parts)
     assert (
         record.expires_at_ms
-        == record.as_tombstone(mark(NOW, 1), NOW).invalidation_expires_at_ms
+        == record.as_tombstone(mark(NOW, 1), NOW).tombstone_expires_at_ms
         == NOW + 9
     )
-    assert counted(record, 9).invalid_up_to_version == parts[1].created_version, (
+    assert counted(record, 9).deleted_up_to_version == parts[1].created_version, (
         "the version of the last expired part"
     )
 
@@ -133,43 +145,52 @@ def test_record_lifetime_covers_all_of_its_parts():
 def test_latest_of_a_string_and_numbers_wins():
     """One node wrote a number without having seen the string, or the reverse."""
     text, early, late, own = (
-        RecordPart(mark(NOW - 9, 1), 1, NOW + 9, b"x"),
-        RecordPart(mark(NOW - 8, 1), 1, NOW + 5, 2),
-        RecordPart(mark(NOW - 7, 1), 1, NOW + 7, 4),
-        RecordPart(mark(NOW, 2), 1, NOW + 7, 1),
+        PerNodeValue(mark(NOW - 9, 1), 1, NOW + 9, b"x"),
+        PerNodeValue(mark(NOW - 8, 1), 1, NOW + 5, 2),
+        PerNodeValue(mark(NOW - 7, 1), 1, NOW + 7, 4),
+        PerNodeValue(mark(NOW, 2), 1, NOW + 7, 1),
     )
-    record = ScriptRecord(parts=(text, early, late))
+    record = ScriptTableRecord(node_values=(text, early, late))
     assert record.value(NOW) == 6
-    assert counted(record, 2).parts == (text, early, late, own)
-    assert counted(record, 1).parts == (text, early, altered(late, change_count=2, value=5))
+    assert counted(record, 2).node_values == (text, early, late, own)
+    assert counted(record, 1).node_values == (text, early, altered(late, change_count=2, value=5))
     assert (
-        ScriptRecord(parts=(early, altered(text, created_version=own.created_version))).value(NOW)
+        ScriptTableRecord(
+            node_values=(early, altered(text, created_version=own.created_version))
+        ).value(NOW)
         == b"x"
     )
     assert (
-        ScriptRecord(invalidation_expires_at_ms=NEVER_EXPIRES)
+        ScriptTableRecord(tombstone_expires_at_ms=NEVER_EXPIRES)
         .as_tombstone(own.created_version, NOW)
-        .invalidation_expires_at_ms
+        .tombstone_expires_at_ms
         == NEVER_EXPIRES
     )
 
 
 def test_nodes_agree_on_any_two_states_of_a_part():
     states = [(1, NOW, b"x"), (1, NOW, 7), (1, NOW + 1, 6), (70_000, NOW, 5)]  # later entries win
-    bodies = [encode(ScriptRecord(parts=(RecordPart(mark(NOW, 1), *state),))) for state in states]
+    bodies = [
+        encode(ScriptTableRecord(node_values=(PerNodeValue(mark(NOW, 1), *state),)))
+        for state in states
+    ]
     for before, after in pairwise(bodies):
         assert CODEC.merge(before, after) == CODEC.merge(after, before) == after
-    assert decode(bodies[-1]).parts[0].change_count == 70_000
+    assert decode(bodies[-1]).node_values[0].change_count == 70_000
     assert not any(CODEC.is_valid_body(body[:-1]) for body in bodies)
 
 
 def test_only_the_newest_parts_are_kept_when_too_many_nodes_count():
     parts = tuple(
-        RecordPart(mark(NOW, node), 1, NOW, 1) for node in range(1, MAX_SCRIPT_RECORD_PARTS + 2)
+        PerNodeValue(mark(NOW, node), 1, NOW, 1)
+        for node in range(1, MAX_NODES_PER_SCRIPT_COUNTER + 2)
     )
-    many, last = ScriptRecord(parts=parts[:-1]), ScriptRecord(parts=parts[-1:])
-    assert many.merged_with(last).parts == last.merged_with(many).parts == parts[1:]
-    assert decode(encode(many)).value(NOW - 1) == MAX_SCRIPT_RECORD_PARTS
+    many, last = (
+        ScriptTableRecord(node_values=parts[:-1]),
+        ScriptTableRecord(node_values=parts[-1:]),
+    )
+    assert many.merged_with(last).node_values == last.merged_with(many).node_values == parts[1:]
+    assert decode(encode(many)).value(NOW - 1) == MAX_NODES_PER_SCRIPT_COUNTER
 
 
 changes = st.lists(
@@ -185,7 +206,7 @@ changes = st.lists(
 
 @given(changes)
 def test_nodes_converge(steps):
-    nodes, now = [ScriptRecord(), ScriptRecord(), ScriptRecord()], NOW
+    nodes, now = [ScriptTableRecord(), ScriptTableRecord(), ScriptTableRecord()], NOW
     for what, node, other, passes_ms in steps:
         now += passes_ms
         record, here = nodes[node], mark(now, node + 1)
@@ -210,28 +231,28 @@ def test_nodes_converge(steps):
 
 
 def test_a_record_is_kept_until_the_clocks_of_all_nodes_have_passed_its_end():
-    body = encode(ScriptRecord((0, 0), 0, (RecordPart(mark(NOW, 1), 1, NOW, b"x"),)))
+    body = encode(ScriptTableRecord((0, 0), 0, (PerNodeValue(mark(NOW, 1), 1, NOW, b"x"),)))
     kept = [
         CODEC.remove_expired_parts(body, 1, NOW // 1_000 + later, 30, 0)
         for later in (-1, 0, 29, 30)
     ]
     assert kept == [body, body, body, None]
-    ever = encode(ScriptRecord().with_value(b"x", NEVER_EXPIRES, mark(NOW, 1), NOW))
+    ever = encode(ScriptTableRecord().with_value(b"x", NEVER_EXPIRES, mark(NOW, 1), NOW))
     assert CODEC.remove_expired_parts(ever, 1, NOW, 30, mark(NOW + 1, 1)[0]) is ever
     for until_ms, stays in ((NEVER_EXPIRES, [True, False]), (NOW + 1, [True, True])):
-        gone = encode(ScriptRecord((7, 1), until_ms))
+        gone = encode(ScriptTableRecord((7, 1), until_ms))
         assert [
             CODEC.remove_expired_parts(gone, 1, NOW // 1_000, 0, known) is gone for known in (7, 8)
         ] == stays
 
 
 def test_live_and_removed_records_have_separate_stamps():
-    CODEC.compute_fingerprints(encode(there := counted(ScriptRecord(), 1)))
-    assert CODEC.live_fingerprint
+    CODEC.compute_fingerprints(encode(there := counted(ScriptTableRecord(), 1)))
+    assert CODEC.live_data_fingerprint
     assert not CODEC.tombstone_fingerprint
     CODEC.compute_fingerprints(encode(there.as_tombstone(mark(NOW + 1, 1), NOW + 1)))
     assert CODEC.tombstone_fingerprint
-    assert not CODEC.live_fingerprint
+    assert not CODEC.live_data_fingerprint
     stamps = {
         CODEC.fingerprints(encode(each)) for each in (there, counted(there, 1), counted(there, 2))
     }
@@ -241,21 +262,21 @@ def test_live_and_removed_records_have_separate_stamps():
 
 def test_impossible_records_are_rejected():
     one, two = (
-        RecordPart(mark(NOW, 1), 1, 5, b"x"),
-        RecordPart(mark(NOW, 2), 1, 5, b"x" * SCRIPT_VALUE_BYTES),
+        PerNodeValue(mark(NOW, 1), 1, 5, b"x"),
+        PerNodeValue(mark(NOW, 2), 1, 5, b"x" * MAX_SCRIPT_TABLE_VALUE_BYTES),
     )
-    assert decode(encode(ScriptRecord((0, 0), 9, (one, two)))).parts == (one, two)
+    assert decode(encode(ScriptTableRecord((0, 0), 9, (one, two)))).node_values == (one, two)
     for parts in (
         (two, one),
         (one, one),
         (altered(one, created_version=mark(NOW, 0)),),
-        (altered(two, value=b"x" * (SCRIPT_VALUE_BYTES + 1)),),
+        (altered(two, value=b"x" * (MAX_SCRIPT_TABLE_VALUE_BYTES + 1)),),
     ):
         with pytest.raises(CorruptRecord):
-            decode(encode(ScriptRecord((0, 0), 9, parts)))
+            decode(encode(ScriptTableRecord((0, 0), 9, parts)))
     with pytest.raises(CorruptRecord):
         # a part older than the record's cut-off
-        decode(encode(ScriptRecord(mark(NOW, 1), 9, (one,))))
+        decode(encode(ScriptTableRecord(mark(NOW, 1), 9, (one,))))
 
 
 @given(st.binary(max_size=80))
@@ -270,11 +291,11 @@ def test_random_bytes_are_either_valid_or_rejected(body):
 
 
 def test_increment_can_restart_the_expiry_of_the_own_part():
-    shared = counted(ScriptRecord(), 1).merged_with(counted(ScriptRecord(), 2, by=40))
+    shared = counted(ScriptTableRecord(), 1).merged_with(counted(ScriptTableRecord(), 2, by=40))
     later = shared.incremented(1, NOW + 5_000, mark(NOW + 1, 1), NOW + 1, True)
     assert [later.value(NOW + ms) for ms in (999, 1_000, 5_000)] == [42, 2, None]
     assert shared.merged_with(later) == later
     joined = shared.incremented(7, NOW + 5_000, mark(NOW + 1, 3), NOW + 1, True)
     assert joined.value(NOW + 4_999) == 7
-    text = ScriptRecord().with_value(b"5", NOW + 9, mark(NOW, 1), NOW)
+    text = ScriptTableRecord().with_value(b"5", NOW + 9, mark(NOW, 1), NOW)
     assert text.incremented(1, NOW + 5_000, mark(NOW + 1, 1), NOW, True).value(NOW + 4_999) == 6

@@ -8,8 +8,14 @@ from pathlib import Path
 import pytest
 
 from proxy.limits import counters as ids
-from proxy.limits.bounds import SCRIPT_KEY_BYTES, SCRIPT_VALUE_BYTES
-from proxy.script_tables.record import NEVER_EXPIRES, RecordPart, ScriptRecord, decode, encode
+from proxy.limits.bounds import MAX_SCRIPT_TABLE_KEY_BYTES, MAX_SCRIPT_TABLE_VALUE_BYTES
+from proxy.script_tables.record import (
+    NEVER_EXPIRES,
+    PerNodeValue,
+    ScriptTableRecord,
+    decode,
+    encode,
+)
 from proxy.script_tables.table import (
     ScriptTable,
     ScriptTableContext,
@@ -107,17 +113,17 @@ def test_incrementing_a_numeric_string_keeps_its_expiry(bench):
         None,
     )
     parts = (
-        RecordPart((1, 2), 1, bench.now_ms + 9, b"before"),
-        RecordPart((2, 3), 1, bench.now_ms + 7, b"last"),
+        PerNodeValue((1, 2), 1, bench.now_ms + 9, b"before"),
+        PerNodeValue((2, 3), 1, bench.now_ms + 7, b"last"),
     )
-    bench.records.commit(b"x\0b", 0, encode(ScriptRecord(parts=parts)), NEVER_EXPIRES, 1)
+    bench.records.commit(b"x\0b", 0, encode(ScriptTableRecord(node_values=parts)), NEVER_EXPIRES, 1)
     assert bench.table.get_with_expiry("b") == (b"last", bench.now_ms + 7)
 
 
 def test_number_lives_as_long_as_its_longest_lived_part(bench):
-    parts = RecordPart((1, 2), 1, NEVER_EXPIRES, 4), RecordPart((2, 3), 1, bench.now_ms, 5)
+    parts = PerNodeValue((1, 2), 1, NEVER_EXPIRES, 4), PerNodeValue((2, 3), 1, bench.now_ms, 5)
     assert commit_with_eviction(
-        bench.records, b"x\0a", 0, encode(ScriptRecord(parts=parts)), bench.counters
+        bench.records, b"x\0a", 0, encode(ScriptTableRecord(node_values=parts)), bench.counters
     )
     assert (bench.table.setdefault("a", 0), bench.records.expires_at(b"x\0a")) == (4, NEVER_EXPIRES)
 
@@ -144,7 +150,7 @@ def test_numbers_are_limited_to_62_bits(bench):
 
 
 def test_latest_write_wins_even_if_the_local_clock_is_behind(bench):
-    theirs = ScriptRecord().with_value(
+    theirs = ScriptTableRecord().with_value(
         b"theirs", NEVER_EXPIRES, (bench.now_ms + 5_000 << 16, 2), bench.now_ms
     )
     assert bench.records.commit(b"x\0a", 0, encode(theirs), NEVER_EXPIRES, 1)
@@ -163,7 +169,7 @@ def test_write_is_retried_after_a_concurrent_change(bench):
         "x", bench.records, 60, ScriptTableContext(2, HybridClock(), now_ms, bench.counters)
     )
     assert (ours.increment("a"), bench.table.get("a"), bench.records.gauge_total) == (10, 10, 1)
-    parts = decode(bench.records.read(b"x\0a")).parts
+    parts = decode(bench.records.read(b"x\0a")).node_values
     assert {part.created_version[1]: part.value for part in parts} == {1: 9, 2: 1}, (
         "each node increments its own part"
     )
@@ -172,7 +178,7 @@ def test_write_is_retried_after_a_concurrent_change(bench):
 def test_write_lost_to_a_lock_timeout_is_counted(bench):
     records = bench.records
     hashed = records.hash_key(b"x\0a")
-    records.lock_stripe(hashed & records.stripe_mask)
+    records.lock_stripe(hashed & records.lock_stripe_mask)
     bench.table.set("a", 1)
     records.arena.unlock(records.stripe_lock_offset(hashed))
     assert (bench.table.get("a"), bench.counters.get(ids.LOCK_TIMEOUTS)) == (None, 1)
@@ -250,7 +256,7 @@ def test_eviction_searches_after_the_key_and_then_from_the_start(bench):
 
 
 def test_key_value_and_lifetime_limits(bench):
-    table, long = bench.table, "k" * SCRIPT_KEY_BYTES
+    table, long = bench.table, "k" * MAX_SCRIPT_TABLE_KEY_BYTES
     table.set(long + "1", 1)  # keys may come from the network
     table.set(long + "2", 2)
     assert [table.get(long + "1"), table.get(long + "2"), table.get(long)] == [1, 2, None]
@@ -258,11 +264,11 @@ def test_key_value_and_lifetime_limits(bench):
     assert bench.records.read(b"x\0" + long[:-16].encode() + digest), (
         "all nodes shorten the key in the same way"
     )
-    table.set(long, "v" * SCRIPT_VALUE_BYTES)
+    table.set(long, "v" * MAX_SCRIPT_TABLE_VALUE_BYTES)
     assert bench.records.read(b"x\0" + long.encode()), (
         "this key is short enough to be stored unchanged"
     )
-    for refused in ("ü" + "v" * (SCRIPT_VALUE_BYTES - 1), 2**62 + 1, -(2**62) - 1):
+    for refused in ("ü" + "v" * (MAX_SCRIPT_TABLE_VALUE_BYTES - 1), 2**62 + 1, -(2**62) - 1):
         with pytest.raises(ValueError, match="in a table"):
             table.set("a", refused)
     for odd in (None, 1.5, ["a"]):

@@ -18,10 +18,14 @@ from typing import Any
 import pytest
 
 from proxy.errors import LockTimeout, TableFull
-from proxy.limits.algorithms import SBT, SECOND, TAILDROP
+from proxy.limits.algorithms import (
+    ALGORITHM_SLIDING_SECOND,
+    ALGORITHM_SLOT_BASED_TAILDROP,
+    ALGORITHM_TAILDROP,
+)
 from proxy.shm import slabs
 from proxy.shm.arena import BUSY, Arena
-from proxy.shm.change_reader import PUBLISH_TIMEOUT_MS, ChangeReader, make_table_change
+from proxy.shm.change_reader import STALLED_WRITER_TIMEOUT_MS, ChangeReader, make_table_change
 from proxy.shm.changes import ChangeRing
 from proxy.shm.event_file import MIN_FILE_BYTES
 from proxy.shm.event_ring import EventRing
@@ -33,9 +37,9 @@ from proxy.shm.history import EventCategory, EventKind, History, HistoryEvent
 from proxy.shm.inbox import Inbox
 from proxy.shm.location_table import LocationTable
 from proxy.shm.named_integers import NamedSharedIntegers
-from proxy.shm.nonce_table import ACCEPTED, REPLAYED, NonceTable
-from proxy.shm.outbox import EventOutbox, PendingEvent
-from proxy.shm.periodic_task_runs import PeriodicTaskRuns
+from proxy.shm.nonce_table import NONCE_ACCEPTED, NONCE_REPLAYED, NonceTable
+from proxy.shm.outbox import EventOutbox, UndeliveredEvent
+from proxy.shm.periodic_task_runs import PeriodicTaskCoordinator
 from proxy.shm.pipe_layout import PipeTiming
 from proxy.shm.pipes import ADMITTED, REJECTED, RateLimitTable
 from proxy.shm.process_table import ProcessTable
@@ -51,7 +55,7 @@ pytestmark = pytest.mark.skipif(slabs.__file__.endswith(".so"), reason="needs --
 
 STORES = ("put", "add", "swap", "claim", "unlock")
 LOADS = ("equals", "copy", "unchanged")
-TIMING = PipeTiming(limit_per_interval=True)
+TIMING = PipeTiming(is_limit_per_interval=True)
 NOW = 1_000
 TRUNK, ALIKE = b"trunk", b"p373"  # these hash to the same slot
 OLD, NEW, FOREIGN = b"old" * 20, b"new" * 20, b"foe" * 20
@@ -142,7 +146,7 @@ def unrelated_keys(found: LocationTable) -> list[bytes]:
     by_list = {
         found.hash_key(name) & 3: name
         for name in names
-        if (found.hash_key(name) ^ hers) & found.stripe_mask
+        if (found.hash_key(name) ^ hers) & found.lock_stripe_mask
     }
     return list(by_list.values())
 
@@ -367,7 +371,7 @@ def sign(twin: int) -> Act:
 
 
 def begin(row: int) -> Act:
-    return lambda words: PeriodicTaskRuns(words, row).try_begin_run(
+    return lambda words: PeriodicTaskCoordinator(words, row).try_begin_run(
         b"sweep", 1_000, 5_000, lambda row: True
     )
 
@@ -376,7 +380,12 @@ def begin(row: int) -> Act:
     ("make", "first", "second", "expected"),
     [
         (lambda: members(TRUNK), join(b"1"), join(b"2"), [False, True]),
-        (lambda: NonceTable.create(None, 1, 9_000, 0), sign(1), sign(2), [ACCEPTED, REPLAYED]),
+        (
+            lambda: NonceTable.create(None, 1, 9_000, 0),
+            sign(1),
+            sign(2),
+            [NONCE_ACCEPTED, NONCE_REPLAYED],
+        ),
         (lambda: NamedSharedIntegers.create(None, 2), begin(0), begin(1), [False, True]),
     ],
     ids=["last slot of a profile", "replayed credentials", "periodic task"],
@@ -386,7 +395,9 @@ def test_exactly_one_of_two_concurrent_claims_succeeds(make, first, second, expe
         assert sorted(got) == expected
 
 
-@pytest.mark.parametrize("algorithm", [SBT, SECOND, TAILDROP])
+@pytest.mark.parametrize(
+    "algorithm", [ALGORITHM_SLOT_BASED_TAILDROP, ALGORITHM_SLIDING_SECOND, ALGORITHM_TAILDROP]
+)
 @pytest.mark.parametrize("now_ms", [1_000_000, 1_010_000])  # an even and an odd interval
 def test_exactly_one_of_two_concurrent_checks_gets_the_last_admission(algorithm, now_ms):
     def ask(pipes: RateLimitTable) -> int:
@@ -401,7 +412,7 @@ def test_exactly_one_of_two_concurrent_checks_gets_the_last_admission(algorithm,
 
 def test_concurrent_claims_give_a_gateway_one_row_and_add_up_failures():
     def fail(table: GatewayTable) -> int:
-        row = table.claim_row(b"n" * 64, 1)
+        row = table.find_or_allocate_row(b"n" * 64, 1)
         for code in (503, 486):
             table.count_failure(row, code)
         return row
@@ -416,7 +427,7 @@ def test_freshly_claimed_gateway_row_is_not_reassigned():
         return done(GatewayTable.create(None, 2), claim(b"old", 1), claim(b"older", 1))
 
     def claim(name: bytes, now_s: int = 9) -> Act:
-        return lambda table: table.claim_row(name, now_s)
+        return lambda table: table.find_or_allocate_row(name, now_s)
 
     for table, *rows in interleavings(make, claim(b"north"), claim(b"south"), 10):
         assert [*map(table.gateway_name, rows)] == [b"north", b"south"]
@@ -476,7 +487,7 @@ CHANGES: dict[str, tuple[Callable[[], Any], Act, Act]] = {
     ),
     "a process begins": (
         lambda: ProcessTable.create(None, 2, 3),
-        lambda table: table.claim_row(1, 77, "udp worker", 9, "1.0"),
+        lambda table: table.find_or_allocate_row(1, 77, "udp worker", 9, "1.0"),
         ProcessTable.occupied_rows,
     ),
     "a group takes the place of another": (lambda: members(TRUNK), give_away, size),
@@ -506,7 +517,7 @@ def known_groups(table: ProfileTable) -> Callable[[], Any]:
 
 def drain(workers: WorkerTable) -> None:
     workers.set_command(0, WorkerCommand.DRAIN)
-    workers.announce_change()
+    workers.increment_version()
 
 
 @pytest.mark.parametrize(
@@ -535,7 +546,7 @@ def test_ban_survives_a_concurrent_first_packet_from_its_source():
     banned, *others = [
         n
         for n in range(1, 999)
-        if empty._set_offset_for_source(n) == empty._set_offset_for_source(1)
+        if empty._bucket_offset_for_source(n) == empty._bucket_offset_for_source(1)
     ][:6]
     stranger = others.pop()
 
@@ -558,7 +569,7 @@ def test_ban_survives_a_concurrent_first_packet_from_its_source():
         assert {source for source, _ in sources.list_bans(NOW)} <= {banned}
 
 
-def deliver(past: History) -> list[PendingEvent]:
+def deliver(past: History) -> list[UndeliveredEvent]:
     """Return the waiting events; those that evicted them must appear all or not at all."""
     pending_events = EventOutbox(past.ring).pending_events(9)
     return [] if pending_events and pending_events[0].text.startswith(b"\xff") else pending_events
@@ -632,12 +643,15 @@ def test_skipped_change_entry_is_written_again(key):
         ring = ChangeRing.create()
         reader, other = ChangeReader(ring), Other(ring)
         stands = other.begin(moment, lambda ring=ring: ring.append_change(5, key), (*STORES, "u64"))
-        table_changes = [*reader.read_changes(9, 0), *reader.read_changes(9, PUBLISH_TIMEOUT_MS)]
+        table_changes = [
+            *reader.read_changes(9, 0),
+            *reader.read_changes(9, STALLED_WRITER_TIMEOUT_MS),
+        ]
         other.resume()
-        assert [*table_changes, *reader.read_changes(9, PUBLISH_TIMEOUT_MS)] == [
+        assert [*table_changes, *reader.read_changes(9, STALLED_WRITER_TIMEOUT_MS)] == [
             make_table_change(5, key)
         ]
-        assert not reader.overrun
+        assert not reader.has_missed_changes
     assert moment > 4
 
 
@@ -652,7 +666,7 @@ def test_writer_stalled_for_a_full_ring_wrap_loses_no_change_silently(key):
             for number in range(64):
                 ring.append_change(1, b"%d" % number)
                 if number < 60:
-                    found += reader.read_changes(9, number * PUBLISH_TIMEOUT_MS)
+                    found += reader.read_changes(9, number * STALLED_WRITER_TIMEOUT_MS)
 
         writer = ChangeRing.from_arena(ring.arena)
         arena = interrupted(writer, ("",), moment)
@@ -661,8 +675,8 @@ def test_writer_stalled_for_a_full_ring_wrap_loses_no_change_silently(key):
         if arena.left > 0:
             break
         for number in range(64, 70):
-            found += reader.read_changes(9, number * PUBLISH_TIMEOUT_MS)
-        assert reader.overrun or len({change.key for change in found}) == 65
+            found += reader.read_changes(9, number * STALLED_WRITER_TIMEOUT_MS)
+        assert reader.has_missed_changes or len({change.key for change in found}) == 65
     assert moment > 4
 
 
@@ -687,9 +701,9 @@ def test_profile_sweep_spares_a_member_that_is_joining(story):
             return int(acquire(hash32))
 
         members._lock_stripe = acquire_late
-        for member in range(members.member_capacity):
+        for member in range(members.member_slot_count):
             members.free_abandoned_slot(member)
-        members.free_empty_groups(0, members.group_capacity, now)
+        members.free_empty_entries(0, members.profile_entry_capacity, now)
         members._lock_stripe = acquire
         other.resume()
         assert (members.member_count(key, now), len(members.list_members(key))) == (after, after)

@@ -262,7 +262,7 @@ REFUSED = {
     "opaque twice": GOOD + b", opaque=1",
     "username* empty": GOOD + b', username*=""',
     "long response": GOOD.replace(b"6629", b"6" * 37) + b", algorithm=other",
-    "many parameters": GOOD + b", x=1" * (bounds.MAX_PARAMS - 8),
+    "many parameters": GOOD + b", x=1" * (bounds.MAX_HEADER_OR_URI_PARAMS - 8),
 }
 
 
@@ -283,12 +283,18 @@ def test_truncated_credentials_are_rejected_or_parsed_correctly():
 
 
 def test_size_limits_are_exact():
-    sizes = {"username": bounds.AOR_BYTES, "realm": bounds.AOR_BYTES, "uri": bounds.URI_BYTES}
-    for name, size in (sizes | {"nonce": bounds.NONCE_BYTES, "cnonce": bounds.NONCE_BYTES}).items():
+    sizes = {
+        "username": bounds.MAX_AOR_BYTES,
+        "realm": bounds.MAX_AOR_BYTES,
+        "uri": bounds.MAX_SIP_URI_BYTES,
+    }
+    for name, size in (
+        sizes | {"nonce": bounds.MAX_NONCE_BYTES, "cnonce": bounds.MAX_NONCE_BYTES}
+    ).items():
         value = without(name.encode()) + f", {name}=".encode() + b"x" * size
         assert getattr(read(value), name) == b"x" * size
         with pytest.raises(BadMessage, match=f"a {name} that is too long"):
             parse_credentials(value + b"x")
-    assert read(GOOD + b", x=1" * (bounds.MAX_PARAMS - 9)).nc == 1
+    assert read(GOOD + b", x=1" * (bounds.MAX_HEADER_OR_URI_PARAMS - 9)).nc == 1
     assert read(GOOD.replace(b'"bob"', '"Jäsøn"'.encode())).username == "Jäsøn".encode()
     assert read(GOOD.replace(b"00000001", b"ffffFFFF")).nc == 0xFFFFFFFF

@@ -139,13 +139,13 @@ def test_contacts():
     assert (contact_values[0].instance, contact_values[0].reg_id) == (b"<urn:uuid:1>", 2)
     assert (contact_values[1].instance, contact_values[1].reg_id) == (b"", -1)
     assert contact_values[0].param(b"Reg-ID") == b"2"
-    assert not any(c.star for c in contact_values)
+    assert not any(c.is_wildcard for c in contact_values)
     assert len(parse_contacts([b"<sip:a@b>"] * 32)) == 32
 
 
 def test_wildcard_contact():
     (only,) = parse_contacts([b" * "])
-    assert (only.star, only.uri, only.q, only.expires) == (True, b"", -1, -1)
+    assert (only.is_wildcard, only.uri, only.q, only.expires) == (True, b"", -1, -1)
     assert (only.raw, only.display, only.params, only.bracketed) == (b"*", b"", b"", False)
 
 

@@ -323,7 +323,7 @@ def test_duplicate_singleton_header_is_rejected(name):
 
 def test_status_line_length_is_limited():
     headers = RESPONSE[RESPONSE.index(b"\r\n") :]
-    most = bounds.REQUEST_LINE_BYTES - len(b"SIP/2.0 200 ")
+    most = bounds.MAX_REQUEST_LINE_BYTES - len(b"SIP/2.0 200 ")
     assert parse(b"SIP/2.0 200 " + b"x" * most + headers).status == 200
     with pytest.raises(BadMessage, match="too long"):
         parse(b"SIP/2.0 200 " + b"x" * (most + 1) + headers)
@@ -346,17 +346,21 @@ def ask(
 
 
 BOUNDS = {
-    "URI": (bounds.URI_BYTES, lambda n: ask(b"sip:" + b"h" * (n - 4)), 414),
-    "parameters": (bounds.MAX_PARAMS, lambda n: ask(b"sip:h" + b";a" * n), 400),
+    "URI": (bounds.MAX_SIP_URI_BYTES, lambda n: ask(b"sip:" + b"h" * (n - 4)), 414),
+    "parameters": (bounds.MAX_HEADER_OR_URI_PARAMS, lambda n: ask(b"sip:h" + b";a" * n), 400),
     "method": (64, lambda n: ask(method=b"M" * n), 400),
-    "tag": (bounds.TAG_BYTES, lambda n: ask(tag=b"1" * n), 400),
-    "Call-ID": (bounds.CALL_ID_BYTES, lambda n: ask(call_id=b"1" * n), 400),
-    "name": (bounds.HEADER_NAME_BYTES, lambda n: ask(lines=b"X" * n + b": 1\r\n"), 400),
-    "line": (bounds.HEADER_LINE_BYTES, lambda n: ask(lines=b"X:" + b"1" * (n - 4) + b"\r\n"), 400),
+    "tag": (bounds.MAX_FROM_TO_TAG_BYTES, lambda n: ask(tag=b"1" * n), 400),
+    "Call-ID": (bounds.MAX_CALL_ID_BYTES, lambda n: ask(call_id=b"1" * n), 400),
+    "name": (bounds.MAX_HEADER_NAME_BYTES, lambda n: ask(lines=b"X" * n + b": 1\r\n"), 400),
+    "line": (
+        bounds.MAX_HEADER_LINE_BYTES,
+        lambda n: ask(lines=b"X:" + b"1" * (n - 4) + b"\r\n"),
+        400,
+    ),
     "lines": (bounds.MAX_HEADER_LINES, lambda n: ask(lines=b"X: 1\r\n" * (n - 5)), 400),
     "hops": (bounds.MAX_VIA_HOPS, lambda n: ask(lines=b"Via: SIP/2.0/UDP h\r\n" * (n - 1)), 483),
     "Max-Forwards": (bounds.MAX_FORWARDS, lambda n: ask(lines=b"Max-Forwards: %d\r\n" % n), 400),
-    "datagram": (bounds.DATAGRAM_BYTES, lambda n: ask() + b"x" * (n - len(ask())), 513),
+    "datagram": (bounds.MAX_DATAGRAM_BYTES, lambda n: ask() + b"x" * (n - len(ask())), 513),
 }
 
 

@@ -13,7 +13,7 @@ from proxy.sip import header_ids as h
 from proxy.sip.address import Address
 from proxy.sip.message import parse
 from proxy.sip.scanner import (
-    STUN,
+    DATAGRAM_KIND_STUN,
     classify_datagram,
     datagram_call_id_hash,
     find_call_id_offsets,
@@ -85,7 +85,7 @@ def test_stun_binding(host):
     source = Address.parse(host, 40000)
     request = b"\x00\x01\x01\x04\x21\x12\xa4\x42" + bytes(range(12))
     request += b"\x80\x22\x01\x00" + b"x" * 256  # SOFTWARE
-    assert classify_datagram(request) == STUN
+    assert classify_datagram(request) == DATAGRAM_KIND_STUN
     answer = stun_binding_response(request, source)
     assert answer[:2] == b"\x01\x01"
     assert answer[4:20] == request[4:20]
@@ -99,9 +99,9 @@ def test_stun_binding(host):
 
 def test_stun_has_two_zero_bits_and_a_length_in_words():
     rest = b"\x21\x12\xa4\x42" + bytes(12)
-    assert classify_datagram(b"\x01\x01\x00\x04" + rest + bytes(4)) == STUN
-    assert classify_datagram(b"\x00\x01\x00\x02" + rest + bytes(2)) != STUN
-    assert classify_datagram(b"\x40\x01\x00\x00" + rest) != STUN
+    assert classify_datagram(b"\x01\x01\x00\x04" + rest + bytes(4)) == DATAGRAM_KIND_STUN
+    assert classify_datagram(b"\x00\x01\x00\x02" + rest + bytes(2)) != DATAGRAM_KIND_STUN
+    assert classify_datagram(b"\x40\x01\x00\x00" + rest) != DATAGRAM_KIND_STUN
 
 
 @pytest.mark.parametrize(

@@ -1,7 +1,7 @@
 import pytest
 
 from proxy.errors import BadMessage
-from proxy.limits.bounds import AOR_BYTES, URI_BYTES
+from proxy.limits.bounds import MAX_AOR_BYTES, MAX_SIP_URI_BYTES
 from proxy.sip.grammar import as_bytes, as_text
 from proxy.sip.uri import (
     aor_key,
@@ -38,7 +38,7 @@ def test_minimal_uri():
 
 
 def test_uri_length_is_limited():
-    most = b"sip:".ljust(URI_BYTES, b"h")
+    most = b"sip:".ljust(MAX_SIP_URI_BYTES, b"h")
     assert parse_uri(most).raw == most
     with pytest.raises(BadMessage) as caught:
         parse_uri(most + b"h")
@@ -153,8 +153,8 @@ def test_former_aor_key_matches_the_first_release():
 
 @pytest.mark.parametrize("user", [b"a", b"%61"])
 def test_aor_length_is_limited(user):
-    most = user + b"a" * (AOR_BYTES - len(b"a@h"))
-    assert len(aor_key(parse_uri(b"sip:" + most + b"@h"))) == AOR_BYTES
+    most = user + b"a" * (MAX_AOR_BYTES - len(b"a@h"))
+    assert len(aor_key(parse_uri(b"sip:" + most + b"@h"))) == MAX_AOR_BYTES
     with pytest.raises(BadMessage, match="too long"):
         aor_key(parse_uri(b"sip:" + most + b"a@h"))
 

@@ -17,7 +17,7 @@ import pytest
 
 from proxy.limits import counters as ids
 from proxy.limits.counters import CDB_SLOW_QUERIES, CDB_TOTAL_QUERIES
-from proxy.limits.measures import TOTAL_COLUMNS
+from proxy.limits.measures import METRIC_COLUMN_COUNT
 from proxy.registrar.binding import Binding, decode, encode
 from proxy.registrar.layout import TOMBSTONE_FLAG
 from proxy.shm.process_table import ProcessTable
@@ -231,7 +231,7 @@ def test_node_does_not_remove_a_contact_it_cannot_load_right_now(make_network, s
     network.through, table = False, one.table
     for _ in range(2):
         network.register(one, "alice", True, "<sip:desk@192.0.2.7>")
-        table.lock_stripe(table.hash_key(key) & table.stripe_mask)
+        table.lock_stripe(table.hash_key(key) & table.lock_stripe_mask)
         assert one.write()
         table.arena.unlock(table.stripe_lock_offset(table.hash_key(key)))
         stored = decode(decode_location_document(server.serving.documents[key]))
@@ -240,7 +240,7 @@ def test_node_does_not_remove_a_contact_it_cannot_load_right_now(make_network, s
 
 
 def test_records_are_written_in_counted_batches_with_heartbeats(make_network, server, monkeypatch):
-    monkeypatch.setattr(key_value_mirror, "BATCH_SIZE", 2)
+    monkeypatch.setattr(key_value_mirror, "DOCUMENTS_PER_REQUEST", 2)
     network = make_network(through=False)
     network.settle()
     one, other = network.nodes
@@ -254,8 +254,8 @@ def test_records_are_written_in_counted_batches_with_heartbeats(make_network, se
     one.database.is_cut = False
     one.mirror.flush()
     written = {ids.STORAGE_FAILURES: 1, ids.STORAGE_TRANSACTIONS: 4, ids.STORAGE_ROWS_WRITTEN: 5}
-    assert (one.counted, one.database.retry_count) == (
-        written | {"heartbeat": 3, "heartbeat_only": 5},
+    assert (one.counted, one.database.conflict_retry_count) == (
+        written | {"heartbeat": 3, "heartbeat_without_reload": 5},
         1,
     )
     other.database.max_feed_entries = 3
@@ -279,7 +279,7 @@ def test_records_are_written_in_counted_batches_with_heartbeats(make_network, se
 
 def test_slow_queries_are_counted(server, monkeypatch):
     store = MemoryStore(server)
-    store.counters = ProcessTable.create(None, 1, TOTAL_COLUMNS).counters(0)
+    store.counters = ProcessTable.create(None, 1, METRIC_COLUMN_COUNT).counters(0)
     for longest_s in (60.0, -1.0):
         monkeypatch.setattr(record_store, "SLOW_QUERY_S", longest_s)
         assert store.run_operation(store.read_documents, [b"alice@example.com"]) == [b""]
@@ -316,7 +316,7 @@ def test_write_that_keeps_conflicting_is_deferred_to_the_next_iteration(make_net
         network.register(node, user, True, "<sip:a@192.0.2.7>")
     node.database.compare_and_set = lambda changes: {change.aor: b"" for change in changes}
     assert (node.write(), [*node.mirror.keys_to_write]) == (False, [ALICE, b"bob@example.com"])
-    assert node.database.retry_count == 2 * key_value_mirror.MAX_WRITE_ATTEMPTS
+    assert node.database.conflict_retry_count == 2 * key_value_mirror.MAX_WRITE_ATTEMPTS
 
 
 def test_a_phone_that_registers_while_a_document_is_merged_is_not_lost(make_network, monkeypatch):
@@ -421,7 +421,7 @@ def test_expired_entries_are_neither_loaded_nor_rewritten(make_network, server, 
     gone = [contact(b"%d" % age_s, age_s, -1, TOMBSTONE_FLAG) for age_s in (7_000, 7_400)]
     put(server, over, *gone), put(server, over, key=b"bob@example.com")
     if is_held:
-        node.table.lock_stripe(node.table.hash_key(ALICE) & node.table.stripe_mask)
+        node.table.lock_stripe(node.table.hash_key(ALICE) & node.table.lock_stripe_mask)
     ends, replace = [], node.database.compare_and_set
     node.database.compare_and_set = lambda some: (
         ends.append(some[0].document.expires_at) or replace(some)
@@ -460,7 +460,9 @@ def test_store_is_not_queried_for_known_records(make_network, server):
     node = network.nodes[0]
     node.write(), network.register(node, "alice", True, "<sip:a@192.0.2.7>"), node.counted.clear()
     node.mirror.flush(), node.mirror.queue_changed_keys([ALICE]), node.write()
-    assert node.counted["heartbeat_only"] == 2, "one write, and one read of the change feed"
+    assert node.counted["heartbeat_without_reload"] == 2, (
+        "one write, and one read of the change feed"
+    )
     node.mirror.enter_standby(), node.mirror.reconcile_with_database(), node.finish_scan()
     put(server, contact(b"b", 9, 900), key=b"bob@example.com")
     assert node.mirror.reconcile_with_database() == 1, (

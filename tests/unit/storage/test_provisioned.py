@@ -9,10 +9,10 @@ from itertools import pairwise
 import pytest
 
 from proxy.storage.provisioned import (
-    BUCKET_COUNT,
-    DEFAULT_SHARED_TABLES,
+    DEFAULT_REPLICATED_TABLES,
     MAX_BIGINT,
     RECORD_KEY_COLUMNS,
+    SYNC_BUCKET_COUNT,
     ProvisionedRecordIndex,
     ProvisionedRecordState,
     bucket_id_range,
@@ -24,13 +24,13 @@ from proxy.storage.provisioned import (
     row_checksum,
 )
 from proxy.storage.row_messages import (
-    ROOT_ANNOUNCEMENT,
-    SYNC_REQUEST,
-    SYNC_RESPONSE,
+    ROOT_HASH_ANNOUNCEMENT,
+    ROW_SYNC_REQUEST,
+    ROW_SYNC_RESPONSE,
     ProvisionedRecord,
     RowSyncResponse,
     decode,
-    encode_root_announcement,
+    encode_root_hash_announcement,
     encode_sync_request,
     encode_sync_response,
     table_names_hash,
@@ -40,7 +40,7 @@ ALICE = record_id_for_key("subscriber", ["alice", "example.com"])
 
 
 def known(*states: tuple[int, ProvisionedRecordState]) -> ProvisionedRecordIndex:
-    made = ProvisionedRecordIndex(DEFAULT_SHARED_TABLES)
+    made = ProvisionedRecordIndex(DEFAULT_REPLICATED_TABLES)
     for number, state in states:
         made.set_record_state("subscriber", number, state)
     return made
@@ -93,7 +93,7 @@ def test_buckets_differ_by_record_key_and_content():
     )
     other = known((1, ProvisionedRecordState(1, 5, 5)), (3, ProvisionedRecordState(1, 6, 6)))
     found = [[*one.differing_buckets(other.bucket_checksums, first)] for first in (0, 1)]
-    assert found == [[0, BUCKET_COUNT - 1], [BUCKET_COUNT - 1]]
+    assert found == [[0, SYNC_BUCKET_COUNT - 1], [SYNC_BUCKET_COUNT - 1]]
 
 
 def test_database_normalization_is_not_a_change():
@@ -155,33 +155,33 @@ def test_checksums_match_those_of_other_versions():
     """Otherwise the nodes would request everything from each other forever."""
     assert record_id_for_key("dispatcher", ["sip:a", 1]) == 5010614639451394890
     assert row_checksum(["a", "b"], ["x", 1]) == 8652219469151980827
-    assert table_names_hash(DEFAULT_SHARED_TABLES) == 3396365456075470781
+    assert table_names_hash(DEFAULT_REPLICATED_TABLES) == 3396365456075470781
     assert row_checksum([*RECORD_KEY_COLUMNS], [*RECORD_KEY_COLUMNS.values()]) == 666017481968951759
 
 
 def test_each_number_is_in_one_bucket():
-    edges = [bucket_id_range(bucket) for bucket in range(BUCKET_COUNT)]
+    edges = [bucket_id_range(bucket) for bucket in range(SYNC_BUCKET_COUNT)]
     assert (edges[0][0], edges[-1][1]) == (0, 2**63 - 1)
     assert all(one[1] + 1 == other[0] for one, other in pairwise(edges))
 
 
 def test_messages_round_trip():
     sums = known((ALICE, ProvisionedRecordState(3, 7, 7))).bucket_checksums
-    mark = table_names_hash(DEFAULT_SHARED_TABLES)
+    mark = table_names_hash(DEFAULT_REPLICATED_TABLES)
     rows = [[name, None, *range(10)] for name in ("alice", "bob", "carol")]
     record = ProvisionedRecord("t", ["Alice ", "example.com", "", "5060", "udp"], 3, 7, rows)
-    answer = RowSyncResponse({"t": [*"abcdefghijkl"]}, [record], BUCKET_COUNT - 1)
-    assert decode(encode_root_announcement(mark, 5)) == (ROOT_ANNOUNCEMENT, mark, 5)
-    assert decode(encode_sync_request(mark, BUCKET_COUNT - 1, sums)) == (
-        SYNC_REQUEST,
+    answer = RowSyncResponse({"t": [*"abcdefghijkl"]}, [record], SYNC_BUCKET_COUNT - 1)
+    assert decode(encode_root_hash_announcement(mark, 5)) == (ROOT_HASH_ANNOUNCEMENT, mark, 5)
+    assert decode(encode_sync_request(mark, SYNC_BUCKET_COUNT - 1, sums)) == (
+        ROW_SYNC_REQUEST,
         mark,
-        (BUCKET_COUNT - 1, sums),
+        (SYNC_BUCKET_COUNT - 1, sums),
     )
-    assert decode(encode_sync_response(mark, answer)) == (SYNC_RESPONSE, mark, answer)
+    assert decode(encode_sync_response(mark, answer)) == (ROW_SYNC_RESPONSE, mark, answer)
     assert (
-        table_names_hash(reversed(DEFAULT_SHARED_TABLES))
+        table_names_hash(reversed(DEFAULT_REPLICATED_TABLES))
         == mark
-        != table_names_hash(DEFAULT_SHARED_TABLES[1:])
+        != table_names_hash(DEFAULT_REPLICATED_TABLES[1:])
     )
 
 
@@ -203,9 +203,9 @@ def test_values_are_sent_in_a_form_that_databases_accept():
         b"\1",
         b"\x07" + bytes(40),
         b"\x07" + encode_sync_response(1, RowSyncResponse({}, [], 0))[1:],  # of a later version
-        encode_sync_request(1, 0, ProvisionedRecordIndex(DEFAULT_SHARED_TABLES).bucket_checksums)[
-            :-8
-        ],
+        encode_sync_request(
+            1, 0, ProvisionedRecordIndex(DEFAULT_REPLICATED_TABLES).bucket_checksums
+        )[:-8],
         b"\3" + bytes(8) + b"[]",
         b"\3" + bytes(8) + b'{"columns": [], "rows": [], "next": 0}',
         *(

@@ -52,7 +52,7 @@ def test_batch_is_written_although_one_record_lost_a_race(node, server):
 
 def test_locked_records_lose_nothing_and_block_no_others(node, server):
     table, keys = node.table, (ALICE, BOB)
-    stripes = {table.hash_key(key) & table.stripe_mask: key for key in keys}
+    stripes = {table.hash_key(key) & table.lock_stripe_mask: key for key in keys}
     for key in keys:
         put(server, contact(b"theirs", 99, 900), key=key)
     for age_s in (50, 40):
@@ -73,7 +73,7 @@ def test_newer_expired_state_removes_a_contact(node, server):
 
 
 def test_new_store_gets_the_whole_table_and_tombstones_are_not_counted(node, server, monkeypatch):
-    monkeypatch.setattr("workers.storage.mirrored_table.SCAN_BATCH_SIZE", 1)
+    monkeypatch.setattr("workers.storage.mirrored_table.RECORDS_PER_TABLE_SCAN_BATCH", 1)
     for number in range(9):
         keep(node, b"u%d" % number, 50)
     put(server, contact(b"a", 9, -1, TOMBSTONE_FLAG)), node.mirror.poll_remote_changes()
@@ -83,6 +83,6 @@ def test_new_store_gets_the_whole_table_and_tombstones_are_not_counted(node, ser
 
 
 def test_tombstone_lasts_as_long_as_the_longest_push_registration(node, server):
-    node.mirror.child.config.max_registration_seconds = 90_000
+    node.mirror.process_context.config.max_registration_seconds = 90_000
     put(server, contact(b"a", 80_000, -1, TOMBSTONE_FLAG)), node.write()
     assert node.table.count == 1

@@ -9,16 +9,16 @@ from proxy.errors import SipherdError
 from tests.support.storage.redis_fixture import redis_server  # noqa: F401
 from tests.support.storage.sharing import LOG
 from workers.storage import setup
-from workers.storage.documents import DOCUMENT_PREFIX, LocationDocument
+from workers.storage.documents import DOCUMENT_JSON_PREFIX, LocationDocument
 from workers.storage.record_store import ConditionalDocumentWrite
-from workers.storage.redis_store import BATCH_SIZE, Store, open_redis_client
+from workers.storage.redis_store import ENTRIES_PER_REDIS_REQUEST, Store, open_redis_client
 
 FAR = 4_000_000_000
 
 
 def document(number: int, ends_at: int = 0) -> LocationDocument:
     version = b"%032d" % number
-    return LocationDocument(version, DOCUMENT_PREFIX + version, ends_at)
+    return LocationDocument(version, DOCUMENT_JSON_PREFIX + version, ends_at)
 
 
 def test_more_documents_than_one_batch_are_written_scanned_and_announced(redis_server):  # noqa: F811
@@ -28,7 +28,9 @@ def test_more_documents_than_one_batch_are_written_scanned_and_announced(redis_s
         "",
         redis_server.run_admin_command("INFO")["run_id"],
     )
-    known = {b"u%d" % n: document(n, FAR * (n == 1)) for n in range(BATCH_SIZE + 200)}
+    known = {
+        b"u%d" % n: document(n, FAR * (n == 1)) for n in range(ENTRIES_PER_REDIS_REQUEST + 200)
+    }
     assert (
         store.compare_and_set(
             [ConditionalDocumentWrite(aor, b"", each) for aor, each in known.items()]

@@ -15,26 +15,26 @@ from sqlalchemy.dialects import mysql
 from proxy.registrar.binding import Binding, encode
 from proxy.registrar.commit import commit_bindings
 from proxy.registrar.contact_id import INT63_MASK, contact_id, contact_ids, legacy_contact_id
-from proxy.registrar.layout import BEHIND_NAT, TOMBSTONE_FLAG
+from proxy.registrar.layout import FLAG_BEHIND_NAT, TOMBSTONE_FLAG
 from proxy.registrar.opensips_fields import (
     NO_OPENSIPS_DATA,
     OpensipsDataCache,
     extract_opensips_data,
 )
 from proxy.registrar.row_differences import (
-    UNKNOWN_OUTCOME_DIGEST,
+    DIGEST_AFTER_UNCERTAIN_COMMIT,
     KnownDatabaseRows,
     RowChanges,
     compute_row_changes,
-    is_removed_by,
     make_known_rows,
     merge_loaded_bindings,
+    tombstone_removes_binding,
     union_of_known_rows,
 )
-from proxy.registrar.row_refreshes import classify_changes, static_fields_digest
+from proxy.registrar.row_refreshes import plan_location_writes, static_fields_digest
 from proxy.registrar.rows import (
     COLUMN_WIDTHS,
-    VERSIONS_PER_SECOND,
+    VERSION_CLOCK_TICKS_PER_SECOND,
     LocationRowReader,
     ascii_only_row,
     fit_to_column,
@@ -42,7 +42,7 @@ from proxy.registrar.rows import (
     parse_kv_store,
     read_kv_store_version,
 )
-from proxy.registrar.tombstones import make_binding_tombstone, wildcard_bindings
+from proxy.registrar.tombstones import make_binding_tombstone, wildcard_contact_bindings
 from proxy.shm.location_table import LocationTable
 from proxy.shm.opensips_hash import opensips_hash
 from proxy.storage.queries import (
@@ -97,7 +97,7 @@ def test_binding_round_trips_through_its_row(texts, q, number, flags, version):
     binding.received = b"192.0.2.1:5060"
     binding.q, binding.flags, binding.methods = q, flags, 0x7FFF_FFFF & number
     binding.reg_id, binding.origin, binding.expires = number, flags, number
-    binding.modified = min(version // VERSIONS_PER_SECOND or 100, 2**32 - 1)
+    binding.modified = min(version // VERSION_CLOCK_TICKS_PER_SECOND or 100, 2**32 - 1)
     binding.extensions = {b"since": b"99", texts[5][:255]: texts[6]}
     row = location_row(AOR, binding, 7, as_time)
     assert "\0" not in "".join(json.loads(row["kv_store"]).values()), "OpenSIPS rejects NUL"
@@ -121,7 +121,7 @@ def test_binding_round_trips_through_its_row(texts, q, number, flags, version):
 
 def test_row_matches_the_opensips_format():
     binding = Fresh.binding()
-    binding.received, binding.flags, binding.cseq = b"203.0.113.1:99", BEHIND_NAT, 2**31
+    binding.received, binding.flags, binding.cseq = b"203.0.113.1:99", FLAG_BEHIND_NAT, 2**31
     binding.socket, binding.instance, binding.origin = b"192.0.2.1:5060", b"<urn:1>", 2
     assert location_row(AOR, binding, 7, as_time) == {
         "contact_id": 7,
@@ -232,26 +232,34 @@ def test_opensips_row_for_a_contact_behind_nat(user):
     row = location_row(AOR, Fresh.binding(), 7, as_time)
     row |= {"kv_store": None, "domain": None, "flags": 4}  # flags that only OpenSIPS uses
     flagged = reader().read_binding({**row, "cflags": "OTHER NAT"})[1]
-    assert flagged.flags == BEHIND_NAT
+    assert flagged.flags == FLAG_BEHIND_NAT
     assert reader().read_binding({**row, "cflags": "NO_NAT"})[1].flags == 0
     row["received"] = f"sip:{user}203.0.113.1:99;transport=udp"
     row["sip_instance"] = '"<urn:uuid:1>"'
     key, binding = reader().read_binding(row)
     assert binding.instance == b"<urn:uuid:1>"
     assert key == b"alice@default.example"
-    assert (binding.received, binding.flags & BEHIND_NAT) == (b"203.0.113.1:99", BEHIND_NAT)
+    assert (binding.received, binding.flags & FLAG_BEHIND_NAT) == (
+        b"203.0.113.1:99",
+        FLAG_BEHIND_NAT,
+    )
 
 
 def test_a_tombstone_removes_what_is_older():
-    (everything,) = wildcard_bindings()
+    (everything,) = wildcard_contact_bindings()
     for binding in (
         make_binding_tombstone(Fresh.binding(), 1, 1),
         make_binding_tombstone(everything, 1, 1),
     ):
         binding.version = 5
-        removed = [is_removed_by(binding, Fresh.binding(version=version)) for version in (4, 5, 6)]
+        removed = [
+            tombstone_removes_binding(binding, Fresh.binding(version=version))
+            for version in (4, 5, 6)
+        ]
         assert removed == [True, False, False]
-        assert is_removed_by(binding, Fresh.binding(b"sip:other", 4)) == (binding.contact == b"*")
+        assert tombstone_removes_binding(binding, Fresh.binding(b"sip:other", 4)) == (
+            binding.contact == b"*"
+        )
 
 
 def test_contact_ids_are_unique_and_in_range():
@@ -309,7 +317,10 @@ def test_changes_made_by_opensips_take_precedence():
     assert reader().read_binding(row)[1].q == 333
     assert reader().read_binding(row | {"q": 0.35})[1].q == 350
     summer_time = {"last_modified": "3700"}
-    assert reader().read_binding(row | summer_time)[1].modified == (7 << 40) // VERSIONS_PER_SECOND
+    assert (
+        reader().read_binding(row | summer_time)[1].modified
+        == (7 << 40) // VERSION_CLOCK_TICKS_PER_SECOND
+    )
     anew = dict(sorted(json.loads(row["kv_store"]).items()))
     theirs = json.dumps(anew, separators=(",", ":"), ensure_ascii=False)
     row |= {"kv_store": theirs, "q": 0.9, "last_modified": "900"}
@@ -329,14 +340,14 @@ def test_opensips_only_columns_are_preserved():
     theirs = {"attr": "floor=2", "cflags": "NAT PUSH", "flags": 4, "kv_store": '{"color":7}'}
     kept.store_row(AOR, row | theirs)
     binding = Fresh.binding()
-    binding.flags = BEHIND_NAT
+    binding.flags = FLAG_BEHIND_NAT
     again = location_row(AOR, binding, 7, as_time)
     kept.restore_rows(AOR, [again])
     assert {name: again[name] for name in ("attr", "cflags", "flags")} == {
         name: theirs[name] for name in ("attr", "cflags", "flags")
     }
     assert json.loads(again["kv_store"])["color"] == 7
-    assert reader().read_binding(again)[1].flags == BEHIND_NAT
+    assert reader().read_binding(again)[1].flags == FLAG_BEHIND_NAT
     assert extract_opensips_data(again) == extract_opensips_data(row | theirs)
     assert extract_opensips_data(row | {"flags": 4}).flags == 0, (
         "sipherd 0.1.0 used these flags itself"
@@ -517,13 +528,15 @@ def test_digest_covers_every_field_that_a_refresh_leaves_unchanged():
 def test_refresh_update_has_the_old_and_new_row_version(table):
     store(table, binding())
     known = {AOR: KnownDatabaseRows((99, 5), rest(binding()))}
-    assert classify_changes([AOR], table, known, NODE, str) == ([], {}, []), "nothing has changed"
+    assert plan_location_writes([AOR], table, known, NODE, str) == ([], {}, []), (
+        "nothing has changed"
+    )
     again = binding()
     again.version, again.cseq, again.modified, again.expires = 6, 0xFFFF_FFFF, 200, 2_100
     store(table, again)
     row = (99, '{"_v":"0000000000000005', 2_100, 0x7FFF_FFFF, "200", '{"_v":"0000000000000006')
     after = {AOR: KnownDatabaseRows((99, 6), rest(binding()))}
-    assert classify_changes([AOR], table, known, NODE, str) == ([row], after, [])
+    assert plan_location_writes([AOR], table, known, NODE, str) == ([row], after, [])
 
 
 def test_refreshes_keep_their_own_time_and_the_recorded_removals(table):
@@ -533,10 +546,12 @@ def test_refreshes_keep_their_own_time_and_the_recorded_removals(table):
         made.version, made.origin, made.modified = version, origin, 200 + number
         made.cseq = 70_000
         store(table, made, key=b"%d@x" % number)
-        known[b"%d@x" % number] = KnownDatabaseRows((number + 2, 5), rest(made), removal_version=3)
-    found = classify_changes(known, table, known, NODE, str)
+        known[b"%d@x" % number] = KnownDatabaseRows(
+            (number + 2, 5), rest(made), newest_tombstone_version=3
+        )
+    found = plan_location_writes(known, table, known, NODE, str)
     assert [row[3:5] for row in found.refresh_updates] == [(70_000, "200"), (70_000, "201")]
-    assert {each.removal_version for each in found.known_rows_after.values()} == {3}
+    assert {each.newest_tombstone_version for each in found.known_rows_after_write.values()} == {3}
 
 
 @pytest.mark.parametrize("why", ["unknown", "digest", "changed", "removed", "elsewhere", "second"])
@@ -555,10 +570,10 @@ def test_anything_but_a_plain_refresh_takes_the_slow_path(table, why):
         known = {AOR: KnownDatabaseRows((99, 5), rest(again))}
     payload = encode([again, binding()] if why == "second" else [again])
     if why == "removed":
-        assert classify_changes([AOR], table, known, NODE, str) == ([], {}, [(AOR, None)])
+        assert plan_location_writes([AOR], table, known, NODE, str) == ([], {}, [(AOR, None)])
         return
     assert table.commit(AOR, 0, payload, 2_000, 1)
-    assert classify_changes([AOR], table, known, NODE, str) == ([], {}, [(AOR, payload)])
+    assert plan_location_writes([AOR], table, known, NODE, str) == ([], {}, [(AOR, payload)])
 
 
 # -- Rows written, deleted and loaded when the table and the database differ ----------------------
@@ -587,9 +602,9 @@ def test_only_changed_bindings_are_written():
     first = differs(None, bound(b"sip:1", 5), bound(b"sip:2", 9))
     assert first is not None
     assert [row["contact"] for row in first.rows_to_write] == ["sip:1", "sip:2"]
-    assert first.known_rows_after == KnownDatabaseRows((ONE, 5, TWO, 9))
-    assert differs(first.known_rows_after, bound(b"sip:1", 5), bound(b"sip:2", 9)) is None
-    second = differs(first.known_rows_after, bound(b"sip:1", 8), bound(b"sip:2", 9))
+    assert first.known_rows_after_write == KnownDatabaseRows((ONE, 5, TWO, 9))
+    assert differs(first.known_rows_after_write, bound(b"sip:1", 5), bound(b"sip:2", 9)) is None
+    second = differs(first.known_rows_after_write, bound(b"sip:1", 8), bound(b"sip:2", 9))
     assert second is not None
     assert [row["contact"] for row in second.rows_to_write] == ["sip:1"], (
         "written although another binding is newer"
@@ -619,12 +634,12 @@ def test_rows_for_opensips_without_use_domain(home, domain, name):
 def test_call_id_is_part_of_the_contact_id_when_matching_by_call_id():
     row_changes = compute_row_changes(AOR, None, [bound()], str, by_call_id=True)
     assert row_changes is not None
-    assert row_changes.known_rows_after == KnownDatabaseRows(
+    assert row_changes.known_rows_after_write == KnownDatabaseRows(
         (contact_id(AOR, b"sip:1", b"call"), 5)
     )
 
 
-KNOWN, TOLD = KnownDatabaseRows((ONE, 5, TWO, 9)), KnownDatabaseRows((), removal_version=7)
+KNOWN, TOLD = KnownDatabaseRows((ONE, 5, TWO, 9)), KnownDatabaseRows((), newest_tombstone_version=7)
 GONE, STAR = removed(b"sip:1", 7), removed(b"*", 20)
 FORMER = legacy_contact_id(AOR, b"sip:1")
 REMOVED_ROWS = {ONE: 7, FORMER: 7}
@@ -638,7 +653,7 @@ REMOVED_ROWS = {ONE: 7, FORMER: 7}
         (
             KNOWN,
             [STAR],
-            ([], {ONE: 20, TWO: 20}, [STAR], KnownDatabaseRows((), removal_version=20)),
+            ([], {ONE: 20, TWO: 20}, [STAR], KnownDatabaseRows((), newest_tombstone_version=20)),
         ),
         (KnownDatabaseRows((ONE, 5)), [GONE], ([], REMOVED_ROWS, [GONE], TOLD)),
         (None, [GONE], ([], REMOVED_ROWS, [GONE], TOLD)),  # other nodes may have written the row
@@ -646,11 +661,11 @@ REMOVED_ROWS = {ONE: 7, FORMER: 7}
         # a flow tombstone has no contact
         (None, [removed(b"", 7)], ([], {}, [removed(b"", 7)], TOLD)),
         (
-            KnownDatabaseRows((), removal_version=3),
+            KnownDatabaseRows((), newest_tombstone_version=3),
             [removed(b"sip:2", 3), GONE],
             ([], REMOVED_ROWS, [GONE], TOLD),
         ),
-        (KnownDatabaseRows((TWO, 9), removal_version=7), [GONE], ([], {TWO: 9}, [], TOLD)),
+        (KnownDatabaseRows((TWO, 9), newest_tombstone_version=7), [GONE], ([], {TWO: 9}, [], TOLD)),
         # Another flow of the phone still uses this contact.
         (
             KnownDatabaseRows((ONE, 5)),
@@ -667,7 +682,7 @@ def test_rows_with_foreign_ids_are_kept_until_they_change():
     assert differs(KnownDatabaseRows((77, 5)), bound()) is None
     changed = differs(KnownDatabaseRows((77, 5)), bound(version=6))
     assert changed is not None
-    assert (changed.rows_to_delete, changed.known_rows_after) == (
+    assert (changed.rows_to_delete, changed.known_rows_after_write) == (
         {77: 5},
         KnownDatabaseRows((ONE, 6)),
     )
@@ -681,16 +696,19 @@ def test_row_with_a_future_version_is_replaced():
 
 def test_all_rows_are_rewritten_after_an_in_doubt_transaction():
     before, after = (
-        KnownDatabaseRows((ONE, 5, TWO, 5), static_fields_digest=3, removal_version=2),
-        KnownDatabaseRows((TWO, 9, 7, 4), removal_version=9),
+        KnownDatabaseRows((ONE, 5, TWO, 5), static_fields_digest=3, newest_tombstone_version=2),
+        KnownDatabaseRows((TWO, 9, 7, 4), newest_tombstone_version=9),
     )
     believed = union_of_known_rows(before, after)
     assert believed.versions_by_row_id == {ONE: 5, TWO: 9, 7: 4}
-    assert (believed.static_fields_digest, believed.removal_version) == (UNKNOWN_OUTCOME_DIGEST, 2)
-    again = differs(make_known_rows([(TWO, 9)], UNKNOWN_OUTCOME_DIGEST), bound(b"sip:2", 9))
+    assert (believed.static_fields_digest, believed.newest_tombstone_version) == (
+        DIGEST_AFTER_UNCERTAIN_COMMIT,
+        2,
+    )
+    again = differs(make_known_rows([(TWO, 9)], DIGEST_AFTER_UNCERTAIN_COMMIT), bound(b"sip:2", 9))
     assert again is not None
     assert [row["contact"] for row in again.rows_to_write] == ["sip:2"]
-    assert union_of_known_rows(None, None) == KnownDatabaseRows((), UNKNOWN_OUTCOME_DIGEST)
+    assert union_of_known_rows(None, None) == KnownDatabaseRows((), DIGEST_AFTER_UNCERTAIN_COMMIT)
 
 
 # The table's bindings, the rows read, and the merged result (None if unchanged).

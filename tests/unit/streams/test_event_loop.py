@@ -15,13 +15,13 @@ from types import SimpleNamespace
 
 import pytest
 
-from proxy.constants import FIRST_STREAM_LISTENER, TCP
+from proxy.constants import FIRST_STREAM_LISTENER_ID, TCP
 from proxy.limits import counters
 from proxy.sip.address import address_from_sockaddr, address_with_transport, parse_address
 from proxy.sip.scanner import datagram_call_id_hash
 from tests.support.streams.loop_harness import ANSWER, REQUEST, from_ring, harness
 from tests.support.workers.child_fixtures import is_readable
-from workers.streams.connection import CLOSED, ConnectionCallbacks, StreamConnection
+from workers.streams.connection import STATE_CLOSED, ConnectionCallbacks, StreamConnection
 from workers.streams.socket_calls import wait_epoll
 
 BRANCHLESS = REQUEST.replace(b";branch=z9hG4bK%d", b"") % 9
@@ -35,7 +35,7 @@ def test_request_and_response_over_tcp() -> None:
         source = server.workers.messages[0][0]
         assert (
             server.flows.is_open(source.flow),
-            server.loop.admission.pending_handshake_count,
+            server.loop.connection_limiter.pending_handshake_count,
         ) == (True, 0)
         answers = [ANSWER % (n, n) for n in range(4)]
         for answer in answers:
@@ -94,7 +94,7 @@ def test_request_without_a_response_is_retransmitted_to_the_workers() -> None:
             server.loop.timers.fire_due(server.loop.now + later)
         assert [data for _, data in server.workers.messages[3:]] == [REQUEST % (2, 2)] * 2
         listeners, times_ns = zip(*server.workers.arrivals, strict=True)
-        assert {*listeners} == {FIRST_STREAM_LISTENER}
+        assert {*listeners} == {FIRST_STREAM_LISTENER_ID}
         assert before_ns <= times_ns[0] <= time.time_ns()
         assert times_ns[3:] == (0, 0), "it has not been received once more"
         phone.close()
@@ -186,7 +186,7 @@ def test_outgoing_connection_is_reused() -> None:
             assert accepted.recv(4096) == REQUEST % (3, 3)
             assert server.events == [], "it can sleep"
             (flow,) = server.flows.list_open_flows()
-            assert flow[2:6] == (False, FIRST_STREAM_LISTENER, TCP, True)
+            assert flow[2:6] == (False, FIRST_STREAM_LISTENER_ID, TCP, True)
             assert began <= flow.opened_at <= time.time()
             server.loop.timers.fire_due(server.loop.now + 60)
             assert server.loop.connections, "who is called need not say anything"
@@ -235,7 +235,7 @@ def test_socket_setup_failure_is_logged_once_per_reason() -> None:
         address_with_transport(parse_address(b"127.0.0.1", n), TCP) for n in range(1, 1_002)
     )
     with harness() as server:
-        server.loop.listeners_by_id[FIRST_STREAM_LISTENER] = SimpleNamespace(
+        server.loop.listeners_by_id[FIRST_STREAM_LISTENER_ID] = SimpleNamespace(
             bind_outgoing_socket=prepare
         )
         for _ in range(3):
@@ -358,7 +358,7 @@ def test_data_the_socket_cannot_take_is_sent_later_in_full() -> None:
                 said, has_ended = said + len(data), not data
             except BlockingIOError:
                 server.run_iterations(1)
-                assert connection.unsent or connection.state == CLOSED
+                assert connection.unsent or connection.state == STATE_CLOSED
             if has_ended:
                 break
         each = len(ANSWER % (1, 1)) + 4 + len(body)
@@ -374,8 +374,8 @@ def test_proxy_protocol_header_sets_the_source_address() -> None:
         source, data = server.workers.messages[0]
         assert source.hostport == b"203.0.113.9:40001"
         assert data == REQUEST % (1, 1)
-        assert list(server.loop.admission.open_count_by_source.values()) == [1]
-        assert server.loop.admission.pending_handshake_count == 0
+        assert list(server.loop.connection_limiter.open_count_by_source.values()) == [1]
+        assert server.loop.connection_limiter.pending_handshake_count == 0
     with harness(proxies=("127.0.0.0/8",)) as server, server.call() as liar:
         liar.sendall(REQUEST % (1, 1))
         server.run_iterations()
@@ -417,7 +417,7 @@ def test_connection_behind_a_load_balancer_is_cleaned_up_on_close() -> None:
         assert (
             loop.connections,
             loop.connection_by_address,
-            loop.admission.open_count_by_source,
+            loop.connection_limiter.open_count_by_source,
         ) == ({}, {}, {})
 
 
@@ -531,10 +531,10 @@ def test_idle_timeout_is_configurable(monkeypatch: pytest.MonkeyPatch) -> None:
         server.send(from_ring(connection.source), ANSWER % (1, 1))
         server.run_iterations(2)
         for later in range(0, 320, 20):
-            assert connection.state != CLOSED
+            assert connection.state != STATE_CLOSED
             monkeypatch.setattr(time, "monotonic", lambda later=later: began + later)
             server.run_iterations(1)
-        assert connection.state == CLOSED
+        assert connection.state == STATE_CLOSED
 
 
 def test_idle_loop_sleeps() -> None:
@@ -589,7 +589,7 @@ def test_idle_timeout_depends_on_the_connection_state(monkeypatch: pytest.Monkey
                 source = left["what is asked after 100 seconds"].source
                 server.send(from_ring(source), REQUEST % (2, 2))
             server.run_iterations(1)
-            closed |= {name: later for name in left if left[name].state == CLOSED}
+            closed |= {name: later for name in left if left[name].state == STATE_CLOSED}
             left = {name: each for name, each in left.items() if name not in closed}
     assert closed == {name: seconds for name, (_, seconds) in SILENT.items()}
 
@@ -712,7 +712,7 @@ def test_connection_without_a_proxy_header_times_out() -> None:
 def test_messages_go_to_the_worker_that_owns_the_call_and_wake_it() -> None:
     """This includes retransmissions, unsent requests and connections in very high slots."""
     with harness(workers=2) as server:
-        owner, numbers = server.workers.delivery.shards.owning_worker, range(99)
+        owner, numbers = server.workers.delivery.call_id_shard_table.owning_worker, range(99)
         call = next(n for n in numbers if owner(datagram_call_id_hash(REQUEST % (n, n))) == 1)
         server.loop.connection_by_slot.extend([None] * 70_000)
         with server.call() as phone:
@@ -771,7 +771,7 @@ def test_request_for_a_removed_listener_is_returned_unsent() -> None:
     """A reload has removed the listener."""
     with harness() as server, socket.create_server(("127.0.0.1", 0)) as trunk:
         to = address_with_transport(parse_address(b"127.0.0.1", trunk.getsockname()[1]), TCP)
-        server.mailbox.inbox.push(FIRST_STREAM_LISTENER + 5, to.sockaddr, 0, REQUEST % (1, 1))
+        server.mailbox.inbox.push(FIRST_STREAM_LISTENER_ID + 5, to.sockaddr, 0, REQUEST % (1, 1))
         server.run_iterations()
         assert server.workers.unsent == [REQUEST % (1, 1)]
 

@@ -10,7 +10,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from proxy.errors import BadMessage
-from proxy.limits.bounds import DATAGRAM_BYTES
+from proxy.limits.bounds import MAX_DATAGRAM_BYTES
 from proxy.sip.message import parse
 from proxy.sip.scanner import datagram_call_id_hash
 from proxy.streams.framing import KEEPALIVE_PING, SipStreamFramer
@@ -143,7 +143,7 @@ def test_content_length_variants_are_accepted(line):
 def test_message_size_limit_equals_the_datagram_limit():
     largest, larger = (
         HEAD + b"l: %d\r\n\r\n%b" % (size, bytes(size))
-        for size in (DATAGRAM_BYTES - len(HEAD) - 12, DATAGRAM_BYTES - len(HEAD) - 11)
+        for size in (MAX_DATAGRAM_BYTES - len(HEAD) - 12, MAX_DATAGRAM_BYTES - len(HEAD) - 11)
     )
     assert SipStreamFramer().extract_complete_message(largest, 0) is largest
     assert framed(largest + MESSAGE[:30], MESSAGE[30:]) == [largest, MESSAGE]
@@ -176,9 +176,9 @@ def test_non_sip_data_ends_the_stream():
 def test_time_and_memory_are_linear():
     framer = SipStreamFramer()
     began = time.thread_time()
-    for _ in range(DATAGRAM_BYTES):
+    for _ in range(MAX_DATAGRAM_BYTES):
         framer.feed(b"a")
-    assert framer.buffered_bytes == DATAGRAM_BYTES
+    assert framer.buffered_bytes == MAX_DATAGRAM_BYTES
     framer.feed(b"aa")
     assert framer.error is not None
     assert framer.error.status == 513

@@ -8,7 +8,7 @@ from typing import Any
 import pytest
 
 from proxy.streams.header_scan import scan_branch_and_method, scan_headers
-from proxy.streams.retransmission import GIVE_UP_AFTER_S, StreamRetransmitter
+from proxy.streams.retransmission import RETRANSMIT_TIMEOUT_S, StreamRetransmitter
 from proxy.transaction.timers import Timers
 
 
@@ -93,9 +93,11 @@ def test_duplicate_request_is_stored_once():
     timers, said, held = repeating()
     hold(held, "phone", request("CANCEL", 3), 0.0)
     hold(held, "phone", BYE, 0.0)
-    assert held.cancel_count == 1, "counted so that its response is not matched to another request"
+    assert held.pending_cancel_count == 1, (
+        "counted so that its response is not matched to another request"
+    )
     answered(held, "phone", request("CANCEL", 3))
-    assert (held.cancel_count, held.pending_count) == (0, 1)
+    assert (held.pending_cancel_count, held.pending_count) == (0, 1)
     hold(held, "phone", BYE, 0.3)
     timers.fire_due(0.6)
     hold(held, "phone, come back", BYE, 0.7)
@@ -140,11 +142,11 @@ def test_ten_thousand_requests_are_matched_to_their_responses():
 def test_request_stored_without_retransmission_expires():
     timers, said = Timers(), []
     held = StreamRetransmitter(
-        timers, 1_000, lambda *what: bool(said.append(what)), GIVE_UP_AFTER_S
+        timers, 1_000, lambda *what: bool(said.append(what)), RETRANSMIT_TIMEOUT_S
     )
     hold(held, "phone", BYE, 0.0)
     hold(held, "other", INVITE, 1.0)
-    timers.fire_due(GIVE_UP_AFTER_S - 0.1)
+    timers.fire_due(RETRANSMIT_TIMEOUT_S - 0.1)
     assert (held.drop_connection("other"), held.pending_count) == ([INVITE], 1)
     timers.fire_due(40.0)
     assert (held.pending_count, said) == (0, [])

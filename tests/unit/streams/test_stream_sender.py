@@ -10,9 +10,14 @@ from typing import Any
 
 import pytest
 
-from proxy.constants import FIRST_STREAM_LISTENER, TCP, WS
+from proxy.constants import FIRST_STREAM_LISTENER_ID, TCP, WS
 from proxy.shm import layout
-from proxy.shm.flows import PROCESS_ACCEPTING, PROCESS_STOPPED, FlowTable, FlowTables
+from proxy.shm.flows import (
+    STREAMS_PROCESS_ACCEPTING,
+    STREAMS_PROCESS_STOPPED,
+    FlowTable,
+    FlowTables,
+)
 from proxy.shm.history import EventKind, HistoryEvent
 from proxy.sip.address import Address, address_with_transport, parse_address
 from proxy.transaction.layer import OutboxEntry
@@ -47,18 +52,18 @@ class Sending:
         self.sender = StreamSender(streams)
         phone = parse_address(b"192.0.2.9", 40_001)
         flow = self.flows.add_connection(
-            0, FIRST_STREAM_LISTENER, transport, False, 0, phone.sockaddr
+            0, FIRST_STREAM_LISTENER_ID, transport, False, 0, phone.sockaddr
         )
         self.address = address_with_transport(phone, transport, flow)
 
     def goes_to(self, data: bytes) -> Address | None:
         failed: list[OutboxEntry] = []
-        self.sender.send_requests([(data, self.address, FIRST_STREAM_LISTENER, None)], failed)
+        self.sender.send_requests([(data, self.address, FIRST_STREAM_LISTENER_ID, None)], failed)
         self.sender.send_responses(failed)
         if failed:
             return None
         ((listener, sockaddr, _, sent),) = self.mailbox.inbox.pop_batch(10)
-        assert (listener, sent) == (FIRST_STREAM_LISTENER, data)
+        assert (listener, sent) == (FIRST_STREAM_LISTENER_ID, data)
         return Address.from_sockaddr(sockaddr)
 
 
@@ -80,7 +85,7 @@ def test_routing_of_requests_and_responses_after_a_connection_closed() -> None:
 
 def test_requests_are_queued_before_responses() -> None:
     sending = Sending(TCP)
-    both = [(data, sending.address, FIRST_STREAM_LISTENER, None) for data in (RESPONSE, REQUEST)]
+    both = [(data, sending.address, FIRST_STREAM_LISTENER_ID, None) for data in (RESPONSE, REQUEST)]
     assert sending.sender.send_requests(both * 2, []) == []
     sending.sender.send_responses([])
     assert [data for *_, data in sending.mailbox.inbox.pop_batch(10)] == [REQUEST] * 2 + [
@@ -99,10 +104,10 @@ def test_datagrams_are_returned_to_the_caller() -> None:
 def test_outgoing_connection_uses_a_running_streams_process() -> None:
     """While none is running, the request cannot be sent."""
     sending = Sending(TCP)
-    sending.flows.set_process_state(PROCESS_STOPPED)
+    sending.flows.set_process_state(STREAMS_PROCESS_STOPPED)
     sending.address = address_with_transport(parse_address(b"192.0.2.77", 5060), TCP)
     assert sending.goes_to(REQUEST) is None
-    sending.flows.set_process_state(PROCESS_ACCEPTING)
+    sending.flows.set_process_state(STREAMS_PROCESS_ACCEPTING)
     sending.sender.flow_tables.tables.append(FlowTable.create(1, 7))
     for port in range(5060, 5070):
         sending.address = address_with_transport(parse_address(b"192.0.2.77", port), TCP)
@@ -115,7 +120,7 @@ def test_outgoing_connection_uses_a_running_streams_process() -> None:
         for port in range(5060, 5160)
     ]
     sender, asleep = StreamSender(streams), [each.inbox.request_wakeup() for each in mailboxes]
-    sender.send_requests([(REQUEST, each, FIRST_STREAM_LISTENER, None) for each in called], [])
+    sender.send_requests([(REQUEST, each, FIRST_STREAM_LISTENER_ID, None) for each in called], [])
     assert not any(each.inbox.is_empty for each in mailboxes), "two processes share the load"
     sender.send_responses([])
     assert [is_readable(each.eventfd) for each in mailboxes] == asleep == [True, True]
@@ -125,7 +130,7 @@ def test_response_uses_another_streams_process_if_its_own_is_gone() -> None:
     sending, gone = Sending(TCP), FlowTable.create(1, 7)
     sending.sender.flow_tables.tables.append(gone)
     flow = gone.add_connection(
-        0, FIRST_STREAM_LISTENER, TCP, False, 0, parse_address(b"192.0.2.9", 1).sockaddr
+        0, FIRST_STREAM_LISTENER_ID, TCP, False, 0, parse_address(b"192.0.2.9", 1).sockaddr
     )
     sending.address = address_with_transport(sending.address, TCP, flow)
     gone.mark_connection_closed(0)
@@ -138,7 +143,7 @@ def test_full_ring_fails_the_send_and_a_sleeping_process_is_woken() -> None:
     sending, failed = Sending(TCP), []
     assert sending.mailbox.inbox.request_wakeup()
     large = REQUEST.ljust(20_000, b"x")
-    entries = [(large, sending.address, FIRST_STREAM_LISTENER, None)] * 9
+    entries = [(large, sending.address, FIRST_STREAM_LISTENER_ID, None)] * 9
     sending.sender.send_requests(entries, failed)
     sending.sender.send_responses(failed)
     assert os.eventfd_read(sending.mailbox.eventfd) == 1
@@ -163,10 +168,10 @@ def test_message_that_is_never_resent_waits_for_a_busy_ring(way: str, monkeypatc
     os.read(held, 1)
     if way == "to a connection":
         sending.sender.send_requests(
-            [(REQUEST, sending.address, FIRST_STREAM_LISTENER, None)], lost
+            [(REQUEST, sending.address, FIRST_STREAM_LISTENER_ID, None)], lost
         )
     elif way == "from a connection":
-        workers.delivery.dispatch(1, FIRST_STREAM_LISTENER, sending.address, 0, REQUEST)
+        workers.delivery.dispatch(1, FIRST_STREAM_LISTENER_ID, sending.address, 0, REQUEST)
     else:
         history.add_to_history(HistoryEvent(EventKind.REGISTERED, 1, b"alice@example.com"))
     assert (wait(other), len(ring.pop_batch(9)), lost) == (0, 1, [])

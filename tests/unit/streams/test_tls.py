@@ -155,7 +155,7 @@ def test_non_tls_data_is_counted_and_closed(settings: TlsSettings) -> None:
             server.run_iterations()
             assert (
                 len(server.loop.connections)
-                == server.loop.admission.pending_handshake_count
+                == server.loop.connection_limiter.pending_handshake_count
                 == left
             )
         assert server.counters.values[counters.STREAMS_GREETINGS_FAILED] == 1
@@ -287,7 +287,7 @@ def test_silent_connections_do_not_block_handshakes(settings: TlsSettings) -> No
         deadline = time.monotonic() + 30  # the kernel defers silent connections for a second
         while len(server.loop.stalled_handshakes) < 10 and time.monotonic() < deadline:
             server.run_iterations(1)
-            assert server.loop.admission.pending_handshake_count <= 2
+            assert server.loop.connection_limiter.pending_handshake_count <= 2
         server.run_iterations(20)
         # a tenth of the limit; the others are closed
         assert len(server.loop.stalled_handshakes) == 10

@@ -9,15 +9,15 @@ import pytest
 from wsproto.connection import Connection, ConnectionType
 from wsproto.events import BytesMessage, CloseConnection, Message, Ping, Pong, TextMessage
 
-from proxy.limits.bounds import DATAGRAM_BYTES
+from proxy.limits.bounds import MAX_DATAGRAM_BYTES
 from proxy.streams.websocket import (
-    MESSAGE_TOO_BIG,
+    CLOSE_MESSAGE_TOO_BIG,
+    CLOSE_PROTOCOL_ERROR,
     OPCODE_BINARY,
     OPCODE_CLOSE,
     OPCODE_PING,
     OPCODE_PONG,
     OPCODE_TEXT,
-    PROTOCOL_ERROR,
     WebSocketFrameReader,
     build_frame,
     choose_frame_opcode,
@@ -85,19 +85,23 @@ def test_wsproto_accepts_our_frames(size):
 @pytest.mark.parametrize(
     ("data", "fault"),
     [
-        (b"\x82\x05hello", PROTOCOL_ERROR),  # unmasked
-        (b"\xc2\x80\0\0\0\0", PROTOCOL_ERROR),  # an extension that was not negotiated
-        (b"\xa2\x80\0\0\0\0", PROTOCOL_ERROR),
-        (b"\x92\x80\0\0\0\0", PROTOCOL_ERROR),
-        (b"\x80\x80\0\0\0\0", PROTOCOL_ERROR),  # a continuation without a start
-        (b"\x02\x80\0\0\0\0\x82\x80\0\0\0\0", PROTOCOL_ERROR),  # a message within a message
-        (b"\x09\x80\0\0\0\0", PROTOCOL_ERROR),  # a fragmented ping
-        (b"\x89\xfe\0\x7e" + bytes(4 + 126), PROTOCOL_ERROR),  # an oversized ping
-        (b"\x83\x80\0\0\0\0", PROTOCOL_ERROR),
-        (b"\x8b\x80\0\0\0\0", PROTOCOL_ERROR),
-        (b"\x88\x81\0\0\0\0x", PROTOCOL_ERROR),  # a truncated close code
-        (b"\x89\xff" + bytes(5) + b"\1" + bytes(6), MESSAGE_TOO_BIG),  # a ping too large to buffer
-        *((b"\x82\xff" + bytes(n) + b"\1" + bytes(11 - n), MESSAGE_TOO_BIG) for n in range(6)),
+        (b"\x82\x05hello", CLOSE_PROTOCOL_ERROR),  # unmasked
+        (b"\xc2\x80\0\0\0\0", CLOSE_PROTOCOL_ERROR),  # an extension that was not negotiated
+        (b"\xa2\x80\0\0\0\0", CLOSE_PROTOCOL_ERROR),
+        (b"\x92\x80\0\0\0\0", CLOSE_PROTOCOL_ERROR),
+        (b"\x80\x80\0\0\0\0", CLOSE_PROTOCOL_ERROR),  # a continuation without a start
+        (b"\x02\x80\0\0\0\0\x82\x80\0\0\0\0", CLOSE_PROTOCOL_ERROR),  # a message within a message
+        (b"\x09\x80\0\0\0\0", CLOSE_PROTOCOL_ERROR),  # a fragmented ping
+        (b"\x89\xfe\0\x7e" + bytes(4 + 126), CLOSE_PROTOCOL_ERROR),  # an oversized ping
+        (b"\x83\x80\0\0\0\0", CLOSE_PROTOCOL_ERROR),
+        (b"\x8b\x80\0\0\0\0", CLOSE_PROTOCOL_ERROR),
+        (b"\x88\x81\0\0\0\0x", CLOSE_PROTOCOL_ERROR),  # a truncated close code
+        # a ping too large to buffer
+        (b"\x89\xff" + bytes(5) + b"\1" + bytes(6), CLOSE_MESSAGE_TOO_BIG),
+        *(
+            (b"\x82\xff" + bytes(n) + b"\1" + bytes(11 - n), CLOSE_MESSAGE_TOO_BIG)
+            for n in range(6)
+        ),
     ],
 )
 def test_invalid_client_frames_are_rejected(data, fault):
@@ -109,15 +113,17 @@ def test_invalid_client_frames_are_rejected(data, fault):
 
 def test_fragmented_message_has_the_same_size_limit():
     reader = WebSocketFrameReader()
-    first = b"\x02\xfe\xff\xff\0\0\0\0" + bytes(DATAGRAM_BYTES)
+    first = b"\x02\xfe\xff\xff\0\0\0\0" + bytes(MAX_DATAGRAM_BYTES)
     for _ in range(2):
-        assert reader.feed(first + b"\x80\x80\0\0\0\0") == [(OPCODE_BINARY, bytes(DATAGRAM_BYTES))]
+        assert reader.feed(first + b"\x80\x80\0\0\0\0") == [
+            (OPCODE_BINARY, bytes(MAX_DATAGRAM_BYTES))
+        ]
     reader.feed(first)
-    assert reader.buffered_bytes == DATAGRAM_BYTES
+    assert reader.buffered_bytes == MAX_DATAGRAM_BYTES
     reader.feed(b"\x80\x81\0")
-    assert reader.buffered_bytes == DATAGRAM_BYTES + 3
+    assert reader.buffered_bytes == MAX_DATAGRAM_BYTES + 3
     reader.feed(b"\0\0\0x")
-    assert reader.close_code == MESSAGE_TOO_BIG
+    assert reader.close_code == CLOSE_MESSAGE_TOO_BIG
 
 
 def test_endless_empty_fragments_are_rejected():
@@ -126,6 +132,6 @@ def test_endless_empty_fragments_are_rejected():
     first = theirs.send(BytesMessage(b"", message_finished=False))
     ours.feed(first)
     piece = theirs.send(BytesMessage(b"", message_finished=False))
-    for _ in range(DATAGRAM_BYTES // 1_000 + 2):
+    for _ in range(MAX_DATAGRAM_BYTES // 1_000 + 2):
         ours.feed(piece * 1_000)
-    assert ours.close_code == MESSAGE_TOO_BIG
+    assert ours.close_code == CLOSE_MESSAGE_TOO_BIG

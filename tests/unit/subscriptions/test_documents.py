@@ -19,7 +19,7 @@ from proxy.subscriptions.subscriptions import (
     WATCHER_URI_FIELD,
     subscription_id,
 )
-from proxy.subscriptions.user_calls import CallRole
+from proxy.subscriptions.user_calls import UserRoleInCall
 
 INFO = "{urn:ietf:params:xml:ns:dialog-info}"
 
@@ -28,7 +28,7 @@ INFO = "{urn:ietf:params:xml:ns:dialog-info}"
 @given(name=st.binary(max_size=30))
 def test_dialog_info_is_valid_xml_for_any_user_name(calls, name):
     call = DialogRecord(b"id\0from", from_uri=b"sip:1@x", to_uri=b"sip:2@x", caller=Leg(b"from"))
-    part = CallRole(call, None if calls else Leg(b"to"))
+    part = UserRoleInCall(call, None if calls else Leg(b"to"))
     for shows_callers in (True, False):
         text = dialog_info_document(
             b"sip:" + name, 7, dialog_element(part, b"sip:" + name, shows_callers)

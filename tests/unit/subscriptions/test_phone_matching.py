@@ -11,7 +11,7 @@ from proxy.registrar.lookup import lookup
 from proxy.shm.location_table import LocationTable
 from proxy.subscriptions.documents import presence_state
 from proxy.subscriptions.user_calls import (
-    CallRole,
+    UserRoleInCall,
     is_leg_to_own_phone,
     phone_id,
     possible_phone_ids,
@@ -88,5 +88,5 @@ def test_phone_that_fails_pings_has_presence_closed(tmp_path, silent, state):
 def test_presence_is_on_the_phone_while_second_call_rings():
     call = DialogRecord(b"key")
     assert "On the phone" in presence_state(
-        [], [CallRole(call, Leg(b"rings")), CallRole(call, None)]
+        [], [UserRoleInCall(call, Leg(b"rings")), UserRoleInCall(call, None)]
     )

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from proxy.limits.bounds import WATCHERS_PER_RECORD
+from proxy.limits.bounds import MAX_BLF_WATCHERS_PER_RECORD
 from proxy.registrar.binding import Binding, encode
 from proxy.shm.location_table import LocationTable
 from proxy.subscriptions.subscriptions import (
@@ -29,10 +29,10 @@ def watcher_named(call_id: bytes, contact: bytes = b"sip:104@192.0.2.4") -> Bind
 def test_watchers_with_long_contacts_use_more_records(tmp_path):
     table = LocationTable.create(str(tmp_path / "watchers"), 1_000)
     subscriptions = Subscriptions(table, HybridClock())
-    for number in range(WATCHERS_PER_RECORD):
+    for number in range(MAX_BLF_WATCHERS_PER_RECORD):
         watcher = watcher_named(b"%d" % number, b"sip:" + b"x" * 1_000)
         assert subscriptions.save_subscription(AOR, watcher, NOW * 1_000)
-    assert len(subscriptions.list_subscriptions(AOR)) == WATCHERS_PER_RECORD
+    assert len(subscriptions.list_subscriptions(AOR)) == MAX_BLF_WATCHERS_PER_RECORD
     assert max(len(table.read(key) or b"") for key in subscription_keys(AOR)) <= MAX_RECORD_BYTES
 
 
@@ -91,7 +91,7 @@ def test_two_workers_may_add_watchers_of_one_user_concurrently(tmp_path):
 def test_name_that_is_suffix_of_another_does_not_enter_full_record(tmp_path):
     table = LocationTable.create(str(tmp_path / "watchers"), 100)
     subscriptions = Subscriptions(table, HybridClock())
-    for call_id in (*(b"%d-a" % number for number in range(WATCHERS_PER_RECORD)), b"a"):
+    for call_id in (*(b"%d-a" % number for number in range(MAX_BLF_WATCHERS_PER_RECORD)), b"a"):
         assert subscriptions.save_subscription(AOR, watcher_named(call_id), NOW * 1_000)
     counts = [len(decode_watchers(table.read(key))) for key in subscription_keys(AOR)[:2]]
-    assert counts == [WATCHERS_PER_RECORD, 1]
+    assert counts == [MAX_BLF_WATCHERS_PER_RECORD, 1]

@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from proxy.cluster.store import ExpiryCutoffs
-from proxy.limits.bounds import MAX_WATCHERS, WATCHERS_PER_RECORD
+from proxy.limits.bounds import MAX_BLF_WATCHERS_PER_RECORD, MAX_BLF_WATCHERS_PER_USER
 from proxy.registrar.binding import Binding
 from proxy.registrar.commit import commit_bindings
 from proxy.registrar.expire import standalone_expiry_cutoffs
@@ -72,7 +72,7 @@ def test_ended_subscription_is_not_revived_by_replication(nodes):
 def watchers_of(number, expires):
     """Return enough watchers to fill one record."""
     made = []
-    for index in range(WATCHERS_PER_RECORD):
+    for index in range(MAX_BLF_WATCHERS_PER_RECORD):
         watcher = Binding(b"sip:1@192.0.2.4", b"%d.%d" % (number, index), 1)
         watcher.instance, watcher.reg_id = subscription_id(watcher.call_id, b"t"), 1
         watcher.expires = expires
@@ -83,7 +83,7 @@ def watchers_of(number, expires):
 @pytest.mark.parametrize(("seconds", "found"), [(60, False), (-1, True)])
 def test_expired_watchers_do_not_count_against_limit(nodes, seconds, found):
     subscriptions = nodes[0].subscriptions
-    keys = subscription_keys(AOR)[: MAX_WATCHERS // WATCHERS_PER_RECORD]
+    keys = subscription_keys(AOR)[: MAX_BLF_WATCHERS_PER_USER // MAX_BLF_WATCHERS_PER_RECORD]
     for number, key in enumerate(keys):
         assert commit_bindings(subscriptions.table, key, 0, watchers_of(number, NOW + seconds))
     one_more = Binding(b"sip:2@192.0.2.4", b"more", 1)

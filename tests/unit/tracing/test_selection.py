@@ -139,7 +139,7 @@ def test_traced_calls_are_limited_and_survive_a_trace_change():
         TraceSelector([Trace(4, "two", "", 1, ip="192.0.2.1")]),
     )
     for after in (trace_selector, ended):
-        after.inherit_followed_calls(traced)
+        after.inherit_traced_calls(traced)
     assert trace_selector.trace_mask_by_call_id_hash == traced.trace_mask_by_call_id_hash
     assert ended.trace_mask_by_call_id_hash == {}
 
@@ -158,7 +158,7 @@ def test_one_call_can_match_several_traces():
     traced = TraceSelector([every, one, replace(ended, ip="192.0.2.1")])
     assert traced.matching_trace_mask(message(), PHONE) == 1 | 2 | 4
     after = TraceSelector([every, one])
-    after.inherit_followed_calls(traced)
+    after.inherit_traced_calls(traced)
     assert after.matching_trace_mask(message(), CARRIER) == 1 | 2
     later = TraceSelector(
         [one, Trace(3, "d", "", ip="192.0.2.12"), Trace(4, "e", "", callee="4930222")]
@@ -170,7 +170,7 @@ def test_one_call_can_match_several_traces():
     last = TraceSelector(
         [every, one, Trace(3, "d", "", ip="192.0.2.12"), Trace(5, "f", "", ip="::1")]
     )
-    last.inherit_followed_calls(later)
+    last.inherit_traced_calls(later)
     assert (
         last.matching_trace_mask(message(), parse_address(b"192.0.2.99", 5060).sockaddr)
         == 1 | 2 | 8

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from proxy.constants import LOCAL_LISTENER, TCP
+from proxy.constants import LOCAL_REQUEST_LISTENER_ID, TCP
 from proxy.sip.address import Address, address_with_transport
 from proxy.sip.message import Message, parse
 from proxy.sip.patching import build_response
@@ -128,7 +128,7 @@ def test_timer_a_doubles_without_bound_and_timer_b_ends_it():
     assert bench.user.releases == 1
     assert bench.empty
     assert len(bench.layer.timers) == 0
-    assert tallies(bench) == {7: 1, 8: 1, 9: 1, 10: 3, TransactionStat.UNANSWERED: 1}
+    assert tallies(bench) == {7: 1, 8: 1, 9: 1, 10: 3, TransactionStat.CLIENT_TIMEOUTS: 1}
 
 
 def test_a_provisional_ends_timers_a_and_b():
@@ -145,13 +145,15 @@ def test_a_provisional_ends_timers_a_and_b():
 def test_timer_d_lets_each_retransmitted_failure_be_acknowledged(rings):
     bench = Bench()
     client = bench.call()
-    assert [bench.receive(answer(180)) for _ in range(rings)] == [MatchResult.ABSORBED] * rings
+    assert [bench.receive(answer(180)) for _ in range(rings)] == [
+        MatchResult.ABSORBED_BY_TRANSACTION
+    ] * rings
     bench.receive(answer(486))
     assert client.state == TransactionState.COMPLETED
     assert bench.user.releases == 1
     for moment in (1, 20, 31.9):
         bench.advance_to(moment)
-        assert bench.receive(answer(486)) == MatchResult.ABSORBED
+        assert bench.receive(answer(486)) == MatchResult.ABSORBED_BY_TRANSACTION
     assert bench.advance_to(31.99) == []
     acks = [data for data in bench.sent if data.startswith(b"ACK ")]
     assert len(acks) == 4
@@ -175,7 +177,8 @@ def test_timer_m_lets_every_2xx_through(rings):
         bench.receive(answer(200))
     assert client.state == TransactionState.ACCEPTED
     assert bench.user.notes == [("200", 0.0), ("200", 3.0), ("200", 31.9)]
-    assert bench.receive(answer(486)) == MatchResult.ABSORBED  # a failure after a 2xx is dropped
+    # a failure after a 2xx is dropped
+    assert bench.receive(answer(486)) == MatchResult.ABSORBED_BY_TRANSACTION
     bench.advance_to(32)
     assert bench.empty
     assert bench.user.releases == 1
@@ -188,7 +191,7 @@ def test_timer_e_is_capped_at_t2_and_timer_f_ends_it():
     assert bench.advance_to(100) == E
     assert bench.user.notes[-1] == ("timeout", 32.0)
     assert bench.user.notes[0] == ("lagging", 3.5)  # RFC 4320 §4.1
-    assert tallies(bench) == {7: 1, 8: 1, 9: 1, 10: len(E) - 3, TransactionStat.UNANSWERED: 1}
+    assert tallies(bench) == {7: 1, 8: 1, 9: 1, 10: len(E) - 3, TransactionStat.CLIENT_TIMEOUTS: 1}
     assert bench.empty
     assert len(bench.layer.timers) == 0
 
@@ -245,7 +248,7 @@ def test_timer_g_retransmits_a_failure_and_timer_h_ends_it():
     assert bench.advance_to(100) == E
     assert bench.empty
     assert tallies(bench) == {
-        TransactionStat.COMPLETED_BY_CLASS + 4: 1,
+        TransactionStat.SENT_BY_STATUS_CLASS + 4: 1,
         TransactionStat.RESPONSE_RESENT: len(E),
     }
     assert len(bench.layer.timers) == 0
@@ -256,15 +259,15 @@ def test_an_ack_ends_timer_g_and_timer_i_the_transaction():
     server = bench.serve()
     bench.respond(486)
     bench.advance_to(1)
-    assert bench.receive(request("ACK")) == MatchResult.ABSORBED
+    assert bench.receive(request("ACK")) == MatchResult.ABSORBED_BY_TRANSACTION
     assert server.state == TransactionState.CONFIRMED
     assert bench.advance_to(5.9) == []
-    assert bench.receive(request("ACK")) == MatchResult.ABSORBED
-    assert bench.receive(request()) == MatchResult.ABSORBED
+    assert bench.receive(request("ACK")) == MatchResult.ABSORBED_BY_TRANSACTION
+    assert bench.receive(request()) == MatchResult.ABSORBED_BY_TRANSACTION
     bench.advance_to(6)
     assert bench.empty
     assert tallies(bench) == {
-        TransactionStat.COMPLETED_BY_CLASS + 4: 1,
+        TransactionStat.SENT_BY_STATUS_CLASS + 4: 1,
         TransactionStat.RESPONSE_RESENT: 1,
     }
     assert bench.receive(request("ACK")) == MatchResult.STRAY_ACK
@@ -347,7 +350,7 @@ def test_timer_j_resends_the_last_response(status, rings):
     bench.note_sent()
     said = [answer(each, "MESSAGE").data for each in (100, status)]
     assert bench.sent == said[:1] * 2 * rings + said[1:] * 3
-    assert tallies(bench) == {TransactionStat.COMPLETED_BY_CLASS + status // 100: 1}, (
+    assert tallies(bench) == {TransactionStat.SENT_BY_STATUS_CLASS + status // 100: 1}, (
         "no timer has retransmitted the response"
     )
     bench.advance_to(32)
@@ -387,12 +390,12 @@ def test_nothing_is_retransmitted_over_tcp(method):
 
 def test_response_to_the_worker_itself_bypasses_the_socket():
     bench, home = Bench(), []
-    bench.layer.on_local_response = home.append
+    bench.layer.on_response_to_local_request = home.append
     bench.server = bench.layer.create_server_transaction(
-        request(), CALLER, LOCAL_LISTENER, bench.user
+        request(), CALLER, LOCAL_REQUEST_LISTENER_ID, bench.user
     )
     bench.respond(180)
-    bench.layer.send_stateless(b"200", CALLER, LOCAL_LISTENER)
+    bench.layer.send_stateless(b"200", CALLER, LOCAL_REQUEST_LISTENER_ID)
     assert home == [answer(180).data, b"200"]
     assert bench.layer.outbox == []
 
@@ -411,7 +414,7 @@ def test_a_terminated_transaction_does_nothing_more():
     bench.note_sent()
     assert bench.advance_to(100) == []
     assert bench.empty
-    assert bench.layer.slots_used == 0
+    assert bench.layer.capacity_slots_used == 0
 
 
 def test_transaction_abandoned_when_lagging_sends_nothing_more():
@@ -476,19 +479,19 @@ def test_matching_is_by_branch_sent_by_and_method():
     assert bench.receive(request(host="192.0.2.9")) == MatchResult.NEW_REQUEST
     assert bench.receive(request(host="192.0.2.1:5070")) == MatchResult.NEW_REQUEST
     assert bench.receive(request("CANCEL")) == MatchResult.NEW_REQUEST
-    assert bench.receive(request()) == MatchResult.ABSORBED
+    assert bench.receive(request()) == MatchResult.ABSORBED_BY_TRANSACTION
     assert bench.layer.find_cancelled_invite(request("CANCEL")) is bench.server
     assert bench.layer.find_cancelled_invite(request("CANCEL", branch="z9hG4bKb")) is None
     bench.call()
     assert bench.receive(answer(200, "CANCEL")) == MatchResult.STRAY_RESPONSE
-    assert bench.receive(answer(200)) == MatchResult.ABSORBED
+    assert bench.receive(answer(200)) == MatchResult.ABSORBED_BY_TRANSACTION
 
 
 def test_request_without_the_magic_cookie_is_matched_by_its_other_fields():
     bench = Bench()
     old = parse(request().data.replace(b"z9hG4bKa", b"1"))
     bench.layer.create_server_transaction(old, CALLER, 0, bench.user)
-    assert bench.receive(old) == MatchResult.ABSORBED
+    assert bench.receive(old) == MatchResult.ABSORBED_BY_TRANSACTION
     for part, other in (
         *((b"tag=a", b"tag=x"), (b"c1", b"c2"), (b"CSeq: 1", b"CSeq: 2")),
         *((b"INVITE sip:bob@", b"INVITE sip:eve@"), (b"UDP 192.0.2.1", b"UDP 192.0.2.9")),
@@ -519,19 +522,19 @@ def test_large_messages_take_more_of_the_capacity():
         bench.respond(486)
     assert bench.layer.is_full()
     bench.advance_to(100)
-    assert bench.layer.slots_used == 0
+    assert bench.layer.capacity_slots_used == 0
 
 
 def test_large_responses_take_more_of_the_capacity():
     bench = Bench()
     server = bench.serve("MESSAGE")
     client = bench.call("MESSAGE")
-    assert bench.layer.slots_used == 2
+    assert bench.layer.capacity_slots_used == 2
     bench.receive(parse(answer(200, "MESSAGE").data.replace(b"Answer", b"A" * 7_000)))
     server.send_response(200, b"x" * 50_000, bench.now)
-    assert (client.slots_used, server.slots_used) == (4, 25)
+    assert (client.capacity_slots_used, server.capacity_slots_used) == (4, 25)
     bench.advance_to(100)
-    assert bench.layer.slots_used == 0
+    assert bench.layer.capacity_slots_used == 0
 
 
 def test_unparsable_sent_invite_gets_no_ack_but_terminates():

@@ -8,7 +8,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from proxy.constants import BRANCH_BYTES
+from proxy.constants import OWN_VIA_BRANCH_BYTES
 from proxy.core.signing.signer import Signer
 from proxy.sip.message import Message, parse
 from proxy.transaction.matching import TransactionEntry, TransactionTable, server_transaction_key
@@ -108,7 +108,7 @@ def test_crowded_table_behaves_like_a_dict(steps):
 
 def test_own_branches_are_found_and_spread_evenly():
     signer = Signer(b"a secret of the cluster")
-    known = TransactionTable(4_000, keys_are_own_via_branches=True)
+    known = TransactionTable(4_000, is_keyed_by_own_via_branch=True)
     sent = {}
     for number in range(1_000):
         message = request(f"192.0.2.1:5060;branch=z9hG4bK{number}")
@@ -136,7 +136,7 @@ def test_removal_from_the_middle_of_a_chain_keeps_the_other_entries():
 def test_foreign_keys_are_hashed_over_all_their_bytes():
     """Otherwise a sender could force all entries into one chain."""
     known = TransactionTable(16)
-    keys = [b"%0*d" % (BRANCH_BYTES, number) for number in range(99)]
+    keys = [b"%0*d" % (OWN_VIA_BRANCH_BYTES, number) for number in range(99)]
     assert len({known.hash_key(key) for key in keys}) > 1
 
 

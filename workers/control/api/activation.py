@@ -23,7 +23,7 @@ RELOAD_COMMAND_BY_TABLE: Final = {"domain": "domain_reload", "address": "address
 CLUSTERER_TIMEOUT_S: Final = 5.0
 
 
-class ActivationFailed(Exception):
+class ChangeNotAppliedError(Exception):
     """A change is stored in the database, but the server may still be using the old data."""
 
 
@@ -44,13 +44,13 @@ class ProvisioningChangeActivator(CommandGroup):
         try:
             if changes.table:
                 self._reload_table(changes.table)
-            if changes.users_and_aliases or changes.removed_users:
+            if changes.changed_users_and_aliases or changes.removed_users:
                 self._invalidate_cached_users(changes)
         except CommandError as error:
-            raise ActivationFailed(str(error)) from None
+            raise ChangeNotAppliedError(str(error)) from None
         finally:
             # storage and the clusterer pass on removed registrations
-            self._child.change_ring_readers.wake()
+            self._child.change_ring_reader_waker.wake()
 
     def _reload_table(self, table: str) -> None:
         child = self._child
@@ -60,15 +60,15 @@ class ProvisioningChangeActivator(CommandGroup):
             # The command can return for an older load. After the first round the first worker has
             # published the latest one, and after the second round all workers use it.
             for _ in range(2):
-                sync_workers(child, InternalMessage.SYNC_LISTS)
+                sync_workers(child, InternalMessage.APPLY_AND_CONFIRM_CACHED_TABLES)
         elif any(gateway.table == DR_GATEWAYS_TABLE for gateway in child.config.gateways.values()):
             self._commands.call("dr_reload", {})
-            sync_workers(child, InternalMessage.SYNC_GATEWAYS)
+            sync_workers(child, InternalMessage.APPLY_AND_CONFIRM_GATEWAYS)
 
     def _invalidate_cached_users(self, changes: Changes) -> None:
         # A lookup that read the old row must be cached before the drop, not after it.
-        sync_workers(self._child, InternalMessage.SYNC_LISTS)
-        names = changes.users_and_aliases | changes.removed_users
+        sync_workers(self._child, InternalMessage.APPLY_AND_CONFIRM_CACHED_TABLES)
+        names = changes.changed_users_and_aliases | changes.removed_users
         for user, domain in names:
             apply_credential_invalidation(
                 self._child, CredentialInvalidation(user, domain, is_removed=False, issued_at_ms=0)
@@ -95,4 +95,4 @@ class ProvisioningChangeActivator(CommandGroup):
         """
         send = partial(invalidate_peer_credentials, self._child, user, domain, is_removed, table)
         if not send() and not self._poll_until(lambda: send() or None, CLUSTERER_TIMEOUT_S):
-            raise ActivationFailed("the other nodes could not be notified")
+            raise ChangeNotAppliedError("the other nodes could not be notified")

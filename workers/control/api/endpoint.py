@@ -32,7 +32,7 @@ from workers.control.http_endpoint import (
     request_path,
 )
 from workers.provisioning.problems import Problem
-from workers.provisioning.resources import RESOURCES
+from workers.provisioning.resources import API_RESOURCES_BY_NAME
 from workers.runtime.child import ChildProcessContext
 from workers.settings.value_types import Endpoint
 from workers.storage.database import make_engine
@@ -58,12 +58,12 @@ class ApiEndpoint(HttpCommandEndpoint):
     ) -> None:
         super().__init__(child, address, run, commands, forks)
         self._bearer_token = child.config.control.api_token.encode()
-        self._api_forks = ForkRunner(child)  # separate slots, which commands do not wait for
-        self._api_forks.servers_to_close_in_fork = forks.servers_to_close_in_fork
+        self._api_fork_runner = ForkRunner(child)  # separate slots, which commands do not wait for
+        self._api_fork_runner.servers_to_close_in_fork = forks.servers_to_close_in_fork
         self._requests_in_progress: set[asyncio.Task[HttpResponse]] = set()
         self._write_lock_fd = os.memfd_create("api-write-lock")
         # Build the models and import the database drivers once, instead of in every fork.
-        self._openapi_document = orjson.dumps(build_document(RESOURCES.values()))
+        self._openapi_document = orjson.dumps(build_document(API_RESOURCES_BY_NAME.values()))
         for url in child.config.storage.sql_urls:
             make_engine(make_url(url)).dispose()
 
@@ -103,7 +103,7 @@ class ApiEndpoint(HttpCommandEndpoint):
             problem = Problem(plain.status, errors=[((), f"exceeds {MAX_BODY_BYTES:,} bytes")])
         reply = _json_response(plain.status, orjson.dumps(problem.document()))
         headers = {**dict(reply.headers), **dict(plain.headers)}
-        return reply._replace(headers=tuple(headers.items()), discards_request_body=True)
+        return reply._replace(headers=tuple(headers.items()), must_discard_request_body=True)
 
     async def respond(self, request: h11.Request, body: bytes) -> HttpResponse:
         """Return the response to a complete request that `check_request` has accepted."""
@@ -122,7 +122,7 @@ class ApiEndpoint(HttpCommandEndpoint):
 
     async def _run_in_fork(self, request: h11.Request, body: bytes) -> HttpResponse:
         try:
-            output = await self._api_forks.run_in_fork(partial(self._execute, request, body))
+            output = await self._api_fork_runner.run_in_fork(partial(self._execute, request, body))
         except (OSError, TimeoutError) as error:
             self._log.error("API request failed", error=repr(error))
             problem = Problem(HTTPStatus.SERVICE_UNAVAILABLE, "The outcome is unknown. Repeat it.")

@@ -14,7 +14,7 @@ from typing import Any, Final, NamedTuple, TypeVar
 import h11
 from sqlalchemy import Connection
 
-from workers.control.api.activation import ActivationFailed, ProvisioningChangeActivator
+from workers.control.api.activation import ChangeNotAppliedError, ProvisioningChangeActivator
 from workers.control.api.requests import (
     ApiTarget,
     WriteRequest,
@@ -25,7 +25,7 @@ from workers.control.api.requests import (
 )
 from workers.control.commands import CommandRegistry
 from workers.provisioning.problems import Problem, conflict_problem, invalid_value_problem
-from workers.provisioning.store import Changes, Document, Store
+from workers.provisioning.store import Changes, RecordJson, Store
 from workers.runtime.child import ChildProcessContext
 from workers.storage.circuit_breaker import DatabaseUnavailable
 from workers.storage.database import (
@@ -40,7 +40,7 @@ from workers.storage.database import (
 _ERROR_PREFIX_PATTERN: Final = re.compile(r"""(?s)^(?:\(\d+, ['"])?(.*?)(?:DETAIL:|['"]|$).*""")
 
 ResultT = TypeVar("ResultT")
-StatusAndBody = tuple[HTTPStatus, Document | None]
+StatusAndBody = tuple[HTTPStatus, RecordJson | None]
 
 
 class WriteResult(NamedTuple):
@@ -51,7 +51,7 @@ class WriteResult(NamedTuple):
 
     created_count: int
     deleted_count: int
-    record: Document | None
+    record: RecordJson | None
 
 
 class RequestHandler:
@@ -64,7 +64,7 @@ class RequestHandler:
     ) -> None:
         self._child, self._config = child, child.config
         self._activator = ProvisioningChangeActivator(child, commands)
-        self._lock_fd = lock_fd
+        self._write_lock_fd = lock_fd
         self._target, self._resource = target, target.resource
         self._databases = [Database(url, child.log) for url in self._config.storage.sql_urls]
 
@@ -93,24 +93,26 @@ class RequestHandler:
             )
         if request.method == b"PATCH":
             return self._handle_patch(parse_batch(self._resource, body, self._config))
-        if not self._target.segments:
+        if not self._target.path_segments:
             after, limit = parse_paging(request.target.partition(b"?")[2].decode())
             return HTTPStatus.OK, self._read(lambda store: store.page(after, limit))._asdict()
         record_id = parse_record_id(self._target, self._config)
         if request.method == b"PUT":
             write = parse_put(self._resource, record_id, body, headers)
-            result = self._write(write, record_id)[0]
+            result = self._store_and_apply_changes(write, record_id)[0]
             return HTTPStatus.CREATED if result.created_count else HTTPStatus.OK, result.record
         if request.method == b"DELETE":
             write = WriteRequest(ids_to_delete=[(record_id, (self._resource.parameters[0].name,))])
-            if any(result.deleted_count for result in self._write(write, record_id)):
+            if any(
+                result.deleted_count for result in self._store_and_apply_changes(write, record_id)
+            ):
                 return HTTPStatus.NO_CONTENT, None
         elif record := self._read(lambda store: store.get(record_id)):
             return HTTPStatus.OK, record
         raise Problem(HTTPStatus.NOT_FOUND, f"{self._resource.name}/{record_id} does not exist.")
 
     def _handle_patch(self, write: WriteRequest) -> StatusAndBody:
-        created, deleted, _ = self._write(write)[0]
+        created, deleted, _ = self._store_and_apply_changes(write)[0]
         counts = {
             "created": created,
             "updated": len(write.records_to_put) - created,
@@ -135,7 +137,9 @@ class RequestHandler:
                 database.close()
         raise Problem(HTTPStatus.SERVICE_UNAVAILABLE, "No database is reachable.")
 
-    def _write(self, write: WriteRequest, record_id: str = "") -> list[WriteResult]:
+    def _store_and_apply_changes(
+        self, write: WriteRequest, record_id: str = ""
+    ) -> list[WriteResult]:
         """Store the changes in every database, and wait until this node uses them."""
         changes, results = Changes(), list[WriteResult]()
         try:
@@ -173,7 +177,7 @@ class RequestHandler:
                 detail = f"Database {number} is unavailable. Nothing was changed."
                 raise Problem(HTTPStatus.SERVICE_UNAVAILABLE, detail)
         # Requests read before they write, so those of one node must not interleave.
-        fcntl.lockf(self._lock_fd, fcntl.LOCK_EX)
+        fcntl.lockf(self._write_lock_fd, fcntl.LOCK_EX)
         try:
             for database in databases:
                 with self._translate_database_errors():
@@ -181,7 +185,7 @@ class RequestHandler:
                     results.append(database.run_in_transaction(work))
                 write.is_create_only = False  # the next database may be a replica of this one
         finally:
-            fcntl.lockf(self._lock_fd, fcntl.LOCK_UN)
+            fcntl.lockf(self._write_lock_fd, fcntl.LOCK_UN)
 
     def _store_in_database(
         self, write: WriteRequest, record_id: str, changes: Changes, connection: Connection
@@ -200,7 +204,7 @@ class RequestHandler:
     def _activate(self, changes: Changes) -> None:
         try:
             self._activator.activate(changes)
-        except ActivationFailed as error:
+        except ChangeNotAppliedError as error:
             detail = f"The change is stored but not yet in effect. Repeat the request. ({error})"
             raise Problem(HTTPStatus.SERVICE_UNAVAILABLE, detail) from None
 

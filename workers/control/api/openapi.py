@@ -17,7 +17,7 @@ from workers.control.api.requests import (
 from workers.control.http_endpoint import MAX_BODY_BYTES
 from workers.provisioning.models import User
 from workers.provisioning.resources import Resource
-from workers.provisioning.user_stores import ALGORITHMS
+from workers.provisioning.user_stores import DIGEST_ALGORITHM_BY_COLUMN
 from workers.system.version import VERSION
 
 JSON_CONTENT_TYPE: Final = "application/json"
@@ -64,7 +64,7 @@ IF_NONE_MATCH_PARAMETER: Final = {
 }
 
 
-class _WithoutFieldTitles(GenerateJsonSchema):
+class _SchemaGeneratorWithoutTitles(GenerateJsonSchema):
     """A JSON schema generator that omits field titles, because OpenAPI client generators would
     derive clashing class names from them.
     """
@@ -105,9 +105,12 @@ def _build_schemas(resources: Collection[Resource]) -> JsonObject:
             for model in (resource.body_model, resource.batch_model)
         ],
         ref_template=SCHEMA_REF_PREFIX + "{model}",
-        schema_generator=_WithoutFieldTitles,
+        schema_generator=_SchemaGeneratorWithoutTitles,
     )
-    algorithms = {"type": "array", "items": STRING_SCHEMA | {"enum": list(ALGORITHMS.values())}}
+    algorithms = {
+        "type": "array",
+        "items": STRING_SCHEMA | {"enum": list(DIGEST_ALGORITHM_BY_COLUMN.values())},
+    }
     field_errors = {"type": "array", "items": _schema_ref("FieldError")}
     schemas: JsonObject = generated["$defs"] | {
         "UserInfo": _object_schema(

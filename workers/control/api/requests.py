@@ -11,14 +11,14 @@ from urllib.parse import parse_qsl, unquote
 import orjson
 from pydantic import BaseModel, ValidationError
 
-from workers.provisioning.models import MAX_BATCH_ENTRIES
+from workers.provisioning.models import MAX_RECORDS_PER_BATCH_REQUEST
 from workers.provisioning.problems import (
     FieldPath,
     Problem,
     from_validation_error,
     invalid_value_problem,
 )
-from workers.provisioning.resources import RESOURCES, Resource
+from workers.provisioning.resources import API_RESOURCES_BY_NAME, Resource
 from workers.provisioning.store import Entry
 from workers.settings.sections import Config
 
@@ -35,17 +35,17 @@ ModelT = TypeVar("ModelT", bound=BaseModel)
 class ApiTarget(NamedTuple):
     """The collection or single record that the path of an API request refers to.
 
-    `segments` holds the URL-encoded path segments after the resource name, which identify the
+    `path_segments` holds the URL-encoded path segments after the resource name, which identify the
     record. It is empty if the path refers to the whole collection.
     """
 
     resource: Resource
-    segments: list[str]
+    path_segments: list[str]
 
     @property
     def methods(self) -> tuple[str, ...]:
         """The HTTP methods that the path supports."""
-        return RECORD_METHODS if self.segments else COLLECTION_METHODS
+        return RECORD_METHODS if self.path_segments else COLLECTION_METHODS
 
 
 @dataclass
@@ -63,7 +63,7 @@ def find_target(path: str) -> ApiTarget | None:
     is unknown.
     """
     name, *segments = path.removeprefix(f"{BASE_PATH}/").split("/")
-    resource = RESOURCES.get(name)
+    resource = API_RESOURCES_BY_NAME.get(name)
     if resource is None or len(segments) not in (0, len(resource.parameters)):
         return None
     return ApiTarget(resource, segments)
@@ -72,7 +72,7 @@ def find_target(path: str) -> ApiTarget | None:
 def parse_record_id(target: ApiTarget, config: Config) -> str:
     """Return the canonical id of the record that a URL names."""
     values = []
-    for parameter, segment in zip(target.resource.parameters, target.segments, strict=True):
+    for parameter, segment in zip(target.resource.parameters, target.path_segments, strict=True):
         try:
             values.append(parameter.type_adapter.validate_python(unquote(segment, errors="strict")))
         except UnicodeDecodeError:
@@ -125,9 +125,9 @@ def parse_batch(resource: Resource, body: bytes, config: Config) -> WriteRequest
     asks for.
     """
     batch: Any = _validate(resource.batch_model, _load_json(body))
-    if len(batch.put) + len(batch.delete) > MAX_BATCH_ENTRIES:
+    if len(batch.put) + len(batch.delete) > MAX_RECORDS_PER_BATCH_REQUEST:
         raise invalid_value_problem(
-            (), f"put and delete may have {MAX_BATCH_ENTRIES:,} entries in total"
+            (), f"put and delete may have {MAX_RECORDS_PER_BATCH_REQUEST:,} entries in total"
         )
     write = WriteRequest()
     for index, record in enumerate(batch.put):

@@ -13,7 +13,7 @@ from workers.control.commands.auth import AccessCommands
 from workers.control.commands.b2b import B2bCommands
 from workers.control.commands.cluster import ClusterCommands
 from workers.control.commands.command import (
-    HELP_HINT,
+    HELP_COMMAND_HINT,
     METHOD_NOT_FOUND,
     NOT_FOUND,
     CommandError,
@@ -102,7 +102,7 @@ OPENSIPS4_NAMES: Final = {
     "trace": "tracer:trace",
 }
 # OpenSIPS and Kamailio commands whose equivalent is a `sipherd` subcommand.
-CLI_EQUIVALENTS: Final = {
+SUBCOMMAND_BY_LEGACY_COMMAND: Final = {
     "reload": "sipherd reload",
     "reload_routes": "sipherd reload",
     "kill": "sipherd stop",
@@ -145,13 +145,17 @@ class CommandRegistry(CommandGroup):
         """Return a hint for an unknown command, such as ds_list for Kamailio's dispatcher.list."""
         from difflib import get_close_matches  # imported lazily to keep startup fast
 
-        if name in CLI_EQUIVALENTS:
-            return f"Use `{CLI_EQUIVALENTS[name]}` instead."
+        if name in SUBCOMMAND_BY_LEGACY_COMMAND:
+            return f"Use `{SUBCOMMAND_BY_LEGACY_COMMAND[name]}` instead."
         words = name.replace(".", ":")
         found = self._find_command(words)
         names = [found.__name__] if found else []
         names = names or get_close_matches(words, self._commands, 3, MIN_SUGGESTION_SIMILARITY)
-        return f"Did you mean {' or '.join(names)}? {HELP_HINT}" if names else HELP_HINT
+        return (
+            f"Did you mean {' or '.join(names)}? {HELP_COMMAND_HINT}"
+            if names
+            else HELP_COMMAND_HINT
+        )
 
     @runs_inline
     @command
@@ -219,7 +223,7 @@ def command_help(subject: str = "") -> dict[str, str]:
         return {name: inspect.getdoc(method) or "" for name, method in methods.items()}
     method = _resolve_command(subject, methods)
     if method is None:
-        raise CommandError(NOT_FOUND, UNKNOWN_COMMAND_MESSAGE, HELP_HINT)
+        raise CommandError(NOT_FOUND, UNKNOWN_COMMAND_MESSAGE, HELP_COMMAND_HINT)
     _, *parameters = inspect.signature(method).parameters.values()
     words = [item.name if item.default is item.empty else f"[{item.name}]" for item in parameters]
     return {

@@ -24,11 +24,16 @@ from workers.runtime.user_cache import (
     invalidate_peer_credentials,
     subscriber_cache_keys,
 )
-from workers.tables.users import ADDRESSES_LIST, DIALPLAN_LIST, DOMAINS_LIST, AccessTables
+from workers.tables.users import (
+    ADDRESS_TABLE_LIST_ID,
+    DIALPLAN_TABLE_LIST_ID,
+    DOMAIN_TABLE_LIST_ID,
+    AccessControlTables,
+)
 
-CACHE_KEY_PREFIXES: Final = {b"s": "subscribers", b"a": "aliases", b"u": "uris"}
+CACHE_NAME_BY_KEY_PREFIX: Final = {b"s": "subscribers", b"a": "aliases", b"u": "uris"}
 UNAVAILABLE_ERROR_CODE: Final = 500
-LIST_RELOAD_GRACE_S: Final = 1.0
+LIST_RELOAD_EXTRA_WAIT_S: Final = 1.0
 
 
 class AccessCommands(CommandGroup):
@@ -40,11 +45,11 @@ class AccessCommands(CommandGroup):
     def auth_cache(self) -> dict[str, Any]:
         """Show the number of cached user lookups and of nonces in use."""
         tables = self._require_access_tables()
-        counts = {f"{name}": 0 for name in CACHE_KEY_PREFIXES.values()}
+        counts = {f"{name}": 0 for name in CACHE_NAME_BY_KEY_PREFIX.values()}
         absent = 0
         for key, payload in self._scan_records(tables.query_cache):
             if payload[:1] == bytes((RESULT_FOUND,)):
-                counts[CACHE_KEY_PREFIXES.get(key[:1], "subscribers")] += 1
+                counts[CACHE_NAME_BY_KEY_PREFIX.get(key[:1], "subscribers")] += 1
             elif payload[:1] == bytes((RESULT_NOT_FOUND,)):
                 absent += 1
         nonces = tables.nonces
@@ -80,7 +85,7 @@ class AccessCommands(CommandGroup):
             "user": user,
             "realm": realm,
             "state": "known" if answer.state == RESULT_FOUND else "absent",
-            "age": int(time.time()) - answer.fetched_at,
+            "age": int(time.time()) - answer.result_received_at,
             "algorithms": [
                 name
                 for bit, name in enumerate(("MD5", "SHA-256", "SHA-512-256"))
@@ -114,7 +119,7 @@ class AccessCommands(CommandGroup):
     @command
     def domain_reload(self) -> str:
         """Reload the `domain` table. Workers apply it within a second of the OK."""
-        return self._reload_list(DOMAINS_LIST)
+        return self._reload_list(DOMAIN_TABLE_LIST_ID)
 
     @command
     def domain_dump(self) -> dict[str, Any]:
@@ -126,7 +131,7 @@ class AccessCommands(CommandGroup):
                     "attributes": decode_for_json(row[1] or b""),
                     "accept_subdomain": int((row[2] or b"0") != b"0"),
                 }
-                for row in self._read_list_rows(DOMAINS_LIST)
+                for row in self._read_list_rows(DOMAIN_TABLE_LIST_ID)
             ]
         }
 
@@ -135,7 +140,7 @@ class AccessCommands(CommandGroup):
     @command
     def address_reload(self) -> str:
         """Reload the `address` table. Workers apply it within a second of the OK."""
-        return self._reload_list(ADDRESSES_LIST)
+        return self._reload_list(ADDRESS_TABLE_LIST_ID)
 
     @command
     def address_dump(self) -> dict[str, Any]:
@@ -152,13 +157,13 @@ class AccessCommands(CommandGroup):
     @command
     def dp_reload(self) -> str:
         """Reload the `dialplan` table. Workers apply it within a second of the OK."""
-        return self._reload_list(DIALPLAN_LIST)
+        return self._reload_list(DIALPLAN_TABLE_LIST_ID)
 
     @command
     def dp_translate(self, dpid: int, input: str) -> dict[str, str]:
         """Translate the number `input` with the rules of dial plan `dpid`."""
         rules = Dialplan()
-        rules.replace_rules(self._read_list_rows(DIALPLAN_LIST))
+        rules.replace_rules(self._read_list_rows(DIALPLAN_TABLE_LIST_ID))
         translation = rules.translate(input, dpid)
         if translation is None:
             raise CommandError(NOT_FOUND, "No translation")
@@ -169,7 +174,7 @@ class AccessCommands(CommandGroup):
 
     def _dump_addresses(self, hosts_not_subnets: bool) -> dict[str, Any]:
         groups = AddressGroups()
-        groups.replace_entries(self._read_list_rows(ADDRESSES_LIST))
+        groups.replace_entries(self._read_list_rows(ADDRESS_TABLE_LIST_ID))
         listed = [
             _format_address_row(entry)
             for entry in groups.entries
@@ -182,11 +187,11 @@ class AccessCommands(CommandGroup):
 
         `list_id` identifies the list. Return "OK" once the new rows are available to all workers.
         """
-        page, list_index = self._require_access_tables().locate_row_list(list_id)
+        page, list_index = self._require_access_tables().locate_shared_table_copy(list_id)
         before = page.generation(list_index)
         worker = self._child.tables.shards.owning_worker(0)  # any active worker will do
         if not send_internal_message(
-            self._child, worker, InternalMessage.RELOAD_LIST, bytes((list_id,))
+            self._child, worker, InternalMessage.RELOAD_CACHED_TABLE, bytes((list_id,))
         ):
             raise CommandError(
                 UNAVAILABLE_ERROR_CODE, "The first worker's inbox is full: try again"
@@ -196,7 +201,7 @@ class AccessCommands(CommandGroup):
             return "OK" if page.generation(list_index) != before else None
 
         answer = self._poll_until(
-            published, self._child.config.storage.wait_seconds + LIST_RELOAD_GRACE_S
+            published, self._child.config.storage.wait_seconds + LIST_RELOAD_EXTRA_WAIT_S
         )
         if answer is None:
             raise CommandError(
@@ -206,14 +211,14 @@ class AccessCommands(CommandGroup):
         return answer
 
     def _read_list_rows(self, list_id: int) -> list[list[bytes | None]]:
-        page, list_index = self._require_access_tables().locate_row_list(list_id)
+        page, list_index = self._require_access_tables().locate_shared_table_copy(list_id)
         for _ in range(10):
             found = page.read_rows(list_index)
             if found is not None:
                 return found[1]
         raise CommandError(UNAVAILABLE_ERROR_CODE, "The list is being reloaded: try again")
 
-    def _require_access_tables(self) -> AccessTables:
+    def _require_access_tables(self) -> AccessControlTables:
         tables = self._child.tables.access_tables
         if tables is None:
             raise CommandError(UNAVAILABLE_ERROR_CODE, "No database is in use: set [storage] urls")

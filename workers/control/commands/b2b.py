@@ -8,8 +8,8 @@ from typing import Any, Final, NamedTuple
 
 from proxy.dialog import layout as at
 from proxy.dialog.bridge import (
-    STEP_STARTING,
-    CallEnd,
+    STEP_TRANSFEREE_NOT_YET_CALLED,
+    CallEndpoint,
     TransferState,
     read_bridge,
     read_transfer_state,
@@ -34,7 +34,7 @@ from workers.control.commands.command import (
     decode_for_json,
 )
 from workers.control.commands.dialog_base import DialogCommandBase
-from workers.runtime.internal_messages import InternalMessage, send_to_call_owner
+from workers.runtime.internal_messages import InternalMessage, send_to_worker_of_call
 
 BAD_REQUEST: Final = 400
 CONFLICT_ERROR_CODE: Final = 409
@@ -48,17 +48,17 @@ LEG_TYPE_SERVER, LEG_TYPE_CLIENT = (
 )  # OpenSIPS leg types: the party is the caller, or the callee
 
 
-class SessionParty(NamedTuple):
+class B2bSessionParty(NamedTuple):
     """One party of a B2BUA session: the caller or callee of a dialog, with that dialog's record."""
 
-    call_end: CallEnd
+    call_end: CallEndpoint
     record: DialogRecord
 
     @property
     def dialog_id(self) -> str:
         """The party's dialog id as commands accept it: callid;from-tag;to-tag."""
-        call_id, caller = self.call_end.key.split(b"\0")[:2]
-        return decode_for_json(b";".join([call_id, caller, self.call_end.tag]))
+        call_id, caller = self.call_end.dialog_key.split(b"\0")[:2]
+        return decode_for_json(b";".join([call_id, caller, self.call_end.callee_tag]))
 
 
 class B2bEntity(NamedTuple):
@@ -101,10 +101,10 @@ class B2bCommands(DialogCommandBase):
         if (
             flag is None
             and ";" in dialog_id
-            and session_parties[0].call_end.key != session_parties[1].call_end.key
+            and session_parties[0].call_end.dialog_key != session_parties[1].call_end.dialog_key
         ):
             session_party = next(
-                side for side in session_parties if side.call_end.key == dialog.key
+                side for side in session_parties if side.call_end.dialog_key == dialog.key
             )
         self._start_transfer(session_party.call_end, target, music)
         return "OK"
@@ -144,7 +144,9 @@ class B2bCommands(DialogCommandBase):
             with suppress(CorruptRecord):
                 session_parties = self._connected_parties(dialog)
                 if session_parties:
-                    sessions[session_parties[0].call_end.key] = _format_session(session_parties)
+                    sessions[session_parties[0].call_end.dialog_key] = _format_session(
+                        session_parties
+                    )
         return {"Tuples": list(sessions.values())}
 
     @command
@@ -179,7 +181,7 @@ class B2bCommands(DialogCommandBase):
             raise CommandError(NOT_FOUND, SESSION_NOT_FOUND_MESSAGE)
         return found
 
-    def _connected_parties(self, dialog: Dialog) -> list[SessionParty]:
+    def _connected_parties(self, dialog: Dialog) -> list[B2bSessionParty]:
         """Return the two parties that are connected in a call, the one on the older leg first.
 
         They are the dialog's caller and callee or, in a bridged call, one party from each of the
@@ -190,22 +192,33 @@ class B2bCommands(DialogCommandBase):
             tag = next((leg.tag for leg in record.callees if leg.is_confirmed), None)
             if tag is None:
                 return []
-            caller = CallEnd(dialog.key, dialog.did, tag, True)
-            return [SessionParty(caller, record), SessionParty(caller.other_party_end, record)]
-        partner = bridge.partner
-        other = None if partner is None else self._require_dialog_tracker().get_dialog(partner.key)
+            caller = CallEndpoint(dialog.key, dialog.did, tag, True)
+            return [
+                B2bSessionParty(caller, record),
+                B2bSessionParty(caller.other_party_endpoint, record),
+            ]
+        partner = bridge.bridged_endpoint
+        other = (
+            None
+            if partner is None
+            else self._require_dialog_tracker().get_dialog(partner.dialog_key)
+        )
         if partner is None or other is None or not other.is_live:
             return []
-        call_end = CallEnd(dialog.key, dialog.did, bridge.callee_tag, not bridge.is_caller_vacant)
+        call_end = CallEndpoint(
+            dialog.key, dialog.did, bridge.callee_tag, not bridge.has_caller_left
+        )
         session_parties = [
-            SessionParty(call_end, record),
-            SessionParty(partner.other_party_end, other.record()),
+            B2bSessionParty(call_end, record),
+            B2bSessionParty(partner.other_party_endpoint, other.record()),
         ]
         return sorted(
             session_parties, key=lambda side: (side.record.created_ms, side.record.dialog_id_number)
         )
 
-    def _start_transfer(self, replaced_party: CallEnd, target: bytes, media_uri: bytes) -> None:
+    def _start_transfer(
+        self, replaced_party: CallEndpoint, target: bytes, media_uri: bytes
+    ) -> None:
         """Start a transfer that replaces the party `replaced_party` with a new call to the URI
         `target`.
 
@@ -213,7 +226,7 @@ class B2bCommands(DialogCommandBase):
         to carry it out. If the notification is lost, the timekeeper process repeats it.
         """
         dialog, now = (
-            self._require_dialog_tracker().get_dialog(replaced_party.key),
+            self._require_dialog_tracker().get_dialog(replaced_party.dialog_key),
             self._require_dialog_tracker().store.wall,
         )
         plan = make_server_initiated_transfer(
@@ -225,7 +238,7 @@ class B2bCommands(DialogCommandBase):
         )
 
         def want(record: DialogRecord) -> bool:
-            if record.transfer_state or record.flags & at.END_REQUESTED:
+            if record.transfer_state or record.flags & at.FLAG_END_REQUESTED:
                 return False
             store_transfer_state(record, plan)
             record.next_check_at = now
@@ -235,7 +248,7 @@ class B2bCommands(DialogCommandBase):
             raise CommandError(
                 CONFLICT_ERROR_CODE, "The call is ending, or a transfer is already in progress"
             )
-        send_to_call_owner(self._child, dialog.call_id, InternalMessage.DIALOG_DUE, dialog.key)
+        send_to_worker_of_call(self._child, dialog.call_id, InternalMessage.DIALOG_DUE, dialog.key)
 
     def _originate_call(
         self, first: B2bEntity, second: B2bEntity, variables: dict[bytes, bytes]
@@ -254,7 +267,7 @@ class B2bCommands(DialogCommandBase):
                 SERVICE_UNAVAILABLE,
                 "The dialog table is full, or the context variables are too large",
             )
-        send_to_call_owner(self._child, dialog.call_id, InternalMessage.DIALOG_DUE, dialog.key)
+        send_to_worker_of_call(self._child, dialog.call_id, InternalMessage.DIALOG_DUE, dialog.key)
 
 
 def create_originated_call(
@@ -272,20 +285,20 @@ def create_originated_call(
     offer. Return None if there is no capacity for the call.
     """
     invite = _build_first_invite(first, second, tokens[0])
-    dialog = tracker.create(parse(invite), b"", at.HAS_BRIDGE_STATE)
+    dialog = tracker.create(parse(invite), b"", at.FLAG_HAS_BRIDGE_STATE)
     if dialog is None:
         return None
-    end = CallEnd(dialog.key, dialog.did, b"", True)
+    end = CallEndpoint(dialog.key, dialog.did, b"", True)
     transfer_state = make_server_initiated_transfer(
         end, second.uri, tokens[1], TRIGGER_COMMAND_NAME, second.build_from_header(first.uri)
     )
-    transfer_state.transferor_left = 1
+    transfer_state.has_transferor_left = 1
     plan = TransferState(
-        STEP_STARTING,
+        STEP_TRANSFEREE_NOT_YET_CALLED,
         invite,
         suppress_notify=1,
-        command=TRIGGER_COMMAND_NAME,
-        next_transfer=transfer_state.encode(),
+        control_command=TRIGGER_COMMAND_NAME,
+        follow_up_transfer=transfer_state.encode(),
     )
     plan.needs_transferee_offer = int(renegotiate)
 
@@ -297,7 +310,7 @@ def create_originated_call(
 
     if all(dialog.set_variable(*item) for item in variables.items()) and dialog.edit_record(want):
         return dialog
-    dialog.end(DialogEvent.GONE, EndReason.FAILED, 0)
+    dialog.end(DialogEvent.INVITE_ABANDONED, EndReason.FAILED, 0)
     return None
 
 
@@ -343,7 +356,7 @@ def _validate_target_uri(value: str) -> bytes:
     return uri.raw
 
 
-def _format_session(parties: list[SessionParty]) -> dict[str, Any]:
+def _format_session(parties: list[B2bSessionParty]) -> dict[str, Any]:
     """Format one session for the output of `b2b_list`."""
     first = parties[0].record
     formatted = [
@@ -365,7 +378,9 @@ def _format_session(parties: list[SessionParty]) -> dict[str, Any]:
     }
 
 
-def _format_session_party(index: int, party: SessionParty, peer: SessionParty) -> dict[str, Any]:
+def _format_session_party(
+    index: int, party: B2bSessionParty, peer: B2bSessionParty
+) -> dict[str, Any]:
     """Format one party of a session for the output of `b2b_list`."""
     return {
         "index": index,

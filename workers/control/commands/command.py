@@ -25,7 +25,7 @@ SERVER_ERROR: Final = 500
 SERVICE_UNAVAILABLE: Final = 503
 POLL_INTERVAL_MS: Final = 5
 SCAN_BATCH_RECORDS: Final = 200
-HELP_HINT: Final = "`help` lists the commands, `help NAME` explains one."
+HELP_COMMAND_HINT: Final = "`help` lists the commands, `help NAME` explains one."
 
 # OpenSIPS uses 2 for gateways
 TRUE_WORDS: Final = {"1", "2", "yes", "y", "on", "true", "brief", "full"}
@@ -110,7 +110,7 @@ def invoke_command(method: Callable[..., Any], params: list[Any] | dict[str, Any
             bound = signature.bind(**params)
     except TypeError as error:
         accepted = ", ".join(signature.parameters) or "nothing"
-        advice = f"{method.__name__} takes {accepted}. {HELP_HINT}"
+        advice = f"{method.__name__} takes {accepted}. {HELP_COMMAND_HINT}"
         raise CommandError(INVALID_PARAMS, f"Invalid params: {error}", advice) from None
     for key, value in bound.arguments.items():
         bound.arguments[key] = convert_parameter(key, value, signature.parameters[key].annotation)

@@ -21,7 +21,7 @@ from workers.control.commands.command import (
 from workers.control.health import database_not_loaded_reason, get_health_sources
 from workers.control.statistics import NodeStatistics
 from workers.runtime.child import ChildProcessContext
-from workers.runtime.log_levels import FIRST_WORKER_ROW, LEVEL_NUMBER_BY_NAME
+from workers.runtime.log_levels import FIRST_WORKER_PROCESS_TABLE_ROW, LEVEL_NUMBER_BY_NAME
 from workers.system.version import VERSION
 
 
@@ -64,10 +64,10 @@ class CoreCommands(CommandGroup):
                     "Type": row.role,
                     "Started": row.started_at,
                     "Starts": row.start_count,
-                    "Edition": self._child.revision_board.get_active_revision(row.row),
+                    "Edition": self._child.config_reload_state.get_active_revision(row.row),
                     "Version": row.version,
                     "Folder": row.program_directory,
-                    **self._worker_state(row.row - FIRST_WORKER_ROW),
+                    **self._worker_state(row.row - FIRST_WORKER_PROCESS_TABLE_ROW),
                 }
                 for row in self._process_table.occupied_rows()
             ]

@@ -12,9 +12,9 @@ from proxy.dialog.dialog import Dialog
 from proxy.dialog.ended_call import call_history_event, caller_account
 from proxy.dialog.local_requests import HEADER_LINES_PATTERN
 from proxy.dialog.opensips_fields import OPENSIPS_DATA_VARIABLE
-from proxy.dialog.profiles import GATEWAY_PROFILE
+from proxy.dialog.profiles import GATEWAY_CALLS_PROFILE
 from proxy.dialog.record import read_dialog_id
-from proxy.errors import CorruptRecord, ProfileUnknown
+from proxy.errors import CorruptRecord, UnknownDialogProfile
 from proxy.registrar.binding import decode as bindings_of
 from proxy.shm.event_ring import normalize_search_name
 from proxy.sip.socket_names import to_opensips_socket
@@ -189,7 +189,9 @@ class DialogCommands(DialogCommandBase):
         """List the values of a profile with the number of dialogs for each."""
         tracker = self._require_dialog_tracker()
         found = self._run_profile_operation(
-            lambda: tracker.store.profiles.sizes_by_value(profile.encode(), int(time.time()))
+            lambda: tracker.store.profiles.dialog_counts_by_value(
+                profile.encode(), int(time.time())
+            )
         )
         return [{"value": decode_for_json(value) or None, "count": size} for value, size in found]
 
@@ -219,11 +221,11 @@ class DialogCommands(DialogCommandBase):
         """List the dialog profiles."""
         config, names = (
             self._child.config,
-            self._require_dialog_tracker().store.profiles.takes_value_by_name,
+            self._require_dialog_tracker().store.profiles.has_value_by_profile,
         )
         shown = {*config.dialog.profiles, *config.dialog.profiles_no_value}
         if config.gateways:
-            shown.add(decode_for_json(GATEWAY_PROFILE))
+            shown.add(decode_for_json(GATEWAY_CALLS_PROFILE))
         found = [(decode_for_json(name), has_value) for name, has_value in names.items()]
         return {"Profiles": [{"name": name, "has value": t} for name, t in found if name in shown]}
 
@@ -282,7 +284,7 @@ class DialogCommands(DialogCommandBase):
     def _run_profile_operation(self, operation: Callable[[], Any]) -> Any:
         try:
             return operation()
-        except ProfileUnknown as error:
+        except UnknownDialogProfile as error:
             raise CommandError(NOT_FOUND, f"{NO_PROFILE_MESSAGE}: {error}") from None
 
     def _list_dialogs(
@@ -324,14 +326,14 @@ class DialogCommands(DialogCommandBase):
         """
         profiles = self._require_dialog_tracker().store.profiles
         name = profile.encode()
-        if name not in profiles.takes_value_by_name:
+        if name not in profiles.has_value_by_profile:
             raise CommandError(NOT_FOUND, NO_PROFILE_MESSAGE)
         if value:
             members = self._run_profile_operation(
                 lambda: profiles.local_dialog_ids(name, value.encode())
             )
         else:
-            values = [item for item, _ in profiles.sizes_by_value(name, int(time.time()))]
+            values = [item for item, _ in profiles.dialog_counts_by_value(name, int(time.time()))]
             members = [did for item in values for did in profiles.local_dialog_ids(name, item)]
         dids = set(members)
         return [

@@ -25,7 +25,7 @@ from workers.control.commands.command import (
 )
 from workers.runtime.child import ChildProcessContext
 from workers.runtime.dialogs import create_dialog_tracker
-from workers.runtime.internal_messages import InternalMessage, send_to_call_owner
+from workers.runtime.internal_messages import InternalMessage, send_to_worker_of_call
 from workers.system.clocks import wall_ms
 
 # enough retries that a command does not lose the race against a busy dialog
@@ -107,7 +107,7 @@ class DialogCommandBase(CommandGroup):
         dialog.edit_record(
             partial(mark_for_termination, now=self._require_dialog_tracker().store.wall)
         )
-        send_to_call_owner(self._child, dialog.call_id, InternalMessage.DIALOG_DUE, dialog.key)
+        send_to_worker_of_call(self._child, dialog.call_id, InternalMessage.DIALOG_DUE, dialog.key)
 
     def _terminate_via_owner(self, dialog: Dialog) -> None:
         """Mark an early dialog for termination by the node that owns it.
@@ -123,7 +123,7 @@ class DialogCommandBase(CommandGroup):
             record = decode(dialog.key, payload)
             if not mark_for_termination(record, store.wall):
                 return
-            record.version = store.clock.next_version(store.wall_ms, record.version)
+            record.version = store.version_clock.next_version(store.wall_ms, record.version)
             if store.commit_record(dialog.key, commit_stamp, encode(record)):
                 return
 
@@ -133,9 +133,9 @@ def mark_for_termination(record: DialogRecord, now: int) -> bool:
 
     Return False if the dialog has already ended or is already marked.
     """
-    if record.state == DialogState.DELETED or record.flags & at.END_REQUESTED:
+    if record.state == DialogState.DELETED or record.flags & at.FLAG_END_REQUESTED:
         return False
-    record.flags |= at.END_REQUESTED
+    record.flags |= at.FLAG_END_REQUESTED
     record.end_reason = EndReason.MI_TERMINATION
     record.next_check_at = now
     return True

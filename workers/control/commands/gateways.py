@@ -13,28 +13,28 @@ from collections.abc import Iterator
 from contextlib import suppress
 from typing import Any, Final
 
-from proxy.cluster.destinations import HEALTH_RECORD, GatewayStateStore
-from proxy.dialog.profiles import GATEWAY_PROFILE, gateway_quota
+from proxy.cluster.destinations import RECORD_KIND_GATEWAY_HEALTH, GatewayStateStore
+from proxy.dialog.profiles import GATEWAY_CALLS_PROFILE, gateway_quota
 from proxy.errors import TableFull
 from proxy.features.gateways.registration import REGISTRATION_STATE_NAMES
 from proxy.gateways import health
 from proxy.gateways.gateway import PROBE_NEVER, GatewayEntry, gateway_profile_value
 from proxy.gateways.routes import DynamicRouter
 from proxy.shm.gateway_table import (
-    CALL_LIMIT_OVERRIDE,
-    CALLS_ANSWERED,
-    CALLS_ATTEMPTED,
-    CALLS_RINGING,
+    CALL_LIMIT_OVERRIDE_FIELD,
+    CALLS_ANSWERED_COUNTER,
+    CALLS_ATTEMPTED_COUNTER,
+    CALLS_RUNG_COUNTER,
     IS_DISABLED_FIELD,
     IS_DOWN_FIELD,
-    OVER_CALL_LIMIT,
-    OVER_CPS_LIMIT,
+    OVER_CALL_LIMIT_COUNTER,
+    OVER_CPS_LIMIT_COUNTER,
     PAUSED_UNTIL_FIELD,
-    POST_DIAL_DELAY_MS,
-    REGISTERED_AT,
-    REGISTERED_UNTIL,
-    REGISTRATION_STATE,
-    RESPONSE_TIMEOUTS,
+    POST_DIAL_DELAY_MS_COUNTER,
+    REGISTERED_AT_FIELD,
+    REGISTERED_UNTIL_FIELD,
+    REGISTRATION_STATE_FIELD,
+    RESPONSE_TIMEOUTS_COUNTER,
     STATE_CHANGED_AT_FIELD,
 )
 from proxy.storage.queries import QueryKind, StorageQuery, encode_storage_query
@@ -63,9 +63,9 @@ from workers.runtime.gateways import (
 from workers.runtime.storage_client import storage_mailbox
 from workers.system.clocks import wall_ms
 
-RELOAD_TIMEOUT_S: Final = 30.0
-MAX_CAPACITY: Final = 0xFFFF_FFFE  # the table stores capacity + 1 in 32 bits
-ENABLED_BY_STATE: Final = {  # ds_set_state value -> enabled
+GATEWAY_RELOAD_TIMEOUT_S: Final = 30.0
+MAX_GATEWAY_CALL_CAPACITY: Final = 0xFFFF_FFFE  # the table stores capacity + 1 in 32 bits
+IS_ENABLED_BY_DS_STATE: Final = {  # ds_set_state value -> enabled
     **dict.fromkeys(("a", "active", "1", "p", "probing", "2"), True),
     **dict.fromkeys(("i", "inactive", "0"), False),
 }
@@ -91,14 +91,16 @@ class GatewayTableCommands(CommandGroup):
         """
         row = self._state_table.find_row(entry.name.encode())
         return (
-            row if row >= 0 else self._state_table.claim_row(entry.name.encode(), int(time.time()))
+            row
+            if row >= 0
+            else self._state_table.find_or_allocate_row(entry.name.encode(), int(time.time()))
         )
 
     def _reload_tables(self) -> None:
         """Make the storage process reload the gateway tables, and wait until it has."""
         # A load already in progress may have missed the operator's latest changes.
         self._poll_until(
-            lambda: None if self._state_table.is_loading_from_db else True, RELOAD_TIMEOUT_S
+            lambda: None if self._state_table.is_loading_from_db else True, GATEWAY_RELOAD_TIMEOUT_S
         )
         before, loads = self._state_table.snapshot_generation, self._state_table.db_load_attempts
         query = encode_storage_query(StorageQuery(QueryKind.GATEWAYS, 0, 0, []))
@@ -106,7 +108,8 @@ class GatewayTableCommands(CommandGroup):
             raise CommandError(SERVER_ERROR, "The storage process is busy: try again")
         if (
             self._poll_until(
-                lambda: self._state_table.db_load_attempts != loads or None, RELOAD_TIMEOUT_S
+                lambda: self._state_table.db_load_attempts != loads or None,
+                GATEWAY_RELOAD_TIMEOUT_S,
             )
             is None
         ):
@@ -147,7 +150,7 @@ class GatewayCommands(GatewayTableCommands):
     @command
     def ds_set_state(self, state: str, group: str, address: str) -> str:
         """Enable (a, p) or disable (i) a gateway of a set. `address` is its URI or name."""
-        enabled = ENABLED_BY_STATE.get(state.strip().lower())
+        enabled = IS_ENABLED_BY_DS_STATE.get(state.strip().lower())
         if enabled is None:
             raise CommandError(SERVER_ERROR, "Bad state value", STATE_VALUES_HINT)
         for item in self._find_sets(group):
@@ -202,17 +205,17 @@ class GatewayCommands(GatewayTableCommands):
         }
         if res_name not in capacities:
             raise CommandError(NOT_FOUND, "Destination has no such resource")
-        if new_capacity > MAX_CAPACITY:
+        if new_capacity > MAX_GATEWAY_CALL_CAPACITY:
             raise CommandError(INVALID_PARAMS, "Invalid params: new_capacity is too large")
         capacities[res_name] = max(0, new_capacity)
         name = gateway_profile_value(entry.name, res_name).encode()
         if name in entry.resource_limits:  # a worker may not have allocated this row yet
-            self._state_table.claim_row(name, int(time.time()))
+            self._state_table.find_or_allocate_row(name, int(time.time()))
         if (row := self._state_table.find_row(name)) >= 0:
-            self._state_table.write_u32(row, CALL_LIMIT_OVERRIDE, capacities[res_name] + 1)
+            self._state_table.write_u32(row, CALL_LIMIT_OVERRIDE_FIELD, capacities[res_name] + 1)
         # A call that names no resource uses all of them.
         self._state_table.write_u32(
-            self._state_row(entry), CALL_LIMIT_OVERRIDE, min(capacities.values()) + 1
+            self._state_row(entry), CALL_LIMIT_OVERRIDE_FIELD, min(capacities.values()) + 1
         )
         return "OK"
 
@@ -224,7 +227,7 @@ class GatewayCommands(GatewayTableCommands):
             for name in (entry.name.encode(), *entry.resource_limits):
                 row = self._state_table.find_row(name)
                 if row >= 0:
-                    self._state_table.write_u32(row, CALL_LIMIT_OVERRIDE, 0)
+                    self._state_table.write_u32(row, CALL_LIMIT_OVERRIDE_FIELD, 0)
         return done
 
     # -- drouting -----------------------------------------------------------------------------
@@ -354,8 +357,8 @@ class GatewayCommands(GatewayTableCommands):
         row = self._state_row(self._find_registrant(aor, contact, registrar))
         if self._state_table.is_disabled(row):
             raise CommandError(SERVER_ERROR, "The registrant is disabled")
-        self._state_table.write_u64(row, REGISTERED_UNTIL, 0)
-        self._state_table.write_u64(row, REGISTERED_AT, 0)
+        self._state_table.write_u64(row, REGISTERED_UNTIL_FIELD, 0)
+        self._state_table.write_u64(row, REGISTERED_AT_FIELD, 0)
         return "OK"
 
     def _gateways_with_registration(self) -> Iterator[GatewayEntry]:
@@ -377,14 +380,16 @@ class GatewayCommands(GatewayTableCommands):
 
     def _format_registrant(self, entry: GatewayEntry) -> dict[str, Any]:
         row = self._state_row(entry)
-        until = self._state_table.read_u64(row, REGISTERED_UNTIL)
+        until = self._state_table.read_u64(row, REGISTERED_UNTIL_FIELD)
         third_party = entry.third_party_registrant
         return {
             "AOR": entry.aor,
             "expires": entry.register,
-            "state": REGISTRATION_STATE_NAMES[self._state_table.read_u32(row, REGISTRATION_STATE)],
+            "state": REGISTRATION_STATE_NAMES[
+                self._state_table.read_u32(row, REGISTRATION_STATE_FIELD)
+            ],
             "enabled": _yes_or_no(not self._state_table.is_disabled(row)),
-            "last_register_sent": time.ctime(self._state_table.read_u64(row, REGISTERED_AT)),
+            "last_register_sent": time.ctime(self._state_table.read_u64(row, REGISTERED_AT_FIELD)),
             "registration_t_out": time.ctime(until),
             "registrar": entry.registrar or entry.uri,
             "binding": entry.contact,
@@ -449,7 +454,7 @@ class GatewayCommands(GatewayTableCommands):
         return (
             0
             if profiles is None
-            else profiles.member_count(GATEWAY_PROFILE + b"\0" + name, int(time.time()))
+            else profiles.member_count(GATEWAY_CALLS_PROFILE + b"\0" + name, int(time.time()))
         )
 
     def _format_resources(self, entry: GatewayEntry) -> list[dict[str, Any]]:
@@ -463,7 +468,7 @@ class GatewayCommands(GatewayTableCommands):
         for resource, limit in entry.call_limits_by_resource.items():
             name = gateway_profile_value(entry.name, resource).encode()
             row = self._state_table.find_row(name if name in loads else entry.name.encode())
-            resized = self._state_table.read_u32(row, CALL_LIMIT_OVERRIDE) if row >= 0 else 0
+            resized = self._state_table.read_u32(row, CALL_LIMIT_OVERRIDE_FIELD) if row >= 0 else 0
             limit = resized - 1 if resized else limit
             found.append({"name": resource, "max": limit, "load": unnamed + loads.get(name, 0)})
         return found
@@ -477,7 +482,7 @@ class GatewayCommands(GatewayTableCommands):
         output = {
             "URI": entry.uri,
             "state": "Inactive" if self._state_table.is_disabled(row) else state,
-            "first_hit_counter": self._state_table.read_counter(row, CALLS_ATTEMPTED),
+            "first_hit_counter": self._state_table.read_counter(row, CALLS_ATTEMPTED_COUNTER),
             **({"socket": f"udp:{entry.socket}"} if entry.socket else {}),
             **_format_attrs(entry, "attr"),
         }
@@ -509,8 +514,8 @@ class GatewayCommands(GatewayTableCommands):
         table, row = self._state_table, self._state_row(entry)
         down = bool(table.read_u32(row, IS_DOWN_FIELD))
         attempted_calls, ringing_calls = (
-            table.read_counter(row, CALLS_ATTEMPTED),
-            table.read_counter(row, CALLS_RINGING),
+            table.read_counter(row, CALLS_ATTEMPTED_COUNTER),
+            table.read_counter(row, CALLS_RUNG_COUNTER),
         )
         pause_left_ms = table.read_u64(row, PAUSED_UNTIL_FIELD) - wall_ms()
         return {
@@ -523,14 +528,16 @@ class GatewayCommands(GatewayTableCommands):
             "rests_seconds": max(0, pause_left_ms // 1_000),
             "calls": self._active_calls(entry),
             "most_calls": entry.calls or None,
-            "share": self._local_quota(entry),
+            "share": self._local_node_call_quota(entry),
             "per_second": entry.per_second or None,
             "tried": attempted_calls,
-            "answered": table.read_counter(row, CALLS_ANSWERED),
-            "unheard": table.read_counter(row, RESPONSE_TIMEOUTS),
-            "refused_full": table.read_counter(row, OVER_CALL_LIMIT),
-            "refused_too_fast": table.read_counter(row, OVER_CPS_LIMIT),
-            "post_dial_delay_ms": round(table.read_counter(row, POST_DIAL_DELAY_MS) / ringing_calls)
+            "answered": table.read_counter(row, CALLS_ANSWERED_COUNTER),
+            "unheard": table.read_counter(row, RESPONSE_TIMEOUTS_COUNTER),
+            "refused_full": table.read_counter(row, OVER_CALL_LIMIT_COUNTER),
+            "refused_too_fast": table.read_counter(row, OVER_CPS_LIMIT_COUNTER),
+            "post_dial_delay_ms": round(
+                table.read_counter(row, POST_DIAL_DELAY_MS_COUNTER) / ringing_calls
+            )
             if ringing_calls
             else None,
             "failures": {
@@ -539,7 +546,7 @@ class GatewayCommands(GatewayTableCommands):
             "other_sites": state_by_site,
         }
 
-    def _local_quota(self, entry: GatewayEntry) -> int | None:
+    def _local_node_call_quota(self, entry: GatewayEntry) -> int | None:
         """Return how many concurrent calls to a gateway this node may have at present.
 
         This quota is the node's part of the gateway's cluster-wide call limit. Return None if the
@@ -554,9 +561,12 @@ class GatewayCommands(GatewayTableCommands):
         """Return the up/down state that other sites report, by gateway name and site."""
         local_site = self._child.config.node.site.encode()
         found: defaultdict[str, dict[str, str]] = defaultdict(dict)
-        for fact in self._replicated_states.records_of_kind(HEALTH_RECORD):
-            site, name = (decode_for_json(item) for item in (fact.subject[0], fact.subject[-1]))
-            if fact.subject[0] != local_site:
+        for fact in self._replicated_states.records_of_kind(RECORD_KIND_GATEWAY_HEALTH):
+            site, name = (
+                decode_for_json(item)
+                for item in (fact.gateway_or_node_key[0], fact.gateway_or_node_key[-1])
+            )
+            if fact.gateway_or_node_key[0] != local_site:
                 found[name][site] = "down" if fact.payload[:1] == b"\1" else "up"
         return found
 

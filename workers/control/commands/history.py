@@ -7,14 +7,14 @@ from collections.abc import Iterator
 from itertools import islice
 from typing import Any, Final
 
-from proxy.dialog.rejection_sources import NO_PHONE, PASSWORD
+from proxy.dialog.rejection_sources import REJECTED_BY_AUTHENTICATION, REJECTED_NO_REGISTERED_PHONE
 from proxy.errors import ShmError
 from proxy.registrar.binding import Binding
 from proxy.registrar.layout import PUSH_TOKEN_FIELD, REGISTERED_SINCE_FIELD
 from proxy.shm.event_ring import normalize_search_name
 from proxy.shm.history import (
     DUPLICATE_SEARCH_DEPTH,
-    UNREGISTERED_KINDS,
+    UNREGISTRATION_EVENT_KINDS,
     EventCategory,
     EventKind,
     History,
@@ -30,7 +30,7 @@ from workers.control.commands.command import (
 )
 from workers.control.commands.location import live_bindings
 from workers.control.event_text import (
-    PLAIN_FORMATTER,
+    PLAIN_TEXT_FORMATTER,
     HistoryEventFormatter,
     format_clock_time,
     format_event_sentence,
@@ -40,11 +40,11 @@ from workers.control.number_matching import (
     matches_phone_number,
     normalize_phone_number,
 )
-from workers.tables.runtime_dir import HISTORY_FILE
+from workers.tables.runtime_dir import EVENT_HISTORY_FILE
 
 MAX_LISTED_EVENTS: Final = 1_000
 # how many recent events are scanned for phones that are not registered
-MAX_SCANNED_EVENTS: Final = 20_000
+MAX_EVENTS_SCANNED_FOR_PHONES: Final = 20_000
 # The names under which `history` shows these fields of a `HistoryEvent`.
 OUTPUT_NAME_BY_EVENT_FIELD: Final = {
     "user": "who",
@@ -53,13 +53,18 @@ OUTPUT_NAME_BY_EVENT_FIELD: Final = {
     "occurrences": "times",
     "repeat_span_s": "until_s",
 }
-STATE_REACHABLE, STATE_PUSH_ONLY, STATE_OFFLINE, STATE_WRONG_PASSWORD = (
+PHONE_STATE_REACHABLE, PHONE_STATE_PUSH_ONLY, PHONE_STATE_OFFLINE, PHONE_STATE_WRONG_PASSWORD = (
     "there",
     "asleep",
     "gone",
     "wrong password",
 )
-PHONE_STATE_ORDER: Final = (STATE_WRONG_PASSWORD, STATE_OFFLINE, STATE_PUSH_ONLY, STATE_REACHABLE)
+PHONE_STATE_ORDER: Final = (
+    PHONE_STATE_WRONG_PASSWORD,
+    PHONE_STATE_OFFLINE,
+    PHONE_STATE_PUSH_ONLY,
+    PHONE_STATE_REACHABLE,
+)
 
 
 class HistoryCommands(CommandGroup):
@@ -76,7 +81,7 @@ class HistoryCommands(CommandGroup):
         search_key = names[0] if len(names) == 1 else about.strip().encode()
         for event in history.search(search_key, max(1, min(count, MAX_LISTED_EVENTS))):
             row = {
-                "time": _format_timestamp_ms(event.last_ms),
+                "time": _format_timestamp_ms(event.last_occurrence_ms),
                 "event": describe_history_event(history, event, search_key),
             }
             found.append(row | _event_fields(event) if full else row)
@@ -134,8 +139,10 @@ class HistoryCommands(CommandGroup):
         flow = address.flow if address is not None else 0
         is_open = not flow or streams is None or streams.flow_tables.is_open(flow)
         if is_open and not binding.is_unresponsive:
-            return STATE_REACHABLE
-        return STATE_PUSH_ONLY if PUSH_TOKEN_FIELD in binding.extensions else STATE_OFFLINE
+            return PHONE_STATE_REACHABLE
+        return (
+            PHONE_STATE_PUSH_ONLY if PUSH_TOKEN_FIELD in binding.extensions else PHONE_STATE_OFFLINE
+        )
 
     def _unregistered_phones(self, registered_aors: set[bytes]) -> Iterator[dict[str, str]]:
         """Yield a `phone_list` row for each AoR that is in the event history but is not registered.
@@ -145,22 +152,24 @@ class HistoryCommands(CommandGroup):
         """
         history, last = self.open_history_or_empty(), dict[bytes, HistoryEvent]()
         for thread in (EventCategory.LOST_REGISTRATIONS, EventCategory.FAILURES):
-            for event in islice(history.newest_events_in_category(thread), MAX_SCANNED_EVENTS):
-                if event.kind in UNREGISTERED_KINDS or _is_wrong_password(event):
+            for event in islice(
+                history.newest_events_in_category(thread), MAX_EVENTS_SCANNED_FOR_PHONES
+            ):
+                if event.kind in UNREGISTRATION_EVENT_KINDS or _is_wrong_password(event):
                     before = last.get(event.user)
-                    if before is None or before.last_ms < event.last_ms:
+                    if before is None or before.last_occurrence_ms < event.last_occurrence_ms:
                         last[event.user] = event
         for aor, event in last.items():
             if aor not in registered_aors:
                 yield {
                     "phone": decode_for_json(aor),
-                    "state": STATE_OFFLINE
-                    if event.kind in UNREGISTERED_KINDS
-                    else STATE_WRONG_PASSWORD,
-                    "since": format_clock_time(event.last_ms // 1_000),
+                    "state": PHONE_STATE_OFFLINE
+                    if event.kind in UNREGISTRATION_EVENT_KINDS
+                    else PHONE_STATE_WRONG_PASSWORD,
+                    "since": format_clock_time(event.last_occurrence_ms // 1_000),
                     "from": decode_for_json(event.source),
                     "agent": decode_for_json(event.phrase)
-                    if event.kind in UNREGISTERED_KINDS
+                    if event.kind in UNREGISTRATION_EVENT_KINDS
                     else "",
                 }
 
@@ -201,7 +210,7 @@ class HistoryCommands(CommandGroup):
         """
         if self._child.config.control.history_hours == 0:
             raise CommandError(NOT_FOUND, "The history is disabled: [control] history_hours is 0")
-        path = self._child.config.node.runtime_dir / HISTORY_FILE
+        path = self._child.config.node.runtime_dir / EVENT_HISTORY_FILE
         if not path.exists():  # the server has just started for the first time
             return History.create(None, 0)
         try:
@@ -212,17 +221,21 @@ class HistoryCommands(CommandGroup):
 
 def _is_wrong_password(event: HistoryEvent) -> bool:
     """Return True if the event is a rejection because of a wrong password."""
-    return event.kind == EventKind.REFUSED and event.rejected_by == PASSWORD
+    return event.kind == EventKind.REFUSED and event.rejected_by == REJECTED_BY_AUTHENTICATION
 
 
 def describe_history_event(
     history: History,
     event: HistoryEvent,
     search_term: bytes,
-    formatter: HistoryEventFormatter = PLAIN_FORMATTER,
+    formatter: HistoryEventFormatter = PLAIN_TEXT_FORMATTER,
 ) -> str:
     """Describe an event in one sentence, adding context from related events."""
-    since = _describe_offline_since(history, event) if event.rejected_by == NO_PHONE else ""
+    since = (
+        _describe_offline_since(history, event)
+        if event.rejected_by == REJECTED_NO_REGISTERED_PHONE
+        else ""
+    )
     return format_event_sentence(event, search_term, formatter) + since
 
 
@@ -233,7 +246,7 @@ def _describe_offline_since(history: History, call: HistoryEvent) -> str:
     """
 
     def when(event: HistoryEvent) -> int:
-        return event.last_ms if event.last_ms <= call.at_ms else event.at_ms
+        return event.last_occurrence_ms if event.last_occurrence_ms <= call.at_ms else event.at_ms
 
     before = (
         event
@@ -246,7 +259,7 @@ def _describe_offline_since(history: History, call: HistoryEvent) -> str:
         return ", and none was recently"
     return (
         f" since {format_clock_time(when(last) // 1_000)}"
-        if last.kind in UNREGISTERED_KINDS
+        if last.kind in UNREGISTRATION_EVENT_KINDS
         else ""
     )
 

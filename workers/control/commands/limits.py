@@ -44,7 +44,7 @@ class LimitCommands(CommandGroup):
             dump = pipe_view.dump_pipe(self._pipes, _encode_pipe_name(pipe), monotonic_ms())
             if dump is None:
                 raise CommandError(NOT_FOUND, "Pipe Not Found")
-            return {"Pipe": _format_pipe(dump.pipe), "drop_rate": drop_rate}
+            return {"Pipe": _format_pipe(dump.snapshot), "drop_rate": drop_rate}
         chosen = [
             item
             for item in pipes
@@ -60,7 +60,7 @@ class LimitCommands(CommandGroup):
         if dump is None:
             raise CommandError(NOT_FOUND, "Pipe Not Found")
         shape: dict[str, Any] = {}
-        if dump.pipe.algorithm == algorithms.SBT:
+        if dump.snapshot.algorithm == algorithms.ALGORITHM_SLOT_BASED_TAILDROP:
             shape["Window"] = {
                 "Buckets": [
                     {"Index": index, "Count": n} for index, n in enumerate(dump.window_slot_counts)
@@ -74,11 +74,11 @@ class LimitCommands(CommandGroup):
         ]
         return {
             **shape,
-            "Pipe": decode_for_json(dump.pipe.name),
-            "Algorithm": algorithms.ALGORITHM_NAMES[dump.pipe.algorithm],
-            "Counter": dump.pipe.admitted_count,
+            "Pipe": decode_for_json(dump.snapshot.name),
+            "Algorithm": algorithms.ALGORITHM_NAMES[dump.snapshot.algorithm],
+            "Counter": dump.snapshot.admitted_count,
             "Replication Nodes": nodes,
-            "Total": dump.pipe.admitted_count + sum(dump.counts_by_peer.values()),
+            "Total": dump.snapshot.admitted_count + sum(dump.counts_by_peer.values()),
         }
 
     @command

@@ -13,8 +13,8 @@ from proxy.registrar.binding import Binding, decode
 from proxy.registrar.contact_id import contact_id
 from proxy.registrar.edit import LocationEditor
 from proxy.registrar.layout import (
-    BEHIND_NAT,
-    OPERATOR_FLAG_SHIFT,
+    FIRST_OPERATOR_FLAG_BIT,
+    FLAG_BEHIND_NAT,
     REGISTERED_SINCE_FIELD,
     TOMBSTONE_FLAG,
 )
@@ -38,9 +38,9 @@ from workers.system.clocks import wall_ms
 from workers.system.version import VERSION
 
 LOCATION_TABLE_NAME: Final = "location"
-CONTROL_CALL_ID: Final = b"added-by-sipherd-ctl"
+MANUAL_BINDING_CALL_ID: Final = b"added-by-sipherd-ctl"
 NAT_CFLAG_NAME: Final = "NAT"  # the cflag's name in OpenSIPS' default script
-MAX_USER_FLAGS: Final = (TOMBSTONE_FLAG >> OPERATOR_FLAG_SHIFT) - 1
+MAX_USER_FLAGS: Final = (TOMBSTONE_FLAG >> FIRST_OPERATOR_FLAG_BIT) - 1
 
 _URI_SCHEME_PATTERN: Final = re.compile(r"(?:sips?|tel|urn):", re.IGNORECASE)
 
@@ -103,7 +103,7 @@ class LocationCommands(CommandGroup):
         key, now = self._aor_key(table_name, aor), int(time.time())
         if not 0 <= expires <= bounds.MAX_EXPIRES_SECONDS - now or not 0 <= methods <= 0xFFFF_FFFF:
             raise CommandError(INVALID_PARAMS, "Invalid params: expires or methods out of range")
-        added = Binding(_contact_uri(contact), CONTROL_CALL_ID, 1)
+        added = Binding(_contact_uri(contact), MANUAL_BINDING_CALL_ID, 1)
         added.expires = now + expires if expires else 0
         added.modified, added.methods, added.q = now, methods, _parse_q_value(q)
         added.user_agent = f"sipherd ctl {VERSION}".encode()
@@ -200,8 +200,8 @@ def _format_contact(key: bytes, binding: Binding, now: int) -> dict[str, Any]:
     if binding.path:
         shape["Path"] = decode_for_json(binding.path)
     shape["State"] = "CS_NEW"
-    shape["Flags"] = binding.flags >> OPERATOR_FLAG_SHIFT
-    shape["Cflags"] = NAT_CFLAG_NAME if binding.flags & BEHIND_NAT else ""
+    shape["Flags"] = binding.flags >> FIRST_OPERATOR_FLAG_BIT
+    shape["Cflags"] = NAT_CFLAG_NAME if binding.flags & FLAG_BEHIND_NAT else ""
     shape["Socket"] = decode_for_json(to_opensips_socket(binding.socket)) if binding.socket else ""
     shape["Methods"] = binding.methods
     if REGISTERED_SINCE_FIELD in binding.extensions:
@@ -231,7 +231,9 @@ def _binding_flags(flags: int, cflags: str) -> int:
         raise CommandError(INVALID_PARAMS, f"Invalid params: flags must be 0 to {MAX_USER_FLAGS}")
     if cflags.strip() not in {"", "0", NAT_CFLAG_NAME}:
         raise CommandError(INVALID_PARAMS, f"Invalid params: the only cflag is {NAT_CFLAG_NAME}")
-    return flags << OPERATOR_FLAG_SHIFT | (BEHIND_NAT if cflags.strip() == NAT_CFLAG_NAME else 0)
+    return flags << FIRST_OPERATOR_FLAG_BIT | (
+        FLAG_BEHIND_NAT if cflags.strip() == NAT_CFLAG_NAME else 0
+    )
 
 
 def _parse_q_value(q: str) -> int:

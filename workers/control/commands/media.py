@@ -26,7 +26,7 @@ from workers.runtime.media_relays import (
 )
 from workers.system.clocks import wall_ms
 
-ENABLE_AFTER_PROBE: Final = "2"
+RTPENGINE_ENABLE_AFTER_PROBE: Final = "2"
 
 
 class MediaCommands(GatewayTableCommands):
@@ -48,7 +48,9 @@ class MediaCommands(GatewayTableCommands):
         """Enable (1), enable after a successful probe (2) or disable (0) an rtpengine instance for
         new calls, in all sets or in `setid`.
         """
-        is_enabled = enable == ENABLE_AFTER_PROBE or convert_parameter("enable", enable, bool)
+        is_enabled = enable == RTPENGINE_ENABLE_AFTER_PROBE or convert_parameter(
+            "enable", enable, bool
+        )
         sets, now_ms = self._relay_sets(), wall_ms()
         selected_sets = sets if setid is None else {setid: sets.get(setid, [])}
         address = url.removeprefix("udp:")
@@ -62,7 +64,7 @@ class MediaCommands(GatewayTableCommands):
         else:
             set_relay_enabled(setid, entry, is_enabled, self._replicated_states, now_ms)
         row = self._state_row(entry)
-        if enable == ENABLE_AFTER_PROBE:
+        if enable == RTPENGINE_ENABLE_AFTER_PROBE:
             health.set_gateway_health(self._state_table, row, True, b"to be probed", now_ms)
         self._state_table.write_u32(
             row,

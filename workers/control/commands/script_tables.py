@@ -58,7 +58,9 @@ class ScriptTableCommands(CommandGroup):
                 found.append(
                     {
                         "key": decode_for_json(own),
-                        **_format_value(value, record.live_parts(now_ms)[-1].expires_at_ms),
+                        **_format_value(
+                            value, record.unexpired_node_values(now_ms)[-1].expires_at_ms
+                        ),
                     }
                 )
         return {"Records": found}

@@ -22,16 +22,16 @@ from workers.control.commands.storage import DatabaseCommands
 from workers.control.health import HealthStatus, current_health, get_health_sources
 from workers.runtime.child import ChildProcessContext
 
-NOT_READY: Final = -1
-READY: Final = 1
-READY_AND_LOADING: Final = 2
-STATUS_BY_HEALTH: Final = {
-    HealthStatus.SERVING: READY,
-    HealthStatus.NOT_SYNCED: READY_AND_LOADING,
-    HealthStatus.NOT_SERVING: NOT_READY,
-    HealthStatus.HANDING_OVER: NOT_READY,
+STATUS_NOT_READY: Final = -1
+STATUS_READY: Final = 1
+STATUS_READY_AND_LOADING: Final = 2
+SR_STATUS_BY_HEALTH_STATUS: Final = {
+    HealthStatus.SERVING: STATUS_READY,
+    HealthStatus.NOT_SYNCED: STATUS_READY_AND_LOADING,
+    HealthStatus.NOT_SERVING: STATUS_NOT_READY,
+    HealthStatus.HANDING_OVER: STATUS_NOT_READY,
 }
-ALL_IDENTIFIERS: Final = "all"
+WILDCARD_IDENTIFIER: Final = "all"
 
 
 class StatusReportEntry(NamedTuple):
@@ -65,10 +65,14 @@ class StatusReportCommands(CommandGroup):
     def sr_get_status(self, group: str, identifier: str = "") -> dict[str, Any]:
         """Show whether an identifier of a status group is ready; "all" checks every one."""
         parts = self._component_statuses(group)
-        if identifier.lower() == ALL_IDENTIFIERS or (not identifier and len(parts) != 1):
+        if identifier.lower() == WILDCARD_IDENTIFIER or (not identifier and len(parts) != 1):
             is_ready = all(part.status > 0 for part in parts)
             return _format_status(
-                StatusReportEntry(ALL_IDENTIFIERS, READY if is_ready else NOT_READY, "aggregated")
+                StatusReportEntry(
+                    WILDCARD_IDENTIFIER,
+                    STATUS_READY if is_ready else STATUS_NOT_READY,
+                    "aggregated",
+                )
             )
         return _format_status(_find_component_status(parts, identifier or parts[0].name))
 
@@ -134,7 +138,9 @@ class StatusReportCommands(CommandGroup):
             (row.started_at, f"{row.role} started with PID {row.pid}")
             for row in self._child.tables.process_table.occupied_rows()
         )
-        yield StatusReportEntry("main", STATUS_BY_HEALTH[health.status], health.reason, starts)
+        yield StatusReportEntry(
+            "main", SR_STATUS_BY_HEALTH_STATUS[health.status], health.reason, starts
+        )
 
     def _gateway_statuses(self) -> Iterator[StatusReportEntry]:
         for item in GatewayCommands(self._child).gateway_list()["Gateways"]:
@@ -143,18 +149,20 @@ class StatusReportCommands(CommandGroup):
             details = state if item["enabled"] else "disabled by an operator"
             changes = ((item["since"], state),) if item["since"] else ()
             yield StatusReportEntry(
-                item["name"], READY if is_ready else NOT_READY, details, changes
+                item["name"], STATUS_READY if is_ready else STATUS_NOT_READY, details, changes
             )
 
     def _database_statuses(self) -> Iterator[StatusReportEntry]:
         for number, item in enumerate(DatabaseCommands(self._child).db_status()["databases"]):
             is_up = item["state"] == "up"
             details = item["url"] if is_up else f"{item['url']}: {item['error']}"
-            yield StatusReportEntry(str(number), READY if is_up else NOT_READY, details)
+            yield StatusReportEntry(
+                str(number), STATUS_READY if is_up else STATUS_NOT_READY, details
+            )
 
     def _cluster_statuses(self) -> Iterator[StatusReportEntry]:
         for item in ClusterCommands(self._child).cluster_status()["Clusters"]:
-            status = READY if item["synced"] else NOT_READY
+            status = STATUS_READY if item["synced"] else STATUS_NOT_READY
             yield StatusReportEntry(str(item["cluster_id"]), status, item["why"])
 
 

@@ -9,9 +9,9 @@ from typing import Any, Final
 
 import orjson
 
-from proxy.constants import INTERNAL_LISTENER
+from proxy.constants import INTERNAL_MESSAGE_LISTENER_ID
 from proxy.limits import bounds
-from proxy.tracing.traces import CONFIGURED_TRACE_NAME, STATUS_PAGE_COLLECTOR, Trace, decode_traces
+from proxy.tracing.traces import CONFIG_FILE_TRACE_NAME, STATUS_PAGE_COLLECTOR, Trace, decode_traces
 from workers.control.commands.command import (
     INVALID_PARAMS,
     CommandError,
@@ -25,8 +25,8 @@ TRACE_FILTER_NAMES: Final = ("caller", "callee", "ip")
 # the tracer polls ten times a second; this allows for a busy machine
 TRACER_TIMEOUT_S: Final = 10.0
 BAD_VALUE_ERROR_CODE: Final = 400  # OpenSIPS error codes
-REJECTED_ERROR_CODE: Final = 500
-MAX_VALUE_LENGTH: Final = 256
+TRACE_COMMAND_ERROR_CODE: Final = 500
+MAX_PARAMETER_VALUE_LENGTH: Final = 256
 
 
 class TraceCommands(CommandGroup):
@@ -43,11 +43,13 @@ class TraceCommands(CommandGroup):
             **_parse_filters(filter or []),
         }
         traces = self._traces()
-        if id in {CONFIGURED_TRACE_NAME, *(trace.name for trace in traces)}:
-            raise CommandError(REJECTED_ERROR_CODE, "Bad parameter value", "This id is in use.")
-        if len(traces) >= bounds.MAX_TRACES:
+        if id in {CONFIG_FILE_TRACE_NAME, *(trace.name for trace in traces)}:
             raise CommandError(
-                REJECTED_ERROR_CODE,
+                TRACE_COMMAND_ERROR_CODE, "Bad parameter value", "This id is in use."
+            )
+        if len(traces) >= bounds.MAX_CONCURRENT_SIP_TRACES:
+            raise CommandError(
+                TRACE_COMMAND_ERROR_CODE,
                 f"The limit of {len(traces)} traces is reached: stop one with trace_stop",
             )
         ends_at = int(time.time()) + self._child.config.trace.longest_seconds
@@ -75,27 +77,29 @@ class TraceCommands(CommandGroup):
         if not mode:
             return self._list_traces(id)
         configured = self._child.config.trace.hep
-        if mode.lower() not in {"on", "off"} or id not in {"", CONFIGURED_TRACE_NAME}:
+        if mode.lower() not in {"on", "off"} or id not in {"", CONFIG_FILE_TRACE_NAME}:
             raise CommandError(
-                REJECTED_ERROR_CODE, "Bad parameter value", "trace mode should be 'on' or 'off'"
+                TRACE_COMMAND_ERROR_CODE,
+                "Bad parameter value",
+                "trace mode should be 'on' or 'off'",
             )
         if configured is None:
             raise CommandError(
-                REJECTED_ERROR_CODE, "[trace] hep is not set", "`trace_start` starts a trace."
+                TRACE_COMMAND_ERROR_CODE, "[trace] hep is not set", "`trace_start` starts a trace."
             )
         is_on = mode.lower() == "on"
         self._send_to_tracer(
-            {"on": is_on}, lambda: (self._find_trace(CONFIGURED_TRACE_NAME) is not None) == is_on
+            {"on": is_on}, lambda: (self._find_trace(CONFIG_FILE_TRACE_NAME) is not None) == is_on
         )
         return "OK"
 
     def _list_traces(self, name: str) -> dict[str, Any]:
         found = {trace.name: _format_trace(trace) for trace in self._traces()}
-        is_on = CONFIGURED_TRACE_NAME in found
+        is_on = CONFIG_FILE_TRACE_NAME in found
         configured = self._child.config.trace.hep
         if configured is not None and not is_on:
-            found[CONFIGURED_TRACE_NAME] = _format_trace(
-                Trace(0, CONFIGURED_TRACE_NAME, configured)
+            found[CONFIG_FILE_TRACE_NAME] = _format_trace(
+                Trace(0, CONFIG_FILE_TRACE_NAME, configured)
             ) | {"state": "off"}
         if not name:
             state = "on" if is_on else "off"
@@ -119,10 +123,10 @@ class TraceCommands(CommandGroup):
         CommandError is raised on timeout.
         """
         ring = self._child.tables.traced_messages
-        is_queued = ring.push(INTERNAL_LISTENER, b"", 0, orjson.dumps(tracer_command))
+        is_queued = ring.push(INTERNAL_MESSAGE_LISTENER_ID, b"", 0, orjson.dumps(tracer_command))
         signal_eventfd(self._child.wakeup_fd)
         if not is_queued or not self._poll_until(lambda: is_done() or None, TRACER_TIMEOUT_S):
-            raise CommandError(REJECTED_ERROR_CODE, "The tracer is busy: try again")
+            raise CommandError(TRACE_COMMAND_ERROR_CODE, "The tracer is busy: try again")
 
 
 def _format_trace(trace: Trace) -> dict[str, Any]:
@@ -136,7 +140,7 @@ def _format_trace(trace: Trace) -> dict[str, Any]:
 
 
 def _check_length(name: str, value: str) -> str:
-    if not 0 < len(value) <= MAX_VALUE_LENGTH:
+    if not 0 < len(value) <= MAX_PARAMETER_VALUE_LENGTH:
         raise CommandError(INVALID_PARAMS, f"Invalid params: {name} is empty or too long")
     return value
 

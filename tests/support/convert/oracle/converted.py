@@ -14,7 +14,13 @@ from tests.support.convert.oracle.original import call_label, fill_database
 from workers.convert.conversion import ConversionResult
 from workers.convert.differences import describe_step, find_differences
 from workers.convert.report import VERDICT_NEEDS_DECISION
-from workers.convert.scenarios import PASSWORD, CapturedMessage, Flow, ScenarioPlayer, Step
+from workers.convert.scenarios import (
+    TEST_USER_PASSWORD,
+    CapturedMessage,
+    Flow,
+    ScenarioPlayer,
+    ScenarioStep,
+)
 from workers.testing.fake_gateways import FakeGateways
 from workers.testing.fake_worker import address
 from workers.testing.policy_kit import PolicyKit
@@ -80,7 +86,7 @@ def _build_kit(case: Case, directory: Path) -> PolicyKit:
     for number, group, uri, priority, attrs in rows:
         made = sets.setdefault(f"dispatcher:{group}", {"members": {}, "keep_uri": True})
         made["members"][f"gw{number}"] = {"uri": uri, "priority": 99 - priority, "attrs": attrs}
-    users = dict.fromkeys(("alice", "bob"), PASSWORD) if "auth_db" in case.head else None
+    users = dict.fromkeys(("alice", "bob"), TEST_USER_PASSWORD) if "auth_db" in case.head else None
     kit = PolicyKit(settings=directory / "sipherd.toml", users=users)
     if sets:  # the kit's own argument for them would also enable dialog tracking
         FakeGateways(kit.world, sets, {})
@@ -100,14 +106,14 @@ def _build_kit(case: Case, directory: Path) -> PolicyKit:
     return kit
 
 
-def _without(pattern: str, steps: list[Step]) -> list[Step]:
+def _without(pattern: str, steps: list[ScenarioStep]) -> list[ScenarioStep]:
     def strip(each: CapturedMessage) -> CapturedMessage:
         return each._replace(data=re.sub(pattern.encode(), b"", each.data))
 
     return [(name, list(map(strip, found))) for name, found in steps]
 
 
-def compare_case(case: Case, directory: Path, expected: list[list[Step]]) -> list[str]:
+def compare_case(case: Case, directory: Path, expected: list[list[ScenarioStep]]) -> list[str]:
     """Play a case that is converted in `directory`. Return its differences from Kamailio's
     steps.
     """
@@ -125,6 +131,6 @@ def compare_case(case: Case, directory: Path, expected: list[list[Step]]) -> lis
     return []
 
 
-def format_steps(scenarios: list[list[Step]]) -> str:
+def format_steps(scenarios: list[list[ScenarioStep]]) -> str:
     """Return all compared lines of the messages that a server sent."""
     return "\n".join(line for steps in scenarios for step in steps for line in describe_step(step))

@@ -19,7 +19,7 @@ from workers.convert.comparison import (
     find_peer_addresses,
 )
 from workers.convert.isolated_network import SocketNetwork, run_isolated, running_server
-from workers.convert.scenarios import PHONE_HOSTS, CapturedMessage, ScenarioPlayer, Step
+from workers.convert.scenarios import PHONE_HOSTS, CapturedMessage, ScenarioPlayer, ScenarioStep
 
 ROOTS = (Path("/"), Path(sys.prefix) / "debian")  # ./test unpacks the database modules
 SCHEMAS = "standard auth_db alias_db permissions dialplan dispatcher domain group usrloc acc"
@@ -45,7 +45,8 @@ _NEEDS_OWN_SERVER = re.compile(
     r"(?m)^(?:(?:on)?reply_route\s*{|onsend_route|event_route)|\$sh[tv]\w*\((?!t=>)|_profile|\bds_"
     r"|cache_|local_route|route_(?:if_)?exists|route\(\s*[\"$]"
 )
-Results = dict[str, list[list[Step]] | str]  # by case name: the steps, or the server's error
+# by case name: the steps, or the server's error
+Results = dict[str, list[list[ScenarioStep]] | str]
 
 
 def is_installed(program: str) -> bool:
@@ -160,7 +161,7 @@ def _play_group(cases: list[Case], directory: Path) -> Results:
             network.ask(f"c{number}")
             network.idle_timeout_s = 0.15 if "tcp" in f"{case}".lower() else 0.0  # other processes
             player = ScenarioPlayer(network, DOMAIN, call_label(case))
-            player.past_call_ids = past
+            player.earlier_scenario_call_ids = past
             results[case.name] = [player.play(each) for each in case.scenarios]
     return results
 

@@ -237,14 +237,14 @@ def test_replaced_policy_is_freed_only_when_no_request_or_task_uses_it(tmp_path)
     script, core = kit.world.script, kit.world.core
     kit.advance(0)
     core.policy = None
-    assert not script.release_if_idle()  # the start handler is running
+    assert not script.unload_if_no_handler_running()  # the start handler is running
     core.policy = script.on_request
     kit.request("INVITE", BOB)
     core.policy = None
     kit.advance(150)
-    assert not script.release_if_idle()  # the INVITE handler is running
+    assert not script.unload_if_no_handler_running()  # the INVITE handler is running
     kit.advance(150)
-    assert script.release_if_idle()
+    assert script.unload_if_no_handler_running()
 
 
 def test_exception_in_a_library_is_logged_with_the_policys_line(tmp_path):

@@ -46,7 +46,7 @@ def test_every_public_name_is_in_the_manual_and_has_a_docstring_with_an_example(
 
 
 def test_events_are_those_of_the_webhook():
-    assert EVENT_NAMES == webhook.EVENTS
+    assert EVENT_NAMES == webhook.WEBHOOK_EVENT_NAMES
 
 
 def test_mypy_strict_accepts_policies_and_finds_a_bytes_comparison(tmp_path):

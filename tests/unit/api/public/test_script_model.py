@@ -234,12 +234,12 @@ def test_timeout_counts_from_the_answer_or_from_now(tmp_path):
     (answer,) = kit.answer(invite, 200)
     kit.follow_up(answer, "ACK")
     worker = kit.world.worker
-    table = worker.dialogs.store.table
+    table = worker.dialog_tracker.store.table
     ((key, _),), _ = table.scan(0, 1_000_000)
-    assert worker.dialogs.get_dialog(key).record().next_check_at == worker.wall + 30
+    assert worker.dialog_tracker.get_dialog(key).record().next_check_at == worker.wall + 30
     kit.advance(10)
     kit.follow_up(answer, "INFO")
-    record = worker.dialogs.get_dialog(key).record()
+    record = worker.dialog_tracker.get_dialog(key).record()
     assert (record.timeout_at, record.lifetime_s) == (worker.wall + 100, 110)
 
 

@@ -55,7 +55,7 @@ def test_ipv4_and_ipv6_entries_coexist(ip, group):
     groups.replace_entries(
         [[b"1", b"192.0.2.0", b"24", *rest], [b"2", b"2001:db8::", b"64", *rest]]
     )
-    assert groups.group_of(parse_address(ip.encode(), 5060)) == group
+    assert groups.group_id_for_address(parse_address(ip.encode(), 5060)) == group
 
 
 def test_port_selects_group_among_rows_of_one_address():
@@ -63,7 +63,9 @@ def test_port_selects_group_among_rows_of_one_address():
     address_groups.replace_entries(
         [b"%d" % n, b"192.0.2.7", None, b"506%d" % n, None, None, None] for n in range(4)
     )
-    assert [address_groups.group_of(parse_address(b"192.0.2.7", 5060 + n)) for n in range(5)] == [
+    assert [
+        address_groups.group_id_for_address(parse_address(b"192.0.2.7", 5060 + n)) for n in range(5)
+    ] == [
         0,
         1,
         2,
@@ -82,11 +84,11 @@ def test_row_may_name_any_transport():
 
 def test_only_first_20_bad_rows_are_reported():
     address_groups = AddressGroups()
-    assert (address_groups.bad_rows, address_groups.errors) == (0, [])
+    assert (address_groups.bad_rows, address_groups.bad_row_errors) == (0, [])
     address_groups.replace_entries(BAD * 20)
-    assert (address_groups.bad_rows, len(address_groups.errors)) == (len(BAD) * 20, 20)
+    assert (address_groups.bad_rows, len(address_groups.bad_row_errors)) == (len(BAD) * 20, 20)
     address_groups.replace_entries(ROWS)
-    assert (address_groups.bad_rows, address_groups.errors) == (0, [])
+    assert (address_groups.bad_rows, address_groups.bad_row_errors) == (0, [])
 
 
 def test_empty_columns_get_defaults_and_first_duplicate_wins():
@@ -162,17 +164,17 @@ def test_invalid_row_is_reported(row, reason):
     address_groups = AddressGroups()
     address_groups.replace_entries([[*row, b"0", b"any", None, None]])
     assert address_groups.bad_rows == 1
-    assert address_groups.errors[0].startswith(reason)
+    assert address_groups.bad_row_errors[0].startswith(reason)
 
 
 def test_old_list_stays_in_effect_until_new_one_is_loaded(groups):
     rows = [[b"9", b"198.51.100.%d" % (n % 250), None, None, None, None, None] for n in range(900)]
     steps = groups.replace_rules_in_steps(rows)
-    seen = [groups.group_of(parse_address(b"198.51.100.77", 1)) for _ in steps]
+    seen = [groups.group_id_for_address(parse_address(b"198.51.100.77", 1)) for _ in steps]
     assert (len(seen), set(seen)) == (4, {-1})
-    assert groups.group_of(parse_address(b"198.51.100.77", 1)) == 9
+    assert groups.group_id_for_address(parse_address(b"198.51.100.77", 1)) == 9
     assert (
-        groups.group_of(parse_address(b"192.0.2.7", 5060)),
+        groups.group_id_for_address(parse_address(b"192.0.2.7", 5060)),
         len(groups.entries),
         groups.bad_rows,
     ) == (
@@ -183,12 +185,12 @@ def test_old_list_stays_in_effect_until_new_one_is_loaded(groups):
 
 
 def test_get_source_group(groups):
-    assert groups.group_of(parse_address(b"192.0.2.7", 5060)) == 2
-    assert groups.group_of(parse_address(b"192.0.2.7", 5062)) == 1
-    assert groups.group_of(parse_address(b"192.0.2.8", 1)) == 1
-    assert groups.group_of(parse_address(b"8.8.8.8", 1)) == -1
-    assert groups.group_of(parse_address(b"198.51.100.8", 65_535)) == 4_294_967_295
-    assert AddressGroups().group_of(parse_address(b"8.8.8.8", 1)) == -1
+    assert groups.group_id_for_address(parse_address(b"192.0.2.7", 5060)) == 2
+    assert groups.group_id_for_address(parse_address(b"192.0.2.7", 5062)) == 1
+    assert groups.group_id_for_address(parse_address(b"192.0.2.8", 1)) == 1
+    assert groups.group_id_for_address(parse_address(b"8.8.8.8", 1)) == -1
+    assert groups.group_id_for_address(parse_address(b"198.51.100.8", 65_535)) == 4_294_967_295
+    assert AddressGroups().group_id_for_address(parse_address(b"8.8.8.8", 1)) == -1
 
 
 def test_source_group_and_check_source_address_in_policy(tmp_path):

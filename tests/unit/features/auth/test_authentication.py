@@ -247,7 +247,7 @@ def test_nonce_counted_by_another_node_is_stale(here: AuthWorld, alice: Phone) -
 
 def test_nonce_can_be_bound_to_source_ip(here: AuthWorld, alice: Phone) -> None:
     """The source port may differ, because a NAT can change it."""
-    here.nonces = DigestNonceIssuer(SECRET, 1, lifetime_ms=LIFETIME_MS, binds_source=True)
+    here.nonces = DigestNonceIssuer(SECRET, 1, lifetime_ms=LIFETIME_MS, binds_nonce_to_source=True)
     here.start_worker()
     challenge = alice.asked()[0]
     for nc, (source, status) in enumerate((("203.0.113.7:9", 200), ("203.0.113.8:5060", 401)), 1):
@@ -290,7 +290,7 @@ def test_failed_invite_authentication_gets_407_again(here: AuthWorld, alice: Pho
 
 def test_md5_only_phone_may_use_nonce_of_first_challenge(tmp_path: Path) -> None:
     here = AuthWorld(tmp_path, calculate_ha1=False, algorithms=(MD5, SHA_256, SHA_512_256))
-    here.nonces = DigestNonceIssuer(SECRET, 1, lifetime_ms=LIFETIME_MS, binds_source=True)
+    here.nonces = DigestNonceIssuer(SECRET, 1, lifetime_ms=LIFETIME_MS, binds_nonce_to_source=True)
     here.start_worker()
     here.auth.set_available_hashes((True, True, False))
     here.database.columns[b"alice"] = [*compute_all_ha1s(b"alice", b"example.com", b"wonderland")]
@@ -610,7 +610,7 @@ def test_hanging_database_yields_503_for_uncached_user_after_2_seconds(
     assert alice.send(headers=alice.answering(alice.asked()[0])) == []
     late = here.wait(2.5)
     assert [datagram.message.status for datagram in late] == [503]
-    assert here.auth.user_lookup.waiters == {}
+    assert here.auth.user_lookup.waiters_by_cache_key == {}
     bob = Phone(here, b"bob", b"builder")
     bob.call_id = b"bob"
     assert bob.register() == 503, "fails at once, because no query is tried for a second"
@@ -710,7 +710,7 @@ def test_request_handed_to_another_worker_is_not_a_failed_attempt(
     here: AuthWorld, alice: Phone
 ) -> None:
     line = alice.answering(alice.asked()[0])
-    here.worker.hand_over_to_owner = lambda listener, source, data: True
+    here.worker.hand_over_to_call_id_owner = lambda listener, source, data: True
     assert alice.send(headers=line) == []
     assert (here.count("sipherd:auth_wrong"), here.log.events, here.database.asked) == (0, [], [])
 

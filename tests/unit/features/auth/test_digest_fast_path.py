@@ -167,7 +167,7 @@ def test_unknown_user_gets_same_response_as_wrong_password(path_pair):
 
 def test_locked_nonce_falls_back_to_general_path(path_pair):
     line = path_pair.phone.answering(path_pair.offers[1])
-    sets = [512 * (1 + at) for at in range(path_pair.worlds[0].used.set_index_mask + 1)]
+    sets = [512 * (1 + at) for at in range(path_pair.worlds[0].used.bucket_index_mask + 1)]
     for world in path_pair.worlds:
         for at in sets:
             world.used.arena.lock(at)
@@ -198,13 +198,13 @@ CALLEE = b"sip:100@198.51.100.20"
 
 async def default_call_policy(request: Request) -> None:
     if await request.authorize() is not None:
-        request.add_header("X-Account", request.relay_state.account)
+        request.add_header("X-Account", request.relay_state.authenticated_caller)
         request.relay()
 
 
 async def general_call(request: Request) -> None:
     if await request.authorize(realm=b"example.com") is not None:
-        request.add_header("X-Account", request.relay_state.account)
+        request.add_header("X-Account", request.relay_state.authenticated_caller)
         request.relay()
 
 

@@ -46,7 +46,7 @@ def test_nonce_names_the_node_that_counts_its_uses():
 
 
 def test_nonce_is_bound_to_realm_algorithm_and_optionally_source():
-    here = nonces(binds_source=True)
+    here = nonces(binds_nonce_to_source=True)
     made = here.generate(NOW, REALM, 3, b"192.0.2.1")
     assert here.verified_issue_time_ms(made, REALM, 3, b"192.0.2.1") == NOW
     for realm, algorithm, source in (

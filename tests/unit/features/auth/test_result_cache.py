@@ -9,7 +9,7 @@ import pytest
 from proxy.features.auth.result_cache import (
     RESULT_FOUND,
     RESULT_NOT_FOUND,
-    RESULT_UNKNOWN,
+    RESULT_PENDING,
     UserCache,
 )
 from proxy.shm.query_cache_table import QueryCacheTable
@@ -69,7 +69,7 @@ def test_deleted_user_loses_cached_password_even_if_quota_is_full(cache):
     cache.store_result(b"bob", RESULT_FOUND, b"his hashes", NOW)
     fill_with_unknown_users(cache)
     assert not cache.store_result(b"bob", RESULT_NOT_FOUND, b"", NOW)
-    assert cache.get_result(b"bob").state == RESULT_UNKNOWN
+    assert cache.get_result(b"bob").state == RESULT_PENDING
 
 
 def test_concurrently_written_entry_is_still_replaced(cache):
@@ -80,24 +80,26 @@ def test_concurrently_written_entry_is_still_replaced(cache):
         assert cache.store_result(b"bob", RESULT_FOUND, b"his hashes", NOW) == is_done
         cache.table.times = times
         assert cache.invalidate(b"bob") == is_done
-        assert cache.get_result(b"bob").state == (RESULT_UNKNOWN if is_done else RESULT_FOUND)
+        assert cache.get_result(b"bob").state == (RESULT_PENDING if is_done else RESULT_FOUND)
 
 
 def test_only_one_process_queries_at_a_time(cache):
     seen = cache.get_result(b"bob")  # seen by several processes at once
-    assert [cache.claim_query(b"bob", seen, NOW) for _ in "abc"] == [True, False, False]
+    assert [cache.try_reserve_query(b"bob", seen, NOW) for _ in "abc"] == [True, False, False]
     for since, may in ((2, False), (3, True)):
-        assert cache.claim_query(b"bob", cache.get_result(b"bob"), NOW + since) == may
+        assert cache.try_reserve_query(b"bob", cache.get_result(b"bob"), NOW + since) == may
     fill_with_unknown_users(cache)
     for _ in range(2):  # the pending query cannot be recorded, so each process queries
-        assert cache.claim_query(b"eve", cache.get_result(b"eve"), NOW)
+        assert cache.try_reserve_query(b"eve", cache.get_result(b"eve"), NOW)
     cache.store_result(b"alice", RESULT_FOUND, b"her hashes", NOW)
-    assert [cache.claim_query(b"alice", cache.get_result(b"alice"), NOW + 450) for _ in "ab"] == [
+    assert [
+        cache.try_reserve_query(b"alice", cache.get_result(b"alice"), NOW + 450) for _ in "ab"
+    ] == [
         True,
         False,
     ]
     alice = cache.get_result(b"alice")
-    assert (alice.state, alice.body, alice.fetched_at) == (RESULT_FOUND, b"her hashes", NOW)
+    assert (alice.state, alice.body, alice.result_received_at) == (RESULT_FOUND, b"her hashes", NOW)
     assert [cache.needs_refresh(alice, NOW + 450 + later) for later in (2, 3)] == [False, True]
 
 
@@ -107,7 +109,8 @@ def test_entry_with_one_second_ttl_is_queried_again_after_expiry(cache, state):
     brief = UserCache(cache.table, ttl=1, negative_ttl=1, stale_seconds=60)
     brief.store_result(b"bob", state, b"", NOW)
     asks = [
-        brief.claim_query(b"bob", brief.get_result(b"bob"), NOW + since) for since in (0, 1, 1, 2)
+        brief.try_reserve_query(b"bob", brief.get_result(b"bob"), NOW + since)
+        for since in (0, 1, 1, 2)
     ]
     assert asks == [False, True, False, False]
 
@@ -116,9 +119,9 @@ def test_usable_entry_does_not_expire_from_table(cache):
     cache.store_result(b"bob", RESULT_FOUND, b"", NOW)
     cache.store_result(b"eve", RESULT_NOT_FOUND, b"", NOW)
     for since, seconds in ((3, 30), (27, 30), (30, 33)):  # while a query is pending
-        assert cache.claim_query(b"eve", cache.get_result(b"eve"), NOW + since)
+        assert cache.try_reserve_query(b"eve", cache.get_result(b"eve"), NOW + since)
         assert cache.table.expires_at(b"eve") == NOW + seconds
-    assert cache.claim_query(b"carol", cache.get_result(b"carol"), NOW)
+    assert cache.try_reserve_query(b"carol", cache.get_result(b"carol"), NOW)
     assert [cache.table.expires_at(name) - NOW for name in (b"bob", b"carol")] == [86_400, 3]
     assert cache.table.gauge_total == 2, (
         "a pending query counts too, because its name may be made up"
@@ -129,7 +132,7 @@ def test_corrupt_entry_is_treated_as_missing(cache):
     for payload in (b"", b"\1short", bytes(20), b"\4" * 20):
         stamp = cache.table.read_with_commit_stamp(b"bob")[1]
         cache.table.commit(b"bob", stamp, payload, NOW, 0)
-        assert cache.get_result(b"bob").state == RESULT_UNKNOWN
+        assert cache.get_result(b"bob").state == RESULT_PENDING
 
 
 @pytest.mark.parametrize(
@@ -159,15 +162,15 @@ def test_user_is_still_queried_when_cache_is_full(cache):
     for n in range(2 * CAPACITY):
         cache.store_result(b"user %d" % n, RESULT_FOUND, b"", NOW)
     for _ in range(2):
-        assert cache.claim_query(b"bob", cache.get_result(b"bob"), NOW)
+        assert cache.try_reserve_query(b"bob", cache.get_result(b"bob"), NOW)
 
 
 def test_busy_lock_causes_extra_query_but_no_error(cache):
     table = cache.table
     cache.store_result(b"bob", RESULT_FOUND, b"old", NOW)
     hashed = table.hash_key(b"bob")
-    table.lock_stripe(hashed & table.stripe_mask)
-    assert cache.claim_query(b"bob", cache.get_result(b"bob"), NOW + 450)
+    table.lock_stripe(hashed & table.lock_stripe_mask)
+    assert cache.try_reserve_query(b"bob", cache.get_result(b"bob"), NOW + 450)
     assert (
         cache.store_result(b"bob", RESULT_FOUND, b"new", NOW + 450),
         cache.invalidate(b"bob"),

@@ -11,7 +11,7 @@ from proxy.features.auth.authentication import Authentication
 from proxy.features.auth.nonce import DigestNonceIssuer
 from proxy.features.auth.result_cache import RESULT_FOUND, RESULT_NOT_FOUND
 from proxy.features.auth.user_lookup import PendingUserQuery
-from proxy.limits.bounds import MAX_PENDING_LOOKUPS
+from proxy.limits.bounds import MAX_PENDING_POLICY_LOOKUPS
 from tests.support.features.digest_auth import LIFETIME_MS, AuthWorld, FakeQueryResult, Phone
 from workers.testing.fake_worker import SECRET
 
@@ -56,7 +56,7 @@ def test_one_query_serves_both_workers(workers):
     assert first.notifications == [b"\1s" + b"example.com\0alice"]
     pass_on(first, second)
     assert (statuses(first), statuses(second)) == ([200, 200], [200])
-    assert [world.auth.user_lookup.waiters for world in workers] == [{}, {}]
+    assert [world.auth.user_lookup.waiters_by_cache_key for world in workers] == [{}, {}]
     names = ("auth_fetches", "auth_waits", "auth_fetch_failures")
     assert [first.count(f"sipherd:{name}") for name in names] == [1, 2, 0]
 
@@ -178,7 +178,7 @@ def test_waiting_requests_per_user_are_limited(workers):
 
 def test_worker_with_too_many_pending_operations_sends_no_query(tmp_path: Path) -> None:
     world = AuthWorld(tmp_path)
-    for _ in range(MAX_PENDING_LOOKUPS):
+    for _ in range(MAX_PENDING_POLICY_LOOKUPS):
         world.worker.pending_operations.start_operation(Pending(), 9.0, world.worker.now)
     assert Phone(world, b"alice", b"wonderland").register() == 503
     assert (world.database.asked, world.auth.user_lookup.is_db_down) == ([], False)
@@ -326,7 +326,7 @@ def test_result_cached_just_before_waiting_is_returned_immediately(tmp_path: Pat
     with pytest.raises(StopIteration) as found:
         next(users.wait_for_result(query).__await__())
     assert found.value.value.body == b"password"
-    assert not users.waiters
+    assert not users.waiters_by_cache_key
     assert not world.database.asked
 
 

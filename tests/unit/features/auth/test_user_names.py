@@ -8,7 +8,12 @@ from pathlib import Path
 import pytest
 
 from proxy.api.request import Request
-from proxy.features.auth.user_queries import URIS_QUERY_KIND, AliasQuery, SubscriberQuery, UrisQuery
+from proxy.features.auth.user_queries import (
+    ALLOWED_URIS_QUERY_KIND,
+    AliasQuery,
+    AllowedUrisQuery,
+    SubscriberQuery,
+)
 from proxy.sip.digest import compute_all_ha1s
 from proxy.sip.digest_algorithms import DIGEST_NAMES, MD5
 from tests.support.features.digest_auth import AuthWorld, Phone, challenges
@@ -83,7 +88,7 @@ def test_digest_username_may_include_domain(tmp_path, hashed, calculate):
 def test_cache_keys_of_different_users_never_collide():
     """Covers equal names in two domains or realms, and ambiguous name/domain boundaries."""
     users = list(product((b"alice", b"Alice", b"malice"), (b"a.co", b"a.com")))
-    asked = [kind(*each) for kind in (AliasQuery, UrisQuery) for each in users]
+    asked = [kind(*each) for kind in (AliasQuery, AllowedUrisQuery) for each in users]
     asked += [
         SubscriberQuery(user, realm, domain, use_domain=True, calculate_ha1=True, full_name=full)
         for (user, domain), realm in product(users, (b"a.co", b"a.com", b"office", b"ma.com"))
@@ -258,7 +263,7 @@ def test_alias_resolves_to_user_of_right_domain(tmp_path):
         (challenge,) = phone.asked(to=to)
         assert phone.send(headers=phone.answering(challenge), to=to)[-1].status == status
         if status == 403:
-            assert database.asked[-1] == (URIS_QUERY_KIND, [name, domain])
+            assert database.asked[-1] == (ALLOWED_URIS_QUERY_KIND, [name, domain])
 
 
 def test_alias_ownership_without_use_domain(tmp_path):

@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from proxy.features.auth import subscriber
-from proxy.features.auth.user_queries import AliasQuery, SubscriberQuery, UrisQuery
+from proxy.features.auth.user_queries import AliasQuery, AllowedUrisQuery, SubscriberQuery
 from proxy.sip.digest import DUMMY_HA1S, compute_all_ha1s
 
 
@@ -92,8 +92,8 @@ def test_query_kinds_have_distinct_cache_keys():
     keys = {
         AliasQuery(b"a", b"b").cache_key,
         AliasQuery(b"b", b"a").cache_key,
-        *(kind(*two).cache_key for kind in (UrisQuery, AliasQuery) for two in ALIKE),
-        UrisQuery(b"a", b"b").cache_key,
+        *(kind(*two).cache_key for kind in (AllowedUrisQuery, AliasQuery) for two in ALIKE),
+        AllowedUrisQuery(b"a", b"b").cache_key,
         SubscriberQuery(b"a", b"b", b"b", use_domain=True, calculate_ha1=True).cache_key,
         SubscriberQuery(b"a", b"b", b"c", use_domain=True, calculate_ha1=True).cache_key,
         SubscriberQuery(b"a", b"d", b"c", use_domain=True, calculate_ha1=True).cache_key,
@@ -109,4 +109,4 @@ def test_query_kinds_have_distinct_cache_keys():
 )
 def test_empty_uri_names_are_skipped(names, found):
     rows = [[b"alice", name] for name in names]
-    assert UrisQuery(b"alice", b"example.com").encode_result_rows(rows) == found
+    assert AllowedUrisQuery(b"alice", b"example.com").encode_result_rows(rows) == found

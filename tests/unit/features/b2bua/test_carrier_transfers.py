@@ -90,7 +90,9 @@ def test_target_gets_privacy_and_forwarding_history(tmp_path):
     ]
     harness.third.received.clear()
     harness.world.start_worker()
-    harness.world.bridge_manager.sender.run_due_actions(transferred_call_key(harness))
+    harness.world.bridge_manager.in_dialog_sender.run_pending_dialog_actions(
+        transferred_call_key(harness)
+    )
     harness.turn(0.1)
     assert harness.third.last("INVITE").data == invite.data
 
@@ -158,7 +160,7 @@ def test_consulted_target_without_usable_offer_gets_one(tmp_path, status, more, 
     if crashes:
         harness.world.start_worker()
         for key, _ in harness.world.dialog_table.scan(0, 9)[0]:
-            harness.world.bridge_manager.sender.run_due_actions(key)
+            harness.world.bridge_manager.in_dialog_sender.run_pending_dialog_actions(key)
         harness.turn(0.1)
     assert media_of(third.last("INVITE").body) == media_of(CARRIER)
     harness.answer(third, THIRD)

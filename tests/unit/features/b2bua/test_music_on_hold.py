@@ -6,7 +6,7 @@ The transferee makes the SDP offer; a media server or the transfer target answer
 import pytest
 
 from proxy.features.b2bua.attended_transfer import inactive_sdp
-from proxy.limits.bounds import DIALOG_SDP_BYTES
+from proxy.limits.bounds import MAX_DIALOG_SDP_BYTES
 from tests.support.b2bua.blind_transfer import (
     CARRIER,
     THIRD,
@@ -341,7 +341,9 @@ def test_replacement_worker_resumes_music_on_hold_at_any_step(tmp_path, step):
     if step == "heard":
         harness.new_methods(carrier)
         harness.world.start_worker()
-        harness.world.bridge_manager.sender.run_due_actions(transferred_call_key(harness))
+        harness.world.bridge_manager.in_dialog_sender.run_pending_dialog_actions(
+            transferred_call_key(harness)
+        )
         harness.turn(1)
         assert harness.new_methods(carrier) == ["ACK"]
     assert media_of(carrier.last("ACK").body) == media_of(MUSIC)
@@ -364,7 +366,7 @@ class ClickToDial(Harness):
         ]
         tracker = self.world.bridge_manager.tracker
         dialog = create_originated_call(tracker, *both, {}, (b"one", b"two"), renegotiate=asks)
-        self.world.bridge_manager.sender.run_due_actions(dialog.key)
+        self.world.bridge_manager.in_dialog_sender.run_pending_dialog_actions(dialog.key)
         self.turn()
         self.answer(self.first, own)
 
@@ -434,14 +436,16 @@ def test_first_party_gets_ack_before_bye(tmp_path):
     assert harness.asked(harness.first) == ["INVITE", "ACK", "BYE"]
     harness.send(harness.first, harness.first.reply(200, "BYE"))
     harness.turn(100)
-    assert not harness.world.bridge_manager.loopback.handlers
+    assert not harness.world.bridge_manager.loopback.handlers_by_via_branch
 
 
 def test_replacement_worker_accepts_answer_of_second_party(tmp_path):
     harness = ClickToDial(tmp_path)
     first, second = harness.first, harness.second
     harness.world.start_worker()
-    harness.world.bridge_manager.sender.run_due_actions(transferred_call_key(harness))
+    harness.world.bridge_manager.in_dialog_sender.run_pending_dialog_actions(
+        transferred_call_key(harness)
+    )
     harness.turn()
     harness.answer(second, THIRD)
     assert (harness.asked(first), media_of(first.last("ACK").body)) == (
@@ -474,7 +478,7 @@ def test_media_server_call_inherits_topology_hiding(tmp_path):
 
 
 def test_first_party_with_oversized_offer_is_put_on_hold_immediately(tmp_path):
-    own = build_sdp(4000, more="a=" + "x" * DIALOG_SDP_BYTES)
+    own = build_sdp(4000, more="a=" + "x" * MAX_DIALOG_SDP_BYTES)
     harness = ClickToDial(tmp_path, own)
     assert media_of(harness.first.last("ACK").body) == media_of(inactive_sdp(own.encode()))
     assert harness.second.last("INVITE").body == b""

@@ -4,7 +4,7 @@ import pytest
 
 from proxy.dialog.bridge import Bridge
 from proxy.dialog.decoded import DialogRecord, decode
-from proxy.dialog.profiles import GATEWAY_PROFILE, PARKED_PROFILE
+from proxy.dialog.profiles import GATEWAY_CALLS_PROFILE, PARKED_CALLS_PROFILE
 from proxy.features.b2bua.local_leg import free_parking_slot
 from proxy.features.b2bua.offer_answer import is_valid_sdp_answer
 from proxy.features.b2bua.parking import parking_user_uri
@@ -98,7 +98,7 @@ def test_replacement_worker_continues_retrieval(tmp_path):
     keys = [key for key, _ in harness.world.dialog_table.scan(0, 9)[0]]
     harness.world.start_worker()
     for key in keys:
-        harness.world.bridge_manager.sender.run_due_actions(key)
+        harness.world.bridge_manager.in_dialog_sender.run_pending_dialog_actions(key)
     harness.turn(1)
     harness.answer(harness.carrier, CARRIER)
     assert harness.asked(harness.desk) == []
@@ -110,7 +110,7 @@ class LostRetrieval(ParkRetrieval):
 
     def call(self, phone, said: str) -> None:
         if phone is self.desk:
-            self.world.worker.hand_over_to_owner = lambda *told: True
+            self.world.worker.hand_over_to_call_id_owner = lambda *told: True
         super().call(phone, said)
 
 
@@ -313,7 +313,7 @@ BOB = b"sip:bob@example.com"
         ),
         (DialogRecord(b"", from_uri=BOB, transferred_by=b"b2b_bridge"), b""),
         (DialogRecord(b"", from_uri=BOB), b""),  # the caller dialled the slot directly
-        (DialogRecord(b"", from_uri=BOB, bridge_state=Bridge(is_caller_vacant=1).encode()), BOB),
+        (DialogRecord(b"", from_uri=BOB, bridge_state=Bridge(has_caller_left=1).encode()), BOB),
     ],
 )
 def test_recall_target_of_parked_call(record, who):
@@ -418,7 +418,7 @@ def test_leaving_a_slot_keeps_other_profiles(tmp_path):
     call_parking_slot(harness)
     ((key, _),) = harness.world.dialog_table.scan(0, 9)[0]
     dialog = harness.world.bridge_manager.load_dialog(key)
-    assert dialog.join_profile(GATEWAY_PROFILE, b"carrier", 0)
-    assert dialog.join_profile(PARKED_PROFILE, b"702@example.com", 1)
+    assert dialog.join_profile(GATEWAY_CALLS_PROFILE, b"carrier", 0)
+    assert dialog.join_profile(PARKED_CALLS_PROFILE, b"702@example.com", 1)
     free_parking_slot(dialog)
-    assert dialog.profiles() == [(GATEWAY_PROFILE, b"carrier")]
+    assert dialog.profiles() == [(GATEWAY_CALLS_PROFILE, b"carrier")]

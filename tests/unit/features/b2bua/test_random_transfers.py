@@ -91,7 +91,7 @@ def test_transferor_is_notified_of_failure_missed_by_its_worker(tmp_path, reason
         bridge_manager.load_dialog(transferred_call_key(harness)).encoded_record
     )
     assert bridge_manager.load_dialog(transfer_state.target_call_key).end(
-        DialogEvent.TERMINATE, reason, code
+        DialogEvent.ENDED_BY_SERVER, reason, code
     )
     harness.world.start_worker()
     harness.look()
@@ -127,7 +127,7 @@ def test_every_remaining_party_has_a_peer(tmp_path, request, seed):
     left = [each for each in ("carrier", "101", "103") if harness.phones[each].peer]
     talks = {name: harness.info_receiver(name) for name in left if name not in harness.gone}
     assert all(talks.values())
-    assert not harness.world.bridge_manager.offer_requests, "no offer request is left over"
+    assert not harness.world.bridge_manager.target_offer_reinvites, "no offer request is left over"
     assert all(talks.get(other, name) == name for name, other in talks.items())
     steps = [type(harness).__name__, policy.__name__, *filter(None, happened)]
     engine = harness.engines and harness.engines.engine

@@ -2,7 +2,7 @@
 
 import pytest
 
-from proxy.dialog.bridge import CallEnd
+from proxy.dialog.bridge import CallEndpoint
 from proxy.dialog.decoded import DialogRecord, Leg
 from proxy.features.b2bua.refer import ReferTarget, parse_refer_to, transferee_name_addr
 from proxy.features.b2bua.reinvite import update_remote_target
@@ -76,7 +76,7 @@ def test_identity_of_transferee_shown_to_target(is_caller, to, name):
     record.mangled_from_uri = b"sip:anonymous@example.com"
     record.callees = [Leg(b"b")]
     assert (
-        transferee_name_addr(refer(to=to), record, CallEnd(record.key, b"", b"b", is_caller))
+        transferee_name_addr(refer(to=to), record, CallEndpoint(record.key, b"", b"b", is_caller))
         == name
     )
 
@@ -99,6 +99,9 @@ PUBLIC, PRIVATE, OTHER = b"sip:b@93.184.216.1", b"sip:b@10.0.0.1", b"sip:b@10.0.
 def test_remote_target_is_updated_only_to_reachable_contact(side, said, is_followed):
     record, before = DialogRecord(b"x\0a", callees=[side]), side.contact
     record.caller.contact = PRIVATE
-    assert not update_remote_target(record, CallEnd(record.key, b"", b"unknown", True), OTHER)
-    assert update_remote_target(record, CallEnd(record.key, b"", b"b", False), said) == is_followed
+    assert not update_remote_target(record, CallEndpoint(record.key, b"", b"unknown", True), OTHER)
+    assert (
+        update_remote_target(record, CallEndpoint(record.key, b"", b"b", False), said)
+        == is_followed
+    )
     assert side.contact == (said if is_followed else before)

@@ -8,7 +8,7 @@ import pytest
 
 from proxy.dialog.bridge import (
     STEP_CALLING_TARGET,
-    CallEnd,
+    CallEndpoint,
     TransferState,
     record_party_left,
     store_transfer_state,
@@ -85,7 +85,7 @@ def withhold(record) -> None:
         (lambda record: setattr(record, "from_uri", b"sip:nobody@example.com"), False),
         (withhold, True),
         (lambda record: store_transfer_state(record, TransferState(STEP_CALLING_TARGET)), False),
-        (lambda record: record_party_left(record, CallEnd(record.key, b"", b"", True)), False),
+        (lambda record: record_party_left(record, CallEndpoint(record.key, b"", b"", True)), False),
     ],
 )
 def test_refer_is_not_left_to_phone_once_proxy_has_begun_a_transfer(change, takes) -> None:

@@ -5,12 +5,12 @@ from functools import partial
 import pytest
 
 from proxy.dialog.bridge import (
-    STEP_BRIDGED,
-    STEP_BRIDGING,
+    STEP_BRIDGING_CALLS,
     STEP_CALLING_TARGET,
-    STEP_FAILED,
-    STEP_MOVING_TRANSFEREE,
-    STEP_UPDATING_TARGET,
+    STEP_CALLS_BRIDGED,
+    STEP_REINVITING_TARGET,
+    STEP_REINVITING_TRANSFEREE,
+    STEP_TRANSFER_FAILED,
     read_transfer_state,
 )
 from proxy.dialog.call_detail import build_cdr
@@ -61,7 +61,7 @@ def test_ending_the_call_cancels_ringing_transfer_target(tmp_path):
     harness = BlindTransfer(tmp_path)
     harness.answer(harness.third, status=180)
     bridge_manager = harness.world.bridge_manager
-    bridge_manager.sender.end_call(
+    bridge_manager.in_dialog_sender.end_call(
         bridge_manager.load_dialog(transferred_call_key(harness)), EndReason.MI_TERMINATION
     )
     harness.turn()
@@ -75,7 +75,9 @@ def test_transfer_that_may_be_crashing_workers_is_abandoned(tmp_path, lives):
     for _ in range(4):
         harness.world.start_worker()
         for _ in range(1 + lives):
-            harness.world.bridge_manager.sender.run_due_actions(transferred_call_key(harness))
+            harness.world.bridge_manager.in_dialog_sender.run_pending_dialog_actions(
+                transferred_call_key(harness)
+            )
             harness.turn()
     assert (b"500" in harness.second.last("NOTIFY").body) != lives
 
@@ -95,8 +97,8 @@ def joined(directory, policy=None):
 
 def test_replacement_worker_ends_other_bridged_leg(tmp_path):
     harness, call = joined(tmp_path)
-    assert call.end(DialogEvent.TERMINATE, EndReason.MI_TERMINATION, 0)
-    harness.world.bridge_manager.sender.run_due_actions(call.key)
+    assert call.end(DialogEvent.ENDED_BY_SERVER, EndReason.MI_TERMINATION, 0)
+    harness.world.bridge_manager.in_dialog_sender.run_pending_dialog_actions(call.key)
     harness.turn()
     assert harness.new_methods(harness.carrier) == ["BYE"]
 
@@ -137,19 +139,21 @@ def test_response_handed_over_reaches_worker_that_sent_request(tmp_path):
     harness = BlindTransfer(tmp_path)
     bridge_manager, brought = harness.world.bridge_manager, []
     harness.answer(harness.third, THIRD)
-    harness.world.worker.hand_over_to_owner = lambda listener, source, data: (
+    harness.world.worker.hand_over_to_call_id_owner = lambda listener, source, data: (
         not brought.append(data)
     )
     assert bridge_manager.send_to_owning_worker(
         transferred_call_key(harness), harness.carrier.reply(200, "INVITE", SDP, body=CARRIER)
     )
-    harness.world.worker.hand_over_to_owner = None
+    harness.world.worker.hand_over_to_call_id_owner = None
     bridge_manager.on_worker_message(brought[0][1:])
     harness.turn()
     assert harness.new_methods(harness.carrier) == ["INVITE", "ACK"]
 
 
-@pytest.mark.parametrize("step", [STEP_CALLING_TARGET, STEP_BRIDGED, STEP_FAILED, b""])
+@pytest.mark.parametrize(
+    "step", [STEP_CALLING_TARGET, STEP_CALLS_BRIDGED, STEP_TRANSFER_FAILED, b""]
+)
 def test_calls_of_a_transfer_are_needed_until_it_finishes(tmp_path, step):
     """They are also no longer needed once the call that carried the REFER has ended."""
     harness, Harness.last = BlindTransfer(tmp_path), None
@@ -158,7 +162,7 @@ def test_calls_of_a_transfer_are_needed_until_it_finishes(tmp_path, step):
         step=step or STEP_CALLING_TARGET, target_call_key=b"new", moh_call_key=b"music"
     )
     assert step or bridge_manager.load_dialog(key).end(
-        DialogEvent.TERMINATE, EndReason.MI_TERMINATION, 0
+        DialogEvent.ENDED_BY_SERVER, EndReason.MI_TERMINATION, 0
     )
     expected = [
         bridge_manager.is_transfer_active(each, key) for each in (key, b"new", b"music", b"other")
@@ -240,7 +244,9 @@ def test_replacement_worker_retransmits_bye_to_transferor(tmp_path):
     harness.answer(harness.third, THIRD)
     harness.answer(harness.carrier, CARRIER)
     harness.world.start_worker()
-    harness.world.bridge_manager.sender.run_due_actions(transferred_call_key(harness))
+    harness.world.bridge_manager.in_dialog_sender.run_pending_dialog_actions(
+        transferred_call_key(harness)
+    )
     harness.turn()
     assert (
         len({message.data for message in harness.second.received if message.method == "BYE"}) == 1
@@ -253,13 +259,15 @@ def test_call_that_ended_during_worker_crash_is_not_bridged(tmp_path, ends):
     harness = BlindTransfer(tmp_path)
     harness.answer(harness.third, THIRD)
     bridge_manager, key = harness.world.bridge_manager, transferred_call_key(harness)
-    assert bridge_manager.get_or_create_transfer(key).set_stored_state_fields(step=STEP_BRIDGING)
+    assert bridge_manager.get_or_create_transfer(key).set_stored_state_fields(
+        step=STEP_BRIDGING_CALLS
+    )
     ended = bridge_manager.load_dialog(
         (key, read_transfer_state(bridge_manager.load_dialog(key).encoded_record).target_call_key)[
             ends
         ]
     )
-    assert ended.end(DialogEvent.TERMINATE, EndReason.MI_TERMINATION, 0)
+    assert ended.end(DialogEvent.ENDED_BY_SERVER, EndReason.MI_TERMINATION, 0)
     harness.world.start_worker()
     harness.world.bridge_manager.get_or_create_transfer(key).bridge_calls()
     harness.turn()
@@ -349,13 +357,13 @@ def test_transferee_counts_as_moving_from_reinvite_until_bridged(tmp_path):
     harness.send(third, third.in_dialog("REFER", headers="Refer-To: <sip:101@example.com>"))
     for step in (
         STEP_CALLING_TARGET,
-        STEP_MOVING_TRANSFEREE,
-        STEP_UPDATING_TARGET,
-        STEP_BRIDGING,
-        STEP_BRIDGED,
-        STEP_FAILED,
+        STEP_REINVITING_TRANSFEREE,
+        STEP_REINVITING_TARGET,
+        STEP_BRIDGING_CALLS,
+        STEP_CALLS_BRIDGED,
+        STEP_TRANSFER_FAILED,
     ):
         assert bridge_manager.get_or_create_transfer(call.key).set_stored_state_fields(step=step)
         assert bridge_manager.is_being_transferred(other) == (
-            step in (STEP_MOVING_TRANSFEREE, STEP_UPDATING_TARGET, STEP_BRIDGING)
+            step in (STEP_REINVITING_TRANSFEREE, STEP_REINVITING_TARGET, STEP_BRIDGING_CALLS)
         )

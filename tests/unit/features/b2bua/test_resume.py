@@ -2,16 +2,16 @@
 
 import pytest
 
-from proxy.constants import DIALOG_DUE_MESSAGE, INTERNAL_LISTENER
+from proxy.constants import DIALOG_WORK_DUE_MESSAGE_TYPE, INTERNAL_MESSAGE_LISTENER_ID
 from proxy.dialog.bridge import (
-    STEP_AWAITING_OFFER,
-    CallEnd,
+    STEP_AWAITING_TARGET_OFFER,
+    CallEndpoint,
     TransferState,
     record_party_left,
     store_transfer_state,
 )
 from proxy.dialog.decoded import DialogRecord, Leg
-from proxy.dialog.layout import AUTHENTICATED_FROM
+from proxy.dialog.layout import FLAG_CALLER_AUTHENTICATED
 from proxy.dialog.states import DialogState, EndReason
 from proxy.features.b2bua import resume
 from proxy.features.b2bua.attended_transfer import find_consultation_call, request_target_offer
@@ -43,10 +43,10 @@ def test_billed_account_carries_over_to_new_call(payer):
     dialog = bridge_manager.load_dialog(before.key)
     if payer != b"alice@example.com":  # this user's phone had forwarded the call
         assert dialog.edit_record(lambda record: setattr(record, "forwarded_by", payer) is None)
-    callee = CallEnd(dialog.key, dialog.did, before.callees[0].tag, False)
+    callee = CallEndpoint(dialog.key, dialog.did, before.callees[0].tag, False)
     transfer_state = make_server_initiated_transfer(callee, ABROAD, b"chance", b"b2b_bridge")
     assert dialog.edit_record(lambda record: store_transfer_state(record, transfer_state) is None)
-    bridge_manager.sender.run_due_actions(dialog.key)
+    bridge_manager.in_dialog_sender.run_pending_dialog_actions(dialog.key)
     (invite,) = call.kit.world.collect()
     assert str(invite) == "198.51.100.9:5060 INVITE sip:0900@198.51.100.9"
     assert invite.header("From").startswith("<sip:alice@example.com>;tag=")
@@ -54,7 +54,7 @@ def test_billed_account_carries_over_to_new_call(payer):
     record = call.records()[-1]
     assert (record.forwarded_by, record.transferred_by) == (payer, b"b2b_bridge")
     call.kit.world.start_worker()
-    call.kit.world.bridge_manager.sender.run_due_actions(dialog.key)
+    call.kit.world.bridge_manager.in_dialog_sender.run_pending_dialog_actions(dialog.key)
     assert str(call.kit.world.collect()[0]) == str(invite)
     assert call.kit.world.count("sipherd:transfers") == 1
 
@@ -87,16 +87,16 @@ def test_new_call_has_source_and_listener_of_leaving_party(tmp_path, is_caller):
     bridge_manager = flow.world.bridge_manager
     dialog = bridge_manager.load_dialog(b"x\0alice2")
     transfer_state = make_server_initiated_transfer(
-        CallEnd(dialog.key, dialog.did, b"bob", is_caller), ABROAD, b"chance", b"b2b_bridge"
+        CallEndpoint(dialog.key, dialog.did, b"bob", is_caller), ABROAD, b"chance", b"b2b_bridge"
     )
     assert dialog.edit_record(
         lambda record: not setattr(record, "forwarded_by", b"a@b@example.com")
     )
     assert dialog.edit_record(lambda record: store_transfer_state(record, transfer_state) is None)
-    bridge_manager.sender.run_due_actions(dialog.key)
+    bridge_manager.in_dialog_sender.run_pending_dialog_actions(dialog.key)
     assert seen[-1] == ((b"192.0.2.1", 1) if is_caller else (b"192.0.2.2", 2))
-    payer = resume.billed_user_for_command(
-        flow.world.worker, [(dialog.record(), transfer_state.transferor_end(dialog.key))]
+    payer = resume.billed_user_for_transfer_command(
+        flow.world.worker, [(dialog.record(), transfer_state.transferor_endpoint(dialog.key))]
     )
     assert (payer.name, payer.domain) == (b"a@b", b"example.com")
 
@@ -108,10 +108,10 @@ def test_staying_party_is_billed_if_leaving_party_is_not_local(tmp_path):
     flow.run(["ack far"])
     dialog = flow.world.bridge_manager.load_dialog(b"x\0far")
     transfer_state = make_server_initiated_transfer(
-        CallEnd(dialog.key, dialog.did, b"bob", True), ABROAD, b"chance", b"b2b_bridge"
+        CallEndpoint(dialog.key, dialog.did, b"bob", True), ABROAD, b"chance", b"b2b_bridge"
     )
     assert dialog.edit_record(lambda record: store_transfer_state(record, transfer_state) is None)
-    flow.world.bridge_manager.sender.run_due_actions(dialog.key)
+    flow.world.bridge_manager.in_dialog_sender.run_pending_dialog_actions(dialog.key)
     assert (
         flow.world.bridge_manager.load_dialog(transfer_state.target_call_key).record().forwarded_by
         == b"bob@example.com"
@@ -125,12 +125,12 @@ def test_unauthenticated_from_identity_is_not_billed():
     bridge_manager = call.kit.world.bridge_manager
     dialog = bridge_manager.load_dialog(before.key)
     assert dialog.edit_record(
-        lambda record: setattr(record, "flags", record.flags & ~AUTHENTICATED_FROM) is None
+        lambda record: setattr(record, "flags", record.flags & ~FLAG_CALLER_AUTHENTICATED) is None
     )
-    callee = CallEnd(dialog.key, dialog.did, before.callees[0].tag, False)
+    callee = CallEndpoint(dialog.key, dialog.did, before.callees[0].tag, False)
     transfer_state = make_server_initiated_transfer(callee, ABROAD, b"chance", b"b2b_bridge")
     assert dialog.edit_record(lambda record: store_transfer_state(record, transfer_state) is None)
-    bridge_manager.sender.run_due_actions(dialog.key)
+    bridge_manager.in_dialog_sender.run_pending_dialog_actions(dialog.key)
     assert call.kit.world.collect() == []
 
 
@@ -139,9 +139,9 @@ def test_unauthenticated_from_identity_is_not_billed():
 def test_local_user_is_billed_when_authentication_is_off(is_caller, other):
     names = (b"sip:b%6fb@192.0.2.100", other)[:: 1 if is_caller else -1]
     record = DialogRecord(b"c\0a", from_uri=names[0], to_uri=names[1], callees=[Leg(b"b")])
-    ours = CallEnd(record.key, b"", b"b", is_caller)
-    user = resume.billed_user_for_command(
-        PolicyKit().world.worker, [(record, ours.other_party_end), (record, ours)]
+    ours = CallEndpoint(record.key, b"", b"b", is_caller)
+    user = resume.billed_user_for_transfer_command(
+        PolicyKit().world.worker, [(record, ours.other_party_endpoint), (record, ours)]
     )
     assert user.aor == b"bob@example.com"
 
@@ -151,11 +151,11 @@ def test_leg_claimed_by_one_transfer_is_denied_to_another():
     call = Call()
     (before,) = call.records()
     bridge_manager = call.kit.world.bridge_manager
-    caller = CallEnd(before.key, b"", before.callees[0].tag, True)
+    caller = CallEndpoint(before.key, b"", before.callees[0].tag, True)
     transfer_state = TransferState(
-        STEP_AWAITING_OFFER,
+        STEP_AWAITING_TARGET_OFFER,
         target_call_key=before.key,
-        target_call_tag=caller.tag,
+        target_call_callee_tag=caller.callee_tag,
         target_is_caller=1,
     )
     assert request_target_offer(bridge_manager, b"a call", transfer_state, b"", b"")
@@ -176,7 +176,7 @@ def test_transferee_is_not_moved_into_ended_call():
     assert not request_target_offer(
         call.kit.world.bridge_manager,
         b"a call",
-        TransferState(STEP_AWAITING_OFFER, target_call_key=before.key),
+        TransferState(STEP_AWAITING_TARGET_OFFER, target_call_key=before.key),
         b"",
         b"",
     )
@@ -190,11 +190,14 @@ def test_transferee_is_not_moved_into_ended_call():
         (lambda record, leg: setattr(leg, "state", DialogState.EARLY), True),
         (
             lambda record, leg: setattr(
-                record, "transfer_state", TransferState(STEP_AWAITING_OFFER).encode()
+                record, "transfer_state", TransferState(STEP_AWAITING_TARGET_OFFER).encode()
             ),
             False,
         ),
-        (lambda record, leg: record_party_left(record, CallEnd(b"", b"", leg.tag, True)), False),
+        (
+            lambda record, leg: record_party_left(record, CallEndpoint(b"", b"", leg.tag, True)),
+            False,
+        ),
         (lambda record, leg: setattr(record.caller, "contact", b"sip:else@192.0.2.9"), False),
     ],
 )
@@ -211,7 +214,7 @@ def test_consultation_call_must_be_live_and_include_transferor(change, is_it):
         bridge_manager, name, request("REFER", headers="Contact: <sip:alice@192.0.2.1:5060>")
     )
     assert (found and found[0]) == (
-        CallEnd(before.key, before.did.encode(), leg.tag, True) if is_it else None
+        CallEndpoint(before.key, before.did.encode(), leg.tag, True) if is_it else None
     )
 
 
@@ -222,7 +225,7 @@ def test_first_party_may_ring_for_a_minute():
     dialog = create_originated_call(
         bridge_manager.tracker, *both, {b"ticket": b"17"}, (b"one", b"two")
     )
-    bridge_manager.sender.run_due_actions(dialog.key)
+    bridge_manager.in_dialog_sender.run_pending_dialog_actions(dialog.key)
     (invite,) = kit.world.collect()
     assert str(invite) == "192.0.2.3:5060 INVITE sip:carol@192.0.2.3:5060"
     kit.answer(invite, 180)
@@ -250,7 +253,7 @@ def test_local_party_of_the_two_is_billed(first):
     bridge_manager = kit.world.bridge_manager
     both = B2bEntity(first, b""), B2bEntity(b"sip:c%61rol@192.0.2.100", b"")
     dialog = create_originated_call(bridge_manager.tracker, *both, {}, (b"one", b"two"))
-    bridge_manager.sender.run_due_actions(dialog.key)
+    bridge_manager.in_dialog_sender.run_pending_dialog_actions(dialog.key)
     called = ["198.51.100.9:5060 INVITE sip:0900@198.51.100.9"]
     assert [*map(str, kit.world.collect())] == called * (first == ABROAD)
     assert bridge_manager.load_dialog(dialog.key).record().forwarded_by == b"carol@example.com"
@@ -266,7 +269,7 @@ def test_second_party_is_not_called_if_first_does_not_answer(status, heard):
     bridge_manager, servers = kit.world.bridge_manager, kit.world.remaining_state()[0]
     both = [B2bEntity(b"sip:%b@example.com" % name, b"") for name in (b"carol", b"bob")]
     dialog = create_originated_call(bridge_manager.tracker, *both, {}, (b"one", b"two"))
-    bridge_manager.sender.run_due_actions(dialog.key)
+    bridge_manager.in_dialog_sender.run_pending_dialog_actions(dialog.key)
     (invite,) = kit.world.collect()
     sent = kit.answer(invite, status) + kit.advance(1)
     assert [each.message.method for each in sent][: len(heard)] == heard
@@ -289,13 +292,13 @@ def test_worker_that_owns_call_is_notified_to_continue():
     both = [B2bEntity(b"sip:%b@example.com" % name, b"") for name in (b"carol", b"bob")]
     dialog = create_originated_call(bridge_manager.tracker, *both, {}, (b"one", b"two"))
     brought: list[tuple[int, bytes, bytes]] = []
-    worker.hand_over_to_owner = lambda *what: not brought.append(what)
+    worker.hand_over_to_call_id_owner = lambda *what: not brought.append(what)
     bridge_manager.notify_owning_worker(dialog.key)
     assert kit.world.collect() == []
     ((listener, _, data),) = brought
-    assert (listener, data[0]) == (INTERNAL_LISTENER, DIALOG_DUE_MESSAGE)
+    assert (listener, data[0]) == (INTERNAL_MESSAGE_LISTENER_ID, DIALOG_WORK_DUE_MESSAGE_TYPE)
     assert datagram_call_id_hash(data) == hash_call_id(dialog.key.partition(b"\0")[0])
-    worker.hand_over_to_owner = None
+    worker.hand_over_to_call_id_owner = None
     bridge_manager.on_worker_message(data[1:])
     assert [datagram.line for datagram in kit.world.collect()] == [
         "INVITE sip:carol@192.0.2.3:5060"
@@ -315,7 +318,7 @@ def test_call_is_abandoned_after_repeated_worker_crashes(rings_s):
         [],
     )
     for _ in range(5):
-        kit.world.bridge_manager.sender.run_due_actions(key)
+        kit.world.bridge_manager.in_dialog_sender.run_pending_dialog_actions(key)
         called.append(any(datagram.line.startswith("INVITE") for datagram in kit.world.collect()))
         kit.advance(rings_s)
         kit.world.start_worker()
@@ -353,11 +356,12 @@ def test_replacement_worker_repeats_call_with_same_parameters(tmp_path):
 def test_account_billed_for_either_bridged_leg_is_used():
     first, second = DialogRecord(b"c\0a"), DialogRecord(b"c\0b", forwarded_by=b"bob@example.com")
     talkers = [
-        (dialog_record, CallEnd(dialog_record.key, b"", b"x", True))
+        (dialog_record, CallEndpoint(dialog_record.key, b"", b"x", True))
         for dialog_record in (first, second)
     ]
     assert (
-        resume.billed_user_for_command(PolicyKit().world.worker, talkers).aor == b"bob@example.com"
+        resume.billed_user_for_transfer_command(PolicyKit().world.worker, talkers).aor
+        == b"bob@example.com"
     )
 
 
@@ -367,7 +371,7 @@ def test_first_2xx_to_ping_updates_remote_target():
     (before,) = call.records()
     (leg,), places = before.callees, []
     ping = SessionRefreshResponseHandler(
-        call.kit.world.bridge_manager, CallEnd(before.key, b"", leg.tag, False)
+        call.kit.world.bridge_manager, CallEndpoint(before.key, b"", leg.tag, False)
     )
     for status, name in ((b" 300 ", b"a"), (b" 200 ", b"b"), (b" 200 ", b"c")):
         data = call.answer.message.data.replace(b" 200 ", status, 1)

@@ -135,7 +135,7 @@ def test_refresh_uses_latest_sdp_when_due_unless_hung_up(tmp_path):
         b"",
         transfer_state.interim_answer_sdp,
     ]
-    assert due_refresh_sdp(record, replace(transfer_state, bye_pending=1), due) == b""
+    assert due_refresh_sdp(record, replace(transfer_state, is_bye_pending=1), due) == b""
     record.session_timers = record.session_timers.replace(b"INVITE", b"UPDATE")
     assert due_refresh_sdp(record, transfer_state, due) == b"", (
         "the party is refreshed by UPDATE, which needs no SDP"

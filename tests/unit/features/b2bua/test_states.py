@@ -1,37 +1,46 @@
 """Properties of the transfer state machine."""
 
-from proxy.dialog.bridge import STEP_AWAITING_OFFER, STEP_BRIDGED, STEP_CALLING_TARGET, STEP_FAILED
-from proxy.features.b2bua.states import TRANSITIONS, TransferEvent, next_transfer_step
+from proxy.dialog.bridge import (
+    STEP_AWAITING_TARGET_OFFER,
+    STEP_CALLING_TARGET,
+    STEP_CALLS_BRIDGED,
+    STEP_TRANSFER_FAILED,
+)
+from proxy.features.b2bua.states import TRANSFER_TRANSITIONS, TransferEvent, next_transfer_step
 
 
 def reachable_from(start):
     found, pending = set(), [start]
     while pending:
-        new = set(TRANSITIONS[pending.pop()].values()) - found
+        new = set(TRANSFER_TRANSITIONS[pending.pop()].values()) - found
         found |= new
         pending += new
     return found
 
 
 def test_blind_and_attended_transfers_can_complete():
-    assert STEP_BRIDGED in reachable_from(STEP_CALLING_TARGET)
-    assert STEP_BRIDGED in reachable_from(STEP_AWAITING_OFFER)
+    assert STEP_CALLS_BRIDGED in reachable_from(STEP_CALLING_TARGET)
+    assert STEP_CALLS_BRIDGED in reachable_from(STEP_AWAITING_TARGET_OFFER)
 
 
 def test_transfer_can_fail_at_every_step_until_the_legs_are_bridged():
     failing = {
         step
-        for step in TRANSITIONS
-        if next_transfer_step(step, TransferEvent.FAILURE) == STEP_FAILED
+        for step in TRANSFER_TRANSITIONS
+        if next_transfer_step(step, TransferEvent.TRANSFER_FAILED) == STEP_TRANSFER_FAILED
     }
-    assert failing == set(TRANSITIONS) - {STEP_BRIDGED}
+    assert failing == set(TRANSFER_TRANSITIONS) - {STEP_CALLS_BRIDGED}
 
 
 def test_only_a_recall_follows_a_finished_transfer():
-    assert reachable_from(STEP_BRIDGED) == set()
-    leaving = {event for event, step in TRANSITIONS[STEP_FAILED].items() if step != STEP_FAILED}
-    assert leaving == {TransferEvent.RECALL}
+    assert reachable_from(STEP_CALLS_BRIDGED) == set()
+    leaving = {
+        event
+        for event, step in TRANSFER_TRANSITIONS[STEP_TRANSFER_FAILED].items()
+        if step != STEP_TRANSFER_FAILED
+    }
+    assert leaving == {TransferEvent.RECALL_TRANSFEROR}
 
 
 def test_step_of_a_later_version_ignores_events():
-    assert next_transfer_step(b"conferencing", TransferEvent.FAILURE) is None
+    assert next_transfer_step(b"conferencing", TransferEvent.TRANSFER_FAILED) is None

@@ -56,7 +56,7 @@ def test_target_asked_for_offer_gets_ack_from_replacement_worker(tmp_path):
     """The first worker crashes before it learns that the transferee has rejected the offer."""
     harness = AttendedTransfer(tmp_path)
     harness.answer(harness.third, THIRD)
-    harness.world.worker.hand_over_to_owner = lambda *told: True
+    harness.world.worker.hand_over_to_call_id_owner = lambda *told: True
     harness.answer(harness.carrier, status=488)
     harness.world.start_worker()
     harness.turn(3)
@@ -73,7 +73,7 @@ def test_bridged_response_after_crash_goes_via_worker_of_requester(tmp_path, is_
     third, carrier, brought = harness.third, harness.carrier, []
     harness.send(third, third.in_dialog("INFO", cseq="7"))
     harness.world.start_worker()
-    harness.world.worker.hand_over_to_owner = lambda *what: (
+    harness.world.worker.hand_over_to_call_id_owner = lambda *what: (
         brought.append(parse(what[2])) or is_elsewhere
     )
     harness.send(carrier, carrier.reply(200, "INFO"))

@@ -4,7 +4,7 @@ from contextlib import suppress
 
 import pytest
 
-from proxy.dialog.bridge import STEP_BRIDGING, read_transfer_state
+from proxy.dialog.bridge import STEP_BRIDGING_CALLS, read_transfer_state
 from proxy.features.b2bua.transfer import Transfer
 from tests.support.b2bua.blind_transfer import media_of
 from tests.support.b2bua.transferor_phone import SDP, Phone
@@ -34,7 +34,7 @@ def test_half_bridged_calls_are_completed_by_replacement_worker(tmp_path, monkey
 
     def revise(transfer: Transfer, change) -> bool:
         dialog = transfer.load_dialog()
-        if read_transfer_state(dialog.encoded_record).step == STEP_BRIDGING:
+        if read_transfer_state(dialog.encoded_record).step == STEP_BRIDGING_CALLS:
             raise Killed
         return go_on(transfer, change)
 
@@ -44,7 +44,9 @@ def test_half_bridged_calls_are_completed_by_replacement_worker(tmp_path, monkey
         with pytest.raises(Killed):
             harness.send(carrier, carrier.reply(200, "INVITE", headers=SDP, body="answer"))
     harness.world.start_worker()
-    harness.world.bridge_manager.sender.run_due_actions(transferred_call_key(harness))
+    harness.world.bridge_manager.in_dialog_sender.run_pending_dialog_actions(
+        transferred_call_key(harness)
+    )
     harness.hand_out(harness.world.collect())
     harness.turn(3)
     heard = {message.data: message.method for message in third.received if message.is_request}
@@ -70,7 +72,9 @@ def test_target_gets_offer_despite_crash_while_building_it(tmp_path, monkeypatch
             create_originated_call(
                 harness.world.bridge_manager.tracker, *both, {}, (b"one", b"two")
             )
-            harness.world.bridge_manager.sender.run_due_actions(transferred_call_key(harness))
+            harness.world.bridge_manager.in_dialog_sender.run_pending_dialog_actions(
+                transferred_call_key(harness)
+            )
             harness.turn()
             harness.send(first, first.reply(200, "INVITE", headers=SDP, body=OFFER_SDP))
         else:
@@ -80,6 +84,8 @@ def test_target_gets_offer_despite_crash_while_building_it(tmp_path, monkeypatch
             harness.send(second, second.in_dialog("REFER", headers=f"Refer-To: <{third.aor}>"))
         harness.turn()
     harness.world.start_worker()
-    harness.world.bridge_manager.sender.run_due_actions(transferred_call_key(harness))
+    harness.world.bridge_manager.in_dialog_sender.run_pending_dialog_actions(
+        transferred_call_key(harness)
+    )
     harness.turn(1)
     assert media_of(third.last("INVITE").body) == media_of(OFFER_SDP)

@@ -7,12 +7,16 @@ import pytest
 from proxy.dialog.decoded import DialogRecord, encode
 from proxy.features.auth.authentication import Authentication
 from proxy.limits import bounds
-from proxy.limits.bounds import MAX_WATCHERS
+from proxy.limits.bounds import MAX_BLF_WATCHERS_PER_USER
 from proxy.registrar.expire import BindingExpiryCutoffs, standalone_expiry_cutoffs
 from proxy.registrar.lookup import target_for
 from proxy.sip.message import parse
 from proxy.subscriptions import subscriptions
-from proxy.subscriptions.notifier import CALL_PROBES_PER_TICK, USERS_PER_TICK, Notifier
+from proxy.subscriptions.notifier import (
+    MAX_CALL_PROBES_PER_TICK,
+    MAX_USERS_CHECKED_PER_TICK,
+    Notifier,
+)
 from proxy.subscriptions.subscriptions import WATCHER_AOR_FIELD
 from tests.support.calls.policies import record_all, with_registrar
 from tests.support.features.blf_calls import answer, ring, subscribe_with_password
@@ -68,7 +72,7 @@ def test_blf_follows_call_from_ringing_to_end(harness):
     )
     hang_up(harness, "101", "102")
     assert active_blf_states(harness) == {}
-    assert not harness.notifier.user_calls._calls_by_party, "no state is kept for ended calls"
+    assert not harness.notifier.user_calls._call_keys_by_party, "no state is kept for ended calls"
 
 
 @pytest.mark.parametrize("contact", ["", "sip:line1@192.0.2.77"])
@@ -217,17 +221,20 @@ def test_notifier_iteration_limits_pings_and_users(harness):
         lambda key: not asked.append(key),
         lambda wall: standalone_expiry_cutoffs(1, wall),
     )
-    notifier = Notifier(worker.dialogs.subscriptions, harness.notifier.user_calls, *ways)
+    notifier = Notifier(worker.dialog_tracker.subscriptions, harness.notifier.user_calls, *ways)
     call = DialogRecord(b"k", from_uri=b"sip:101@example.com", to_uri=b"sip:102@example.com")
-    for number in range(CALL_PROBES_PER_TICK + 1):
+    for number in range(MAX_CALL_PROBES_PER_TICK + 1):
         notifier.user_calls.update_call(b"%d" % number, encode(call))
-    for number in range(USERS_PER_TICK):
+    for number in range(MAX_USERS_CHECKED_PER_TICK):
         notifier.on_subscription_change(b"%d@example.net" % number, 0)
     notifier.on_subscription_change(b"101@example.com", 1)
     notifier.probe_watched_calls()
-    for count, is_looked_at in ((CALL_PROBES_PER_TICK, False), (CALL_PROBES_PER_TICK + 1, True)):
+    for count, is_looked_at in (
+        (MAX_CALL_PROBES_PER_TICK, False),
+        (MAX_CALL_PROBES_PER_TICK + 1, True),
+    ):
         notifier.tick(1, worker.wall_ms)
-        assert (len(asked), bool(notifier._subscription_counts)) == (count, is_looked_at)
+        assert (len(asked), bool(notifier._subscription_count_by_watcher)) == (count, is_looked_at)
 
 
 def test_corrupt_or_nameless_call_belongs_to_no_user(harness):
@@ -383,7 +390,9 @@ def test_restarted_phone_replaces_its_old_subscription(tmp_path):
     ring(harness, "102", "101")
     told = [each.call_id for each in harness.phones["101"].notified]
     assert told == [b"w2", b"w2"]
-    watchers = harness.world.worker.dialogs.subscriptions.list_subscriptions(b"102@example.com")
+    watchers = harness.world.worker.dialog_tracker.subscriptions.list_subscriptions(
+        b"102@example.com"
+    )
     assert [each.call_id for each in watchers if not each.is_unresponsive] == [b"another", b"w2"]
 
 
@@ -406,12 +415,12 @@ def test_one_phone_may_hold_several_subscriptions_to_one_user(tmp_path):
 def test_watchers_per_user_are_limited(tmp_path):
     """The 1,000 allowed watchers must all fit and be notified."""
     harness = Harness(tmp_path, "101", "102")
-    for number in range(MAX_WATCHERS):
+    for number in range(MAX_BLF_WATCHERS_PER_USER):
         watcher = {"call_id": f"w{number}", "contact": f"sip:w{number}@192.0.2.1"}
         assert harness.subscribe("101", "102", **watcher).status == 200
         del harness.phones["101"].subscriptions["102"]
     harness.turn(1)
-    assert len(harness.phones["101"].notified) == MAX_WATCHERS
+    assert len(harness.phones["101"].notified) == MAX_BLF_WATCHERS_PER_USER
     refused = harness.subscribe("101", "102", call_id="one-more", contact="sip:w@192.0.2.1")
     assert (refused.status, refused.named(b"Retry-After")) == (503, [b"60"])
     assert harness.world.count("sipherd:subscriptions_refused") == 1
@@ -512,7 +521,7 @@ def test_notifier_that_missed_changes_rechecks_known_users_immediately(harness):
     harness.send(harness.phones["102"], harness.phones["102"].reply(486, "INVITE"))
     harness.reader.skip_to_ring_head()
     for user in (b"101", b"102"):
-        harness.notifier.on_user_scanned(
+        harness.notifier.on_watched_user_found_by_scan(
             user + b"@example.com", harness.world.now, harness.world.worker.wall
         )
     harness.turn(1)
@@ -574,7 +583,7 @@ def test_subscription_made_while_notifier_is_down_is_notified_on_restart(harness
 
 
 def test_at_watcher_limit_refresh_succeeds_and_unsubscribe_frees_slot(harness, monkeypatch):
-    monkeypatch.setattr(subscriptions, "MAX_WATCHERS", 2)
+    monkeypatch.setattr(subscriptions, "MAX_BLF_WATCHERS_PER_USER", 2)
     assert harness.subscribe("103", "102").status == 200
     # the record is kept
     harness.notifier._get_expiry_cutoffs = lambda wall: BindingExpiryCutoffs(2, wall, 60, 0)
@@ -590,7 +599,7 @@ def test_at_watcher_limit_refresh_succeeds_and_unsubscribe_frees_slot(harness, m
 
 def test_subscriptions_stored_by_older_release_still_work(harness):
     """The older release stored no account."""
-    subscriptions = harness.world.worker.dialogs.subscriptions
+    subscriptions = harness.world.worker.dialog_tracker.subscriptions
     for user in (b"101@example.com", b"102@example.com"):
         for watcher in subscriptions.list_subscriptions(user):
             del watcher.extensions[WATCHER_AOR_FIELD]
@@ -598,11 +607,11 @@ def test_subscriptions_stored_by_older_release_still_work(harness):
     harness.start_notifier()
     ring(harness, "101", "102")
     assert active_blf_states(harness) == {"101": "confirmed", "102": "early"}
-    assert harness.notifier.watchers_at_limit() == []
+    assert harness.notifier.watchers_at_subscription_limit() == []
 
 
 def test_subscription_records_the_notifying_node(harness):
-    subscriptions = harness.world.worker.dialogs.subscriptions
+    subscriptions = harness.world.worker.dialog_tracker.subscriptions
     subscriptions.node, subscriptions.tag = 7, b"vip"
     harness.subscribe("101", "103")
     told = {
@@ -616,11 +625,12 @@ def test_subscription_records_the_notifying_node(harness):
 def test_notify_lost_in_worker_crash_is_resent(harness, later):
     """The crash may come late, while the worker is still retransmitting or has it queued."""
     harness.works = False
-    harness.notifier._send = lambda notice: True  # the NOTIFY is handed to a worker and lost
+    # the NOTIFY is handed to a worker and lost
+    harness.notifier._send_notification = lambda notice: True
     ring(harness, "101", "102")
     harness.turn(later)
     assert active_blf_states(harness) == {}
-    harness.works, harness.notifier._send = True, harness.send_notify
+    harness.works, harness.notifier._send_notification = True, harness.send_notify
     harness.notifier.resend_recent_notifies(harness.world.now, include_older=False)
     harness.turn(1)
     assert active_blf_states(harness) == {"101": "confirmed", "102": "early"}
@@ -637,20 +647,23 @@ def test_expired_subscription_gets_final_notify_as_another_starts(harness):
 def test_accounts_at_subscription_limit_are_listed(harness, monkeypatch):
     """Ended subscriptions and those without an account do not count."""
     monkeypatch.setattr(bounds, "MAX_WATCHED_USERS", 2)
-    assert sorted(harness.notifier.watchers_at_limit()) == [
+    assert sorted(harness.notifier.watchers_at_subscription_limit()) == [
         b"%d@example.com" % n for n in (101, 102, 103)
     ]
-    subscriptions = harness.world.worker.dialogs.subscriptions
+    subscriptions = harness.world.worker.dialog_tracker.subscriptions
     harness.notifier._get_expiry_cutoffs = lambda wall: BindingExpiryCutoffs(2, wall, 60, 0)
     harness.subscribe("103", "102", expires=0), harness.turn(1)
-    assert sorted(harness.notifier.watchers_at_limit()) == [b"101@example.com", b"102@example.com"]
+    assert sorted(harness.notifier.watchers_at_subscription_limit()) == [
+        b"101@example.com",
+        b"102@example.com",
+    ]
     for watcher in subscriptions.list_subscriptions(b"103@example.com"):
         del watcher.extensions[WATCHER_AOR_FIELD]
         assert subscriptions.save_subscription(
             b"103@example.com", watcher, harness.world.worker.wall_ms
         )
     harness.turn(1)
-    assert harness.notifier.watchers_at_limit() == []
+    assert harness.notifier.watchers_at_subscription_limit() == []
 
 
 def test_full_worker_inbox_loses_no_notify(harness):
@@ -706,8 +719,8 @@ def test_no_state_remains_for_unwatched_user(tmp_path, acts):
         (
             notifier._watched_users,
             notifier._aor_by_phone_id,
-            notifier._subscription_counts,
-            notifier._next_check_by_aor,
+            notifier._subscription_count_by_watcher,
+            notifier._next_check_time_by_aor,
         )
     )
 

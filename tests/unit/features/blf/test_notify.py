@@ -30,7 +30,7 @@ def send_notify(flow: Flow, number: int, left: int = 60, received: bytes = b"") 
     names = {WATCHER_URI_FIELD: b"sip:alice@example.com", WATCHED_URI_FIELD: b"sip:bob@example.com"}
     watcher.extensions = {EVENT_FIELD: b"dialog", LOCAL_TAG_FIELD: b"2", **names}
     notice = Notification(b"bob@example.com", watcher, number, left, b"x")
-    NotifySender(worker, worker.dialogs.subscriptions).send_or_queue_notify(notice.encode())
+    NotifySender(worker, worker.dialog_tracker.subscriptions).send_or_queue_notify(notice.encode())
     return flow.describe(flow.world.collect())
 
 

@@ -90,7 +90,7 @@ def test_subscription_expires_is_capped_or_defaulted(harness, asked, seconds):
 
 
 def test_retransmitted_or_late_subscribe_changes_nothing(harness):
-    phone, subscriptions = harness.phones["101"], harness.world.worker.dialogs.subscriptions
+    phone, subscriptions = harness.phones["101"], harness.world.worker.dialog_tracker.subscriptions
     began = harness.world.worker.wall
     for expires in (60, 100, 0):
         harness.subscribe("101", "102", expires=expires), harness.world.wait(5)
@@ -105,7 +105,9 @@ def test_restarted_phone_with_new_nat_port_replaces_its_subscription(harness):
     for port in (4_000, 4_001):
         harness.phones["home"] = DeskPhone("101", f"198.51.100.9:{port}")
         harness.subscribe("home", "102", contact="sip:101@192.168.1.2", call_id=f"w{port}")
-    watchers = harness.world.worker.dialogs.subscriptions.list_subscriptions(b"102@example.com")
+    watchers = harness.world.worker.dialog_tracker.subscriptions.list_subscriptions(
+        b"102@example.com"
+    )
     assert [watcher.call_id for watcher in watchers if not watcher.is_unresponsive] == [b"w4001"]
 
 
@@ -116,13 +118,19 @@ def test_watched_domain_comes_from_to_or_else_request_uri(tmp_path):
     asked = {"to": "<sip:103@elsewhere.example>", "headers": "Event: dialog"}
     harness.send(phone, phone.request("SUBSCRIBE", "sip:103@example.com", **asked))
     assert (
-        len(harness.world.worker.dialogs.subscriptions.list_subscriptions(b"103@example.com")) == 1
+        len(
+            harness.world.worker.dialog_tracker.subscriptions.list_subscriptions(b"103@example.com")
+        )
+        == 1
     )
     # the server's address stands for the first domain
     asked["from"] = "<sip:101@one.example>;tag=1"
     harness.send(phone, phone.request("SUBSCRIBE", "sip:103@192.0.2.100", **asked))
     assert (
-        len(harness.world.worker.dialogs.subscriptions.list_subscriptions(b"103@one.example")) == 1
+        len(
+            harness.world.worker.dialog_tracker.subscriptions.list_subscriptions(b"103@one.example")
+        )
+        == 1
     )
 
 
@@ -163,14 +171,16 @@ def test_notify_uses_current_connection_of_phone(tmp_path):
     flow.run(["connect 101", "register 101"])
     harness.turn(1)
     assert phone.blf_states == {"102": "terminated"}
-    (watcher,) = harness.world.worker.dialogs.subscriptions.list_subscriptions(b"102@example.com")
+    (watcher,) = harness.world.worker.dialog_tracker.subscriptions.list_subscriptions(
+        b"102@example.com"
+    )
     assert watcher.socket == b"192.0.2.100:5060;transport=tcp"
 
 
 def test_subscribe_gets_503_while_lock_is_busy(harness):
     table = harness.world.subscription_table
     hash32 = table.hash_key(b"102@example.com")
-    table.lock_stripe(hash32 & table.stripe_mask)
+    table.lock_stripe(hash32 & table.lock_stripe_mask)
     refusal = harness.subscribe("101", "102")
     table.arena.unlock(table.stripe_lock_offset(hash32))
     assert (refusal.status, refusal.named(b"Retry-After")) == (503, [b"60"])
@@ -178,8 +188,8 @@ def test_subscribe_gets_503_while_lock_is_busy(harness):
 
 def test_notifier_iteration_does_limited_work(harness, monkeypatch):
     """The notifier must keep its heartbeat and read changes, however many NOTIFYs are due."""
-    monkeypatch.setattr(notifier, "USERS_PER_TICK", 1)
-    monkeypatch.setattr(notifier, "CALL_PROBES_PER_TICK", 1)
+    monkeypatch.setattr(notifier, "MAX_USERS_CHECKED_PER_TICK", 1)
+    monkeypatch.setattr(notifier, "MAX_CALL_PROBES_PER_TICK", 1)
     watcher = harness.phones["101"]
     for user in ("102", "103"):
         harness.subscribe("101", user), ring(harness, "101", user, 0), answer(harness, "101", user)
@@ -200,7 +210,7 @@ def test_notifier_iteration_does_limited_work(harness, monkeypatch):
 
 def test_refresh_keeps_to_tag_and_route_set(harness):
     """A new initial SUBSCRIBE with the same identifiers brings its own tag and route set."""
-    phone, subscriptions = harness.phones["101"], harness.world.worker.dialogs.subscriptions
+    phone, subscriptions = harness.phones["101"], harness.world.worker.dialog_tracker.subscriptions
     names = {"call_id": "lamp", "from": "<sip:101@example.com>;tag=1"}
     for route in ("<sip:192.0.2.1;lr>", "<sip:192.0.2.7;lr>"):
         phone.subscriptions.clear()

@@ -35,14 +35,14 @@ def calling(directory: Path, *more: str, **options: float) -> Flow:
     flow.run(["world dialogs=100", "phone alice 192.0.2.1:5060", "phone mailbox 192.0.2.9:5060"])
     flow.run(["registered bob 192.0.2.2:5060", "registered desk 192.0.2.3:5060 user=bob", *more])
     flow.world.core.policy = policy
-    flow.world.worker.dialogs.store.rules = DialogTrackingSettings(node=1, anycast=True)
+    flow.world.worker.dialog_tracker.store.rules = DialogTrackingSettings(node=1, anycast=True)
     flow.run(["invite alice bob call_id=x", "show Reason"])
     return flow
 
 
 def replicate_remote_response(flow: Flow, status: int, at: bytes = b"192.0.2.2:5060") -> None:
     """Simulate a replicated record in which another node has received `status` from bob."""
-    tracker = flow.world.worker.dialogs
+    tracker = flow.world.worker.dialog_tracker
     ours, tracker.store.rules = tracker.store.rules, DialogTrackingSettings(node=3, anycast=True)
     call, answer = (
         tracker.get_dialog(b"x\0alice1"),
@@ -120,11 +120,13 @@ def test_which_node_keeps_the_call(tmp_path, case, leaves):
         at = b"192.0.2.7:5060" if "another" in case else b"192.0.2.2:5060"
         replicate_remote_response(flow, 486 if "failed" in case else 180, at)
     if "dead" in case:
-        worker.features[CallTracker].adopt_invite(flow.phones["alice"].invite)
+        worker.features[CallTracker].take_over_invite(flow.phones["alice"].invite)
     flow.run(["reply desk 180", "reply desk 486"] if "desk" in case else [])
     # the node with the latest update
     node = 2 if "nobody" in case else 3 if "failed" in case else 1
-    worker.dialogs.store.rules = DialogTrackingSettings(node=node, anycast="shared" not in case)
+    worker.dialog_tracker.store.rules = DialogTrackingSettings(
+        node=node, anycast="shared" not in case
+    )
     assert any("bob <- INVITE" in line for line in flow.wait("0.6")) != leaves
 
 
@@ -135,10 +137,10 @@ def test_call_is_left_to_live_node_for_which_any_phone_rings(tmp_path, phone, is
     flow = calling(tmp_path, "registered third 192.0.2.4:5060 user=bob")
     flow.run(["reply third 180"])
     worker, rings = flow.world.worker, flow.phones[phone]
-    call = worker.dialogs.get_dialog(b"x\0alice1")
+    call = worker.dialog_tracker.get_dialog(b"x\0alice1")
     call.on_provisional(parse(rings.reply(180, "INVITE")), b"192.0.2.100:5060", rings.at.uri_target)
     if is_dead:
-        worker.features[CallTracker].adopt_invite(flow.phones["alice"].invite)
+        worker.features[CallTracker].take_over_invite(flow.phones["alice"].invite)
     flow.run(["reply third 486"])
     assert any("<- INVITE" in line for line in flow.wait("0.6")) == is_dead
 

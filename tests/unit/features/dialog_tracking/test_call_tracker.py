@@ -11,7 +11,7 @@ from proxy.api.request import Request
 from proxy.core.reject_reasons import MAX_CDR_FIELD_BYTES
 from proxy.dialog.deadlines import OPTIONS_PING_FLAGS
 from proxy.dialog.decoded import DialogRecord
-from proxy.dialog.layout import BYE_TO_CALLEE_PENDING, LEG_NOT_REGISTERED
+from proxy.dialog.layout import FLAG_BYE_TO_CALLEE_PENDING, LEG_FLAG_NOT_REGISTERED_PHONE
 from proxy.dialog.local_requests import RequestContent
 from proxy.dialog.rules import DialogTrackingSettings
 from proxy.dialog.states import DialogState, EndReason
@@ -84,7 +84,7 @@ def test_policy_sets_dialog_lifetime(tmp_path: Path, steps: list[str]) -> None:
     (record,) = records(kit.world.dialog_table)
     assert (record.timeout_at, record.sharing_tag) == (kit.world.worker.wall + 60, b"east")
     assert record.flags & OPTIONS_PING_FLAGS == OPTIONS_PING_FLAGS
-    assert not record.callees[0].flags & LEG_NOT_REGISTERED, (
+    assert not record.callees[0].flags & LEG_FLAG_NOT_REGISTERED_PHONE, (
         "the call went to its original Request-URI"
     )
 
@@ -105,7 +105,7 @@ def test_second_relay_extends_setup_timeout(tmp_path: Path) -> None:
     kit.answer(first, 100), kit.world.wait(100), kit.answer(first, 486)
     (record,) = records(kit.world.dialog_table)
     worker = kit.world.worker
-    assert record.next_check_at == worker.wall + worker.dialogs.store.rules.setup_timeout_s
+    assert record.next_check_at == worker.wall + worker.dialog_tracker.store.rules.setup_timeout_s
 
 
 @pytest.mark.parametrize("has_ended", [False, True])
@@ -114,7 +114,7 @@ def test_spiralled_call_has_one_dialog(tmp_path: Path, has_ended: bool) -> None:
     kit = with_policy(tmp_path, "request.record_route()\nrequest.relay()", profiles=[])
     sent = kit.request("INVITE", "sip:bob@192.0.2.2")[-1]
     (first,) = records(kit.world.dialog_table)
-    assert not has_ended or kit.world.worker.dialogs.get_dialog(first.key).on_failure(408)
+    assert not has_ended or kit.world.worker.dialog_tracker.get_dialog(first.key).on_failure(408)
     back = sent.data.replace(b"sip:bob@192.0.2.2 SIP", b"sip:carol@192.0.2.3 SIP")
     via = b"\r\nVia: SIP/2.0/UDP 192.0.2.2:5060;branch=z9hG4bKback\r\nVia:"
     again = kit.world.deliver(back.replace(b"\r\nVia:", via, 1), address("192.0.2.2:5060"))[-1]
@@ -165,7 +165,7 @@ def test_policy_changes_are_stored_in_dialog(tmp_path: Path, change: str, known:
     """Locally generated in-dialog requests must use the same values."""
     policy = f"request.create_dialog()\nrequest.{change}\nrequest.relay()"
     kit = with_policy(tmp_path, policy, profiles=[])
-    kit.world.worker.dialogs.store.rules = DialogTrackingSettings(tracks_all_calls=False)
+    kit.world.worker.dialog_tracker.store.rules = DialogTrackingSettings(tracks_all_calls=False)
     kit.request("INVITE", "sip:bob@192.0.2.2")
     (record,) = records(kit.world.dialog_table)
     contact = record.caller.contact.replace(b"sip:alice@192.0.2.1:5060", b"")
@@ -325,7 +325,7 @@ def test_bye_includes_operator_headers_only_if_well_formed(
 ) -> None:
     """The value may come from another node, so it is validated."""
     ((key, _),) = flow.world.dialog_table.scan(0, 9)[0]
-    dialog = flow.world.worker.dialogs.get_dialog(key)
+    dialog = flow.world.worker.dialog_tracker.get_dialog(key)
 
     def add(record: DialogRecord) -> bool:
         record.variables[BYE_HEADERS_VARIABLE] = lines
@@ -365,14 +365,14 @@ def test_both_answered_forks_get_bye_but_only_acked_ones_are_pinged(tmp_path):
     assert sent_by(flow, "end alice-2") == [*["alice <- BYE"] * 2, "bob <- BYE", "desk <- BYE"]
     flow.run(["reply desk 200 BYE"])
     (record,) = records(flow.world.dialog_table)
-    assert [leg.tag for leg in record.callees if leg.flags & BYE_TO_CALLEE_PENDING] == [b"bob"]
+    assert [leg.tag for leg in record.callees if leg.flags & FLAG_BYE_TO_CALLEE_PENDING] == [b"bob"]
 
 
 def test_requests_with_same_cseq_may_go_to_each_party_of_each_dialog(flow: Flow) -> None:
     (record,) = records(flow.world.dialog_table)
     for leg in (record.callees[0], replace(record.callees[0], tag=b"other")):
         for to_caller in (False, True):
-            flow.world.bridge_manager.sender.send_in_dialog_request(
+            flow.world.bridge_manager.in_dialog_sender.send_in_dialog_request(
                 record, leg, to_caller, "INFO", 9, print, RequestContent()
             )
     sides = [flow.phones[name].at for name in ("bob", "alice")]
@@ -381,7 +381,7 @@ def test_requests_with_same_cseq_may_go_to_each_party_of_each_dialog(flow: Flow)
 
 def test_ack_for_local_invite_does_not_repeat_offer(flow: Flow) -> None:
     (record,), offer = records(flow.world.dialog_table), RequestContent(b"X: 1\r\n", b"v=0\r\n")
-    flow.world.bridge_manager.sender.send_in_dialog_request(
+    flow.world.bridge_manager.in_dialog_sender.send_in_dialog_request(
         record, record.callees[0], False, "INVITE", 9, print, offer
     )
     flow.describe(flow.world.collect())
@@ -408,7 +408,7 @@ def test_failed_ping_ends_call_unless_sharing_tag_moved_meanwhile(tmp_path, is_a
     flow.run(["phone alice 192.0.2.1:5060", "phone bob 192.0.2.2:5060"])
     flow.run(["request alice INVITE sip:bob@192.0.2.2", "reply bob 200", "ack alice"])
     if is_asked:
-        flow.world.bridge_manager.sender.probe_dialog(
+        flow.world.bridge_manager.in_dialog_sender.probe_dialog(
             records(flow.world.dialog_table)[0].key, to_caller=True
         )
         flow.describe(flow.world.collect())
@@ -437,7 +437,7 @@ def test_local_invite_reports_every_2xx_but_failure_only_once(flow: Flow) -> Non
     (record,), heard = records(flow.world.dialog_table), []
     for number, status in ((8, 200), (9, 488)):
         what = "INVITE", number, print, RequestContent()
-        flow.world.bridge_manager.sender.send_in_dialog_request(
+        flow.world.bridge_manager.in_dialog_sender.send_in_dialog_request(
             record, record.callees[0], False, *what, on_response=heard.append
         )
         flow.describe(flow.world.collect())
@@ -489,7 +489,7 @@ def test_liveness_check_pings_the_callee_that_answered(tmp_path: Path) -> None:
     ((key, _),) = flow.world.dialog_table.scan(0, 99)[0]
     for steps, asked in (([], []), (["reply desk 200", "reply bob 487"], ["desk <- OPTIONS"])):
         flow.run(steps)
-        flow.world.bridge_manager.sender.probe_dialog(key)
+        flow.world.bridge_manager.in_dialog_sender.probe_dialog(key)
         assert [line.partition(" sip")[0] for line in flow.describe(flow.world.collect())] == asked
     assert flow.run(["reply desk 408 OPTIONS"]) == []
     flow.run(["wait 30", "sweep", "wait 30", "sweep"])
@@ -519,7 +519,7 @@ def test_branch_without_local_response_may_ring_for_another_node(
     flow = Flow(tmp_path)
     flow.run(["world dialogs=100", "phone alice 192.0.2.1:5060", "registered bob 192.0.2.2:5060"])
     flow.run(["registered other 192.0.2.3:5060 user=bob"])
-    tracker = flow.world.worker.dialogs
+    tracker = flow.world.worker.dialog_tracker
     tracker.store.rules = DialogTrackingSettings(node=tracker.store.rules.node, anycast=anycast)
     flow.run(["invite alice bob call_id=x", *["reply bob 100"] * is_heard])
     rung = parse(flow.phones["bob"].reply(180, "INVITE"))

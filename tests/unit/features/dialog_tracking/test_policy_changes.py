@@ -9,7 +9,7 @@ import pytest
 from proxy.api.request import Request
 from proxy.core.reply import Reply
 from proxy.dialog.decoded import DialogRecord
-from proxy.dialog.layout import LEG_NOT_REGISTERED
+from proxy.dialog.layout import LEG_FLAG_NOT_REGISTERED_PHONE
 from proxy.dialog.states import EndReason
 from proxy.dialog.validation import Validity
 from proxy.features.uac.dialog_requests import InDialogSender
@@ -70,7 +70,7 @@ class Call:
         return self
 
     def record(self) -> DialogRecord:
-        tracker = self.world.worker.dialogs
+        tracker = self.world.worker.dialog_tracker
         assert tracker is not None
         ((key, _),) = self.world.dialog_table.scan(0, 1000)[0]
         dialog = tracker.get_dialog(key)
@@ -93,7 +93,7 @@ def test_early_dialog_stores_rewritten_contact(tmp_path):
     call.deliver(call.alice.request("INVITE", "sip:bob@example.com"), call.alice)
     call.deliver(call.bob.reply(180, "INVITE"), call.bob)
     (leg,) = call.record().callees
-    assert (leg.contact, leg.flags) == (SHOWN_BOB, LEG_NOT_REGISTERED)
+    assert (leg.contact, leg.flags) == (SHOWN_BOB, LEG_FLAG_NOT_REGISTERED_PHONE)
 
 
 def test_target_refresh_stores_contact_rewritten_by_policy(tmp_path):
@@ -118,7 +118,7 @@ def test_requests_to_rewritten_contact_are_valid(tmp_path):
 
 def test_local_bye_uses_from_and_to_known_to_each_party(tmp_path):
     call = Call(tmp_path).set_up()
-    tracker = call.world.worker.dialogs
+    tracker = call.world.worker.dialog_tracker
     assert tracker is not None
     dialog = tracker.get_dialog(call.record().key)
     assert dialog is not None

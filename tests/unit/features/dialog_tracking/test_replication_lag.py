@@ -7,8 +7,8 @@ from pathlib import Path
 import pytest
 
 from proxy.dialog.decoded import DialogRecord, decode
-from proxy.dialog.layout import NEXT_CHECK_OFFSET, STATE_OFFSET
-from proxy.dialog.record import dialog_gauge_weight
+from proxy.dialog.layout import NEXT_CHECK_TIME_OFFSET, STATE_OFFSET
+from proxy.dialog.record import dialog_gauge_increment
 from proxy.dialog.replica import DialogCodec
 from proxy.dialog.rules import DialogTrackingSettings
 from proxy.dialog.states import DialogState
@@ -44,7 +44,7 @@ class Nodes:
         """Switch to `node`, whose dialog table then contains the records in `known`."""
         self.flow.known_elsewhere = known
         self.flow.run(["elsewhere"])
-        tracker = self.flow.world.worker.dialogs
+        tracker = self.flow.world.worker.dialog_tracker
         assert tracker is not None
         tracker.store.rules = DialogTrackingSettings(node=node, replicated=True)
 
@@ -58,16 +58,16 @@ class Nodes:
                 key,
                 stamp,
                 body,
-                get_u32(body, NEXT_CHECK_OFFSET),
-                dialog_gauge_weight(body[STATE_OFFSET]),
+                get_u32(body, NEXT_CHECK_TIME_OFFSET),
+                dialog_gauge_increment(body[STATE_OFFSET]),
             )
 
     def let_pass(self, seconds: float) -> None:
         """Advance time and retry deferred dialog changes, as the worker's loop does."""
         world = self.flow.world
         world.wait(seconds)
-        assert world.worker.dialogs is not None
-        world.worker.dialogs.store.retry_failed_commits(world.now)
+        assert world.worker.dialog_tracker is not None
+        world.worker.dialog_tracker.store.retry_failed_commits(world.now)
 
     def calls(self) -> list[DialogRecord]:
         return [decode(key, payload) for key, payload in self.rows()]
@@ -102,12 +102,12 @@ def test_bye_waits_for_replicated_record(nodes, side, elsewhere):
 def test_changes_for_call_that_is_never_replicated_are_dropped(nodes):
     nodes.move([])
     nodes.flow.run(["ack alice", "bye alice", "reply bob 200 BYE"])
-    store = nodes.flow.world.worker.dialogs.store
-    assert len(store.replication_waiters) == 2
+    store = nodes.flow.world.worker.dialog_tracker.store
+    assert len(store.changes_awaiting_replication) == 2
     nodes.let_pass(29)
-    assert len(store.replication_waiters) == 2
+    assert len(store.changes_awaiting_replication) == 2
     nodes.let_pass(1)
-    assert len(store.replication_waiters) == 0
+    assert len(store.changes_awaiting_replication) == 0
     assert nodes.calls() == []
 
 

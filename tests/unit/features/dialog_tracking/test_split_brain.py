@@ -4,11 +4,11 @@ from __future__ import annotations
 
 import pytest
 
-from proxy.core.cseq import read_cseq_shift
+from proxy.core.cseq import read_cseq_offset
 from proxy.dialog.deadlines import OPTIONS_PING_FLAGS
 from proxy.dialog.decoded import DialogRecord
-from proxy.dialog.layout import ANSWER_INFERRED
-from proxy.dialog.observations import Observation, apply_or_defer_observation
+from proxy.dialog.layout import FLAG_ANSWER_INFERRED
+from proxy.dialog.observations import UnmatchedMessage, apply_or_defer_unmatched_message
 from proxy.dialog.peer_sync import PeerSyncTimes
 from proxy.dialog.record import dialog_key
 from proxy.dialog.rules import DialogTrackingSettings
@@ -21,7 +21,7 @@ from proxy.features.uac.dialog_requests import InDialogSender
 from proxy.shm.shared_cluster_state import (
     PEERS_IN_SYNC,
     PEERS_RESYNC_PENDING,
-    PEERS_UNREACHABLE_ISOLATED,
+    PEERS_UNREACHABLE_AND_NO_SIP_TRAFFIC,
 )
 from tests.support.features.gateway_calls import calls_on, challenge, requests, responses
 from tests.support.features.takeover_node import (
@@ -40,7 +40,7 @@ from workers.testing.fake_worker import Sent
 def time_out_without_peer(node: Node, state: int = PEERS_RESYNC_PENDING) -> tuple[Sent, Sent]:
     """Let a phone ring until its timeout without the peer; return the INVITE and the CANCEL."""
     invite = node.ring("bob")
-    node.cluster.set_peer_state(state)
+    node.cluster.set_peer_sync_state(state)
     sent = node.advance(20.2)
     assert summary(sent) == [f"CANCEL {BOB}"]
     return invite, sent[0]
@@ -50,7 +50,7 @@ def new_invites(sent: list[Sent]) -> list[str]:
     return summary(requests(sent))
 
 
-@pytest.mark.parametrize("state", [PEERS_RESYNC_PENDING, PEERS_UNREACHABLE_ISOLATED])
+@pytest.mark.parametrize("state", [PEERS_RESYNC_PENDING, PEERS_UNREACHABLE_AND_NO_SIP_TRAFFIC])
 def test_voicemail_is_called_once_the_phone_confirms_the_ring_timeout(node: Node, state) -> None:
     invite, _ = time_out_without_peer(node, state)
     assert summary(node.answer(invite, 487)) == [f"ACK {BOB}", f"INVITE {VOICEMAIL}"]
@@ -70,7 +70,7 @@ def test_ring_timeout_needs_the_confirmation_of_every_ringing_phone(node: Node) 
     node.register("sip:bob@example.com", "sip:bob@192.0.2.3")
     answered, ringing = requests(node.request("INVITE", "sip:bob@example.com"))
     node.answer(answered, 180), node.answer(ringing, 180)
-    node.cluster.set_peer_state(PEERS_RESYNC_PENDING)
+    node.cluster.set_peer_sync_state(PEERS_RESYNC_PENDING)
     for cancel in node.advance(20.2):
         node.answer(cancel, 200)
     assert new_invites(node.answer(ringing, 487) + node.advance(60)) == []
@@ -78,7 +78,7 @@ def test_ring_timeout_needs_the_confirmation_of_every_ringing_phone(node: Node) 
 
 @pytest.mark.parametrize(
     ("state", "expected"),
-    [(PEERS_RESYNC_PENDING, [f"INVITE {VOICEMAIL}"]), (PEERS_UNREACHABLE_ISOLATED, [])],
+    [(PEERS_RESYNC_PENDING, [f"INVITE {VOICEMAIL}"]), (PEERS_UNREACHABLE_AND_NO_SIP_TRAFFIC, [])],
 )
 def test_dead_phone_leads_to_voicemail_unless_the_node_is_cut_off(node: Node, state, expected):
     time_out_without_peer(node, state)
@@ -86,16 +86,16 @@ def test_dead_phone_leads_to_voicemail_unless_the_node_is_cut_off(node: Node, st
 
 
 def test_unconfirmed_call_continues_when_the_peer_is_back(node: Node) -> None:
-    time_out_without_peer(node, PEERS_UNREACHABLE_ISOLATED)
+    time_out_without_peer(node, PEERS_UNREACHABLE_AND_NO_SIP_TRAFFIC)
     node.advance(9), node.tick()
-    node.cluster.set_peer_state(PEERS_IN_SYNC)
+    node.cluster.set_peer_sync_state(PEERS_IN_SYNC)
     assert new_invites(node.tick() + node.advance(1.6))[-1] == f"INVITE {VOICEMAIL}"
 
 
 def test_overdue_call_is_cancelled_at_once_after_a_failover(node: Node) -> None:
     node.ring("bob")
     node.set_active(False), node.advance(22)
-    node.cluster.set_peer_state(PEERS_RESYNC_PENDING)
+    node.cluster.set_peer_sync_state(PEERS_RESYNC_PENDING)
     assert summary(node.set_active(True) + node.advance(0.2)) == [f"CANCEL {BOB}"]
 
 
@@ -106,25 +106,25 @@ def test_invite_is_not_retransmitted_from_an_outdated_record(node: Node, outage_
     node.set_active(False), node.advance(10)
     store = node.takeover.store
     PeerSyncTimes(store.table).on_synced(store.wall_ms - outage_ms, 0, 0)
-    node.cluster.set_peer_state(PEERS_RESYNC_PENDING)
+    node.cluster.set_peer_sync_state(PEERS_RESYNC_PENDING)
     assert summary(node.set_active(True)) == expected
 
 
 def test_487_before_the_timeout_is_the_callers_cancel_through_the_peer(node: Node) -> None:
     invite = node.ring("bob")
-    node.cluster.set_peer_state(PEERS_RESYNC_PENDING)
+    node.cluster.set_peer_sync_state(PEERS_RESYNC_PENDING)
     assert summary(node.answer(invite, 487)) == [f"ACK {BOB}", "487"]
     assert node.record.end_reason == EndReason.CANCELLED
 
 
 def test_cut_off_node_probes_a_silent_gateway_once_and_then_waits(node: Node) -> None:
     node.dial("+4930")
-    node.cluster.set_peer_state(PEERS_UNREACHABLE_ISOLATED)
+    node.cluster.set_peer_sync_state(PEERS_UNREACHABLE_AND_NO_SIP_TRAFFIC)
     for _ in range(12):
         assert set(summary(node.advance(1) + node.tick())) <= {f"INVITE {NORTH}"}
-    node.cluster.set_peer_state(PEERS_RESYNC_PENDING)
+    node.cluster.set_peer_sync_state(PEERS_RESYNC_PENDING)
     assert node.tick() + node.advance(3) + node.tick() == []
-    node.cluster.set_peer_state(PEERS_IN_SYNC)
+    node.cluster.set_peer_sync_state(PEERS_IN_SYNC)
     assert f"INVITE {SOUTH}" in summary(node.tick() + node.advance(5))
 
 
@@ -132,14 +132,14 @@ def test_cut_off_node_times_out_a_call_without_a_sharing_tag(node: Node) -> None
     """No peer can continue a call at this node's own address, so the caller must not wait."""
     node.takeover.store.rules = DialogTrackingSettings(replicated=True)
     node.ring("bob")
-    node.cluster.set_peer_state(PEERS_UNREACHABLE_ISOLATED)
+    node.cluster.set_peer_sync_state(PEERS_UNREACHABLE_AND_NO_SIP_TRAFFIC)
     assert summary(node.advance(21))[:2] == [f"CANCEL {BOB}", f"INVITE {VOICEMAIL}"]
 
 
 def cut_off_until_ring_timeout(node: Node) -> Sent:
     """Isolate the node while a phone rings; return the 180, with the call resumed at the heal."""
     (ringing,) = responses(node.answer(node.dial("bob"), 180))
-    node.cluster.set_peer_state(PEERS_UNREACHABLE_ISOLATED)
+    node.cluster.set_peer_sync_state(PEERS_UNREACHABLE_AND_NO_SIP_TRAFFIC)
     for _ in range(25):
         node.advance(1)
         node.tick()
@@ -149,7 +149,7 @@ def cut_off_until_ring_timeout(node: Node) -> Sent:
 
 def test_call_resumed_by_the_returning_tag_does_not_time_out_before_the_sync(node: Node) -> None:
     cut_off_until_ring_timeout(node)
-    node.cluster.set_peer_state(PEERS_RESYNC_PENDING)
+    node.cluster.set_peer_sync_state(PEERS_RESYNC_PENDING)
     assert set(summary(node.advance(2) + node.tick())) == {f"CANCEL {BOB}"}
 
 
@@ -158,11 +158,11 @@ def test_ack_that_the_peer_has_seen_is_applied_before_the_ring_timeout(node: Nod
     record, did = node.dialog.encoded_record, node.dialog.did
     store.remove_record(node.key, node.dialog.commit_stamp)
     parties = ringing.call_id, ringing.from_tag, ringing.to_tag, True, did
-    apply_or_defer_observation(
-        store, Observation(DialogEvent.ACK, *parties, store.wall_ms - 20_000, 0)
+    apply_or_defer_unmatched_message(
+        store, UnmatchedMessage(DialogEvent.ACK, *parties, store.wall_ms - 20_000, 0)
     )
     store.commit_record(node.key, 0, record)
-    node.cluster.set_peer_state(PEERS_IN_SYNC)
+    node.cluster.set_peer_sync_state(PEERS_IN_SYNC)
     assert new_invites(node.advance(2) + node.tick() + node.advance(9)) == []
     assert node.record.state == DialogState.CONFIRMED
 
@@ -178,7 +178,7 @@ def test_bye_of_an_unreplicated_call_has_a_cseq_above_the_carriers(node: Node) -
     (invite,) = requests(node.answer(node.dial("+4930"), 407, headers=challenge()))
     (answer,) = responses(node.answer(invite, 200))
     node.takeover.store.remove_record(node.key, node.dialog.commit_stamp)
-    node.cluster.set_peer_state(PEERS_RESYNC_PENDING)
+    node.cluster.set_peer_sync_state(PEERS_RESYNC_PENDING)
     (bye,) = requests(node.follow_up(answer, "BYE"), "BYE")
     assert responses(node.answer(bye, 200))[0].message.cseq == bye.message.cseq - 1_001
 
@@ -194,7 +194,7 @@ def answer_through_peer(node: Node, contact: str = "") -> tuple[Sent, Sent, byte
     record = node.dialog.encoded_record
     node.takeover.store.remove_record(node.key, node.dialog.commit_stamp)
     node.crash()
-    node.cluster.set_peer_state(PEERS_RESYNC_PENDING)
+    node.cluster.set_peer_sync_state(PEERS_RESYNC_PENDING)
     return invite, answer, record
 
 
@@ -209,12 +209,12 @@ def test_route_gives_an_unreplicated_call_the_carriers_cseq(node: Node) -> None:
 def test_next_gateway_gets_no_cseq_shift(node: Node) -> None:
     (north,) = requests(node.answer(node.dial("+4930"), 407, headers=challenge()))
     (south,) = requests(node.answer(north, 503))
-    assert [read_cseq_shift(datagram.data) for datagram in (north, south)] == [1, 0]
+    assert [read_cseq_offset(datagram.data) for datagram in (north, south)] == [1, 0]
 
 
 @pytest.mark.parametrize("value", [b"", b"-1", b"x", b"4294967296", b"\xb2"])
 def test_invalid_cseq_shift_is_ignored(value: bytes) -> None:
-    assert read_cseq_shift(b";callee-cseq=%b;k=0" % value) == 0
+    assert read_cseq_offset(b";callee-cseq=%b;k=0" % value) == 0
 
 
 def test_hold_waits_for_the_record_instead_of_getting_403(node: Node) -> None:
@@ -227,7 +227,7 @@ def test_hold_waits_for_the_record_instead_of_getting_403(node: Node) -> None:
 @pytest.mark.parametrize(("state", "early"), [(PEERS_RESYNC_PENDING, []), (PEERS_IN_SYNC, ["403"])])
 def test_hold_is_denied_if_the_record_does_not_arrive(node: Node, state, early) -> None:
     _, answer, _ = answer_through_peer(node, f"<sip:+4930@{NORTH}>")
-    node.cluster.set_peer_state(state)
+    node.cluster.set_peer_sync_state(state)
     serial = node._request_serial
     assert summary(node.follow_up(answer, "INVITE")) == early
     node.advance(7.5)
@@ -240,7 +240,7 @@ def forget_call(node: Node) -> bytes:
     record = node.dialog.encoded_record
     node.takeover.store.remove_record(node.key, node.dialog.commit_stamp)
     node.crash()
-    node.cluster.set_peer_state(PEERS_RESYNC_PENDING)
+    node.cluster.set_peer_sync_state(PEERS_RESYNC_PENDING)
     return record
 
 
@@ -267,7 +267,7 @@ def test_carriers_failure_reaches_the_caller_without_the_record(node: Node, stat
 )
 def test_invite_that_the_peer_may_not_learn_of_gets_100_at_once(node: Node, state, statuses):
     node.world.worker.trying_delay_s = 0.2
-    node.cluster.set_peer_state(state)
+    node.cluster.set_peer_sync_state(state)
     sent = node.request("INVITE", "sip:bob@example.com")
     assert [
         datagram.message.status for datagram in sent if not datagram.message.is_request
@@ -323,7 +323,7 @@ def test_cancel_from_an_unknown_host_reaches_no_carrier(node: Node) -> None:
 
 def test_unknown_cancel_gets_481_if_no_peer_is_missing(node: Node) -> None:
     ring_through_peer(node)
-    node.cluster.set_peer_state(PEERS_IN_SYNC)
+    node.cluster.set_peer_sync_state(PEERS_IN_SYNC)
     assert summary(node.hang_up()) == ["481"]
 
 
@@ -346,7 +346,7 @@ def test_bye_that_preceded_the_record_frees_the_channel_at_the_sync(node: Node) 
     node.tick()
     node.answer(requests(node.follow_up(answer, "BYE"), "BYE")[0], 200)
     node.takeover.store.commit_record(node.key, 0, record)
-    node.cluster.set_peer_state(PEERS_IN_SYNC)
+    node.cluster.set_peer_sync_state(PEERS_IN_SYNC)
     node.tick()
     assert (node.dialog.is_live, calls_on(node, "north")) == (False, 0)
 
@@ -357,7 +357,7 @@ def test_callee_of_a_2xx_that_preceded_the_record_can_be_held_and_pinged(node: N
     (answer,) = responses(node.answer(invite, 200, headers={"Contact": f"<sip:+4989@{NORTH}>"}))
     node.follow_up(answer, "ACK")
     node.takeover.store.commit_record(node.key, 0, record)
-    node.cluster.set_peer_state(PEERS_IN_SYNC)
+    node.cluster.set_peer_sync_state(PEERS_IN_SYNC)
     DialogSweep(node.takeover.call_tracker.tracker).process_due_dialogs()
     InDialogSender(node.world.worker, node.takeover.call_tracker.tracker).probe_dialog(node.key)
     (ping,) = requests(node.advance(0), "OPTIONS")
@@ -369,7 +369,7 @@ def test_callee_of_a_2xx_that_preceded_the_record_can_be_held_and_pinged(node: N
 def test_bye_of_an_unknown_hidden_call_waits_for_the_record(node: Node, state, early) -> None:
     (answer,) = responses(node.answer(node.dial("bob", Hide="1"), 200))
     record = forget_call(node)
-    node.cluster.set_peer_state(state)
+    node.cluster.set_peer_sync_state(state)
     assert summary(node.follow_up(answer, "BYE")) == early
     node.takeover.store.commit_record(node.key, 0, record)
     assert summary(node.follow_up(answer, "BYE")) == [f"BYE {BOB}"]
@@ -380,10 +380,10 @@ def test_bye_of_an_unknown_hidden_call_waits_for_the_record(node: Node, state, e
 
 def test_reinvite_shows_that_a_ringing_call_was_answered(node: Node) -> None:
     (ringing,) = responses(node.answer(node.dial("bob"), 180))
-    node.cluster.set_peer_state(PEERS_RESYNC_PENDING)
+    node.cluster.set_peer_sync_state(PEERS_RESYNC_PENDING)
     (hold,) = requests(node.follow_up(ringing, "INVITE"))
     node.answer(hold, 200)
-    assert node.record.flags & ANSWER_INFERRED
+    assert node.record.flags & FLAG_ANSWER_INFERRED
     assert node.advance(30) == []
 
 
@@ -408,8 +408,8 @@ def test_call_that_the_peer_may_have_transferred_needs_two_481(node: Node, calle
     calls.stores_sdp = True
     node.dialog.edit_record(ping_both_parties_now)
     node.advance(30)
-    node.cluster.set_peer_state(PEERS_RESYNC_PENDING)
-    InDialogSender(node.world.worker, calls.tracker).run_due_actions(node.key)
+    node.cluster.set_peer_sync_state(PEERS_RESYNC_PENDING)
+    InDialogSender(node.world.worker, calls.tracker).run_pending_dialog_actions(node.key)
     for ping in node.advance(0):
         node.answer(ping, 481 if ping.to.host.decode() == BOB else callers_status)
     assert node.dialog.is_live == is_live
@@ -425,8 +425,10 @@ def ping_both_parties_now(record: DialogRecord) -> bool:
 
 
 def enter_split_brain(node: Node) -> None:
-    node.cluster.set_peer_state(PEERS_RESYNC_PENDING)
-    PeerSyncTimes(node.takeover.store.table).on_unreachable_peer_call(node.takeover.store.wall_ms)
+    node.cluster.set_peer_sync_state(PEERS_RESYNC_PENDING)
+    PeerSyncTimes(node.takeover.store.table).record_split_brain_evidence(
+        node.takeover.store.wall_ms
+    )
 
 
 def fill_limit(node: Node) -> None:
@@ -455,7 +457,7 @@ def test_full_limit_is_checked_with_pings_in_a_split_brain(node: Node, status, e
 
 def test_full_limit_rejects_at_once_if_the_peer_is_only_unreachable(node: Node) -> None:
     fill_limit(node)
-    node.cluster.set_peer_state(PEERS_RESYNC_PENDING)
+    node.cluster.set_peer_sync_state(PEERS_RESYNC_PENDING)
     assert summary(node.request("INVITE", "sip:bob@example.com", headers={"X-Limit": "1"})) == [
         "486"
     ]
@@ -482,7 +484,7 @@ def test_outdated_fork_does_not_write_into_the_tombstone_of_its_call(node: Node)
     node.ring("bob")
     dialog, store = node.dialog, node.takeover.store
     dialog.on_failure(486)
-    store.release_ended_dialog(node.key, dialog.commit_stamp, dialog.encoded_record)
+    store.remove_ended_dialog(node.key, dialog.commit_stamp, dialog.encoded_record)
     tombstone = node.dialog.encoded_record
     node.hang_up()
     assert node.dialog.encoded_record == tombstone

@@ -7,11 +7,11 @@ import pytest
 from proxy.dialog.rules import DialogTrackingSettings
 from proxy.dialog.states import EndReason
 from proxy.features.dialog_tracking.setup_state import (
-    SetupState,
-    claim_setup_state,
+    CallSetupState,
     load_setup_state,
+    take_call_setup_ownership,
 )
-from proxy.features.dialog_tracking.takeover import MAX_TAKEOVERS
+from proxy.features.dialog_tracking.takeover import MAX_TAKEOVERS_PER_CALL
 from tests.support.features.gateway_calls import calls_on, challenge, requests, responses
 from tests.support.features.takeover_node import (
     BOB,
@@ -64,7 +64,7 @@ def test_truncated_state_is_rejected(node: Node) -> None:
     first_block = int.from_bytes(encoded[:2], "little")
     for size in set(range(1, len(encoded))) - {first_block}:
         with pytest.raises(ValueError, match="cut off"):
-            SetupState(encoded[:size])
+            CallSetupState(encoded[:size])
 
 
 @pytest.mark.parametrize("headers", [{}, {"Auth": "1"}, {"Hide": "1"}])
@@ -88,7 +88,7 @@ def test_answer_of_authenticating_carrier_reaches_caller_and_cdr(node: Node, mod
     (invite,) = requests(node.answer(first, 407, headers=challenge()))
     node.crash(mode == "at start")
     if mode == "stateless":  # an anycast peer has the fork
-        claim_setup_state(node.dialog, 2, 999)
+        take_call_setup_ownership(node.dialog, 2, 999)
     node.takeover.store.rules = DialogTrackingSettings(replicated=True, anycast=mode == "stateless")
     answer = responses(node.answer(invite, 200) + node.advance(0))[-1]
     assert (answer.message.status, answer.message.cseq) == (200, first.message.cseq)
@@ -200,8 +200,8 @@ def test_old_branch_is_not_sent_again(node: Node) -> None:
 
 def test_call_whose_replay_keeps_crashing_is_given_up(node: Node) -> None:
     node.ring("bob")
-    resent = [len(node.crash()) for _ in range(MAX_TAKEOVERS + 1)]
-    assert resent == [1] * MAX_TAKEOVERS + [0]
+    resent = [len(node.crash()) for _ in range(MAX_TAKEOVERS_PER_CALL + 1)]
+    assert resent == [1] * MAX_TAKEOVERS_PER_CALL + [0]
 
 
 # -- One owner ------------------------------------------------------------------------------------
@@ -237,13 +237,13 @@ def test_restarted_standby_leaves_the_call_alone(node: Node) -> None:
 
 def test_fork_yields_to_the_worker_that_claimed_the_call(node: Node) -> None:
     node.ring("bob")
-    claim_setup_state(node.dialog, node.takeover.owner[0], 999)
+    take_call_setup_ownership(node.dialog, node.takeover.own_node_and_pid[0], 999)
     assert node.advance(25) + node.tick() == []
 
 
 def test_active_node_takes_back_a_call_that_the_standby_claimed(node: Node) -> None:
     node.ring("bob")
-    claim_setup_state(node.dialog, 2, 999)
+    take_call_setup_ownership(node.dialog, 2, 999)
     assert summary(node.advance(21) + node.tick()) == [f"INVITE {BOB}"]
     assert summary(node.advance(1.6)) == [f"CANCEL {BOB}", f"INVITE {VOICEMAIL}"]
 

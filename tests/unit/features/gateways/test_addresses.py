@@ -17,7 +17,7 @@ from proxy.features.gateways.addresses import GatewayAddresses
 from proxy.features.gateways.failover import Gateways
 from proxy.gateways.gateway import Gateway, GatewayEntry, GatewaySet
 from proxy.gateways.route_table import RouteTable
-from proxy.gateways.sources import GatewaySources
+from proxy.gateways.sources import GatewaySourceIndex
 from proxy.shm.gateway_table import IS_DISABLED_FIELD, GatewayTable
 from tests.support.calls.bench import world
 from workers.runtime.gateways import (
@@ -81,7 +81,7 @@ class Node:
 def test_full_table_drops_only_gateways_that_do_not_fit(tmp_path):
     node = Node(tmp_path)
     node.table = GatewayTable.create(None, 1)
-    node.table.claim_row(b"south", int(time.time()))
+    node.table.find_or_allocate_row(b"south", int(time.time()))
     node.reload()
     assert [member.name for member in node.worker.features[Gateways].sets["carriers"].members] == [
         "south"
@@ -159,7 +159,7 @@ def test_names_are_resolved_in_batches_of_100(tmp_path):
 def test_gateways_at_one_address_are_matched_by_listener_then_port():
     ports = {"usual": (5060, ""), "other": (5080, ""), "ours": (5080, "10.0.0.5:5060")}
     ports["second"] = (5090, "10.0.0.5:5060")
-    sources = GatewaySources()
+    sources = GatewaySourceIndex()
     gateways = {
         name: Gateway(GatewayEntry(name, "", socket=own), 0) for name, (_, own) in ports.items()
     }
@@ -181,7 +181,7 @@ def test_gateways_at_one_address_are_matched_by_listener_then_port():
 
 def test_moving_a_gateway_keeps_others_at_its_old_address():
     one, other = (Gateway(GatewayEntry(name, ""), 0) for name in ("one", "other"))
-    sources = GatewaySources()
+    sources = GatewaySourceIndex()
     for gateway in (one, other, one):
         sources.set_addresses(gateway, (NORTH,))
     assert sources.find_gateway(NORTH, b"") is one, (
@@ -236,7 +236,7 @@ def test_gateway_in_several_sets_is_shared_but_uses_options_of_each():
         ("south", "sip:192.0.2.60"),
     ]
     first, kept, again = (each.members[0] for each in build_gateways(source, table).sets.values())
-    assert (first is again, first.keeps_uri, kept.keeps_uri) == (True, False, True)
+    assert (first is again, first.keeps_request_uri, kept.keeps_uri) == (True, False, True)
     assert build_gateways(source, table, float).random_float is float
 
 
@@ -252,7 +252,7 @@ def test_explicit_registrar_overrides_account_domain():
 @pytest.mark.parametrize("name", ["south", "#south"])
 def test_entry_disabled_in_config_is_disabled_in_reused_table_row(name):
     table = GatewayTable.create(None, 1)
-    table.claim_row(b"gone", 1)
+    table.find_or_allocate_row(b"gone", 1)
     source = GatewayDefinitionSource(Path(), table)
     if name == "south":
         source.gateway_sets = {

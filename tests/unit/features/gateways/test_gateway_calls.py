@@ -9,9 +9,9 @@ from typing import Any
 
 import pytest
 
-from proxy.dialog.profiles import QUOTA_BASE, DialogProfiles, gateway_quota_key
+from proxy.dialog.profiles import QUOTA_ENCODING_BASE, DialogProfiles, gateway_quota_key
 from proxy.features.gateways.addresses import GatewayAddresses
-from proxy.features.gateways.failover import QUOTA_WAIT_S, Gateways
+from proxy.features.gateways.failover import CHANNEL_QUOTA_WAIT_S, Gateways
 from tests.support.calls.bench import with_policy
 from tests.support.features.gateway_calls import (
     POLICY,
@@ -26,7 +26,7 @@ from tests.support.features.gateway_calls import (
     requests,
     responses,
 )
-from workers.clusterer.gateway_quotas import NEVER_EXPIRES, OTHER_NODES_PSEUDO_ID
+from workers.clusterer.gateway_quotas import NEVER_EXPIRES, OTHER_NODES_PLACEHOLDER_NODE_ID
 from workers.testing import fake_worker
 from workers.testing.fake_worker import Sent
 from workers.testing.policy_kit import PolicyKit
@@ -212,20 +212,22 @@ def test_call_waits_for_quota_unused_by_other_node(
     tmp_path, monkeypatch, north, others, places, sent
 ):
     """The nodes divide a gateway's call limit, and this node has used up its quota."""
-    monkeypatch.setattr(fake_worker, "DialogProfiles", partial(DialogProfiles, uses_quotas=True))
+    monkeypatch.setattr(
+        fake_worker, "DialogProfiles", partial(DialogProfiles, uses_gateway_quotas=True)
+    )
     busy = {name: {"uri": "sip:192.0.2.49", "calls": 1} for name in ("off", "full")}
     kit = trunk(tmp_path, {**busy, "north": {"uri": "sip:192.0.2.50", "calls": 5}, **others})
     kit.gateway("off", enabled=False)
     kit.gateway("full", calls=1)
     worker = kit.world.worker
-    assert worker.dialogs is not None
-    shares = worker.dialogs.store.profiles.table
+    assert worker.dialog_tracker is not None
+    shares = worker.dialog_tracker.store.profiles.table
 
     def give(places: int) -> None:
-        others = QUOTA_BASE - places
+        others = QUOTA_ENCODING_BASE - places
         shares.store_peer_count(
             gateway_quota_key(b"north"),
-            OTHER_NODES_PSEUDO_ID,
+            OTHER_NODES_PLACEHOLDER_NODE_ID,
             1,
             others,
             NEVER_EXPIRES,
@@ -236,10 +238,12 @@ def test_call_waits_for_quota_unused_by_other_node(
     kit.gateway("north", **north)
     found = kit.request("INVITE", "sip:+4930@example.com")
     give(places)
-    found += kit.advance(QUOTA_WAIT_S)
+    found += kit.advance(CHANNEL_QUOTA_WAIT_S)
     if others:
         found += kit.answer(found[-1], 503)[1:]
-    found = [each for each in found + kit.advance(QUOTA_WAIT_S) if each.message.status != 100]
+    found = [
+        each for each in found + kit.advance(CHANNEL_QUOTA_WAIT_S) if each.message.status != 100
+    ]
     assert [(each.line.split()[0], round(each.at - kit.world.started, 1)) for each in found] == sent
 
 
@@ -286,7 +290,11 @@ def test_gateway_result_excludes_earlier_responses_of_phones(tmp_path: Path) -> 
 
 def test_prefix_routes_use_response_timeout_of_their_own_set(tmp_path: Path) -> None:
     sets = {"a": {"table": "dr_gateways", "silence": 2}, "b": {"table": "dispatcher", "silence": 9}}
-    timeouts = with_policy(tmp_path, "pass", gateways=sets).world.worker.features[Gateways].timeouts
+    timeouts = (
+        with_policy(tmp_path, "pass", gateways=sets)
+        .world.worker.features[Gateways]
+        .timeouts_by_set_name
+    )
     assert [timeouts[name].response_timeout for name in ("", "a", "b")] == [2, 2, 9]
 
 

@@ -9,10 +9,14 @@ import pytest
 from proxy.features.gateways.failover import Gateways
 from proxy.features.gateways.health_check import GatewayProber
 from proxy.gateways import health
-from proxy.shm.gateway_table import CONSECUTIVE_TIMEOUTS, IS_DOWN_FIELD, LAST_RESPONSE_AT
+from proxy.shm.gateway_table import (
+    CONSECUTIVE_TIMEOUTS_FIELD,
+    IS_DOWN_FIELD,
+    LAST_RESPONSE_AT_FIELD,
+)
 from proxy.shm.shared_cluster_state import (
     PEERS_IN_SYNC,
-    PEERS_UNREACHABLE_ISOLATED,
+    PEERS_UNREACHABLE_AND_NO_SIP_TRAFFIC,
     SharedClusterState,
 )
 from workers.testing.fake_worker import Sent, address
@@ -66,11 +70,11 @@ def test_lost_ping_does_not_count_on_a_node_that_is_cut_off(tmp_path):
     gateways, world.cluster = world.worker.features[Gateways], cluster
     world.start_worker()
     world.worker.features[Gateways], probed.prober = gateways, GatewayProber(world.worker)
-    for state, failures in ((PEERS_UNREACHABLE_ISOLATED, 0), (PEERS_IN_SYNC, 1)):
-        cluster.set_peer_state(state)
+    for state, failures in ((PEERS_UNREACHABLE_AND_NO_SIP_TRAFFIC, 0), (PEERS_IN_SYNC, 1)):
+        cluster.set_peer_sync_state(state)
         probed.ask()
         probed.kit.advance(3)
-        assert probed.state(CONSECUTIVE_TIMEOUTS) == failures
+        assert probed.state(CONSECUTIVE_TIMEOUTS_FIELD) == failures
 
 
 def test_ping_uses_our_name_in_contact(tmp_path):
@@ -83,14 +87,16 @@ def test_any_response_but_503_counts_as_up(tmp_path, status, misses):
     probed = Probed(tmp_path)
     (datagram,) = probed.ask()
     probed.kit.answer(datagram, status)
-    assert probed.state(CONSECUTIVE_TIMEOUTS) == misses
+    assert probed.state(CONSECUTIVE_TIMEOUTS_FIELD) == misses
     table, now_ms = (
         probed.kit.world.worker.features[Gateways].table,
         int(probed.kit.world.now * 1_000),
     )
-    assert table.read_u64(table.find_row(b"north"), LAST_RESPONSE_AT) == (0 if misses else now_ms)
+    assert table.read_u64(table.find_row(b"north"), LAST_RESPONSE_AT_FIELD) == (
+        0 if misses else now_ms
+    )
     probed.kit.advance(40)
-    assert probed.state(CONSECUTIVE_TIMEOUTS) == misses, "a failed ping is counted once"
+    assert probed.state(CONSECUTIVE_TIMEOUTS_FIELD) == misses, "a failed ping is counted once"
 
 
 def test_gateway_is_down_after_3_timeouts_until_2_responses(tmp_path):
@@ -99,9 +105,9 @@ def test_gateway_is_down_after_3_timeouts_until_2_responses(tmp_path):
         assert not probed.state(IS_DOWN_FIELD)
         probed.ask()
         probed.kit.advance(1.9)
-        assert probed.state(CONSECUTIVE_TIMEOUTS) == misses - 1
+        assert probed.state(CONSECUTIVE_TIMEOUTS_FIELD) == misses - 1
         probed.kit.advance(0.2)
-        assert probed.state(CONSECUTIVE_TIMEOUTS) == misses
+        assert probed.state(CONSECUTIVE_TIMEOUTS_FIELD) == misses
     assert probed.kit.log == ["gateway is down {'gateway': 'north', 'reason': b'no answer'}"]
     for is_down in (1, 0):
         (datagram,) = [
@@ -157,7 +163,11 @@ def test_gateway_is_up_while_any_of_its_addresses_is(tmp_path, first, second, mi
     kit.world.names[b"pair.example.net"] = places
     (sent_message,) = probed.ask()
     again = (kit.answer(sent_message, first) if first else kit.advance(2.1))[-1]
-    assert ((sent_message.to, again.to), again.listener, probed.state(CONSECUTIVE_TIMEOUTS)) == (
+    assert (
+        (sent_message.to, again.to),
+        again.listener,
+        probed.state(CONSECUTIVE_TIMEOUTS_FIELD),
+    ) == (
         places,
         1,
         0,
@@ -166,7 +176,7 @@ def test_gateway_is_up_while_any_of_its_addresses_is(tmp_path, first, second, mi
     if second:
         kit.answer(again, second)
     kit.advance(40)
-    assert probed.state(CONSECUTIVE_TIMEOUTS) == misses
+    assert probed.state(CONSECUTIVE_TIMEOUTS_FIELD) == misses
 
 
 def test_each_address_is_pinged_once_with_its_own_timeout(tmp_path):
@@ -183,7 +193,7 @@ def test_each_address_is_pinged_once_with_its_own_timeout(tmp_path):
     assert [each.to for each in (again, *kit.advance(1))] == [places[1]] * 2, (
         "retransmitted after T1"
     )
-    assert (kit.answer(again, 200), probed.state(CONSECUTIVE_TIMEOUTS)) == ([], 0)
+    assert (kit.answer(again, 200), probed.state(CONSECUTIVE_TIMEOUTS_FIELD)) == ([], 0)
 
 
 def test_removed_gateway_is_not_pinged_and_its_response_is_ignored(tmp_path):

@@ -62,7 +62,7 @@ def test_gateway_sees_our_name_in_contact_and_phone_its_own_uri(
 
 def test_gateway_behind_nat_is_reached_at_source_of_its_response(kit: PolicyKit) -> None:
     invite = kit.request("INVITE", "sip:+49@example.com")[-1]
-    kit.world.worker.features[CallTracker] = kit.world.worker.dialogs = (
+    kit.world.worker.features[CallTracker] = kit.world.worker.dialog_tracker = (
         None  # no dialog tracking: only the Route has it
     )
     answer = kit.answer(invite, 200, headers={"Contact": "<sip:10.0.0.50>"})[-1]
@@ -168,7 +168,7 @@ def test_contact_is_rewritten_only_when_record_routing(
     )
     members = {"north": {"uri": "sip:192.0.2.50", "our_name": NAME}}
     kit = PolicyKit(script, gateways={"a": {"members": members}})
-    kit.world.worker.features[CallTracker] = kit.world.worker.dialogs = None
+    kit.world.worker.features[CallTracker] = kit.world.worker.dialog_tracker = None
     assert kit.request("INVITE", "sip:+49@example.com")[-1].header("Contact") == contact
 
 

@@ -14,11 +14,11 @@ from proxy.features.gateways.registration import (
 )
 from proxy.gateways.gateway import GatewayEntry
 from proxy.shm.gateway_table import (
-    CONSECUTIVE_TIMEOUTS,
-    LAST_RESPONSE_AT,
-    REGISTER_CSEQ,
-    REGISTERED_UNTIL,
-    REGISTRATION_STATE,
+    CONSECUTIVE_TIMEOUTS_FIELD,
+    LAST_RESPONSE_AT_FIELD,
+    REGISTER_CSEQ_FIELD,
+    REGISTERED_UNTIL_FIELD,
+    REGISTRATION_STATE_FIELD,
 )
 from workers.testing.fake_worker import Sent, address
 from workers.testing.policy_kit import PolicyKit
@@ -59,7 +59,7 @@ class Carrier:
     def register(self, cseq: int = WANTED.cseq, attempt: int = 1, **more: object) -> Sent:
         expected = WANTED._replace(cseq=cseq, attempt=attempt, entry=WANTED.entry._replace(**more))
         assert GatewayRegistration.decode(expected.encoded_message) == expected
-        self.table.write_u32(self.row, REGISTER_CSEQ, expected.cseq)
+        self.table.write_u32(self.row, REGISTER_CSEQ_FIELD, expected.cseq)
         TrunkRegistration(self.kit.world.worker, expected).send_register()
         (sent,) = self.kit.world.collect()
         return sent
@@ -71,13 +71,13 @@ class Carrier:
     @property
     def state(self) -> str:
         return REGISTRATION_STATE_NAMES[
-            self.table.read_u32(self.row, REGISTRATION_STATE)
+            self.table.read_u32(self.row, REGISTRATION_STATE_FIELD)
         ].removesuffix("_STATE")
 
     @property
     def seconds(self) -> int:
         """The remaining lifetime of the registration in seconds."""
-        return self.table.read_u64(self.row, REGISTERED_UNTIL) - self.kit.world.worker.wall
+        return self.table.read_u64(self.row, REGISTERED_UNTIL_FIELD) - self.kit.world.worker.wall
 
 
 @pytest.fixture
@@ -96,7 +96,9 @@ def test_timekeeper_registration_message_format_is_unchanged() -> None:
 @pytest.mark.parametrize("part", ["registrar", "aor", "contact", "password"])
 def test_which_setting_changes_create_a_different_binding(part: str) -> None:
     other = WANTED._replace(entry=WANTED.entry._replace(**{part: "sip:x@other.example"}))
-    assert (other.binding_identity == WANTED.binding_identity) == (part == "password")
+    assert (other.registrar_aor_and_contact == WANTED.registrar_aor_and_contact) == (
+        part == "password"
+    )
 
 
 def test_gateway_may_be_removed_while_register_is_pending(carrier: Carrier) -> None:
@@ -146,12 +148,12 @@ def test_failures_are_logged_with_backoff_and_keep_current_expiry(
     carrier: Carrier,
 ) -> None:
     carrier.answer(carrier.register(), 200, Contact=ours(60))
-    heard_ms = carrier.table.read_u64(carrier.row, LAST_RESPONSE_AT)
+    heard_ms = carrier.table.read_u64(carrier.row, LAST_RESPONSE_AT_FIELD)
     carrier.kit.advance(10)
     for attempt in (3, 10):
         carrier.answer(carrier.register(8 * attempt, attempt), 300, Min_Expires="660")
         assert (carrier.state, carrier.seconds) == ("REGISTRAR_ERROR", 50)
-    assert carrier.table.read_u64(carrier.row, LAST_RESPONSE_AT) == heard_ms
+    assert carrier.table.read_u64(carrier.row, LAST_RESPONSE_AT_FIELD) == heard_ms
     said = {"gateway": "north", "status": 300, "times": 10}
     assert carrier.kit.log == [f"registration at gateway failed {said}"]
 
@@ -197,12 +199,15 @@ def test_endless_423_responses_stop_after_eight_requests(carrier: Carrier) -> No
 
 
 def test_register_counts_as_health_check_and_uses_gateway_listener(carrier: Carrier) -> None:
-    carrier.table.write_u32(carrier.row, CONSECUTIVE_TIMEOUTS, 2)
+    carrier.table.write_u32(carrier.row, CONSECUTIVE_TIMEOUTS_FIELD, 2)
     sent = carrier.register(socket=LISTENERS[1])
     assert sent.listener == 1
     carrier.answer(sent, 200, Contact="<sip:us@192.0.2.77>;expires=3500, " + ours(60, 5070))
-    assert (carrier.table.read_u32(carrier.row, CONSECUTIVE_TIMEOUTS), carrier.seconds) == (0, 60)
-    heard_ms = carrier.table.read_u64(carrier.row, LAST_RESPONSE_AT)
+    assert (carrier.table.read_u32(carrier.row, CONSECUTIVE_TIMEOUTS_FIELD), carrier.seconds) == (
+        0,
+        60,
+    )
+    heard_ms = carrier.table.read_u64(carrier.row, LAST_RESPONSE_AT_FIELD)
     assert heard_ms == int(carrier.kit.world.now * 1_000)
 
 
@@ -218,7 +223,7 @@ def test_200_with_zero_expires_is_an_error(carrier: Carrier) -> None:
     [("sip:192.0.2.50", "REGISTER_TIMEOUT"), ("sip:gone.example.net", "INTERNAL_ERROR")],
 )
 def test_timeout_is_distinguished_from_dns_failure(carrier: Carrier, uri: str, state: str) -> None:
-    carrier.table.write_u32(carrier.row, REGISTER_CSEQ, WANTED.cseq)
+    carrier.table.write_u32(carrier.row, REGISTER_CSEQ_FIELD, WANTED.cseq)
     expected = WANTED._replace(entry=WANTED.entry._replace(uri=uri))
     TrunkRegistration(carrier.kit.world.worker, expected).send_register()
     for sent in carrier.kit.world.collect():

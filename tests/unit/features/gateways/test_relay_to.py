@@ -12,15 +12,15 @@ from proxy.features.gateways.failover import Gateways
 from proxy.gateways.choice import ORDER_AS_LISTED
 from proxy.gateways.gateway import Gateway, GatewayEntry, GatewaySet, gateway_profile_value
 from proxy.shm.gateway_table import (
-    CALL_LIMIT_OVERRIDE,
-    CALLS_ANSWERED,
-    CALLS_ATTEMPTED,
-    CALLS_RINGING,
-    LAST_RESPONSE_AT,
-    OVER_CALL_LIMIT,
-    OVER_CPS_LIMIT,
-    POST_DIAL_DELAY_MS,
-    RESPONSE_TIMEOUTS,
+    CALL_LIMIT_OVERRIDE_FIELD,
+    CALLS_ANSWERED_COUNTER,
+    CALLS_ATTEMPTED_COUNTER,
+    CALLS_RUNG_COUNTER,
+    LAST_RESPONSE_AT_FIELD,
+    OVER_CALL_LIMIT_COUNTER,
+    OVER_CPS_LIMIT_COUNTER,
+    POST_DIAL_DELAY_MS_COUNTER,
+    RESPONSE_TIMEOUTS_COUNTER,
 )
 from tests.support.calls.bench import with_policy
 from tests.support.features.gateway_calls import calls_on
@@ -149,7 +149,7 @@ def test_no_gateway_is_tried_after_final_response(make: Make) -> None:
 @pytest.mark.parametrize(("capacity", "host"), [(0, b"192.0.2.51"), (3, b"192.0.2.50")])
 def test_operator_can_override_gateway_capacity(kit: PolicyKit, capacity, host) -> None:
     table = kit.world.worker.features[Gateways].table
-    table.write_u32(table.find_row(b"north"), CALL_LIMIT_OVERRIDE, capacity + 1)
+    table.write_u32(table.find_row(b"north"), CALL_LIMIT_OVERRIDE_FIELD, capacity + 1)
     assert [call(kit).to.host for _ in range(3)] == [host] * 3
     assert call(kit).to.host == b"192.0.2.51"
 
@@ -206,13 +206,13 @@ def test_resource_is_selected_and_counted_separately(make: Make) -> None:
     ]
     assert taken("fax") == []
     assert [
-        gateway_counter(kit, name, OVER_CALL_LIMIT) for name in ("north", "south", "spare")
+        gateway_counter(kit, name, OVER_CALL_LIMIT_COUNTER) for name in ("north", "south", "spare")
     ] == [0, 2, 1]
     table = kit.world.worker.features[Gateways].table
-    row = table.claim_row(gateway_profile_value("spare", "conf").encode(), 1)
-    table.write_u32(row, CALL_LIMIT_OVERRIDE, 2 + 1)  # operator override
+    row = table.find_or_allocate_row(gateway_profile_value("spare", "conf").encode(), 1)
+    table.write_u32(row, CALL_LIMIT_OVERRIDE_FIELD, 2 + 1)  # operator override
     assert [taken("conf") for _ in range(2)] == [["192.0.2.52"], []]
-    assert table.read_counter(row, OVER_CALL_LIMIT) == 1
+    assert table.read_counter(row, OVER_CALL_LIMIT_COUNTER) == 1
 
 
 @pytest.mark.parametrize(
@@ -258,10 +258,11 @@ def test_resource_subset_inherits_order_of_its_gateway_set(kit: PolicyKit) -> No
         GatewayEntry("a", "sip:a", resource="conf=7"),
     )
     found = gateways.filter_by_resource(
-        GatewaySet([Gateway(entry, 3, True)], ORDER_AS_LISTED, first_ignores_priority=True), "conf"
+        GatewaySet([Gateway(entry, 3, True)], ORDER_AS_LISTED, first_try_ignores_priority=True),
+        "conf",
     )
-    assert (found.order, found.first_ignores_priority) == (ORDER_AS_LISTED, True)
-    assert [(member.calls, member.row, member.keeps_uri) for member in found.members] == [
+    assert (found.order, found.first_try_ignores_priority) == (ORDER_AS_LISTED, True)
+    assert [(member.calls, member.row, member.keeps_request_uri) for member in found.members] == [
         (7, 3, True)
     ]
 
@@ -337,7 +338,7 @@ def test_gateway_over_cps_limit_is_skipped_and_holds_no_channel(make: Make) -> N
     kit.answer(call(kit), 486)
     second = call(kit)
     assert second.to.host == b"192.0.2.51"
-    assert gateway_counter(kit, "north", OVER_CPS_LIMIT) == 1
+    assert gateway_counter(kit, "north", OVER_CPS_LIMIT_COUNTER) == 1
     help_wanted = kit.request("INVITE", "sip:112@example.com")[-1]
     assert help_wanted.to.host == b"192.0.2.50"
     kit.answer(help_wanted, 486)
@@ -387,13 +388,13 @@ def test_gateway_call_statistics(kit: PolicyKit) -> None:
     kit.answer(invite, 200)  # without a 180, the 200 ends the post-dial delay
     kit.answer(kit.request("MESSAGE", "sip:+4930@example.com")[0], 200)  # not a call
     counted = (
-        CALLS_ATTEMPTED,
-        CALLS_ANSWERED,
-        CALLS_RINGING,
-        POST_DIAL_DELAY_MS,
-        RESPONSE_TIMEOUTS,
-        OVER_CALL_LIMIT,
-        OVER_CPS_LIMIT,
+        CALLS_ATTEMPTED_COUNTER,
+        CALLS_ANSWERED_COUNTER,
+        CALLS_RUNG_COUNTER,
+        POST_DIAL_DELAY_MS_COUNTER,
+        RESPONSE_TIMEOUTS_COUNTER,
+        OVER_CALL_LIMIT_COUNTER,
+        OVER_CPS_LIMIT_COUNTER,
     )
     assert [gateway_counter(kit, "north", number) for number in counted] == [
         3,
@@ -406,7 +407,7 @@ def test_gateway_call_statistics(kit: PolicyKit) -> None:
     ]
     worker, table = kit.world.worker, kit.world.worker.features[Gateways].table
     row = table.find_row(b"north")
-    assert (table.failures_by_code(row), table.read_u64(row, LAST_RESPONSE_AT)) == (
+    assert (table.failures_by_code(row), table.read_u64(row, LAST_RESPONSE_AT_FIELD)) == (
         {486: 1},
         int(worker.now * 1_000),
     )
@@ -420,7 +421,7 @@ def test_three_call_timeouts_mark_gateway_down(kit: PolicyKit) -> None:
     assert "gateway is down {'gateway': 'north', 'reason': b'no answer'}" in kit.log
     assert [
         gateway_counter(kit, "north", number)
-        for number in (CALLS_ATTEMPTED, RESPONSE_TIMEOUTS, CALLS_RINGING)
+        for number in (CALLS_ATTEMPTED_COUNTER, RESPONSE_TIMEOUTS_COUNTER, CALLS_RUNG_COUNTER)
     ] == [3, 3, 0]
     table = kit.world.worker.features[Gateways].table
     assert table.failures_by_code(table.find_row(b"north")) == {}, (

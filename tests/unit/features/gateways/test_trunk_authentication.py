@@ -6,16 +6,16 @@ from pathlib import Path
 
 import pytest
 
-from proxy.dialog.bridge import CallEnd, store_transfer_state
+from proxy.dialog.bridge import CallEndpoint, store_transfer_state
 from proxy.dialog.decoded import decode
-from proxy.dialog.layout import BYES_PENDING
+from proxy.dialog.layout import BYE_PENDING_FLAGS
 from proxy.dialog.local_requests import RequestContent
 from proxy.dialog.states import EndReason
 from proxy.features.b2bua.refer import make_server_initiated_transfer
 from proxy.features.gateways.failover import Gateways
 from proxy.features.uac.dialog_requests import BYE_HEADERS_VARIABLE, InDialogSender
 from proxy.gateways.gateway import Gateway, GatewayEntry
-from proxy.gateways.sources import GatewaySources
+from proxy.gateways.sources import GatewaySourceIndex
 from proxy.sip.patching import build_response
 from tests.support.features.gateway_calls import (
     POLICY,
@@ -286,7 +286,7 @@ def test_per_target_headers_are_kept_in_authenticated_retry(tmp_path: Path) -> N
 
 
 def test_listener_selects_between_two_accounts_at_one_address(kit: PolicyKit) -> None:
-    sources = kit.world.worker.features[Gateways].sources = GatewaySources()
+    sources = kit.world.worker.features[Gateways].sources = GatewaySourceIndex()
     for name, socket in (("them", ""), ("we", "192.0.2.100:5060")):
         entry = GatewayEntry(name, "sip:192.0.2.50", username=name, socket=socket)
         sources.set_addresses(Gateway(entry, 0), (address("192.0.2.50:5060"),))
@@ -300,7 +300,7 @@ def test_listener_selects_between_two_accounts_at_one_address(kit: PolicyKit) ->
 def test_dialog_identifies_gateway_despite_others_at_same_address(kit: PolicyKit) -> None:
     answer = answered(kit)
     other = Gateway(GatewayEntry("other", "sip:192.0.2.50", username="them"), 0)
-    sources = kit.world.worker.features[Gateways].sources = GatewaySources()
+    sources = kit.world.worker.features[Gateways].sources = GatewaySourceIndex()
     sources.set_addresses(other, (address("192.0.2.50:5060"),))
     (bye,) = kit.follow_up(answer, "BYE")
     (again,) = kit.answer(bye, 407, headers=challenge())
@@ -348,7 +348,7 @@ def test_repeated_credential_rejection_yields_500_but_is_logged_once(kit: Policy
 def test_locally_generated_bye_is_resent_with_credentials(kit: PolicyKit) -> None:
     answered(kit)
     worker = kit.world.worker
-    tracker = worker.dialogs
+    tracker = worker.dialog_tracker
     assert tracker is not None
     ((key, _),) = tracker.store.table.scan(0, 1000)[0]
     dialog = tracker.get_dialog(key)
@@ -357,7 +357,7 @@ def test_locally_generated_bye_is_resent_with_credentials(kit: PolicyKit) -> Non
         lambda record: not record.variables.update({BYE_HEADERS_VARIABLE: b"X: 1\r\n"})
     )
     # the dialog identifies the gateway
-    sources = worker.features[Gateways].sources = GatewaySources()
+    sources = worker.features[Gateways].sources = GatewaySourceIndex()
     sources.set_addresses(
         Gateway(GatewayEntry("other", "sip:192.0.2.50"), 0), (address("192.0.2.50:5060"),)
     )
@@ -375,7 +375,7 @@ def test_locally_generated_bye_is_resent_with_credentials(kit: PolicyKit) -> Non
     (again,) = kit.answer(to_north, 407, headers=challenge())
     assert (again.message.cseq, again.header("X")) == (to_north.message.cseq + 1, "1")
     assert digest_params(again)[b"username"] == b"Us"
-    assert decode(*tracker.store.table.scan(0, 1000)[0][0]).flags & BYES_PENDING, (
+    assert decode(*tracker.store.table.scan(0, 1000)[0][0]).flags & BYE_PENDING_FLAGS, (
         "the BYE is pending until its final response"
     )
     assert not kit.answer(again, 407, headers=challenge("n2"))
@@ -387,7 +387,7 @@ def test_local_reinvite_gets_its_response_after_auth_int_challenge(kit: PolicyKi
     # the same client nonce each time
     kit.world.worker.features[Gateways].random_float = lambda: 0.5
     covers = {"Proxy-Authenticate": 'Digest realm="r", nonce="n", qop="auth-int"'}
-    own, found, told, heard = kit.world.bridge_manager.sender, set(), [], []
+    own, found, told, heard = kit.world.bridge_manager.in_dialog_sender, set(), [], []
     for number, body in enumerate((b"v=0", b"v=0", b"v=1"), 20):
         record = decode(*kit.world.dialog_table.scan(0, 1000)[0][0])
         what = "INVITE", number, told.append, RequestContent(body=body)
@@ -433,7 +433,7 @@ def test_deferred_ack_has_cseq_of_authenticated_invite(kit: PolicyKit) -> None:
     answered(kit)
     bridge_manager = kit.world.bridge_manager
     ((key, _),) = kit.world.dialog_table.scan(0, 1000)[0]
-    leaver = CallEnd(key, b"", b"callee-5060", True)
+    leaver = CallEndpoint(key, b"", b"callee-5060", True)
     plan = make_server_initiated_transfer(
         leaver, b"sip:carol@example.com", b"chance", b"b2b_bridge"
     )

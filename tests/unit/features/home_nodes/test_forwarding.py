@@ -17,7 +17,7 @@ from proxy.features.stored_requests.request_store import RequestStore
 from proxy.registrar.binding import Binding, decode, encode
 from proxy.registrar.commit import commit_location_record
 from proxy.registrar.lookup import Target, lookup
-from proxy.registrar.push import PushClient, PushRules
+from proxy.registrar.push import PushablePhone, PushRules
 from proxy.shm.flows import FlowTable, FlowTables
 from proxy.shm.location_table import LocationTable
 from proxy.sip.message import Message, parse
@@ -69,7 +69,7 @@ def test_contacts_of_one_home_node_share_one_branch_with_highest_q(tmp_path):
     assert (away.uri, away.q, away.response_timeout) == (CALLED, 900, 2.0)
     assert away.path.startswith(b"<sip:%b;lr;home=" % MUNICH)
     assert near.uri == b"sip:bob@10.0.0.0"
-    near.push_client = PushClient._make([b""] * len(PushClient._fields))
+    near.push_client = PushablePhone._make([b""] * len(PushablePhone._fields))
     assert here.remote_target_after_push(invite(), CALLED, near) is None, (
         "a phone that re-registers here after a push is called from here"
     )
@@ -88,7 +88,7 @@ def test_remote_contact_keeps_its_lowered_priority(tmp_path):
     assert here.remote_target_after_push(invite(), CALLED, phone) is None, (
         "it is not a push notification client"
     )
-    phone.push_client = PushClient._make([b""] * len(PushClient._fields))
+    phone.push_client = PushablePhone._make([b""] * len(PushablePhone._fields))
     assert here.remote_target_after_push(invite(), CALLED, phone).q == phone.q
 
 
@@ -128,7 +128,7 @@ def test_phone_connected_to_another_home_node_counts_as_reachable(tmp_path):
         (tmp_path / str(origin)).mkdir()
         found += looked_up(tmp_path / str(origin), [binding])
     worker = World(tmp_path).worker
-    worker.features[HomeNodeRouter], worker.flows = (
+    worker.features[HomeNodeRouter], worker.flow_tables = (
         homes(BERLIN, {2: MUNICH}),
         FlowTables([FlowTable.create(0, 7)]),
     )
@@ -140,11 +140,11 @@ def test_disconnected_push_phone_is_reachable_for_methods_that_wake_it(tmp_path,
     binding = Binding(b"sip:bob@10.0.0.7")
     binding.received = b"203.0.113.7:1;transport=tcp;flow=5"
     (phone,) = looked_up(tmp_path, [binding])
-    phone.push_client = PushClient._make([b""] * len(PushClient._fields))
+    phone.push_client = PushablePhone._make([b""] * len(PushablePhone._fields))
     (directory := tmp_path / "node").mkdir()
     worker = World(directory, push=PushRules((b"apns",), 604_800)).worker
     request_store = RequestStore(worker, LocationTable.create(str(directory / "kept"), 9), 0)
-    worker.features[PushNotifier], worker.flows = (
+    worker.features[PushNotifier], worker.flow_tables = (
         PushNotifier(worker, request_store),
         FlowTables([FlowTable.create(0, 7)]),
     )

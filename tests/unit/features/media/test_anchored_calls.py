@@ -317,14 +317,14 @@ def test_new_call_fails_over_to_next_relay(tmp_path, failure):
     engines = stage.world.worker.features[MediaAnchor].relay_client
     assert (
         engines.is_relay_down(first.name)
-        == bool(engines.deletes_for_down_relays)
+        == bool(engines.deferred_session_deletes)
         == (failure == "silence")
     )
     first.silent, first.failure = False, b""
     engines.tick()
     engines.tick()
     assert not engines.is_relay_down(first.name)
-    assert not engines.deletes_for_down_relays
+    assert not engines.deferred_session_deletes
 
 
 @pytest.mark.parametrize(

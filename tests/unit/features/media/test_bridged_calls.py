@@ -172,7 +172,7 @@ def test_first_party_of_click_to_dial_is_held_at_its_relay(tmp_path):
     call = Call(stage := Stage(tmp_path))
     both = [B2bEntity(b"sip:%b@example.com" % name, b"") for name in (b"alice", b"bob")]
     bridge_manager = stage.world.bridge_manager
-    bridge_manager.sender.run_due_actions(
+    bridge_manager.in_dialog_sender.run_pending_dialog_actions(
         create_originated_call(bridge_manager.tracker, *both, {}, (b"one", b"two")).key
     )
     stage.take(stage.world.collect())

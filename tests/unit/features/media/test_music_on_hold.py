@@ -114,9 +114,9 @@ def test_failed_stop_or_timeout_is_not_logged_as_playback_failure(tmp_path):
     media.music_file, stage.engine.plays = "/music.wav", False
     call.begin()
     for how in (start_music, stop_music):  # the call is not on any relay yet
-        how(media, media.worker.dialogs.get_dialog(b"alice-2\0alice2"), b"bob")
+        how(media, media.worker.dialog_tracker.get_dialog(b"alice-2\0alice2"), b"bob")
     call.reply(call.bob, 200, "INVITE", sdp(5000))
-    dialog = media.worker.dialogs.get_dialog(b"alice-2\0alice2")
+    dialog = media.worker.dialog_tracker.get_dialog(b"alice-2\0alice2")
     stop_music(media, dialog, b"bob")
     assert stage.engine.pop_commands() == ["offer bob alice2 5000", "stop media bob"]
     stage.engine.silent = True
@@ -197,6 +197,6 @@ def test_pinging_parked_call_keeps_its_slot_and_music(tmp_path):
     stage.send(caller, caller.ack(caller.final_response("")))
     stage.engine.pop_commands()
     ((key, _),) = stage.world.dialog_table.scan(0, 10**6)[0]
-    bridge_manager.sender.probe_dialog(key)
+    bridge_manager.in_dialog_sender.probe_dialog(key)
     assert (stage.wait(1), stage.engine.pop_commands()) == ([], [])
     assert bridge_manager.load_dialog(key).profiles() == [(b"parked", b"799@example.com")]

@@ -8,7 +8,7 @@ import pytest
 
 from proxy.dialog.call_detail import build_cdr
 from proxy.dialog.decoded import DialogRecord, decode
-from proxy.dialog.layout import CDR_STARTED
+from proxy.dialog.layout import FLAG_CDR_WRITE_STARTED
 from proxy.dialog.topology_hiding import TO_CALLER, TopologyHidingState
 from proxy.features.media.anchoring import copy_with_relay_quality
 from proxy.features.media.quality import (
@@ -89,13 +89,13 @@ def test_report_does_not_change_cdr_already_written(call):
     """Neither a phone nor a media relay can change a CDR once it has been written."""
 
     def seal(record: DialogRecord) -> bool:
-        record.flags |= CDR_STARTED
+        record.flags |= FLAG_CDR_WRITE_STARTED
         return True
 
     ((key, _),) = call.world.dialog_table.scan(0, 10)[0]
-    assert call.world.worker.dialogs.get_dialog(key).edit_record(seal)
+    assert call.world.worker.dialog_tracker.get_dialog(key).edit_record(seal)
     assert call.report(call.alice, SPACED) == 200
-    assert not call.world.worker.dialogs.get_dialog(key).edit_encoded(
+    assert not call.world.worker.dialog_tracker.get_dialog(key).edit_encoded_record(
         partial(copy_with_relay_quality, {"caller": {}})
     )
     assert call.media is None

@@ -62,7 +62,7 @@ def test_moved_call_keeps_its_id_at_relay_until_it_moves_again(pair):
     call.ask(call.alice, "INVITE", sdp(4004)), call.reply(call.bob, 488, "INVITE")
     media = call.stage.world.worker.features.get(MediaAnchor)
     media.music_file = "/music.wav"
-    start_music(media, media.worker.dialogs.get_dialog(b"alice-2\0alice2"), b"bob")
+    start_music(media, media.worker.dialog_tracker.get_dialog(b"alice-2\0alice2"), b"bob")
     assert first.pop_commands() == ["delete alice2"]
     assert second.pop_commands()[-3:] == [
         "offer alice2 bob 4002",
@@ -82,10 +82,10 @@ def test_moved_call_keeps_its_id_at_relay_until_it_moves_again(pair):
 def test_previous_relay_gets_delete_even_after_dialog_is_gone(pair):
     call, first, _ = pair
     worker = call.stage.world.worker
-    dialog = worker.dialogs.get_dialog(call.bob.last("INVITE").call_id + b"\0alice2")
+    dialog = worker.dialog_tracker.get_dialog(call.bob.last("INVITE").call_id + b"\0alice2")
     call.ended()
     call.sweep(60)
-    assert worker.features[MediaAnchor].reopen_dialog(dialog) is None
+    assert worker.features[MediaAnchor].reload_dialog(dialog) is None
     first.calls, first.silent = {b"left"}, True
     worker.features[MediaAnchor].release_old_session(dialog, first.name, b"left")
     call.stage.wait(4)
@@ -408,6 +408,6 @@ def test_timed_out_relay_gets_no_delete_before_offer_is_answered(pair):
     first.silent = True
     call.ask(call.alice, "INVITE", sdp(4002))
     call.stage.wait(1)
-    assert first.name not in [name for name, _ in engines.deletes_for_down_relays], (
+    assert first.name not in [name for name, _ in engines.deferred_session_deletes], (
         "it has the call until an answer"
     )

@@ -8,17 +8,17 @@ from proxy.features.media.anchor_options import anchor_request_media
 from proxy.features.media.anchoring import MediaAnchor
 from proxy.features.media.bencode import bencode_dumps
 from proxy.features.media.hooks import install_media
-from proxy.features.media.quality import parse_relay_quality
+from proxy.features.media.quality import parse_media_relay_quality_stats
 from proxy.features.media.relays import (
-    MAX_DELETES_IN_FLIGHT,
-    MAX_DELETES_PER_TICK,
+    MAX_SESSION_DELETES_IN_FLIGHT,
+    MAX_SESSION_DELETES_PER_TICK,
     RETRANSMIT_INTERVALS_S,
-    UNREADABLE_RESPONSE,
+    UNPARSABLE_NG_RESPONSE_ERROR,
     parse_ng_response,
 )
 from proxy.gateways.gateway import Gateway, GatewayEntry
 from proxy.limits.bounds import MAX_PENDING_MEDIA_REQUESTS
-from proxy.shm.gateway_table import RETRY_AT_FIELD
+from proxy.shm.gateway_table import NEXT_TRIAL_CALL_AT_FIELD
 from tests.support.features.fake_media_relay import Stage, anchoring, port_in, sdp
 from tests.support.features.media_call import Call
 
@@ -41,11 +41,11 @@ def test_marking_relay_down_again_keeps_its_retry_time(call):
     engines, table = call.stage.world.worker.features[MediaAnchor].relay_client, call.stage.table
     member = engines.relays_by_name[call.engine.name]
     engines.set_relay_health(member.name, True)
-    retry = table.read_u64(member.row, RETRY_AT_FIELD)
+    retry = table.read_u64(member.row, NEXT_TRIAL_CALL_AT_FIELD)
     assert retry > call.stage.world.worker.wall_ms
     call.stage.wait(5)
     engines.set_relay_health(member.name, True)
-    assert table.read_u64(member.row, RETRY_AT_FIELD) == retry
+    assert table.read_u64(member.row, NEXT_TRIAL_CALL_AT_FIELD) == retry
 
 
 def test_relay_is_marked_down_after_three_attempts_in_700_ms(call):
@@ -63,35 +63,38 @@ def test_relay_is_marked_down_after_three_attempts_in_700_ms(call):
 def test_deletes_wait_for_earlier_responses_but_offers_do_not(call):
     client, done = call.stage.world.worker.features[MediaAnchor].relay_client, []
     call.engine.waits = True
-    for number in range(2 * MAX_DELETES_IN_FLIGHT + 1):
+    for number in range(2 * MAX_SESSION_DELETES_IN_FLIGHT + 1):
         client.delete_session(call.engine.name, b"%d" % number, done.append)
     call.ask(call.alice, "UPDATE", sdp(4002))
-    assert len(call.engine.waiting) == MAX_DELETES_IN_FLIGHT + 1
+    assert len(call.engine.waiting) == MAX_SESSION_DELETES_IN_FLIGHT + 1
     assert b"5:offer" in call.engine.waiting[-1]
-    for in_flight in (MAX_DELETES_IN_FLIGHT, 1, 0):
+    for in_flight in (MAX_SESSION_DELETES_IN_FLIGHT, 1, 0):
         call.engine.answer()
         assert len(call.engine.waiting) == in_flight
-    assert done == [{b"result": b"ok"}] * (2 * MAX_DELETES_IN_FLIGHT + 1)
+    assert done == [{b"result": b"ok"}] * (2 * MAX_SESSION_DELETES_IN_FLIGHT + 1)
 
 
 def test_queued_deletes_fail_at_once_when_their_relay_goes_down(call):
     client, done = call.stage.world.worker.features[MediaAnchor].relay_client, []
     call.engine.silent = True
-    for number in range(3 * MAX_DELETES_IN_FLIGHT):
+    for number in range(3 * MAX_SESSION_DELETES_IN_FLIGHT):
         client.delete_session(call.engine.name, b"%d" % number, done.append)
     call.stage.wait(0.75)
-    assert (done, client.pending_commands) == ([None] * 3 * MAX_DELETES_IN_FLIGHT, {})
-    assert len(call.engine.pop_commands()) == len(RETRANSMIT_INTERVALS_S) * MAX_DELETES_IN_FLIGHT
+    assert (done, client.pending_commands) == ([None] * 3 * MAX_SESSION_DELETES_IN_FLIGHT, {})
+    assert (
+        len(call.engine.pop_commands())
+        == len(RETRANSMIT_INTERVALS_S) * MAX_SESSION_DELETES_IN_FLIGHT
+    )
 
 
 def test_deferred_deletes_are_sent_in_limited_batches(call):
     engines = call.stage.world.worker.features[MediaAnchor].relay_client
-    engines.deletes_for_down_relays.extend(
-        (call.engine.name, b"%d" % n) for n in range(MAX_DELETES_PER_TICK + 1)
+    engines.deferred_session_deletes.extend(
+        (call.engine.name, b"%d" % n) for n in range(MAX_SESSION_DELETES_PER_TICK + 1)
     )
     engines.tick()
-    assert call.engine.pop_commands() == ["delete"] * MAX_DELETES_PER_TICK
-    assert engines.deletes_for_down_relays.maxlen == MAX_PENDING_MEDIA_REQUESTS, (
+    assert call.engine.pop_commands() == ["delete"] * MAX_SESSION_DELETES_PER_TICK
+    assert engines.deferred_session_deletes.maxlen == MAX_PENDING_MEDIA_REQUESTS, (
         "an engine may never come back"
     )
 
@@ -150,15 +153,15 @@ def test_call_ends_normally_after_media_relays_are_unconfigured(call):
 def test_relay_result_is_not_applied_to_next_call_with_same_key(call):
     media, tracker = (
         call.stage.world.worker.features.get(MediaAnchor),
-        call.stage.world.worker.dialogs,
+        call.stage.world.worker.dialog_tracker,
     )
     ((key, _),) = call.stage.world.dialog_table.scan(0, 1000)[0]
     before = tracker.get_dialog(key)
-    assert media.reopen_dialog(before) is not None
+    assert media.reload_dialog(before) is not None
     media.on_session_deleted(before, b"", "", {})
     assert call.ask(call.alice, "INVITE", sdp(4002)) == 14002, "it has come back to life"
     before.did = bytes(16)
-    assert media.reopen_dialog(before) is None
+    assert media.reload_dialog(before) is None
 
 
 def test_slow_relay_gets_only_one_delete(call):
@@ -167,7 +170,7 @@ def test_slow_relay_gets_only_one_delete(call):
     for _ in range(2):
         media, tracker = (
             call.stage.world.worker.features.get(MediaAnchor),
-            call.stage.world.worker.dialogs,
+            call.stage.world.worker.dialog_tracker,
         )
         ((key, _),) = call.stage.world.dialog_table.scan(0, 1000)[0]
         media.release_relay_sessions(tracker.get_dialog(key))
@@ -297,8 +300,8 @@ def test_forks_share_one_offer_if_it_is_plain_rtp(tmp_path, wishes, offers):
     ],
 )
 def test_relay_result_is_validated(said, is_sound):
-    assert (parse_ng_response(bencode_dumps(said)) != UNREADABLE_RESPONSE) == is_sound
-    assert parse_ng_response(bencode_dumps(said)[:-1]) == UNREADABLE_RESPONSE
+    assert (parse_ng_response(bencode_dumps(said)) != UNPARSABLE_NG_RESPONSE_ERROR) == is_sound
+    assert parse_ng_response(bencode_dumps(said)[:-1]) == UNPARSABLE_NG_RESPONSE_ERROR
 
 
 @pytest.mark.parametrize(
@@ -315,7 +318,7 @@ def test_malformed_quality_metrics_are_omitted(stats, average, found):
     streams = [{b"flags": [b"RTP"], b"SSRC": 4711, b"stats": stats}]
     said = {b"tags": {b"alice": {b"medias": [{b"streams": streams}]}}}
     said[b"SSRC"] = {b"4711": {b"average MOS": average}}
-    assert parse_relay_quality(said, b"alice").get("caller") == found
+    assert parse_media_relay_quality_stats(said, b"alice").get("caller") == found
 
 
 @pytest.mark.parametrize("callees", [(b"bob", b"carol"), (b"carol", b"bob")])
@@ -326,7 +329,7 @@ def test_fork_with_most_packets_is_reported_as_callee(callees):
         stream = {b"flags": [b"RTP"], b"stats": {b"packets": packets[tag]}}
         tags[tag] = {b"medias": [{b"streams": [stream]}] * 2}  # audio and video
     found = {"caller": {"packets": 18}, "callee": {"packets": 100}}
-    assert parse_relay_quality({b"tags": tags}, b"alice") == found
+    assert parse_media_relay_quality_stats({b"tags": tags}, b"alice") == found
 
 
 def test_spiralled_call_is_anchored_only_once(tmp_path):

@@ -8,14 +8,14 @@ from random import Random
 import pytest
 
 from proxy.features.media.session import (
-    BYTES_FIELDS,
-    TEXT_FIELDS,
+    BYTES_ATTRIBUTES_BY_FIELD,
+    STR_ATTRIBUTES_BY_FIELD,
     MediaSession,
     PartySdp,
     decode_media_session,
 )
 from proxy.features.media.zlib_format import MAX_UNCOMPRESSED_BYTES
-from proxy.limits.bounds import MAX_MEDIA_PARTIES, MAX_MEDIA_RECORD_BYTES
+from proxy.limits.bounds import MAX_MEDIA_RECORD_BYTES, MAX_SDP_PARTIES_PER_CALL
 from proxy.shm.named_values import decode_pairs, encode_pairs
 from proxy.sip.address import parse_address
 from proxy.sip.message import Message, parse
@@ -94,15 +94,15 @@ def test_early_forks_are_dropped_when_one_answers():
     for name, status, known in (("bob", 183, 2), ("carol", 183, 3), ("carol", 200, 2)):
         session.record_sdp(build_message("INVITE", name, "alice", status), b"yes", b"")
         assert len(session.sdp_by_tag) == known
-    assert session.has_sdp_of_both(b"alice", b"carol")
+    assert session.has_sdp_of_both_parties(b"alice", b"carol")
 
 
 def test_only_first_early_forks_are_tracked_up_to_limit():
     session = MediaSession()
     session.record_sdp(build_message("INVITE", "alice", ""), b"offer", b"")
-    for number in range(MAX_MEDIA_PARTIES + 2):
+    for number in range(MAX_SDP_PARTIES_PER_CALL + 2):
         session.record_sdp(build_message("INVITE", f"phone{number}", "alice", 183), b"yes", b"")
-    assert len(session.sdp_by_tag) == MAX_MEDIA_PARTIES
+    assert len(session.sdp_by_tag) == MAX_SDP_PARTIES_PER_CALL
     session.record_sdp(build_message("INVITE", "phone0", "alice", 183), b"another", b"")
     assert session.sdp_by_tag[b"phone0"].received == b"another"
 
@@ -115,13 +115,13 @@ def test_repeated_answer_is_served_from_cache():
     session = MediaSession()
     session.record_sdp(build_message("INVITE", "alice", ""), b"offer", b"")
     carol, bob = (build_message("INVITE", name, "alice", 183) for name in ("carol", "bob"))
-    assert session.cached_answer(bob, b"yes") == b""
+    assert session.cached_sdp_answer(bob, b"yes") == b""
     session.record_sdp(carol, b"yes", b"of carol")
     session.record_sdp(bob, b"yes", b"of bob")
-    assert session.cached_answer(bob, b"yes") == b"of bob"
-    assert session.cached_answer(bob, b"another") == b""
-    assert session.cached_answer(carol, b"yes") == b""
-    assert session.cached_answer(build_message("UPDATE", "bob", "alice"), b"yes") == b"", (
+    assert session.cached_sdp_answer(bob, b"yes") == b"of bob"
+    assert session.cached_sdp_answer(bob, b"another") == b""
+    assert session.cached_sdp_answer(carol, b"yes") == b""
+    assert session.cached_sdp_answer(build_message("UPDATE", "bob", "alice"), b"yes") == b"", (
         "an offer like his answer"
     )
 
@@ -201,8 +201,8 @@ def test_relay_set_number_is_parsed_with_fallback(group, number):
 
 
 def test_media_session_round_trip():
-    texts = {name: f"{name}ü" for name in TEXT_FIELDS.values()}
-    tags = {name: name.encode() for name in BYTES_FIELDS.values()}
+    texts = {name: f"{name}ü" for name in STR_ATTRIBUTES_BY_FIELD.values()}
+    tags = {name: name.encode() for name in BYTES_ATTRIBUTES_BY_FIELD.values()}
     session = session_with(**texts, **tags)
     session.sdp_by_tag = {b"alice": PartySdp(b"as it came", b"as it went"), b"bob": PartySdp()}
     assert state_of(session).keys() == {*texts, *tags, "sdp_by_tag"}

@@ -6,7 +6,7 @@ from pathlib import Path
 
 import pytest
 
-from proxy.constants import FIRST_STREAM_LISTENER, TCP
+from proxy.constants import FIRST_STREAM_LISTENER_ID, TCP
 from proxy.core.local_names import ServerIdentity
 from proxy.registrar.binding import decode
 from proxy.shm.flows import FlowTable, FlowTables
@@ -118,7 +118,7 @@ class Connected:
     def connect(self, number: int) -> None:
         place = address("203.0.113.9:40001")
         self.flow = self.flows.add_connection(
-            number, FIRST_STREAM_LISTENER, TCP, False, 0, place.sockaddr
+            number, FIRST_STREAM_LISTENER_ID, TCP, False, 0, place.sockaddr
         )
         self.place = address_with_transport(place, TCP, self.flow)
 
@@ -128,14 +128,14 @@ class Connected:
         worker.identity = ServerIdentity(
             [here], (b"example.com",), (address_with_transport(here, TCP),)
         )
-        worker.flows = FlowTables([self.flows])
+        worker.flow_tables = FlowTables([self.flows])
 
     def register(self) -> Sent:
         text = register(self.kit).message.data.partition(b"\r\nVia")[2].partition(b"\r\n")[2]
         data = b"REGISTER sip:alice@example.com SIP/2.0\r\n"
         data += b"Via: SIP/2.0/TCP 10.0.0.7;branch=z9hG4bK%x" % self.flow
         data += b"\r\n" + text.partition(b"\r\nMax")[2]
-        (sent,) = self.kit.world.deliver(data, self.place, FIRST_STREAM_LISTENER)
+        (sent,) = self.kit.world.deliver(data, self.place, FIRST_STREAM_LISTENER_ID)
         return sent
 
 

@@ -147,7 +147,7 @@ def test_call_that_ended_meanwhile_is_not_forked_to_picking_phone(kit, end):
 def test_worker_that_owns_call_rings_picking_phone(kit, is_elsewhere):
     call_id, told = ring(kit, CARRIER, "sip:+4930@carrier.example").message.call_id, []
     pick_up(kit, "sip:carol@example.com", password="secret")
-    kit.world.worker.hand_over_to_owner = lambda listener, source, data: (
+    kit.world.worker.hand_over_to_call_id_owner = lambda listener, source, data: (
         told.append(data) or is_elsewhere
     )
     assert len(kit.advance(0.1)) == (0 if is_elsewhere else 1)

@@ -7,12 +7,12 @@ import string
 import pytest
 
 from proxy.features.policy_tools.dialplan import (
-    COLUMNS,
+    DIALPLAN_TABLE_COLUMNS,
     MAX_REPORTED_BAD_ROWS,
     ROWS_PER_LOAD_BATCH,
     Dialplan,
 )
-from proxy.limits.bounds import DIALPLAN_NUMBER_BYTES
+from proxy.limits.bounds import MAX_DIALPLAN_NUMBER_BYTES
 from workers.testing.policy_kit import PolicyKit
 
 DEFAULT_COLUMNS = {"dpid": "1", "pr": "0", "match_op": "1"}
@@ -23,7 +23,10 @@ def dialplan(*rules: dict[str, str]) -> Dialplan:
     found = Dialplan()
     found.replace_rules(
         [
-            [({**DEFAULT_COLUMNS, **rule}.get(name) or "").encode() for name in COLUMNS]
+            [
+                ({**DEFAULT_COLUMNS, **rule}.get(name) or "").encode()
+                for name in DIALPLAN_TABLE_COLUMNS
+            ]
             for rule in rules
         ]
     )
@@ -61,8 +64,8 @@ def dialplan(*rules: dict[str, str]) -> Dialplan:
         ({"match_exp": r"^\d$"}, "\N{ARABIC-INDIC DIGIT ONE}", None),
         ({"match_exp": "1", "disabled": "1"}, "1", None),
         ({"match_exp": "1", "dpid": "2"}, "1", None),
-        ({"match_exp": "1"}, "1" * DIALPLAN_NUMBER_BYTES, "1" * DIALPLAN_NUMBER_BYTES),
-        ({"match_exp": "1"}, "1" * (DIALPLAN_NUMBER_BYTES + 1), None),
+        ({"match_exp": "1"}, "1" * MAX_DIALPLAN_NUMBER_BYTES, "1" * MAX_DIALPLAN_NUMBER_BYTES),
+        ({"match_exp": "1"}, "1" * (MAX_DIALPLAN_NUMBER_BYTES + 1), None),
     ],
 )
 def test_rule_translates_number(rule, number, made):
@@ -103,7 +106,7 @@ def test_lowest_priority_value_wins_then_first_row():
 def test_invalid_rule_is_reported_and_skipped(rule, told):
     rules = dialplan(rule, {"match_exp": "2"})
     assert rules.bad_rows == 1
-    assert told in rules.errors[0]
+    assert told in rules.bad_row_errors[0]
     assert rules.translate("2", 1) == (b"2", b"")
 
 
@@ -128,22 +131,27 @@ def test_posix_character_classes(name, members):
 
 def test_rule_with_non_utf8_attrs_is_accepted():
     rules = Dialplan()
-    rules.replace_rules([[b"1", *[None] * (len(COLUMNS) - 2), b"K\xf6ln"]])
+    rules.replace_rules([[b"1", *[None] * (len(DIALPLAN_TABLE_COLUMNS) - 2), b"K\xf6ln"]])
     assert rules.translate("", 1) == (b"", "K\ufffdln".encode())
 
 
 def test_old_rules_stay_in_effect_during_incremental_load():
     rules = dialplan({"match_exp": "1"})
-    steps = rules.replace_rules_in_steps([[None] * len(COLUMNS)] * (2 * ROWS_PER_LOAD_BATCH + 1))
+    steps = rules.replace_rules_in_steps(
+        [[None] * len(DIALPLAN_TABLE_COLUMNS)] * (2 * ROWS_PER_LOAD_BATCH + 1)
+    )
     assert [rules.translate("1", 1) for _ in steps] == [(b"1", b"")] * 2
     assert rules.translate("1", 1) is None
 
 
 def test_number_of_reported_bad_rows_is_limited():
     found = Dialplan()
-    assert (found.bad_rows, found.errors, found.translate("1", 1)) == (0, [], None)
+    assert (found.bad_rows, found.bad_row_errors, found.translate("1", 1)) == (0, [], None)
     found = dialplan(*[{"match_exp": "("}] * (MAX_REPORTED_BAD_ROWS + 1))
-    assert (found.bad_rows, len(found.errors)) == (MAX_REPORTED_BAD_ROWS + 1, MAX_REPORTED_BAD_ROWS)
+    assert (found.bad_rows, len(found.bad_row_errors)) == (
+        MAX_REPORTED_BAD_ROWS + 1,
+        MAX_REPORTED_BAD_ROWS,
+    )
 
 
 def test_translate_in_policy(tmp_path):

@@ -10,8 +10,8 @@ import pytest
 from proxy.api.request import Request
 from proxy.features.policy_tools.ratelimit import RateLimitPipeConfig
 from proxy.limits import counters as ids
-from proxy.limits.algorithms import SBT, rate_limit_algorithm_id
-from proxy.limits.bounds import MAX_PIPE_LIMIT
+from proxy.limits.algorithms import ALGORITHM_SLOT_BASED_TAILDROP, rate_limit_algorithm_id
+from proxy.limits.bounds import MAX_RATE_LIMIT
 from proxy.shm import pipe_view
 from tests.support.calls.scripted_phone import ScriptedPhone
 from tests.support.calls.world import World, address
@@ -55,17 +55,17 @@ def test_second_algorithm_window_is_not_aligned_to_the_clock(tmp_path):
 
 @pytest.mark.parametrize(
     ("own", "declared", "passed"),
-    [((), 1, 1), ((), 3, 3), ((2,), 1, 2), ((0,), 1, 0), ((MAX_PIPE_LIMIT,), 1, 4)],
+    [((), 1, 1), ((), 3, 3), ((2,), 1, 2), ((0,), 1, 0), ((MAX_RATE_LIMIT,), 1, 4)],
 )
 def test_policy_limit_overrides_declared_limit(tmp_path, own, declared, passed):
     world = world_of(tmp_path, lambda request: request.pipe("trunk", *own))
-    world.declared_profiles["trunk"] = RateLimitPipeConfig(declared, SBT)
+    world.declared_profiles["trunk"] = RateLimitPipeConfig(declared, ALGORITHM_SLOT_BASED_TAILDROP)
     assert statuses(world, 4) == [200] * passed + [503] * (4 - passed)
 
 
 def test_policy_algorithm_overrides_declared_algorithm(tmp_path):
     world = world_of(tmp_path, lambda request: request.pipe("trunk", algorithm="FEEDBACK"))
-    world.declared_profiles["trunk"] = RateLimitPipeConfig(1, SBT)
+    world.declared_profiles["trunk"] = RateLimitPipeConfig(1, ALGORITHM_SLOT_BASED_TAILDROP)
     assert statuses(world, 1) == [200]
     (pipe,) = pipe_view.list_pipes(world.pipes, 0)
     assert (pipe.limit, pipe.algorithm) == (1, rate_limit_algorithm_id("FEEDBACK"))
@@ -113,7 +113,9 @@ def test_pipe_name_may_have_any_bytes_and_length(tmp_path):
 def test_full_pipe_table_rejects_and_is_counted(tmp_path):
     world = world_of(tmp_path, lambda request: request.pipe("new", 5, "SBT"))
     for number in range(world.pipes.capacity):
-        assert pipe_view.declare_pipe(world.pipes, b"%d" % number, 1, SBT, 0)
+        assert pipe_view.declare_pipe(
+            world.pipes, b"%d" % number, 1, ALGORITHM_SLOT_BASED_TAILDROP, 0
+        )
     assert statuses(world, 2) == [503, 503]
     assert world.counters.get(ids.PIPES_FULL) == 2
     assert world.counters.get(ids.PIPE_REFUSALS) == 0

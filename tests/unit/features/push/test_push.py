@@ -18,7 +18,7 @@ from proxy.features.lookups.http_lookup import (
 )
 from proxy.features.push.wake_up import PushNotifier, push_caller_fields
 from proxy.features.stored_requests.request_store import RequestStore
-from proxy.registrar.push import PushClient, PushRules
+from proxy.registrar.push import PushablePhone, PushRules
 from proxy.registrar.rules import RegistrarRules
 from proxy.sip.header_ids import FROM
 from tests.support.calls.bench import relay_of, request
@@ -512,7 +512,7 @@ def test_failed_flow_yields_480(tmp_path):
 
 def test_request_is_not_stored_while_row_is_locked(phones):
     table, world = phones.table, phones.kit.world
-    table.lock_stripe(table.hash_key(b"key") & table.stripe_mask)
+    table.lock_stripe(table.hash_key(b"key") & table.lock_stripe_mask)
     assert not world.worker.features[RequestStore].store(
         b"key", relay_of(world, request()), world.worker.wall + 9
     )
@@ -531,7 +531,7 @@ def test_request_is_not_stored_while_row_is_locked(phones):
     ],
 )
 def test_unnamed_apple_token_gets_the_type_that_is_left(kinds, prid):
-    client = PushClient(b"bob", f"apns TEAM.app.{kinds} {prid}".encode(), b"")
+    client = PushablePhone(b"bob", f"apns TEAM.app.{kinds} {prid}".encode(), b"")
     found = [client.push_parameters(event) for event in ("call", "message")]
     assert [(each["prid"], each["param"]) for each in found] == [
         ("AAAA", "TEAM.app.voip"),

@@ -57,7 +57,7 @@ def redirect_with_302(kit: PolicyKit, invite, *contacts: str, **headers: str) ->
 
 
 def record_of(kit: PolicyKit) -> DialogRecord:
-    ((key, payload),) = kit.world.worker.dialogs.store.table.scan(0, 100)[0]
+    ((key, payload),) = kit.world.worker.dialog_tracker.store.table.scan(0, 100)[0]
     return decode(key, payload)
 
 

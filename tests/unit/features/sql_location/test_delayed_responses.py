@@ -14,7 +14,7 @@ from proxy.shm.shared_byte_string import SharedByteString
 from proxy.storage.rejected_writes import (
     MAX_REJECTED_WRITES,
     RejectedWriteLog,
-    RejectedWrites,
+    RejectedWritesCache,
     aor_change_hash,
 )
 from proxy.versions.hlc import HybridClock
@@ -65,7 +65,7 @@ class Counters(dict[int, int]):
 
 
 def delayed_answers(ring: Ring, limit: int = 100) -> tuple[DelayedRegisterResponses, Counters]:
-    counters, refusals = Counters(), RejectedWrites(SharedByteString.create())
+    counters, refusals = Counters(), RejectedWritesCache(SharedByteString.create())
     made = DelayedRegisterResponses(
         ring, READER, 3.0, limit, RETRY, counters, HybridClock(), refusals
     )  # type: ignore[arg-type]
@@ -221,4 +221,4 @@ def test_rejection_log_overflow_yields_503_for_all_affected():
     ring.durable = 6
     place.send_responses_once_stored()
     assert [early.answers, late.answers] == [[(503, RETRY)], [(200, b"Contact: x\r\n")]]
-    assert len(place.rejected_writes.change_hashes) == MAX_REJECTED_WRITES
+    assert len(place.rejected_writes.rejected_change_hashes) == MAX_REJECTED_WRITES

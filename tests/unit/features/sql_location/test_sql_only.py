@@ -9,9 +9,9 @@ import pytest
 from proxy.api.request import Policy, Request
 from proxy.constants import reason_phrase
 from proxy.core.pending import TIMED_OUT, Pending
-from proxy.features.sql_location.sql_only import SqlOnlyClient
+from proxy.features.sql_location.sql_only import SqlOnlyLocationClient
 from proxy.registrar.binding import Binding, encode
-from proxy.storage.queries import Fields, QueryKind, QueryStatus
+from proxy.storage.queries import FieldValues, QueryKind, QueryStatus
 from tests.support.calls.policies import mute
 from tests.support.calls.scripted_phone import ScriptedPhone
 from tests.support.calls.world import Sent, World, address
@@ -28,13 +28,13 @@ class Node(World):
     def __init__(self, directory: Path, policy: Policy | None = None, capacity: int = 100) -> None:
         listeners = ("192.0.2.100:5060", "192.0.2.100:5070")
         super().__init__(directory, policy, capacity=capacity, listeners=listeners)
-        self.asked: list[tuple[int, Fields, Pending]] = []
-        self.worker.features[SqlOnlyClient] = SqlOnlyClient(
+        self.asked: list[tuple[int, FieldValues, Pending]] = []
+        self.worker.features[SqlOnlyLocationClient] = SqlOnlyLocationClient(
             self.worker, self.ask, b"Retry-After: 7\r\n"
         )
         self.alice = ScriptedPhone("alice", ALICE)
 
-    def ask(self, kind: int, fields: Fields, pending: Pending) -> None:
+    def ask(self, kind: int, fields: FieldValues, pending: Pending) -> None:
         self.asked.append((kind, fields, pending))
 
     def answer(self, result: object) -> list[Sent]:
@@ -137,7 +137,7 @@ def test_lookup_result_expires_five_seconds_after_last_use(node):
         node.answer(StorageResult(QueryStatus.ANSWERED, [[encode([binding])]]))
         node.wait(1)
     for since, users in ((5.9, "bob carol dave"), (7.1, "bob"), (7.9, "bob"), (8.0, "")):
-        node.worker.features[SqlOnlyClient].expire_fetched_records(node.started + since)
+        node.worker.features[SqlOnlyLocationClient].expire_fetched_records(node.started + since)
         known = sorted(key.partition(b"@")[0].decode() for key, _ in node.location.scan(0, 999)[0])
         assert known == users.split()
 
@@ -145,7 +145,7 @@ def test_lookup_result_expires_five_seconds_after_last_use(node):
 def test_full_location_table_is_counted_but_not_an_error(node):
     record = encode([Binding(b"sip:bob@192.0.2.2:5060")])
     for number in range(node.location.capacity + 1):
-        node.worker.features[SqlOnlyClient].cache_record(b"%d" % number, record)
+        node.worker.features[SqlOnlyLocationClient].cache_record(b"%d" % number, record)
     assert node.worker.registrar.error_counts.table_full == 1
 
 

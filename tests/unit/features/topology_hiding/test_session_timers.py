@@ -6,13 +6,13 @@ from pathlib import Path
 
 import pytest
 
-from proxy.dialog.bridge import CallEnd
+from proxy.dialog.bridge import CallEndpoint
 from proxy.features.topology_hiding.session_timers import (
     parse_session_timer,
     store_sent_sdp,
     strip_timer_headers,
 )
-from proxy.limits.bounds import DIALOG_SDP_BYTES
+from proxy.limits.bounds import MAX_DIALOG_SDP_BYTES
 from proxy.sip.header_ids import (
     CONTACT,
     RECORD_ROUTE,
@@ -363,10 +363,10 @@ def test_spiralled_call_may_keep_call_id_generated_by_proxy(tmp_path):
     assert flow.phones["bob"].last("BYE").call_id.decode() == came
 
 
-@pytest.mark.parametrize("size", [0, DIALOG_SDP_BYTES, DIALOG_SDP_BYTES + 1])
+@pytest.mark.parametrize("size", [0, MAX_DIALOG_SDP_BYTES, MAX_DIALOG_SDP_BYTES + 1])
 def test_last_sdp_sent_is_stored_for_refresh_if_it_fits(tmp_path, size):
     """An oversized SDP clears the stored one, which is no longer valid."""
     flow = calling(tmp_path, "policy=stands_between dialogs=99", "", "body=v=0")
-    call = flow.world.worker.dialogs.get_dialog(b"alice-2\0alice2")
-    store_sent_sdp(call, CallEnd(call.key, call.did, b"bob", False), b"x" * size)
-    assert len(call.record().caller.sdp) == {0: 3, DIALOG_SDP_BYTES: size}.get(size, 0)
+    call = flow.world.worker.dialog_tracker.get_dialog(b"alice-2\0alice2")
+    store_sent_sdp(call, CallEndpoint(call.key, call.did, b"bob", False), b"x" * size)
+    assert len(call.record().caller.sdp) == {0: 3, MAX_DIALOG_SDP_BYTES: size}.get(size, 0)

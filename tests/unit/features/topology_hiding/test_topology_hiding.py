@@ -146,6 +146,6 @@ def test_cache_of_rewritten_values_is_limited():
         partial(external_tag, signer, hidden, TO_CALLER),
         partial(external_call_id, signer, b"th", b"x"),
     ):
-        signer.masked_id_cache.update(dict.fromkeys(range(20_000)))
+        signer.masked_call_id_and_tag_cache.update(dict.fromkeys(range(20_000)))
         show(b"tag")
-        assert len(signer.masked_id_cache) < 20_000
+        assert len(signer.masked_call_id_and_tag_cache) < 20_000

@@ -26,7 +26,7 @@ def test_token_leaves_the_cache_with_the_final_response_and_stays_readable():
     token = encrypt_token(signer, BRANCH, texts, True)
     for status, cached in ((180, 1), (200, 0), (200, 0)):  # the last is a retransmission
         assert read_via_token(signer, response(status, token)) is not None
-        assert len(signer.token_cache) == cached
+        assert len(signer.decrypted_token_cache) == cached
 
 
 def test_token_with_other_fields_is_ignored():

@@ -26,9 +26,9 @@ async def pinging_policy(request: Request) -> None:
 def answered_call(directory: Path, peer_state: int) -> Flow:
     settings = DialogSettings.model_validate({"enabled": True, "capacity": 16})
     flow, page = Flow(directory), SharedClusterState.create(None, 1)
-    page.set_peer_state(peer_state)
+    page.set_peer_sync_state(peer_state)
     flow._world = World(directory, pinging_policy, dialogs=settings, cluster=page)
-    flow.world.worker.dialogs.store.rules = DialogTrackingSettings(replicated=True)
+    flow.world.worker.dialog_tracker.store.rules = DialogTrackingSettings(replicated=True)
     flow.run(["phone alice 192.0.2.1:5060", "phone bob 192.0.2.2:5060"])
     flow.run(["request alice INVITE sip:bob@192.0.2.2", "reply bob 200"])
     return flow
@@ -70,6 +70,6 @@ def test_accepted_bye_confirms_the_end_unless_a_party_was_gone_before(tmp_path, 
 def test_481_ends_no_call_in_a_split_brain(tmp_path):
     flow = answered_call(tmp_path, PEERS_RESYNC_PENDING)
     flow.run(["ack alice", "wait 30", "sweep"])
-    PeerSyncTimes(flow.world.dialog_table).on_unreachable_peer_call(flow.world.worker.wall_ms)
+    PeerSyncTimes(flow.world.dialog_table).record_split_brain_evidence(flow.world.worker.wall_ms)
     flow.run(["reply bob 481 OPTIONS"])
     assert [record.ended_ms for record in records(flow.world.dialog_table)] == [0]

@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from proxy.api.server import Task
-from proxy.constants import FIRST_STREAM_LISTENER, TCP
+from proxy.constants import FIRST_STREAM_LISTENER_ID, TCP
 from proxy.core.client_request import ClientRequest
 from proxy.core.local_names import ServerIdentity
 from proxy.features.policy_tools.toolbox import PolicyServices
@@ -69,20 +69,20 @@ def test_content_type_is_not_duplicated(tmp_path, name):
 def test_request_uses_connection_of_phone_while_open(tmp_path):
     kit, table, place = harness(tmp_path), FlowTable.create(0, 7), address("203.0.113.9:40001")
     table.reset()
-    flow = table.add_connection(1, FIRST_STREAM_LISTENER, TCP, False, 0, place.sockaddr)
+    flow = table.add_connection(1, FIRST_STREAM_LISTENER_ID, TCP, False, 0, place.sockaddr)
     place, worker = address_with_transport(place, TCP, flow), kit.world.worker
     kit.register("sip:bob@example.com", "sip:bob@10.0.0.3", source=place.uri_target.decode())
     ours = worker.identity.listeners[0]
     worker.identity = ServerIdentity(
         [ours], (b"example.com",), (address_with_transport(ours, TCP),)
     )
-    worker.flows = FlowTables([table])
+    worker.flow_tables = FlowTables([table])
     for header, is_kept_open in (("Require", False), ("Supported", True)):
         register = ScriptedPhone("eve", place).register(headers=f"{header}: telepathy")
-        kit.world.deliver(register, place, FIRST_STREAM_LISTENER)
+        kit.world.deliver(register, place, FIRST_STREAM_LISTENER_ID)
         assert table.has_registration(flow) is is_kept_open
     (sent,) = kit.request("OPTIONS", "sip:bob@example.com")
-    assert (sent.to, sent.listener) == (place, FIRST_STREAM_LISTENER)
+    assert (sent.to, sent.listener) == (place, FIRST_STREAM_LISTENER_ID)
     (phone,) = lookup(kit.world.location, b"eve@example.com", "", worker.wall)
     assert phone.socket == b"192.0.2.100:5060;transport=tcp"
     table.mark_connection_closed(1)

@@ -37,7 +37,7 @@ from workers.control.client import send_command
 from workers.control.health import HealthCheckResult, HealthStatus
 from workers.runtime.reload_outcome import ReloadOutcome
 from workers.settings.cluster import read_cluster_secret_key
-from workers.supervisor.upgrade_environment import DRY_RUN_ENV_VAR, HANDOVER_ENV_VAR
+from workers.supervisor.upgrade_environment import DRY_RUN_ENV_VAR, UPGRADE_STATE_FD_ENV_VAR
 from workers.system.version import PROGRAM_DIRECTORY, VERSION
 
 SHELL = Path(__file__).parent / "shell.txt"
@@ -258,7 +258,7 @@ def test_failed_upgrade_falls_back_to_old_program(error, reason, monkeypatch):
 
     monkeypatch.setattr(cli, "run_command", fail)
     monkeypatch.setattr("workers.cli.start.roll_back_upgrade", sys.exit)
-    monkeypatch.setenv(HANDOVER_ENV_VAR, "9")
+    monkeypatch.setenv(UPGRADE_STATE_FD_ENV_VAR, "9")
     with pytest.raises(SystemExit) as ended:
         cli.main()
     assert ended.value.code == reason
@@ -334,7 +334,7 @@ def test_reload_prints_outcome(tmp_path, capsys, monkeypatch):
 
 
 def test_upgrade_proceeds_despite_invalid_config_file(tmp_path, monkeypatch):
-    monkeypatch.setenv(HANDOVER_ENV_VAR, "9")
+    monkeypatch.setenv(UPGRADE_STATE_FD_ENV_VAR, "9")
     monkeypatch.setattr("workers.cli.start.run", sys.exit)
     monkeypatch.setattr("gc.disable", (steps := ["collect garbage"]).clear)
     with pytest.raises(SystemExit, match=r"none\.toml"):
@@ -444,7 +444,8 @@ def test_ctl_finds_control_socket_despite_invalid_config(
 ):
     file = tmp_path / "s.toml"
     file.write_text(text)
-    monkeypatch.setattr("workers.control.client.CONNECT_RETRY_S", -1)  # do not wait for the server
+    # do not wait for the server
+    monkeypatch.setattr("workers.control.client.CONNECT_RETRY_DELAY_S", -1)
     status, _, err = called(capsys, monkeypatch, "ctl", "-c", str(file), "ps")
     assert status == ExitStatus.NOT_RUNNING
     assert err.startswith(

@@ -31,7 +31,7 @@ from workers.settings.sections import Config
 from workers.supervisor import signals, upgrade_state
 from workers.supervisor.slots import ProcessExit
 from workers.supervisor.system import RealSystemCalls
-from workers.supervisor.upgrade_environment import DRY_RUN_ENV_VAR, HANDOVER_ENV_VAR
+from workers.supervisor.upgrade_environment import DRY_RUN_ENV_VAR, UPGRADE_STATE_FD_ENV_VAR
 from workers.system import priority
 from workers.system.pure_python import PURE_PYTHON_ENV_VAR
 from workers.system.version import VERSION
@@ -50,7 +50,7 @@ def before(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Running]:
 def hand(before: Running, /, **otherwise: Any) -> list[ChildSpec]:
     """Hand the recorded server's state to this process; return a spec for each child role."""
     state = before.state.model_copy(update={"pid": os.getpid(), **otherwise})
-    os.environ[HANDOVER_ENV_VAR] = str(upgrade_state.write_upgrade_state(state))
+    os.environ[UPGRADE_STATE_FD_ENV_VAR] = str(upgrade_state.write_upgrade_state(state))
     for fd in chain(*state.fds_to_keep_open().values()):
         os.set_inheritable(fd, True)
     return [
@@ -91,7 +91,7 @@ def test_upgrade_takes_exclusive_ownership_and_listens_to_children(
     before, is_reload_pending, capfd
 ):
     def supervise(children: Any, resources: Any, system: RealSystemCalls) -> Any:
-        assert (HANDOVER_ENV_VAR in os.environ, os.get_inheritable(resources.lock_fd)) == (
+        assert (UPGRADE_STATE_FD_ENV_VAR in os.environ, os.get_inheritable(resources.lock_fd)) == (
             False,
             False,
         )

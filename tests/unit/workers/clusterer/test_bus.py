@@ -23,8 +23,8 @@ from proxy.errors import SipherdError
 from proxy.limits import bounds
 from workers.clusterer.bus import (
     CLOSE_LINGER_MS,
-    MAX_LOGGED_REJECTIONS,
-    REOPEN_AFTER_MS,
+    MAX_LOGGED_REJECTED_ADDRESSES,
+    REOPEN_FAILED_CONNECTION_AFTER_MS,
     ClusterBus,
     ZapAuthenticator,
 )
@@ -269,13 +269,14 @@ def test_unlisted_node_is_rejected_and_notified(nodes: Nodes) -> None:
     one, two = nodes.pair()
     stranger = nodes.open(3)  # in secure mode it has a valid key pair
     nodes.meet(stranger, 1, 2)
-    wait_for(lambda: len(stranger._rejecting_peers) == 2, stranger, one, two)
+    wait_for(lambda: len(stranger._peers_rejecting_our_auth) == 2, stranger, one, two)
     wait_for(lambda: two.counters["refused_connections"], two)
-    assert stranger.drain_rejecting_peers() == {1, 2}
+    assert stranger.drain_peers_rejecting_our_auth() == {1, 2}
     assert {*two.drain_rejected_addresses()} == {"127.0.0.3"}
-    assert (stranger.drain_rejecting_peers(), two.drain_rejected_addresses()) == (set(), []), (
-        "each rejection is reported once"
-    )
+    assert (stranger.drain_peers_rejecting_our_auth(), two.drain_rejected_addresses()) == (
+        set(),
+        [],
+    ), "each rejection is reported once"
     assert not stranger.send(2, DATA_CHANNEL, frame(1))
     assert take(two) == []
 
@@ -283,10 +284,12 @@ def test_unlisted_node_is_rejected_and_notified(nodes: Nodes) -> None:
 def test_all_rejections_are_counted_but_few_addresses_kept(plain: Nodes) -> None:
     two = plain.open(2)
     with ExitStack() as opened:
-        for _ in range(MAX_LOGGED_REJECTIONS + 2):
+        for _ in range(MAX_LOGGED_REJECTED_ADDRESSES + 2):
             opened.enter_context(intruder(plain, "127.0.0.3")).sendall(GREETING + READY)
-        wait_for(lambda: two.counters["refused_connections"] >= MAX_LOGGED_REJECTIONS + 2, two)
-    assert two.drain_rejected_addresses() == ["127.0.0.3"] * MAX_LOGGED_REJECTIONS
+        wait_for(
+            lambda: two.counters["refused_connections"] >= MAX_LOGGED_REJECTED_ADDRESSES + 2, two
+        )
+    assert two.drain_rejected_addresses() == ["127.0.0.3"] * MAX_LOGGED_REJECTED_ADDRESSES
 
 
 def test_rejected_node_connects_once_listed(nodes: Nodes) -> None:
@@ -298,7 +301,7 @@ def test_rejected_node_connects_once_listed(nodes: Nodes) -> None:
     nodes.meet(two, 1)
     one.send(2, DATA_CHANNEL, frame(1))
     one.reopen_failed_connections(0)
-    one.reopen_failed_connections(REOPEN_AFTER_MS)
+    one.reopen_failed_connections(REOPEN_FAILED_CONNECTION_AFTER_MS)
     assert deliver(one, two, 2, frame(1)) == frame(1)
 
 
@@ -313,7 +316,7 @@ def test_abandoned_connection_is_reestablished(secured: Nodes) -> None:
     secured.meet(two, 1)
     one.send(2, DATA_CHANNEL, frame(1))
     one.reopen_failed_connections(0)
-    one.reopen_failed_connections(REOPEN_AFTER_MS)
+    one.reopen_failed_connections(REOPEN_FAILED_CONNECTION_AFTER_MS)
     assert not one.has_failed_send, "the new connection gets time to be established"
     assert deliver(one, two, 2, frame(1)) == frame(1)
 
@@ -403,7 +406,11 @@ def test_frames_to_absent_peer_are_dropped_and_counted(nodes: Nodes) -> None:
     assert not one.send(9, DATA_CHANNEL, frame(1))
     assert (one.counters["dropped_frames"], one.counters["dropped_beats"]) == (2, 1)
     failing = []
-    for now in (7_000, 7_000 + REOPEN_AFTER_MS - 1, 7_000 + REOPEN_AFTER_MS):
+    for now in (
+        7_000,
+        7_000 + REOPEN_FAILED_CONNECTION_AFTER_MS - 1,
+        7_000 + REOPEN_FAILED_CONNECTION_AFTER_MS,
+    ):
         one.send(2, HEARTBEAT_CHANNEL, frame(1))
         one.reopen_failed_connections(now)
         failing.append(one.has_failed_send)

@@ -15,7 +15,7 @@ import pytest
 
 from proxy.cluster.change_encoder import ChangeEncoder
 from proxy.cluster.cluster_outbox import DATA_CHANNEL
-from proxy.cluster.counts import PROFILE_COUNT, RATE_LIMIT_COUNT
+from proxy.cluster.counts import COUNT_KIND_DIALOG_PROFILE, COUNT_KIND_RATE_LIMIT
 from proxy.cluster.digests import AntiEntropyDigests
 from proxy.cluster.frames import Frame, decode, encode
 from proxy.cluster.link import LinkState
@@ -24,18 +24,18 @@ from proxy.cluster.settings import make_secret_fingerprint
 from proxy.cluster.store import ExpiryCutoffs
 from proxy.dialog.decoded import DialogRecord, Leg
 from proxy.dialog.decoded import encode as encode_dialog
-from proxy.dialog.profiles import GATEWAY_PROFILE, QUOTA_BASE, gateway_quota_key
+from proxy.dialog.profiles import GATEWAY_CALLS_PROFILE, QUOTA_ENCODING_BASE, gateway_quota_key
 from proxy.dialog.record import read_dialog_id
 from proxy.dialog.states import DialogEvent, DialogState, EndReason
 from proxy.gateways.gateway import GatewayEntry
 from proxy.limits import counters as ids
 from proxy.limits.counters import EVENTS_LOST
-from proxy.script_tables.record import NEVER_EXPIRES, ScriptRecord
+from proxy.script_tables.record import NEVER_EXPIRES, ScriptTableRecord
 from proxy.script_tables.record import encode as encode_record
 from proxy.shm import layout
 from proxy.shm.batch_scan import iter_batches
 from proxy.shm.dialog_table import DialogTable
-from proxy.shm.gateway_table import CALL_LIMIT_OVERRIDE, OVER_CALL_LIMIT, GatewayTable
+from proxy.shm.gateway_table import CALL_LIMIT_OVERRIDE_FIELD, OVER_CALL_LIMIT_COUNTER, GatewayTable
 from proxy.shm.history import EventKind, HistoryEvent
 from proxy.shm.history_codec import join_events
 from proxy.shm.profile_table import ProfileTable
@@ -48,7 +48,11 @@ from tests.support.cluster.gateway_sets import SETS
 from tests.support.cluster.gateway_sets import did as call_of
 from workers.clusterer import message_relays, saved_state
 from workers.clusterer.bus import QUEUE_SIZE_BY_CHANNEL
-from workers.clusterer.gateway_quotas import UNLIMITED_QUOTA, GatewayCallScan, SharedChannelCounters
+from workers.clusterer.gateway_quotas import (
+    UNLIMITED_QUOTA,
+    GatewayCallScan,
+    GatewayChannelCounters,
+)
 from workers.clusterer.nodes import configured_nodes
 from workers.clusterer.operator_commands import MAX_COMMAND_RESULTS
 from workers.clusterer.process import ClustererProcess
@@ -57,15 +61,22 @@ from workers.clusterer.replicated import (
     create_script_table_adapter,
     open_replicated_table_store,
 )
-from workers.clusterer.report import STARTUP_GRACE_MS, WARNING_INTERVAL_MS, ClusterStatusReporter
+from workers.clusterer.report import (
+    PEER_DISCOVERY_GRACE_MS,
+    REPEATED_WARNING_INTERVAL_MS,
+    ClusterStatusReporter,
+)
 from workers.clusterer.topology import ClusterTopology
 from workers.control.commands import CommandRegistry
 from workers.control.commands.cluster import ClusterCommands
 from workers.control.commands.command import CommandError
-from workers.runtime.anycast_messages import ANYCAST_COPY, ANYCAST_DATAGRAM
+from workers.runtime.anycast_messages import (
+    ANYCAST_COPY_MESSAGE_TYPE,
+    ANYCAST_DATAGRAM_MESSAGE_TYPE,
+)
 from workers.runtime.dialogs import create_dialog_tracker
 from workers.runtime.internal_messages import InternalMessage
-from workers.settings.contents import COUNTER_CAPABILITIES, REPLICATED_DATA_KINDS
+from workers.settings.contents import OPENSIPS_CAPABILITY_BY_COUNTER, REPLICATED_DATA_KINDS
 from workers.settings.storage import DialogSettings
 from workers.tables.cluster import CLUSTER_STATUS_BYTES
 
@@ -92,7 +103,7 @@ def test_rows_are_sent_once_to_each_recipient(to, reached, told, clusterer):
     clusterer.reach(*reached, over=reached[0])
     message = bytes((InternalMessage.PROVISIONED_ROWS,)) + to.to_bytes(2, "little") + b"rows"
     assert clusterer.rows.send(message)
-    assert clusterer.sent(FrameKind.ROWS) == [(node, b"rows") for node in told]
+    assert clusterer.sent(FrameKind.PROVISIONED_ROWS) == [(node, b"rows") for node in told]
 
 
 def test_events_are_queued_until_peer_is_reachable(clusterer, child, monkeypatch):
@@ -102,16 +113,16 @@ def test_events_are_queued_until_peer_is_reachable(clusterer, child, monkeypatch
     for number in range(5):
         assert events.send(bytes((InternalMessage.HISTORY_EVENT, number)))
     assert child.tables.process_table.counter_total(EVENTS_LOST) == 2
-    assert clusterer.sent(FrameKind.EVENT) == []
+    assert clusterer.sent(FrameKind.HISTORY_EVENT) == []
     clusterer.reach(2, 3)
     events.tick(), events.tick()
     newest = [(node, bytes((number,))) for node in (2, 3) for number in (2, 3, 4)]
-    assert clusterer.sent(FrameKind.EVENT) == newest
+    assert clusterer.sent(FrameKind.HISTORY_EVENT) == newest
     assert events.send(bytes((InternalMessage.HISTORY_EVENT, 9)))
-    assert clusterer.sent(FrameKind.EVENT) == [(node, b"\x09") for node in (2, 3)], (
+    assert clusterer.sent(FrameKind.HISTORY_EVENT) == [(node, b"\x09") for node in (2, 3)], (
         "sent at once while the peers are reachable"
     )
-    frame = Frame(FrameKind.EVENT, 1, 2, 7, 5, 1, b"event")
+    frame = Frame(FrameKind.HISTORY_EVENT, 1, 2, 7, 5, 1, b"event")
     clusterer.topology.clusters[1].on_frame(encode(frame), 0, WALL)
     assert child.tables.events.pop_batch(9) == [(0, b"", 0, b"event")]
 
@@ -126,7 +137,7 @@ def test_events_are_sent_in_one_frame_unless_the_peer_is_too_old(clusterer, chil
     assert clusterer.history_event_relay.send(
         bytes((InternalMessage.HISTORY_EVENTS,)) + join_events(bodies)
     )
-    kind = FrameKind.EVENTS if steady_ms else FrameKind.EVENT
+    kind = FrameKind.HISTORY_EVENT_BATCH if steady_ms else FrameKind.HISTORY_EVENT
     sent = [body for _, body in clusterer.sent(kind)]
     assert len(sent) == (1 if steady_ms else 2)
     for body in sent:
@@ -143,7 +154,7 @@ def test_queued_events_are_paced_to_socket_capacity(clusterer):
     assert not events.has_backlog, "there is no backlog while no peer is reachable"
     clusterer.reach(3)
     events.send(b"%c500" % InternalMessage.HISTORY_EVENT)
-    while sent := clusterer.sent(FrameKind.EVENT):
+    while sent := clusterer.sent(FrameKind.HISTORY_EVENT):
         told += [int(body) for _, body in sent]
         assert len(sent) < QUEUE_SIZE_BY_CHANNEL[DATA_CHANNEL] / 2, (
             "leaves queue capacity for table changes"
@@ -155,10 +166,14 @@ def test_queued_events_are_paced_to_socket_capacity(clusterer):
 
 def test_non_command_messages_are_forwarded_to_peers(clusterer):
     clusterer.reach(2, 3)
-    clusterer.orders.on_message(bytes((ANYCAST_COPY,)) + b"SIP/2.0 200 OK")
-    assert clusterer.sent(FrameKind.COPY) == [(node, b"SIP/2.0 200 OK") for node in (2, 3)]
-    clusterer.orders.on_message(bytes((ANYCAST_DATAGRAM, 3, 0)) + b"of the second cluster")
-    assert clusterer.sent(FrameKind.STRAY) == [(3, b"of the second cluster")]
+    clusterer.orders.on_message(bytes((ANYCAST_COPY_MESSAGE_TYPE,)) + b"SIP/2.0 200 OK")
+    assert clusterer.sent(FrameKind.ANYCAST_DATAGRAM_COPY) == [
+        (node, b"SIP/2.0 200 OK") for node in (2, 3)
+    ]
+    clusterer.orders.on_message(
+        bytes((ANYCAST_DATAGRAM_MESSAGE_TYPE, 3, 0)) + b"of the second cluster"
+    )
+    assert clusterer.sent(FrameKind.ANYCAST_HANDOVER) == [(3, b"of the second cluster")]
     assert clusterer.order("reload") == ""
 
 
@@ -207,9 +222,9 @@ def test_invalid_peer_frames_are_counted(clusterer, child):
 def test_rejected_connections_are_logged_once_a_minute(clusterer, lines):
     report = ClusterStatusReporter(clusterer.topology, {})
     clusterer.refused = ["192.0.2.9", "192.0.2.8"]
-    clusterer.bus.drain_rejecting_peers = lambda: {3}
+    clusterer.bus.drain_peers_rejecting_our_auth = lambda: {3}
     told = []
-    for now in (0, 2_000, WARNING_INTERVAL_MS - 1, WARNING_INTERVAL_MS):
+    for now in (0, 2_000, REPEATED_WARNING_INTERVAL_MS - 1, REPEATED_WARNING_INTERVAL_MS):
         report.tick(500_000 + now, WALL)
         told.append(sum("cluster connection rejected" in line for line in lines))
     assert told == [2, 2, 2, 4]
@@ -232,10 +247,14 @@ def test_peer_datagrams_and_rows_are_accepted_only_if_configured(wanted, child):
     given = {"anycast": wanted, "provisioned": ("domain",) * wanted}
     settings = child.config.cluster.model_copy(update=given)
     child.config = child.config.model_copy(update={"cluster": settings})
-    child.reader_eventfds = [child.wakeup_fd] * 4
+    child.change_reader_eventfds = [child.wakeup_fd] * 4
     child.tables.events = None  # no history is kept
     cluster = Clusterer(child).topology.clusters[1]
-    for kind in (FrameKind.COPY, FrameKind.ROWS, FrameKind.EVENT):
+    for kind in (
+        FrameKind.ANYCAST_DATAGRAM_COPY,
+        FrameKind.PROVISIONED_ROWS,
+        FrameKind.HISTORY_EVENT,
+    ):
         cluster.on_frame(encode(Frame(kind, 1, 2, 7, 5, 1, b"SIP/2.0 200 OK\r\n\r\n")), 0, WALL)
     assert cluster.outbox.counters["unknown_frames"] == (0 if wanted else 2)
     asked = [
@@ -283,7 +302,11 @@ def test_commands_apply_per_cluster_until_overridden(clusterer, child):
             status,
             True,
         ]
-    pipes = {"cluster": 2, "capability": COUNTER_CAPABILITIES[RATE_LIMIT_COUNT], "status": False}
+    pipes = {
+        "cluster": 2,
+        "capability": OPENSIPS_CAPABILITY_BY_COUNTER[COUNT_KIND_RATE_LIMIT],
+        "status": False,
+    }
     assert clusterer.order("set_cap_status", **pipes) == ""
     child.tables.cluster.set_clusterer_start_epoch(clusterer.topology.saved_state.epoch)
     successor = Clusterer(child)
@@ -317,16 +340,16 @@ def test_disabled_nodes_and_capabilities_are_shown_as_disabled(clusterer, child,
     assert clusterer.order("set_status", **off) == ""
     for cluster, capability in (
         (1, "usrloc-contact-repl"),
-        (2, COUNTER_CAPABILITIES[RATE_LIMIT_COUNT]),
+        (2, OPENSIPS_CAPABILITY_BY_COUNTER[COUNT_KIND_RATE_LIMIT]),
     ):
         off = {"cluster": cluster, "capability": capability, "status": False}
         assert clusterer.order("set_cap_status", **off) == ""
     assert clusterer.order("synchronize", table=LOCATION) == "No other node can be reached"
     clusterer.reach(2)
-    following = one.links[2].receiver
+    following = one.link_by_peer[2].receiver
     following.state, clusterer.topology.last_tick_at = LinkState.FOLLOWING, 77
     assert clusterer.order("synchronize", table=LOCATION) == ""
-    assert (following.state, following.resync_at) == (LinkState.CATCHING_UP, 77)
+    assert (following.state, following.next_resync_at) == (LinkState.CATCHING_UP, 77)
     ClusterStatusReporter(clusterer.topology, {}).tick(0, time.time_ns() // 1_000_000)
     commands = CommandRegistry(child)
     more = {"db_id": -1, "description": "none", "sip_addr": "none"}
@@ -347,23 +370,24 @@ def test_disabled_nodes_and_capabilities_are_shown_as_disabled(clusterer, child,
     ]
     assert shown[0].pop("usrloc-contact-repl") == "no"
     assert {*shown[0].values()} == {"yes"}
-    assert shown[1] == {COUNTER_CAPABILITIES[RATE_LIMIT_COUNT]: "no"}
+    assert shown[1] == {OPENSIPS_CAPABILITY_BY_COUNTER[COUNT_KIND_RATE_LIMIT]: "no"}
     clusterer.topology.last_tick_at = 99
     for cluster, capability in (
         (1, "usrloc-contact-repl"),
-        (2, COUNTER_CAPABILITIES[RATE_LIMIT_COUNT]),
+        (2, OPENSIPS_CAPABILITY_BY_COUNTER[COUNT_KIND_RATE_LIMIT]),
     ):
         clusterer.order("set_cap_status", cluster=cluster, capability=capability, status=True)
     assert (
-        not one.replication.disabled_tables | clusterer.topology.clusters[2].counts.disabled_kinds
+        not one.replication.disabled_tables
+        | clusterer.topology.clusters[2].cluster_wide_counts.disabled_count_kinds
     )
-    assert following.resync_at == 99, "resynchronises the changes missed while disabled"
+    assert following.next_resync_at == 99, "resynchronises the changes missed while disabled"
 
 
 def test_synchronize_uses_any_cluster_with_reachable_node(clusterer):
     one, two = clusterer.topology.clusters.values()
     two.settings = one.settings
-    two.links[3].receiver.state = LinkState.FOLLOWING
+    two.link_by_peer[3].receiver.state = LinkState.FOLLOWING
     assert clusterer.order("synchronize", table=LOCATION) == ""
 
 
@@ -399,7 +423,7 @@ def test_epoch_increases_despite_clock_rollback_or_lost_file(child):
     assert third.epoch == WALL + 2
     nonsense = b'{"epoch": %d, "nodes": [[1]], "synced": 1, "standing": [7, ["x"], ["x", 5]]}'
     more = b'{"epoch": "1", "nodes": [["1"], 1], "reached": [[2], "3"], "standing": [[[1], {}]]}'
-    for damaged in (b"[1]", nonsense % saved_state.MAX_EPOCH, more):
+    for damaged in (b"[1]", nonsense % saved_state.MAX_START_EPOCH, more):
         third.file.write_bytes(damaged)
         found = saved_state.load_saved_state(child, WALL + 9)
         assert (found.epoch, found.node_rows, found.synced_clusters, found.persistent_commands) == (
@@ -423,11 +447,11 @@ def test_state_file_write_failure_is_logged_once(child, lines):
 
 
 def test_synced_state_survives_restart(clusterer, child):
-    clusterer.topology.clusters[1].anti_entropy.declare_baseline("an operator said so")
-    clusterer.topology.clusters[1].links[2].receiver.state = LinkState.CATCHING_UP
+    clusterer.topology.clusters[1].anti_entropy.mark_copy_complete("an operator said so")
+    clusterer.topology.clusters[1].link_by_peer[2].receiver.state = LinkState.CATCHING_UP
     ClusterStatusReporter(clusterer.topology, {}).tick(0, WALL)
     assert saved_state.load_saved_state(child, WALL).synced_clusters == [1]
-    clusterer.topology.clusters[1].anti_entropy.has_baseline = False
+    clusterer.topology.clusters[1].anti_entropy.has_complete_copy = False
     ClusterStatusReporter(clusterer.topology, {}).tick(0, WALL)
     assert saved_state.load_saved_state(child, WALL).synced_clusters == [], (
         "a cluster that is no longer synced is not saved as synced"
@@ -475,7 +499,7 @@ def test_recreated_table_is_not_synced(is_same, child):
     known = ([1] if is_same else [], before.node_rows, before.reachable_peers)
     assert (after.synced_clusters, after.node_rows, after.reachable_peers) == known
     found = Clusterer(child).topology.clusters.values()
-    assert [cluster.anti_entropy.has_baseline for cluster in found] == [is_same, False]
+    assert [cluster.anti_entropy.has_complete_copy for cluster in found] == [is_same, False]
 
 
 def test_node_that_lost_a_policy_table_is_not_synced(child, tmp_path):
@@ -518,28 +542,31 @@ def test_gateway_channels_are_divided_in_one_cluster_only(child):
     child.config = child.config.model_copy(update={"dialog": DialogSettings(enabled=True)})
     child.tables.profiles = ProfileTable.create(None, 16, 16)
     topology = Clusterer(child).topology
-    assert [topology.clusters[each].replication.supports_quotas for each in (1, 2)] == [True, False]
+    assert [topology.clusters[each].replication.supports_gateway_quotas for each in (1, 2)] == [
+        True,
+        False,
+    ]
     assert [topology.shared_count_kinds(each) for each in (1, 2)] == [
-        [PROFILE_COUNT, RATE_LIMIT_COUNT],
-        [RATE_LIMIT_COUNT],
+        [COUNT_KIND_DIALOG_PROFILE, COUNT_KIND_RATE_LIMIT],
+        [COUNT_KIND_RATE_LIMIT],
     ]
     ClusterStatusReporter(topology, {}).tick(0, WALL)
     shown = orjson.loads(child.tables.cluster_status.read())["clusters"][0]["capabilities"]
     assert [each["name"] for each in shown["Capabilities"][-2:]] == [
-        COUNTER_CAPABILITIES[PROFILE_COUNT],
-        COUNTER_CAPABILITIES[RATE_LIMIT_COUNT],
+        OPENSIPS_CAPABILITY_BY_COUNTER[COUNT_KIND_DIALOG_PROFILE],
+        OPENSIPS_CAPABILITY_BY_COUNTER[COUNT_KIND_RATE_LIMIT],
     ]
 
 
 def test_first_gateway_reports_resized_limit_and_channel_demand(child):
     child.config = child.config.model_copy(update={"gateways": SETS})
     gateways = child.tables.gateways = GatewayTable.create(None, 1)
-    places, found = SharedChannelCounters(child, ProfileTable.create(None, 16, 16)), []
+    places, found = GatewayChannelCounters(child, ProfileTable.create(None, 16, 16)), []
     for refused in (3, 3, -6, 0):  # the statistics may be reset
         found.append(places.gateway_usage(frozenset())[b"north"])
-        row = gateways.claim_row(b"north", 1)
-        gateways.write_u32(row, CALL_LIMIT_OVERRIDE, 1 + 20)
-        gateways.increment_counter(row, OVER_CALL_LIMIT, refused)
+        row = gateways.find_or_allocate_row(b"north", 1)
+        gateways.write_u32(row, CALL_LIMIT_OVERRIDE_FIELD, 1 + 20)
+        gateways.increment_counter(row, OVER_CALL_LIMIT_COUNTER, refused)
     assert [(each.max_calls, each.rejected_calls) for each in found] == [
         (30, 0),
         (20, 3),
@@ -551,9 +578,9 @@ def test_first_gateway_reports_resized_limit_and_channel_demand(child):
 def test_removed_or_unlimited_gateway_rejects_no_calls(child, monkeypatch):
     members = ProfileTable.create(None, 16, 1_000)
     child.config = child.config.model_copy(update={"gateways": SETS})
-    places = SharedChannelCounters(child, members)
+    places = GatewayChannelCounters(child, members)
     assert members.join(gateway_quota_key(b"gone"), call_of(1), 7, 0, 1)
-    assert places.set_quota(b"gone", 10 * QUOTA_BASE) == 1
+    assert places.set_quota(b"gone", 10 * QUOTA_ENCODING_BASE) == 1
     # so one pass covers 950 of 1,000 members
     monkeypatch.setattr(GatewayCallScan, "MEMBERS_PER_BATCH", 19)
     assert places.gateway_usage(frozenset()) is None, "usage is unknown until the scan is complete"
@@ -565,7 +592,7 @@ def test_removed_or_unlimited_gateway_rejects_no_calls(child, monkeypatch):
 
 
 def test_gateway_limits_follow_last_reload(child):
-    places, found = SharedChannelCounters(child, ProfileTable.create(None, 16, 16)), []
+    places, found = GatewayChannelCounters(child, ProfileTable.create(None, 16, 16)), []
     north, both = GatewayEntry("north", "sip:192.0.2.8", calls=30), "pstn=4;transcoding=2"
     apart = GatewayEntry("lb", "sip:192.0.2.9", resource=both)
     for members in ([north, apart], [north]):
@@ -584,14 +611,14 @@ def test_gateway_channel_assignment_is_retried(is_full):
     members, north = ProfileTable.create(None, 16, 2), frozenset({b"north"})
     survey, place, placed = GatewayCallScan(members, 7), gateway_quota_key(b"north"), []
     survey.tick(frozenset(), frozenset(), 0.0)
-    assert members.join(GATEWAY_PROFILE + b"\0north", call_of(1), 7, 0, 1)
+    assert members.join(GATEWAY_CALLS_PROFILE + b"\0north", call_of(1), 7, 0, 1)
     if is_full:
-        for number in range(2, members.member_capacity + 1):
+        for number in range(2, members.member_slot_count + 1):
             members.join(b"other\0", call_of(number), 7, 0, 1)
         mend = partial(members.remove_member, b"other\0", call_of(2), 1)
     else:
         stripe_at = (
-            layout.HEADER_BYTES + (members.hash_group_key(place) & 255) * layout.CACHE_LINE_BYTES
+            layout.HEADER_BYTES + (members.hash_profile_key(place) & 255) * layout.CACHE_LINE_BYTES
         )
         members.arena.lock(stripe_at)
         mend = partial(members.arena.unlock, stripe_at)
@@ -617,10 +644,15 @@ def test_ended_call_releases_gateway_channel(by_another_node, child, tmp_path):
     members = child.tables.profiles = ProfileTable.create(None, 16, 16)
     leg = Leg(state=DialogState.CONFIRMED)
     call = DialogRecord(b"call\0a", state=DialogState.CONFIRMED, callees=[leg])
-    call.profiles = [(GATEWAY_PROFILE, b"north"), (b"caller", b"alice"), (b"abroad", b"")]
+    call.profiles = [(GATEWAY_CALLS_PROFILE, b"north"), (b"caller", b"alice"), (b"abroad", b"")]
     payload = encode_dialog(call)
     assert calls.commit(call.key, 0, payload, 2**31, 0)
-    keys = GATEWAY_PROFILE + b"\0north", gateway_quota_key(b"north"), b"caller\0alice", b"abroad\0"
+    keys = (
+        GATEWAY_CALLS_PROFILE + b"\0north",
+        gateway_quota_key(b"north"),
+        b"caller\0alice",
+        b"abroad\0",
+    )
     for key in keys:
         assert members.join(key, read_dialog_id(payload), calls.hash_key(call.key), 0, 1)
     if by_another_node:
@@ -633,7 +665,7 @@ def test_ended_call_releases_gateway_channel(by_another_node, child, tmp_path):
         assert tracker is not None
         dialog = tracker.get_dialog(call.key)
         assert dialog is not None
-        assert dialog.end(DialogEvent.TERMINATE, EndReason.MI_TERMINATION, 0)
+        assert dialog.end(DialogEvent.ENDED_BY_SERVER, EndReason.MI_TERMINATION, 0)
     assert [members.member_count(key, 1) for key in keys] == [0, 0, 0, 0]
 
 
@@ -661,13 +693,13 @@ def test_node_attributes_are_applied_to_cluster(clusterer, child):
             topology.version_clock,
         )
         assert cluster.membership.failure_timeout_ms == 2 * child.config.cluster.silence_ms
-        assert [*cluster.membership.peers] == sorted(cluster.links, reverse=True)
+        assert [*cluster.membership.peers] == sorted(cluster.link_by_peer, reverse=True)
         assert cluster.settings.secret_fingerprint == make_secret_fingerprint(
             child.secret, cluster.settings.cluster
         )
         for node, found in ((2, (True, False)), (7, (False, True))):
             topology.set_nodes([each._replace(enabled=each.node_id != node) for each in nodes])
-            assert (cluster.enabled, 2 in cluster.links) == found
+            assert (cluster.enabled, 2 in cluster.link_by_peer) == found
         topology.set_nodes(nodes)
 
 
@@ -679,7 +711,7 @@ def test_database_row_makes_running_node_a_seed(clusterer):
         cluster.tick(now, WALL + now)
         told.append(
             (
-                cluster.anti_entropy.has_baseline,
+                cluster.anti_entropy.has_complete_copy,
                 ClusterHeartbeat.decode(decode(cluster.drain_outbox()[0][2]).body).is_seed_node,
             )
         )
@@ -691,7 +723,7 @@ def test_node_loss_and_return_are_recorded_as_events(clusterer, child):
     told = []
     for now, reached in enumerate([(2, 3), (2,), (2, 3), (2, 3), (2,), (2,), (3,), (3,)]):
         clusterer.reach(*reached)
-        report.tick(now * STARTUP_GRACE_MS // 3, WALL)
+        report.tick(now * PEER_DISCOVERY_GRACE_MS // 3, WALL)
         events = iter(child.tables.events.peek, None)
         told.append([])
         for body in events:
@@ -716,7 +748,7 @@ def test_node_returning_right_after_start_raises_event(clusterer, child):
         memory.reachable_peers = known
         report = ClusterStatusReporter(clusterer.topology, {})
         clusterer.reach(2, 3)
-        report.tick(0, WALL), report.tick(STARTUP_GRACE_MS, WALL)
+        report.tick(0, WALL), report.tick(PEER_DISCOVERY_GRACE_MS, WALL)
         events = [HistoryEvent.decode(each) for *_, each in child.tables.events.pop_batch(9)]
         assert [(event.kind, event.user) for event in events] == [
             (EventKind.NODE_BACK, who) for who in told
@@ -735,7 +767,7 @@ def test_status_shows_time_since_last_peer_frame(clusterer, child):
     one = clusterer.topology.clusters[1]
     one.tick(0, WALL)
     beat = decode(one.drain_outbox()[0][2]).body
-    one.on_frame(encode(Frame(FrameKind.BEAT, 1, 2, 7, 5, 1, beat)), 1_000, WALL)
+    one.on_frame(encode(Frame(FrameKind.HEARTBEAT, 1, 2, 7, 5, 1, beat)), 1_000, WALL)
     ClusterStatusReporter(clusterer.topology, {}).tick(1_300, WALL)
     status = orjson.loads(child.tables.cluster_status.read())["clusters"][0]["status"]
     assert status["peers"][0]["heard_ms_ago"] == 300
@@ -760,9 +792,9 @@ def test_peer_without_key_is_logged(child, lines):
 def test_removed_node_is_not_reported_as_lost(clusterer, child):
     report = ClusterStatusReporter(clusterer.topology, {})
     clusterer.reach(2, 3)
-    report.tick(0, WALL), report.tick(STARTUP_GRACE_MS, WALL)
+    report.tick(0, WALL), report.tick(PEER_DISCOVERY_GRACE_MS, WALL)
     assert clusterer.order("remove_node", cluster=2, node=3) == ""
-    report.tick(STARTUP_GRACE_MS + 1, WALL)
+    report.tick(PEER_DISCOVERY_GRACE_MS + 1, WALL)
     assert child.tables.events.is_empty
     assert saved_state.load_saved_state(child, WALL).reachable_peers == [2]
 
@@ -809,7 +841,7 @@ def test_all_policy_tables_are_compared(child, tmp_path):
     assert adapter.body_to_replicate(expected[0], b"record") is None, (
         "a peer would reject the whole frame"
     )
-    theirs = encode_record(ScriptRecord().with_value(b"text", NEVER_EXPIRES, (5, 2), 0))
+    theirs = encode_record(ScriptTableRecord().with_value(b"text", NEVER_EXPIRES, (5, 2), 0))
     assert adapter.commit(b"b\0key", 0, None, theirs)
     assert child.tables.script_tables["b"].read(b"b\0key") == theirs
     store, horizon = (
@@ -828,7 +860,7 @@ def test_all_policy_tables_are_compared(child, tmp_path):
         store.exclude_tables(hidden)  # while a node of an earlier version is reachable
         assert store.tables == shown
     telling = ChangeEncoder(AntiEntropyDigests(), store.codecs, set())
-    telling.begin_iteration(0)
+    telling.begin_collecting_changes(0)
     for key in (*keys, expected[0]):
         child.tables.changes.append_change(SCRIPT_TABLES, key)
     assert (store.read_changes(9, 0, telling), telling.change_count) == (3, 1)
@@ -907,26 +939,28 @@ def test_shutdown_waits_only_for_workers(child):
 def test_final_worker_changes_are_replicated_before_leaving(stay, monkeypatch):
     """A node whose workers still run says so, because they may still route calls to gateways."""
     if stay:
-        monkeypatch.setattr("workers.clusterer.process.SHUTDOWN_DRAIN_S", 0.0)
+        monkeypatch.setattr("workers.clusterer.process.SHUTDOWN_REPLICATION_TIMEOUT_S", 0.0)
     did: list[str] = []
-    sending = SimpleNamespace(is_started=True, acked_position=4)
+    sending = SimpleNamespace(is_sending_changes=True, acked_backlog_position=4)
     cluster = SimpleNamespace(
         announce_shutdown=lambda idle: did.append(f"leave, idle={idle}"),
-        replication=SimpleNamespace(backlog=SimpleNamespace(head_position=5)),
-        links={
-            2: SimpleNamespace(next_hop=2, sender=sending),
+        replication=SimpleNamespace(backlog=SimpleNamespace(next_change_position=5)),
+        link_by_peer={
+            2: SimpleNamespace(next_hop_node_id=2, sender=sending),
             3: SimpleNamespace(
-                next_hop=0, sender=SimpleNamespace(is_started=True, acked_position=0)
+                next_hop_node_id=0,
+                sender=SimpleNamespace(is_sending_changes=True, acked_backlog_position=0),
             ),
             4: SimpleNamespace(
-                next_hop=4, sender=SimpleNamespace(is_started=False, acked_position=0)
+                next_hop_node_id=4,
+                sender=SimpleNamespace(is_sending_changes=False, acked_backlog_position=0),
             ),
         },
     )
     workers = iter([True] * 2 if stay else [True, False, False, False])
     poller = SimpleNamespace(unregister=lambda fd: None, poll=lambda wait_ms: frozenset())
     process: Any = SimpleNamespace(
-        child=SimpleNamespace(stop_fd=1, parent_fd=2),
+        child=SimpleNamespace(stop_fd=1, supervisor_liveness_fd=2),
         bus=SimpleNamespace(poller=poller, close=lambda: did.append("close")),
         clusters={1: cluster, 2: SimpleNamespace(**vars(cluster) | {"links": {}})},
         send_frames=lambda: did.append("send"),
@@ -936,7 +970,7 @@ def test_final_worker_changes_are_replicated_before_leaving(stay, monkeypatch):
 
     def attend(_ready: object) -> None:
         did.append("turn")
-        sending.acked_position += did.count("turn") == 4  # the peer has everything
+        sending.acked_backlog_position += did.count("turn") == 4  # the peer has everything
 
     process.run_iteration = attend
     process._shutdown_iteration = lambda: ClustererProcess._shutdown_iteration(process)

@@ -15,18 +15,18 @@ import orjson
 import pytest
 
 from proxy.cluster.cluster import Cluster
-from proxy.cluster.counts import PROFILE_COUNT, RATE_LIMIT_COUNT
+from proxy.cluster.counts import COUNT_KIND_DIALOG_PROFILE, COUNT_KIND_RATE_LIMIT
 from proxy.cluster.frames import Frame, decode, encode
 from proxy.cluster.messages import FrameKind
-from proxy.dialog.profiles import GATEWAY_PROFILE
-from proxy.limits.algorithms import TAILDROP
+from proxy.dialog.profiles import GATEWAY_CALLS_PROFILE
+from proxy.limits.algorithms import ALGORITHM_TAILDROP
 from proxy.limits.counters import CLUSTER_BAD_FRAMES
 from proxy.registrar import binding
 from proxy.registrar.edit import LocationEditor
-from proxy.shm.changes import MAX_READERS
+from proxy.shm.changes import MAX_RING_READERS
 from proxy.shm.dialog_table import DialogTable
 from proxy.shm.profile_table import ProfileTable
-from proxy.shm.table_ids import LOCATION, READER_CLUSTER, READER_STORAGE
+from proxy.shm.table_ids import CLUSTER_CHANGE_READER, LOCATION, STORAGE_CHANGE_READER
 from proxy.storage.queries import (
     QueryKind,
     QueryResultPart,
@@ -47,14 +47,14 @@ from workers.clusterer.keys import generate_key_pair
 from workers.clusterer.process import ClustererProcess
 from workers.clusterer.saved_state import load_saved_state
 from workers.runtime.child import ChildProcessContext
-from workers.runtime.internal_messages import CLUSTERER_RECIPIENT, InternalMessage
+from workers.runtime.internal_messages import CLUSTERER_PSEUDO_WORKER_INDEX, InternalMessage
 from workers.runtime.mailbox import Mailbox
 from workers.settings.cluster import ClusterMembershipSettings
-from workers.settings.contents import COUNTER_CAPABILITIES
+from workers.settings.contents import OPENSIPS_CAPABILITY_BY_COUNTER
 from workers.settings.registrar_rules import build_registrar_rules
 from workers.settings.sections import Config
 from workers.settings.storage import DialogSettings
-from workers.system.wakeups import ChangeRingReaders
+from workers.system.wakeups import ChangeRingReaderWaker
 
 WALL = 1_700_000_000_000
 MANY = range(2, 30)
@@ -156,7 +156,7 @@ class World:
 
     def look(self) -> None:
         """Record the clusterer's externally visible state if it has changed."""
-        tables, tags = self.child.tables, self.peer.tags
+        tables, tags = self.child.tables, self.peer.sharing_tags
         page = orjson.loads(tables.cluster_status.read())
         acts = [tag for tag in tags.names if tables.cluster.is_active_for_tag(tag.encode())]
         known = [tags.get(tag).active_node for tag in tags.names]
@@ -169,7 +169,7 @@ class World:
 
     def say(self, node: int, data: bytes) -> None:
         frame = decode(data)
-        if frame.kind != FrameKind.BEAT:
+        if frame.kind != FrameKind.HEARTBEAT:
             self.log_lines.append(f"{self.now} node {node}: {describe_frame(frame)}")
 
     def send(self, node: int, channel: int, data: bytes) -> None:
@@ -184,9 +184,11 @@ class World:
 
 @pytest.fixture
 def world(child: ChildProcessContext, monkeypatch: pytest.MonkeyPatch) -> Iterator[World]:
-    fds = [os.eventfd(0, os.EFD_NONBLOCK) for _ in range(2 + MAX_READERS)]
-    child.stop_fd, child.parent_fd, *child.reader_eventfds = fds
-    child.change_ring_readers = ChangeRingReaders(child.tables.changes, child.reader_eventfds)
+    fds = [os.eventfd(0, os.EFD_NONBLOCK) for _ in range(2 + MAX_RING_READERS)]
+    child.stop_fd, child.supervisor_liveness_fd, *child.change_reader_eventfds = fds
+    child.change_ring_reader_waker = ChangeRingReaderWaker(
+        child.tables.changes, child.change_reader_eventfds
+    )
     child.clusterer_mailbox = Mailbox.open(1 << 16)
     world, addresses = World(child), Addresses()
     world.addresses = addresses
@@ -212,30 +214,30 @@ def world(child: ChildProcessContext, monkeypatch: pytest.MonkeyPatch) -> Iterat
 ROWS = bytes((InternalMessage.PROVISIONED_ROWS,)) + b"\2\0rows"
 EVENT = bytes((InternalMessage.HISTORY_EVENT,)) + b"event"
 FOREIGN = encode(Frame(FrameKind.COUNTS, 9, 2, 7, 1, 1))
-ANSWER = encode(Frame(FrameKind.ROWS, CLUSTER, 2, 7, 1, 1, b"more"))
+ANSWER = encode(Frame(FrameKind.PROVISIONED_ROWS, CLUSTER, 2, 7, 1, 1, b"more"))
 COURSE = """
 0 not synced, {}, bad frames 0, acts for [], node 2: [0, 0]
 0 an event waits for node 2, after 1 turns
 1 node 7: HELLO 0.0
 2 node 2: HELLO 0.0
 2 node 7: WELCOME 0
-3 node 2: SYNC_ASK
+3 node 2: SNAPSHOT_REQUEST
 3 node 2: ACK 0
 3 node 7: SNAPSHOT_END
-4 node 2: SYNC_ACK
+4 node 2: SNAPSHOT_ACK
 4 node 2: ACK 0 whole
 250 node 7: EVENT
 550 node 7: HELLO 0.0
 551 node 2: WELCOME 0
-551 node 7: SYNC_ASK
+551 node 7: SNAPSHOT_REQUEST
 551 node 7: ACK 0
 552 node 2: SNAPSHOT_END
-552 node 7: SYNC_ACK
+552 node 7: SNAPSHOT_ACK
 552 node 7: ACK 0 whole
 5250 synced, {}, bad frames 0, acts for [], node 2: [0, 0]
-5251 node 2: SYNC_ASK
+5251 node 2: SNAPSHOT_REQUEST
 5251 node 7: SNAPSHOT_END
-5252 node 2: SYNC_ACK
+5252 node 2: SNAPSHOT_ACK
 5252 node 2: ACK 0 whole
 8000 all is synced, after 199 turns
 9000 a telephone registers here, after 202 turns
@@ -291,16 +293,16 @@ def test_clusterer_follows_expected_timeline(world, child, lines):
 
     def here(*users: int) -> None:
         """Register phones at a local worker, which wakes the change ring's readers."""
-        child.tables.changes.cancel_reader_wakeup(READER_STORAGE)
+        child.tables.changes.cancel_reader_wakeup(STORAGE_CHANGE_READER)
         for user in users:
             aor, now_ms = b"%d@example.com" % user, WALL + world.now
             editor.add_binding(aor, phone(b"sip:a@h"), now_ms // 1_000, now_ms)
-        child.change_ring_readers.wake()
+        child.change_ring_reader_waker.wake()
 
     def there(*users: int) -> None:
         """Register phones at the peer while the local storage process sleeps."""
         child.tables.changes.request_reader_wakeup(
-            READER_STORAGE, child.tables.changes.head_position
+            STORAGE_CHANGE_READER, child.tables.changes.head_position
         )
         for user in users:
             one = binding.Binding(b"sip:b@h", b"c", 1)
@@ -318,11 +320,19 @@ def test_clusterer_follows_expected_timeline(world, child, lines):
             (9_201, "one more", lambda: here(30)),
             (9_300, "many register there", lambda: there(*MANY)),
             (9_302, "one here", lambda: here(31)),
-            (9_400, "a pipe lets somebody pass", lambda: admit(b"p", 9, TAILDROP, world.now)),
+            (
+                9_400,
+                "a pipe lets somebody pass",
+                lambda: admit(b"p", 9, ALGORITHM_TAILDROP, world.now),
+            ),
             (10_050, "the tag is given to this node", lambda: child.clusterer_mailbox.put(order)),
             (10_500, "an address comes", lambda: world.addresses.change({VIP})),
             (10_600, "it leaves", lambda: world.addresses.change(set())),
-            (10_700, "the tag is given to node 2", lambda: world.peer.activate_tag("vip", 0, WALL)),
+            (
+                10_700,
+                "the tag is given to node 2",
+                lambda: world.peer.activate_sharing_tag("vip", 0, WALL),
+            ),
             (10_800, "rows go there", lambda: child.clusterer_mailbox.put(ROWS)),
             (10_900, "and come", lambda: world.inbox.append(ANSWER)),
             (11_000, "frames of another cluster come", lambda: world.inbox.extend([FOREIGN] * 2)),
@@ -334,13 +344,15 @@ def test_clusterer_follows_expected_timeline(world, child, lines):
         )
     )
     assert process.serve() == 0
-    assert world.end_naps == [child.stop_fd, child.parent_fd]
+    assert world.end_naps == [child.stop_fd, child.supervisor_liveness_fd]
     assert process.topology.last_tick_at == world.now, "manual resyncs are timed from this"
-    assert os.eventfd_read(child.reader_eventfds[READER_STORAGE]) == 2, "one wakeup per batch"
+    assert os.eventfd_read(child.change_reader_eventfds[STORAGE_CHANGE_READER]) == 2, (
+        "one wakeup per batch"
+    )
     world.log_lines.append(", ".join(f"{name} {count}" for name, count in world.did.items()))
     assert "\n".join(world.log_lines) == COURSE.strip()
     ((*_, asked),) = child.tables.storage_queries.pop_batch(9)
-    expected = StorageQuery(QueryKind.ROWS, CLUSTERER_RECIPIENT, 2, [b"more"])
+    expected = StorageQuery(QueryKind.ROWS, CLUSTERER_PSEUDO_WORKER_INDEX, 2, [b"more"])
     assert decode_storage_query(asked) == expected
     assert "nodes are not authenticated bind=127.0.0.1:5555" in "".join(lines)
 
@@ -356,7 +368,9 @@ def test_secure_clusterer_startup(of_database, world, child, lines, tmp_path):
     memory.write(), child.tables.cluster.set_clusterer_start_epoch(memory.epoch)
     world.now, process = 9_000, ClustererProcess(child)
     process.run_iteration(())
-    assert [cluster.links for cluster in process.clusters.values()] == [{}] * (not of_database)
+    assert [cluster.link_by_peer for cluster in process.clusters.values()] == [{}] * (
+        not of_database
+    )
     asked = [
         decode_storage_query(data).kind for *_, data in child.tables.storage_queries.pop_batch(9)
     ]
@@ -397,7 +411,7 @@ def test_tag_survives_clusterer_restart_with_nodes_from_database(world, child):
     world.join(process.clusters[CLUSTER])
     world.now, world.inbox = 1, [ANSWER]
     process.run_iteration(())
-    assert (page.tag_epoch(b"vip"), page.is_active_for_tag(b"vip")) == (epoch, True)
+    assert (page.sharing_tag_epoch(b"vip"), page.is_active_for_tag(b"vip")) == (epoch, True)
 
 
 def test_reload_keeps_nodes_loaded_from_database_meanwhile(world, child):
@@ -407,7 +421,7 @@ def test_reload_keeps_nodes_loaded_from_database_meanwhile(world, child):
     commit = child.prepare_reload(child)
     process.run_iteration(())
     commit()
-    assert ([*process.clusters[CLUSTER].links], process.topology.peer_public_keys) == (
+    assert ([*process.clusters[CLUSTER].link_by_peer], process.topology.peer_public_keys) == (
         [2],
         {2: "x" * 40},
     )
@@ -425,17 +439,19 @@ def test_profiles_are_resent_after_quick_disable_and_enable(world, child):
     for status in (False, True):
         arguments = {
             "cluster": CLUSTER,
-            "capability": COUNTER_CAPABILITIES[PROFILE_COUNT],
+            "capability": OPENSIPS_CAPABILITY_BY_COUNTER[COUNT_KIND_DIALOG_PROFILE],
             "status": status,
         }
         child.clusterer_mailbox.put(order_of("set_cap_status", **arguments))
         process.run_iteration(())
-    world.now, counts = 1_000, process.clusters[CLUSTER].counts
-    counts.on_peer_counts(2, 1, 1, [(PROFILE_COUNT, GATEWAY_PROFILE + b"\0north", 3)], world.now)
+    world.now, counts = 1_000, process.clusters[CLUSTER].cluster_wide_counts
+    counts.on_peer_counts(
+        2, 1, 1, [(COUNT_KIND_DIALOG_PROFILE, GATEWAY_CALLS_PROFILE + b"\0north", 3)], world.now
+    )
     process.run_iteration(())
-    assert counts.local_counts == {(PROFILE_COUNT, b"trunk\0a"): 1}
+    assert counts.local_counts == {(COUNT_KIND_DIALOG_PROFILE, b"trunk\0a"): 1}
     sizes = [
-        child.tables.profiles.member_count(GATEWAY_PROFILE + b"\0north", WALL // 1_000 + s)
+        child.tables.profiles.member_count(GATEWAY_CALLS_PROFILE + b"\0north", WALL // 1_000 + s)
         for s in (10, 12)
     ]
     assert sizes == [3, 0], "node 2's count is valid for ten seconds"
@@ -467,7 +483,7 @@ def test_supervisor_exit_replicates_last_changes_and_stops(world, child, lines, 
 
     def die() -> None:
         editor.add_binding(b"a@example.com", phone(b"sip:a@h"), WALL // 1_000, WALL + world.now)
-        os.eventfd_write(child.parent_fd, 1)
+        os.eventfd_write(child.supervisor_liveness_fd, 1)
 
     world.steps += [(1_530, "a reload", lambda: os.eventfd_write(child.wakeup_fd, 1))]
     world.steps += [(1_531, "", int), (1_555, "the supervisor dies", die), (9_000, "", int)]
@@ -529,11 +545,11 @@ def paced(world: World, monkeypatch: pytest.MonkeyPatch) -> Paced:
 )
 def test_sleeps_until_earliest_cluster_tick(paced, wanted, pipes, wait):
     paced.wanted = dict(zip(paced.wanted, wanted, strict=True))
-    paced.clusters[0].counts.on_peer_counts(
-        2, 1, 1, [(RATE_LIMIT_COUNT, b"%d" % n, 1) for n in range(pipes)], 1_000
+    paced.clusters[0].cluster_wide_counts.on_peer_counts(
+        2, 1, 1, [(COUNT_KIND_RATE_LIMIT, b"%d" % n, 1) for n in range(pipes)], 1_000
     )
-    assert paced.turn(paced.process.wake_fd) == ([1_000], wait)
-    assert paced.process.change_ring.is_reader_sleeping(READER_CLUSTER) == (wait > 1), (
+    assert paced.turn(paced.process.change_ring_eventfd) == ([1_000], wait)
+    assert paced.process.change_ring.is_reader_sleeping(CLUSTER_CHANGE_READER) == (wait > 1), (
         "workers need to wake the reader only if it sleeps"
     )
 
@@ -544,7 +560,7 @@ def test_under_load_ticks_once_per_millisecond_unless_urgent(paced, by_frames):
 
     def news() -> list[int]:
         if not by_frames:
-            return paced.turn(process.wake_fd)[0]
+            return paced.turn(process.change_ring_eventfd)[0]
         paced.clusters[1].next_deadline = lambda: -1  # it has a reply to send
         return paced.turn(frames=1)[0]
 
@@ -563,12 +579,12 @@ def test_unread_change_waits_only_for_next_tick(paced):
     for process.tick_pacer.next_tick_at in (990, 1_001):
         process.next_tick_at = 9_000
         waits.append((process.prepare_poll_timeout_ms(), process.next_tick_at))
-        process.table_stores[0].read_changes(9, 0, paced.clusters[0].replication.encoder)
+        process.table_stores[0].read_changes(9, 0, paced.clusters[0].replication.change_encoder)
     assert waits == [(0, 990), (1, 1_001)]
 
 
 def test_frames_of_all_clusters_are_sent(paced, world):
-    world.send = lambda node, channel, data: paced.did.append(decode(data).cluster)
+    world.send = lambda node, channel, data: paced.did.append(decode(data).cluster_id)
     for cluster in paced.clusters:
         cluster.announce_shutdown()
     paced.turn()
@@ -576,7 +592,7 @@ def test_frames_of_all_clusters_are_sent(paced, world):
 
 
 def test_does_not_sleep_while_mailbox_has_messages(paced):
-    for _ in range(module.MESSAGE_BATCH_SIZE + 1):
+    for _ in range(module.MAILBOX_BATCH_SIZE + 1):
         paced.process.mailbox.put(b"\xfe of a later version")
     assert [paced.turn()[1] for _ in range(2)] == [0, 1_000]
 
@@ -590,7 +606,7 @@ def test_work_due_during_receive_runs_in_same_iteration(paced, world):
 
 def test_tag_of_unreachable_node_is_checked_five_times_a_second(paced, world):
     """The rate does not depend on how many frames arrive."""
-    paced.clusters[0].tags.on_peer_tag("vip", WALL << 16 | 2, 2, WALL)
+    paced.clusters[0].sharing_tags.on_peer_tag_state("vip", WALL << 16 | 2, 2, WALL)
     waits = []
     for world.now, frames in ((1_010, 1), (1_110, 1), (1_210, 0)):
         waits.append(paced.turn(frames=frames)[1])
@@ -612,7 +628,7 @@ def test_yields_cpu_after_heavy_work(paced, world, what, used_ns, is_waited_for,
     process = paced.process
     process.next_tick_at, module.time.thread_time_ns = wanted, lambda: used_ns
     for cluster, waits in zip(paced.clusters, (False, is_waited_for), strict=True):
-        cluster.outbox.counters[what] = module.BUSY_THRESHOLD_RECORDS // 2
+        cluster.outbox.counters[what] = module.MIN_RECORDS_FOR_BATCH_SLEEP // 2
         cluster.anti_entropy = SimpleNamespace(is_transferring_snapshot=waits)
     world.poll = lambda ms, is_nap=False: paced.did.append(f"{'nap' if is_nap else 'wait'} {ms}")
     process._wait_for_work()

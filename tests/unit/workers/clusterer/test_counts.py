@@ -8,12 +8,12 @@ from typing import cast
 
 import pytest
 
-from proxy.cluster.counts import PROFILE_COUNT, RATE_LIMIT_COUNT
+from proxy.cluster.counts import COUNT_KIND_DIALOG_PROFILE, COUNT_KIND_RATE_LIMIT
 from proxy.dialog.decoded import DialogRecord, Leg, encode
-from proxy.dialog.profiles import GATEWAY_PROFILE, gateway_quota_key
+from proxy.dialog.profiles import GATEWAY_CALLS_PROFILE, gateway_quota_key
 from proxy.dialog.states import DialogState
 from proxy.limits import counters as ids
-from proxy.limits.algorithms import RED, SBT, TAILDROP
+from proxy.limits.algorithms import ALGORITHM_RED, ALGORITHM_SLOT_BASED_TAILDROP, ALGORITHM_TAILDROP
 from proxy.shm import layout
 from proxy.shm.dialog_table import DialogTable
 from proxy.shm.pipe_layout import PipeTiming
@@ -73,7 +73,7 @@ class Site:
             clusters[9] = cast(
                 "object",
                 SimpleNamespace(  # type: ignore[assignment]
-                    links=dict.fromkeys(self.pair), counts=self.sites.silent
+                    link_by_peer=dict.fromkeys(self.pair), cluster_wide_counts=self.sites.silent
                 ),
             )
         self.counts = ClusterCountExchange(cast(ChildProcessContext, child), clusters)
@@ -83,7 +83,7 @@ class Site:
         record = DialogRecord(
             key=b"call%d\0a" % number,
             node=1,
-            epoch=1,
+            dialog_id_epoch=1,
             dialog_id_number=number,
             state=DialogState.CONFIRMED,
             owner_node=1,
@@ -124,7 +124,7 @@ class Sites:
         self.trio = ManualCluster(nodes)
         self.sharing_tag = sharing_tag
         self.silent = SimpleNamespace(
-            drain_peer_updates=lambda limit, now: [], peer_count_ttl_ms=10_000
+            drain_peer_count_updates=lambda limit, now: [], peer_count_ttl_ms=10_000
         )
         pair_of = {each: [one for one in pair if one != each] for pair in pairs for each in pair}
         self.nodes = [
@@ -177,13 +177,15 @@ def test_the_size_of_a_profile_is_the_sum_over_the_nodes():
     one.hang_up(calls[1])
     three.call(21)
     three.call(22, key=gateway_quota_key(b"north"))  # gateway channels are not shared as counts
-    one.call(31, key=b"all\0"), one.call(32, key=GATEWAY_PROFILE + b"\0north")
+    one.call(31, key=b"all\0"), one.call(32, key=GATEWAY_CALLS_PROFILE + b"\0north")
     one.call(33, key=b"trunk\0any\0value")
     sites.run(1_000)
     assert sites.sizes() == [5, 5, 5]
     assert sites.sizes(b"trunk\0any\0value") == [1, 1, 1]
-    assert sites.sizes(b"all\0") == sites.sizes(GATEWAY_PROFILE + b"\0north") == [1, 1, 1]
-    assert sites.trio.clusters[3].counts.local_counts == {(PROFILE_COUNT, KEY): 1}
+    assert sites.sizes(b"all\0") == sites.sizes(GATEWAY_CALLS_PROFILE + b"\0north") == [1, 1, 1]
+    assert sites.trio.clusters[3].cluster_wide_counts.local_counts == {
+        (COUNT_KIND_DIALOG_PROFILE, KEY): 1
+    }
 
 
 def test_profile_limit_is_cluster_wide_except_for_updates_in_flight():
@@ -251,7 +253,7 @@ def test_counts_do_not_drift_across_peer_restarts():
         two.hang_up(did)
     sites.run(1_000)
     assert sites.sizes() == [0, 0]
-    assert not one.profiles.has_group(KEY)
+    assert not one.profiles.has_profile_entry(KEY)
 
 
 def test_restarted_clusterer_receives_peer_counts_again():
@@ -285,7 +287,7 @@ def test_counts_of_undeclared_profile_are_ignored():
     one, two = sites.nodes
     one.call(1, key=b"undeclared\0x")
     sites.run(1_000)
-    assert not two.profiles.has_group(b"undeclared\0x")
+    assert not two.profiles.has_profile_entry(b"undeclared\0x")
 
 
 def test_peer_counts_leave_capacity_for_local_values():
@@ -293,12 +295,18 @@ def test_peer_counts_leave_capacity_for_local_values():
     _one, two = sites.nodes
     cluster = sites.trio.clusters[1]
     for number in range(3_000):
-        cluster.counts.set_local_count(PROFILE_COUNT, b"trunk\0%d" % number, 1)
+        cluster.cluster_wide_counts.set_local_count(
+            COUNT_KIND_DIALOG_PROFILE, b"trunk\0%d" % number, 1
+        )
     sites.run(4_000)
     values = two.profiles.counts_by_prefix(b"trunk", WALL // 1000)
-    assert 0.65 * two.profiles.group_capacity < len(values) <= 1 + 0.7 * two.profiles.group_capacity
+    assert (
+        0.65 * two.profiles.profile_entry_capacity
+        < len(values)
+        <= 1 + 0.7 * two.profiles.profile_entry_capacity
+    )
     assert two.slots.counter_total(ids.CLUSTER_COUNTS_REFUSED) >= 3_000 - len(values)
-    cluster.counts.set_local_count(PROFILE_COUNT, values[0][0], 7)
+    cluster.cluster_wide_counts.set_local_count(COUNT_KIND_DIALOG_PROFILE, values[0][0], 7)
     sites.run(500)
     assert (values[0][0], 0, 7) in two.profiles.counts_by_prefix(b"trunk", WALL // 1000), (
         "an existing value is still updated"
@@ -306,9 +314,9 @@ def test_peer_counts_leave_capacity_for_local_values():
     two.call(1)
     assert two.size() == 1
     for key, *_ in values:
-        cluster.counts.set_local_count(PROFILE_COUNT, key, 0)
+        cluster.cluster_wide_counts.set_local_count(COUNT_KIND_DIALOG_PROFILE, key, 0)
     sites.run(400)
-    cluster.counts.set_local_count(PROFILE_COUNT, b"trunk\0new", 1)
+    cluster.cluster_wide_counts.set_local_count(COUNT_KIND_DIALOG_PROFILE, b"trunk\0new", 1)
     sites.run(400)
     assert two.size(b"trunk\0new") == 1, "capacity is free again"
 
@@ -318,7 +326,7 @@ def test_count_lost_to_lock_timeout_is_counted_and_applied_later():
     one, two = sites.nodes
     did = one.call(1)
     stripe_at = (
-        layout.HEADER_BYTES + (two.profiles.hash_group_key(KEY) & 255) * layout.CACHE_LINE_BYTES
+        layout.HEADER_BYTES + (two.profiles.hash_profile_key(KEY) & 255) * layout.CACHE_LINE_BYTES
     )
     two.profiles.arena.lock(stripe_at)
     sites.run(600)
@@ -336,9 +344,9 @@ def test_count_lost_to_lock_timeout_is_counted_and_applied_later():
 
 def test_large_update_is_applied_in_batches(monkeypatch):
     sites = Sites(3, pairs=((1, 3),))
-    monkeypatch.setattr("workers.clusterer.counts.UPDATE_BATCH_SIZE", 2)
-    told = [(PROFILE_COUNT, b"trunk\0%d" % number, 1) for number in range(3)]
-    sites.trio.clusters[1].counts.on_peer_counts(2, 1, 99, told, sites.trio.now)
+    monkeypatch.setattr("workers.clusterer.counts.PEER_COUNT_UPDATE_BATCH_SIZE", 2)
+    told = [(COUNT_KIND_DIALOG_PROFILE, b"trunk\0%d" % number, 1) for number in range(3)]
+    sites.trio.clusters[1].cluster_wide_counts.on_peer_counts(2, 1, 99, told, sites.trio.now)
     one = sites.nodes[0]
     for more, sizes in ((True, [1, 1, 0]), (False, [1, 1, 1])):
         assert one.counts.apply_peer_counts(sites.trio.now, sites.trio.wall(1)) == more
@@ -370,20 +378,22 @@ def test_node_with_active_tags_reports_calls_of_its_pair(pair_and_site):
             site.page.set_sharing_tag_state(b"other", 1, active=site is active)
         sites.run(1_000)
         assert sites.sizes() == [5, 5, 5]
-        assert sites.trio.clusters[active.number].counts.local_counts == {(PROFILE_COUNT, KEY): 4}
+        assert sites.trio.clusters[active.number].cluster_wide_counts.local_counts == {
+            (COUNT_KIND_DIALOG_PROFILE, KEY): 4
+        }
     last = one.call(21, key=b"all\0")
-    one.passing(SBT, 10, 1)  # the cluster has no "limits"
+    one.passing(ALGORITHM_SLOT_BASED_TAILDROP, 10, 1)  # the cluster has no "limits"
     sites.run(200)
     one.hang_up(last, b"all\0")  # just as the tags move
     for tag in (b"vip", b"other"):
         one.page.set_sharing_tag_state(tag, 2, active=False)
     sites.run(200)
-    assert sites.trio.clusters[1].counts.local_counts == {}
+    assert sites.trio.clusters[1].cluster_wide_counts.local_counts == {}
 
 
 def test_each_node_reports_calls_of_its_active_tag(pair_and_site, monkeypatch):
     # a full pass takes three iterations
-    monkeypatch.setattr("workers.clusterer.counts.PROFILE_MEMBERS_PER_SCAN", 40)
+    monkeypatch.setattr("workers.clusterer.counts.PROFILE_MEMBERS_PER_SCAN_BATCH", 40)
     sites = pair_and_site
     one, two, _three = sites.nodes
     for number in range(6):
@@ -393,18 +403,26 @@ def test_each_node_reports_calls_of_its_active_tag(pair_and_site, monkeypatch):
     one.page.set_sharing_tag_state(b"vip", 1, active=True)
     two.page.set_sharing_tag_state(b"other", 1, active=True)
     sites.run(2_000)
-    assert sites.trio.clusters[1].counts.local_counts == {(PROFILE_COUNT, KEY): 4}
-    assert sites.trio.clusters[2].counts.local_counts == {(PROFILE_COUNT, KEY): 2}
+    assert sites.trio.clusters[1].cluster_wide_counts.local_counts == {
+        (COUNT_KIND_DIALOG_PROFILE, KEY): 4
+    }
+    assert sites.trio.clusters[2].cluster_wide_counts.local_counts == {
+        (COUNT_KIND_DIALOG_PROFILE, KEY): 2
+    }
     assert sites.sizes() == [6, 6, 6]
     two.page.set_sharing_tag_state(b"other", 2, active=False)
     one.page.set_sharing_tag_state(b"other", 2, active=True)
     sites.run(2_000)
-    assert sites.trio.clusters[1].counts.local_counts == {(PROFILE_COUNT, KEY): 6}
+    assert sites.trio.clusters[1].cluster_wide_counts.local_counts == {
+        (COUNT_KIND_DIALOG_PROFILE, KEY): 6
+    }
     assert sites.sizes() == [6, 6, 6]
     for active, calls in ((False, 4), (True, 6)):  # and all that once more
         one.page.set_sharing_tag_state(b"other", 3, active=active)
         sites.run(1_000)
-        assert sites.trio.clusters[1].counts.local_counts == {(PROFILE_COUNT, KEY): calls}
+        assert sites.trio.clusters[1].cluster_wide_counts.local_counts == {
+            (COUNT_KIND_DIALOG_PROFILE, KEY): calls
+        }
 
 
 def test_calls_in_same_hash_bucket_are_distinguished(pair_and_site):
@@ -417,7 +435,9 @@ def test_calls_in_same_hash_bucket_are_distinguished(pair_and_site):
     assert one.profiles.join(KEY, b"a call that went", 5, 0, 1)
     one.page.set_sharing_tag_state(b"vip", 1, active=True)
     sites.run(2_000)
-    assert sites.trio.clusters[1].counts.local_counts == {(PROFILE_COUNT, KEY): 2}
+    assert sites.trio.clusters[1].cluster_wide_counts.local_counts == {
+        (COUNT_KIND_DIALOG_PROFILE, KEY): 2
+    }
 
 
 def test_without_tags_each_node_reports_calls_it_owns():
@@ -428,19 +448,19 @@ def test_without_tags_each_node_reports_calls_it_owns():
         two.call(number, b"")
     sites.run(2_000)
     assert three.size() == 3
-    assert sites.trio.clusters[2].counts.local_counts == {}
+    assert sites.trio.clusters[2].cluster_wide_counts.local_counts == {}
 
 
 # -- pipes ----------------------------------------------------------------------------------------
 
 
-@pytest.mark.parametrize("algorithm", [SBT, TAILDROP])
+@pytest.mark.parametrize("algorithm", [ALGORITHM_SLOT_BASED_TAILDROP, ALGORITHM_TAILDROP])
 def test_rate_limit_is_cluster_wide(algorithm):
     sites = Sites()
     one, two = sites.nodes
     for site in (one, two):
         site.pipes.find_or_create_pipe(b"p", 100, algorithm, sites.trio.now)
-    limit = 100 if algorithm == SBT else 10  # the window is ten seconds
+    limit = 100 if algorithm == ALGORITHM_SLOT_BASED_TAILDROP else 10  # the window is ten seconds
     passed = one.passing(algorithm, limit, 60)
     sites.run(600)
     passed += two.passing(algorithm, limit, 200)
@@ -456,7 +476,7 @@ def test_concurrent_nodes_exceed_rate_only_by_updates_in_flight():
     for step in range(40_000 // step_ms):
         for site in sites.nodes:
             # each is offered four times its share
-            moments += [sites.trio.now] * site.passing(SBT, limit, 2)
+            moments += [sites.trio.now] * site.passing(ALGORITHM_SLOT_BASED_TAILDROP, limit, 2)
         sites.trio.run(step_ms)
         sites.hear()
         if step % (TURN_MS // step_ms) == 0:
@@ -475,39 +495,52 @@ def test_pipe_learns_peer_counts_within_one_update_interval(is_new):
     sites = Sites(3)
     one, two, three = sites.nodes
     if not is_new:
-        two.passing(SBT, 10, 1), sites.run(200)
-    assert (one.passing(SBT, 10, 5), three.passing(SBT, 10, 3)) == (5, 3)
+        two.passing(ALGORITHM_SLOT_BASED_TAILDROP, 10, 1), sites.run(200)
+    assert (
+        one.passing(ALGORITHM_SLOT_BASED_TAILDROP, 10, 5),
+        three.passing(ALGORITHM_SLOT_BASED_TAILDROP, 10, 3),
+    ) == (5, 3)
     sites.run(3_000)
     if is_new:
-        assert (two.pipes.pipe_count, two.passing(SBT, 10, 1)) == (0, 1)
+        assert (two.pipes.pipe_count, two.passing(ALGORITHM_SLOT_BASED_TAILDROP, 10, 1)) == (0, 1)
         sites.run(200)
-    assert two.passing(SBT, 10, 10) == 1
+    assert two.passing(ALGORITHM_SLOT_BASED_TAILDROP, 10, 10) == 1
 
 
 def test_a_restarted_peers_pipes_do_not_count_twice():
     sites = Sites()
     one, two = sites.nodes
-    one.passing(SBT, 100, 40)
-    two.passing(SBT, 100, 20)
+    one.passing(ALGORITHM_SLOT_BASED_TAILDROP, 100, 40)
+    two.passing(ALGORITHM_SLOT_BASED_TAILDROP, 100, 20)
     sites.run(1_000)
     sites.kill(2)
     sites.run(400)
     sites.restart(2)
     sites.run(4_000)
-    assert one.passing(SBT, 100, 100) == 40
+    assert one.passing(ALGORITHM_SLOT_BASED_TAILDROP, 100, 100) == 40
 
 
 def test_idle_pipes_are_reported_as_zero():
     sites = Sites()
     one, two = sites.nodes
     for name in (b"p", b"q"):
-        one.passing(RED, 10, 5, name)
-        two.passing(RED, 10, 1, name)
+        one.passing(ALGORITHM_RED, 10, 5, name)
+        two.passing(ALGORITHM_RED, 10, 1, name)
     sites.run(1_000)
-    assert sites.trio.clusters[2].counts.peer_count(1, RATE_LIMIT_COUNT, b"p", sites.trio.now) == 5
+    assert (
+        sites.trio.clusters[2].cluster_wide_counts.count_from_peer(
+            1, COUNT_KIND_RATE_LIMIT, b"p", sites.trio.now
+        )
+        == 5
+    )
     sites.run(40_000)
-    assert sites.trio.clusters[2].counts.peer_count(1, RATE_LIMIT_COUNT, b"p", sites.trio.now) == 0
-    assert sites.trio.clusters[1].counts.local_counts == {}
+    assert (
+        sites.trio.clusters[2].cluster_wide_counts.count_from_peer(
+            1, COUNT_KIND_RATE_LIMIT, b"p", sites.trio.now
+        )
+        == 0
+    )
+    assert sites.trio.clusters[1].cluster_wide_counts.local_counts == {}
 
 
 def test_counts_are_resent_when_reenabled():
@@ -515,10 +548,10 @@ def test_counts_are_resent_when_reenabled():
     one, two = sites.nodes
     one.call(1)
     sites.run(1_000)
-    counts = sites.trio.clusters[1].counts
-    counts.set_enabled(PROFILE_COUNT, False)
+    counts = sites.trio.clusters[1].cluster_wide_counts
+    counts.set_enabled(COUNT_KIND_DIALOG_PROFILE, False)
     sites.run(1_000)
     assert two.size() == 0
-    counts.set_enabled(PROFILE_COUNT, True)
+    counts.set_enabled(COUNT_KIND_DIALOG_PROFILE, True)
     sites.run(1_000)
     assert two.size() == 1

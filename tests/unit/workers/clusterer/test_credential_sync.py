@@ -11,7 +11,10 @@ from proxy.features.auth.user_queries import subscriber_cache_key
 from tests.support.cluster.clusterer import WALL, Clusterer, config  # noqa: F401
 from workers.clusterer import credential_sync
 from workers.clusterer.credential_sync import CredentialCacheInvalidator
-from workers.runtime.anycast_messages import ANYCAST_COPY, ANYCAST_DATAGRAM
+from workers.runtime.anycast_messages import (
+    ANYCAST_COPY_MESSAGE_TYPE,
+    ANYCAST_DATAGRAM_MESSAGE_TYPE,
+)
 from workers.runtime.internal_messages import InternalMessage
 from workers.runtime.user_cache import CredentialInvalidation, subscriber_cache_keys
 from workers.settings.sections import Config
@@ -46,14 +49,14 @@ def applied(monkeypatch):
 def test_drop_is_repeated_until_acknowledged_or_expired(child):
     node = Node(child)
     node.reach(2, 3)
-    assert node.sync.send(bytes((InternalMessage.AUTH_DROP,)) + BODY)
-    assert node.sent(FrameKind.AUTH_DROP) == [(2, BODY), (3, BODY)]
-    node.receive(FrameKind.AUTH_DROP_ACK, BODY)
+    assert node.sync.send(bytes((InternalMessage.INVALIDATE_CREDENTIALS,)) + BODY)
+    assert node.sent(FrameKind.DROP_CREDENTIALS) == [(2, BODY), (3, BODY)]
+    node.receive(FrameKind.DROP_CREDENTIALS_ACK, BODY)
     node.reach(2, 3)
     node.sync.retransmit_unacknowledged(monotonic_ms())
-    assert node.sent(FrameKind.AUTH_DROP) == [(3, BODY)]
+    assert node.sent(FrameKind.DROP_CREDENTIALS) == [(3, BODY)]
     node.sync.retransmit_unacknowledged(monotonic_ms() + 1_000 * child.config.auth.cache_ttl)
-    assert node.sent(FrameKind.AUTH_DROP) == []
+    assert node.sent(FrameKind.DROP_CREDENTIALS) == []
 
 
 def test_retransmission_is_acknowledged_but_not_applied_again(child, applied):
@@ -61,8 +64,8 @@ def test_retransmission_is_acknowledged_but_not_applied_again(child, applied):
     node.reach(2)
     body = orjson.dumps((*DROP, "a field of a later version"))
     for _ in range(2):
-        node.receive(FrameKind.AUTH_DROP, body)
-        assert node.sent(FrameKind.AUTH_DROP_ACK) == [(2, body)]
+        node.receive(FrameKind.DROP_CREDENTIALS, body)
+        assert node.sent(FrameKind.DROP_CREDENTIALS_ACK) == [(2, body)]
     assert applied == [DROP]
 
 
@@ -80,7 +83,7 @@ def test_retransmission_is_acknowledged_but_not_applied_again(child, applied):
 )
 def test_malformed_drop_is_counted(child, applied, body):
     node = Node(child)
-    node.receive(FrameKind.AUTH_DROP, body)
+    node.receive(FrameKind.DROP_CREDENTIALS, body)
     assert (applied, node.topology.clusters[1].outbox.counters["bad_frames"]) == ([], 1)
 
 
@@ -90,9 +93,9 @@ def test_without_use_domain_the_user_is_dropped_in_every_domain():
     assert subscriber_cache_key(b"alice", b"b.example", b"", b"") in keys
 
 
-@pytest.mark.parametrize("kind", [ANYCAST_COPY, ANYCAST_DATAGRAM])
+@pytest.mark.parametrize("kind", [ANYCAST_COPY_MESSAGE_TYPE, ANYCAST_DATAGRAM_MESSAGE_TYPE])
 def test_anycast_message_is_not_consumed_as_a_drop(kind, child):
     node = Node(child)
     node.reach(2, 3)
     assert not node.sync.send(bytes((kind,)) + b"INVITE sip:bob@example.com SIP/2.0")
-    assert node.sent(FrameKind.AUTH_DROP) == []
+    assert node.sent(FrameKind.DROP_CREDENTIALS) == []

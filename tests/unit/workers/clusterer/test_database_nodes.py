@@ -8,9 +8,9 @@ from typing import Any
 
 import pytest
 
-from proxy.shm.table_ids import READER_STORAGE
+from proxy.shm.table_ids import STORAGE_CHANGE_READER
 from proxy.storage.queries import (
-    Fields,
+    FieldValues,
     QueryResultPart,
     QueryStatus,
     decode_storage_query,
@@ -40,8 +40,8 @@ class Table:
             cluster=SimpleNamespace(from_database=True), node=SimpleNamespace(id=1)
         )
         tables = SimpleNamespace(storage_queries=self.queries.inbox)
-        fds = {READER_STORAGE: self.queries.eventfd}
-        child = SimpleNamespace(config=config, tables=tables, reader_eventfds=fds, log=log)
+        fds = {STORAGE_CHANGE_READER: self.queries.eventfd}
+        child = SimpleNamespace(config=config, tables=tables, change_reader_eventfds=fds, log=log)
         self.did: list[str] = []
         memory = SimpleNamespace(node_rows=None, write=lambda: self.did.append("write"))
         self.taken: list[list[ClusterNode]] = []
@@ -65,7 +65,7 @@ class Table:
         self.taken.append(nodes)
         self.did.append("take")
 
-    def hold(self, *rows: Fields, status: int = QueryStatus.ANSWERED) -> list[int]:
+    def hold(self, *rows: FieldValues, status: int = QueryStatus.ANSWERED) -> list[int]:
         """Serve `rows` at the next poll and return the IDs of the enabled nodes."""
         self.now += POLL_INTERVAL_MS
         self.nodes.tick(self.now)

@@ -12,13 +12,17 @@ from proxy.cluster.cluster_outbox import ClusterOutbox
 from proxy.cluster.frames import decode
 from proxy.cluster.link import PeerLink
 from proxy.cluster.settings import ClusterProtocolSettings
-from proxy.constants import INTERNAL_LISTENER
+from proxy.constants import INTERNAL_MESSAGE_LISTENER_ID
 from proxy.limits import counters as ids
 from proxy.shm.inbox import Inbox
 from proxy.shm.process_table import ProcessTable
 from proxy.sip.scanner import hash_call_id
 from workers.clusterer.anycast_relay import AnycastRelay
-from workers.runtime.anycast_messages import ANYCAST_COPY, ANYCAST_DATAGRAM, AnycastDatagram
+from workers.runtime.anycast_messages import (
+    ANYCAST_COPY_MESSAGE_TYPE,
+    ANYCAST_DATAGRAM_MESSAGE_TYPE,
+    AnycastDatagram,
+)
 
 OPTIONS = b"SIP/2.0 200 OK\r\nCall-ID: x\r\n\r\n"
 SENDER = bytes(range(16))
@@ -74,7 +78,9 @@ def nodes():  # type: ignore[no-untyped-def]
 
 def message(listener: int = 0) -> bytes:
     return (
-        bytes((ANYCAST_DATAGRAM,)) + b"\2\4" + AnycastDatagram(listener, SENDER, OPTIONS).encode()
+        bytes((ANYCAST_DATAGRAM_MESSAGE_TYPE,))
+        + b"\2\4"
+        + AnycastDatagram(listener, SENDER, OPTIONS).encode()
     )
 
 
@@ -84,7 +90,7 @@ def test_forwarded_datagram_reaches_worker_with_original_source(nodes):
     assert one.inbox.pop_batch(9) == [(0, SENDER, 0, OPTIONS)], (
         "handled locally while that node is unreachable"
     )
-    one.link.next_hop = 2
+    one.link.next_hop_node_id = 2
     one.messenger.send(message())
     assert one.inbox.is_empty
     two.inbox.request_wakeup()
@@ -95,12 +101,12 @@ def test_forwarded_datagram_reaches_worker_with_original_source(nodes):
 
 def test_copy_reaches_only_worker_of_other_node(nodes):
     one, two = nodes
-    one.messenger.send(bytes((ANYCAST_COPY,)) + OPTIONS)
-    one.link.next_hop = 2
-    one.messenger.send(bytes((ANYCAST_COPY,)) + OPTIONS)
+    one.messenger.send(bytes((ANYCAST_COPY_MESSAGE_TYPE,)) + OPTIONS)
+    one.link.next_hop_node_id = 2
+    one.messenger.send(bytes((ANYCAST_COPY_MESSAGE_TYPE,)) + OPTIONS)
     two.receive_frames(one)
-    told = bytes((ANYCAST_COPY,)) + b"\1\3" + OPTIONS
-    assert two.inbox.pop_batch(9) == [(INTERNAL_LISTENER, b"", 0, told)]
+    told = bytes((ANYCAST_COPY_MESSAGE_TYPE,)) + b"\1\3" + OPTIONS
+    assert two.inbox.pop_batch(9) == [(INTERNAL_MESSAGE_LISTENER_ID, b"", 0, told)]
     assert one.inbox.is_empty
     assert two.first.is_empty
 
@@ -108,11 +114,15 @@ def test_copy_reaches_only_worker_of_other_node(nodes):
 def test_pending_invite_is_announced_to_all_workers(nodes):
     one, two = nodes
     invite = b"INVITE sip:bob@example.com SIP/2.0\r\nCall-ID: x\r\n\r\n"
-    one.link.next_hop = 2
-    one.messenger.send(bytes((ANYCAST_COPY,)) + invite)
+    one.link.next_hop_node_id = 2
+    one.messenger.send(bytes((ANYCAST_COPY_MESSAGE_TYPE,)) + invite)
     two.receive_frames(one)
-    told = bytes((ANYCAST_COPY,)) + b"\1\3" + invite
-    assert two.first.pop_batch(9) == two.inbox.pop_batch(9) == [(INTERNAL_LISTENER, b"", 0, told)]
+    told = bytes((ANYCAST_COPY_MESSAGE_TYPE,)) + b"\1\3" + invite
+    assert (
+        two.first.pop_batch(9)
+        == two.inbox.pop_batch(9)
+        == [(INTERNAL_MESSAGE_LISTENER_ID, b"", 0, told)]
+    )
 
 
 def test_undeliverable_datagram_is_dropped(nodes):

@@ -154,7 +154,7 @@ def test_2xx_may_arrive_at_other_node(pair):
     assert pair.b.table.count_early_and_active() == (0, 1)
     # the first node has not learned of the answer and times the call out
     pair.a.pass_time(60_000)
-    assert pair.a.dialog().end(DialogEvent.FAILURE, EndReason.FAILED, 408)
+    assert pair.a.dialog().end(DialogEvent.INVITE_FAILED, EndReason.FAILED, 408)
     assert pair.a.size() == 0
     assert pair.a.replicate_from(pair.b)
     assert not pair.b.replicate_from(pair.a)
@@ -169,7 +169,7 @@ def test_worker_change_conflicts_with_replicated_change(pair):
     found.on_bye_response(2, 200)
     pair.a.replicate_from(pair.b)
     # a worker of the first node still holds the old state of the call
-    dialog.callee_leg_offset, dialog.from_caller = at.HEADER_BYTES, True
+    dialog.callee_leg_offset, dialog.from_caller = at.RECORD_HEADER_BYTES, True
     assert not dialog.on_bye_response(3, 200)
     assert dialog.state == DialogState.DELETED
     assert dialog.record().version > pair.b.dialog().record().version
@@ -179,7 +179,7 @@ def test_late_bye_response_does_not_change_tombstone(pair):
     pair.up()
     found = pair.b.tracker.match_dialog(in_dialog_request(b"BYE", 2))
     assert found is not None
-    pair.a.dialog().end(DialogEvent.TERMINATE, EndReason.MI_TERMINATION, 0)
+    pair.a.dialog().end(DialogEvent.ENDED_BY_SERVER, EndReason.MI_TERMINATION, 0)
     pair.a.bury()
     assert pair.b.replicate_from(pair.a)
     assert not found.on_bye_response(2, 200)
@@ -206,7 +206,7 @@ def test_callee_leg_is_found_after_peer_reorders_legs(pair):
 
 def test_ended_call_leaves_tombstone_until_all_nodes_have_it(pair):
     dialog = pair.up()
-    dialog.end(DialogEvent.TERMINATE, EndReason.MI_TERMINATION, 0)
+    dialog.end(DialogEvent.ENDED_BY_SERVER, EndReason.MI_TERMINATION, 0)
     full = pair.a.body()
     assert full is not None
     pair.a.bury()
@@ -229,7 +229,7 @@ def test_tombstones_are_evicted_to_make_space_for_calls(tmp_path):
     for number in range(50):
         dialog = node.tracker.create(invite(number), b"s:1")
         assert dialog is not None
-        dialog.end(DialogEvent.FAILURE, EndReason.FAILED, 486)
+        dialog.end(DialogEvent.INVITE_FAILED, EndReason.FAILED, 486)
     node.pass_time(60_000)
     assert sweep.process_due_dialogs() == 50
     assert sweep.sweep_tombstones(0) == 0
@@ -278,7 +278,7 @@ def test_new_dialog_wins_even_after_clock_rollback(pair):
 def test_cdr_is_finalized_once(pair):
     """The node that finalizes the CDR writes it; a peer's later view of the end is ignored."""
     dialog = pair.up()
-    dialog.end(DialogEvent.TERMINATE, EndReason.MI_TERMINATION, 0)
+    dialog.end(DialogEvent.ENDED_BY_SERVER, EndReason.MI_TERMINATION, 0)
     late = replace(
         decode(KEY, dialog.encoded_record), version=dialog.record().version + 99, owner_node=2
     )
@@ -310,7 +310,7 @@ def test_profile_member_added_before_crash_counts_once(pair):
     dialog = pair.a.tracker.create(invite(), b"s:1")
     assert dialog is not None
     dialog.join_profile(b"all", b"", 0)
-    did = dialog.encoded_record[at.DID_OFFSET : at.DID_END_OFFSET]
+    did = dialog.encoded_record[at.DIALOG_ID_OFFSET : at.DIALOG_ID_END_OFFSET]
     pair.b.members.join(ALL, did, pair.b.table.hash_key(KEY), 0, 1)
     assert pair.b.replicate_from(pair.a)
     assert pair.b.size() == 1
@@ -318,9 +318,11 @@ def test_profile_member_added_before_crash_counts_once(pair):
 
 def test_locked_profile_does_not_block_replication(pair):
     members = pair.b.members
-    stripe_at = layout.HEADER_BYTES + (members.hash_group_key(ALL) & 255) * layout.CACHE_LINE_BYTES
+    stripe_at = (
+        layout.HEADER_BYTES + (members.hash_profile_key(ALL) & 255) * layout.CACHE_LINE_BYTES
+    )
     members.arena.lock(stripe_at)
-    pair.up().end(DialogEvent.TERMINATE, EndReason.MI_TERMINATION, 0)
+    pair.up().end(DialogEvent.ENDED_BY_SERVER, EndReason.MI_TERMINATION, 0)
     assert (pair.b.size(), pair.b.size(b"caller\0alice")) == (0, 1)
     assert pair.b.replicate_from(pair.a)
     members.arena.unlock(stripe_at)
@@ -335,7 +337,7 @@ def test_call_is_replicated_even_if_profile_table_is_full(tmp_path):
     for number in range(100_000):
         with suppress(TableFull):
             pair.b.members.join(ALL, number.to_bytes(16, "little"), 1, 0, 1)
-        if pair.b.size() == pair.b.members.member_capacity:
+        if pair.b.size() == pair.b.members.member_slot_count:
             break
     dialog = pair.a.tracker.create(invite(), b"s:1")
     assert dialog is not None
@@ -359,7 +361,7 @@ def test_store_replicates_and_scans_both_tables(pair, tmp_path):
         assert pair.a.tracker.create(invite(number), b"s:1") is not None
         assert location.table.commit(b"u%d@example.com" % number, 0, encode_bindings([phone]), 0, 1)
     telling = ChangeEncoder(AntiEntropyDigests(), store.codecs, set())
-    telling.begin_iteration(0)
+    telling.begin_collecting_changes(0)
     assert store.read_changes(1_000, 0, telling) == telling.change_count == 80
     for limit in (7, 1_000):
         tables = [

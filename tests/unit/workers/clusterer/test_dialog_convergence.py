@@ -10,7 +10,7 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from proxy.dialog.decoded import decode
-from proxy.dialog.layout import CDR_WRITTEN
+from proxy.dialog.layout import FLAG_CDR_WRITTEN
 from proxy.dialog.states import DialogEvent, DialogState, EndReason
 from proxy.dialog.sweep import DialogSweep
 from proxy.errors import PolicyAborted
@@ -70,7 +70,7 @@ class Calls:
         elif action == "ends":
             dialog = node.tracker.get_dialog(KEY)
             if dialog is not None:
-                dialog.end(DialogEvent.TERMINATE, EndReason.MI_TERMINATION, 0)
+                dialog.end(DialogEvent.ENDED_BY_SERVER, EndReason.MI_TERMINATION, 0)
         else:
             self.within(node, action)
 
@@ -100,7 +100,7 @@ class Calls:
         DialogSweep(node.tracker).process_due_dialogs()
         for key, payload in node.table.scan(0, 1_000)[0]:
             record = decode(key, payload)
-            if record.flags & CDR_WRITTEN:
+            if record.flags & FLAG_CDR_WRITTEN:
                 self.written.add(record.did)
 
     def settle(self) -> None:
@@ -130,6 +130,6 @@ def test_all_nodes_converge_on_same_dialogs(known, steps):
             # a dialog that one node set aside for a new call is separate: other nodes may continue
             # it
             if key == KEY:
-                assert record.did not in calls.written or record.flags & CDR_WRITTEN
+                assert record.did not in calls.written or record.flags & FLAG_CDR_WRITTEN
                 assert record.did.encode() not in calls.answered or record.answered_ms
         assert [node.members.member_count(ALL, 0) for node in calls.nodes] == [live] * NODES

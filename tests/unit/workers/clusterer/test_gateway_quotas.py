@@ -14,23 +14,32 @@ from typing import Any
 import orjson
 import pytest
 
-from proxy.cluster.destinations import ADMIN_STATE_RECORD, NODE_SITE_RECORD, GatewayStateStore
-from proxy.dialog.profiles import GATEWAY_PROFILE, DialogProfiles, gateway_quota, gateway_quota_key
-from proxy.features.gateways.registration import NOT_REGISTERED
+from proxy.cluster.destinations import (
+    RECORD_KIND_ADMIN_STATE,
+    RECORD_KIND_NODE_SITE,
+    GatewayStateStore,
+)
+from proxy.dialog.profiles import (
+    GATEWAY_CALLS_PROFILE,
+    DialogProfiles,
+    gateway_quota,
+    gateway_quota_key,
+)
+from proxy.features.gateways.registration import STATE_NOT_REGISTERED
 from proxy.gateways import health
 from proxy.gateways.gateway import PROBE_NEVER, PROBE_WHILE_DOWN, GatewayEntry
 from proxy.limits.counters import LOCK_TIMEOUTS
 from proxy.shm import layout
-from proxy.shm.flows import PROCESS_ACCEPTING
+from proxy.shm.flows import STREAMS_PROCESS_ACCEPTING
 from proxy.shm.gateway_table import (
-    CALL_LIMIT_OVERRIDE,
-    CONSECUTIVE_TIMEOUTS,
+    CALL_LIMIT_OVERRIDE_FIELD,
+    CONSECUTIVE_TIMEOUTS_FIELD,
     IS_DOWN_FIELD,
-    LAST_RESPONSE_AT,
-    OVER_CALL_LIMIT,
-    REGISTER_CSEQ,
-    REGISTERED_AT,
-    REGISTRATION_STATE,
+    LAST_RESPONSE_AT_FIELD,
+    OVER_CALL_LIMIT_COUNTER,
+    REGISTER_CSEQ_FIELD,
+    REGISTERED_AT_FIELD,
+    REGISTRATION_STATE_FIELD,
     STATE_CHANGED_AT_FIELD,
     GatewayTable,
 )
@@ -41,7 +50,11 @@ from proxy.shm.shared_cluster_state import SharedClusterState
 from proxy.versions.hlc import HybridClock
 from tests.support.cluster.gateway_sets import ME, MEMBERS, SETS, did
 from tests.support.workers.changed_settings import with_setting
-from workers.clusterer.gateway_quotas import UNLIMITED_QUOTA, GatewayCallScan, SharedChannelCounters
+from workers.clusterer.gateway_quotas import (
+    UNLIMITED_QUOTA,
+    GatewayCallScan,
+    GatewayChannelCounters,
+)
 from workers.control.commands import CommandRegistry, gateways
 from workers.control.commands.command import CommandError
 from workers.runtime.child import ChildProcessContext
@@ -49,7 +62,7 @@ from workers.runtime.gateways import (
     GatewayDefinitionSource,
     GatewaySetDefinition,
     build_gateways,
-    find_superseded_overrides,
+    find_outdated_enable_overrides,
     is_gateway_enabled,
     set_enabled_override,
 )
@@ -58,13 +71,13 @@ from workers.settings.gateways import GatewaySetSettings
 from workers.settings.node import NodeSettings
 from workers.settings.sections import Config
 from workers.storage.mirror import record_version_for_time
-from workers.tables.runtime_dir import HISTORY_FILE
+from workers.tables.runtime_dir import EVENT_HISTORY_FILE
 from workers.timekeeper import gateways as module
 from workers.timekeeper.gateways import GatewayHealthMonitor
 from workers.timekeeper.history import EventHistoryWriter
 from workers.timekeeper.process import run as timekeeper
 
-KEY = GATEWAY_PROFILE + b"\0north"
+KEY = GATEWAY_CALLS_PROFILE + b"\0north"
 NOW = 1_800_000_000
 NO_DEPARTED_NODES: frozenset[int] = frozenset()
 
@@ -75,14 +88,14 @@ class Node:
     def __init__(self, child: ChildProcessContext) -> None:
         self.members = ProfileTable.create(None, 100, 1_000)
         self.gateways = GatewayTable.create(None, 8)
-        self.row = self.gateways.claim_row(b"north", 1)
+        self.row = self.gateways.find_or_allocate_row(b"north", 1)
         self.profiles = DialogProfiles(self.members, (), (), True)
         child = copy.copy(child)
         child.tables = replace(child.tables, gateways=self.gateways, profiles=self.members)
         child.config = child.config.model_copy(update={"gateways": SETS})
         assert child.config.node.id == ME
         self.child = child
-        self.channel_counters = SharedChannelCounters(child, self.members)
+        self.channel_counters = GatewayChannelCounters(child, self.members)
 
     def enter(self, number: int, limit: int = 30) -> bool:
         return self.profiles.add_member(KEY, did(number), 7, limit, NOW)
@@ -124,7 +137,7 @@ def test_quota_update_is_retried_after_lock_timeout(node):
     node.channel_counters.set_quota(b"north", 5)
     assert [node.enter(number) for number in range(2)] == [True, True]
     stripe_at = (
-        layout.HEADER_BYTES + (members.hash_group_key(place) & 255) * layout.CACHE_LINE_BYTES
+        layout.HEADER_BYTES + (members.hash_profile_key(place) & 255) * layout.CACHE_LINE_BYTES
     )
     members.arena.lock(stripe_at)
     try:
@@ -156,8 +169,8 @@ def test_unlimited_gateway_has_no_quota(node):
     trunks = node.channel_counters.gateway_usage(NO_DEPARTED_NODES)
     assert trunks is not None
     assert trunks.keys() == {b"north"}
-    assert node.profiles.add_member(GATEWAY_PROFILE + b"\0south", did(1), 7, 0, NOW)
-    assert not node.members.has_group(gateway_quota_key(b"south"))
+    assert node.profiles.add_member(GATEWAY_CALLS_PROFILE + b"\0south", did(1), 7, 0, NOW)
+    assert not node.members.has_profile_entry(gateway_quota_key(b"south"))
     assert gateway_quota(node.members, b"south", NOW) is None
 
 
@@ -183,7 +196,7 @@ def test_load_balancer_resources_have_separate_quotas(node):
     assert {name: each.max_calls for name, each in trunks.items()} == entry.resource_limits
     assert [*entry.resource_limits.values()] == [4, 2]
     for number, name in enumerate((b"lb", b"lb", next(iter(entry.resource_limits)))):
-        assert node.members.join(GATEWAY_PROFILE + b"\0" + name, did(number), 7, 0, NOW)
+        assert node.members.join(GATEWAY_CALLS_PROFILE + b"\0" + name, did(number), 7, 0, NOW)
     shown = gateways.GatewayCommands(node.child)._format_resources(entry)
     assert {each["name"]: each["load"] for each in shown} == {"pstn": 2, "transcoding": 1}
 
@@ -200,7 +213,7 @@ def test_calls_of_departed_nodes_count_until_they_end(node, monkeypatch):
         assert survey.tick(north, frozenset(gone), 0.0) == is_known
     monkeypatch.undo()
     for number in range(3):
-        left.append(survey.orphaned_calls[b"north"])
+        left.append(survey.orphaned_call_count_by_gateway[b"north"])
         assert node.members.remove_member(KEY, calls[number], NOW)
         assert survey.tick(north, frozenset({3, 4}), 90.0 * (number + 1))
     assert left == [8, 7, 6]
@@ -220,15 +233,15 @@ def test_node_without_limits_skips_call_scan(node):
 
 
 def test_leader_receives_limit_and_demand(node):
-    node.gateways.increment_counter(node.row, OVER_CALL_LIMIT, 3)
+    node.gateways.increment_counter(node.row, OVER_CALL_LIMIT_COUNTER, 3)
     node.channel_counters.set_quota(b"north", 5)
     trunks = node.channel_counters.gateway_usage(NO_DEPARTED_NODES)
     assert trunks is not None
     assert trunks[b"north"].rejected_calls == 0, (
         "rejections from before the first report are not counted"
     )
-    node.gateways.increment_counter(node.row, OVER_CALL_LIMIT, 4)
-    node.gateways.write_u32(node.row, CALL_LIMIT_OVERRIDE, 21)
+    node.gateways.increment_counter(node.row, OVER_CALL_LIMIT_COUNTER, 4)
+    node.gateways.write_u32(node.row, CALL_LIMIT_OVERRIDE_FIELD, 21)
     trunks = node.channel_counters.gateway_usage(NO_DEPARTED_NODES)
     assert trunks is not None
     assert trunks[b"north"] == (20, 0, 4, 0)
@@ -239,15 +252,18 @@ def test_existing_calls_get_channels_and_departed_nodes_are_counted(node):
         node.members.join(KEY, did(number), 7, 0, NOW)
         node.members.join(KEY, did(number, 2), 7, 0, NOW)
         node.members.join(KEY, did(number, 3), 7, 0, NOW)
-    node.members.join(GATEWAY_PROFILE + b"\0south", did(9), 7, 0, NOW)
+    node.members.join(GATEWAY_CALLS_PROFILE + b"\0south", did(9), 7, 0, NOW)
     node.channel_counters.set_quota(b"north", 0)
     assert node.calls() == 3
-    assert not node.members.has_group(gateway_quota_key(b"south")), (
+    assert not node.members.has_profile_entry(gateway_quota_key(b"south")), (
         "a gateway without a limit has no quota group"
     )
     trunks = node.channel_counters.gateway_usage(frozenset({3}))
     assert trunks is not None
-    assert (trunks[b"north"].active_calls, trunks[b"north"].orphaned_calls) == (3, 3)
+    assert (trunks[b"north"].active_calls, trunks[b"north"].orphaned_call_count_by_gateway) == (
+        3,
+        3,
+    )
 
 
 # -- Gateway state shared within a site, and across restarts --------------------------------------
@@ -265,7 +281,7 @@ class Site:
     def __init__(self, child: ChildProcessContext, node: int, site: str) -> None:
         self.child = copy.copy(child)
         self.table = GatewayTable.create(None, 8)
-        self.table.claim_row(b"north", 1)
+        self.table.find_or_allocate_row(b"north", 1)
         self.child.tables = replace(child.tables, gateways=self.table)
         name = child.config.node.model_copy(update={"id": node, "site": site})
         self.child.config = child.config.model_copy(update={"node": name, "gateways": KEPT})
@@ -329,19 +345,19 @@ def test_node_without_gateways_does_not_claim_health_checks(child, berlin):
     berlin.tick()
     assert not [
         *GatewayStateStore(child.tables.destinations, 9, HybridClock()).records_of_kind(
-            NODE_SITE_RECORD
+            RECORD_KIND_NODE_SITE
         )
     ]
 
 
 def test_timekeeper_publishes_site_with_wall_clock_version(child, berlin):
     ended = [os.eventfd(number) for number in (1, 0)]
-    berlin.child.stop_fd, berlin.child.parent_fd = ended
+    berlin.child.stop_fd, berlin.child.supervisor_liveness_fd = ended
     os.eventfd_write(berlin.child.wakeup_fd, 1)  # a wakeup is pending as well
     before_s = int(time.time())
     assert timekeeper(berlin.child) == 0
     (fact,) = GatewayStateStore(child.tables.destinations, 9, HybridClock()).records_of_kind(
-        NODE_SITE_RECORD
+        RECORD_KIND_NODE_SITE
     )
     assert (
         record_version_for_time(before_s) <= fact.version < record_version_for_time(before_s + 600)
@@ -369,7 +385,7 @@ def test_gateway_state_change_is_recorded_in_history_once(child, berlin):
     for down in (True, False):
         berlin.find(down)
         berlin.tick(), berlin.tick()
-    match = History.open_shared(str(child.config.node.runtime_dir / HISTORY_FILE)).search(
+    match = History.open_shared(str(child.config.node.runtime_dir / EVENT_HISTORY_FILE)).search(
         b"north", 9
     )
     assert [
@@ -386,7 +402,9 @@ def test_first_live_node_of_site_or_tag_holder_sends_pings(child):
     sites = [Site(child, *each) for each in ((11, "berlin"), (12, "berlin"), (3, "munich"))]
     found = []
     sites[1].tick()
-    assert sites[1].timekeeper._is_pinging_node, "pings until the clusterer has reported a state"
+    assert sites[1].timekeeper._this_node_sends_pings, (
+        "pings until the clusterer has reported a state"
+    )
     sites[1] = Site(child, 12, "berlin")
     for up in ((11, 12, 3), (11, 12, 3), (12, 3)):
         peers = [{"node_id": node, "next_hop": node * (node in up)} for node in (3, 12, 11)]
@@ -395,19 +413,20 @@ def test_first_live_node_of_site_or_tag_holder_sends_pings(child):
         for each in sites:
             each.seconds += 60
             each.tick()
-        found.append([each.timekeeper._is_pinging_node for each in sites])
+        found.append([each.timekeeper._this_node_sends_pings for each in sites])
         if len(found) == 2:
-            assert [each.timekeeper._ping_serial > 0 for each in sites][1:] == [False, True], (
-                "only the pinging node sends pings"
-            )
+            assert [each.timekeeper._ping_sequence_number > 0 for each in sites][1:] == [
+                False,
+                True,
+            ], "only the pinging node sends pings"
     assert found[1:] == [[True, False, True], [True, True, True]]
     first = sites[0]
     first.child.config = with_setting(first.child.config, "dialog", "sharing_tag", "vip")
     first.tick()
-    assert not first.timekeeper._is_pinging_node
+    assert not first.timekeeper._this_node_sends_pings
     page.set_sharing_tag_state(b"vip", 1, active=True)
     first.tick()
-    assert first.timekeeper._is_pinging_node
+    assert first.timekeeper._this_node_sends_pings
 
 
 def test_suspect_gateway_is_pinged_at_once_and_disabled_one_never(berlin, monkeypatch):
@@ -418,7 +437,7 @@ def test_suspect_gateway_is_pinged_at_once_and_disabled_one_never(berlin, monkey
     health.record_gateway_success(berlin.table, row, 1_000 * berlin.seconds, WALL)
     berlin.tick()
     assert asked == []
-    berlin.table.write_u32(row, CONSECUTIVE_TIMEOUTS, health.FAILURES_FOR_FAST_PING)
+    berlin.table.write_u32(row, CONSECUTIVE_TIMEOUTS_FIELD, health.FAILURES_BEFORE_FASTER_PINGS)
     berlin.tick()
     assert len(asked) == 1
     (group,) = berlin.timekeeper._gateway_definitions.gateway_sets.values()
@@ -430,7 +449,7 @@ def test_suspect_gateway_is_pinged_at_once_and_disabled_one_never(berlin, monkey
 
 def test_ping_is_retried_if_no_worker_accepted_it(berlin, monkeypatch):
     heard = [False, True, False]
-    monkeypatch.setattr(module, "send_to_call_owner", lambda *_: heard.pop(0))
+    monkeypatch.setattr(module, "send_to_worker_of_call", lambda *_: heard.pop(0))
     berlin.seconds = 60
     for _ in range(3):
         berlin.tick()
@@ -440,7 +459,9 @@ def test_ping_is_retried_if_no_worker_accepted_it(berlin, monkeypatch):
 def test_each_gateway_with_a_row_is_pinged_and_published(child, monkeypatch):
     """Each ping has a unique Call-ID, across nodes and restarts."""
     asked: list[bytes] = []
-    monkeypatch.setattr(module, "send_to_call_owner", lambda *told: asked.append(told[-1]) or True)
+    monkeypatch.setattr(
+        module, "send_to_worker_of_call", lambda *told: asked.append(told[-1]) or True
+    )
     members = {"a": {"rowless": MEMBERS["south"], "north": MEMBERS["north"]}}
     members["b"] = {"south": MEMBERS["south"]}
     sets = {name: GatewaySetSettings(members=each) for name, each in members.items()}
@@ -449,7 +470,7 @@ def test_each_gateway_with_a_row_is_pinged_and_published(child, monkeypatch):
         site, table = Site(child, node, "berlin"), GatewayTable.create(None, 2)
         site.child.tables = replace(child.tables, gateways=table)
         site.child.config = site.child.config.model_copy(update={"gateways": sets})
-        rows = [table.claim_row(name, 2**32 - 1) for name in names]
+        rows = [table.find_or_allocate_row(name, 2**32 - 1) for name in names]
         for row in rows if node == 1 else ():
             health.set_gateway_health(table, row, True, b"no answer", WALL)
         GatewayHealthMonitor(site.child).tick(now, WALL)
@@ -515,26 +536,32 @@ def test_no_pings_until_streams_process_is_ready(berlin):
     berlin.child.stream_tables = SimpleNamespace(
         flow_tables=SimpleNamespace(tables=[SimpleNamespace(state=0), flow])
     )
-    for flow.state in (0, PROCESS_ACCEPTING, 0):
+    for flow.state in (0, STREAMS_PROCESS_ACCEPTING, 0):
         berlin.seconds += 60
         berlin.tick()
         asked.append(
-            (berlin.timekeeper._ping_serial, berlin.table.read_u32(row, REGISTER_CSEQ) > 0)
+            (
+                berlin.timekeeper._ping_sequence_number,
+                berlin.table.read_u32(row, REGISTER_CSEQ_FIELD) > 0,
+            )
         )
     assert asked == [(0, False), (1, True), (2, True)]
-    assert berlin.table.read_u64(row, REGISTERED_AT) == WALL // 1_000 + 124
+    assert berlin.table.read_u64(row, REGISTERED_AT_FIELD) == WALL // 1_000 + 124
     berlin.child.tables.cluster = SharedClusterState.create(None, 1, ["vip"])
     berlin.child.config = with_setting(berlin.child.config, "dialog", "sharing_tag", "vip")
     berlin.seconds += 600
     berlin.tick()
-    found = berlin.timekeeper._ping_serial, berlin.table.read_u32(row, REGISTRATION_STATE)
-    assert found == (2, NOT_REGISTERED), "a standby node sends nothing either"
+    found = (
+        berlin.timekeeper._ping_sequence_number,
+        berlin.table.read_u32(row, REGISTRATION_STATE_FIELD),
+    )
+    assert found == (2, STATE_NOT_REGISTERED), "a standby node sends nothing either"
 
 
 def test_state_change_is_published_again_after_lock_timeout(child, berlin):
     neighbour, facts = Site(child, 2, "berlin"), child.tables.destinations
     berlin.tick(), berlin.find(down=True)
-    stripes = range(facts.stripe_mask + 1)
+    stripes = range(facts.lock_stripe_mask + 1)
     for number in stripes:
         facts.lock_stripe(number)
     berlin.tick()
@@ -555,7 +582,7 @@ def test_enable_command_applies_until_configured_state_changes(child):
 def test_command_superseded_by_configuration_does_not_return(child):
     known = GatewayStateStore(child.tables.destinations, ME, HybridClock())
     timekeeper, table, found = GatewayHealthMonitor(child), child.tables.gateways, []
-    row = table.claim_row(b"north", NOW)
+    row = table.find_or_allocate_row(b"north", NOW)
     steps = [
         (True, False),
         (False, None),
@@ -580,10 +607,11 @@ def test_carrier_command_is_superseded_too_and_truncated_one_ignored(child):
     source = GatewayDefinitionSource(Path(), child.tables.gateways)
     source.table_data = {"carriers": {name: [False, False, "", []] for name in "ab"}}
     set_enabled_override(GatewayEntry("#a", "", True), False, known, WALL)
-    known.write_state(ADMIN_STATE_RECORD, b"#b", b"\1", WALL)
-    assert [each.subject[-1] for each in find_superseded_overrides(source, known, set(), WALL)] == [
-        b"#a"
-    ]
+    known.write_state(RECORD_KIND_ADMIN_STATE, b"#b", b"\1", WALL)
+    assert [
+        each.gateway_or_node_key[-1]
+        for each in find_outdated_enable_overrides(source, known, set(), WALL)
+    ] == [b"#a"]
     assert [is_gateway_enabled(each, known) for each in source.carriers] == [False, False]
 
 
@@ -595,13 +623,13 @@ def test_dispatcher_priorities_only_order_failover(node):
     }
     source: Any = SimpleNamespace(gateway_sets=groups, snapshot=None)
     sets = build_gateways(source, node.gateways, lambda: 0.0).sets
-    assert [sets[table].first_ignores_priority for table in groups] == [False, False, True]
+    assert [sets[table].first_try_ignores_priority for table in groups] == [False, False, True]
 
 
 def test_rules_are_active_within_their_time_recurrence():
     holds = {0: False, 1: True}
     book = SimpleNamespace(
-        is_recurrence_active=holds.__getitem__, set_recurrence_active=holds.__setitem__
+        is_time_window_active=holds.__getitem__, set_time_window_active=holds.__setitem__
     )
     daily = "UTC|20260101T120000||PT2H|DAILY"
     source: Any = SimpleNamespace(snapshot=None, table_data={"times": [daily, f"!({daily})"]})
@@ -642,7 +670,7 @@ class Storage:
     def beat(self) -> None:
         if self.queries:
             self.queries -= 1
-            self.table.publish_generation(self.table.snapshot_generation + 1)
+            self.table.publish_snapshot_generation(self.table.snapshot_generation + 1)
             self.table.count_db_load_attempt()
             self.table.set_loading_from_db(False)
 
@@ -661,7 +689,8 @@ def test_reload_is_not_satisfied_by_earlier_load(child, monkeypatch):
 
 def test_lb_resize_of_first_row_in_full_table_lasts_until_reload(child, monkeypatch):
     child.tables = replace(child.tables, gateways=GatewayTable.create(None, 1))
-    child.tables.gateways.claim_row(b"north", 2**32 - 1)  # so that no other gateway takes its row
+    # so that no other gateway takes its row
+    child.tables.gateways.find_or_allocate_row(b"north", 2**32 - 1)
     child.config = child.config.model_copy(update={"gateways": child.config.gateways | SETS})
     storage, commands, found = Storage(child), gateways.GatewayCommands(child), []
     monkeypatch.setattr(gateways, "storage_mailbox", lambda _: storage)
@@ -699,7 +728,7 @@ def test_gateway_is_pinged_when_no_traffic_shows_its_state(
         GatewayHealthMonitor(node.child),
         GatewayEntry("north", "sip:192.0.2.50", **entry),
     )
-    node.gateways.write_u64(node.row, LAST_RESPONSE_AT, heard_s * 1_000)
+    node.gateways.write_u64(node.row, LAST_RESPONSE_AT_FIELD, heard_s * 1_000)
 
     def play(down: int, began: float) -> list[int]:
         node.gateways.write_u32(node.row, IS_DOWN_FIELD, down)

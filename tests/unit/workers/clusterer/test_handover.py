@@ -7,47 +7,47 @@ from itertools import product
 import pytest
 
 from workers.clusterer.handover import (
-    HANDOVER_DELAY_MS,
-    HANDOVER_RETRY_MS,
-    TAKEOVER_WAIT_MS,
-    HandoverDecision,
+    FAILOVER_DELAY_MS,
+    FAILOVER_RETRY_DELAY_MS,
+    PEER_TAKEOVER_TIMEOUT_MS,
+    FailoverDecider,
 )
-from workers.runtime.impairments import Severity
+from workers.runtime.impairments import NodeImpairmentSeverity
 
-NONE, PARTIAL, TOTAL, STOPPING = Severity
+NONE, PARTIAL, TOTAL, STOPPING = NodeImpairmentSeverity
 
 
-def settle(own: Severity, peer: Severity) -> int:
-    decision = HandoverDecision()
+def settle(own: NodeImpairmentSeverity, peer: NodeImpairmentSeverity) -> int:
+    decision = FailoverDecider()
     assert decision.update(own, {2: peer}, False, 0) == 0
-    return decision.update(own, {2: peer}, False, HANDOVER_DELAY_MS)
+    return decision.update(own, {2: peer}, False, FAILOVER_DELAY_MS)
 
 
 def test_only_a_serving_node_with_a_healthier_peer_gives_way():
-    giving_way = {pair for pair in product(Severity, repeat=2) if settle(*pair)}
+    giving_way = {pair for pair in product(NodeImpairmentSeverity, repeat=2) if settle(*pair)}
     assert giving_way == {(PARTIAL, NONE), (TOTAL, NONE), (TOTAL, PARTIAL)}
 
 
 @pytest.mark.parametrize("peers", [{}, {2: PARTIAL}, {2: STOPPING}])
 def test_node_serves_again_at_once_when_its_peer_fails(peers):
-    decision = HandoverDecision()
+    decision = FailoverDecider()
     decision.update(PARTIAL, {2: NONE}, True, 0)
     assert decision.update(PARTIAL, {2: NONE}, True, 60_000) == 2
     assert decision.update(PARTIAL, peers, False, 60_001) == 0
 
 
 def test_handover_that_no_peer_accepts_is_withdrawn_and_retried_later():
-    decision = HandoverDecision()
-    gave_up_at = HANDOVER_DELAY_MS + TAKEOVER_WAIT_MS
-    times = range(0, gave_up_at + HANDOVER_RETRY_MS + 1, 1_000)
+    decision = FailoverDecider()
+    gave_up_at = FAILOVER_DELAY_MS + PEER_TAKEOVER_TIMEOUT_MS
+    times = range(0, gave_up_at + FAILOVER_RETRY_DELAY_MS + 1, 1_000)
     giving_way = [now for now in times if decision.update(TOTAL, {2: NONE}, False, now)]
     assert giving_way == [
-        *range(HANDOVER_DELAY_MS, gave_up_at, 1_000),
-        gave_up_at + HANDOVER_RETRY_MS,
+        *range(FAILOVER_DELAY_MS, gave_up_at, 1_000),
+        gave_up_at + FAILOVER_RETRY_DELAY_MS,
     ]
 
 
 def test_without_a_virtual_ip_the_handover_lasts():
-    decision = HandoverDecision()
+    decision = FailoverDecider()
     decision.update(TOTAL, {2: PARTIAL, 3: NONE}, None, 0)
-    assert decision.update(TOTAL, {2: PARTIAL, 3: NONE}, None, HANDOVER_RETRY_MS // 2) == 3
+    assert decision.update(TOTAL, {2: PARTIAL, 3: NONE}, None, FAILOVER_RETRY_DELAY_MS // 2) == 3

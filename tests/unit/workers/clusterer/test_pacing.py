@@ -12,19 +12,19 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from workers.clusterer.process import (
-    BUSY_THRESHOLD_RECORDS,
+    BATCH_SLEEP_TO_CPU_TIME_RATIO,
     MAX_BATCH_SLEEP_MS,
     MIN_BATCH_SLEEP_MS,
+    MIN_RECORDS_FOR_BATCH_SLEEP,
     MIN_TICK_INTERVAL_MS,
-    SLEEP_TO_CPU_RATIO,
-    TICK_BURST_MS,
+    TICK_BURST_ALLOWANCE_MS,
     YIELD_AFTER_CPU_NS,
     ClustererProcess,
-    TickPacer,
+    ReplicationLoopPacer,
 )
 
 
-def looks(pacing: TickPacer, asked: list[int]) -> list[int]:
+def looks(pacing: ReplicationLoopPacer, asked: list[int]) -> list[int]:
     """Return the times at which polls run when they are requested at the times in `asked`."""
     found: list[int] = []
     for moment in asked:
@@ -35,22 +35,22 @@ def looks(pacing: TickPacer, asked: list[int]) -> list[int]:
 
 
 def test_idle_period_allows_burst_then_one_poll_per_millisecond():
-    found = looks(TickPacer(), [1_000] * 10)
-    saved = TICK_BURST_MS // MIN_TICK_INTERVAL_MS + 1
+    found = looks(ReplicationLoopPacer(), [1_000] * 10)
+    saved = TICK_BURST_ALLOWANCE_MS // MIN_TICK_INTERVAL_MS + 1
     assert found[:saved] == [1_000] * saved
     assert found[saved:] == [1_000 + MIN_TICK_INTERVAL_MS * n for n in range(1, 11 - saved)]
 
 
 @given(st.lists(st.integers(1, 60), min_size=1, max_size=80).map(sorted))
 def test_polls_never_exceed_burst_plus_one_per_millisecond(asked):
-    found = looks(TickPacer(), asked)
+    found = looks(ReplicationLoopPacer(), asked)
     for begin, first in enumerate(found):
         for count, last in enumerate(found[begin:], 1):
-            assert count <= (last - first + TICK_BURST_MS) // MIN_TICK_INTERVAL_MS + 1
+            assert count <= (last - first + TICK_BURST_ALLOWANCE_MS) // MIN_TICK_INTERVAL_MS + 1
 
 
 def test_early_polls_do_not_postpone_next_poll_further():
-    pacing = TickPacer()
+    pacing = ReplicationLoopPacer()
     for _ in range(1_000):
         pacing.on_tick(5_000)
     assert pacing.next_tick_at == 5_000 + MIN_TICK_INTERVAL_MS
@@ -63,7 +63,7 @@ def test_clusterer_polls_often_for_sources_without_wakeup(why):
     wire = SimpleNamespace(log_events=["node up"] * (why == "log"))
     process: Any = SimpleNamespace(
         replicated_record_count=5 + (why == "records"),
-        reported_record_count=5,
+        record_count_at_last_report=5,
         child=SimpleNamespace(config=config),
         bus=SimpleNamespace(has_failed_send=why == "bus"),
         history_event_relay=SimpleNamespace(has_backlog=why == "history"),
@@ -84,35 +84,45 @@ def test_frames_are_read_until_none_remain_or_heartbeats_are_due(waiting, taken,
 
 
 def test_clusterer_naps_after_busy_iteration():
-    pacing = TickPacer()
+    pacing = ReplicationLoopPacer()
     assert (
-        pacing.batch_sleep_ms(BUSY_THRESHOLD_RECORDS - 1, BUSY_THRESHOLD_RECORDS - 1, 1_000_000)
+        pacing.batch_sleep_ms(
+            MIN_RECORDS_FOR_BATCH_SLEEP - 1, MIN_RECORDS_FOR_BATCH_SLEEP - 1, 1_000_000
+        )
         == 0
     )
     assert (
-        pacing.batch_sleep_ms(2 * BUSY_THRESHOLD_RECORDS - 1, BUSY_THRESHOLD_RECORDS, 3_000_000)
-        == 2 * SLEEP_TO_CPU_RATIO
+        pacing.batch_sleep_ms(
+            2 * MIN_RECORDS_FOR_BATCH_SLEEP - 1, MIN_RECORDS_FOR_BATCH_SLEEP, 3_000_000
+        )
+        == 2 * BATCH_SLEEP_TO_CPU_TIME_RATIO
     )
     assert (
-        pacing.batch_sleep_ms(2 * BUSY_THRESHOLD_RECORDS, 2 * BUSY_THRESHOLD_RECORDS, 4_000_000)
+        pacing.batch_sleep_ms(
+            2 * MIN_RECORDS_FOR_BATCH_SLEEP, 2 * MIN_RECORDS_FOR_BATCH_SLEEP, 4_000_000
+        )
         == MIN_BATCH_SLEEP_MS
     )
     assert (
-        pacing.batch_sleep_ms(2 * BUSY_THRESHOLD_RECORDS, 2 * BUSY_THRESHOLD_RECORDS, 4_000_000)
+        pacing.batch_sleep_ms(
+            2 * MIN_RECORDS_FOR_BATCH_SLEEP, 2 * MIN_RECORDS_FOR_BATCH_SLEEP, 4_000_000
+        )
         == 0
     )
 
 
 def test_long_iteration_is_detected_for_yielding_cpu():
-    pacing = TickPacer()
+    pacing = ReplicationLoopPacer()
     found = []
     for used_ns in (YIELD_AFTER_CPU_NS - 1, 2 * YIELD_AFTER_CPU_NS - 1, 2 * YIELD_AFTER_CPU_NS):
         pacing.batch_sleep_ms(0, 0, used_ns)
-        found.append(pacing.last_iteration_was_long)
+        found.append(pacing.last_iteration_exceeded_cpu_limit)
     assert found == [False, True, False]
 
 
 def test_nap_duration_is_limited():
-    pacing = TickPacer()
-    assert pacing.batch_sleep_ms(BUSY_THRESHOLD_RECORDS, 0, 90_000_000) == MAX_BATCH_SLEEP_MS
-    assert pacing.batch_sleep_ms(2 * BUSY_THRESHOLD_RECORDS, 0, 90_001_000) == MIN_BATCH_SLEEP_MS
+    pacing = ReplicationLoopPacer()
+    assert pacing.batch_sleep_ms(MIN_RECORDS_FOR_BATCH_SLEEP, 0, 90_000_000) == MAX_BATCH_SLEEP_MS
+    assert (
+        pacing.batch_sleep_ms(2 * MIN_RECORDS_FOR_BATCH_SLEEP, 0, 90_001_000) == MIN_BATCH_SLEEP_MS
+    )

@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 
-from proxy.cluster.store import CHANGES_LOST, ExpiryCutoffs
+from proxy.cluster.store import RESULT_CHANGES_LOST, ExpiryCutoffs
 from proxy.errors import LockTimeout, TableFull
 from proxy.registrar.binding import Binding, encode
 from proxy.registrar.layout import TOMBSTONE_FLAG
@@ -77,12 +77,12 @@ def test_unread_local_change_is_replicated_after_merge(pair, removed):
         pair.register(1, b"alice", C)
     pair.register(1, b"carol", C)
     assert pair.release(), "the peer's change arrives before the local change ring is read"
-    stable = pair.nodes[1].cluster.replication.replicated_until_ms
+    stable = pair.nodes[1].cluster.replication.fully_replicated_until_ms
     pair.run(50)
     expected = [URI_B] if removed else [URI_A, URI_B, C[1:-1]]
     here = {ALICE: expected, b"carol@example.com": [C[1:-1]]}
     assert pair.users(1) == pair.users(2) == here
-    assert pair.nodes[1].cluster.replication.replicated_until_ms > stable
+    assert pair.nodes[1].cluster.replication.fully_replicated_until_ms > stable
     agree(pair)
 
 
@@ -235,13 +235,13 @@ def test_tombstones_go_when_every_node_has_them(pair):
 def test_expiry_is_not_replicated(pair):
     pair.register(1, b"alice", A, expires=60)
     pair.run(61_000, step_ms=100)
-    head = pair.nodes[1].cluster.replication.backlog.head_position
+    head = pair.nodes[1].cluster.replication.backlog.next_change_position
     assert pair.sweep(1) == 1
     assert pair.sweep(2) == 0  # expired by this node's clock, but the owner's clock may be behind
     pair.run(5_000, step_ms=100)
     assert pair.sweep(2) == 1
     pair.run(100)
-    assert pair.nodes[1].cluster.replication.backlog.head_position == head
+    assert pair.nodes[1].cluster.replication.backlog.next_change_position == head
     agree(pair)
 
 
@@ -295,7 +295,7 @@ def test_full_table_at_peer_is_reported(tmp_path):
     pair.register(1, b"alice", A)
     pair.run(200)
     assert pair.nodes[2].cluster.outbox.counters["refused"]
-    assert "2000" in pair.nodes[2].cluster.links[1].stall_reason
+    assert "2000" in pair.nodes[2].cluster.link_by_peer[1].replication_stall_reason
     assert not pair.nodes[2].cluster.anti_entropy.is_synced()
     pair.close()
 
@@ -344,7 +344,7 @@ def test_writer_crash_forces_full_rescan(pair):
     assert node.store.has_read_all_changes
     node.ring.append_stripe_change(LOCATION, 3)
     assert not node.store.has_read_all_changes
-    assert node.taken(10) == CHANGES_LOST
+    assert node.taken(10) == RESULT_CHANGES_LOST
     assert node.store.has_read_all_changes
     node.ring.append_stripe_change(99, 3)  # of a table that is not shared
     node.ring.append_change(99, b"x")

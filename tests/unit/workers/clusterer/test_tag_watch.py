@@ -31,8 +31,10 @@ class Node:
     def __init__(self, number: int, trio: ManualCluster, log: Log, address: str = "") -> None:
         self.trio, self.number, self.log = trio, number, log
         self.page = SharedClusterState.create(None, number, ("vip",), (1, 2, 3))
-        self.dialogs = SimpleNamespace(hash_size=0)
-        self.dialogs.set_hash_size = lambda size: setattr(self.dialogs, "hash_size", size)
+        self.dialogs = SimpleNamespace(opensips_hash_size=0)
+        self.dialogs.set_opensips_hash_size = lambda size: setattr(
+            self.dialogs, "opensips_hash_size", size
+        )
         self.config = Config.model_validate(
             {
                 "node": {"id": number},
@@ -74,9 +76,9 @@ def trio() -> ManualCluster:
     return manual_cluster
 
 
-BACKUP_HERE = SharingTagState(epoch=5 << 16 | OTHER, active_node=OTHER)
-NOBODY = SharingTagState(epoch=5 << 16 | OTHER, active_node=0)
-MINE = SharingTagState(epoch=5 << 16 | ME, active_node=ME)
+BACKUP_HERE = SharingTagState(activation_epoch=5 << 16 | OTHER, active_node=OTHER)
+NOBODY = SharingTagState(activation_epoch=5 << 16 | OTHER, active_node=0)
+MINE = SharingTagState(activation_epoch=5 << 16 | ME, active_node=ME)
 
 
 @pytest.mark.parametrize(
@@ -112,7 +114,7 @@ def test_tag_is_activated_and_released_with_its_address(trio, log, lines, kernel
     kernel.here.clear()
     assert node.tick()
     assert not node.acts
-    assert trio.clusters[ME].tags.get("vip").active_node == 0
+    assert trio.clusters[ME].sharing_tags.get("vip").active_node == 0
     told = [line.partition("virtual IP ")[2].strip() for line in lines]
     assert told == [f"{what} address={VIP} tag=vip" for what in ("acquired", "lost")]
     assert [line.split()[1] for line in lines] == ["notice", "warning"]
@@ -120,20 +122,23 @@ def test_tag_is_activated_and_released_with_its_address(trio, log, lines, kernel
 
 def test_address_on_two_nodes_is_logged_once(trio, log, lines, kernel):
     node = Node(ME, trio, log, str(VIP))
-    trio.clusters[OTHER].activate_tag("vip", trio.now, trio.wall(OTHER))
+    trio.clusters[OTHER].activate_sharing_tag("vip", trio.now, trio.wall(OTHER))
     trio.run(500)
     node.tick()
     assert lines == [], "the address is only on the other node"
-    assert node.page.tag_epoch(b"vip") == trio.clusters[OTHER].tags.get("vip").epoch
+    assert (
+        node.page.sharing_tag_epoch(b"vip")
+        == trio.clusters[OTHER].sharing_tags.get("vip").activation_epoch
+    )
     kernel.here.add(VIP)
     node.tick()
     assert "two nodes" not in "".join(lines), "the address has moved"
     trio.run(200)
-    trio.clusters[OTHER].activate_tag("vip", trio.now, trio.wall(OTHER) + 1)
+    trio.clusters[OTHER].activate_sharing_tag("vip", trio.now, trio.wall(OTHER) + 1)
     trio.run(500)
     for _ in range(3):
         node.tick()
-    trio.clusters[OTHER].deactivate_tag("vip", trio.now, trio.wall(OTHER) + 2)
+    trio.clusters[OTHER].deactivate_sharing_tag("vip", trio.now, trio.wall(OTHER) + 2)
     trio.run(500)
     node.tick()
     (told,) = [line for line in lines if "address is on two nodes" in line]
@@ -183,7 +188,7 @@ def test_a_node_that_stops_hands_its_tags_over(says_so, address, takes_part, log
     trio = ManualCluster(3)
     trio.run(3_000)
     nodes = {number: Node(number, trio, log, address) for number in (2, 3)}
-    trio.clusters[1].activate_tag("vip", trio.now, trio.wall(1))
+    trio.clusters[1].activate_sharing_tag("vip", trio.now, trio.wall(1))
     trio.run(500)
     if says_so:
         trio.clusters[1].announce_shutdown()
@@ -218,9 +223,9 @@ def test_all_tags_of_all_clusters_are_watched(log, kernel):
     node.config = node.config.model_copy(update={"cluster": settings})
     node.start({1: ManualCluster(tags=()).clusters[ME], 2: second.clusters[ME]})
     kernel.here.add(VIP), node.tick()
-    second.clusters[OTHER].activate_tag("vip", 0, WALL)
+    second.clusters[OTHER].activate_sharing_tag("vip", 0, WALL)
     second.run(1_000, 50), second.leave(OTHER)
-    assert not node.watch.are_tags_settled
+    assert not node.watch.are_sharing_tags_settled
     node.tick()
     assert [name for name in names if node.page.is_active_for_tag(name.encode())] == [
         "kept",
@@ -246,12 +251,12 @@ def test_restarted_clusterer_keeps_tag_epoch(trio, log, kernel):
     node = Node(ME, trio, log, str(VIP))
     kernel.here.add(VIP)
     node.tick()
-    epoch = node.page.tag_epoch(b"vip")
+    epoch = node.page.sharing_tag_epoch(b"vip")
     trio.boot(ME)
     node.start()
     assert not node.tick()
     assert node.acts
-    assert node.page.tag_epoch(b"vip") == epoch
+    assert node.page.sharing_tag_epoch(b"vip") == epoch
     trio.run(3_000)
     assert not node.tick()
     assert node.acts
@@ -269,9 +274,9 @@ def test_tag_is_released_even_while_node_list_is_unknown(trio, log, lines, kerne
     node.tick()
     assert node.acts
     kernel.here.clear()
-    epoch = node.page.tag_epoch(b"vip")
+    epoch = node.page.sharing_tag_epoch(b"vip")
     node.tick(), node.tick()
-    assert (node.acts, node.page.tag_epoch(b"vip")) == (False, epoch)
+    assert (node.acts, node.page.sharing_tag_epoch(b"vip")) == (False, epoch)
     assert sum(f"virtual IP lost address={VIP} tag=vip" in line for line in lines) == 1
     node.clusters[1] = trio.clusters[ME]
     node.tick()
@@ -284,31 +289,31 @@ def test_tag_is_released_even_while_node_list_is_unknown(trio, log, lines, kerne
 @pytest.mark.parametrize("holder", [ME, OTHER, 0])
 def test_restarted_clusterer_keeps_holder_of_tag_without_address(holder, trio, log):
     node = Node(ME, trio, log)
-    epoch = trio.clusters[holder or ME].activate_tag("vip", trio.now, WALL + trio.now)
+    epoch = trio.clusters[holder or ME].activate_sharing_tag("vip", trio.now, WALL + trio.now)
     if not holder:
-        epoch = trio.clusters[ME].deactivate_tag("vip", trio.now, WALL + trio.now)
+        epoch = trio.clusters[ME].deactivate_sharing_tag("vip", trio.now, WALL + trio.now)
     trio.run(500)
     node.tick()
     trio.boot(ME)
     node.start()
     for _ in range(2):  # before and after it has received frames from its peer
         node.tick()
-        assert (node.acts, node.page.tag_epoch(b"vip")) == (holder == ME, epoch)
-        assert trio.clusters[ME].tags.get("vip").active_node == holder
+        assert (node.acts, node.page.sharing_tag_epoch(b"vip")) == (holder == ME, epoch)
+        assert trio.clusters[ME].sharing_tags.get("vip").active_node == holder
         trio.run(3_000)
 
 
 def test_restarted_node_is_backup(trio, log):
     node = Node(ME, trio, log)
-    trio.clusters[ME].activate_tag("vip", trio.now, WALL + trio.now)
+    trio.clusters[ME].activate_sharing_tag("vip", trio.now, WALL + trio.now)
     trio.run(1_000)
-    assert trio.clusters[OTHER].tags.get("vip").active_node == ME
+    assert trio.clusters[OTHER].sharing_tags.get("vip").active_node == ME
     trio.boot(ME)
     node = Node(ME, trio, log)  # a new supervisor has made a new page
     trio.run(3_000)
     node.tick()
     assert not node.acts
-    assert trio.clusters[OTHER].tags.get("vip").active_node == 0
+    assert trio.clusters[OTHER].sharing_tags.get("vip").active_node == 0
 
 
 def test_cluster_page_has_expiry_horizon_and_synced_state(trio, log):
@@ -317,13 +322,13 @@ def test_cluster_page_has_expiry_horizon_and_synced_state(trio, log):
     cluster.settings = replace(cluster.settings, tables=(), optional_tables=(1, 3))
     node.tick()
     wall = WALL + trio.now
-    assert node.page.clusterer_start_epoch() == cluster.outbox.epoch
+    assert node.page.clusterer_start_epoch() == cluster.outbox.node_start_epoch
     assert node.page.is_synced(1) == cluster.anti_entropy.is_synced()
     horizon = cluster.replication.compute_expiry_cutoffs(wall)
     assert node.page.expiry_cutoffs() == (
         ME,
         horizon.replica_expiry_grace_s,
-        horizon.tombstone_cutoff,
+        horizon.tombstone_cutoff_version,
     )
     assert node.page.fully_replicated_version() == cluster.replication.fully_replicated_version()
     trio.run(20_000, 50)
@@ -353,18 +358,18 @@ def test_more_conservative_cluster_sets_expiry_horizon(is_first, trio, log):
     old, new = (each.clusters[ME].replication for each in (trio, younger))
     expected = [each.compute_expiry_cutoffs(WALL + trio.now) for each in (old, new)]
     assert expected[0].replica_expiry_grace_s < expected[1].replica_expiry_grace_s
-    assert expected[0].tombstone_cutoff > expected[1].tombstone_cutoff
+    assert expected[0].tombstone_cutoff_version > expected[1].tombstone_cutoff_version
     assert old.fully_replicated_version() > new.fully_replicated_version()
     assert node.page.expiry_cutoffs() == (
         ME,
         expected[1].replica_expiry_grace_s,
-        expected[1].tombstone_cutoff,
+        expected[1].tombstone_cutoff_version,
     )
     assert node.page.fully_replicated_version() == new.fully_replicated_version()
     node.location.gauge_total, node.location.count = 251 * layout.TOMBSTONE_GAUGE_VALUE, 251
     trio.now += 1_000
     node.tick()
-    assert (old.is_low_on_space, new.is_low_on_space) == (True, True)
+    assert (old.is_low_on_table_space, new.is_low_on_table_space) == (True, True)
 
 
 def test_crowded_table_drops_tombstones_once_all_nodes_have_them(trio, log):
@@ -392,37 +397,44 @@ def test_dialog_id_format_is_one_that_all_reachable_nodes_support(log):
     trio.run(1_000)
     node = Node(ME, trio, log)
     node.start({2: ManualCluster(tags=()).clusters[ME], 1: trio.clusters[ME]})
-    link, trio.clusters[ME].links[3].supports_opensips_dids = trio.clusters[ME].links[OTHER], True
+    link, trio.clusters[ME].link_by_peer[3].supports_opensips_dialog_ids = (
+        trio.clusters[ME].link_by_peer[OTHER],
+        True,
+    )
     sizes = []
-    for link.supports_opensips_dids, link.next_hop in ((True, OTHER), (False, OTHER), (False, 0)):
+    for link.supports_opensips_dialog_ids, link.next_hop_node_id in (
+        (True, OTHER),
+        (False, OTHER),
+        (False, 0),
+    ):
         trio.now += 1_000
         node.tick()
-        sizes.append(node.dialogs.hash_size)
+        sizes.append(node.dialogs.opensips_hash_size)
     assert sizes == [4_096, 0, 4_096]
 
 
 def test_tags_are_polled_often_while_takeover_may_be_needed(trio, log, kernel):
     node = Node(ME, trio, log, str(VIP))
-    assert not node.watch.are_tags_settled, "the addresses have not been checked yet"
+    assert not node.watch.are_sharing_tags_settled, "the addresses have not been checked yet"
     node.tick()
-    assert node.watch.are_tags_settled
+    assert node.watch.are_sharing_tags_settled
     kernel.here.add(VIP)
     node.tick()
     trio.run(200)
     other = trio.clusters[OTHER]
-    other.activate_tag("vip", trio.now, trio.wall(OTHER) + 1)
+    other.activate_sharing_tag("vip", trio.now, trio.wall(OTHER) + 1)
     trio.run(500)
     node.tick()
-    assert node.watch.are_tags_settled
-    other.deactivate_tag("vip", trio.now, trio.wall(OTHER) + 1)
+    assert node.watch.are_sharing_tags_settled
+    other.deactivate_sharing_tag("vip", trio.now, trio.wall(OTHER) + 1)
     trio.run(500)
-    assert not node.watch.are_tags_settled, "the address is local, and no node is active"
-    other.activate_tag("vip", trio.now, trio.wall(OTHER) + 1)
+    assert not node.watch.are_sharing_tags_settled, "the address is local, and no node is active"
+    other.activate_sharing_tag("vip", trio.now, trio.wall(OTHER) + 1)
     trio.run(500)
-    assert node.watch.are_tags_settled
+    assert node.watch.are_sharing_tags_settled
     del trio.clusters[OTHER]
     trio.run(3_000)
-    assert not node.watch.are_tags_settled, "the active node is unreachable"
+    assert not node.watch.are_sharing_tags_settled, "the active node is unreachable"
 
 
 def test_tag_watch_keeps_running_without_netlink(trio, log, lines, monkeypatch):

@@ -62,8 +62,8 @@ class Node:
 
     def taken(self, limit: int) -> int:
         """Return the number of changes that the store has to replicate, or LOST."""
-        telling = self.cluster.replication.encoder
-        telling.begin_iteration(0)
+        telling = self.cluster.replication.change_encoder
+        telling.begin_collecting_changes(0)
         return self.store.read_changes(limit, 0, telling)
 
     def users(self) -> dict[bytes, list[bytes]]:
@@ -157,13 +157,15 @@ class Pair:
             expiry_cutoffs.local_node_id,
             expiry_cutoffs.now_s,
             expiry_cutoffs.replica_expiry_grace_s,
-            expiry_cutoffs.tombstone_cutoff,
+            expiry_cutoffs.tombstone_cutoff_version,
         )
         keys = [key for key, _ in node.table.scan(0, 10_000)[0]]
         return sum(expire_bindings(node.table, key, horizon) for key in keys)
 
     def roots(self) -> set[int]:
-        return {node.cluster.replication.digests.root_digest for node in self.nodes.values()}
+        return {
+            node.cluster.replication.record_checksums.root_digest for node in self.nodes.values()
+        }
 
     def users(self, number: int) -> dict[bytes, list[bytes]]:
         return self.nodes[number].users()

@@ -16,7 +16,7 @@ import orjson
 import pytest
 
 from proxy.limits import counters, measures
-from proxy.limits.algorithms import FEEDBACK
+from proxy.limits.algorithms import ALGORITHM_CPU_FEEDBACK
 from proxy.registrar.binding import Binding, decode, encode
 from proxy.shm.history import HistoryEvent
 from proxy.shm.shared_byte_string import SharedByteString
@@ -31,13 +31,13 @@ from workers.control.metrics import MetricsEndpoint
 from workers.control.process import JsonRpcServer
 from workers.control.statistics import read_private_memory_stats
 from workers.runtime.child import ChildProcessContext
-from workers.runtime.log_levels import FIRST_WORKER_ROW
+from workers.runtime.log_levels import FIRST_WORKER_PROCESS_TABLE_ROW
 from workers.settings.cluster import ClusterSettings
 from workers.settings.file import load_config
 from workers.settings.node import MetricSettings
 from workers.settings.value_types import parse_endpoint
 from workers.system.clocks import monotonic_ms, wall_ms
-from workers.system.wakeups import ChangeRingReaders
+from workers.system.wakeups import ChangeRingReaderWaker
 from workers.timekeeper.load import SystemLoadSampler
 
 ADD = {"table_name": "location", "aor": "alice@example.com", "contact": "sip:a@192.0.2.1:5070"}
@@ -132,9 +132,9 @@ def test_non_numeric_parameter_is_rejected(given):
 
 def test_the_drop_rate_is_that_of_the_strictest_pipe_in_percent(commands, child):
     for name, limit in ((b"calm", 90), (b"strict", 50)):
-        child.tables.pipes.check_request(name, limit, FEEDBACK, monotonic_ms())
+        child.tables.pipes.check_request(name, limit, ALGORITHM_CPU_FEEDBACK, monotonic_ms())
     for _ in range(2):
-        SystemLoadSampler(child).update_feedback_pipes(0.6, monotonic_ms())
+        SystemLoadSampler(child).update_feedback_rate_limits(0.6, monotonic_ms())
     assert commands.call("rl_list", ["calm"])["drop_rate"] == 5.0
 
 
@@ -146,7 +146,7 @@ def test_corrupt_aor_is_listed_without_contacts(commands, child):
 
 
 def test_ps_shows_no_draining_calls_for_new_worker(commands, child):
-    child.tables.process_table.claim_row(FIRST_WORKER_ROW, 50, "udp worker 1", 1_001)
+    child.tables.process_table.claim_row(FIRST_WORKER_PROCESS_TABLE_ROW, 50, "udp worker 1", 1_001)
     child.tables.worker_table.init_slot(0, 2, WorkerCommand.SERVE)
     worker = commands.call("ps", [])["Processes"][-1]
     assert (worker["Generation"], "Calls" in worker) == (2, False)
@@ -221,7 +221,9 @@ def test_exited_process_reports_no_memory():
 def test_slow_messages_is_derived_from_latency_histogram(commands, child):
     row = child.tables.process_table.counters(3)
     for kind, step, count in ((0, 9, 1), (0, 10, 2), (4, 13, 4)):  # up to 0.1 s, 0.25 s, beyond 1 s
-        row.add(measures.PROCESSING_TIME_COLUMN + kind * measures.HISTOGRAM_COLUMNS + step, count)
+        row.add(
+            measures.PROCESSING_TIME_COLUMN + kind * measures.COLUMNS_PER_HISTOGRAM + step, count
+        )
     assert commands.call("get_statistics", ["slow_messages"]) == {"core:slow_messages": 6}
     assert commands.call("list_statistics", ["slow_messages"]) == {
         "core:slow_messages": "incremental"
@@ -336,7 +338,7 @@ def test_after_a_reload_commands_know_the_new_domains(child):
 
 def test_command_wakes_change_ring_readers(child):
     reader, changes = os.eventfd(0, os.EFD_NONBLOCK), child.tables.changes
-    child.change_ring_readers = ChangeRingReaders(changes, [reader])
+    child.change_ring_reader_waker = ChangeRingReaderWaker(changes, [reader])
     assert changes.request_reader_wakeup(0, changes.head_position)
     answered(JsonRpcServer(child), orjson.dumps({**REQUEST, "method": "ul_add", "params": LEFT}))
     assert os.eventfd_read(reader) == 1
@@ -460,13 +462,13 @@ def test_fork_runs_niced_and_leaks_nothing(child, lines, monkeypatch):
 def test_pending_command_is_answered_during_shutdown(child, monkeypatch):
     path = child.config.node.runtime_dir / "control.sock"
     path.touch()  # stale socket of a killed process
-    child.stop_fd, child.parent_fd, mask = os.eventfd(0), os.eventfd(0), os.umask(0o22)
+    child.stop_fd, child.supervisor_liveness_fd, mask = os.eventfd(0), os.eventfd(0), os.umask(0o22)
 
     def beat(_: ChildProcessContext) -> None:
         assert (path.stat().st_mode & 0o777, os.umask(mask)) == (0o660, 0o22)
         client.connect(str(path))
         client.sendall(asking("ul_dump", 5))
-        os.eventfd_write(child.parent_fd, 1)
+        os.eventfd_write(child.supervisor_liveness_fd, 1)
         monkeypatch.setattr(ChildProcessContext, "heartbeat", lambda _: None)
 
     monkeypatch.setattr(ChildProcessContext, "heartbeat", beat)
@@ -477,7 +479,7 @@ def test_pending_command_is_answered_during_shutdown(child, monkeypatch):
         assert {*os.listdir("/proc/self/fd")} <= descriptors
         assert orjson.loads(client.recv(999, socket.MSG_DONTWAIT))["id"] == 5
     assert not path.exists()
-    os.close(child.stop_fd), os.close(child.parent_fd)
+    os.close(child.stop_fd), os.close(child.supervisor_liveness_fd)
 
 
 def test_wakeup_triggers_heartbeat_and_last_http_requests_complete(child, monkeypatch):
@@ -497,7 +499,7 @@ def test_wakeup_triggers_heartbeat_and_last_http_requests_complete(child, monkey
         child.config = with_setting(
             child.config, "control", "http", parse_endpoint("127.0.0.1:8888")
         )
-        child.stop_fd, child.parent_fd = os.eventfd(0), os.eventfd(0)
+        child.stop_fd, child.supervisor_liveness_fd = os.eventfd(0), os.eventfd(0)
         rung = [child.stop_fd, child.wakeup_fd]  # signalled on the second and the first heartbeat
         monkeypatch.setattr(
             ChildProcessContext, "heartbeat", lambda _: os.eventfd_write(rung.pop(), 1)
@@ -507,7 +509,7 @@ def test_wakeup_triggers_heartbeat_and_last_http_requests_complete(child, monkey
         assert control.run(child) == 0
         assert [each.fileno() for each in listeners.values()] == [-1, -1]
         assert [each.recv(12) for each in clients] == [b"HTTP/1.1 503", b"HTTP/1.1 200"]
-    os.close(child.stop_fd), os.close(child.parent_fd)
+    os.close(child.stop_fd), os.close(child.supervisor_liveness_fd)
 
 
 def test_full_table_is_reported_and_counted(child):
@@ -554,9 +556,9 @@ def test_metrics_endpoint_failure_ends_control_process(child, monkeypatch):
         raise MemoryError
 
     monkeypatch.setattr(MetricsEndpoint, "serve", fail)
-    child.stop_fd, child.parent_fd = os.eventfd(0), os.eventfd(0)
+    child.stop_fd, child.supervisor_liveness_fd = os.eventfd(0), os.eventfd(0)
     metrics = MetricSettings.model_validate({"listen": "127.0.0.1:9090"})
     child.config = child.config.model_copy(update={"metrics": metrics})
     with pytest.raises(MemoryError):
         control.run(child)
-    os.close(child.stop_fd), os.close(child.parent_fd)
+    os.close(child.stop_fd), os.close(child.supervisor_liveness_fd)

@@ -19,7 +19,7 @@ from proxy.constants import TCP
 from proxy.errors import SipherdError
 from proxy.limits.source import parse_source_key
 from proxy.shm.flood_sources import FloodSourceTable
-from proxy.shm.flows import PROCESS_STOPPED
+from proxy.shm.flows import STREAMS_PROCESS_STOPPED
 from tests.support.streams.loop_harness import harness
 from tests.support.workers.changed_settings import with_setting
 from workers.control.client import ServerNotResponding, send_command
@@ -290,7 +290,7 @@ def test_idle_client_is_closed_and_half_closed_client_is_answered(door, child, m
         client.shutdown(socket.SHUT_WR)
         assert b"Parse error" in await loop.sock_recv(client, 999)
         assert await loop.sock_recv(client, 1) == b""
-        monkeypatch.setattr("workers.control.process.IDLE_TIMEOUT_S", 0.0)
+        monkeypatch.setattr("workers.control.process.CONNECTION_IDLE_TIMEOUT_S", 0.0)
         assert await loop.sock_recv(door.client(), 1) == b""
 
     door.open(scenario)
@@ -308,7 +308,7 @@ def test_active_client_is_kept_unless_it_stops_reading(door, child, monkeypatch)
             assert await send_line(client, b"x\n")
         assert await send_line(door.client(), b"x\n")
         assert await send_line(second, b"x\n") == b""
-        monkeypatch.setattr("workers.control.process.IDLE_TIMEOUT_S", 0.0)
+        monkeypatch.setattr("workers.control.process.CONNECTION_IDLE_TIMEOUT_S", 0.0)
         assert b"xxx" in await send_line(
             first, b'{"jsonrpc": "2.0", "id": 0.5, "method": "much"}\n'
         )
@@ -534,7 +534,7 @@ def test_connections_of_banned_source_are_closed(child, monkeypatch):
         process = StreamsProcess.__new__(StreamsProcess)
         child.tables.flood_sources = sources
         child.stream_tables = SimpleNamespace(listeners=())
-        process.child, process.loop = child, server.loop
+        process.process_context, process.loop = child, server.loop
         process.enforce_bans()
         assert len(server.loop.connections) == 2
         now_ms = int(1_000 * server.loop.now)
@@ -548,25 +548,25 @@ def test_connections_of_banned_source_are_closed(child, monkeypatch):
         monkeypatch.setattr(time, "monotonic", lambda: later)
         server.run_iterations(1)
         process.enforce_bans()
-        assert server.loop.admission.banned_sources == frozenset(), "the ban has expired"
+        assert server.loop.connection_limiter.banned_sources == frozenset(), "the ban has expired"
         for name, value in (("per_source", 3), ("origins", ("https://phone.test",))):
             child.config = with_setting(child.config, "streams", name, value)
         process.prepare_reload(child)()
-        assert server.loop.admission.limits.max_connections_per_source == 3
+        assert server.loop.connection_limiter.limits.max_connections_per_source == 3
         assert server.loop.handshaker.origins == ("https://phone.test",)
 
 
 def test_exiting_streams_process_invalidates_its_flows(child):
     with harness() as server:
         process = StreamsProcess.__new__(StreamsProcess)
-        process.child, process.loop, process.flows = child, server.loop, server.flows
+        process.process_context, process.loop, process.flows = child, server.loop, server.flows
         process.dispatcher = WorkerDispatcher(child)
-        child.parent_fd, child.stop_fd = os.eventfd(0), os.eventfd(1)
-        assert (process.serve(), server.flows.state) == (0, PROCESS_STOPPED)
+        child.supervisor_liveness_fd, child.stop_fd = os.eventfd(0), os.eventfd(1)
+        assert (process.serve(), server.flows.state) == (0, STREAMS_PROCESS_STOPPED)
         assert process.dispatcher.seen_worker_table_version == child.tables.worker_table.version, (
             "it has read the current worker table"
         )
-        for fd in (child.parent_fd, child.stop_fd):
+        for fd in (child.supervisor_liveness_fd, child.stop_fd):
             os.close(fd)
 
 

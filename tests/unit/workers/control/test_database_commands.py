@@ -25,7 +25,7 @@ from workers.settings.sections import Config
 from workers.storage.opensips_differences import find_opensips_differences
 from workers.storage.redis_store import find_unsafe_redis_settings
 from workers.storage.setup import (
-    MIN_TEXT_WIDTH,
+    MIN_TEXT_COLUMN_WIDTH,
     _type_mismatch,
     check_database,
     create_tables,
@@ -283,7 +283,7 @@ def test_contacts_without_domain_are_reported_if_use_domain(tmp_path):
         (String(64), String(64), ""),
         (String(63), String(64), "holds 63 characters but needs 64"),
         (Text(), String(64), ""),
-        (String(255), Text(), f"holds 255 characters but needs {MIN_TEXT_WIDTH}"),
+        (String(255), Text(), f"holds 255 characters but needs {MIN_TEXT_COLUMN_WIDTH}"),
     ],
 )
 def test_column_with_unsuitable_type_is_reported(kind, wanted, why):

@@ -7,12 +7,12 @@ from functools import partial
 
 import pytest
 
-from proxy.constants import INTERNAL_LISTENER
+from proxy.constants import INTERNAL_MESSAGE_LISTENER_ID
 from proxy.dialog import layout as at
-from proxy.dialog.bridge import CallEnd, TransferState, read_bridge, record_party_left
+from proxy.dialog.bridge import CallEndpoint, TransferState, read_bridge, record_party_left
 from proxy.dialog.decoded import DialogRecord, Leg, decode, encode
 from proxy.dialog.dialog import Dialog
-from proxy.dialog.record import dialog_gauge_weight, dialog_key
+from proxy.dialog.record import dialog_gauge_increment, dialog_key
 from proxy.dialog.states import DialogEvent, DialogState, EndReason
 from proxy.dialog.topology_hiding import FLAG_B2BUA
 from proxy.limits.counters import PROCESSED_DIALOGS
@@ -31,7 +31,7 @@ from workers.runtime.child import ChildProcessContext
 from workers.runtime.dialogs import DialogStateLogger, create_dialog_tracker
 from workers.runtime.internal_messages import InternalMessage
 from workers.runtime.log_levels import SharedLogLevels
-from workers.runtime.logs import Log, LogStyle
+from workers.runtime.logs import Log, LoggerSettings
 from workers.settings.cluster import ClusterSettings
 from workers.settings.sections import Config
 
@@ -75,7 +75,9 @@ class Desk:
         record.created_ms, record.answered_ms = ANSWERED * 1_000 - ago_ms, ANSWERED * 1_000
         record.from_uri, record.to_uri = b"sip:%b@example.com" % name, b"sip:%d@b.example" % number
         record.callees = [Leg(b"bob", b"sip:b@192.0.2.2", state=state)]
-        assert self.table.commit(record.key, 0, encode(record), 2**31, dialog_gauge_weight(state))
+        assert self.table.commit(
+            record.key, 0, encode(record), 2**31, dialog_gauge_increment(state)
+        )
 
     def ask(self, name: str, **params: object) -> object:
         return self.commands.call(name, params)
@@ -96,7 +98,7 @@ class Desk:
             data
             for slot in self.child.tables.worker_table.active_slots()
             for listener, _, _, data in self.child.tables.inbox(slot).pop_batch(100)
-            if listener == INTERNAL_LISTENER
+            if listener == INTERNAL_MESSAGE_LISTENER_ID
         ]
 
 
@@ -109,7 +111,7 @@ def test_dlg_end_dlg_marks_dialog_and_notifies_worker(desk):
     asked = {"dialog_id": "call-anna", "extra_hdrs": "X: y\\r\\nReason: Q.850\\r\\n"}
     assert desk.ask("dlg_end_dlg", **asked) == "OK"
     record = desk.record(b"anna")
-    assert record.flags & at.END_REQUESTED
+    assert record.flags & at.FLAG_END_REQUESTED
     assert record.end_reason == EndReason.MI_TERMINATION
     # in case the worker misses the notification
     assert abs(record.next_check_at - time.time()) < 60
@@ -117,7 +119,7 @@ def test_dlg_end_dlg_marks_dialog_and_notifies_worker(desk):
     assert desk.internal_messages() == [bytes([InternalMessage.DIALOG_DUE]) + record.key]
 
 
-def joined(record: DialogRecord, here: CallEnd, there: CallEnd) -> bool:
+def joined(record: DialogRecord, here: CallEndpoint, there: CallEndpoint) -> bool:
     record_party_left(record, here, there)
     return True
 
@@ -127,7 +129,7 @@ def join(desk: Desk, *names: bytes, as_caller: bool = False) -> list[Dialog]:
     tracker = create_dialog_tracker(desk.child, HybridClock(7))
     assert tracker is not None
     calls = [tracker.get_dialog(desk.record(name).key) for name in names]
-    ends = [CallEnd(call.key, call.did, b"bob", as_caller) for call in calls]
+    ends = [CallEndpoint(call.key, call.did, b"bob", as_caller) for call in calls]
     for call, here, there in zip(calls, ends, reversed(ends), strict=True):
         assert call.edit_record(partial(joined, here=here, there=there))
     return calls
@@ -144,7 +146,7 @@ def test_b2b_session_is_named_after_older_call_and_ends_with_either(desk):
         ("sip:dora@example.com", "sip:4@b.example"),
         ("sip:anna@example.com", "sip:1@b.example"),
     ]
-    anna.end(DialogEvent.TERMINATE, EndReason.MI_TERMINATION, 0)
+    anna.end(DialogEvent.ENDED_BY_SERVER, EndReason.MI_TERMINATION, 0)
     assert desk.ask("b2b_list") == {"Tuples": []}
 
 
@@ -186,7 +188,7 @@ def test_early_dialog_is_ended_by_node_that_has_its_invite(desk, state, owner, s
     desk.add(b"dora", 4, state, owner)
     assert desk.ask("dlg_end_dlg", dialog_id="call-dora") == "OK"
     record = desk.record(b"dora")
-    assert record.flags & at.END_REQUESTED
+    assert record.flags & at.FLAG_END_REQUESTED
     assert abs(record.next_check_at - time.time()) < 60
     assert (record.owner_node, record.version > 0) == (owner if stays else 7, True)
     assert desk.internal_messages() == [bytes([InternalMessage.DIALOG_DUE]) + record.key] * (
@@ -218,7 +220,7 @@ def test_dlg_end_dlg_retries_after_concurrent_change(desk, monkeypatch):
 
     monkeypatch.setattr(dialog_base, "mark_for_termination", overtaken)
     assert desk.ask("dlg_end_dlg", dialog_id="call-dora") == "OK"
-    assert desk.record(b"dora").flags & at.END_REQUESTED
+    assert desk.record(b"dora").flags & at.FLAG_END_REQUESTED
 
 
 def test_one_of_two_concurrent_b2b_bridge_commands_is_rejected(desk, monkeypatch):
@@ -247,7 +249,7 @@ def test_ambiguous_call_id_selects_first_call(desk):
     assert desk.ask("dlg_list", callid="call-dora")["Dialog"]["state"] == DialogState.EARLY
     for name in ("anna", "zoe", "dora"):
         assert desk.ask("dlg_end_dlg", dialog_id=f"call-{name}") == "OK"
-        assert desk.record(name.encode()).flags & at.END_REQUESTED
+        assert desk.record(name.encode()).flags & at.FLAG_END_REQUESTED
 
 
 def test_scenario_with_oversized_context_leaves_no_dialog(desk):
@@ -265,7 +267,7 @@ def test_bridged_party_renegotiates_if_configured(child, renegotiates):
     given = {"dialog_id": "call-anna", "new_uri": "sip:d@example.com", "prov_media_uri": music}
     assert desk.ask("b2b_bridge", **given) == "OK"
     plan = TransferState.decode(desk.record(b"anna").transfer_state)
-    assert (plan.needs_transferee_offer, plan.moh_uri, plan.command) == (
+    assert (plan.needs_transferee_offer, plan.moh_uri, plan.control_command) == (
         renegotiates,
         music.encode(),
         b"b2b_bridge",
@@ -282,14 +284,19 @@ def test_bridged_party_renegotiates_if_configured(child, renegotiates):
         plan.suppress_notify,
         abs(record.next_check_at - time.time()) < 60,
     ) == (renegotiates, 1, True)
-    assert b'\r\nMax-Forwards: 70\r\nFrom: "Doe, Ann" <sip:b@example.com>;tag=' in plan.refer
-    assert b"\r\nContact: <sip:b@example.com>\r\n" in plan.refer
-    assert b";branch=z9hG4bK" in plan.refer
-    assert record.flags & at.HAS_BRIDGE_STATE
+    assert (
+        b'\r\nMax-Forwards: 70\r\nFrom: "Doe, Ann" <sip:b@example.com>;tag=' in plan.refer_request
+    )
+    assert b"\r\nContact: <sip:b@example.com>\r\n" in plan.refer_request
+    assert b";branch=z9hG4bK" in plan.refer_request
+    assert record.flags & at.FLAG_HAS_BRIDGE_STATE
     assert read_bridge(encode(record)) is not None
-    then = TransferState.decode(plan.next_transfer)
-    assert (plan.command, then.command, then.transferor_left) == (*[b"b2b_trigger_scenario"] * 2, 1)
-    assert b'To: "Ben" <sip:a@example.com>' in then.refer, (
+    then = TransferState.decode(plan.follow_up_transfer)
+    assert (plan.control_command, then.control_command, then.has_transferor_left) == (
+        *[b"b2b_trigger_scenario"] * 2,
+        1,
+    )
+    assert b'To: "Ben" <sip:a@example.com>' in then.refer_request, (
         "the identity that the party sees as its caller"
     )
     assert then.target_call_key != key, "each party has its own dialog"
@@ -320,13 +327,13 @@ def test_dialog_state_changes_are_logged_at_debug_level(child, lines):
     assert tracker is not None
     for level in ("info", "debug"):
         DialogStateLogger(
-            Log(LogStyle("x", 0, False), SharedLogLevels(level), lines.take)
+            Log(LoggerSettings("x", 0, False), SharedLogLevels(level), lines.take)
         ).sync_with_log_level(tracker)
-        assert (tracker.store.on_state_change is None) == (level == "info")
+        assert (tracker.store.on_dialog_state_change is None) == (level == "info")
     dialog = tracker.get_dialog(dialog_key(b"call-anna", b"tag-anna"))
     assert dialog is not None
     dialog.set_variable(b"a", b"b")
-    dialog.end(DialogEvent.TERMINATE, EndReason.MI_TERMINATION, 0)
+    dialog.end(DialogEvent.ENDED_BY_SERVER, EndReason.MI_TERMINATION, 0)
     told = [line for line in lines if "dialog state changed" in line]
     assert len(told) == 1
     assert f" id=7.10.1 db_id={desk.record(b'anna').db_id} " in told[0]
@@ -335,7 +342,7 @@ def test_dialog_state_changes_are_logged_at_debug_level(child, lines):
     assert record.state == DialogState.DELETED
     forked = [*record.callees, Leg(b"latest", b"sip:c@192.0.2.3")]
     for record.callees, shown in ((forked, "latest"), ([], '""')):
-        tracker.store.on_state_change(record.key, 4, encode(record))
+        tracker.store.on_dialog_state_change(record.key, 4, encode(record))
         assert f" to_tag={shown} " in lines[-1]
 
 
@@ -362,7 +369,7 @@ def test_oversized_variable_or_headers_are_rejected_without_change(desk):
         -32_602,
         "The extra headers do not fit into the dialog",
     )
-    assert (desk.record(b"anna").flags & at.END_REQUESTED, desk.internal_messages()) == (0, [])
+    assert (desk.record(b"anna").flags & at.FLAG_END_REQUESTED, desk.internal_messages()) == (0, [])
 
 
 def test_gateway_profile_is_not_listed_without_gateways(desk):

@@ -22,12 +22,12 @@ import pytest
 from prometheus_client.parser import text_string_to_metric_families
 
 from proxy.dialog.decoded import DialogRecord, encode
-from proxy.dialog.record import dialog_gauge_weight
+from proxy.dialog.record import dialog_gauge_increment
 from proxy.dialog.states import DialogState
 from proxy.errors import ExitStatus, SipherdError
 from proxy.limits import counters, measures
 from proxy.limits.source import parse_source_key
-from proxy.shm.gateway_table import CALL_LIMIT_OVERRIDE, IS_DISABLED_FIELD
+from proxy.shm.gateway_table import CALL_LIMIT_OVERRIDE_FIELD, IS_DISABLED_FIELD
 from proxy.shm.policy_counters import PolicyCounters
 from proxy.shm.shared_byte_string import SharedByteString
 from proxy.shm.worker_table import MAX_WORKER_SLOTS, WorkerCommand, WorkerPhase
@@ -50,14 +50,18 @@ from workers.control.health import (
 from workers.control.http_endpoint import MAX_AUTH_DELAYS_PER_SOURCE
 from workers.control.metrics import MetricsEndpoint, NodePrometheusCollector, to_prometheus_name
 from workers.control.reload import reload_server
-from workers.control.statistics import DERIVED_STATISTICS, NodeStatistics, read_private_memory_stats
+from workers.control.statistics import (
+    COMPUTED_STATISTICS,
+    NodeStatistics,
+    read_private_memory_stats,
+)
 from workers.control.stop import stop_server
 from workers.runtime.child import ChildProcessContext
-from workers.runtime.log_levels import FIRST_WORKER_ROW as ROW_OF_THE_FIRST
+from workers.runtime.log_levels import FIRST_WORKER_PROCESS_TABLE_ROW as ROW_OF_THE_FIRST
 from workers.runtime.log_levels import SharedLogLevels
 from workers.runtime.logs import Log
 from workers.runtime.reload_outcome import RELOAD_STATE_FILE, ReloadOutcome
-from workers.runtime.revision import ConfigRevisionBoard
+from workers.runtime.revision import SharedConfigReloadState
 from workers.settings.gateways import GatewaySetSettings
 from workers.settings.sections import Config
 from workers.settings.value_types import Endpoint
@@ -257,7 +261,7 @@ def test_server_of_another_user_cannot_be_queried(tmp_path):
                 SipherdError, match="belongs to another user: run this command as root"
             ) as refused:
                 send_request()
-            assert refused.value.exit_status is ExitStatus.NOT_ALLOWED
+            assert refused.value.exit_status is ExitStatus.PERMISSION_DENIED
     finally:
         os.seteuid(user)
         tmp_path.chmod(0o700)
@@ -435,10 +439,16 @@ def whole(tmp_path: Path, log: Log) -> Iterator[ChildProcessContext]:
     tables.storage_status.write(orjson.dumps(STORAGE))
     assert tables.cluster_status is not None
     tables.cluster_status.write(orjson.dumps({**CLUSTER, "at": wall_ms() - 60_000}))
-    names = {"role": "control", "index": 0, "is_first_of_role": True, "process_row": 2, "log": log}
+    names = {
+        "role": "control",
+        "index": 0,
+        "is_first_process_of_role": True,
+        "process_row": 2,
+        "log": log,
+    }
     more = {
         "log_levels": SharedLogLevels(),
-        "revision_board": ConfigRevisionBoard(),
+        "config_reload_state": SharedConfigReloadState(),
         "config": config,
         "tables": tables,
     }
@@ -464,7 +474,7 @@ def test_every_statistic_has_a_metric_of_its_own(whole):
     found = samples(whole)
     for name, kind in NodeStatistics(whole).select_statistic_types(["all"]).items():
         name = re.sub(r":\d+-", ":N-", name)
-        assert name in counters.COLUMN_BY_NAME or name in DERIVED_STATISTICS, name
+        assert name in counters.COLUMN_BY_NAME or name in COMPUTED_STATISTICS, name
         ending = "_total" if kind == "incremental" else ""
         assert to_prometheus_name(name) + ending in found or name.startswith("pkmem:"), name
     assert (
@@ -493,7 +503,10 @@ def test_metrics_include_peer_calls_and_omit_unknown_values(whole, monkeypatch):
     for number, value in enumerate((b"a", b"a", b"b")):
         assert table.join(b"trunk\0" + value, bytes([number + 1]) * 16, 0, 0, 1)
     assert table.store_peer_count(b"trunk\0b", 2, 1, 4, int(time.time()) + 60, 1)
-    whole.revision_board.set_active_revision(3, 7), whole.revision_board.set_active_revision(0, 6)
+    (
+        whole.config_reload_state.set_active_revision(3, 7),
+        whole.config_reload_state.set_active_revision(0, 6),
+    )
     found = samples(whole)
     assert found["sipherd_profile_dialogs profile=trunk"] == 3 + 4
     assert found["sipherd_process_edition process=udp worker 1"] == 7
@@ -512,9 +525,9 @@ def test_gateways_have_metrics_without_dialog_tracking(child):
     members = {name: {"uri": "sip:192.0.2.8", "calls": 5} for name in ("north", "south", "new")}
     sets = {"c": GatewaySetSettings.model_validate({"members": members})}
     child.config, table = child.config.model_copy(update={"gateways": sets}), child.tables.gateways
-    table.claim_row(b"north", 1)
-    table.write_u32(table.claim_row(b"south", 1), IS_DISABLED_FIELD, 1)
-    table.write_u32(table.find_row(b"south"), CALL_LIMIT_OVERRIDE, 0 + 1)
+    table.find_or_allocate_row(b"north", 1)
+    table.write_u32(table.find_or_allocate_row(b"south", 1), IS_DISABLED_FIELD, 1)
+    table.write_u32(table.find_row(b"south"), CALL_LIMIT_OVERRIDE_FIELD, 0 + 1)
     found = samples(child)
     assert [
         found[f"sipherd_gateway_{figure} gateway={name}"]
@@ -553,7 +566,9 @@ def test_derived_statistics_are_read_from_tables(whole):
     assert tables.location.commit(b"a@example.com", 0, b"record", 2**31, 3)
     for number, state in enumerate((DialogState.EARLY, *[DialogState.CONFIRMED] * 2)):
         call = DialogRecord(key=b"call%d\0a" % number, state=state)
-        assert tables.dialogs.commit(call.key, 0, encode(call), 2**31, dialog_gauge_weight(state))
+        assert tables.dialogs.commit(
+            call.key, 0, encode(call), 2**31, dialog_gauge_increment(state)
+        )
     nodes = [{"link_state": state} for state in ("Up", "Up", "Probe")]
     known = {"clusters": [{"status": STATUS, "list": {"Nodes": nodes}}]}
     tables.cluster_status.write(orjson.dumps(known))
@@ -630,15 +645,15 @@ def test_impairment_reaches_health_endpoints_and_metrics(
 
 def test_message_counters_and_latency_histograms(whole):
     row = whole.tables.process_table.counters(3)
-    row.add(measures.RECEIVED_BY_METHOD_COLUMN + measures.METHODS.index("BYE"), 4)
-    row.add(measures.SENT_BY_METHOD_COLUMN + measures.METHODS.index("INVITE"), 2)
+    row.add(measures.RECEIVED_BY_METHOD_COLUMN + measures.COUNTED_SIP_METHODS.index("BYE"), 4)
+    row.add(measures.SENT_BY_METHOD_COLUMN + measures.COUNTED_SIP_METHODS.index("INVITE"), 2)
     row.add(measures.SENT_BY_STATUS_COLUMN + 503 - measures.FIRST_STATUS_CODE, 6)
     row.add(measures.RECEIVED_BY_STATUS_COLUMN + 486 - measures.FIRST_STATUS_CODE, 7)
     row.add(measures.RECEIVED_BY_STATUS_COLUMN + 699 - measures.FIRST_STATUS_CODE, 1)
     row.add(measures.QUEUE_TIME_COLUMN + 1, 3)
-    row.add(measures.QUEUE_TIME_COLUMN + measures.BUCKET_COUNT - 1, 2)
-    row.add(measures.QUEUE_TIME_COLUMN + measures.BUCKET_COUNT, 5_250_000)
-    row.add(measures.PROCESSING_TIME_COLUMN + measures.HISTOGRAM_COLUMNS, 1)
+    row.add(measures.QUEUE_TIME_COLUMN + measures.HISTOGRAM_BUCKET_COUNT - 1, 2)
+    row.add(measures.QUEUE_TIME_COLUMN + measures.HISTOGRAM_BUCKET_COUNT, 5_250_000)
+    row.add(measures.PROCESSING_TIME_COLUMN + measures.COLUMNS_PER_HISTOGRAM, 1)
     found = samples(whole)
     assert found["sipherd_requests_received_total method=BYE"] == 4
     assert found["sipherd_requests_received_total method=other"] == 0
@@ -787,7 +802,7 @@ def test_domain_added_by_reload_is_accepted_as_host(child):
 
 
 def test_incomplete_request_times_out(child, monkeypatch):
-    monkeypatch.setattr("workers.control.http_endpoint.REQUEST_TIMEOUT_S", 0.0)
+    monkeypatch.setattr("workers.control.http_endpoint.REQUEST_READ_TIMEOUT_S", 0.0)
     monkeypatch.setattr(MetricsEndpoint, "response_timeout_s", 3_600.0)
     for half in (b"GET /health", b"GET /health HTTP/1.1\r\nContent-Length: 2\r\n\r\n"):
         with pytest.raises(TimeoutError):
@@ -800,9 +815,9 @@ def test_metrics_response_is_cached_for_a_second(child):
     first = asyncio.run(endpoint.handle_request(b"/metrics"))
     assert first.content_type.startswith("text/plain; version=0.0.4;")
     child.tables.process_table.counters(3).add(counters.RCV_REQUESTS)
-    now += metrics.METRICS_CACHE_S / 2
+    now += metrics.METRICS_CACHE_TTL_S / 2
     assert asyncio.run(endpoint.handle_request(b"/metrics")) == first
-    now += metrics.METRICS_CACHE_S / 2
+    now += metrics.METRICS_CACHE_TTL_S / 2
     later = asyncio.run(endpoint.handle_request(b"/metrics"))
     assert b"\nsipherd_core_rcv_requests_total 1.0\n" in later.body
 

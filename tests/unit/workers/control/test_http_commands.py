@@ -146,7 +146,7 @@ def test_status_page_has_security_and_no_store_headers(child):
 
 
 def test_listen_address_and_listen_failure_are_logged_once(child, lines, monkeypatch):
-    for pause in ("BIND_RETRY_S", "ACCEPT_RETRY_S"):
+    for pause in ("BIND_RETRY_DELAY_S", "ACCEPT_RETRY_DELAY_S"):
         monkeypatch.setattr(http_endpoint, pause, 0.0)
 
     create_server = socket.create_server
@@ -171,7 +171,7 @@ def test_listen_address_and_listen_failure_are_logged_once(child, lines, monkeyp
             assert "reason=MemoryError()" in await turns(), "a different reason is logged again"
             monkeypatch.setattr(socket, "create_server", create_server)
         assert f"management interface listening address={address}" in await turns()
-        monkeypatch.setattr(http_endpoint, "BIND_RETRY_S", 600.0)
+        monkeypatch.setattr(http_endpoint, "BIND_RETRY_DELAY_S", 600.0)
         await asyncio.sleep(0)
         loop, listener = asyncio.get_running_loop(), endpoint.connections._listener
         for _ in range(2):  # as when accept() fails

@@ -33,27 +33,27 @@ from proxy.constants import TCP, TLS
 from proxy.dialog.bridge import ParkingState
 from proxy.dialog.decoded import DialogRecord, Leg, encode
 from proxy.dialog.opensips_fields import OPENSIPS_DATA_VARIABLE
-from proxy.dialog.record import dialog_gauge_weight, dialog_key
-from proxy.dialog.rejection_sources import PASSWORD
+from proxy.dialog.record import dialog_gauge_increment, dialog_key
+from proxy.dialog.rejection_sources import REJECTED_BY_AUTHENTICATION
 from proxy.dialog.states import DialogState
 from proxy.features.auth import subscriber
 from proxy.features.auth.result_cache import RESULT_FOUND, RESULT_NOT_FOUND, UserCache
-from proxy.features.gateways.registration import REGISTERED
+from proxy.features.gateways.registration import STATE_REGISTERED
 from proxy.gateways import health
 from proxy.limits import counters
-from proxy.limits.algorithms import SBT, TAILDROP
+from proxy.limits.algorithms import ALGORITHM_SLOT_BASED_TAILDROP, ALGORITHM_TAILDROP
 from proxy.registrar.binding import Binding
 from proxy.registrar.commit import commit_bindings
 from proxy.registrar.layout import (
-    BEHIND_NAT,
-    OPERATOR_FLAG_SHIFT,
+    FIRST_OPERATOR_FLAG_BIT,
+    FLAG_BEHIND_NAT,
     PUSH_TOKEN_FIELD,
     REGISTERED_SINCE_FIELD,
 )
 from proxy.registrar.tombstones import make_binding_tombstone
 from proxy.script_tables import record as script_record
 from proxy.shm import gateway_table, pipe_view, table_ids
-from proxy.shm.changes import ENTRY_RECORD_CHANGED, MAX_READERS
+from proxy.shm.changes import ENTRY_RECORD_CHANGED, MAX_RING_READERS
 from proxy.shm.flows import FlowTable, FlowTables
 from proxy.shm.history import EventKind, HistoryEvent
 from proxy.shm.policy_counters import PolicyCounters
@@ -77,7 +77,7 @@ from workers.runtime.bans import create_ban_manager
 from workers.runtime.child import ChildProcessContext
 from workers.runtime.dialogs import create_subscription_store
 from workers.runtime.internal_messages import InternalMessage
-from workers.runtime.log_levels import FIRST_WORKER_ROW
+from workers.runtime.log_levels import FIRST_WORKER_PROCESS_TABLE_ROW
 from workers.runtime.mailbox import Mailbox
 from workers.settings.sections import Config
 from workers.storage.database import Database
@@ -85,7 +85,7 @@ from workers.storage.gateway_tables import GatewayTableLoader, configured_gatewa
 from workers.storage.setup import create_tables
 from workers.system.version import VERSION
 from workers.tables.streams import StreamTables
-from workers.tables.users import ADDRESSES_LIST, DIALPLAN_LIST, DOMAINS_LIST
+from workers.tables.users import ADDRESS_TABLE_LIST_ID, DIALPLAN_TABLE_LIST_ID, DOMAIN_TABLE_LIST_ID
 from workers.timekeeper.history import EventHistoryWriter
 from workers.tracer.process import Tracer
 from workers.tracer.trace_store import TracedMessageRecorder
@@ -262,23 +262,27 @@ def make_calls(child: ChildProcessContext) -> None:
             record.transferred_by = b"bob@example.com"
             record.parking_state = ParkingState(b"bob", places[name], 60, NOW + 30).encode()
         assert child.tables.dialogs.commit(
-            record.key, 0, encode(record), 2**31, dialog_gauge_weight(state)
+            record.key, 0, encode(record), 2**31, dialog_gauge_increment(state)
         )
 
 
 def make_gateways(child: ChildProcessContext) -> None:
     """Create gateway state (north has traffic, south is down, west is new) and limiting pipes."""
     table, pipes, now_ms = child.tables.gateways, child.tables.pipes, 10**9
-    north, south, west = (table.claim_row(name, 1) for name in (b"north", b"south", b"west"))
+    north, south, west = (
+        table.find_or_allocate_row(name, 1) for name in (b"north", b"south", b"west")
+    )
     counts = {
-        "CALLS_ATTEMPTED": 40,
-        "CALLS_ANSWERED": 39,
-        "CALLS_RINGING": 3,
-        "POST_DIAL_DELAY_MS": 2_600,
-        "RESPONSE_TIMEOUTS": 5,
-        "OVER_CALL_LIMIT": 6,
+        "CALLS_ATTEMPTED_COUNTER": 40,
+        "CALLS_ANSWERED_COUNTER": 39,
+        "CALLS_RUNG_COUNTER": 3,
+        "POST_DIAL_DELAY_MS_COUNTER": 2_600,
+        "RESPONSE_TIMEOUTS_COUNTER": 5,
+        "OVER_CALL_LIMIT_COUNTER": 6,
     }
-    for column, number in (counts | {"OVER_CPS_LIMIT": 7, "OTHER_STATUS_FAILURES": 8}).items():
+    for column, number in (
+        counts | {"OVER_CPS_LIMIT_COUNTER": 7, "OTHER_STATUS_FAILURES_COUNTER": 8}
+    ).items():
         table.increment_counter(north, getattr(gateway_table, column), number)
     for code in (503, 486, 404):
         table.count_failure(north, code)
@@ -287,19 +291,19 @@ def make_gateways(child: ChildProcessContext) -> None:
         health.set_gateway_health(
             table, row, down, b"no answer" if down else b"200", (NOW - 50) * 1_000
         )
-    table.write_u32(south, gateway_table.REGISTRATION_STATE, REGISTERED)
-    for column, at in (("REGISTERED_AT", NOW - 9), ("REGISTERED_UNTIL", NOW + 291)):
+    table.write_u32(south, gateway_table.REGISTRATION_STATE_FIELD, STATE_REGISTERED)
+    for column, at in (("REGISTERED_AT_FIELD", NOW - 9), ("REGISTERED_UNTIL_FIELD", NOW + 291)):
         table.write_u64(south, getattr(gateway_table, column), at)
     for ago_ms in (200, 0, 0):
-        pipes.check_request(b"trunk1", 10, SBT, now_ms - ago_ms)
-        pipes.check_request(b"calls", 5, TAILDROP, now_ms)
+        pipes.check_request(b"trunk1", 10, ALGORITHM_SLOT_BASED_TAILDROP, now_ms - ago_ms)
+        pipes.check_request(b"calls", 5, ALGORITHM_TAILDROP, now_ms)
     for node in (3, 2):
         pipe_view.store_peer_count(pipes, b"trunk1", node, 1, 2 * node, now_ms)
     for host in ("192.0.2.66", "2001:db8::1", "192.0.2.7", "192.0.2.200"):
         assert create_ban_manager(child).ban(host, 60)
     # Two nodes have started the same counter, each with its own expiry.
-    parts = tuple(script_record.RecordPart((n, n), 1, (NOW + n) * 1_000, n) for n in (2, 3))
-    counted = script_record.encode(script_record.ScriptRecord(parts=parts))
+    parts = tuple(script_record.PerNodeValue((n, n), 1, (NOW + n) * 1_000, n) for n in (2, 3))
+    counted = script_record.encode(script_record.ScriptTableRecord(node_values=parts))
     child.tables.script_tables["brief"].commit(b"brief\0calls", 0, counted, 2**31, 1)
 
 
@@ -309,7 +313,7 @@ def make_users(child: ChildProcessContext) -> None:
     phone.received, phone.path, phone.q = b"192.0.2.3:1024", b"<sip:edge.example.com;lr>", 500
     phone.socket, phone.instance = b"192.0.2.10:5061;transport=tls", b"<urn:uuid:1>"
     phone.flags, phone.user_agent, phone.expires = (
-        BEHIND_NAT | 5 << OPERATOR_FLAG_SHIFT,
+        FLAG_BEHIND_NAT | 5 << FIRST_OPERATOR_FLAG_BIT,
         b"Snom",
         NOW + 60,
     )
@@ -345,11 +349,17 @@ def make_users(child: ChildProcessContext) -> None:
         [b"2", b"no address", b"24", b"0", b"any", None, None],
     ]
     for number, rows in (
-        (DOMAINS_LIST, [[b"a.example", b"x=1", b"2"], [b"b.example", None, b"0"], [None] * 3]),
-        (ADDRESSES_LIST, addresses),
-        (DIALPLAN_LIST, [[b"1", b"0", b"1", b"^0", b"0", b"^0(.*)", rb"+49\1", None, b"0", b"de"]]),
+        (
+            DOMAIN_TABLE_LIST_ID,
+            [[b"a.example", b"x=1", b"2"], [b"b.example", None, b"0"], [None] * 3],
+        ),
+        (ADDRESS_TABLE_LIST_ID, addresses),
+        (
+            DIALPLAN_TABLE_LIST_ID,
+            [[b"1", b"0", b"1", b"^0", b"0", b"^0(.*)", rb"+49\1", None, b"0", b"de"]],
+        ),
     ):
-        page, place = tables.locate_row_list(number)
+        page, place = tables.locate_shared_table_copy(number)
         page.publish_rows(place, rows)
     child.tables.subscriptions.commit(b"damaged", 0, b"?", 2**31, 0)
     subscriptions = create_subscription_store(child, HybridClock())
@@ -402,7 +412,9 @@ def make_past(child: ChildProcessContext) -> None:
         )
         timekeeper.record_event(event._replace(phrase=b"Snom"))
         if number:
-            wrong = event._replace(kind=EventKind.REFUSED, rejected_by=PASSWORD, phrase=b"No")
+            wrong = event._replace(
+                kind=EventKind.REFUSED, rejected_by=REJECTED_BY_AUTHENTICATION, phrase=b"No"
+            )
             timekeeper.record_event(wrong._replace(at_ms=NOW * 1_000))
     memory, invite = TracedMessageRecorder(child), b"INVITE sip:b@x SIP/2.0\r\nCall-ID: c@x\r\n\r\n"
     caller, here, callee = (
@@ -431,7 +443,7 @@ class Clusterer:
         self.page.write(orjson.dumps(known))
 
     def put(self, message: bytes) -> bool:
-        if message[0] == InternalMessage.AUTH_DROP:
+        if message[0] == InternalMessage.INVALIDATE_CREDENTIALS:
             self.heard.append(f"AUTH_DROP {orjson.loads(message[1:])[:3]}")  # without the time
             return True
         order = orjson.loads(message[1:])
@@ -465,7 +477,7 @@ class Others:
         with closing(sqlite3.connect(file)) as database:
             database.executescript(ROWS)
         tables = GatewayTableLoader(child, [Database(f"sqlite:///{file}", child.log)])
-        down = child.tables.gateways.claim_row(b"lb1", 1)
+        down = child.tables.gateways.find_or_allocate_row(b"lb1", 1)
         health.set_gateway_health(child.tables.gateways, down, True, b"no answer", NOW * 1_000)
         self.read_rows = partial(tables._load, configured_gateway_tables(child.config))
 
@@ -473,8 +485,12 @@ class Others:
         self.read_rows()
         self.flushes += 1
         self.page.write(orjson.dumps(tomllib.loads(DATABASES) | {"flushes": self.flushes}))
-        for number in (DOMAINS_LIST, ADDRESSES_LIST, DIALPLAN_LIST) if self.flushes > 1 else ():
-            page, place = self.access.locate_row_list(number)
+        for number in (
+            (DOMAIN_TABLE_LIST_ID, ADDRESS_TABLE_LIST_ID, DIALPLAN_TABLE_LIST_ID)
+            if self.flushes > 1
+            else ()
+        ):
+            page, place = self.access.locate_shared_table_copy(number)
             page.publish_rows(place, page.read_rows(place)[1])
         if self.flushes > 1:
             self.tracer.run_iteration(0.0, NOW * 1_000)
@@ -490,10 +506,10 @@ def fill(child: ChildProcessContext) -> None:
     tables.process_table.claim_row(0, 100, "supervisor", NOW - 90, "1.0", "/opt")
     for place, order in enumerate((WorkerCommand.SERVE, WorkerCommand.DRAIN)):
         tables.process_table.claim_row(
-            FIRST_WORKER_ROW + place, 50 + place, f"udp worker {place + 1}", 1_001
+            FIRST_WORKER_PROCESS_TABLE_ROW + place, 50 + place, f"udp worker {place + 1}", 1_001
         )
-        tables.process_table.record_heartbeat(FIRST_WORKER_ROW + place, 10**9)
-        tables.process_table.counters(FIRST_WORKER_ROW + place).add(
+        tables.process_table.record_heartbeat(FIRST_WORKER_PROCESS_TABLE_ROW + place, 10**9)
+        tables.process_table.counters(FIRST_WORKER_PROCESS_TABLE_ROW + place).add(
             counters.RCV_REQUESTS, 5 + place
         )
         tables.worker_table.init_slot(place, 4, order)
@@ -501,7 +517,7 @@ def fill(child: ChildProcessContext) -> None:
         tables.worker_table.report_phase(place, phase, 2 + place)
     for make in (make_calls, make_gateways, make_users, make_connections, make_past):
         make(child)
-    child.reader_eventfds = [-1] * MAX_READERS
+    child.change_reader_eventfds = [-1] * MAX_RING_READERS
     PolicyCounters(tables.policy_counters, child.config.metrics.counters).count("abroad", 4)
     tables.cluster_status = SharedByteString.create(None, 1 << 16)
     child.clusterer_mailbox = Clusterer(tables.cluster_status)
@@ -516,7 +532,7 @@ def fall_silent(child: ChildProcessContext, monkeypatch: pytest.MonkeyPatch) -> 
     child.clusterer_mailbox.put = lambda _: True
     child.tables.shards.distribute_shards([1])  # the first worker no longer serves
     # one generation ahead of the address list
-    child.tables.row_lists.publish_rows(DOMAINS_LIST, [])
+    child.tables.row_lists.publish_rows(DOMAIN_TABLE_LIST_ID, [])
 
 
 # -- formatting of results -------------------------------------------------------------------------

@@ -25,7 +25,7 @@ from workers.control.event_text import (
 from workers.control.health import HealthCheckResult, HealthStatus
 from workers.control.markup import (
     HTML_FORMATTER,
-    MAX_SAMPLE_GAP_S,
+    MAX_CHART_SAMPLE_GAP_S,
     render_charts,
     render_colored_state,
     render_ladder_diagram,
@@ -34,7 +34,7 @@ from workers.control.markup import (
 )
 from workers.control.number_matching import matches_phone_number, normalize_phone_number
 from workers.control.status_page import StatusPage, run_button_action
-from workers.runtime.day_samples import DAY_S, SAMPLE_INTERVAL_S, load_metric_samples
+from workers.runtime.day_samples import DAY_S, METRIC_SAMPLE_INTERVAL_S, load_metric_samples
 from workers.settings.sections import Config
 from workers.tables.runtime_dir import TRACED_MESSAGES_FILE
 from workers.timekeeper.daily_metrics import DailyMetricsSampler
@@ -43,7 +43,11 @@ from workers.timekeeper.history import EventHistoryWriter
 NOW = int(time.time())
 ALICE, BOB = b"4930555100@example.com", b"4930111222@example.com"
 CALL = HistoryEvent(EventKind.CALL, NOW * 1_000, ALICE, BOB, b"203.0.113.8:5060", b"c1@x")
-NORTH = {"rejected_by": rejection_sources.GATEWAY + b"north", "gateways": b"north", "code": 403}
+NORTH = {
+    "rejected_by": rejection_sources.REJECTED_BY_GATEWAY + b"north",
+    "gateways": b"north",
+    "code": 403,
+}
 GATEWAYS = {
     "c": {"members": {"north": {"uri": "sip:192.0.2.8"}, "south": {"uri": "sip:192.0.2.9"}}}
 }
@@ -125,7 +129,9 @@ def test_non_numbers_have_no_digits(written):
 
 
 def test_phone_is_found_by_any_notation_of_its_number(child, timekeeper):
-    timekeeper.record_event(CALL._replace(code=486, rejected_by=rejection_sources.PHONE))
+    timekeeper.record_event(
+        CALL._replace(code=486, rejected_by=rejection_sources.REJECTED_BY_PHONE)
+    )
     for written in ("030 555100", "+49 30 555100", "555100", "4930555100"):
         found = words(page(child, q=written))
         assert "4930555100" in found
@@ -147,7 +153,7 @@ def test_untrusted_text_is_escaped(field, child, timekeeper):
     """This holds for every event field, on every page that shows it."""
     evil = '"><i>\u202ex'.encode()  # includes a right-to-left override
     event = CALL._replace(
-        code=403, rejected_by=rejection_sources.GATEWAY + b"north", gateways=b"north"
+        code=403, rejected_by=rejection_sources.REJECTED_BY_GATEWAY + b"north", gateways=b"north"
     )
     timekeeper.record_event(event._replace(**{field: evil}))
     history_event = CALL._replace(
@@ -182,7 +188,8 @@ def test_links_are_escaped_and_made_only_for_searchable_names():
         CALL._replace(transferred_by=b"b2b_<i>"), b"", HTML_FORMATTER
     )
     assert "<a" not in format_rejection_sentence(
-        CALL._replace(rejected_by=rejection_sources.LIMIT + b"trunk"), HTML_FORMATTER
+        CALL._replace(rejected_by=rejection_sources.REJECTED_BY_CALL_LIMIT + b"trunk"),
+        HTML_FORMATTER,
     )
 
 
@@ -198,7 +205,11 @@ def test_ladder_diagram_escapes_messages_including_self_addressed():
 
 def test_headline_lists_every_problem(child, timekeeper):
     health.set_gateway_health(
-        child.tables.gateways, child.tables.gateways.claim_row(b"south", 1), True, b"No", 0
+        child.tables.gateways,
+        child.tables.gateways.find_or_allocate_row(b"south", 1),
+        True,
+        b"No",
+        0,
     )
     for number in range(3):
         timekeeper.record_event(CALL._replace(call_id=b"%d" % number, phrase=b"\xe4", **NORTH))
@@ -231,7 +242,7 @@ def test_gateway_has_own_history_and_is_listed_first_when_rejecting(child, timek
         refused = CALL._replace(code=500 + number, call_id=b"%d" % number, gateways=name)
         timekeeper.record_event(
             refused._replace(
-                at_ms=CALL.at_ms + number, rejected_by=rejection_sources.GATEWAY + name
+                at_ms=CALL.at_ms + number, rejected_by=rejection_sources.REJECTED_BY_GATEWAY + name
             )
         )
     found = words(page(child, q="south"))
@@ -274,9 +285,9 @@ def test_international_number_finds_history_of_national_form(child, timekeeper):
 
 
 def test_failures_are_grouped_by_cause_with_newest_first(child, timekeeper, monkeypatch):
-    call = CALL._replace(code=403, rejected_by=rejection_sources.POLICY, phrase=b"No")
+    call = CALL._replace(code=403, rejected_by=rejection_sources.REJECTED_BY_POLICY, phrase=b"No")
     credentials = call._replace(kind=EventKind.REFUSED, callee_aor=b"")
-    others = {"code": 404, "rejected_by": rejection_sources.PHONE, "phrase": b"Never"}
+    others = {"code": 404, "rejected_by": rejection_sources.REJECTED_BY_PHONE, "phrase": b"Never"}
     events = [call._replace(**{name: value}) for name, value in others.items()]
     events += [
         call,
@@ -324,9 +335,16 @@ def test_gateway_rejections_are_flagged_for_an_hour_with_last_response(child, ti
 def test_rejected_register_does_not_hide_when_phone_expired(child, timekeeper):
     timekeeper.record_event(HistoryEvent(EventKind.EXPIRED, 86_400_000 * 19_000, BOB))
     timekeeper.record_event(
-        HistoryEvent(EventKind.REFUSED, CALL.at_ms - 1, BOB, rejected_by=rejection_sources.PASSWORD)
+        HistoryEvent(
+            EventKind.REFUSED,
+            CALL.at_ms - 1,
+            BOB,
+            rejected_by=rejection_sources.REJECTED_BY_AUTHENTICATION,
+        )
     )
-    timekeeper.record_event(CALL._replace(code=404, rejected_by=rejection_sources.NO_PHONE))
+    timekeeper.record_event(
+        CALL._replace(code=404, rejected_by=rejection_sources.REJECTED_NO_REGISTERED_PHONE)
+    )
     assert "no phone is registered since 2022-01-0" in words(page(child, q="c1@x"))
 
 
@@ -376,7 +394,9 @@ def test_page_lists_failures_of_last_24_hours(child, timekeeper):
 def test_gateway_is_not_blamed_for_rejections_by_others(child, timekeeper, monkeypatch):
     for number in range(3):
         call = CALL._replace(at_ms=CALL.at_ms + number, call_id=b"%d" % number, gateways=b"north")
-        timekeeper.record_event(call._replace(code=500, rejected_by=rejection_sources.PHONE))
+        timekeeper.record_event(
+            call._replace(code=500, rejected_by=rejection_sources.REJECTED_BY_PHONE)
+        )
     assert "No problems detected." in page(child)
     for number in range(3):  # one caller who keeps retrying
         timekeeper.record_event(CALL._replace(at_ms=CALL.at_ms + number, call_id=b"again", **NORTH))
@@ -470,8 +490,8 @@ def test_day_view_has_three_graphs(child, timekeeper):
     for step in range(400):
         for second in (0, 1, 100):
             day.failures_since_update += step % 2
-            day.tick(now - (400 - step) * SAMPLE_INTERVAL_S + second)
-    assert len(load_metric_samples(path)) == DAY_S // SAMPLE_INTERVAL_S
+            day.tick(now - (400 - step) * METRIC_SAMPLE_INTERVAL_S + second)
+    assert len(load_metric_samples(path)) == DAY_S // METRIC_SAMPLE_INTERVAL_S
     assert DailyMetricsSampler(child)._samples == load_metric_samples(path), (
         "the samples survive a restart"
     )
@@ -481,8 +501,8 @@ def test_day_view_has_three_graphs(child, timekeeper):
     points = [
         (0, 0),
         (half, 5),
-        (half + MAX_SAMPLE_GAP_S, 10),
-        (half + 2 * MAX_SAMPLE_GAP_S + 1, 0),
+        (half + MAX_CHART_SAMPLE_GAP_S, 10),
+        (half + 2 * MAX_CHART_SAMPLE_GAP_S + 1, 0),
     ]
     assert render_svg_path(points, 10) == (
         "M0.0 39.0L0.0 39.0M143.0 20.5L144.0 20.5L147.0 2.0M149.0 39.0L150.0 39.0"

@@ -243,7 +243,7 @@ def test_cache_is_bounded_and_failures_evict_no_certificate(cached, monkeypatch)
 
 
 def test_slow_downloads_are_limited_and_do_not_delay_cached_certificates(cached, monkeypatch):
-    monkeypatch.setattr(certificate_cache, "MAX_DOWNLOADS", 1)
+    monkeypatch.setattr(certificate_cache, "MAX_CONCURRENT_DOWNLOADS", 1)
     monkeypatch.setattr(certificate_cache, "DOWNLOAD_TIMEOUT_S", 0.2)
     cached.get("valid")
     details = [each.detail.rpartition(": ")[2] for each in cached.get("slow1", "slow2", "valid")]

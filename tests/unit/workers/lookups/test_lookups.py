@@ -18,14 +18,14 @@ from aiohttp.test_utils import TestServer
 
 from proxy.features.lookups.http_lookup import (
     LOOKUP_OK,
+    LOOKUP_RESPONSE_TOO_LARGE,
     LOOKUP_TIMED_OUT,
     LOOKUP_UNREACHABLE,
     PUSH_SERVICE_PSEUDO_URL,
-    RESPONSE_TOO_LARGE,
     TOO_MANY_LOOKUPS,
     HttpLookupRequest,
 )
-from workers.lookups.process import WARNING_INTERVAL_S, HttpLookupService
+from workers.lookups.process import PUSH_FAILURE_WARNING_INTERVAL_S, HttpLookupService
 from workers.runtime.child import ChildProcessContext
 from workers.runtime.mailbox import Mailbox
 from workers.settings.push import PushSettings
@@ -129,7 +129,7 @@ def test_webhook_sender_failure_ends_process(child, tmp_path):
     settings = {"webhook": WebhookSettings(url="http://127.0.0.1:9/"), "node": no_folder}
     child.config = child.config.model_copy(update=settings)
     mailbox = Mailbox.open(4_096)
-    child.stop_fd = child.parent_fd = mailbox.eventfd  # never signalled
+    child.stop_fd = child.supervisor_liveness_fd = mailbox.eventfd  # never signalled
     with pytest.raises(NotADirectoryError):
         asyncio.run(asyncio.wait_for(HttpLookupService(child, mailbox).serve(), 9))
 
@@ -155,7 +155,7 @@ def test_process_beats_does_not_decompress_and_stops_without_waiting(play, monke
     monkeypatch.setattr("workers.lookups.process.HEARTBEAT_INTERVAL_S", 0.001)
 
     async def ask(requester: HttpLookupService, url: str) -> None:
-        requester.child.stop_fd = requester.child.parent_fd = stop = os.eventfd(0)
+        requester.child.stop_fd = requester.child.supervisor_liveness_fd = stop = os.eventfd(0)
         requester.mailbox.put(HttpLookupRequest(1, 1, 30_000, f"{url}plain").encode())
         serving = asyncio.create_task(requester.serve())
         while len(beats) < 2 or requester.active_lookup_count:
@@ -198,8 +198,8 @@ def test_worker_receives_status_and_failure_of_each_lookup(play, lines):
     """Redirects are not followed, because they could point at hosts only this machine reaches."""
     expected = {
         ("300", None): (200, LOOKUP_OK),  # the maximum size in bytes that the settings allow
-        ("301", None): (0, RESPONSE_TOO_LARGE),
-        ("pieces", None): (0, RESPONSE_TOO_LARGE),
+        ("301", None): (0, LOOKUP_RESPONSE_TOO_LARGE),
+        ("pieces", None): (0, LOOKUP_RESPONSE_TOO_LARGE),
         ("away", None): (302, LOOKUP_OK),
         ("posted", b""): (201, LOOKUP_OK),
         ("posted", b"x"): (201, LOOKUP_OK),
@@ -248,12 +248,14 @@ def test_each_failing_push_service_is_logged_once_a_minute(play, lines):
             ("apns", 405, 0.0),  # a token that is valid for calls only
             ("fcm", 204, 0.0),
             ("fcm", 500, 0.0),
-            ("fcm", 500, WARNING_INTERVAL_S - 20),
+            ("fcm", 500, PUSH_FAILURE_WARNING_INTERVAL_S - 20),
             ("apns", 300, 0.0),
             ("fcm", 500, 20.0),
         ):
-            silent = requester.log_suppressed_until
-            requester.log_suppressed_until = {name: at - later_s for name, at in silent.items()}
+            silent = requester.next_warning_at_by_push_service
+            requester.next_warning_at_by_push_service = {
+                name: at - later_s for name, at in silent.items()
+            }
             push = json.dumps({"provider": provider}).encode()
             requester.send_result(
                 HttpLookupRequest(1, 1, 1, PUSH_SERVICE_PSEUDO_URL, "", push), status, LOOKUP_OK

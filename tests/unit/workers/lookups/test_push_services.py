@@ -25,8 +25,8 @@ from proxy.features.lookups.http_lookup import PUSH_SERVICE_PSEUDO_URL, HttpLook
 from workers.lookups import push_services
 from workers.lookups.process import HttpLookupService
 from workers.lookups.push_services import (
+    AUTH_TOKEN_LIFETIME_S,
     PUSH_SERVICE_URLS,
-    TOKEN_LIFETIME_S,
     PushAuthToken,
     PushServiceClient,
 )
@@ -234,9 +234,9 @@ async def make(now: int) -> str:
 
 def test_auth_token_backoff_is_capped_at_token_lifetime():
     credentials = PushAuthToken(make)
-    credentials.token, credentials.renewal_backoff_s = "old", TOKEN_LIFETIME_S - 1.0
+    credentials.token, credentials.renewal_backoff_s = "old", AUTH_TOKEN_LIFETIME_S - 1.0
     asyncio.run(credentials.get(rejected_token=credentials.token))
-    assert credentials.renewal_backoff_s == TOKEN_LIFETIME_S
+    assert credentials.renewal_backoff_s == AUTH_TOKEN_LIFETIME_S
 
 
 def test_auth_token_lifetime_meets_apple_limits():
@@ -261,7 +261,7 @@ def test_apple_team_may_be_configured(tmp_path, keys):
     services = PushServiceClient(PushSettings(apple_key=key, apple_team="TEAM654321"))
     reached = [services.supports_provider(each) for each in ("apns", "apns.dev", "fcm", "other")]
     assert reached == [True, True, False, False]
-    token = asyncio.run(services.apns_auth.get()).removeprefix("bearer ")
+    token = asyncio.run(services.apns_auth_token.get()).removeprefix("bearer ")
     assert jwt.decode(token, keys[0].public_key(), ["ES256"])["iss"] == "TEAM654321"
     asyncio.run(services.client.aclose())
 
@@ -276,7 +276,7 @@ def test_one_key_enables_only_its_service(child, tmp_path, setting, name, told):
     child.config = child.config.model_copy(update={"push": push})
     # stopped by the supervisor; otherwise by the supervisor's exit
     is_told = setting == "apple_key"
-    child.stop_fd, child.parent_fd = os.eventfd(is_told), os.eventfd(not is_told)
+    child.stop_fd, child.supervisor_liveness_fd = os.eventfd(is_told), os.eventfd(not is_told)
     requester = HttpLookupService(child, Mailbox.open(4_096))
     assert asyncio.run(requester.serve()) == 0
     assert requester.push_client is not None
@@ -284,7 +284,7 @@ def test_one_key_enables_only_its_service(child, tmp_path, setting, name, told):
         url for url in PUSH_SERVICE_URLS if requester.push_client.supports_provider(url)
     ] == told
     assert requester.push_client.client.is_closed
-    os.close(child.stop_fd), os.close(child.parent_fd)
+    os.close(child.stop_fd), os.close(child.supervisor_liveness_fd)
 
 
 def test_failed_token_request_is_not_repeated_for_each_push(play):
@@ -386,7 +386,7 @@ def test_fcm_push_for_call(play, keys):
         await services.send({"provider": "fcm", "prid": "a", "event": "cancel", "call_id": "c1"})
         data = json.loads(fake.asked[-1][1])["message"]["data"]  # FCM accepts only string values
         assert data == {"event": "cancel", "call-id": "c1", "from-uri": "", "display-name": ""}
-        services.apple_key = ""
+        services.apns_signing_key = ""
         assert [services.supports_provider(each) for each in ("fcm", "apns")] == [True, False]
 
     play(ask)

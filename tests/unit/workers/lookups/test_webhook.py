@@ -26,7 +26,7 @@ from proxy.shm.outbox import EventOutbox
 from workers.lookups import webhook
 from workers.lookups.webhook import WebhookSender, build_webhook_headers
 from workers.settings.webhook import WebhookSettings
-from workers.tables.runtime_dir import WEBHOOK_FILE
+from workers.tables.runtime_dir import WEBHOOK_OUTBOX_FILE
 
 TURNS = 60
 
@@ -51,7 +51,7 @@ class Receiver:
 
 @pytest.fixture
 def outbox(child) -> EventOutbox:
-    path = str(child.config.node.runtime_dir / WEBHOOK_FILE)
+    path = str(child.config.node.runtime_dir / WEBHOOK_OUTBOX_FILE)
     EventOutbox.create(path, MIN_FILE_BYTES).close()
     return EventOutbox.open_exclusive(path)
 
@@ -117,7 +117,7 @@ def test_many_rejected_events_in_a_row_do_not_block_others(child, outbox, receiv
     add(outbox, range(16, 17))
     receiver.answer = answer
     send(24)
-    assert (outbox.last_accepted_sequence, {*receiver.taken}) == (16, {16})
+    assert (outbox.last_delivered_sequence, {*receiver.taken}) == (16, {16})
     assert counted(child, WEBHOOK_DROPPED) == 15, "the last waits for proof that others are taken"
 
 
@@ -183,7 +183,7 @@ def until_it_rests(sender: WebhookSender, monkeypatch: pytest.MonkeyPatch) -> Aw
             await sender.serve()
 
     # makes the first sleep raise, which ends the loop
-    monkeypatch.setattr(webhook, "POLL_INTERVAL_S", None)
+    monkeypatch.setattr(webhook, "OUTBOX_POLL_INTERVAL_S", None)
     return serve()
 
 
@@ -192,7 +192,7 @@ def test_unreachable_or_unresponsive_server_causes_backoff(
     child, outbox, monkeypatch, lines, accepts
 ):
     monkeypatch.setattr(webhook, "RESPONSE_TIMEOUT_S", 0.02)
-    monkeypatch.setattr(webhook, "MIN_BACKOFF_S", 60.0)
+    monkeypatch.setattr(webhook, "MIN_RETRY_BACKOFF_S", 60.0)
     add(outbox, range(1, 3))
     with socket.socket() as server:
         server.bind(("127.0.0.1", 0))
@@ -231,7 +231,7 @@ def test_consecutive_batches_are_signed_as_documented(child, outbox, monkeypatch
 
 
 def test_outbox_file_being_created_is_waited_for(child, monkeypatch, lines):
-    (child.config.node.runtime_dir / WEBHOOK_FILE).write_bytes(bytes(8_192))
+    (child.config.node.runtime_dir / WEBHOOK_OUTBOX_FILE).write_bytes(bytes(8_192))
     asyncio.run(until_it_rests(WebhookSender(child), monkeypatch))
     assert "cannot read webhook queue" in lines[-1]
 
@@ -248,13 +248,13 @@ def test_events_lost_to_full_outbox_are_counted(child, outbox, receiver, send, l
 
 
 def test_batch_size_is_limited_in_bytes(child):
-    path = str(child.config.node.runtime_dir / WEBHOOK_FILE)
+    path = str(child.config.node.runtime_dir / WEBHOOK_OUTBOX_FILE)
     EventOutbox.create(path, 4 << 20).close()
     outbox = EventOutbox.open_exclusive(path)
     add(outbox, range(30), b'{"type":"%b"}' % (b"x" * 50_000))
     batch = WebhookSender(child).next_batch(outbox)
     assert [each.sequence_number for each in batch] == list(range(1, (1 << 20) // 50_011 + 1))
-    outbox.last_accepted_sequence = 30
+    outbox.last_delivered_sequence = 30
     add(outbox, range(30, 32), b'{"type":"%b"}' % (b"x" * (1 << 20)))
     assert [each.sequence_number for each in WebhookSender(child).next_batch(outbox)] == [31], (
         "but never empty"
@@ -287,7 +287,7 @@ def test_recreated_outbox_file_is_reopened(child, outbox):
     first = webhook.outbox
     assert webhook.open_outbox()
     assert webhook.outbox is first
-    path = child.config.node.runtime_dir / WEBHOOK_FILE
+    path = child.config.node.runtime_dir / WEBHOOK_OUTBOX_FILE
     path.rename(path.with_suffix(".old"))  # rename, so that the inode number is not reused
     assert not webhook.open_outbox()
     EventOutbox.create(str(path), MIN_FILE_BYTES).close()

@@ -10,10 +10,10 @@ import pytest
 from proxy.limits.counters import LOCK_TIMEOUTS
 from proxy.registrar.binding import Binding
 from proxy.registrar.commit import commit_bindings
-from proxy.shm.changes import MAX_READERS, ChangeRing
+from proxy.shm.changes import MAX_RING_READERS, ChangeRing
 from proxy.shm.shared_cluster_state import SharedClusterState
 from proxy.shm.shared_row_lists import SharedRowLists
-from proxy.shm.table_ids import DIALOGS, LOCATION, READER_NOTIFIER, SCRIPT_TABLES
+from proxy.shm.table_ids import DIALOGS, LOCATION, NOTIFIER_CHANGE_READER, SCRIPT_TABLES
 from proxy.sip.message import parse
 from proxy.sip.scanner import hash_call_id
 from proxy.subscriptions.notification import Notification
@@ -27,13 +27,13 @@ from proxy.subscriptions.subscriptions import (
 )
 from proxy.versions.hlc import HybridClock
 from tests.support.calls.call_messages import invite, response
-from workers.notifier.process import IDLE_SLEEP_MS, POLL_INTERVAL_MS, NotifierProcess
+from workers.notifier.process import CHANGE_RING_POLL_INTERVAL_MS, IDLE_SLEEP_MS, NotifierProcess
 from workers.runtime.child import ChildProcessContext
 from workers.runtime.dialogs import create_dialog_tracker, create_subscription_store
-from workers.runtime.internal_messages import InternalMessage, find_call_owner
+from workers.runtime.internal_messages import InternalMessage, worker_index_for_call
 from workers.settings.sections import Config
-from workers.tables.shared_files import CHANGE_RING_UNITS
-from workers.tables.users import DOMAINS_LIST, MAIN_FILE_LIST_COUNT
+from workers.tables.shared_files import CHANGE_RING_CAPACITY_UNITS
+from workers.tables.users import DOMAIN_TABLE_LIST_ID, LISTS_IN_DOMAIN_AND_ADDRESS_FILE
 
 BOB = b"bob@example.com"
 
@@ -85,7 +85,7 @@ class Harness:
             self.wait_ms = self.blf_states.run_iteration(self.now, self.wall_ms)
         found: dict[int, list[bytes]] = {}
         # the worker that receives the watcher's responses
-        hears = find_call_owner(self.child, hash_call_id(b"watching"))
+        hears = worker_index_for_call(self.child, hash_call_id(b"watching"))
         for slot in self.child.tables.worker_table.active_slots():
             for *_, data in self.child.tables.inbox(slot).pop_batch(100):
                 assert data[0] != InternalMessage.NOTIFY or slot == hears
@@ -106,20 +106,22 @@ def harness(child: ChildProcessContext) -> Harness:
 
 def test_notifier_is_idle_until_there_is_a_subscription(harness):
     assert harness.wait_ms == IDLE_SLEEP_MS
-    harness.child.change_ring_readers.eventfds.extend(
-        [bell := os.eventfd(0, os.EFD_NONBLOCK)] * MAX_READERS
+    harness.child.change_ring_reader_waker.eventfds.extend(
+        [bell := os.eventfd(0, os.EFD_NONBLOCK)] * MAX_RING_READERS
     )
     (
         harness.child.tables.changes.append_change(LOCATION, b"somebody"),
-        harness.child.change_ring_readers.wake(),
+        harness.child.change_ring_reader_waker.wake(),
     )
     assert os.eventfd_read(bell) == 1, "a change wakes the notifier"
     os.close(bell), harness.run_notifier(0.1)
-    assert harness.wait_ms == POLL_INTERVAL_MS, "it polls, because more changes may follow"
+    assert harness.wait_ms == CHANGE_RING_POLL_INTERVAL_MS, (
+        "it polls, because more changes may follow"
+    )
     harness.run_notifier(0.1), harness.watch()
     (dark,) = harness.shown()
-    assert harness.wait_ms == POLL_INTERVAL_MS
-    assert not harness.child.tables.changes.is_reader_sleeping(READER_NOTIFIER), (
+    assert harness.wait_ms == CHANGE_RING_POLL_INTERVAL_MS
+    assert not harness.child.tables.changes.is_reader_sleeping(NOTIFIER_CHANGE_READER), (
         "it needs no wakeup while polling"
     )
     assert b"confirmed" not in dark
@@ -169,17 +171,17 @@ def test_notifications_are_resent_after_process_crash(harness):
 def test_new_worker_learns_which_watchers_exceed_blf_limit(harness, monkeypatch):
     monkeypatch.setattr("proxy.limits.bounds.MAX_WATCHED_USERS", 1)
     harness.watch(), harness.watch(whom=b"carol@example.com", who=b"105")
-    names = harness.run_notifier()[InternalMessage.SUBSCRIBERS_AT_LIMIT][-1]
+    names = harness.run_notifier()[InternalMessage.WATCHERS_AT_SUBSCRIPTION_LIMIT][-1]
     assert (b"104" in names, b"105" in names) == (True, True)
-    assert InternalMessage.SUBSCRIBERS_AT_LIMIT not in harness.run_notifier()
+    assert InternalMessage.WATCHERS_AT_SUBSCRIPTION_LIMIT not in harness.run_notifier()
     harness.child.tables.process_table.claim_row(4, 4_243, "udp worker 2", 1_001)
-    assert harness.run_notifier()[InternalMessage.SUBSCRIBERS_AT_LIMIT]
+    assert harness.run_notifier()[InternalMessage.WATCHERS_AT_SUBSCRIPTION_LIMIT]
 
 
 def test_notifier_restart_clears_list_of_watchers_over_limit(harness):
-    assert InternalMessage.SUBSCRIBERS_AT_LIMIT not in harness.run_notifier()
+    assert InternalMessage.WATCHERS_AT_SUBSCRIPTION_LIMIT not in harness.run_notifier()
     harness.start()
-    assert harness.run_notifier().keys() == {InternalMessage.SUBSCRIBERS_AT_LIMIT}
+    assert harness.run_notifier().keys() == {InternalMessage.WATCHERS_AT_SUBSCRIPTION_LIMIT}
 
 
 @pytest.mark.parametrize("how", ["its writer died", "it fell behind", "it is told"])
@@ -194,7 +196,7 @@ def test_removed_dialog_clears_blf_state(harness, how):
     if how == "its writer died":
         tables.changes.append_stripe_change(DIALOGS, 0)
     elif how == "it fell behind":
-        for _ in range(CHANGE_RING_UNITS + 1):
+        for _ in range(CHANGE_RING_CAPACITY_UNITS + 1):
             tables.changes.append_change(LOCATION, b"somebody")
     assert b"confirmed" not in harness.shown()[-1]
 
@@ -209,7 +211,7 @@ def test_restarted_notifier_loads_dialogs_before_notifying(harness):
 
 
 def test_notifier_sends_heartbeats_while_scanning_dialogs(harness, pauses, monkeypatch):
-    monkeypatch.setattr("workers.notifier.process.SCAN_BATCH_SIZE", 1)
+    monkeypatch.setattr("workers.notifier.process.RECORDS_PER_TABLE_SCAN_BATCH", 1)
     for number in range(40):
         harness.tracker.create(invite(number), b"s:1")
     harness.watch(), harness.run_notifier(0.1)
@@ -231,7 +233,7 @@ def test_locked_subscription_is_retried_a_minute_later(harness):
         BOB, subscription_id(b"watching", b"t"), harness.wall_ms
     )
     table, counters = harness.subscriptions.table, harness.child.tables.process_table
-    table.lock_stripe(table.hash_key(BOB) & table.stripe_mask)
+    table.lock_stripe(table.hash_key(BOB) & table.lock_stripe_mask)
     harness.run_notifier(0.2)
     assert (table.count, counters.counter_total(LOCK_TIMEOUTS)) == (1, 1)
     table.arena.unlock(table.stripe_lock_offset(table.hash_key(BOB)))
@@ -261,12 +263,14 @@ def test_domain_added_by_reload_is_recognized(harness):
 
 
 def test_address_in_domain_table_maps_to_first_domain(child):
-    child.tables.row_lists = lists = SharedRowLists.create(None, MAIN_FILE_LIST_COUNT, 9_000)
+    child.tables.row_lists = lists = SharedRowLists.create(
+        None, LISTS_IN_DOMAIN_AND_ADDRESS_FILE, 9_000
+    )
     harness = Harness(child)
     harness.watch(), harness.shown()
     harness.ring(b"bob@198.51.100.7")
     assert harness.shown() == []
-    lists.publish_rows(DOMAINS_LIST, [[b"198.51.100.7", None, b"0"]])
+    lists.publish_rows(DOMAIN_TABLE_LIST_ID, [[b"198.51.100.7", None, b"0"]])
     (lit,) = harness.shown()
     assert b"confirmed" in lit
 
@@ -274,10 +278,10 @@ def test_address_in_domain_table_maps_to_first_domain(child):
 @pytest.mark.parametrize("dead", [False, True])
 def test_calls_are_probed_when_their_end_may_have_been_missed(dead, harness):
     harness.watch(), harness.ring(), harness.shown()
-    harness.child.previous_heartbeat_at = float(dead)
+    harness.child.predecessor_last_heartbeat_at = float(dead)
     harness.start()
     harness.blf_states.run_iteration(harness.now, harness.wall_ms)
-    owner = find_call_owner(harness.child, hash_call_id(harness.call.key.partition(b"\0")[0]))
+    owner = worker_index_for_call(harness.child, hash_call_id(harness.call.key.partition(b"\0")[0]))
     asked = [data for *_, data in harness.child.tables.inbox(owner).pop_batch(9)]
     assert (bytes((InternalMessage.PING_DIALOG,)) + harness.call.key in asked) != dead
 
@@ -316,7 +320,7 @@ def test_backup_node_sends_no_notify_until_it_becomes_active(child):
 def test_calls_taken_over_without_watchers_are_probed_later(takes_over, child):
     child.tables.cluster = page = SharedClusterState.create(None, 7, ("vip",))
     page.set_sharing_tag_state(b"vip", 1 << 16 | 7, active=False)
-    child.previous_heartbeat_at = 1.0
+    child.predecessor_last_heartbeat_at = 1.0
     harness = Harness(child)
     harness.ring()
     if takes_over:

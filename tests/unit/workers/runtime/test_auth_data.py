@@ -27,15 +27,20 @@ from tests.support.shm.processes import run
 from workers.control.commands import CommandRegistry
 from workers.runtime.child import ChildProcessContext
 from workers.runtime.internal_messages import InternalMessage
-from workers.runtime.storage_client import LATE_RESULT_WINDOW_S, StorageClient
+from workers.runtime.storage_client import LATE_QUERY_RESULT_WAIT_S, StorageClient
 from workers.settings.node import NodeSettings
 from workers.settings.sections import Config
 from workers.tables.shared_files import open_shared_tables
-from workers.tables.users import ADDRESSES_LIST, DIALPLAN_LIST, DOMAINS_LIST, AccessTables
+from workers.tables.users import (
+    ADDRESS_TABLE_LIST_ID,
+    DIALPLAN_TABLE_LIST_ID,
+    DOMAIN_TABLE_LIST_ID,
+    AccessControlTables,
+)
 from workers.timekeeper.process import TableSweeper
 from workers.udp.authentication import (
-    QUERY_KIND_BY_LIST,
-    DatabaseListLoader,
+    QUERY_KIND_BY_LIST_ID,
+    DatabaseTableCacheLoader,
     broadcast_credentials_result,
     create_nonces,
 )
@@ -55,12 +60,12 @@ def config(tmp_path: Path) -> Config:
 
 
 @pytest.fixture
-def tables(child: ChildProcessContext) -> AccessTables:
+def tables(child: ChildProcessContext) -> AccessControlTables:
     assert child.tables.access_tables is not None
     return child.tables.access_tables
 
 
-def answers_of(tables: AccessTables) -> UserCache:
+def answers_of(tables: AccessControlTables) -> UserCache:
     return UserCache(tables.query_cache, ttl=100, negative_ttl=10, stale_seconds=1000)
 
 
@@ -116,17 +121,17 @@ def test_auth_drop_without_user_clears_cache(child, tables):
 
 def test_next_query_discards_timed_out_queries(child, tmp_path_factory):
     world = World(tmp_path_factory.mktemp("world"))
-    child.reader_eventfds = [-1] * 9  # no reader needs a wakeup
+    child.change_reader_eventfds = [-1] * 9  # no reader needs a wakeup
     client = StorageClient(child, world.worker)
-    for seconds in (0, LATE_RESULT_WINDOW_S + 1, 0):
+    for seconds in (0, LATE_QUERY_RESULT_WAIT_S + 1, 0):
         client.query(QueryKind.SUBSCRIBER, [b"alice", b"example.com"], Pending())
         world.wait(seconds)
     assert list(client.in_flight_queries) == [3]
 
 
 def test_lists_complete_with_first_version_storage_status(child, tables):
-    lists = DatabaseListLoader(child, tables, worker=None, send_query=None)  # type: ignore[arg-type]
-    lists.applied_list_generations = dict.fromkeys(lists.applied_list_generations, 1)
+    lists = DatabaseTableCacheLoader(child, tables, worker=None, send_query=None)  # type: ignore[arg-type]
+    lists.applied_version_by_table = dict.fromkeys(lists.applied_version_by_table, 1)
     assert not lists.is_initial_load_done, "no storage status has been published yet"
     told = {"databases": [{"state": "up"}], "loaded": True}
     child.tables.storage_status.write(orjson.dumps(told))
@@ -147,9 +152,9 @@ def test_lists_complete_with_first_version_storage_status(child, tables):
 def test_worker_starts_once_bindings_are_loaded_or_databases_are_down(
     child, tables, states, loaded, is_complete
 ):
-    lists = DatabaseListLoader(child, tables, worker=None, send_query=None)  # type: ignore[arg-type]
-    lists.applied_list_generations, lists.has_digest_algorithms = (
-        dict.fromkeys(lists.applied_list_generations, 1),
+    lists = DatabaseTableCacheLoader(child, tables, worker=None, send_query=None)  # type: ignore[arg-type]
+    lists.applied_version_by_table, lists.has_digest_algorithms = (
+        dict.fromkeys(lists.applied_version_by_table, 1),
         True,
     )
     databases = [{"state": state} for state in states]
@@ -160,23 +165,29 @@ def test_worker_starts_once_bindings_are_loaded_or_databases_are_down(
 
 def test_a_list_is_read_once(child, tables):
     worker: Any = SimpleNamespace(now=5.0, addresses=None)
-    lists = DatabaseListLoader(child, tables, worker, lambda kind, fields, pending: None)
-    lists.query_list(ADDRESSES_LIST)
-    assert 5.0 < lists.next_query_at[ADDRESSES_LIST] < 60  # retry time, in case no result arrives
-    lists.on_list_loaded(ADDRESSES_LIST, TIMED_OUT)  # the result may still arrive
-    assert lists.next_query_at[ADDRESSES_LIST] == 65
-    lists.on_list_loaded(ADDRESSES_LIST, SimpleNamespace(status=QueryStatus.ANSWERED, rows=[]))
-    assert lists.next_query_at[ADDRESSES_LIST] == float("inf")
+    lists = DatabaseTableCacheLoader(child, tables, worker, lambda kind, fields, pending: None)
+    lists.query_table(ADDRESS_TABLE_LIST_ID)
+    # retry time, in case no result arrives
+    assert 5.0 < lists.next_query_at_by_table[ADDRESS_TABLE_LIST_ID] < 60
+    lists.on_table_loaded(ADDRESS_TABLE_LIST_ID, TIMED_OUT)  # the result may still arrive
+    assert lists.next_query_at_by_table[ADDRESS_TABLE_LIST_ID] == 65
+    lists.on_table_loaded(
+        ADDRESS_TABLE_LIST_ID, SimpleNamespace(status=QueryStatus.ANSWERED, rows=[])
+    )
+    assert lists.next_query_at_by_table[ADDRESS_TABLE_LIST_ID] == float("inf")
 
 
 @pytest.mark.parametrize(("known", "generation"), [(0, 1), (3, 3)])
 def test_missing_table_keeps_previous_list(child, tables, known, generation):
-    lists = DatabaseListLoader(child, tables, SimpleNamespace(now=5.0), None)  # type: ignore[arg-type]
-    page, place = tables.locate_row_list(ADDRESSES_LIST)
+    lists = DatabaseTableCacheLoader(child, tables, SimpleNamespace(now=5.0), None)  # type: ignore[arg-type]
+    page, place = tables.locate_shared_table_copy(ADDRESS_TABLE_LIST_ID)
     for _ in range(known):
         page.publish_rows(place, [])
-    lists.on_list_loaded(ADDRESSES_LIST, SimpleNamespace(status=QueryStatus.FAILED))
-    assert (page.generation(place), lists.next_query_at[ADDRESSES_LIST]) == (generation, 305)
+    lists.on_table_loaded(ADDRESS_TABLE_LIST_ID, SimpleNamespace(status=QueryStatus.FAILED))
+    assert (page.generation(place), lists.next_query_at_by_table[ADDRESS_TABLE_LIST_ID]) == (
+        generation,
+        305,
+    )
 
 
 class Loading:
@@ -184,14 +195,14 @@ class Loading:
 
     def __init__(self, child: ChildProcessContext, directory: Path, first: bool) -> None:
         child = copy.copy(child)
-        child.is_first_of_role = first
+        child.is_first_process_of_role = first
         self.world = World(directory)
         self.asked: list[int] = []
         self.status = {
             QueryKind.DOMAINS: QueryStatus.ANSWERED,
             QueryKind.ADDRESSES: QueryStatus.UNAVAILABLE,
         }
-        self.lists = DatabaseListLoader(
+        self.lists = DatabaseTableCacheLoader(
             child, child.tables.access_tables, self.world.worker, self.ask
         )
 
@@ -220,42 +231,42 @@ def test_one_worker_loads_lists_and_all_apply_them(child, tables, tmp_path_facto
     """A missing table is retried rarely; an unreachable database is retried soon."""
     other = Loading(child, tmp_path_factory.mktemp("other"), first=False)
     first = Loading(child, tmp_path_factory.mktemp("first"), first=True)
-    assert first.play(1) == sorted(QUERY_KIND_BY_LIST.values())
+    assert first.play(1) == sorted(QUERY_KIND_BY_LIST_ID.values())
     assert first.play(9) == [QueryKind.ADDRESSES]
-    assert first.lists.applied_list_generations[DIALPLAN_LIST], (
+    assert first.lists.applied_version_by_table[DIALPLAN_TABLE_LIST_ID], (
         "a missing table does not delay the initial load"
     )
     assert other.play(1) == []
     assert (first.serves, other.serves) == (True, True)
     assert first.play(300).count(QueryKind.DIALPLAN) == 1
     assert first.asked.count(QueryKind.HASHES) == 1
-    tables.row_lists.publish_rows(DOMAINS_LIST, [])
+    tables.row_lists.publish_rows(DOMAIN_TABLE_LIST_ID, [])
     first.play(1), other.play(1)
     assert (first.serves, other.serves) == (False, False)
     for loading in (first, other):
-        loading.lists.reload_all_lists()
+        loading.lists.reload_all_tables()
     assert QueryKind.DOMAINS in first.play(2)
     assert QueryKind.HASHES in first.asked
     assert other.play(1) == []
     assert other.serves
     other.world.worker.identity.domains.load_rows([])  # as if the objects had been recreated
-    other.lists.reload_all_lists()
+    other.lists.reload_all_tables()
     assert other.serves
 
 
 def test_a_list_that_changes_while_it_is_read_is_read_again(child, tables, tmp_path_factory):
     worker, served = Loading(child, tmp_path_factory.mktemp("own"), first=False), []
-    page, place = tables.locate_row_list(DOMAINS_LIST)
+    page, place = tables.locate_shared_table_copy(DOMAIN_TABLE_LIST_ID)
     page.publish_rows(place, [[b"new.example", None, b"0"]])
     checksum_at = page._buffer_offset(page._list_offset(place), 1) + 8
     for checksum in (0, page.arena.u64(checksum_at)):
         page.arena.put_u64(checksum_at, checksum)
-        worker.lists.apply_published_lists()
+        worker.lists.apply_updates_from_shared_memory()
         served.append(worker.serves)
     assert served == [False, True]
     page.publish_rows(place, [[b"new.example", None, b"0"]])
     page.arena.put_u64(page._buffer_offset(page._list_offset(place), 2) + 8, 0)
-    worker.lists.apply_published_lists()
+    worker.lists.apply_updates_from_shared_memory()
     assert worker.serves, "the previous list applies until then"
 
 
@@ -268,14 +279,14 @@ def test_addresses_and_dialplan_apply_to_all_and_one_worker_logs_errors(
     good = [b"4", b"192.0.2.9", b"32", b"0", b"any", None, b"trunk"]
     bad = [b"4", b"nowhere", b"32", b"0", b"any", None, None]
     rule = [b"3", None, b"0", b"110", None, None, b"112", None, None, None]
-    page, place = tables.locate_row_list(DIALPLAN_LIST)
+    page, place = tables.locate_shared_table_copy(DIALPLAN_TABLE_LIST_ID)
     page.publish_rows(place, [rule, [b"x", *rule[1:]]])
     for rows in ([good, bad], [good, bad], [good]):
-        tables.row_lists.publish_rows(ADDRESSES_LIST, rows)
+        tables.row_lists.publish_rows(ADDRESS_TABLE_LIST_ID, rows)
         for worker in workers:
-            worker.lists.apply_published_lists()
+            worker.lists.apply_updates_from_shared_memory()
             assert (
-                worker.world.worker.features[AddressGroups].group_of(
+                worker.world.worker.features[AddressGroups].group_id_for_address(
                     parse_address(b"192.0.2.9", 5060)
                 )
                 == 4
@@ -284,16 +295,16 @@ def test_addresses_and_dialplan_apply_to_all_and_one_worker_logs_errors(
                 worker.world.worker.features[PolicyServices].dialplan.translate("110", 3).number
                 == b"112"
             )
-            assert worker.lists.applied_list_generations[
-                ADDRESSES_LIST
-            ] == tables.row_lists.generation(ADDRESSES_LIST)
+            assert worker.lists.applied_version_by_table[
+                ADDRESS_TABLE_LIST_ID
+            ] == tables.row_lists.generation(ADDRESS_TABLE_LIST_ID)
     assert sum("ignored" in line for line in lines) == 4, (
         "one line per invalid row, and one with their number"
     )
     assert sum("row ignored table=dialplan" in line for line in lines) == 1
     assert sum("row ignored table=address" in line for line in lines) == 1
     long = SimpleNamespace(status=QueryStatus.ANSWERED, rows=[[b"x" * 5_000, None, b"0"]])
-    workers[0].lists.on_list_loaded(DOMAINS_LIST, long)
+    workers[0].lists.on_table_loaded(DOMAIN_TABLE_LIST_ID, long)
     assert "list too long reason=" in lines[-1]
 
 
@@ -301,22 +312,26 @@ def test_serving_worker_applies_long_list_incrementally_and_once(
     child, tables, tmp_path_factory, lines, monkeypatch
 ):
     worker, groups = Loading(child, tmp_path_factory.mktemp("own"), first=True), []
-    worker.lists.next_query_at = dict.fromkeys(QUERY_KIND_BY_LIST, float("inf"))
+    worker.lists.next_query_at_by_table = dict.fromkeys(QUERY_KIND_BY_LIST_ID, float("inf"))
     good = [b"4", b"192.0.2.9", b"32", b"0", b"any", None, None]
     bad = [b"4", b"nowhere", b"32", b"0", b"any", None, None]
-    tables.row_lists.publish_rows(ADDRESSES_LIST, [good, bad, bad, bad])
+    tables.row_lists.publish_rows(ADDRESS_TABLE_LIST_ID, [good, bad, bad, bad])
     monkeypatch.setattr("proxy.features.auth.address_groups.MAX_REPORTED_BAD_ROWS", 2)
     monkeypatch.setattr("proxy.features.auth.address_groups.ROWS_PER_LOAD_BATCH", 1)
     for _ in range(2):
         worker.lists.tick()
         groups.append(
-            worker.world.worker.features[AddressGroups].group_of(parse_address(b"192.0.2.9", 5060))
+            worker.world.worker.features[AddressGroups].group_id_for_address(
+                parse_address(b"192.0.2.9", 5060)
+            )
         )
     for _ in range(9):
         worker.world.wait(0.1)
     assert [
         *groups,
-        worker.world.worker.features[AddressGroups].group_of(parse_address(b"192.0.2.9", 5060)),
+        worker.world.worker.features[AddressGroups].group_id_for_address(
+            parse_address(b"192.0.2.9", 5060)
+        ),
     ] == [
         -1,
         -1,
@@ -327,18 +342,18 @@ def test_serving_worker_applies_long_list_incrementally_and_once(
     assert all_of_them == "rows ignored table=address rows=3\n"
 
 
-@pytest.mark.parametrize("lacking", list(QUERY_KIND_BY_LIST))
+@pytest.mark.parametrize("lacking", list(QUERY_KIND_BY_LIST_ID))
 def test_worker_waits_for_each_list_that_storage_supports(child, tables, lacking):
-    lists, found = DatabaseListLoader(child, tables, worker=None, send_query=None), []  # type: ignore[arg-type]
-    lists.applied_list_generations, lists.has_digest_algorithms = (
-        dict.fromkeys(lists.applied_list_generations, 1) | {lacking: 0},
+    lists, found = DatabaseTableCacheLoader(child, tables, worker=None, send_query=None), []  # type: ignore[arg-type]
+    lists.applied_version_by_table, lists.has_digest_algorithms = (
+        dict.fromkeys(lists.applied_version_by_table, 1) | {lacking: 0},
         True,
     )
     for more in ({}, {"lists": True}):
         told = {"databases": [{"state": "up"}], "loaded": True, **more}
         child.tables.storage_status.write(orjson.dumps(told))
         found.append(lists.is_initial_load_done)
-    assert found == [lacking == DIALPLAN_LIST, False]
+    assert found == [lacking == DIALPLAN_TABLE_LIST_ID, False]
 
 
 def test_user_credentials_are_shared_with_other_workers(child):
@@ -358,7 +373,7 @@ def test_hashes_are_not_queried_when_policy_supplies_passwords(child, tables):
     for asks_policy in (True, False):
         auth = SimpleNamespace(uses_policy_passwords=asks_policy)
         worker: Any = SimpleNamespace(now=5.0, features=features_with(auth))
-        lists = DatabaseListLoader(
+        lists = DatabaseTableCacheLoader(
             child, tables, worker, lambda kind, fields, pending: asked.append(kind)
         )
         lists.query_digest_algorithms()
@@ -374,7 +389,7 @@ def test_only_digest_algorithms_with_stored_hashes_are_offered(child, tables):
     def answer(_kind: int, _fields: object, pending: Pending) -> None:
         pending.finish(SimpleNamespace(status=QueryStatus.ANSWERED, rows=[rows.pop(0)]))
 
-    lists = DatabaseListLoader(
+    lists = DatabaseTableCacheLoader(
         child, tables, SimpleNamespace(now=5.0, features=features_with(auth)), answer
     )  # type: ignore[arg-type]
     lists.query_digest_algorithms(), lists.query_digest_algorithms()
@@ -382,15 +397,15 @@ def test_only_digest_algorithms_with_stored_hashes_are_offered(child, tables):
     assert lists.has_digest_algorithms
     # FAILED: the table does not exist
     for status in (QueryStatus.UNAVAILABLE, None, QueryStatus.FAILED):
-        pending, lists.next_algorithm_query_at, lists.has_digest_algorithms = (
+        pending, lists.next_digest_algorithm_query_at, lists.has_digest_algorithms = (
             Pending(),
             305.0,
             False,
         )
         pending.finish(TIMED_OUT if status is None else SimpleNamespace(status=status, rows=[]))
-        lists.on_digest_algorithms(pending)
+        lists.on_digest_algorithm_query_result(pending)
         expected = (305.0, True) if status == QueryStatus.FAILED else (10.0, False)
-        assert (lists.next_algorithm_query_at, lists.has_digest_algorithms) == expected
+        assert (lists.next_digest_algorithm_query_at, lists.has_digest_algorithms) == expected
     lists.worker.features[Authentication] = None  # the database is not used for authentication
     lists.apply_digest_algorithms()
     assert len(offered) == 2
@@ -415,11 +430,11 @@ def test_table_files_persist_and_can_be_resized(tmp_path, log):
     now_ms = time.time_ns() // 1_000_000 + 1
     tables.nonces.record_use(7, now_ms, 1, 1, now_ms // 1000)
     answers_of(tables).store_result(b"sr\0u", RESULT_FOUND, b"body", now_ms // 1000)
-    tables.row_lists.publish_rows(DOMAINS_LIST, [[b"example.org", None, b"0"]])
+    tables.row_lists.publish_rows(DOMAIN_TABLE_LIST_ID, [[b"example.org", None, b"0"]])
     tables.close(clean=True)
     again = open_shared_tables(config, log)
     assert (again.nonces.occupied_slot_count, again.query_cache.count) == (1, 1)
-    assert again.row_lists.read_rows(DOMAINS_LIST) == (1, [[b"example.org", None, b"0"]])
+    assert again.row_lists.read_rows(DOMAIN_TABLE_LIST_ID) == (1, [[b"example.org", None, b"0"]])
     again.close(clean=True)
     larger = open_shared_tables(
         configured(tmp_path, nonces=5_000, cache=1_000, list_bytes=8_192), log
@@ -450,7 +465,7 @@ def test_timekeeper_removes_expired_cache_entries(child, tables, pauses, monkeyp
         left.append(tables.query_cache.count)
     assert left == [2, 1]
     hashed = tables.query_cache.hash_key(b"sr\0known")
-    tables.query_cache.lock_stripe(hashed & tables.query_cache.stripe_mask)
+    tables.query_cache.lock_stripe(hashed & tables.query_cache.lock_stripe_mask)
     sweeper.expire_lookup_cache(now + 1000)
     tables.query_cache.arena.unlock(tables.query_cache.stripe_lock_offset(hashed))
     assert (tables.query_cache.count, child.tables.process_table.counter_total(LOCK_TIMEOUTS)) == (
@@ -459,7 +474,7 @@ def test_timekeeper_removes_expired_cache_entries(child, tables, pauses, monkeyp
     )
     for number in range(80):
         user_cache.store_result(b"sr\0%d" % number, RESULT_NOT_FOUND, b"", now)
-    pauses.clear(), monkeypatch.setattr("workers.timekeeper.process.SWEEP_BATCH_SIZE", 4)
+    pauses.clear(), monkeypatch.setattr("workers.timekeeper.process.EXPIRED_KEYS_PER_BATCH", 4)
     sweeper.expire_lookup_cache(now + 1000)
     assert (tables.query_cache.count, len(pauses) > 5) == (0, True)
     assert (
@@ -472,7 +487,7 @@ def test_timekeeper_removes_expired_cache_entries(child, tables, pauses, monkeyp
         == 0
     )
     monkeypatch.setattr(
-        "workers.timekeeper.process.LEAK_CHECK_SLOTS_PER_TICK", 10**9
+        "workers.timekeeper.process.SLOTS_CHECKED_FOR_LEAKS_PER_TICK", 10**9
     )  # scan every slot
     sweeper.expire_lookup_cache(now + 1000)
     assert tables.query_cache.recovered_slot_count == 1, (

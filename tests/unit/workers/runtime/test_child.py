@@ -22,28 +22,36 @@ from proxy.shm.inbox import Inbox
 from workers.runtime.child import (
     ChildProcessContext,
     ChildSpec,
-    CommitReload,
-    ConfigReloadFollower,
+    ConfigReloadApplier,
     ExitCode,
+    ReloadCommitCallback,
     run_child_entry_point,
 )
-from workers.runtime.revision import SUPERVISOR_ROW, ConfigRevision, ConfigRevisionBoard
+from workers.runtime.revision import (
+    SUPERVISOR_PROCESS_TABLE_ROW,
+    ConfigRevision,
+    SharedConfigReloadState,
+)
 from workers.supervisor.process import Supervisor
 from workers.supervisor.resources import SupervisorResources
 from workers.supervisor.restarts import (
     ExpectedExit,
-    RestartChild,
+    RestartChildDecision,
     decide_restart,
     record_child_failure,
 )
-from workers.supervisor.signals import ALLOCATION_FREE_READ_BYTES, COMMAND_SIGNALS, SupervisorPoller
+from workers.supervisor.signals import (
+    COMMAND_SIGNALS,
+    MAX_READ_BYTES_WITHOUT_ALLOCATION,
+    SupervisorPoller,
+)
 from workers.supervisor.slots import ChildSlot, ProcessExit
 from workers.system.clocks import monotonic_ms
 
 
 def slot(*, ever_up: bool = True, up: bool = True, hung: bool = False) -> ChildSlot:
     child_slot = ChildSlot(ChildSpec("udp worker", lambda child: 0), 0, 3, was_ever_ready=ever_up)
-    child_slot.ready_at, child_slot.aborted_at = 1.0 if up else None, 2.0 if hung else None
+    child_slot.ready_at, child_slot.sigabrt_sent_at = 1.0 if up else None, 2.0 if hung else None
     return child_slot
 
 
@@ -64,7 +72,9 @@ def decisions(exit: ProcessExit, where: ChildSlot, times: list[float]) -> list[f
         decision = decide_restart(exit, where, False, now)
         record_child_failure(exit, where, now)
         assert not isinstance(decision, ExpectedExit)
-        found.append(decision.delay_s if isinstance(decision, RestartChild) else decision.reason)
+        found.append(
+            decision.delay_s if isinstance(decision, RestartChildDecision) else decision.reason
+        )
     return found
 
 
@@ -132,7 +142,7 @@ def test_exit_descriptions():
 
 
 def test_titles_count_from_one():
-    spec = ChildSpec("udp worker", lambda child: 0, reads_sockets=True)
+    spec = ChildSpec("udp worker", lambda child: 0, reads_sip_udp_sockets=True)
     assert [spec.process_title(index) for index in range(2)] == ["udp worker 1", "udp worker 2"]
     assert ChildSpec("streams", lambda child: 0, count=2).process_title(1) == "streams 2"
     assert ChildSpec("control", lambda child: 0).process_title(0) == "control"
@@ -146,8 +156,8 @@ def resources() -> Iterator[SupervisorResources]:
     """Yield supervisor resources that consist of the readiness pipe only."""
     made = SupervisorResources.__new__(SupervisorResources)
     made.readiness_pipe = os.pipe2(os.O_NONBLOCK | os.O_CLOEXEC)
-    made._ready_pids_buffer, made._ready_pids_unread_bytes = (
-        bytearray(ALLOCATION_FREE_READ_BYTES),
+    made._readiness_pipe_buffer, made._readiness_buffer_unread_bytes = (
+        bytearray(MAX_READ_BYTES_WITHOUT_ALLOCATION),
         0,
     )
     yield made
@@ -167,7 +177,7 @@ class Short(set[int]):
         super().update(*others)  # type: ignore[arg-type]
 
 
-@pytest.mark.parametrize("count", [1, ALLOCATION_FREE_READ_BYTES // 4, 500])
+@pytest.mark.parametrize("count", [1, MAX_READ_BYTES_WITHOUT_ALLOCATION // 4, 500])
 def test_all_children_that_reported_ready_are_up(resources, count):
     os.write(resources.readiness_pipe[1], struct.pack(f"={count}i", *range(1, count + 1)))
     found: set[int] = set()
@@ -244,20 +254,20 @@ def test_child_maps_errors_to_exit_status(error, at_start, later, said, child, l
 def test_child_may_prepare_slowly_and_applies_revision_on_commit(
     child: ChildProcessContext, lines, fails
 ):
-    def prepare(candidate: ChildProcessContext) -> CommitReload | None:
+    def prepare(candidate: ChildProcessContext) -> ReloadCommitCallback | None:
         asked.append(candidate)
         if fails:
             raise ValueError("no")
         return None if len(asked) < 2 else lambda: taken.append(child.policy_bytecode)
 
-    asked, taken, board, found = [], [], child.revision_board, []
+    asked, taken, board, found = [], [], child.config_reload_state, []
     child.prepare_reload = prepare
-    board.store_revision(ConfigRevision(child.config, b"new")), board.offer_revision()
-    for step in (int, int, int, lambda: board.commit_or_withdraw(should_commit=not fails), int):
+    board.store_revision(ConfigRevision(child.config, b"new")), board.propose_new_config()
+    for step in (int, int, int, lambda: board.commit_or_abort_reload(should_commit=not fails), int):
         step(), child.heartbeat()
         found.append(
             (
-                board.get_vote(child.process_row),
+                board.can_process_apply_config(child.process_row),
                 child.policy_bytecode,
                 board.get_active_revision(child.process_row),
             )
@@ -271,36 +281,36 @@ def test_child_may_prepare_slowly_and_applies_revision_on_commit(
 
 
 def test_committed_revision_is_applied_even_after_next_offer(child: ChildProcessContext):
-    board, found = child.revision_board, []
+    board, found = child.config_reload_state, []
     for script, holds in ((b"second", True), (b"third", False), (b"fourth", False)):
-        board.store_revision(ConfigRevision(child.config, script)), board.offer_revision()
+        board.store_revision(ConfigRevision(child.config, script)), board.propose_new_config()
         child.heartbeat()
-        board.commit_or_withdraw(holds)
+        board.commit_or_abort_reload(holds)
         found.append((child.policy_bytecode, board.get_active_revision(child.process_row)))
     child.heartbeat()
     assert (found, child.policy_bytecode) == ([(b"", 1), (b"second", 2), (b"second", 2)], b"second")
 
 
 def test_rejected_revision_leaves_no_state(child: ChildProcessContext):
-    board = child.revision_board
-    board.store_revision(ConfigRevision(child.config, b"refused")), board.offer_revision()
+    board = child.config_reload_state
+    board.store_revision(ConfigRevision(child.config, b"refused")), board.propose_new_config()
     child.heartbeat()
-    board.commit_or_withdraw(should_commit=False)
-    ConfigReloadFollower(board, 5)  # a newly forked child
+    board.commit_or_abort_reload(should_commit=False)
+    ConfigReloadApplier(board, 5)  # a newly forked child
     assert board.get_active_revision(5) == 1
     (
         board.store_revision(ConfigRevision(child.config, b"good")),
-        board.offer_revision(),
-        board.commit_or_withdraw(should_commit=True),
+        board.propose_new_config(),
+        board.commit_or_abort_reload(should_commit=True),
     )
     child.heartbeat_and_yield()
     assert child.policy_bytecode == b"good"
-    heir = ConfigRevisionBoard(fd=board.fd)  # as seen by the upgraded program
+    heir = SharedConfigReloadState(fd=board.fd)  # as seen by the upgraded program
     assert (
-        heir.offered_revision_number,
-        heir.last_decided_revision,
+        heir.proposed_revision_number,
+        heir.last_committed_or_aborted_revision,
         heir.committed_revision_number,
-        heir.get_active_revision(SUPERVISOR_ROW),
+        heir.get_active_revision(SUPERVISOR_PROCESS_TABLE_ROW),
     ) == (3, 3, 3, 3)
 
 
@@ -326,7 +336,11 @@ def test_garbage_is_collected_again_after_a_module_was_loaded(tmp_path, monkeypa
 def test_lost_events_are_counted(child):
     child.tables = dataclasses.replace(child.tables, events=Inbox.create(None, 4_096))
     made = ChildProcessContext(
-        int, tables=child.tables, process_row=3, revision_board=child.revision_board, log=child.log
+        int,
+        tables=child.tables,
+        process_row=3,
+        config_reload_state=child.config_reload_state,
+        log=child.log,
     )
     for number in range(100):
         made.log.add_to_history(HistoryEvent(EventKind.REGISTERED, number, b"alice@example.com"))
@@ -353,10 +367,10 @@ def test_heartbeat_records_current_time(child: ChildProcessContext) -> None:
 
 
 def test_revisions_are_counted_from_initial_number():
-    board = ConfigRevisionBoard(5)
+    board = SharedConfigReloadState(5)
     assert (
-        board.offered_revision_number,
-        board.last_decided_revision,
+        board.proposed_revision_number,
+        board.last_committed_or_aborted_revision,
         board.committed_revision_number,
     ) == (5, 5, 5)
     os.close(board.fd)

@@ -11,7 +11,7 @@ from contextlib import nullcontext
 import pytest
 
 from proxy.limits import counters as ids
-from proxy.limits.algorithms import SBT
+from proxy.limits.algorithms import ALGORITHM_SLOT_BASED_TAILDROP
 from proxy.limits.source import TrustedNetworks, format_source_key, parse_source_key
 from proxy.script_tables.table import ScriptTable, ScriptTableContext
 from proxy.shm.batch_scan import iter_batches
@@ -273,17 +273,17 @@ def test_repeated_ban_restarts_duration(gate, bans, lines):
 
 
 def test_some_emergency_calls_get_through_a_ban(gate):
-    assert not gate.guard.admit_emergency_check()
+    assert not gate.guard.may_check_for_emergency_call()
     columns = ids.FLOOD_STOPPED, ids.FLOOD_DISPLACED
     urgent = re.compile(b"112").search
     guard = FloodGuard(gate.sources, gate.counters, *columns, gate.bans.on_rate_exceeded, urgent)
     for _ in range(2):
-        assert [guard.admit_emergency_check() for _ in range(6)] == [True] * 4 + [False] * 2
-        assert sum(guard.is_emergency_exempt(b"INVITE sip:112@a") for _ in range(60)) == 50
+        assert [guard.may_check_for_emergency_call() for _ in range(6)] == [True] * 4 + [False] * 2
+        assert sum(guard.is_allowed_emergency_call(b"INVITE sip:112@a") for _ in range(60)) == 50
         guard.now_ms += 999
-        assert not guard.is_emergency_exempt(b"INVITE sip:112@a")
+        assert not guard.is_allowed_emergency_call(b"INVITE sip:112@a")
         guard.now_ms += 1
-    assert not guard.is_emergency_exempt(REQUEST)
+    assert not guard.is_allowed_emergency_call(REQUEST)
 
 
 def test_displaced_sources_are_counted(gate):
@@ -347,7 +347,7 @@ def now() -> int:
 
 
 def test_rl_list_finds_pipe_by_its_full_long_name(child, now):
-    child.tables.pipes.check_request(b"n" * 200, 10, SBT, now)
+    child.tables.pipes.check_request(b"n" * 200, 10, ALGORITHM_SLOT_BASED_TAILDROP, now)
     shown = CommandRegistry(child).call("rl_list", {"pipe": "n" * 200})
     assert shown["Pipe"]["counter"] == 1
     assert shown["Pipe"]["id"].startswith("n" * 47 + "~")

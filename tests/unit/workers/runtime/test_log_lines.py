@@ -10,17 +10,17 @@ from pathlib import Path
 import orjson
 import pytest
 
-from workers.runtime.log_levels import MAX_PROCESS_ROWS, SharedLogLevels
+from workers.runtime.log_levels import MAX_PROCESS_TABLE_ROWS, SharedLogLevels
 from workers.runtime.logs import (
-    MAX_BACKLOG_BYTES,
     MAX_LINE_BYTES,
-    MAX_LINES_PER_PERIOD,
+    MAX_UNWRITTEN_LOG_BYTES,
+    RATE_LIMIT_LINES_PER_PERIOD,
     RATE_LIMIT_PERIOD_S,
     Log,
+    LoggerSettings,
     LogPipe,
     LogRateLimiter,
     LogSink,
-    LogStyle,
     format_json_log_line,
     format_text_log_line,
 )
@@ -96,7 +96,7 @@ def test_line_is_truncated_only_above_atomic_pipe_write_size(render):
 
 def test_suppressed_count_is_reported_once():
     limit = LogRateLimiter()
-    for _ in range(MAX_LINES_PER_PERIOD + 3):
+    for _ in range(RATE_LIMIT_LINES_PER_PERIOD + 3):
         limit.admit_line("x", 0.0)
     assert [limit.admit_line("x", n * RATE_LIMIT_PERIOD_S) for n in (1, 2)] == [3, 0]
 
@@ -105,7 +105,7 @@ def test_failed_callback_is_logged_and_lost_line_is_counted(log, lines):
     log.on_asyncio_exception(None, {"message": "in a task", "exception": KeyError(3)})
     log.on_asyncio_exception(None, {"message": "late"})
     assert [line.split()[-1] for line in lines] == ["reason=KeyError(3)", "reason='late'"]
-    lost = Log(LogStyle("a", 1, False), SharedLogLevels(), lambda line: False)
+    lost = Log(LoggerSettings("a", 1, False), SharedLogLevels(), lambda line: False)
     lost.info("no room")
     assert lost.dropped_lines == 1
 
@@ -114,8 +114,8 @@ def test_per_process_log_levels_survive_upgrade():
     page = SharedLogLevels("error")
     page.set_level(4, row=0)
     heir = SharedLogLevels(fd=page.fd)
-    assert [heir.get_level(row) for row in range(MAX_PROCESS_ROWS)] == [4] + [-1] * (
-        MAX_PROCESS_ROWS - 1
+    assert [heir.get_level(row) for row in range(MAX_PROCESS_TABLE_ROWS)] == [4] + [-1] * (
+        MAX_PROCESS_TABLE_ROWS - 1
     )
     assert not os.get_inheritable(page.fd), (
         "a process that a policy starts does not inherit the descriptor"
@@ -156,9 +156,9 @@ def test_each_undelivered_line_is_counted():
         sink = sink_at(ours.fileno(), b"line\n" * 20_000)
     sink._socket.close()
     assert sink.dropped_lines == 20_000
-    full = LogSink(Path("/dev/full"), bytes(MAX_BACKLOG_BYTES - 4))
+    full = LogSink(Path("/dev/full"), bytes(MAX_UNWRITTEN_LOG_BYTES - 4))
     assert [full.write(each) for each in (b"a\nb\nc\n", b"a\nb\n")] == [False, True]
-    assert (full.dropped_lines, len(full.backlog)) == (3, MAX_BACKLOG_BYTES)
+    assert (full.dropped_lines, len(full.backlog)) == (3, MAX_UNWRITTEN_LOG_BYTES)
 
 
 def test_old_file_is_kept_if_reopen_fails(tmp_path):
@@ -184,7 +184,7 @@ def test_rotated_files_are_ordered_by_age_not_name(tmp_path):
 
 def test_line_has_time_and_process_despite_flood_of_other_events(log, lines, tokyo):
     began = datetime.now(UTC).replace(microsecond=0)
-    for event in ["again"] * MAX_LINES_PER_PERIOD + ["other"]:
+    for event in ["again"] * RATE_LIMIT_LINES_PER_PERIOD + ["other"]:
         log.info(event)
     when, *words = lines[-1].split()
     assert words == ["info", f"test[{os.getpid()}]:", "other"]

@@ -25,13 +25,13 @@ from workers.runtime import logs
 from workers.runtime.log_levels import SharedLogLevels
 from workers.runtime.logs import (
     MAX_LINE_BYTES,
-    MAX_LINES_PER_PERIOD,
+    RATE_LIMIT_LINES_PER_PERIOD,
     RATE_LIMIT_PERIOD_S,
     Log,
+    LoggerSettings,
     LogPipe,
     LogRateLimiter,
     LogSink,
-    LogStyle,
     format_json_log_line,
     format_text_log_line,
 )
@@ -47,7 +47,7 @@ def test_write_error_drops_line_without_raising(error):
     def write(line: bytes) -> bool:
         raise error
 
-    log = Log(LogStyle("control", 3, False), SharedLogLevels("info"), write)
+    log = Log(LoggerSettings("control", 3, False), SharedLogLevels("info"), write)
     log.notice("it happened")
     assert log.dropped_lines == 1
 
@@ -59,7 +59,7 @@ def test_next_written_line_reports_dropped_lines_once():
         written.append(line)
         return next(accepts)
 
-    log = Log(LogStyle("control", 3, False), SharedLogLevels("info"), write)
+    log = Log(LoggerSettings("control", 3, False), SharedLogLevels("info"), write)
     for _ in range(4):
         log.notice("it happened")
     assert written[2].endswith(b": it happened dropped_lines=2\n")
@@ -129,8 +129,8 @@ def test_messages_below_level_are_dropped():
 
 def test_shared_page_sets_level_of_all_processes():
     page = SharedLogLevels("error")
-    first = Log(LogStyle("a", 1, False), page, lambda line: True)
-    second = Log(LogStyle("b", 2, False), page, lambda line: True)
+    first = Log(LoggerSettings("a", 1, False), page, lambda line: True)
+    second = Log(LoggerSettings("b", 2, False), page, lambda line: True)
     page.set_level(4, row=2)
     assert (first.is_level_enabled("debug"), second.is_level_enabled("debug")) == (False, True)
     page.set_level(3)
@@ -140,24 +140,24 @@ def test_shared_page_sets_level_of_all_processes():
 
 def test_event_is_rate_limited_and_suppressed_count_returned():
     limit = LogRateLimiter()
-    given = [limit.admit_line("x", n / 100) for n in range(MAX_LINES_PER_PERIOD + 30)]
-    assert given == [0] * MAX_LINES_PER_PERIOD + [-1] * 30
+    given = [limit.admit_line("x", n / 100) for n in range(RATE_LIMIT_LINES_PER_PERIOD + 30)]
+    assert given == [0] * RATE_LIMIT_LINES_PER_PERIOD + [-1] * 30
     assert limit.admit_line("other", 1.0) == 0
     assert limit.admit_line("x", RATE_LIMIT_PERIOD_S + 0.1) == 30
     assert [
-        limit.admit_line("x", RATE_LIMIT_PERIOD_S + 0.2) for _ in range(MAX_LINES_PER_PERIOD)
-    ] == [0] * (MAX_LINES_PER_PERIOD - 1) + [-1]
+        limit.admit_line("x", RATE_LIMIT_PERIOD_S + 0.2) for _ in range(RATE_LIMIT_LINES_PER_PERIOD)
+    ] == [0] * (RATE_LIMIT_LINES_PER_PERIOD - 1) + [-1]
 
 
 def test_next_line_reports_suppressed_count(monkeypatch):
     lines, now = [], [0.0]
     said = log(lines)
     monkeypatch.setattr(logs, "time", SimpleNamespace(monotonic=lambda: now[0]))
-    for _ in range(MAX_LINES_PER_PERIOD + 3):
+    for _ in range(RATE_LIMIT_LINES_PER_PERIOD + 3):
         said.info("again")
     now[0] = RATE_LIMIT_PERIOD_S
     said.info("again")
-    assert len(lines) == MAX_LINES_PER_PERIOD + 1
+    assert len(lines) == RATE_LIMIT_LINES_PER_PERIOD + 1
     assert lines[-1].endswith(b" again suppressed=3\n")
 
 
@@ -170,7 +170,7 @@ def test_rate_limiter_tracks_limited_number_of_events():
 
 def test_full_pipe_only_drops_lines():
     pipe = LogPipe()
-    talker = Log(LogStyle("a", 1, False), SharedLogLevels(), pipe.write)
+    talker = Log(LoggerSettings("a", 1, False), SharedLogLevels(), pipe.write)
     for number in range(2_000):
         talker.info(f"event {number}", text="x" * 2_000)
     assert talker.dropped_lines > 0
@@ -371,7 +371,7 @@ def test_partially_written_cdr_is_rolled_back_and_retried(tmp_path):
 
 def test_number_of_remembered_dialog_ids_is_limited(tmp_path):
     file = CdrFile(tmp_path / "cdr.jsonl")
-    file.append([detail(number) for number in range(cdr_file.MAX_REMEMBERED_CDRS + 5)])
+    file.append([detail(number) for number in range(cdr_file.MAX_CDRS_IN_DUPLICATE_FILTER + 5)])
     assert not file.has_recent_cdr(detail(4))
     assert file.has_recent_cdr(detail(5))
 

@@ -9,7 +9,7 @@ from typing import Any
 
 import pytest
 
-from proxy.cluster.destinations import ADMIN_STATE_RECORD, GatewayStateStore
+from proxy.cluster.destinations import RECORD_KIND_ADMIN_STATE, GatewayStateStore
 from proxy.features.media.anchoring import MediaAnchor
 from proxy.shm.gateway_table import IS_DISABLED_FIELD, GatewayTable
 from proxy.versions.hlc import HybridClock
@@ -90,7 +90,7 @@ def test_rtpengine_enable_gets_current_version(child, of_set):
     began_ms = wall_ms()
     assert CommandRegistry(child).call("rtpengine_enable", ["192.0.2.7:2223", "0", *of_set]) == "OK"
     (fact,) = GatewayStateStore(child.tables.destinations, 2, HybridClock()).records_of_kind(
-        ADMIN_STATE_RECORD
+        RECORD_KIND_ADMIN_STATE
     )
     assert fact.written_at_ms >= began_ms
 
@@ -109,7 +109,7 @@ def test_workers_apply_peer_commands_and_ping_unresponsive_relays(child, tmp_pat
     assert len(set(sent)) == len(sent) > 1, (
         "unique cookies, because rtpengine resends its response to a known one"
     )
-    known = GatewayStateStore(child.tables.destinations, 2, worker.clock)
+    known = GatewayStateStore(child.tables.destinations, 2, worker.version_clock)
     set_relay_enabled(0, sets[0][0], False, known, worker.wall_ms)
     follower.tick()
     assert not is_relay_enabled_in_any_set(sets, sets[0][0], known)

@@ -15,12 +15,17 @@ from typing import Any
 
 import pytest
 
-from proxy.constants import FIRST_STREAM_LISTENER, TCP, TLS
+from proxy.constants import FIRST_STREAM_LISTENER_ID, TCP, TLS
 from proxy.limits.counters import CERTIFICATE_DAYS_LEFT, STREAMS_OPENED
 from proxy.limits.source import parse_source_key
-from proxy.shm.draining_calls import DrainingCalls
+from proxy.shm.draining_calls import DrainingWorkerCalls
 from proxy.shm.flood_sources import FloodSourceTable
-from proxy.shm.flows import PROCESS_ACCEPTING, PROCESS_STOPPED, FlowTable, FlowTables
+from proxy.shm.flows import (
+    STREAMS_PROCESS_ACCEPTING,
+    STREAMS_PROCESS_STOPPED,
+    FlowTable,
+    FlowTables,
+)
 from proxy.shm.inbox import Inbox
 from proxy.shm.worker_table import WorkerCommand
 from proxy.sip.address import parse_address
@@ -38,7 +43,7 @@ from workers.streams.process import StreamsProcess, run, stat_tls_files
 from workers.streams.worker_dispatch import WorkerDispatcher
 from workers.system.stream_listeners import StreamListener, open_listening_socket
 from workers.tables.shared_files import draining_calls_file_name, inbox_file_name
-from workers.tables.streams import TICKET_KEY_BYTES, StreamTables
+from workers.tables.streams import TLS_TICKET_KEY_BYTES, StreamTables
 
 
 @pytest.mark.parametrize("verifies", [True, False])
@@ -74,10 +79,10 @@ def test_renewed_certificate_is_used_once_files_are_complete(child, tmp_path, li
     child.config = child.config.model_copy(update={"tls": TlsSettings(certificate=path, key=key)})
     listeners = [SimpleNamespace(transport=TLS)]
     child.stream_tables = SimpleNamespace(
-        listeners=listeners, tls_ticket_key=bytes(TICKET_KEY_BYTES)
+        listeners=listeners, tls_ticket_key=bytes(TLS_TICKET_KEY_BYTES)
     )
     process: Any = StreamsProcess.__new__(StreamsProcess)
-    process.child, process.tls_file_states = child, stat_tls_files(child.config)
+    process.process_context, process.tls_file_states = child, stat_tls_files(child.config)
     counted = child.tables.process_table.counters(3)
     process.loop = SimpleNamespace(handshaker=process.build_handshaker(child), counters=counted)
     assert process.update_cert_days_left() == counted.get(CERTIFICATE_DAYS_LEFT) == 29
@@ -112,7 +117,7 @@ def test_renewed_certificate_is_used_once_files_are_complete(child, tmp_path, li
     assert counted.get(CERTIFICATE_DAYS_LEFT) == 8
     assert renewed(lambda: key.chmod(0o640)), "the file may have been unreadable until now"
     certificate(tmp_path, "sip.example.com", stem="shown", days=5)
-    process.loop.admission = SimpleNamespace()
+    process.loop.connection_limiter = SimpleNamespace()
     process.prepare_reload(child)()
     assert (counted.get(CERTIFICATE_DAYS_LEFT), renewed(lambda: None)) == (4, False), (
         "loaded by the reload"
@@ -148,10 +153,10 @@ def test_streams_process_serves_its_own_socket_of_each_listener(
     child.config = with_setting(child.config, "streams", "origins", ("https://phone.test",))
     child.config = child.config.model_copy(update={"tls": TlsSettings(certificate=path, key=key)})
     here, tables = Endpoint("127.0.0.1", 0), [FlowTable.create(each, 7) for each in (0, 1)]
-    child.index, child.parent_fd, child.stop_fd = place, os.eventfd(0), os.eventfd(1)
+    child.index, child.supervisor_liveness_fd, child.stop_fd = place, os.eventfd(0), os.eventfd(1)
     with ExitStack() as stack:
         listeners = {}
-        for number, transport in enumerate((TCP, TLS), FIRST_STREAM_LISTENER):
+        for number, transport in enumerate((TCP, TLS), FIRST_STREAM_LISTENER_ID):
             sock = stack.enter_context(open_listening_socket(transport, here))
             listeners[number] = StreamListener(number, transport, here, sock)
             stack.enter_context(socket.create_connection(sock.getsockname())).sendall(b"\x16")
@@ -165,12 +170,12 @@ def test_streams_process_serves_its_own_socket_of_each_listener(
         )
         for connection in [*loop.connections.values()]:
             loop.close(connection, "the test is over")
-    for fd in (child.parent_fd, child.stop_fd):
+    for fd in (child.supervisor_liveness_fd, child.stop_fd):
         os.close(fd)
     assert done == [child.config.streams.memory_mb, "files", "frozen", 50_000, "batch"]
     assert (loop.flows, loop.wake_fd) == (tables[place], mailboxes[place].eventfd)
     assert (loop.listeners_by_id, loop.handshaker.origins) == (listeners, ("https://phone.test",))
-    assert (counted.get(STREAMS_OPENED), loop.flows.state) == (2, PROCESS_STOPPED)
+    assert (counted.get(STREAMS_OPENED), loop.flows.state) == (2, STREAMS_PROCESS_STOPPED)
     assert counted.get(CERTIFICATE_DAYS_LEFT) == (0 if place else 29)
 
 
@@ -180,11 +185,11 @@ def test_bans_are_checked_each_second_and_certificates_each_minute(child, monkey
         return [child.stop_fd] * (loop.now > 1_130)
 
     poller, done = SimpleNamespace(register=lambda fd, _: done.append(f"watches {fd}")), []
-    child.stop_fd, child.parent_fd = -2, -3
+    child.stop_fd, child.supervisor_liveness_fd = -2, -3
     loop = SimpleNamespace(now=1_000.0, wake_fd=-1, poller=poller, run_iteration=tick)
     loop.wait_for_events = lambda longest: done.append(f"rests {longest}") or []
     process: Any = StreamsProcess.__new__(StreamsProcess)
-    process.child, process.loop, process.flows = child, loop, FlowTable.create(0, 7)
+    process.process_context, process.loop, process.flows = child, loop, FlowTable.create(0, 7)
     process.dispatcher = WorkerDispatcher(child)
     process.enforce_bans = lambda: done.append("bans")
     process.reload_certificates = lambda: done.append(loop.now)
@@ -194,7 +199,7 @@ def test_bans_are_checked_each_second_and_certificates_each_minute(child, monkey
     assert process.serve() == 0
     watched = {f"watches {fd}": 1 for fd in (-1, -2, -3)}
     assert Counter(done) == watched | {
-        PROCESS_ACCEPTING: 261,
+        STREAMS_PROCESS_ACCEPTING: 261,
         "rests 0.1": 260,
         "bans": 130,
         1_060: 1,
@@ -219,7 +224,7 @@ def test_all_certificate_files_are_watched_even_with_embedded_key(config, tmp_pa
 def test_new_ban_closes_connections_as_another_ban_expires(child):
     process: Any = StreamsProcess.__new__(StreamsProcess)
     with harness() as server, server.call(), server.call():
-        process.child, process.loop = child, server.loop
+        process.process_context, process.loop = child, server.loop
         for host in ("127.0.0.2", "127.0.0.1"):
             child.tables.flood_sources = FloodSourceTable.create(
                 None, 64, sampling_interval_ms=1_000, max_datagrams_per_interval=5, seed=7
@@ -243,17 +248,17 @@ def test_draining_workers_get_their_own_calls_and_are_woken(child):
     directory, places, inboxes = child.config.node.runtime_dir, (5, 6), []
     for place in places:
         inboxes.append(Inbox.create(str(directory / inbox_file_name(place)), 65_536))
-        DrainingCalls.create(str(directory / draining_calls_file_name(place))).add(place)
+        DrainingWorkerCalls.create(str(directory / draining_calls_file_name(place))).add(place)
         child.tables.worker_table.init_slot(place, 2, WorkerCommand.DRAIN)
         child.inbox_eventfds[place] = os.eventfd(0)
         assert inboxes[-1].request_wakeup()
-    child.tables.worker_table.announce_change()
+    child.tables.worker_table.increment_version()
     delivery, phone = WorkerDispatcher(child), parse_address(b"127.0.0.1", 5060)
     delivery.refresh_draining_workers()
     for place in places:
-        delivery.dispatch(place, FIRST_STREAM_LISTENER, phone, 9, b"%d" % place)
+        delivery.dispatch(place, FIRST_STREAM_LISTENER_ID, phone, 9, b"%d" % place)
     delivery.wake_workers()
     for place, inbox in zip(places, inboxes, strict=True):
-        assert inbox.pop_batch(9) == [(FIRST_STREAM_LISTENER, phone.sockaddr, 9, b"%d" % place)]
+        assert inbox.pop_batch(9) == [(FIRST_STREAM_LISTENER_ID, phone.sockaddr, 9, b"%d" % place)]
         assert is_readable(child.inbox_eventfds[place])
         os.close(child.inbox_eventfds[place])

@@ -9,14 +9,14 @@ import pytest
 from proxy.cluster.settings import ClusterProtocolSettings, ClusterTimers
 from proxy.errors import ConfigError
 from tests.support.workers.config_files import config_errors, loaded
-from workers.settings.cluster import is_curve_key, parse_cluster_url, read_cluster_secret_key
+from workers.settings.cluster import is_zeromq_curve_key, parse_cluster_url, read_cluster_secret_key
 from workers.settings.cluster_rules import (
     build_cluster_protocol_settings,
     clusters_sharing_profile_counts,
     find_cluster_config_warnings,
     gateway_quota_cluster_id,
 )
-from workers.settings.contents import REPLICATED_DATA_KINDS, TABLES_ADDED_AFTER_0_1
+from workers.settings.contents import REPLICATED_DATA_KINDS, TABLE_IDS_UNKNOWN_TO_V0_1
 
 NODE = '[node]\nid = 1\nsecret = "0123456789abcdef"\n[cluster]\n'
 PEER = 'peers = { 2 = "tcp://127.0.0.2:6100" }\n'
@@ -106,14 +106,20 @@ def test_intervals_are_converted_to_milliseconds(tmp_path):
     """
     config = loaded(tmp_path, PAIR.replace("id = 1", "id = 7") + textwrap.dedent(given))
     pace = ClusterTimers(
-        heartbeat_ms=100,
-        failure_timeout_ms=900,
-        seed_wait_ms=3_000,
+        heartbeat_interval_ms=100,
+        peer_failure_timeout_ms=900,
+        seed_fallback_delay_ms=3_000,
         resync_interval_ms=40_000,
         max_record_lifetime_s=7_200,
     )
     assert build_cluster_protocol_settings(config, config.cluster, (2,)) == ClusterProtocolSettings(
-        7, (2,), seed=True, tags=("vip",), timers=pace, rerouting=False, max_clock_lead_ms=7_000
+        7,
+        (2,),
+        seed=True,
+        tags=("vip",),
+        timers=pace,
+        allows_relay_via_peers=False,
+        max_clock_lead_ms=7_000,
     )
 
 
@@ -174,7 +180,7 @@ def test_first_version_nodes_receive_only_tables_they_know():
     assert {
         kind.name
         for kind in REPLICATED_DATA_KINDS
-        if kind.table_id and kind.table_id not in TABLES_ADDED_AFTER_0_1
+        if kind.table_id and kind.table_id not in TABLE_IDS_UNKNOWN_TO_V0_1
     } == {*("location", "dialogs", "destinations")}
 
 
@@ -225,10 +231,11 @@ def test_invalid_key_file_is_rejected(tmp_path, mode, text, words):
 
 
 def test_is_key_validates_z85():
-    assert is_curve_key(KEY)
-    assert not is_curve_key(KEY[:-5] + "#" * 5)  # five characters that encode more than 32 bits
-    assert not is_curve_key(KEY[:-1] + " ")
-    assert [is_curve_key(last * 8) for last in ("%nSc0", "%nSc1")] == [True, False]
+    assert is_zeromq_curve_key(KEY)
+    # five characters that encode more than 32 bits
+    assert not is_zeromq_curve_key(KEY[:-5] + "#" * 5)
+    assert not is_zeromq_curve_key(KEY[:-1] + " ")
+    assert [is_zeromq_curve_key(last * 8) for last in ("%nSc0", "%nSc1")] == [True, False]
 
 
 @pytest.mark.parametrize("url", ["bin:10.0.0.1:5555", "bins://10.0.0.1", "tcp://10.0.0.1"])

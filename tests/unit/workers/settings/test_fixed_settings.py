@@ -12,7 +12,7 @@ from proxy.core.registry import Features
 from proxy.dialog.deadlines import DialogTimerSettings
 from proxy.features.auth.authentication import AuthenticationRules
 from proxy.features.dialog_tracking.call_tracker import CallTracker
-from proxy.limits.algorithms import RED, SBT
+from proxy.limits.algorithms import ALGORITHM_RED, ALGORITHM_SLOT_BASED_TAILDROP
 from proxy.limits.feedback import PidGains
 from proxy.limits.source import parse_source_key
 from proxy.shm import pipe_view
@@ -40,20 +40,29 @@ from workers.settings.routing_rules import (
 )
 from workers.settings.sections import Config
 from workers.settings.streams import max_connections_by_rlimit
-from workers.storage.mirror import default_domain, omitted_location_domain
-from workers.storage.process import mirror_write_intervals
+from workers.storage.mirror import default_domain, domain_omitted_from_location_rows
+from workers.storage.process import db_write_interval_by_table
 from workers.streams.handshake import ConnectionHandshaker
 from workers.streams.process import build_stream_limits
 from workers.supervisor.resources import LogOutput
 from workers.tables.cluster import inherit_cluster_state
 from workers.tables.dialogs import dialog_intervals
-from workers.tables.limits import build_pipe_timing, create_configured_pipes
+from workers.tables.limits import build_rate_limit_timing, create_configured_rate_limit_pipes
 from workers.tables.shared_files import open_shared_tables
-from workers.tables.users import ADDRESSES_LIST, DIALPLAN_LIST, DOMAINS_LIST, build_query_cache
+from workers.tables.users import (
+    ADDRESS_TABLE_LIST_ID,
+    DIALPLAN_TABLE_LIST_ID,
+    DOMAIN_TABLE_LIST_ID,
+    build_query_cache,
+)
 from workers.udp import authentication
 from workers.udp.anycast import setup_anycast_router
 from workers.udp.authentication import create_nonces
-from workers.udp.process import build_home_nodes, create_resolver, setup_delayed_responses
+from workers.udp.process import (
+    build_home_node_router,
+    create_resolver,
+    setup_delayed_register_responses,
+)
 from workers.udp.revision import build_server_identity
 
 GIVEN: dict[str, dict[str, Any]] = {
@@ -126,20 +135,20 @@ def config(config: Config) -> Config:
 
 def test_ratelimit_settings_reach_pipes_table(config, child):
     timing = PipeTiming(
-        timer_interval=7_000,
-        window_size=4_000,
-        slot_period=500,
-        limit_per_interval=True,
-        expire_time=90_000,
+        timer_interval_ms=7_000,
+        window_size_ms=4_000,
+        slot_period_ms=500,
+        is_limit_per_interval=True,
+        idle_expiry_ms=90_000,
     )
-    assert build_pipe_timing(config.ratelimit) == timing == child.tables.pipes.timing
+    assert build_rate_limit_timing(config.ratelimit) == timing == child.tables.pipes.timing
     assert child.tables.pipes.capacity == 33
 
 
 def test_flood_settings_reach_sources_table(child):
     sources = child.tables.flood_sources
     assert (sources.sampling_interval_ms, sources.max_datagrams_per_interval) == (5_000, 3)
-    assert sources.set_count * 4 == 8_192, "the next power of two"
+    assert sources.bucket_count * 4 == 8_192, "the next power of two"
 
 
 def test_configured_limits_apply_from_startup(config, log):
@@ -163,8 +172,8 @@ def test_dialog_settings_reach_dialog_table(config, child):
         delete_delay=7,
     )
     assert dialog_intervals(config.dialog) == expected
-    assert (child.tables.dialogs.capacity, child.tables.dialogs.hash_size) == (300, 1_024)
-    assert child.tables.dialogs.id_epoch() > 1_700_000_000, (
+    assert (child.tables.dialogs.capacity, child.tables.dialogs.opensips_hash_size) == (300, 1_024)
+    assert child.tables.dialogs.dialog_id_epoch() > 1_700_000_000, (
         "dialog IDs are not reused after a restart"
     )
 
@@ -187,14 +196,14 @@ def test_worker_uses_one_clock_for_all_versions(child, tmp_path_factory):
     """Two clocks could issue the same version twice."""
     worker = World(tmp_path_factory.mktemp("world")).worker
     enable_dialog_tracking(child, worker)
-    assert worker.features[CallTracker].tracker.store.clock is worker.clock
+    assert worker.features[CallTracker].tracker.store.version_clock is worker.version_clock
 
 
 def test_profiles_and_sharing_tag_reach_dialogs_and_subscriptions(config, child):
     said = {"profiles": ["customer"], "profiles_no_value": ["all"], "sharing_tag": "vip"}
     for name, value in said.items():
         child.config = with_setting(child.config, "dialog", name, value)
-    names = create_dialog_tracker(child, HybridClock()).store.profiles.takes_value_by_name
+    names = create_dialog_tracker(child, HybridClock()).store.profiles.has_value_by_profile
     assert (names[b"customer"], names[b"all"]) == (True, False)
     subscriptions = create_subscription_store(child, HybridClock())
     assert (subscriptions.node, subscriptions.sharing_tag) == (7, b"vip")
@@ -208,7 +217,7 @@ def test_pipe_uses_its_own_algorithm_or_the_default(config, child, is_listed):
     config = with_setting(config, "ratelimit", "default_algorithm", "RED")
     pipes = child.tables.pipes
     if is_listed:
-        create_configured_pipes(pipes, config)
+        create_configured_rate_limit_pipes(pipes, config)
     else:
         ratelimit = build_rate_limiter(
             config, pipes, child.tables.process_table.counters(child.process_row)
@@ -216,7 +225,7 @@ def test_pipe_uses_its_own_algorithm_or_the_default(config, child, is_listed):
         assert ratelimit.admit_request("own", None, None, 1.0)
         assert ratelimit.admit_request("usual", None, None, 1.0)
     shown = [pipe[:3] for pipe in pipe_view.list_pipes(pipes, 1_000)]
-    assert shown == [(b"own", SBT, 2), (b"usual", RED, 3)]
+    assert shown == [(b"own", ALGORITHM_SLOT_BASED_TAILDROP, 2), (b"usual", ALGORITHM_RED, 3)]
 
 
 def test_timeouts_and_transaction_limit_reach_worker():
@@ -224,7 +233,7 @@ def test_timeouts_and_transaction_limit_reach_worker():
     limits = {"timer_c_seconds": 99, "transactions": 77}
     given = {"resolver": {"failover_seconds": 7.5}, "limits": limits}
     apply_worker_limits(Config.model_validate(given), worker)
-    assert (worker.dns_failover_timeout_s, worker.timer_c, worker.transaction_layer.capacity) == (
+    assert (worker.dns_failover_timeout_s, worker.timer_c_s, worker.transaction_layer.capacity) == (
         7.5,
         99,
         77,
@@ -277,7 +286,7 @@ def test_location_table_and_inboxes_have_configured_size(child):
 
 
 def test_push_table_capacity_follows_calls_setting(child):
-    assert child.tables.waking.capacity == 4 * 25
+    assert child.tables.stored_requests.capacity == 4 * 25
 
 
 @pytest.mark.parametrize(
@@ -289,16 +298,16 @@ def test_home_nodes_are_mapped_to_site_addresses(config, child, node, own):
     cluster = {"bind": "tcp://127.0.0.1", "peers": peers, "insecure": True, "homes": homes}
     ours = {**config.node.model_dump(), "id": node}
     child.config = Config.model_validate({"node": ours, "cluster": cluster})
-    found: Any = build_home_nodes(child, None)  # type: ignore[arg-type]
+    found: Any = build_home_node_router(child, None)  # type: ignore[arg-type]
     assert found.own_address == own
     assert found.peer_addresses[3] == b"10.1.0.10:5060"
     assert (2 in found.peer_addresses) == (node == 9)
 
 
 def test_rows_omit_default_domain_without_use_domain(config, child):
-    assert omitted_location_domain(child) == b""
+    assert domain_omitted_from_location_rows(child) == b""
     child.config = with_setting(config, "storage", "use_domain", False)
-    assert omitted_location_domain(child) == b"example.com"
+    assert domain_omitted_from_location_rows(child) == b"example.com"
     child.config = Config.model_validate({"listen": {"udp": ["[2001:db8::5]:5060"]}})
     assert default_domain(child) == b"[2001:db8::5]"
 
@@ -314,7 +323,9 @@ def test_database_write_intervals_follow_settings(modes, seconds):
     storage = {"mode": modes[0], "interval_seconds": 4}
     dialog = {"enabled": True, "db_mode": modes[1], "db_update_period": 77}
     config = Config.model_validate({"storage": storage, "dialog": dialog})
-    assert mirror_write_intervals(config) == dict(zip((LOCATION, DIALOGS), seconds, strict=True))
+    assert db_write_interval_by_table(config) == dict(
+        zip((LOCATION, DIALOGS), seconds, strict=True)
+    )
 
 
 def test_auth_tables_have_configured_size(child):
@@ -348,7 +359,7 @@ def test_tombstone_grace_covers_maximum_clock_lead(config, log):
             config.node.id,
             DEFAULT_CLUSTER_TIMERS.replica_expiry_grace_s + 14,
         )
-        assert page.has_tag(b"vip")
+        assert page.has_sharing_tag(b"vip")
     tables.close(clean=True)
 
 
@@ -357,17 +368,17 @@ def test_clean_shutdown_marks_every_table_clean(config, log):
         tables = open_shared_tables(config, log)
         lasting = [
             *(tables.location, tables.dialogs, tables.subscriptions, tables.destinations),
-            *(tables.query_cache, tables.waking, *tables.script_tables.values()),
+            *(tables.query_cache, tables.stored_requests, *tables.script_tables.values()),
         ]
-        found = [each.recovery_result for each in lasting]
+        found = [each.crash_recovery_result for each in lasting]
         tables.close(clean=True)
     assert len(found) == 7
     assert all(each is not None and each.was_clean and each.same_boot for each in found)
 
 
 def test_each_list_has_a_page_to_itself(child):
-    lists = (DOMAINS_LIST, ADDRESSES_LIST, DIALPLAN_LIST)
-    places = [child.tables.access_tables.locate_row_list(each) for each in lists]
+    lists = (DOMAIN_TABLE_LIST_ID, ADDRESS_TABLE_LIST_ID, DIALPLAN_TABLE_LIST_ID)
+    places = [child.tables.access_tables.locate_shared_table_copy(each) for each in lists]
     for number, (page, place) in zip(lists, places, strict=True):
         page.publish_rows(place, [[b"%d" % number]])
     assert [page.read_rows(place)[1] for page, place in places] == [
@@ -377,7 +388,7 @@ def test_each_list_has_a_page_to_itself(child):
 
 def test_nonce_settings_and_default_realm_apply_from_startup(config, child):
     nonces = create_nonces(child, config.auth)
-    assert (nonces.lifetime_ms, nonces.binds_source) == (70_000, True)
+    assert (nonces.lifetime_ms, nonces.binds_nonce_to_source) == (70_000, True)
     child.config, child.listeners = Config(), [address(f"192.0.2.{n}:5060") for n in (5, 6)]
     assert authentication.auth_rules_for_child(child).default_realm == b"192.0.2.5"
 
@@ -415,8 +426,8 @@ def test_auth_table_files_are_recreated_when_settings_change(config, log, change
 
 
 def test_write_through_wait_uses_configured_limits(child):
-    worker: Any = SimpleNamespace(clock=None, internal_messages={}, features=Features())
-    parked = setup_delayed_responses(child, worker)
+    worker: Any = SimpleNamespace(clock=None, internal_message_handlers={}, features=Features())
+    parked = setup_delayed_register_responses(child, worker)
     assert (parked.max_wait_s, parked.max_queue_length) == (2.5, 17)
     assert parked.retry_after == b"Retry-After: 9\r\n"
 
@@ -431,7 +442,7 @@ def test_streams_process_uses_configured_connection_limits(config):
     assert (
         bounds.max_unsent_bytes,
         bounds.registered_idle_timeout_s,
-        bounds.ringing_idle_timeout_s,
+        bounds.ringing_call_idle_timeout_s,
     ) == (
         70_000,
         9_060.0,
@@ -468,7 +479,7 @@ def test_child_counts_and_grace_periods_follow_settings():
     specs = build_child_specs(Config(**given))
     found = {spec.role: (spec.count, spec.shutdown_grace_s) for spec in specs}
     assert [spec.role for spec in specs if spec.starts_before_workers] == ["storage"]
-    assert [spec.role for spec in specs if spec.reads_sockets] == ["udp worker"]
+    assert [spec.role for spec in specs if spec.reads_sip_udp_sockets] == ["udp worker"]
     assert [spec.role for spec in specs if spec.upgrade_grace_s == 30] == ["control"]
     always = dict.fromkeys(("timekeeper", "tracer", "control"), (1, 7)) | {"udp worker": (3, 7)}
     expected = {"lookups": (1, 7), "storage": (1, 17), "notifier": (1, 7), "clusterer": (1, 11)}
@@ -491,14 +502,14 @@ def test_log_settings_reach_log_output(tmp_path):
 
 def test_anycast_nodes_identify_themselves(config, child):
     def said() -> list[bool]:
-        worker: Any = SimpleNamespace(internal_messages={}, dialogs=None)
+        worker: Any = SimpleNamespace(internal_message_handlers={}, dialog_tracker=None)
         nonces, calls = create_nonces(child, child.config.auth), dialog_rules_from_config(child)
         worker.identity = build_server_identity(child)
         in_via = b";node=7;" in worker.identity.via_prefixes[0]
         siblings = setup_anycast_router(child, worker)
         tells = (
             siblings is not None
-            and worker.send_to_anycast_peers == siblings.broadcast_copy_to_peers
+            and worker.send_to_anycast_peers == siblings.broadcast_message_to_peers
         )
         return [in_via, nonces.node == 7, calls.anycast, tells]
 

@@ -6,7 +6,7 @@ from pathlib import Path
 import pytest
 
 from workers.cli.command_line import check
-from workers.settings.node import PUBLISHED_SECRETS
+from workers.settings.node import PUBLIC_EXAMPLE_SECRETS
 
 ROOT = Path(__file__).parents[4]
 NODE_SECRET = re.compile(r'^\[node\]\n(?:[^\[\n].*\n|\n)*?(?:# )?secret = "([^"]+)"', re.MULTILINE)
@@ -15,7 +15,7 @@ NODE_SECRET = re.compile(r'^\[node\]\n(?:[^\[\n].*\n|\n)*?(?:# )?secret = "([^"]
 @pytest.mark.parametrize(
     ("secret", "warning"),
     [
-        *((secret, "is a published example") for secret in PUBLISHED_SECRETS),
+        *((secret, "is a published example") for secret in PUBLIC_EXAMPLE_SECRETS),
         ("env:SIPHERD_NODE_SECRET", "is used as written"),
         ("9c1f0e7b52d84a36b0c5e2f19a7d4c83", None),
     ],
@@ -33,4 +33,4 @@ def test_check_warns_about_a_guessable_secret(tmp_path, capsys, secret, warning)
 def test_every_secret_in_the_manual_and_the_examples_is_known_as_published():
     files = [*ROOT.glob("docs/**/*.md"), *ROOT.glob("conf/**/*.toml")]
     shown = {secret for file in files for secret in NODE_SECRET.findall(file.read_text())}
-    assert shown == set(PUBLISHED_SECRETS[:2])
+    assert shown == set(PUBLIC_EXAMPLE_SECRETS[:2])

@@ -497,10 +497,10 @@ def test_calls_that_do_not_match_configuration_are_reported(text, told, tmp_path
 def test_replaced_policy_is_kept_while_a_request_uses_it(tmp_path):
     script = load_policy(written(tmp_path, "async def on_request(request): pass\n"))
     running = script.on_request(None)
-    assert not script.release_if_idle()
+    assert not script.unload_if_no_handler_running()
     running.close()
     del running
-    assert script.release_if_idle()
+    assert script.unload_if_no_handler_running()
     assert not script.namespace
 
 

@@ -13,7 +13,7 @@ from proxy.features.dialog_tracking.call_tracker import CallTracker
 from proxy.features.policy_tools.ratelimit import Ratelimit
 from proxy.features.policy_tools.toolbox import PolicyServices
 from proxy.features.topology_hiding.filter import TopologyHiding
-from proxy.limits.algorithms import RED
+from proxy.limits.algorithms import ALGORITHM_RED
 from proxy.limits.source import parse_source_key
 from proxy.sip.digest_algorithms import MD5
 from tests.support.features.digest_auth import AuthWorld
@@ -31,24 +31,42 @@ FOLLOWED: dict[tuple[str, str, Any], tuple[Callable[[Any], Any], Any]] = {
         lambda w: w.features[Authentication].rules.algorithms, (MD5,)),
     ("auth", "allow_rfc2069", True): (
         lambda w: w.features[Authentication].rules.allow_rfc2069, True),
-    ("auth", "bind_source", True): (lambda w: w.features[Authentication].nonces.binds_source, True),
+    ("auth", "bind_source", True): (
+        lambda w: w.features[Authentication].nonce_issuer.binds_nonce_to_source,
+        True,
+    ),
     ("auth", "cache_ttl", 70): (lambda w: w.features[UserLookup].cache.ttl, 70),
     ("auth", "check_uri", False): (lambda w: w.features[Authentication].rules.check_uri, False),
     ("auth", "negative_ttl", 7): (lambda w: w.features[UserLookup].cache.negative_ttl, 7),
     ("auth", "nonce_lifetime", 60): (
-        lambda w: w.features[Authentication].nonces.lifetime_ms, 60_000),
+        lambda w: w.features[Authentication].nonce_issuer.lifetime_ms, 60_000),
     ("auth", "qop", "auth-int"): (lambda w: w.features[Authentication].rules.qop, b"auth-int"),
     ("auth", "realm", "voice"): (lambda w: w.features[Authentication].rules.realm, b"voice"),
     ("auth", "stale_seconds", 700): (lambda w: w.features[UserLookup].cache.stale_seconds, 700),
-    ("dialog", "automatic", False): (lambda w: w.dialogs.store.rules.tracks_all_calls, False),
-    ("dialog", "default_timeout", 600): (lambda w: w.dialogs.store.rules.default_timeout, 600),
-    ("dialog", "delete_delay", 7): (lambda w: w.dialogs.store.rules.timer_settings.delete_delay, 7),
-    ("dialog", "late_requests", "relay"): (lambda w: w.dialogs.store.rules.refuse_late, False),
+    ("dialog", "automatic", False): (
+        lambda w: w.dialog_tracker.store.rules.tracks_all_calls,
+        False,
+    ),
+    ("dialog", "default_timeout", 600): (
+        lambda w: w.dialog_tracker.store.rules.default_timeout,
+        600,
+    ),
+    ("dialog", "delete_delay", 7): (
+        lambda w: w.dialog_tracker.store.rules.timer_settings.delete_delay,
+        7,
+    ),
+    ("dialog", "late_requests", "relay"): (
+        lambda w: w.dialog_tracker.store.rules.refuse_late,
+        False,
+    ),
     ("dialog", "options_ping_interval", 41): (
-        lambda w: w.dialogs.store.rules.timer_settings.options_ping_interval_s, 41),
+        lambda w: w.dialog_tracker.store.rules.timer_settings.options_ping_interval_s, 41),
     ("dialog", "reinvite_ping_interval", 301): (
-        lambda w: w.dialogs.store.rules.timer_settings.reinvite_ping_interval_s, 301),
-    ("dialog", "when_full", "refuse"): (lambda w: w.dialogs.store.rules.refuse_when_full, True),
+        lambda w: w.dialog_tracker.store.rules.timer_settings.reinvite_ping_interval_s, 301),
+    ("dialog", "when_full", "refuse"): (
+        lambda w: w.dialog_tracker.store.rules.refuse_when_full,
+        True,
+    ),
     ("flood", "remove_latency", 77): (
         lambda w: w.features[PolicyServices].bans._ban_duration_s, 77),
     ("flood", "trusted", ("192.0.2.0/24",)): (
@@ -56,7 +74,7 @@ FOLLOWED: dict[tuple[str, str, Any], tuple[Callable[[Any], Any], Any]] = {
         in w.features[PolicyServices].bans._trusted_networks, True),
     ("flood", "wrong_passwords", 9):
         (lambda w: w.features[PolicyServices].bans._max_wrong_passwords, 9),
-    ("limits", "timer_c_seconds", 200): (lambda w: w.timer_c, 200.0),
+    ("limits", "timer_c_seconds", 200): (lambda w: w.timer_c_s, 200.0),
     ("limits", "transactions", 4_000): (lambda w: w.transaction_layer.capacity, 4_000),
     ("metrics", "counters", ("abroad",)): (
         lambda w: [*w.features[PolicyServices].custom_counters.values()], ["abroad"]),
@@ -71,7 +89,7 @@ FOLLOWED: dict[tuple[str, str, Any], tuple[Callable[[Any], Any], Any]] = {
     ("push", "services", ("fcm",)): (lambda w: w.registrar.rules.push.providers, (b"fcm",)),
     ("ratelimit", "default_algorithm", "RED"): (
         lambda w: w.features[Ratelimit]._default_algorithm,
-        RED,
+        ALGORITHM_RED,
     ),
     ("registrar", "cseq_delay", 5): (lambda w: w.registrar.rules.cseq_delay, 5),
     ("registrar", "default_expires", 900): (lambda w: w.registrar.rules.default_expires, 900),
@@ -87,7 +105,7 @@ FOLLOWED: dict[tuple[str, str, Any], tuple[Callable[[Any], Any], Any]] = {
     ("registrar", "when_full", "replace"): (lambda w: w.registrar.rules.replace_when_full, True),
     ("routing", "answer_seconds", 25): (lambda w: w.invite_timeout_s, 25.0),
     ("routing", "emergency", ("110", "117", "118", "144")): (
-        lambda w: w.emergency.numbers, [b"110", b"117", b"118", b"144"]),
+        lambda w: w.emergency_matcher.numbers, [b"110", b"117", b"118", b"144"]),
 }
 # fmt: on
 ELSEWHERE = {  # reloadable settings that are applied or tested elsewhere

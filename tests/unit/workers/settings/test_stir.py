@@ -20,7 +20,7 @@ from loadtests.machine.shaken_pki import (
     CertificateWithKey,
     build_key_usage,
     build_revocation_list,
-    encode_provider_code,
+    encode_tn_auth_list,
     issue_ca_certificate,
     issue_certificate,
     issue_signer_certificate,
@@ -34,7 +34,7 @@ from workers.settings.stir_files import load_certificates, load_crls, load_signi
 from workers.settings.stir_trust import TrustStore
 
 ADMINISTRATOR = issue_ca_certificate("Policy Administrator")
-CODE = encode_provider_code("1234")
+CODE = encode_tn_auth_list("1234")
 REVOKED = 'revoked = "sti-pa.crl"\n'
 
 

@@ -20,7 +20,7 @@ from sqlalchemy.engine import make_url
 from sqlalchemy.exc import DBAPIError
 
 from proxy.limits.counters import SQL_SLOW_QUERIES, SQL_TOTAL_QUERIES
-from proxy.limits.measures import TOTAL_COLUMNS
+from proxy.limits.measures import METRIC_COLUMN_COUNT
 from proxy.shm.process_table import ProcessTable
 from tests.support.servers.process_harness import wait_for
 from tests.support.storage.sqlite_database import DEADLOCK, LOST, SLOW, UNCLEAR, lose_connection
@@ -118,7 +118,7 @@ def test_failed_probe_backs_off_and_records_error(tmp_path):
         database.breaker.reset_backoff()
         assert (database.last_error, database.is_available()) == ("first", False)
         wait_for(lambda: database._has_probe_succeeded is None)
-        assert (database.breaker.failures, database.last_error) == (
+        assert (database.breaker.consecutive_failure_count, database.last_error) == (
             2 * failures,
             "unable to open database file",
         )
@@ -214,7 +214,7 @@ def test_each_statement_sends_heartbeat():
 
 
 def test_slow_and_failing_statements_are_counted(monkeypatch):
-    counters = ProcessTable.create(None, 1, TOTAL_COLUMNS).counters(0)
+    counters = ProcessTable.create(None, 1, METRIC_COLUMN_COUNT).counters(0)
     database = Database("sqlite://", RecordingLog())  # type: ignore[arg-type]
     database.run_in_transaction(lambda each: each.execution_options(skip_user_error_events=True))
     install_statement_counters(counters, database.engine)
@@ -258,13 +258,13 @@ def test_transient_errors_are_retried(errors, asks, tries, repeated, outcome):
     else:
         with pytest.raises(outcome):
             database.run_in_transaction(work, asks)
-    assert (len(done), database.retry_count) == (tries, repeated)
-    assert bool(database.breaker.failures) == (outcome is DatabaseUnavailable)
+    assert (len(done), database.conflict_retry_count) == (tries, repeated)
+    assert bool(database.breaker.consecutive_failure_count) == (outcome is DatabaseUnavailable)
     database.close()
 
 
 def test_no_retry_after_two_seconds(monkeypatch):
-    monkeypatch.setattr(database_module, "RETRY_WINDOW_S", -1.0)
+    monkeypatch.setattr(database_module, "MAX_TRANSACTION_RETRY_TIME_S", -1.0)
     test_transient_errors_are_retried([DEADLOCK], False, 1, 0, DatabaseUnavailable)
 
 
@@ -282,7 +282,7 @@ def test_commit_with_unknown_outcome_is_not_retried():
 @pytest.mark.parametrize("reading", [False, True])
 def test_query_deadline_does_not_carry_over_to_next_query(monkeypatch, reading):
     """SQLite occasionally checks the deadline during a BEGIN as well."""
-    monkeypatch.setattr(database_module, "SQLITE_STEPS_PER_CHECK", 1)
+    monkeypatch.setattr(database_module, "SQLITE_VM_STEPS_PER_TIMEOUT_CHECK", 1)
     database = Database("sqlite://", RecordingLog(), reading)  # type: ignore[arg-type]
     monkeypatch.setattr(time, "monotonic", lambda: 100.0)
 
@@ -471,5 +471,5 @@ def test_ambiguous_error_blames_policy_statement_or_database(kind):
 
     with pytest.raises(SqlStatementRejected if kind else DatabaseUnavailable):
         database.run_in_transaction(work)
-    assert bool(database.breaker.failures) != bool(kind)
+    assert bool(database.breaker.consecutive_failure_count) != bool(kind)
     database.close()

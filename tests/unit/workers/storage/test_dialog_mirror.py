@@ -11,12 +11,12 @@ from typing import Any
 import pytest
 
 from proxy.dialog.decoded import DialogRecord, Leg, decode, encode
-from proxy.dialog.record import dialog_gauge_weight, dialog_key
+from proxy.dialog.record import dialog_gauge_increment, dialog_key
 from proxy.dialog.rows import dialog_row, read_row_version
 from proxy.dialog.states import DialogState
 from proxy.errors import CorruptRecord
 from proxy.limits import counters as ids
-from proxy.shm.continuity import complete_since_ms, mark_table_complete
+from proxy.shm.continuity import mark_no_records_lost_since, no_records_lost_since_ms
 from proxy.storage import schema
 from tests.support.storage.sqlite_database import empty_database, execute, look_again
 from workers.runtime.child import ChildProcessContext
@@ -96,7 +96,7 @@ def test_confirmed_dialogs_are_loaded_with_gauges_and_profiles(mirror):
     assert (mirror.reconcile_with_database(), table.count, table.gauge_total) == (
         2,
         2,
-        2 * dialog_gauge_weight(UP),
+        2 * dialog_gauge_increment(UP),
     )
     assert table.expires_at(theirs.key) == now + 600
     assert mirror.profile_table.counts_by_prefix(b"", now) == [(b"all\0", 2, 0)]
@@ -129,7 +129,7 @@ def test_dialog_has_exactly_one_row_that_matches_table(mirror):
     keep(mirror, known := call(-30)), mirror.queue_changed_keys([known.key])
     assert versions(mirror) == [known.version], "the clock was ahead"
     keep(mirror, known := call(-25)), mirror.queue_changed_keys([known.key])
-    mirror.version_at_last_shutdown = record_version_for_time(int(time.time()))
+    mirror.record_version_at_last_shutdown = record_version_for_time(int(time.time()))
     assert versions(mirror) == [known.version], (
         "its row exists, so it did not end during the downtime"
     )
@@ -141,7 +141,7 @@ def test_rows_are_rewritten_once_on_request(mirror):
         insert(mirror, call(90_000, number))  # written with a wrong clock
     written = []
     for is_asked in (False, True, False):
-        mirror.needs_rewrite |= is_asked
+        mirror.needs_full_table_rewrite |= is_asked
         mirror.reconcile_with_database(), mirror.flush()
         written.append(mirror.counters.get(ids.STORAGE_ROWS_WRITTEN))
     assert (written, versions(mirror)) == ([0, 1, 1], [call().version])
@@ -150,7 +150,7 @@ def test_rows_are_rewritten_once_on_request(mirror):
 def test_locked_dialog_is_logged_and_its_row_kept(mirror, lines):
     table, row = mirror.table, call()
     insert(mirror, row)
-    table.lock_stripe(table.hash_key(row.key) & table.stripe_mask)
+    table.lock_stripe(table.hash_key(row.key) & table.lock_stripe_mask)
     mirror.load_rows(next(mirror.read_row_pages(9)))
     table.arena.unlock(table.stripe_lock_offset(table.hash_key(row.key)))
     assert "row not loaded table=dialog key=call1 error=" in lines[-1]
@@ -187,12 +187,14 @@ def test_opensips_change_gets_higher_version_regardless_of_clock(mirror):
 
 
 def test_stale_row_does_not_revive_locally_ended_dialog(mirror):
-    mark_table_complete(mirror.table, time.time() - 50)
+    mark_no_records_lost_since(mirror.table, time.time() - 50)
     ended, earlier, theirs, damaged = (call(0, n, 9 if n == 2 else 7) for n in range(4))
     theirs.owner_node = 7
     keep(mirror, damaged, b"x")
     for dialog_record in (ended, earlier, theirs, damaged):
-        dialog_record.created_ms = complete_since_ms(mirror.table) - (dialog_record is earlier)
+        dialog_record.created_ms = no_records_lost_since_ms(mirror.table) - (
+            dialog_record is earlier
+        )
         dialog_record.answered_ms = dialog_record.created_ms + 2_000
         insert(mirror, dialog_record)
     assert (
@@ -206,8 +208,8 @@ def test_stale_row_does_not_revive_locally_ended_dialog(mirror):
 
 def test_dialog_whose_row_was_deleted_during_downtime_has_ended(mirror):
     table, (ended, held), later = mirror.table, (call(-1, n) for n in (1, 2)), call(0, 3)
-    mirror.version_at_last_shutdown = later.version
-    keep(mirror, held), table.lock_stripe(table.hash_key(held.key) & table.stripe_mask)
+    mirror.record_version_at_last_shutdown = later.version
+    keep(mirror, held), table.lock_stripe(table.hash_key(held.key) & table.lock_stripe_mask)
     assert mirror.compute_row_changes(held.key, encode(held)) is None
     table.arena.unlock(table.stripe_lock_offset(table.hash_key(held.key)))
     # changed concurrently

@@ -35,9 +35,9 @@ from workers.storage import gateway_rows, gateway_tables
 from workers.storage.database import Database
 from workers.storage.gateway_rows import resolve_socket_to_listener
 from workers.storage.gateway_tables import (
+    CONFIG_RELOAD_TABLE_LOAD_TIMEOUT_S,
     LOAD_RETRY_DELAY_S,
     MAX_SNAPSHOT_FILES,
-    RELOAD_WAIT_S,
     GatewayTableLoader,
     configured_gateway_tables,
     describe_invalid_rows,
@@ -92,7 +92,7 @@ def obey_commands(tables: GatewayTableLoader, monkeypatch: pytest.MonkeyPatch) -
     """Make reload commands load the tables synchronously."""
 
     def read(_query: bytes) -> bool:
-        tables._load(configured_gateway_tables(tables._child.config))
+        tables._load(configured_gateway_tables(tables._process_context.config))
         return True
 
     monkeypatch.setattr(gateways, "storage_mailbox", lambda _: SimpleNamespace(put=read))
@@ -105,19 +105,21 @@ def books(child: Any) -> set[str]:
 def test_old_snapshots_are_deleted_and_latest_survives_restart(child, database):
     tables = GatewayTableLoader(child, [database])
     # the last generation has one digit more than the previous one
-    child.tables.gateways.publish_generation(8 - MAX_SNAPSHOT_FILES)
+    child.tables.gateways.publish_snapshot_generation(8 - MAX_SNAPSHOT_FILES)
     for _ in range(MAX_SNAPSHOT_FILES + 2):
         tables._load(configured_gateway_tables(child.config))
     last = child.tables.gateways.snapshot_generation
     assert books(child) == {
         f"gateways-{last - number}.book" for number in range(MAX_SNAPSHOT_FILES)
     }
-    assert len(tables._snapshots) == MAX_SNAPSHOT_FILES
-    tables._snapshots.clear()  # the process has exited
-    child.tables.gateways.publish_generation(0)  # as after a reboot
+    assert len(tables._open_route_snapshots) == MAX_SNAPSHOT_FILES
+    tables._open_route_snapshots.clear()  # the process has exited
+    child.tables.gateways.publish_snapshot_generation(0)  # as after a reboot
     successor = GatewayTableLoader(child, [])
     assert child.tables.gateways.snapshot_generation == last
-    assert len(successor._snapshots) == 1, "kept for processes that have not opened it yet"
+    assert len(successor._open_route_snapshots) == 1, (
+        "kept for processes that have not opened it yet"
+    )
     began = time.monotonic()
     successor.start_load_if_due(0.0), wait_for(successor)
     assert child.tables.gateways.snapshot_generation == last, "there is no database"
@@ -138,7 +140,7 @@ def test_unfinished_snapshot_falls_back_to_previous_one(child, database):
     GatewayTableLoader(child, [database])._load(configured_gateway_tables(child.config))
     (child.config.node.runtime_dir / "gateways-2.book").write_bytes(bytes(8_192))
     (child.config.node.runtime_dir / "gateways-copy.book").touch()
-    child.tables.gateways.publish_generation(0)
+    child.tables.gateways.publish_snapshot_generation(0)
     successor = GatewayTableLoader(child, [database])
     assert child.tables.gateways.snapshot_generation == 1
     successor._load(configured_gateway_tables(child.config))
@@ -204,8 +206,8 @@ def test_reload_waits_limited_time_for_added_tables(child, database):
     other = offered(child, {**more, "c": GatewaySetSettings(table="load_balancer")})
     began = time.monotonic()
     assert tables.prepare_reload(other) is None
-    assert tables._reload_wait_deadline >= began + RELOAD_WAIT_S
-    tables._reload_wait_deadline -= RELOAD_WAIT_S
+    assert tables._config_reload_deadline >= began + CONFIG_RELOAD_TABLE_LOAD_TIMEOUT_S
+    tables._config_reload_deadline -= CONFIG_RELOAD_TABLE_LOAD_TIMEOUT_S
     assert tables.prepare_reload(other) is not None
 
 

@@ -21,9 +21,9 @@ from proxy.registrar.binding import Binding, decode, encode
 from proxy.registrar.commit import commit_bindings
 from proxy.registrar.edit import LocationEditor
 from proxy.registrar.layout import TOMBSTONE_FLAG
-from proxy.registrar.row_differences import NO_ROWS
+from proxy.registrar.row_differences import NO_KNOWN_ROWS
 from proxy.registrar.rules import RegistrarRules
-from proxy.registrar.tombstones import make_binding_tombstone, wildcard_bindings
+from proxy.registrar.tombstones import make_binding_tombstone, wildcard_contact_bindings
 from proxy.storage.rejected_writes import aor_change_hash
 from proxy.versions.hlc import HybridClock
 from tests.support.storage.sqlite_database import NOW, empty_database, execute, look_again, phone
@@ -37,7 +37,7 @@ from workers.storage.database import Database, SqlStatementRejected
 from workers.storage.database_clock import DatabaseClock
 from workers.storage.location_mirror import TOMBSTONE_TABLE_RETRY_S, LocationSqlMirror
 from workers.storage.mirror import WriteBatch, default_domain, record_version_for_time
-from workers.storage.mirrored_table import MAX_SURPLUS_PENDING_KEYS
+from workers.storage.mirrored_table import WRITE_QUEUE_PRUNE_MARGIN_KEYS
 from workers.storage.row_writer import DELETE_CHUNK_ROWS
 from workers.storage.shutdown_marker import write_shutdown_marker
 
@@ -188,7 +188,7 @@ def test_late_committed_removal_is_still_read(mirror, make_mirror, editor):
     write(mirror)
     other = make_mirror()
     # the database's clock counts
-    mirror.clock.query_time = other.clock.query_time = lambda _: NOW + 9_000
+    mirror.clock.fetch_server_time = other.clock.fetch_server_time = lambda _: NOW + 9_000
     other.reconcile_with_database()
     assert other.tombstone_table.read_new_tombstones() == []
     assert editor.remove_aor(AOR, NOW * 1_000)
@@ -231,7 +231,7 @@ def test_binding_removed_by_peer_during_outage_is_not_rewritten(mirror, child):
 def test_returning_node_drops_bindings_without_row_but_keeps_tombstones(mirror, child):
     there, gone = phone(b"sip:a@h1"), make_binding_tombstone(phone(b"sip:a@h2"), NOW, 7)
     there.version = gone.version = record_version_for_time(NOW - 9)
-    mirror.version_at_last_shutdown = record_version_for_time(NOW)
+    mirror.record_version_at_last_shutdown = record_version_for_time(NOW)
     assert mirror.compute_row_changes(AOR, encode([there])) is None, "it expires at the same moment"
     commit_bindings(child.tables.location, AOR, 0, [there, gone, at(0, phone(b"sip:since@h"))])
     assert write(mirror) == ["sip:since@h"]
@@ -257,7 +257,7 @@ def test_rows_are_deleted_even_without_removals_table(mirror, editor, lines, mon
     assert write(mirror) == []
     usable = [mirror.tombstone_table.is_usable]
     # the database is not accessed
-    mirror.tombstone_table.write(None, [(AOR, stored(mirror.child)[0])])
+    mirror.tombstone_table.write(None, [(AOR, stored(mirror.process_context)[0])])
     for seconds in (TOMBSTONE_TABLE_RETRY_S - 5, TOMBSTONE_TABLE_RETRY_S + 5):
         later = time.monotonic() + seconds
         with monkeypatch.context() as patched:
@@ -295,7 +295,7 @@ def test_removal_record_is_kept_for_longest_registration(make_mirror, child):
         update={"push": SimpleNamespace(supported_providers=True, max_expires=30_000)}
     )
     lasting, began = child.config.max_registration_seconds, int(time.time())
-    mirror.clock.query_time = lambda _: began
+    mirror.clock.fetch_server_time = lambda _: began
     mirror.tombstone_table.find_or_create()
     note = text("INSERT INTO sipherd_removed VALUES (:id, x'00', x'00', 1, :noted_at)")
     for number, age in enumerate((lasting - 60, lasting + 60)):
@@ -305,7 +305,7 @@ def test_removal_record_is_kept_for_longest_registration(make_mirror, child):
     assert mirror.database.fetch_rows(text("SELECT id FROM sipherd_removed")) == [(0,)]
     for seconds, left in ((30, [0]), (120, [])):  # old records are purged once a minute
         execute(mirror, "UPDATE sipherd_removed SET noted_at = 1")
-        mirror.clock.query_time = lambda _, seconds=seconds: began + seconds
+        mirror.clock.fetch_server_time = lambda _, seconds=seconds: began + seconds
         mirror.poll_remote_changes()
         assert execute(mirror, "SELECT id FROM sipherd_removed") == left
 
@@ -343,25 +343,25 @@ def test_row_stored_as_ascii_is_deleted_with_its_binding(mirror, child):
 
 def test_bindings_added_and_removed_during_outage_use_no_memory(mirror, editor):
     editor.add_binding(AOR, phone(b"sip:a@h1"), NOW, NOW * 1_000)
-    gone = [b"%d" % number for number in range(MAX_SURPLUS_PENDING_KEYS)]
+    gone = [b"%d" % number for number in range(WRITE_QUEUE_PRUNE_MARGIN_KEYS)]
     mirror.queue_changed_keys([AOR, *gone])
-    assert len(mirror.keys_to_write) == MAX_SURPLUS_PENDING_KEYS + 1
+    assert len(mirror.keys_to_write) == WRITE_QUEUE_PRUNE_MARGIN_KEYS + 1
     # rows that have yet to be deleted
-    mirror.db_state_by_key[b"x"] = mirror.db_state_by_key[b"y"] = NO_ROWS
+    mirror.db_state_by_key[b"x"] = mirror.db_state_by_key[b"y"] = NO_KNOWN_ROWS
     mirror.queue_changed_keys([b"x", b"y", b"another"])
     assert [*mirror.keys_to_write] == [AOR, b"x", b"y"]
 
 
 def test_stripe_or_whole_table_can_be_marked_pending(mirror, monkeypatch):
     table, keys = mirror.table, {b"u%d" % number for number in range(9)}
-    monkeypatch.setattr("workers.storage.mirrored_table.SCAN_BATCH_SIZE", 2)
+    monkeypatch.setattr("workers.storage.mirrored_table.RECORDS_PER_TABLE_SCAN_BATCH", 2)
     for key in keys:
         commit_bindings(table, key, 0, [phone(b"sip:a@h")])
     mirror.queue_all_records()
     assert {*mirror.keys_to_write} == keys
     mirror.flush()
-    stripes = {key: table.hash_key(key) & table.stripe_mask for key in keys}
-    mirror.queue_stripe_records(last := max(stripes.values()))
+    stripes = {key: table.hash_key(key) & table.lock_stripe_mask for key in keys}
+    mirror.queue_hash_stripe_for_writing(last := max(stripes.values()))
     assert {*mirror.keys_to_write} == {key for key in keys if stripes[key] == last}
 
 
@@ -460,7 +460,7 @@ def test_row_for_locked_record_is_logged_and_kept(mirror, make_mirror, lines):
     write(mirror)
     table.commit(AOR, table.read_with_commit_stamp(AOR)[1], None, 0, 0)
     other = make_mirror()
-    table.lock_stripe(table.hash_key(AOR) & table.stripe_mask)
+    table.lock_stripe(table.hash_key(AOR) & table.lock_stripe_mask)
     other.load_rows(next(other.read_row_pages(9)))
     table.arena.unlock(table.stripe_lock_offset(table.hash_key(AOR)))
     assert "row not loaded table=location key=alice@example.com error=" in lines[-1]
@@ -470,7 +470,7 @@ def test_row_for_locked_record_is_logged_and_kept(mirror, make_mirror, lines):
     mirror.database.run_in_transaction(
         lambda each: mirror.tombstone_table.write(each, [(AOR, gone)])
     )
-    table.lock_stripe(table.hash_key(AOR) & table.stripe_mask)
+    table.lock_stripe(table.hash_key(AOR) & table.lock_stripe_mask)
     mirror.poll_remote_changes()  # a removal must not crash the process either
     table.arena.unlock(table.stripe_lock_offset(table.hash_key(AOR)))
 
@@ -573,7 +573,7 @@ def test_removing_all_contacts_also_deletes_earlier_rows_of_peers(
     """Without an index the table is not searched for those rows, because it may be large."""
     if not has_index:
         execute(mirror, "DROP INDEX username_domain_idx")
-    other, key, (gone,) = make_mirror(), user + b"@example.com", wildcard_bindings()
+    other, key, (gone,) = make_mirror(), user + b"@example.com", wildcard_contact_bindings()
     other.reconcile_with_database()
     put(mirror, at(0, phone(b"sip:bob@h")), key=b"bob@example.com")
     commit_bindings(
@@ -761,7 +761,7 @@ def test_rejected_row_keeps_previous_row_and_each_is_reported(mirror):
     piece = WriteBatch()
     piece.tombstones = [(AOR, at(n, phone(b"sip:gone@h"))) for n in (4, 5)]
     mirror.on_write_rejected(AOR, piece, SqlStatementRejected("no"))
-    assert mirror.rejected_writes == {
+    assert mirror.rejected_write_hashes == {
         aor_change_hash(AOR, record_version_for_time(NOW + n)) for n in range(1, 6)
     }
 
@@ -787,7 +787,7 @@ def test_database_with_incompatible_location_table_is_unavailable(mirror, change
     execute(mirror, f"ALTER TABLE location {change}")
     with pytest.raises(DatabaseUnavailable, match="no such"):
         mirror.reconcile_with_database()
-    assert mirror.database.breaker.failures
+    assert mirror.database.breaker.consecutive_failure_count
 
 
 def test_row_refreshed_by_peer_survives_local_expiry(mirror):

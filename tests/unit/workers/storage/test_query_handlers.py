@@ -15,14 +15,14 @@ import pytest
 from sqlalchemy.engine import make_url
 from sqlalchemy.sql.expression import Executable
 
-from proxy.constants import INTERNAL_LISTENER
+from proxy.constants import INTERNAL_MESSAGE_LISTENER_ID
 from proxy.core.pending import TIMED_OUT, Pending
-from proxy.features.auth.result_cache import RESULT_FOUND, RESULT_UNKNOWN
+from proxy.features.auth.result_cache import RESULT_FOUND, RESULT_PENDING
 from proxy.features.auth.user_queries import SubscriberQuery
 from proxy.limits.counters import INBOX_FULL
 from proxy.shm.table_ids import LOCATION
 from proxy.storage.queries import (
-    Fields,
+    FieldValues,
     QueryKind,
     QueryResultPart,
     QueryStatus,
@@ -36,7 +36,7 @@ from workers.control.commands import CommandRegistry
 from workers.runtime import storage_client
 from workers.runtime.child import ChildProcessContext
 from workers.runtime.storage_client import (
-    LATE_RESULT_WINDOW_S,
+    LATE_QUERY_RESULT_WAIT_S,
     UNAVAILABLE_RESULT,
     StorageClient,
     StorageResult,
@@ -50,7 +50,7 @@ from workers.storage.database_set import DatabaseSet
 from workers.storage.query_handlers import StorageQueryHandler, encode_result_messages
 from workers.storage.setup import create_tables
 from workers.storage.subscriber_preload import (
-    BURST_LOOKUP_THRESHOLD,
+    LOOKUP_COUNT_TRIGGERING_PRELOAD,
     ROWS_PER_PAGE,
     SubscriberPreloader,
 )
@@ -85,9 +85,9 @@ class OneDatabase:
 class Noting(StorageQueryHandler):
     """Query handler that records results by query number instead of sending them."""
 
-    heard: dict[int, tuple[int, list[Fields]]]
+    heard: dict[int, tuple[int, list[FieldValues]]]
 
-    def send_result(self, query: StorageQuery, status: int, rows: list[Fields]) -> None:
+    def send_result(self, query: StorageQuery, status: int, rows: list[FieldValues]) -> None:
         assert query.query_id not in self.heard, "a query got two results"
         self.heard[query.query_id] = status, rows
 
@@ -277,7 +277,7 @@ def says(states: str, *tables: int, loaded: bool = False) -> bytes:
     ],
 )
 def test_worker_waits_until_storage_can_answer_queries(child, text, waits):
-    child.stop_fd, child.parent_fd = os.eventfd(0), os.eventfd(0)
+    child.stop_fd, child.supervisor_liveness_fd = os.eventfd(0), os.eventfd(0)
     if text:
         child.tables.storage_status.write(text)
     began = time.monotonic()
@@ -290,16 +290,16 @@ def test_worker_waits_until_storage_can_answer_queries(child, text, waits):
         wait_for_storage_ready(child, 5.0)
         assert time.monotonic() - began < 5
     child.tables.storage_status.write(b"")
-    for fd in (child.stop_fd, child.parent_fd):
+    for fd in (child.stop_fd, child.supervisor_liveness_fd):
         os.eventfd_write(fd, 1)
         wait_for_storage_ready(child, 3_600.0)
         os.eventfd_read(fd)
     os.close(child.stop_fd)
-    os.close(child.parent_fd)
+    os.close(child.supervisor_liveness_fd)
 
 
 def test_replacement_worker_does_not_wait_for_storage(child):
-    child.previous_heartbeat_at = 7.0
+    child.predecessor_last_heartbeat_at = 7.0
     began = time.monotonic()
     wait_for_storage_ready(child)
     assert time.monotonic() - began < 5
@@ -307,7 +307,7 @@ def test_replacement_worker_does_not_wait_for_storage(child):
 
 def fill(ring):
     for size in (1_000, 1):
-        while ring.push(INTERNAL_LISTENER, b"", 0, bytes(size)):
+        while ring.push(INTERNAL_MESSAGE_LISTENER_ID, b"", 0, bytes(size)):
             pass
 
 
@@ -315,9 +315,9 @@ def fill(ring):
 def world(child: ChildProcessContext, tmp_path: Path) -> Iterator[World]:
     """Yield a worker that can wake the storage process."""
     (tmp_path / "world").mkdir()
-    child.reader_eventfds = [os.eventfd(0, os.EFD_NONBLOCK)]
+    child.change_reader_eventfds = [os.eventfd(0, os.EFD_NONBLOCK)]
     yield World(tmp_path / "world")
-    os.close(child.reader_eventfds[0])
+    os.close(child.change_reader_eventfds[0])
 
 
 def test_query_that_never_fits_into_the_queue_is_counted_as_lost(child, world):
@@ -381,7 +381,7 @@ def test_late_result_is_delivered_but_query_eventually_discarded(child, world, m
     )
     assert late.heard == [TIMED_OUT, StorageResult(QueryStatus.ANSWERED, [[b"row"]])]
     assert list(client.in_flight_queries) == [2]
-    world.wait(LATE_RESULT_WINDOW_S)
+    world.wait(LATE_QUERY_RESULT_WAIT_S)
     client.query(QueryKind.SUBSCRIBER, [b"bob", b"example.com"], Pending())
     world.wait(1.2)
     monkeypatch.setattr(storage_client, "MAX_IN_FLIGHT_QUERIES", 1)
@@ -400,11 +400,11 @@ def test_query_with_longer_timeout_is_answered_later(child, world):
     client = StorageClient(child, world.worker, first=0xFFFF_FFFE)
     patient, usual = NotingPending(), NotingPending()
     client.query(
-        QueryKind.SUBSCRIBER, [b"alice", b"example.com"], patient, 2 * LATE_RESULT_WINDOW_S
+        QueryKind.SUBSCRIBER, [b"alice", b"example.com"], patient, 2 * LATE_QUERY_RESULT_WAIT_S
     )
     client.query(QueryKind.SUBSCRIBER, [b"alice", b"example.com"], usual)
     assert list(client.in_flight_queries) == [0xFFFF_FFFF, 0]
-    world.wait(LATE_RESULT_WINDOW_S + 1)
+    world.wait(LATE_QUERY_RESULT_WAIT_S + 1)
     client.query(QueryKind.SUBSCRIBER, [b"bob", b"example.com"], Pending())
     assert (patient.heard, usual.heard) == ([], [TIMED_OUT])
     client.on_result_part(
@@ -419,7 +419,7 @@ def test_query_with_longer_timeout_is_answered_later(child, world):
 
 def test_no_wait_when_no_database_is_configured(child, world):
     child.config, pending = Config(), Pending()
-    child.stop_fd = child.parent_fd = child.wakeup_fd
+    child.stop_fd = child.supervisor_liveness_fd = child.wakeup_fd
     wait_for_storage_ready(child, 3_600.0)
     StorageClient(child, world.worker).query(QueryKind.DOMAINS, [], pending)
     assert pending.result == UNAVAILABLE_RESULT
@@ -448,9 +448,9 @@ USERS = ROWS_PER_PAGE + 1
     [
         ({}, RESULT_FOUND),
         ({"calculate_ha1": True}, RESULT_FOUND),
-        ({"enabled": False}, RESULT_UNKNOWN),
-        ({"use_domain": False}, RESULT_UNKNOWN),
-        ({"cache": USERS}, RESULT_UNKNOWN),  # the cache must hold other entries as well
+        ({"enabled": False}, RESULT_PENDING),
+        ({"use_domain": False}, RESULT_PENDING),
+        ({"cache": USERS}, RESULT_PENDING),  # the cache must hold other entries as well
     ],
 )
 def test_query_burst_preloads_all_subscribers_if_realms_are_known(
@@ -470,12 +470,12 @@ def test_query_burst_preloads_all_subscribers_if_realms_are_known(
     databases, now = DatabaseSet(child), int(time.time())
     groups, began = SubscriberPreloader(child, databases), []
     (
-        groups.count_lookups(BURST_LOOKUP_THRESHOLD - 1, 80.0),
-        groups.count_lookups(BURST_LOOKUP_THRESHOLD - 1, 90.0),
+        groups.count_lookups(LOOKUP_COUNT_TRIGGERING_PRELOAD - 1, 80.0),
+        groups.count_lookups(LOOKUP_COUNT_TRIGGERING_PRELOAD - 1, 90.0),
     )
     assert groups.last_row_id < 0, "lookups spread over a long time are no burst"
     for at in (91.0, 165.0, 167.0):
-        groups.count_lookups(1, at), groups.count_lookups(BURST_LOOKUP_THRESHOLD - 1, at)
+        groups.count_lookups(1, at), groups.count_lookups(LOOKUP_COUNT_TRIGGERING_PRELOAD - 1, at)
         began.append(groups.last_row_id == 0)
         while groups.tick(now):
             pass
@@ -493,19 +493,22 @@ def test_query_burst_preloads_all_subscribers_if_realms_are_known(
         # only entries about to expire are fetched again
         for later, fetched in ((74, now), (75, now + 75)):
             groups.last_row_id = ROWS_PER_PAGE
-            assert (groups.tick(now + later), cache.get_result(query.cache_key).fetched_at) == (
+            assert (
+                groups.tick(now + later),
+                cache.get_result(query.cache_key).result_received_at,
+            ) == (
                 False,
                 fetched,
             )
         groups.last_row_id = 7
-        groups.count_lookups(BURST_LOOKUP_THRESHOLD, 500.0)
+        groups.count_lookups(LOOKUP_COUNT_TRIGGERING_PRELOAD, 500.0)
         assert groups.last_row_id == 7, "a running preload continues"
         databases.run_in_transaction(lambda each: each.exec_driver_sql("DROP TABLE subscriber"))
         assert not groups.tick(now)
-        groups.count_lookups(BURST_LOOKUP_THRESHOLD, 700.0)
+        groups.count_lookups(LOOKUP_COUNT_TRIGGERING_PRELOAD, 700.0)
         groups.last_row_id, databases.databases[0].breaker.is_enabled = 0, False
         assert not groups.tick(now), "the database has become unavailable"
-        groups.count_lookups(BURST_LOOKUP_THRESHOLD, 999.0)
+        groups.count_lookups(LOOKUP_COUNT_TRIGGERING_PRELOAD, 999.0)
         assert groups.last_row_id < 0
     databases.close()
     child.tables.close(clean=True)

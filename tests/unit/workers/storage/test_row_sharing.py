@@ -17,13 +17,13 @@ from typing import Any
 import pytest
 
 from proxy.features.auth.result_cache import RESULT_FOUND
-from proxy.features.auth.user_queries import AliasQuery, UrisQuery
-from proxy.storage.provisioned import BUCKET_COUNT, record_bucket_index, record_id_for_key
+from proxy.features.auth.user_queries import AliasQuery, AllowedUrisQuery
+from proxy.storage.provisioned import SYNC_BUCKET_COUNT, record_bucket_index, record_id_for_key
 from proxy.storage.queries import QueryKind, StorageQuery
 from proxy.storage.row_messages import (
     RowSyncResponse,
     decode,
-    encode_root_announcement,
+    encode_root_hash_announcement,
     encode_sync_response,
 )
 from tests.support.storage.sqlite_database import empty_database
@@ -39,17 +39,17 @@ from workers.storage.circuit_breaker import DatabaseUnavailable
 from workers.storage.database import SqlStatementRejected
 from workers.storage.provisioned_table import ProvisionedTable
 from workers.storage.provisioning import (
-    ALL_NODES,
-    MAX_QUEUED_MESSAGES,
+    BROADCAST_NODE_ID,
+    MAX_QUEUED_PEER_MESSAGES,
     ProvisioningReplicator,
     ProvisioningSyncThread,
 )
-from workers.storage.provisioning_state import _read_change_token
-from workers.storage.row_caches import MAX_SINGLE_INVALIDATIONS, RowCacheInvalidator
+from workers.storage.provisioning_state import _read_database_write_marker
+from workers.storage.row_caches import MAX_CHANGED_USERS_BEFORE_FULL_FLUSH, RowCacheInvalidator
 from workers.storage.row_writer import split_into_write_chunks
 from workers.storage.subscribers import add_user
 from workers.system.clocks import wall_ms
-from workers.tables.users import ADDRESSES_LIST, DIALPLAN_LIST, DOMAINS_LIST
+from workers.tables.users import ADDRESS_TABLE_LIST_ID, DIALPLAN_TABLE_LIST_ID, DOMAIN_TABLE_LIST_ID
 
 TABLES = ("subscriber", "domain")
 
@@ -83,7 +83,7 @@ class Side:
                 self.changes.append(each)
             else:
                 is_root = isinstance(decode(each[1])[2], int)
-                assert each[0] == (ALL_NODES if is_root else other.number)
+                assert each[0] == (BROADCAST_NODE_ID if is_root else other.number)
                 other.heard.put((self.number, each[1]))
         self.said.clear()
 
@@ -129,7 +129,7 @@ def test_node_announces_checksum_right_after_applying_rows(child, tmp_path, monk
     one.heard = SimpleNamespace(empty=one.heard.empty, put=lambda m: (told.append(m[1]), put(m)))
     talk(one, other)
     assert (
-        encode_root_announcement(
+        encode_root_hash_announcement(
             one.thread._table_names_hash, one.thread._sync_state.record_index.root_hash
         )
         in told
@@ -158,7 +158,7 @@ def test_peer_with_other_tables_is_logged_once_and_ignored_until_equal(child, tm
     one, stranger = Side(child, tmp_path, 1), Side(child, tmp_path, 2, "subscriber")
     add_user(stranger.url, "alice", "example.com", "example.com", "secret")
     talk(one, stranger)
-    stranger.thread._next_announce_at = 0.0
+    stranger.thread._next_data_hash_broadcast_at = 0.0
     talk(one, stranger)
     assert one.changes == []
     assert sum("node replicates different tables" in line for line in lines) == 2, (
@@ -176,7 +176,7 @@ def test_timing_of_checksum_announcements_and_requests(child, tmp_path, monkeypa
     monkeypatch.setattr(provisioning, "time", clock)
     mark = side.thread._table_names_hash
     same, other, third = (
-        encode_root_announcement(mark, n)
+        encode_root_hash_announcement(mark, n)
         for n in (side.thread._sync_state.record_index.root_hash, 5, 6)
     )
     part, last = (
@@ -256,14 +256,14 @@ def test_thread_survives_database_errors(child, tmp_path, lines):
 def test_messages_pass_between_thread_and_process(child):
     changes, child.clusterer_mailbox, bell = [], Mailbox.open(4_096), os.eventfd(0, os.EFD_NONBLOCK)
     between = ProvisioningReplicator(child, SimpleNamespace(on_rows_changed=changes.append), bell)
-    for _ in range(MAX_QUEUED_MESSAGES + 1):
+    for _ in range(MAX_QUEUED_PEER_MESSAGES + 1):
         between.on_peer_message(StorageQuery(QueryKind.ROWS, 0, 258, [b"heard"]))
     assert (between._peer_message_queue.qsize(), between._peer_message_queue.get()) == (
-        MAX_QUEUED_MESSAGES,
+        MAX_QUEUED_PEER_MESSAGES,
         (258, b"heard"),
     )
     between._post_to_main_loop({"domain": [["a"]]}), between._post_to_main_loop((258, b"said"))
-    between.deliver_thread_output()
+    between.process_sync_thread_output()
     assert (changes, os.eventfd_read(bell)) == ([{"domain": [["a"]]}], 2)
     assert child.clusterer_mailbox.pop_messages(9) == [
         bytes((InternalMessage.PROVISIONED_ROWS, 2, 1)) + b"said"
@@ -300,7 +300,7 @@ def test_changed_row_is_updated_in_place_on_peer(child, tmp_path):
     for side, attrs, now in ((one, "x=1", 9), (other, "x=2", 1)):
         in_database(side, f"UPDATE domain SET attrs = '{attrs}'")
         side.thread._sync_state.scan_for_changes(now)  # the later change wins despite a slow clock
-        side.thread._next_announce_at = 0.0
+        side.thread._next_data_hash_broadcast_at = 0.0
         talk(one, other)
         for each, number in ((one, 1), (other, 7)):
             found = in_database(each, "SELECT id, domain, attrs FROM domain")
@@ -320,7 +320,7 @@ def test_unshareable_rows_do_not_block_others(child, tmp_path, lines):
     in_database(one, f"INSERT INTO domain (domain, attrs) VALUES {rows}")
     talk(one, other)
     other.thread._sync_backoff_by_peer.clear()  # as if a minute had passed
-    one.thread._next_announce_at = 0.0
+    one.thread._next_data_hash_broadcast_at = 0.0
     talk(one, other)
     found = in_database(other, "SELECT domain FROM domain ORDER BY domain")
     assert found == [("a.example",), ("z.example",)]
@@ -334,7 +334,7 @@ def test_unshareable_rows_do_not_block_others(child, tmp_path, lines):
         "only one of the two deletions is replicated"
     )
     in_database(one, "DROP TABLE domain"), look(one)
-    assert one.thread._sync_state.build_sync_response(0, [0] * BUCKET_COUNT).records == []
+    assert one.thread._sync_state.build_sync_response(0, [0] * SYNC_BUCKET_COUNT).records == []
 
 
 def test_a_table_of_several_pages_is_read_to_its_end(child, tmp_path, monkeypatch):
@@ -362,7 +362,7 @@ def test_a_table_of_several_pages_is_read_to_its_end(child, tmp_path, monkeypatc
     in_database(one, "DELETE FROM domain WHERE id IN (9, 80)")
     assert look(one) == {"domain": [["80.example"], ["9.example"]]}
     # as if each bucket had more records than are read at once
-    monkeypatch.setattr(provisioning_state, "BUCKET_COUNT", 1)
+    monkeypatch.setattr(provisioning_state, "SYNC_BUCKET_COUNT", 1)
     monkeypatch.setattr(provisioning_state, "RECORDS_PER_QUERY", 2)
     assert len(pass_on(one, other)["domain"]) == 2
 
@@ -383,14 +383,16 @@ def test_changed_rows_trigger_reload_in_their_readers(child):
     readers.on_rows_changed({"domain": [["new.example"]], "address": [["1"]], "rtpengine": [["1"]]})
     readers.on_rows_changed({"dialplan": [["1"]]})
     told = [data for *_, data in child.tables.inbox(1).pop_batch(9)]
-    lists = (DOMAINS_LIST, ADDRESSES_LIST, DIALPLAN_LIST)
-    assert sorted(told) == [bytes((InternalMessage.RELOAD_LIST, number)) for number in lists]
+    lists = (DOMAIN_TABLE_LIST_ID, ADDRESS_TABLE_LIST_ID, DIALPLAN_TABLE_LIST_ID)
+    assert sorted(told) == [
+        bytes((InternalMessage.RELOAD_CACHED_TABLE, number)) for number in lists
+    ]
     assert not asked
     child.config = with_setting(child.config, "media", "table", "rtpengine")
     for table in ("dispatcher", "dr_rules", "dr_carriers", "rtpengine"):
         readers.on_rows_changed({"own": [["1"]], table: [["1"]]})
         assert asked.pop().kind == QueryKind.GATEWAYS
-    readers._child = SimpleNamespace(
+    readers._process_context = SimpleNamespace(
         config=child.config, tables=SimpleNamespace(access_tables=None)
     )
     readers.on_rows_changed({"subscriber": [["alice", "a"]]})  # on a node without authentication
@@ -399,8 +401,14 @@ def test_changed_rows_trigger_reload_in_their_readers(child):
 @pytest.mark.parametrize(
     ("more", "is_kept"),
     [
-        ({"uri": [["carol", "example.com", "c"]] * (MAX_SINGLE_INVALIDATIONS - 2)}, True),
-        ({"uri": [["carol", "example.com", "c"]] * (MAX_SINGLE_INVALIDATIONS - 1)}, False),
+        (
+            {"uri": [["carol", "example.com", "c"]] * (MAX_CHANGED_USERS_BEFORE_FULL_FLUSH - 2)},
+            True,
+        ),
+        (
+            {"uri": [["carol", "example.com", "c"]] * (MAX_CHANGED_USERS_BEFORE_FULL_FLUSH - 1)},
+            False,
+        ),
         ({"subscriber": [["7"]]}, False),  # a table with other unique columns, or none
         ({"dbaliases": [["7"]]}, False),
     ],
@@ -422,7 +430,7 @@ def test_changed_subscriber_row_invalidates_cache(child, more, is_kept):
     ]
 
 
-@pytest.mark.parametrize(("table", "kind"), [("dbaliases", AliasQuery), ("uri", UrisQuery)])
+@pytest.mark.parametrize(("table", "kind"), [("dbaliases", AliasQuery), ("uri", AllowedUrisQuery)])
 def test_changed_alias_or_uri_row_invalidates_cache(child, table, kind):
     now, user_cache = int(time.time()), get_subscriber_cache(child, child.tables.access_tables)
     keys = [kind(user, b"example.com").cache_key for user in (b"Alice", b"bob")]
@@ -468,7 +476,7 @@ def test_recent_update_time_is_not_trusted_as_change_marker(is_new):
     found = SimpleNamespace(all=lambda: rows)
     dialect = SimpleNamespace(name="mysql", is_mariadb=True)
     connection: Any = SimpleNamespace(dialect=dialect, execute=lambda *_: found)
-    assert (_read_change_token(connection, ["domain"]) == rows) is not is_new
+    assert (_read_database_write_marker(connection, ["domain"]) == rows) is not is_new
 
 
 def away(*_: object) -> None:
@@ -496,7 +504,7 @@ def by_checksums(monkeypatch: pytest.MonkeyPatch) -> None:
     def traces(connection: Any, tables: list[str]) -> Any:
         return [connection.exec_driver_sql(f"SELECT * FROM {name}").all() for name in tables]
 
-    monkeypatch.setattr(provisioning_state, "_read_change_token", traces)
+    monkeypatch.setattr(provisioning_state, "_read_database_write_marker", traces)
 
 
 @pytest.mark.usefixtures("by_checksums")
@@ -521,15 +529,18 @@ def test_immediate_undo_of_replicated_change_is_replicated_back(child, tmp_path)
 
 @pytest.mark.usefixtures("by_checksums")
 def test_write_during_scan_and_later_undo_are_both_detected(child, tmp_path, monkeypatch):
-    side, traces = Side(child, tmp_path, 1, "domain"), provisioning_state._read_change_token
+    side, traces = (
+        Side(child, tmp_path, 1, "domain"),
+        provisioning_state._read_database_write_marker,
+    )
 
     def come_between(*asked: Any) -> Any:
-        monkeypatch.setattr(provisioning_state, "_read_change_token", traces)
+        monkeypatch.setattr(provisioning_state, "_read_database_write_marker", traces)
         found = traces(*asked)
         in_database(side, "INSERT INTO domain (domain) VALUES ('a')")
         return found
 
-    monkeypatch.setattr(provisioning_state, "_read_change_token", come_between)
+    monkeypatch.setattr(provisioning_state, "_read_database_write_marker", come_between)
     assert look(side) == {"domain": [["a"]]}
     in_database(side, "DELETE FROM domain")
     assert look(side) == {"domain": [["a"]]}
@@ -550,10 +561,10 @@ def test_each_response_fits_message_size_limit(child, tmp_path, monkeypatch, rec
             "domain", [(key, record_id_for_key("domain", key), 0) for key in keys], wall_ms()
         )
     full = {record_bucket_index(number) for number in rows.record_index.tables["domain"]}
-    theirs = [int(bucket in full) for bucket in range(BUCKET_COUNT)]
+    theirs = [int(bucket in full) for bucket in range(SYNC_BUCKET_COUNT)]
     answers = [rows.build_sync_response(0, theirs)]
-    while answers[-1].next_bucket:
-        answers.append(rows.build_sync_response(answers[-1].next_bucket, theirs))
+    while answers[-1].next_bucket_index:
+        answers.append(rows.build_sync_response(answers[-1].next_bucket_index, theirs))
     assert max(len(encode_sync_response(0, each)) for each in answers) < 3_000
     assert sorted(record.key for each in answers for record in each.records) == sorted(keys)
 
@@ -572,10 +583,12 @@ def test_responses_cover_all_tables_bucket_by_bucket(child, tmp_path, monkeypatc
     rows += f", ('{names[0]}', ''), ('{names[-1]}', '')"
     in_database(side, f"INSERT INTO domain (domain, attrs) VALUES {rows}")
     add_user(side.url, "alice", "example.com", "example.com", "secret"), look(side)
-    answers = [side.thread._sync_state.build_sync_response(0, [0] * BUCKET_COUNT)]
-    while answers[-1].next_bucket:
+    answers = [side.thread._sync_state.build_sync_response(0, [0] * SYNC_BUCKET_COUNT)]
+    while answers[-1].next_bucket_index:
         answers.append(
-            side.thread._sync_state.build_sync_response(answers[-1].next_bucket, [0] * BUCKET_COUNT)
+            side.thread._sync_state.build_sync_response(
+                answers[-1].next_bucket_index, [0] * SYNC_BUCKET_COUNT
+            )
         )
     told = [record.key[0] for each in answers for record in each.records]
     assert sorted(told) == sorted((short, names[0], names[-1], "alice"))
@@ -707,13 +720,17 @@ def test_tables_are_scanned_only_when_they_may_have_changed(child, tmp_path, mon
     side = Side(child, tmp_path, 1, "domain")
     rows = side.thread._sync_state
     for name in "ab":  # a new connection restarts the change counter
-        rows.read_database.drop_connection(), look(side), rows.read_database.drop_connection()
+        (
+            rows.read_only_database.drop_connection(),
+            look(side),
+            rows.read_only_database.drop_connection(),
+        )
         in_database(side, f"INSERT INTO domain (domain) VALUES ('{name}')")
         with monkeypatch.context() as patched, pytest.raises(DatabaseUnavailable):
-            patched.setattr(rows.write_database, "run_in_transaction", away), look(side)
+            patched.setattr(rows.writable_database, "run_in_transaction", away), look(side)
         assert look(side) == {"domain": [[name]]}
     with monkeypatch.context() as patched:
-        patched.setattr(ProvisionedTable, "_checksum_page", away)
+        patched.setattr(ProvisionedTable, "_checksum_row_range", away)
         assert look(side) == {}, "unchanged pages are not checksummed"
         patched.setattr(ProvisionedTable, "scan_for_changed_records", away)
         assert look(side) == {}, "no scan without a write"
@@ -757,7 +774,7 @@ def test_changes_are_reported_despite_outage_halfway(child, tmp_path, monkeypatc
     add_user(one.url, "alice", "example.com", "example.com", "secret"), look(other)
     in_database(one, "INSERT INTO domain (domain) VALUES ('a')")
     for side, step in ((one, lambda: look(one)), (other, lambda: pass_on(one, other))):
-        writing = side.thread._sync_state.write_database
+        writing = side.thread._sync_state.writable_database
 
         def once(work: Any, writing: Any = writing) -> Any:
             writing.run_in_transaction = away

@@ -22,7 +22,7 @@ from sqlalchemy.exc import DBAPIError
 from loadtests.phones.wire import build_register
 from proxy.dialog.decoded import DialogRecord, Leg
 from proxy.dialog.decoded import decode as decode_call
-from proxy.dialog.layout import PING_CALLER
+from proxy.dialog.layout import FLAG_OPTIONS_PING_CALLER
 from proxy.dialog.record import dialog_key
 from proxy.dialog.rows import dialog_row
 from proxy.dialog.states import DialogState
@@ -31,19 +31,19 @@ from proxy.features.auth.result_cache import RESULT_FOUND
 from proxy.features.auth.user_queries import subscriber_cache_key
 from proxy.features.lookups.sql_query import encode_sql_query, encode_sql_write
 from proxy.limits import counters as ids
-from proxy.limits.bounds import MAX_SQL_ROWS, SQL_RESULT_BYTES
+from proxy.limits.bounds import MAX_SQL_RESULT_BYTES, MAX_SQL_ROWS
 from proxy.registrar.binding import decode
 from proxy.registrar.edit import LocationEditor
 from proxy.registrar.row_differences import binding_contact_ids
-from proxy.registrar.rows import Row
+from proxy.registrar.rows import LocationRow
 from proxy.registrar.tombstones import make_binding_tombstone
 from proxy.shm.continuity import last_shutdown
 from proxy.shm.history import EventKind, HistoryEvent
-from proxy.shm.table_ids import DIALOGS, LOCATION, READER_STORAGE
+from proxy.shm.table_ids import DIALOGS, LOCATION, STORAGE_CHANGE_READER
 from proxy.sip.address import Address
 from proxy.storage import schema
 from proxy.storage.queries import (
-    Fields,
+    FieldValues,
     QueryKind,
     QueryResultPart,
     QueryStatus,
@@ -88,12 +88,12 @@ from workers.storage.policy_sql_pool import PolicySqlJob
 from workers.storage.process import (
     DATABASE_RETRY_INTERVAL_S,
     MAX_IDLE_SLEEP_S,
-    RESULT_REDELIVERY_S,
+    QUERY_RESULT_RESEND_INTERVAL_S,
     StorageProcess,
 )
 from workers.storage.setup import create_tables
 from workers.storage.shutdown_marker import consume_shutdown_marker, write_shutdown_marker
-from workers.tables.users import DOMAINS_LIST
+from workers.tables.users import DOMAIN_TABLE_LIST_ID
 
 BACK, THROUGH = "single-instance-sql-write-back", "single-instance-sql-write-through"
 
@@ -103,7 +103,7 @@ class Storage:
 
     def __init__(self, child: ChildProcessContext) -> None:
         self.child, self.now = child, 100.0
-        child.reader_eventfds = [-1] * 8
+        child.change_reader_eventfds = [-1] * 8
         self.begin()
         self.editor = LocationEditor(
             child.tables.location, build_registrar_rules(child), HybridClock()
@@ -114,8 +114,8 @@ class Storage:
 
     def end(self) -> None:
         self.process.database_set.close()
-        if self.process.takeover_watcher._address_watcher is not None:
-            self.process.takeover_watcher._address_watcher.close()
+        if self.process.virtual_ip_takeover_watcher._address_watcher is not None:
+            self.process.virtual_ip_takeover_watcher._address_watcher.close()
 
     def register(self, user: str) -> None:
         now = int(time.time())
@@ -146,7 +146,7 @@ class Storage:
         with closing(sqlite3.connect(url.removeprefix("sqlite:///"))) as plain, plain:
             return plain.execute(statement, values).fetchall()
 
-    def put(self, row: Row, database: int = 0) -> None:
+    def put(self, row: LocationRow, database: int = 0) -> None:
         """Insert a dialog row as another database client."""
         marks = ", ".join("?" * len(row))
         statement = f"INSERT INTO dialog ({', '.join(row)}) VALUES ({marks})"
@@ -180,7 +180,7 @@ class Storage:
             return set()
         return {row[0] for row in self.execute(f"SELECT {column} FROM {table}", database=database)}
 
-    def ask(self, kind: QueryKind, *fields: int | bytes) -> list[Fields]:
+    def ask(self, kind: QueryKind, *fields: int | bytes) -> list[FieldValues]:
         """Send a query to the storage process and return the result rows, if any."""
         return [row for part in self.parts(kind, *fields) for row in part.rows]
 
@@ -249,18 +249,20 @@ def test_register_is_confirmed_once_binding_is_written(storage, monkeypatch):
     ring, stores, seen = storage.child.tables.changes, storage.process.database_set, []
 
     def note(what: object) -> None:
-        seen.append((what, ring.processed_position(READER_STORAGE) == ring.head_position))
+        seen.append((what, ring.processed_position(STORAGE_CHANGE_READER) == ring.head_position))
 
     def flush(table_id: int) -> bool:
         note(table_id)
         return type(stores).flush(stores, table_id)
 
     monkeypatch.setattr(stores, "flush", flush)
-    monkeypatch.setattr(storage.process.rejected_writes, "add", lambda _, at: note(("refused", at)))
+    monkeypatch.setattr(
+        storage.process.rejected_write_log, "add", lambda _, at: note(("refused", at))
+    )
     assert storage.play() == [{"alice"}, set()]
     assert seen == [(LOCATION, False), (("refused", ring.head_position), False), (DIALOGS, True)]
     told = storage.child.tables.inbox(0).pop_batch(9)
-    assert told[-1][-1][0] == InternalMessage.WRITES_COMMITTED
+    assert told[-1][-1][0] == InternalMessage.DATABASE_WRITES_COMMITTED
 
 
 @pytest.fixture
@@ -281,7 +283,7 @@ def test_dialogs_beside_key_value_store_are_rescanned_and_marked_on_exit(storage
     storage.register("a"), storage.call(), storage.turn(1)
     storage.call(2), storage.turn(1)
     assert storage.users("dialog", "callid", 1) == {"call-1", "call-2"}
-    stores.mirrored_tables[1].rescan_steps = iter([True])
+    stores.mirrored_tables[1].database_rescan_iterator = iter([True])
     assert [stores.continue_rescan(), stores.continue_rescan()] == [True, False]
     tables.process_table.release_row(3)  # the last worker
     storage.process.shut_down()
@@ -301,7 +303,7 @@ def test_bindings_and_dialogs_do_not_wait_for_each_others_database(storage, stor
     storage.register("a"), storage.call(1)
     storage.turn(1)
     assert (
-        child.tables.changes.processed_position(READER_STORAGE)
+        child.tables.changes.processed_position(STORAGE_CHANGE_READER)
         == child.tables.changes.head_position
     ) == has_phones
     assert [*store.server.serving.documents] == [b"a@example.com"] * has_phones
@@ -337,7 +339,7 @@ def test_write_back_waits_for_interval_or_flush_command(storage, monkeypatch):
     storage.register("bob")
     assert storage.play(1)[0] == {"alice"}
     flushes = storage.status["flushes"]
-    monkeypatch.setattr(process, "MAX_CHANGES_PER_TICK", 1)
+    monkeypatch.setattr(process, "MAX_TABLE_CHANGES_PER_TICK", 1)
     storage.register("carol"), storage.register("dave")
     storage.ask(QueryKind.FLUSH)
     assert storage.play()[0] == {"alice", "bob", "carol", "dave"}
@@ -457,8 +459,10 @@ def test_database_state_set_by_command_is_applied_and_shown_at_once(storage):
         return [[each[name] for each in storage.status["databases"]] for name in names]
 
     storage.play()
-    storage.process.database_set.databases[1].retry_count = 3
-    storage.process.handle_db_set(StorageQuery(QueryKind.SET_DATABASE, 0, 0, [b"0", b"0", b"0"]))
+    storage.process.database_set.databases[1].conflict_retry_count = 3
+    storage.process.handle_db_set_command(
+        StorageQuery(QueryKind.SET_DATABASE, 0, 0, [b"0", b"0", b"0"])
+    )
     assert shown("allowed", "in_use", "repeated") == [[False, True], [True, True], [0, 3]]
     storage.turn()
     assert shown("in_use") == [[False, True]]
@@ -534,8 +538,8 @@ ROWS = (
         (MAX_SQL_ROWS, 9, 60.0, QueryStatus.ANSWERED),
         (MAX_SQL_ROWS + 1, 9, 60.0, QueryStatus.TOO_LARGE),
         # each value has a length prefix
-        (4, SQL_RESULT_BYTES // 4 - 6, 60.0, QueryStatus.TOO_LARGE),
-        (1, SQL_RESULT_BYTES - len("zeroblob(?)") - 2 * 4, 60.0, QueryStatus.ANSWERED),
+        (4, MAX_SQL_RESULT_BYTES // 4 - 6, 60.0, QueryStatus.TOO_LARGE),
+        (1, MAX_SQL_RESULT_BYTES - len("zeroblob(?)") - 2 * 4, 60.0, QueryStatus.ANSWERED),
         (1 << 40, 0, 0.05, QueryStatus.TOO_LATE),
     ],
 )
@@ -588,7 +592,7 @@ def test_queued_query_expires_with_policy_timeout(storage, monkeypatch):
 @pytest.mark.parametrize("settings", [{"calls": "realtime"}])
 @pytest.mark.parametrize("is_second_start", [False, True])
 def test_recreated_dialog_table_is_refilled(storage, monkeypatch, lines, is_second_start):
-    monkeypatch.setattr(dialog_mirror, "BAD_SCHEMA_RETRY_S", 0.0)
+    monkeypatch.setattr(dialog_mirror, "BAD_SCHEMA_RETRY_DELAY_S", 0.0)
     storage.play()
     storage.call(1), storage.play(1)
     storage.execute("DROP TABLE dialog")
@@ -610,7 +614,7 @@ def test_recreated_dialog_table_is_refilled(storage, monkeypatch, lines, is_seco
 
 @pytest.mark.parametrize("settings", [{"calls": "realtime"}])
 def test_unusable_dialog_table_is_skipped_until_restore_command(storage, monkeypatch):
-    monkeypatch.setattr(dialog_mirror, "BAD_SCHEMA_RETRY_S", inf)
+    monkeypatch.setattr(dialog_mirror, "BAD_SCHEMA_RETRY_DELAY_S", inf)
     storage.execute("ALTER TABLE dialog RENAME TO gone")
     storage.call(), storage.play(1)
     storage.execute("ALTER TABLE gone RENAME TO dialog")
@@ -627,12 +631,16 @@ def test_process_does_not_sleep_while_work_remains(storage, monkeypatch):
     """The work is changes, row rescans, queries, and subscriber preloading after a query burst."""
     child, names = storage.child, "abcde"
     for module, name, value in (
-        (process, "MAX_CHANGES_PER_TICK", 2),
+        (process, "MAX_TABLE_CHANGES_PER_TICK", 2),
         (process, "MAX_QUERIES_PER_TICK", 4),
-        (subscriber_preload, "BURST_THRESHOLD", 6),
-        (subscriber_preload, "BURST_WINDOW_S", inf),
+        (subscriber_preload, "LOOKUP_COUNT_TRIGGERING_PRELOAD", 6),
+        (subscriber_preload, "LOOKUP_COUNT_WINDOW_S", inf),
         (subscriber_preload, "ROWS_PER_PAGE", 1),
-        (subscriber_preload, "_SELECT_PAGE", subscriber_preload._SELECT_PAGE.limit(1)),
+        (
+            subscriber_preload,
+            "_SELECT_SUBSCRIBER_BATCH",
+            subscriber_preload._SELECT_SUBSCRIBER_BATCH.limit(1),
+        ),
     ):
         monkeypatch.setattr(module, name, value)
     monkeypatch.setattr("workers.storage.mirror.ROWS_PER_RESCAN_STEP", 1)
@@ -676,7 +684,7 @@ def test_result_rejected_by_full_inbox_is_sent_in_next_iteration(storage):
 
 
 def test_thread_wakes_loop_to_retry_a_result_that_did_not_fit_into_the_inbox(storage):
-    storage.child.reader_eventfds[READER_STORAGE] = bell = os.eventfd(0)
+    storage.child.change_reader_eventfds[STORAGE_CHANGE_READER] = bell = os.eventfd(0)
     storage.end(), storage.begin()
     assert storage.process.provisioning_replicator._wake_fd == bell
     inbox = storage.child.tables.inbox(0)
@@ -702,7 +710,7 @@ def test_policy_sql_alone_does_not_run_background_tasks_each_time(storage, monke
     select_one = StorageQuery(QueryKind.QUERY, 0, 0, encode_sql_query("SELECT 1", {}, 3.0))
     for share in (0, 0.5, 1.6):
         storage.child.tables.storage_queries.push(0, b"", 0, encode_storage_query(select_one))
-        storage.process.tick(storage.now + 1 + share * process.MIN_TASK_INTERVAL_S)
+        storage.process.tick(storage.now + 1 + share * process.MIN_BACKGROUND_TASK_INTERVAL_S)
     assert len(times) == runs
     storage.process.tick(times[-1])  # woken for another reason
     assert len(times) == runs + 1
@@ -818,12 +826,12 @@ def test_dialogs_are_written_according_to_db_mode_and_at_shutdown(storage, found
 
 
 @pytest.fixture
-def query(storage: Storage, monkeypatch) -> Callable[[QueryKind, Fields], QueryResultPart]:
+def query(storage: Storage, monkeypatch) -> Callable[[QueryKind, FieldValues], QueryResultPart]:
     """Return a function that runs a query on a single thread and returns its result part."""
     monkeypatch.setattr(policy_sql_pool, "MAX_QUERY_THREADS", 1)
     inbox = storage.child.tables.inbox(1)
 
-    def ask(kind: QueryKind, fields: Fields) -> QueryResultPart:
+    def ask(kind: QueryKind, fields: FieldValues) -> QueryResultPart:
         if kind != QueryKind.SUBSCRIBER:
             # timeout in milliseconds: longer than a policy may set, and than the query takes
             fields[0] = b"600000"
@@ -917,7 +925,7 @@ def test_same_username_in_different_domains_is_kept_apart(storage):
             QueryResultPart(0, QueryStatus.ANSWERED, False, [])
         ]
     assert storage.users(column="socket") == {"udp:127.0.0.1:5060"}
-    assert storage.process.sql_only_registrar.private_location_table.count == 0, (
+    assert storage.process.sql_only_registrar.scratch_location_table.count == 0, (
         "otherwise the private table would fill up"
     )
     stale = build_register("alice", 5071, 1, domain="example.com")
@@ -934,7 +942,7 @@ def test_sql_only_omits_default_domain_and_learns_new_domains(tokyo, storage):
     storage.ask(QueryKind.REGISTER, request, here, b"127.0.0.1:5060")
     for user, domain in (("a", "example.com"), ("b", "new.example"), ("c", "next.example")):
         child.tables.access_tables.row_lists.publish_rows(
-            DOMAINS_LIST, [[domain.encode(), None, b"0"]]
+            DOMAIN_TABLE_LIST_ID, [[domain.encode(), None, b"0"]]
         )
         for cseq in (1, 2):
             request = build_register(user, 5071, cseq, domain=domain)
@@ -1140,7 +1148,7 @@ def test_which_dialogs_are_restored_from_rows(storage, monkeypatch, is_shared):
         record.owner_node, record.version = node, record_version_for_time(now + written)
         record.created_ms = record.answered_ms = (now + began) * 1_000
         record.timeout_at, record.profiles = now + 600, [(b"caller", b"alice")]
-        record.flags = PING_CALLER
+        record.flags = FLAG_OPTIONS_PING_CALLER
         record.callees = [Leg(b"b", b"sip:b@192.0.2.2", state=up, answered_at_ms=1)]
         storage.put(dialog_row(record) | ({"dlg_id": 99} if name == "ours" else {}))  # by 0.1.0
     child.config = with_setting(child.config, "dialog", "options_ping_interval", 41)  # by a reload
@@ -1234,7 +1242,7 @@ def test_cdr_column_keeps_default_when_call_lacks_variable(storage, records):
 def test_complete_cdrs_are_written_in_batches_and_idle_costs_no_query(
     storage, records, monkeypatch, lines
 ):
-    monkeypatch.setattr(cdr_reader, "CDRS_PER_TRANSACTION", 2)
+    monkeypatch.setattr(cdr_reader, "CDRS_PER_SQL_TRANSACTION", 2)
     for number in range(4):
         end_call(records, number)
     whole = records.read_bytes()
@@ -1264,7 +1272,7 @@ def test_cdr_file_is_polled_once_a_second_and_only_if_enabled(storage, records):
 
 
 def test_cdrs_are_not_delayed_by_foreign_lines_or_failing_database(storage, records, monkeypatch):
-    monkeypatch.setattr(cdr_reader, "CDRS_PER_TRANSACTION", 2)
+    monkeypatch.setattr(cdr_reader, "CDRS_PER_SQL_TRANSACTION", 2)
     end_call(records, 1), storage.turn()
     with records.open("a") as opened:
         opened.write('no JSON\n5\n["did"]\n{"event": "rotated"}\n')
@@ -1321,7 +1329,7 @@ def test_old_cdr_file_is_never_read_twice(storage, records):
 
 
 def test_each_database_tracks_its_own_cdr_position(storage, records, monkeypatch):
-    monkeypatch.setattr(cdr_reader, "CDRS_PER_TRANSACTION", 2)
+    monkeypatch.setattr(cdr_reader, "CDRS_PER_SQL_TRANSACTION", 2)
     detail = {"start": 86_400, "answer": None, "end": 86_407, "duration": 0, "code": 486}
     detail |= {"caller_tag": "a", "callee_tag": "b", "variables": {"duration": "no call's"}}
 
@@ -1361,9 +1369,9 @@ def test_binding_rejected_by_all_databases_is_reported_once(storage, refused):
     assert stores.flush(LOCATION)
     assert [len(stores.pop_rejected_writes()) for _ in range(2)] == refused
     assert storage.users() == {"bob"}
-    assert not any(mirrored_table.rejected_writes for mirrored_table in stores.mirrored_tables), (
-        "otherwise they would accumulate"
-    )
+    assert not any(
+        mirrored_table.rejected_write_hashes for mirrored_table in stores.mirrored_tables
+    ), "otherwise they would accumulate"
 
 
 def test_process_polls_even_without_wakeups(storage):
@@ -1379,7 +1387,7 @@ def test_process_polls_even_without_wakeups(storage):
     assert (idle_s, away_s, process.poll_timeout_s()) == (
         process.idle_sleep_s,
         DATABASE_RETRY_INTERVAL_S,
-        RESULT_REDELIVERY_S,
+        QUERY_RESULT_RESEND_INTERVAL_S,
     )
 
 
@@ -1393,7 +1401,7 @@ def test_register_response_reflects_database_result(storage, lines):
         return part.status, [row[0] for row in part.rows]
 
     storage.child.tables.access_tables.row_lists.publish_rows(
-        DOMAINS_LIST, [[b"new.example", None, b"0"]]
+        DOMAIN_TABLE_LIST_ID, [[b"new.example", None, b"0"]]
     )
     assert answer("alice") == answer("bob", agent="Café") == (QueryStatus.ANSWERED, [b"200"])
     assert storage.users(column="domain || user_agent") == {"new.examplex", "new.exampleCafé"}
@@ -1467,7 +1475,7 @@ def test_policy_change_goes_to_first_usable_database(storage, monkeypatch, lines
     urls, queries = storage.child.config.storage.urls, storage.process.policy_sql_pool
     writers = [PolicySqlSession(url, storage.child.log, is_read_only=False) for url in urls]
 
-    def change(statement: str, seconds: float = 60.0) -> tuple[int, list[Fields]]:
+    def change(statement: str, seconds: float = 60.0) -> tuple[int, list[FieldValues]]:
         job = PolicySqlJob(StorageQuery(QueryKind.CHANGE, 0, 0, []), statement, {}, 0.0)
         return queries.run_write(writers, job, seconds)
 
@@ -1528,12 +1536,12 @@ def test_stripe_notification_covers_current_and_deleted_records(storage):
     table, ring = storage.child.tables.location, storage.child.tables.changes
     names = (f"b{number}" for number in range(10_000))
     first = next(
-        n for n in names if not table.hash_key(f"{n}@example.com".encode()) & table.stripe_mask
+        n for n in names if not table.hash_key(f"{n}@example.com".encode()) & table.lock_stripe_mask
     )
     storage.register(first)
     table.commit(b"a@example.com", table.read_with_commit_stamp(b"a@example.com")[1], None, 0, 0)
-    storage.process.change_reader.skip_to_ring_head()  # the per-key notifications are lost
-    for stripe in range(table.stripe_mask + 1):
+    storage.process.table_change_reader.skip_to_ring_head()  # the per-key notifications are lost
+    for stripe in range(table.lock_stripe_mask + 1):
         ring.append_stripe_change(LOCATION, stripe)
     assert storage.play(1)[0] == {first}
 
@@ -1575,16 +1583,16 @@ def test_tombstones_stay_until_all_databases_have_them_or_expiry(storage, monkey
     longest = storage.child.config.max_registration_seconds
     for number, store in enumerate(stores.mirrored_databases):
         for mirror in store.mirrors:
-            mirror.written_until_time = now - 500 * number
+            mirror.last_fully_written_at = now - 500 * number
     for later in (0, longest):
-        settled_at = stores.tombstone_cutoffs(now + later)
+        settled_at = stores.tombstone_purge_version_by_table(now + later)
         found.append([settled_at[str(table)] for table in (LOCATION, DIALOGS)])
     told = record_version_for_time(now - UNCOMMITTED_CHANGE_MARGIN_S)
-    monkeypatch.setattr(process, "MAX_CHANGES_PER_TICK", 1)
+    monkeypatch.setattr(process, "MAX_TABLE_CHANGES_PER_TICK", 1)
     storage.register("a"), storage.register("b")
-    stores.changes_queued_until = 0
+    stores.all_changes_queued_up_to_time = 0
     read = [
-        (storage.process.read_change_ring(storage.now), stores.changes_queued_until > 0)
+        (storage.process.read_change_ring(storage.now), stores.all_changes_queued_up_to_time > 0)
         for _ in range(3)
     ]
     assert read == [(1, False), (1, False), (0, True)], (
@@ -1595,7 +1603,9 @@ def test_tombstones_stay_until_all_databases_have_them_or_expiry(storage, monkey
         [record_version_for_time(now), told],
     ]
     longest = storage.child.config.dialog.default_timeout
-    assert stores.tombstone_cutoffs(now + longest)[str(DIALOGS)] == record_version_for_time(now)
+    assert stores.tombstone_purge_version_by_table(now + longest)[
+        str(DIALOGS)
+    ] == record_version_for_time(now)
 
 
 def test_status_shows_state_of_each_database(storage):
@@ -1617,7 +1627,7 @@ def test_status_shows_state_of_each_database(storage):
     breaker.retry_at = inf
     for again in (b"0", b"1"):
         query = StorageQuery(QueryKind.SET_DATABASE, 0, 0, [b"0", b"1", again])
-        storage.process.handle_db_set(query)
+        storage.process.handle_db_set_command(query)
         found.append(breaker.retry_at)
     assert found == [inf, 0.0], "retried at once only on request"
     breaker.record_success(), storage.process.publish_status()
@@ -1644,7 +1654,7 @@ def test_removal_by_another_node_is_applied_within_a_second(storage, told_by):
     ("settings", "end", "leaves", "noted"),
     [
         ({"policy": "failover"}, "stop_fd", True, [{7}, set()]),
-        ({"policy": "parallel", "mode": BACK}, "parent_fd", True, [{7}, {7}]),
+        ({"policy": "parallel", "mode": BACK}, "supervisor_liveness_fd", True, [{7}, {7}]),
         ({"policy": "parallel"}, "stop_fd", False, [set(), set()]),
     ],
 )
@@ -1653,11 +1663,11 @@ def test_shutdown_waits_for_workers_and_writes_shutdown_marker(
 ):
     """The marker means that rows missing later were removed; it is omitted if a worker remains."""
     child, watched, slept = storage.child, [], []
-    child.stop_fd, child.parent_fd = range(90, 92)
+    child.stop_fd, child.supervisor_liveness_fd = range(90, 92)
 
     def sleep(milliseconds: float) -> list[tuple[int, int]]:
-        slept.append((milliseconds, child.tables.changes.is_reader_sleeping(READER_STORAGE)))
-        assert {child.stop_fd, child.parent_fd, storage.process.wake_fd} == {*watched}
+        slept.append((milliseconds, child.tables.changes.is_reader_sleeping(STORAGE_CHANGE_READER)))
+        assert {child.stop_fd, child.supervisor_liveness_fd, storage.process.wake_fd} == {*watched}
         return [(getattr(child, end), select.POLLIN)] if milliseconds else []
 
     def last_step(*_: object) -> None:  # last action of the worker being waited for
@@ -1666,7 +1676,8 @@ def test_shutdown_waits_for_workers_and_writes_shutdown_marker(
             child.tables.process_table.release_row(3)
 
     storage.register("before")
-    monkeypatch.setattr(process, "MAX_CHANGES_PER_TICK", 1)  # so that work remains after one batch
+    # so that work remains after one batch
+    monkeypatch.setattr(process, "MAX_TABLE_CHANGES_PER_TICK", 1)
     monkeypatch.setattr(process, "SHUTDOWN_GRACE_S", 60.0 if leaves else 0.05)
     monkeypatch.setattr(select, "select", last_step)
     poll = SimpleNamespace(register=lambda fd, _: watched.append(fd), poll=sleep)
@@ -1694,11 +1705,11 @@ def test_each_wakeup_sends_heartbeat_and_wakes_readers(storage, monkeypatch):
     monkeypatch.setattr(
         select, "poll", lambda: SimpleNamespace(register=lambda *_: None, poll=sleep)
     )
-    child.change_ring_readers = SimpleNamespace(wake=lambda: done.append("wake"))
+    child.change_ring_reader_waker = SimpleNamespace(wake=lambda: done.append("wake"))
     tables.process_table.release_row(3)  # the last worker
     assert storage.process.serve() == 0
     assert done == ["beat", *2 * ("beat", "wake", "sleep"), "beat"]
-    assert not tables.changes.is_reader_sleeping(READER_STORAGE)
+    assert not tables.changes.is_reader_sleeping(STORAGE_CHANGE_READER)
     # the eventfd must be drained, or the process would never sleep again
     with pytest.raises(BlockingIOError):
         os.eventfd_read(bell)
@@ -1711,12 +1722,12 @@ def test_each_wakeup_sends_heartbeat_and_wakes_readers(storage, monkeypatch):
 )
 def test_changes_wake_process_only_in_write_through_modes(storage, is_woken):
     storage.play()
-    assert storage.process._request_wakeups()
-    assert storage.child.tables.changes.is_reader_sleeping(READER_STORAGE) == is_woken
+    assert storage.process._arm_wakeups_before_sleep()
+    assert storage.child.tables.changes.is_reader_sleeping(STORAGE_CHANGE_READER) == is_woken
     storage.register("a")
-    assert storage.process._request_wakeups() != is_woken
+    assert storage.process._arm_wakeups_before_sleep() != is_woken
     storage.child.tables.storage_queries.push(0, b"", 0, b"no query")
-    assert not storage.process._request_wakeups()
+    assert not storage.process._arm_wakeups_before_sleep()
     storage.play()
 
 
@@ -1744,7 +1755,7 @@ def test_newly_stored_table_is_not_treated_as_deleted(storage, changed):
 def test_acquiring_virtual_ip_reloads_rows(storage, monkeypatch, lines):
     """The previous holder of the address has written rows. Cluster peers replicate them instead."""
     storage.play()
-    child, arrivals, found = storage.child, storage.process.takeover_watcher, []
+    child, arrivals, found = storage.child, storage.process.virtual_ip_takeover_watcher, []
     phone = "VALUES (?, 'example.com', 'sip:a@b', ?, '2026-01-01 00:00:00')"
     insert = f"INSERT INTO location (username, domain, contact, expires, last_modified) {phone}"
     listen = Config.model_validate({"listen": {"udp": ["127.0.0.1:5060", "127.0.0.2:5060"]}}).listen
@@ -1773,7 +1784,7 @@ def test_unwritten_changes_are_logged_at_shutdown(storage, lines, monkeypatch):
     storage.child.tables.process_table.release_row(3)  # the last worker
     storage.process.shut_down()  # with nothing to be written
     storage.register("a"), storage.register("b"), storage.register("c")
-    monkeypatch.setattr(process, "MAX_CHANGES_PER_TICK", 1)
+    monkeypatch.setattr(process, "MAX_TABLE_CHANGES_PER_TICK", 1)
     storage.child.tables.storage_queries.push(0, b"", 0, b"a last query")
     storage.process.shut_down()
     (told,) = (line for line in lines if "changes not written" in line)
@@ -1785,7 +1796,7 @@ def test_unwritten_changes_are_logged_at_shutdown(storage, lines, monkeypatch):
 
 def test_heartbeat_is_sent_between_slow_statements(storage, monkeypatch):
     signs = []
-    monkeypatch.setattr(ChildProcessContext, "heartbeat_only", lambda _: signs.append(1))
+    monkeypatch.setattr(ChildProcessContext, "heartbeat_without_reload", lambda _: signs.append(1))
     storage.end(), storage.begin(), signs.clear()
     storage.process.database_set.fetch_rows(text("SELECT 1"))
     assert signs
@@ -1851,7 +1862,7 @@ def test_only_register_locks_rows_and_wildcard_removes_all(storage):
 
 def test_change_reader_is_given_time_in_milliseconds(storage):
     times = []
-    storage.process.change_reader = SimpleNamespace(
-        read_changes=lambda _, at: times.append(at) or [], overrun=0
+    storage.process.table_change_reader = SimpleNamespace(
+        read_changes=lambda _, at: times.append(at) or [], has_missed_changes=0
     )
     assert (storage.process.read_change_ring(1.5), times) == (0, [1_500])

@@ -11,7 +11,7 @@ from sqlalchemy import create_engine, text
 from sqlalchemy.dialects import postgresql
 
 from proxy.errors import SipherdError
-from proxy.limits.bounds import AOR_BYTES, PASSWORD_BYTES
+from proxy.limits.bounds import MAX_AOR_BYTES, MAX_PASSWORD_BYTES
 from proxy.sip.digest import compute_all_ha1s, compute_ha1
 from proxy.storage.queries import QueryKind
 from workers.storage import setup
@@ -164,14 +164,14 @@ def test_user_argument_is_split_into_name_and_domain(user: str, found: tuple[str
 def test_invalid_usernames_and_password_lengths_are_rejected(url: str) -> None:
     setup.create_tables(url)
     odd = ('a"b', "a\\b", "a b", "a\x7fb", "a@b c", "a@b\x7fc")
-    for user in ("", "@example.com", "a@", *odd, "ü" * (AOR_BYTES // 2 + 1)):
+    for user in ("", "@example.com", "a@", *odd, "ü" * (MAX_AOR_BYTES // 2 + 1)):
         with pytest.raises(SipherdError, match=r"is not a valid user|is not allowed in a SIP user"):
             parse_user_at_domain(user, ("example.com",))
-    assert parse_user_at_domain("a" * AOR_BYTES, ("example.com",)) == (
-        "a" * AOR_BYTES,
+    assert parse_user_at_domain("a" * MAX_AOR_BYTES, ("example.com",)) == (
+        "a" * MAX_AOR_BYTES,
         "example.com",
     )
-    for length in (0, 1, PASSWORD_BYTES, PASSWORD_BYTES + 1):
+    for length in (0, 1, MAX_PASSWORD_BYTES, MAX_PASSWORD_BYTES + 1):
         with suppress(SipherdError):
             add_user(
                 url,
@@ -180,7 +180,7 @@ def test_invalid_usernames_and_password_lengths_are_rejected(url: str) -> None:
                 "a.example",
                 "ü" * (length // 2) + "x" * (length % 2),
             )
-    assert list_subscribers(url) == ["has1@a.example", f"has{PASSWORD_BYTES}@a.example"]
+    assert list_subscribers(url) == ["has1@a.example", f"has{MAX_PASSWORD_BYTES}@a.example"]
 
 
 def test_plaintext_password_is_stored_only_on_request(url: str) -> None:

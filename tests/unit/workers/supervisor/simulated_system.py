@@ -14,7 +14,7 @@ from proxy.shm.shards import ShardTable
 from proxy.shm.shared_byte_string import SharedByteString
 from proxy.shm.worker_table import MAX_WORKER_SLOTS, WorkerCommand, WorkerPhase, WorkerTable
 from workers.runtime.child import ChildSpec, ExitCode
-from workers.runtime.revision import ConfigRevision, ConfigRevisionBoard
+from workers.runtime.revision import ConfigRevision, SharedConfigReloadState
 from workers.settings.node import ListenSettings
 from workers.settings.value_types import Endpoint
 from workers.supervisor import signals
@@ -23,7 +23,7 @@ from workers.supervisor.process import Supervisor, SupervisorStage
 from workers.supervisor.slots import ChildSlot, ProcessExit
 from workers.supervisor.sockets import SocketError
 from workers.supervisor.systemd import SystemdNotifier
-from workers.supervisor.upgrade_state import ProgramHistory
+from workers.supervisor.upgrade_state import LiveUpgradeHistory
 
 MOST_WAITS: Final = 20_000
 
@@ -143,12 +143,12 @@ class FakeResources:
         )
         for index in range(2):
             self.tables.worker_table.init_slot(index, 1, WorkerCommand.SERVE)
-        self.revision_board = ConfigRevisionBoard()
+        self.config_reload_state = SharedConfigReloadState()
         self.policy_bytecode = marshal.dumps("policy")
         self.no_room = False
         self.child_nice_value = 0
         self.systemd_notifier = SystemdNotifier()
-        self.program_history = ProgramHistory()
+        self.live_upgrade_history = LiveUpgradeHistory()
         sink = SimpleNamespace(has_backlog=False, flush=lambda: None)
         self.log_output = SimpleNamespace(
             sink=sink, forward_child_lines=lambda: self.done.update(["passed on"])
@@ -192,7 +192,9 @@ class World:
         self.property = FakeResources(self.machine, drain_s)
         specs = [
             ChildSpec("control", lambda child: 0, shutdown_grace_s=3.0, upgrade_grace_s=1.0),
-            ChildSpec("worker", lambda child: 0, count=2, reads_sockets=True, shutdown_grace_s=5.0),
+            ChildSpec(
+                "worker", lambda child: 0, count=2, reads_sip_udp_sockets=True, shutdown_grace_s=5.0
+            ),
         ]
         children = create_initial_slots(specs, self.property.config.listen.udp)
         self.supervisor = Supervisor(children, self.property, self.machine)  # type: ignore[arg-type]
@@ -210,7 +212,7 @@ class World:
             os.close(fd)
         self.property.tables.worker_table.arena.close()
         self.property.tables.shards.arena.close()
-        os.close(self.property.revision_board.fd)
+        os.close(self.property.config_reload_state.fd)
 
     def run(self, *steps: Any) -> int:
         """Run the supervisor through `steps`, then a SIGTERM on which all children exit."""
@@ -282,8 +284,8 @@ class System:
             else:
                 self.property.up.add(pid)
                 self.property.rows.beats[slot.row] += 1
-                self.property.revision_board.cast_vote(
-                    slot.row, self.property.revision_board.offered_revision_number, True
+                self.property.config_reload_state.report_prepare_result(
+                    slot.row, self.property.config_reload_state.proposed_revision_number, True
                 )
                 if self.stage is SupervisorStage.STOPPING:
                     self.machine.end(pid, ExitCode.OK)
@@ -295,7 +297,7 @@ class System:
 
     def try_revision(self, pid: int) -> None:
         if self.verdict:
-            self.property.revision_board.store_revision(self.verdict)
+            self.property.config_reload_state.store_revision(self.verdict)
         self.machine.end(pid, ExitCode.OK if self.verdict else ExitCode.CONFIG_ERROR)
 
     def work(self, slot: ChildSlot) -> None:
@@ -306,16 +308,16 @@ class System:
         self.property.rows.beats[slot.row] += 1
         if slot.pid not in self.mute:
             self.property.up.add(slot.pid)
-        elif order not in {WorkerCommand.NO_WORKER, WorkerCommand.PREPARE}:
+        elif order not in {WorkerCommand.NO_WORKER, WorkerCommand.INITIALIZE}:
             self.machine.end(slot.pid, ExitCode.BOOT_FAILED)
             return
-        board = self.property.revision_board
-        board.cast_vote(slot.row, board.offered_revision_number, True)
+        board = self.property.config_reload_state
+        board.report_prepare_result(slot.row, board.proposed_revision_number, True)
         if order is WorkerCommand.EXIT and slot.generation in self.lingering:
             return
         if order is WorkerCommand.EXIT:
             self.machine.end(slot.pid, ExitCode.OK)
-        elif order is WorkerCommand.PREPARE:
+        elif order is WorkerCommand.INITIALIZE:
             if slot.generation not in self.reluctant:
                 self.places.report_phase(place, WorkerPhase.READY)
         elif order is WorkerCommand.SERVE:
@@ -332,7 +334,8 @@ class System:
     def look_for_a_gap(self) -> None:
         """Assert that a worker is always reading the sockets, except briefly during a handover."""
         reading = any(
-            self.places.get_command(index) in {WorkerCommand.SERVE, WorkerCommand.REJECT_NEW}
+            self.places.get_command(index)
+            in {WorkerCommand.SERVE, WorkerCommand.REJECT_NEW_REQUESTS}
             for index in range(MAX_WORKER_SLOTS)
         )
         now = self.machine.clock

@@ -111,7 +111,7 @@ def test_reload_proceeds_as_soon_as_children_are_ready(system, count, last):
 
     def live() -> None:
         system.live()
-        if system.count_logged("reloaded") and system.generations.incoming:
+        if system.count_logged("reloaded") and system.generations.starting_generation:
             unread.append(system.machine.clock - waits[-1])
         if system.property.done["all woken"]:  # woken by the revision offer
             waits.append(system.machine.clock)
@@ -150,7 +150,7 @@ def test_new_generation_starts_only_with_space_for_maximum_workers(system):
         generations.draining = [SimpleNamespace(slots=range(count)) for count in others]
         assert generations.can_start_generation == is_idle
     generations.adjust_target_worker_count(1), generations.apply_target_worker_count()
-    assert (generations.incoming, generations.target_worker_count) == (None, 3), (
+    assert (generations.starting_generation, generations.target_worker_count) == (None, 3), (
         "the new generation has to wait"
     )
 
@@ -190,7 +190,7 @@ def test_new_generation_is_not_ready_while_a_worker_is_dead(system):
     system.live()
     generations.tick(1e6)
     assert generations.is_new_generation_ready, "waiting for the handover does not time out"
-    generations.incoming.slots[1].pid = 0
+    generations.starting_generation.slots[1].pid = 0
     assert not generations.is_new_generation_ready
 
 
@@ -211,7 +211,7 @@ def test_generation_numbers_after_upgrade_skip_abandoned_ones(system):
     assert system.property.count_logged[-1].startswith("new workers aborted {'generation': 4,")
     system.property.no_room = False
     after.start_generation("upgrade", 1, (OTHER,))
-    assert after.incoming.number == 4
+    assert after.starting_generation.number == 4
 
 
 def test_exited_workers_leak_no_descriptors(system):
@@ -257,7 +257,9 @@ def test_no_worker_is_stopped_before_it_has_seen_the_shutdown(system):
     assert not places.is_stopping
     system.generations.reject_new_requests(100.0)
     assert places.is_stopping
-    assert [places.get_command(slot.index) for slot in slots] == [WorkerCommand.REJECT_NEW] * 2
+    assert [places.get_command(slot.index) for slot in slots] == [
+        WorkerCommand.REJECT_NEW_REQUESTS
+    ] * 2
     for slot in slots:
         assert not system.generations.is_drained
         places.acknowledge_version(slot.index, places.version)
@@ -282,7 +284,7 @@ def happen(system: System, event: str) -> None:
         system.kill_random_worker(lambda: generations.draining[0] if generations.draining else None)
         system.kill_random_worker(lambda: generations.serving)
     elif event == "kill new":
-        system.kill_random_worker(lambda: generations.incoming or generations.serving)
+        system.kill_random_worker(lambda: generations.starting_generation or generations.serving)
     else:
         system.send(getattr(signal, f"SIG{event}"))()
 
@@ -296,7 +298,7 @@ def test_every_pair_of_events_at_every_moment(first):
         system.calls = {0: 1} if moment % 2 else {}
 
         def look(system: System = system) -> None:
-            coming = system.generations.incoming
+            coming = system.generations.starting_generation
             steps_seen.add(coming.state if coming else None)
             steps_seen.update(each.state for each in system.generations.draining)
 
@@ -382,7 +384,7 @@ def test_new_generation_takes_over_despite_any_single_failure():
             left = system.scarce.left
             system.scarce.left = 0
             pids = {slot.pid for slot in slots}
-            found.append((left, generations.incoming, generations.draining, len(slots)))
+            found.append((left, generations.starting_generation, generations.draining, len(slots)))
             found.append((len(generations.serving.running_slots), pids == {*system.machine.living}))
 
         script = [begin, *system.steps(20), *system.passes(20), look, system.send(signal.SIGTERM)]

@@ -49,7 +49,7 @@ PLACES = (
     "reset_phase",
     "set_command",
     "set_retained_listeners",
-    "announce_change",
+    "increment_version",
     "set_stopping",
 )
 COUNTED = {column: name for name, column in counters.COLUMN_BY_NAME.items()}
@@ -207,7 +207,7 @@ class RecordedSupervisor(System):
             self.property.rows.beats[slot.row] += 1
         if (
             slot.process_title in self.broken
-            and slot.program_number == self.property.program_history.program_count
+            and slot.program_number == self.property.live_upgrade_history.current_program_number
         ):
             self.machine.end(slot.pid, ExitCode.CRASHED)
             return False
@@ -330,22 +330,22 @@ class RecordedSupervisor(System):
         )
         before = SimpleNamespace(command=command, revision_board_fd=os.dup(0))
         lineage, config, recorder = (
-            self.property.program_history,
+            self.property.live_upgrade_history,
             self.property.config,
             self.supervisor.lifecycle,
         )
-        lineage.program_count, lineage.received_state = (
+        lineage.current_program_number, lineage.inherited_upgrade_state = (
             2,
             SimpleNamespace(children=known, rollback_target=before),
         )
         if version == "back":
             os.close(before.revision_board_fd)
-            lineage.received_state.rollback_target, lineage.rollback_reason = (
+            lineage.inherited_upgrade_state.rollback_target, lineage.rollback_reason = (
                 None,
                 "version 2: worker 3 could not start",
             )
         config.workers.model_fields_set = frozenset()
-        recorder.stage = recorder.announced_stage = SupervisorStage.RUNNING
+        recorder.stage = recorder.last_announced_lifecycle_stage = SupervisorStage.RUNNING
         self.slots.sort(key=lambda slot: slot.role == lacking)  # new roles come last
         for slot in self.slots:
             slot.was_ever_ready, slot.respawn_at = True, 0.0
@@ -373,7 +373,7 @@ def state_of(_: object, family: ChildProcesses, reload_asked: bool) -> list[str]
 @pytest.fixture
 def recorder(monkeypatch: pytest.MonkeyPatch) -> Iterator[RecordedSupervisor]:
     recorder = RecordedSupervisor()
-    recorder.property.program_history.command = "the program that is there"  # type: ignore[assignment]
+    recorder.property.live_upgrade_history.command = "the program that is there"  # type: ignore[assignment]
     monkeypatch.setattr("workers.supervisor.reload.changed_settings", lambda old, new: [])
     monkeypatch.setattr(upgrade, "build_upgrade_state", state_of)
     monkeypatch.setattr(
@@ -409,6 +409,7 @@ def test_supervisor_actions_match_transcript(
     )
     found = "\n".join([happens, *rows])
     assert (
-        "end permission" not in found or recorder.property.program_history.rollback_target is None
+        "end permission" not in found
+        or recorder.property.live_upgrade_history.rollback_target is None
     )
     assert found == recorded(request, RECORDING_FILE, title, text, found)

@@ -31,7 +31,7 @@ from workers.tables import shared_files
 from workers.tables.file_specs import (
     SharedFileOpenContext,
     SharedFileSpec,
-    make_inherited_table_wrapper,
+    make_post_upgrade_table_opener,
 )
 from workers.tables.inherited import inherit_tables
 
@@ -70,11 +70,11 @@ def test_upgrade_adopts_all_tables_and_children(running):
     assert tables.process_table.counter_total(counters.REGISTRAR_ACCEPTED_REGS) == 3
     assert (
         tables.process_table.counter_total(
-            measures.RECEIVED_BY_METHOD_COLUMN + measures.METHODS.index("REGISTER")
+            measures.RECEIVED_BY_METHOD_COLUMN + measures.COUNTED_SIP_METHODS.index("REGISTER")
         )
         == 3
     )
-    assert tables.process_table.column_count >= measures.TOTAL_COLUMNS
+    assert tables.process_table.column_count >= measures.METRIC_COLUMN_COUNT
     roles = {child["role"] for child in running.form["children"]}
     assert {slot.spec.role for slot in family.slots if slot.pid} == roles
 
@@ -113,17 +113,17 @@ def test_upgrade_creates_what_released_version_lacks(running, monkeypatch):
         "further",
         "further.state",
         made,
-        make_inherited_table_wrapper(shared_files.SharedByteString),
+        make_post_upgrade_table_opener(shared_files.SharedByteString),
     )
     monkeypatch.setattr(shared_files, "SharedTables", WithMore)
     monkeypatch.setattr(
         "workers.tables.inherited.SHARED_FILE_SPECS", (*shared_files.SHARED_FILE_SPECS, added)
     )
     monkeypatch.setattr(shared_files, "SHARED_FILE_SPECS", (*shared_files.SHARED_FILE_SPECS, added))
-    monkeypatch.setattr(measures, "TOTAL_COLUMNS", measures.TOTAL_COLUMNS + 5)
+    monkeypatch.setattr(measures, "METRIC_COLUMN_COUNT", measures.METRIC_COLUMN_COUNT + 5)
     specs = [ChildSpec("further", lambda child: 0), *child_specs(config)]
     resources, family = take_over(running, config, specs)
-    assert resources.tables.process_table.column_count == measures.TOTAL_COLUMNS
+    assert resources.tables.process_table.column_count == measures.METRIC_COLUMN_COUNT
     assert {path.name for path in (running.directory / "new").iterdir()} >= {
         "further.state",
         "processes-2.table",

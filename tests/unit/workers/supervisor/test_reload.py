@@ -17,7 +17,11 @@ from tests.support.workers.reload_supervisor import CODE, NEW, NEW_CODE, OLD, Pr
 from workers.runtime.child import ExitCode
 from workers.runtime.log_levels import LEVEL_NUMBER_BY_NAME
 from workers.runtime.reload_outcome import ReloadOutcome
-from workers.runtime.revision import SHARED_MEMORY_BYTES, ConfigRevision, ConfigRevisionBoard
+from workers.runtime.revision import (
+    CONFIG_RELOAD_SHM_BYTES,
+    ConfigRevision,
+    SharedConfigReloadState,
+)
 from workers.settings.file import load_config
 from workers.settings.policy_script import compile_script
 from workers.settings.reloadable import (
@@ -28,10 +32,10 @@ from workers.settings.reloadable import (
 )
 from workers.settings.sections import Config
 from workers.supervisor.reload import (
-    MAX_ERROR_LENGTH,
+    LOW_PRIORITY_VALIDATION_TIME_S,
+    MAX_ERROR_MESSAGE_CHARS,
     MAX_REPORTED_ERRORS,
-    PREPARE_TIMEOUT_S,
-    VALIDATION_IDLE_PRIORITY_S,
+    RELOAD_PREPARE_TIMEOUT_S,
     load_config_revision,
     validate_config_files,
 )
@@ -68,7 +72,7 @@ def test_revision_is_committed_once_all_children_accept():
     world.tried(ConfigRevision(NEW, NEW_CODE))
     world.answers(first)
     first.look()
-    assert (world.config, first.config, world.revision_board.committed_revision_number) == (
+    assert (world.config, first.config, world.config_reload_state.committed_revision_number) == (
         OLD,
         OLD,
         1,
@@ -80,7 +84,7 @@ def test_revision_is_committed_once_all_children_accept():
         child.look()
         child.look()
         assert (child.config, child.policy_bytecode, child.commits) == (NEW, NEW_CODE, 1)
-    assert [world.revision_board.get_active_revision(row) for row in (1, 2)] == [2, 2]
+    assert [world.config_reload_state.get_active_revision(row) for row in (1, 2)] == [2, 2]
     assert world.log_lines == [
         ("reloaded", {"edition": 2, "changed": "registrar.max_contacts,policy"})
     ]
@@ -105,9 +109,10 @@ def test_one_rejecting_child_fails_reload_for_all():
     for child in world.children:
         child.look()
         assert (child.config, child.commits) == (OLD, 0)
-    assert [world.revision_board.get_active_revision(row) for row in (1, 2)] == [1, 1]
+    assert [world.config_reload_state.get_active_revision(row) for row in (1, 2)] == [1, 1]
     assert (
-        world.revision_board.last_decided_revision == world.revision_board.offered_revision_number
+        world.config_reload_state.last_committed_or_aborted_revision
+        == world.config_reload_state.proposed_revision_number
     ), "a restarted child has no revision to prepare"
     assert ReloadOutcome.read(world.tables.reload_outcome).edition == 1, (
         "the previous configuration stays in use"
@@ -133,10 +138,10 @@ def test_unresponsive_child_fails_reload_for_all():
     first, second = world.children
     world.tried(ConfigRevision(NEW, CODE))
     first.look()
-    world.tick(PREPARE_TIMEOUT_S - 1)
+    world.tick(RELOAD_PREPARE_TIMEOUT_S - 1)
     assert world.reasons == []
     world.tick(2)
-    assert world.reasons == [f"process 2 did not respond within {PREPARE_TIMEOUT_S:.0f} s"]
+    assert world.reasons == [f"process 2 did not respond within {RELOAD_PREPARE_TIMEOUT_S:.0f} s"]
     first.look()
     second.look()  # too late: the offer has been withdrawn
     assert (first.commits, second.commits, second.config) == (0, 0, OLD)
@@ -184,12 +189,12 @@ def test_child_forked_during_open_offer_replies_to_it():
     world.tried(ConfigRevision(NEW, CODE))
     first.look()
     world.slots[1].pid = 0  # the child has crashed
-    reborn = Process(world.revision_board, 2)
+    reborn = Process(world.config_reload_state, 2)
     world.slots[1].pid = 3
     world.tick()
-    assert world.revision_board.committed_revision_number == 1
+    assert world.config_reload_state.committed_revision_number == 1
     world.answers(reborn)
-    assert world.revision_board.committed_revision_number == 2
+    assert world.config_reload_state.committed_revision_number == 2
     reborn.look()
     assert reborn.config == NEW
 
@@ -206,9 +211,9 @@ def test_child_forked_after_commit_starts_with_current_revision():
     world = World()
     world.tried(ConfigRevision(NEW, CODE))
     world.answers()
-    reborn = Process(world.revision_board, 2)
+    reborn = Process(world.config_reload_state, 2)
     reborn.look()
-    assert (reborn.commits, world.revision_board.get_active_revision(2)) == (0, 2)
+    assert (reborn.commits, world.config_reload_state.get_active_revision(2)) == (0, 2)
 
 
 def test_workers_started_for_rejected_revision_are_abandoned():
@@ -216,7 +221,7 @@ def test_workers_started_for_rejected_revision_are_abandoned():
     given_up: list[str] = []
     world.children[1].willing = False
     world.tried(ConfigRevision(NEW, CODE))
-    world.generations.incoming = "workers for other addresses"
+    world.generations.starting_generation = "workers for other addresses"
     world.generations.abandon_new_generation = given_up.append
     world.answers()
     assert given_up == ["the reload was rejected"]
@@ -235,8 +240,8 @@ def test_offer_after_rejected_one_gets_new_number():
         child.look()
     assert [child.commits for child in world.children] == [1, 1]
     assert (
-        world.revision_board.get_active_revision(1)
-        == world.revision_board.committed_revision_number
+        world.config_reload_state.get_active_revision(1)
+        == world.config_reload_state.committed_revision_number
         == 3
     )
 
@@ -259,7 +264,7 @@ def test_failed_trial_is_logged(status, said, reasons):
     before = {*os.listdir("/proc/self/fd")}
     world.tried(None, status, said)
     assert (world.reasons, {*os.listdir("/proc/self/fd")} - before) == (reasons, set())
-    assert world.revision_board.offered_revision_number == 1
+    assert world.config_reload_state.proposed_revision_number == 1
 
 
 def test_trial_waits_for_idle_workers_and_ends_on_exit_despite_open_pipe():
@@ -272,7 +277,7 @@ def test_trial_waits_for_idle_workers_and_ends_on_exit_despite_open_pipe():
     world.changes.on_process_exit(ProcessExit(1, ExitCode.CRASHED)), world.tick()
     assert (world.reasons, world.changes.next_deadline(1.0)) == (
         [],
-        1.0 + VALIDATION_IDLE_PRIORITY_S,
+        1.0 + LOW_PRIORITY_VALIDATION_TIME_S,
     )
     world.changes.on_process_exit(ProcessExit(77, None, signal.SIGSEGV)), world.tick()
     assert "killed by SIGSEGV" in str(world.reasons)
@@ -297,7 +302,7 @@ def test_reload_command_receives_first_errors():
     )
     refused = ReloadOutcome.read(world.tables.reload_outcome).refused
     assert [each[:2] for each in refused] == [*(f"{n}x" for n in range(MAX_REPORTED_ERRORS))]
-    assert {len(each) for each in refused} == {MAX_ERROR_LENGTH}
+    assert {len(each) for each in refused} == {MAX_ERROR_MESSAGE_CHARS}
     assert [len(each) for each in world.reasons] == [2_001] * MAX_REPORTED_ERRORS, (
         "the log has the full errors"
     )
@@ -327,7 +332,7 @@ def test_any_failure_in_trial_gives_an_exit_status(where, error, status, said, m
         monkeypatch.setattr(f"workers.supervisor.reload.{name}", lambda *args: None)
     monkeypatch.setattr(f"workers.supervisor.reload.{where}", failing)
     os.set_blocking(write := os.memfd_create("said"), False)
-    work = partial(validate_config_files, ConfigRevisionBoard(), OLD, b"", 0)
+    work = partial(validate_config_files, SharedConfigReloadState(), OLD, b"", 0)
     assert (run_validation(work, write), entered) == (status, [True])
     assert os.get_blocking(write), (
         "blocking, so that a trial with much output waits instead of failing"
@@ -462,8 +467,8 @@ def test_running_policy_may_keep_its_lint_errors_but_gain_none(pipe, more, slips
 
 
 def test_oversized_policy_gives_readable_error():
-    board = ConfigRevisionBoard()
-    room = SHARED_MEMORY_BYTES - len(ConfigRevision(NEW, b"").to_bytes()) - 100
+    board = SharedConfigReloadState()
+    room = CONFIG_RELOAD_SHM_BYTES - len(ConfigRevision(NEW, b"").to_bytes()) - 100
     with pytest.raises(ConfigError, match="too large"):
         board.store_revision(ConfigRevision(NEW, bytes(room)))
     board.store_revision(ConfigRevision(NEW, bytes(room - 2_000)))

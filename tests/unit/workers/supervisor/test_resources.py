@@ -15,7 +15,7 @@ import pytest
 from loadtests.machine.ports import free_port
 from proxy.errors import SipherdError
 from proxy.limits.counters import COUNTER_NAMES, LOG_LINES_DROPPED
-from proxy.shm.changes import MAX_READERS
+from proxy.shm.changes import MAX_RING_READERS
 from proxy.shm.shards import SHARD_COUNT
 from proxy.shm.worker_table import MAX_WORKER_SLOTS
 from proxy.sip.scanner import datagram_call_id_hash
@@ -43,7 +43,10 @@ from workers.supervisor.upgrade_state import UpgradeState, build_rollback_state
 from workers.system.version import PROGRAM_DIRECTORY, VERSION
 from workers.tables.runtime_dir import RuntimeDirInUse
 
-SPECS = [ChildSpec("streams", int), ChildSpec("udp worker", int, count=3, reads_sockets=True)]
+SPECS = [
+    ChildSpec("streams", int),
+    ChildSpec("udp worker", int, count=3, reads_sip_udp_sockets=True),
+]
 
 
 @pytest.fixture
@@ -58,13 +61,13 @@ def held(config: Config, tmp_path: Path) -> Iterator[SupervisorResources]:
     config = Config.model_validate({**given, "lookups": {"enabled": True}, "workers": {"udp": 3}})
     made = SupervisorResources.open(config, LogOutput.open(config), SystemdNotifier(), {})
     yield made
-    for fd in (*made.inbox_eventfds, *made.reader_eventfds, made.lock_fd):
+    for fd in (*made.inbox_eventfds, *made.change_reader_eventfds, made.lock_fd):
         os.close(fd)
     made.stream_tables.stop_listening()
 
 
 def test_second_start_reports_running_server_not_address_in_use(held, monkeypatch):
-    monkeypatch.setattr("workers.tables.runtime_dir.LOCK_WAIT_S", 0.0)
+    monkeypatch.setattr("workers.tables.runtime_dir.RUNTIME_DIR_LOCK_TIMEOUT_S", 0.0)
     with pytest.raises(RuntimeDirInUse):
         SupervisorResources.open(held.config, held.log_output, SystemdNotifier(), {})
 
@@ -102,9 +105,9 @@ def test_worker_keeps_its_resources_and_predecessor_heartbeat_time(held, asked):
     child = held.init_forked_child(slot, family.slots, family.generations)
     assert (
         child.index,
-        child.is_first_of_role,
+        child.is_first_process_of_role,
         child.process_row,
-        child.previous_heartbeat_at,
+        child.predecessor_last_heartbeat_at,
     ) == (
         1,
         False,
@@ -112,7 +115,7 @@ def test_worker_keeps_its_resources_and_predecessor_heartbeat_time(held, asked):
         77.0,
     )
     assert (child.role, child.log_levels) == ("udp worker", output.log_levels)
-    assert (child.sockets, child.neighbour_sockets) == ([group.fds[1:2]], [group.fds[2:]])
+    assert (child.sockets, child.next_worker_sockets) == ([group.fds[1:2]], [group.fds[2:]])
     assert [is_open(each.stop_fd) for each in family.slots] == [False, False, True, False]
     assert [*map(is_open, group.fds)] == [False, True, True]
     assert not any(
@@ -124,12 +127,12 @@ def test_worker_keeps_its_resources_and_predecessor_heartbeat_time(held, asked):
         child.policy_bytecode, compile_script(held.config.routing.script)
     )
     shared = (
-        "lookups_mailbox clusterer_mailbox stream_tables inbox_eventfds reader_eventfds "
+        "lookups_mailbox clusterer_mailbox stream_tables inbox_eventfds change_reader_eventfds "
         "wakeup_fd secret policy_bytecode "
-        "revision_board"
+        "config_reload_state"
     )
     assert [name for name in shared.split() if getattr(child, name) != getattr(held, name)] == []
-    assert (child.stop_fd, child.parent_fd) == (slot.stop_fd, held.liveness_pipe[0])
+    assert (child.stop_fd, child.supervisor_liveness_fd) == (slot.stop_fd, held.liveness_pipe[0])
     child.log.error("nobody reads this")
     assert held.tables.process_table.counters(slot.row).get(LOG_LINES_DROPPED) == 1
     child.heartbeat()
@@ -148,9 +151,9 @@ def test_worker_keeps_its_resources_and_predecessor_heartbeat_time(held, asked):
 def test_streams_process_keeps_its_listeners_and_no_udp_socket(held, asked):
     family = create_initial_slots(SPECS, held.config.listen.udp)
     held.allocate_for_workers([Endpoint("127.0.0.2", free_port())], [3])
-    events = [*held.inbox_eventfds, *held.reader_eventfds, held.wakeup_fd]
+    events = [*held.inbox_eventfds, *held.change_reader_eventfds, held.wakeup_fd]
     assert (len(events), any(map(os.get_blocking, events))) == (
-        MAX_WORKER_SLOTS + MAX_READERS + 1,
+        MAX_WORKER_SLOTS + MAX_RING_READERS + 1,
         False,
     )
     assert not any(map(os.get_inheritable, (*events, *held.liveness_pipe, *held.readiness_pipe)))
@@ -176,10 +179,14 @@ def test_later_generation_worker_uses_its_number_and_own_addresses(held, asked):
     held.allocate_for_workers(new.endpoints, [3, 4])
     (one, two), slots[0].heartbeat_at = (held.socket_groups[each].fds for each in endpoints), 77.0
     child = held.init_forked_child(slots[0], slots, [old, new])
-    assert (child.index, child.is_first_of_role, child.previous_heartbeat_at) == (3, True, 0.0)
-    assert (child.sockets, child.neighbour_sockets) == ([one[:1], two[:1]], [one[1:], two[1:]])
+    assert (child.index, child.is_first_process_of_role, child.predecessor_last_heartbeat_at) == (
+        3,
+        True,
+        0.0,
+    )
+    assert (child.sockets, child.next_worker_sockets) == ([one[:1], two[:1]], [one[1:], two[1:]])
     assert [each.hostport.decode() for each in child.listeners] == [*map(str, endpoints)]
-    assert child.draining_listener_maps == dict.fromkeys(range(3), (-1, -1))
+    assert child.listener_ids_by_draining_worker == dict.fromkeys(range(3), (-1, -1))
     for row, role in ((0, "supervisor"), (slots[0].row, "udp worker 4")):
         found = held.tables.process_table.read_row(row)
         assert (found.pid, found.role, found.version) == (os.getpid(), role, VERSION)
@@ -272,7 +279,7 @@ def test_unused_resources_are_not_created_or_needed_by_upgrade(config, tmp_path)
                 config, state.model_copy(update=change), SystemdNotifier(), tmp_path
             )
     held.close_unused_sockets(set())
-    for fd in (*held.inbox_eventfds, *held.reader_eventfds, held.lock_fd):
+    for fd in (*held.inbox_eventfds, *held.change_reader_eventfds, held.lock_fd):
         os.close(fd)
 
 
@@ -300,17 +307,20 @@ def test_upgrade_state_preserves_generations_and_children(held):
 def test_upgrade_adopts_all_resources_and_can_roll_back(held, tmp_path):
     family = create_initial_slots(SPECS, held.config.listen.udp)
     held.child_nice_value, held.policy_bytecode = 3, b"of this program"
-    held.program_history.resolved_command = held.program_history.command.model_copy(
+    held.live_upgrade_history.resolved_command = held.live_upgrade_history.command.model_copy(
         update={"path": "/opt/1"}
     )
-    held.revision_board.offer_revision(), held.revision_board.commit_or_withdraw(should_commit=True)
-    held.revision_board.set_active_revision(family.slots[1].row, 1)
+    (
+        held.config_reload_state.propose_new_config(),
+        held.config_reload_state.commit_or_abort_reload(should_commit=True),
+    )
+    held.config_reload_state.set_active_revision(family.slots[1].row, 1)
     held.allocate_for_workers([Endpoint("127.0.0.2", free_port())], [3])
     held.lookups_mailbox.put(b"a query"), held.clusterer_mailbox.put(b"an order")
     state = build_upgrade_state(held, family, is_reload_pending=False)
     assert (state.command, state.rollback_target.command) == (
-        held.program_history.command,
-        held.program_history.resolved_command,
+        held.live_upgrade_history.command,
+        held.live_upgrade_history.resolved_command,
     )
     state = state.model_copy(update={"log_backlog": '"\xc3\xa4 waits"\n'})
     del state.files["trace-off.state"]  # as handed over by a version without this file
@@ -319,7 +329,7 @@ def test_upgrade_adopts_all_resources_and_can_roll_back(held, tmp_path):
     bells = [[box.eventfd for box in each.stream_tables.mailboxes] for each in (held, taken)]
     assert bells[0] == bells[1]
     same = ["child_nice_value", "socket_groups", "liveness_pipe", "readiness_pipe", "secret"]
-    same += ["inbox_eventfds", "reader_eventfds", "lock_fd", "systemd_notifier"]
+    same += ["inbox_eventfds", "change_reader_eventfds", "lock_fd", "systemd_notifier"]
     held.log_output.log_levels.set_level(LEVEL_NUMBER_BY_NAME["debug"], 5)
     assert taken.log_output.log_levels.get_level(5) == LEVEL_NUMBER_BY_NAME["debug"]
     assert taken.log_output.pipe.fds == held.log_output.pipe.fds
@@ -333,14 +343,14 @@ def test_upgrade_adopts_all_resources_and_can_roll_back(held, tmp_path):
         [b"an order"],
     )
     assert taken.stream_tables.listener_descriptors() == held.stream_tables.listener_descriptors()
-    assert taken.revision_board.committed_revision_number == 3
-    assert taken.revision_board.get_active_revision(family.slots[1].row) == 1
+    assert taken.config_reload_state.committed_revision_number == 3
+    assert taken.config_reload_state.get_active_revision(family.slots[1].row) == 1
     assert is_same_policy_bytecode(
         taken.policy_bytecode, compile_script(held.config.routing.script)
     )
     now = build_upgrade_state(taken, family, is_reload_pending=False)
     assert (now.rollback_target, now.log_backlog) == (state.rollback_target, state.log_backlog)
-    assert (taken.program_history.program_count, now.program_number) == (2, 3)
+    assert (taken.live_upgrade_history.current_program_number, now.program_number) == (2, 3)
     assert (now.pid, now.rollback_reason) == (os.getpid(), "")
     taken.log.error("new")
     waited, said = map(orjson.loads, (tmp_path / "log").read_bytes().splitlines()[-2:])
@@ -348,8 +358,8 @@ def test_upgrade_adopts_all_resources_and_can_roll_back(held, tmp_path):
     back = adopt_inherited_resources(
         held.config, build_rollback_state(now, state, "why"), SystemdNotifier(), tmp_path
     )
-    assert back.revision_board.fd == held.revision_board.fd
-    assert back.revision_board.committed_revision_number == 2
+    assert back.config_reload_state.fd == held.config_reload_state.fd
+    assert back.config_reload_state.committed_revision_number == 2
     assert back.policy_bytecode == held.policy_bytecode
     for each in (taken, back):
         each.stream_tables.listeners[0].sock.detach()

@@ -17,10 +17,10 @@ from typing import Any
 import pytest
 
 from loadtests.machine.ports import free_port as free_tcp_port
-from proxy.constants import FIRST_STREAM_LISTENER, TCP, WS
+from proxy.constants import FIRST_STREAM_LISTENER_ID, TCP, WS
 from proxy.limits import measures
 from proxy.limits.counters import OVERLOADS, SHED_UNREAD
-from proxy.limits.overload import REFRESH, LoadShedder, OverloadRules, shedding_hash
+from proxy.limits.overload import KIND_REGISTER_REFRESH, LoadShedder, OverloadRules, shedding_hash
 from proxy.shm.process_table import ProcessTable
 from proxy.shm.shards import SHARD_COUNT
 from proxy.sip.scanner import datagram_call_id_hash
@@ -40,7 +40,7 @@ from workers.supervisor.sockets import (
     has_listening_address,
     open_socket_group,
 )
-from workers.supervisor.steering import SEARCH_LIMITS, attach_call_id_steering
+from workers.supervisor.steering import CALL_ID_SEARCH_LIMIT_CHOICES, attach_call_id_steering
 from workers.system import bpf
 from workers.system.kernel_sockets import (
     IP_FREEBIND,
@@ -52,13 +52,13 @@ from workers.system.stream_listeners import (
     TCP_KEEPALIVE_IDLE_S,
     TCP_KEEPALIVE_INTERVAL_S,
     TCP_KEEPALIVE_PROBES,
-    USER_TIMEOUT_MS,
+    TCP_USER_TIMEOUT_MS,
     StreamListener,
     open_listening_socket,
     open_stream_listeners,
 )
 from workers.testing.fake_worker import RecordingLog
-from workers.udp.overload import OVERLOAD_END_DELAY_S, OverloadLogger
+from workers.udp.overload import OVERLOAD_ENDS_AFTER_NO_SHEDDING_S, OverloadLogger
 from workers.udp.socket_filter import (
     LoadSheddingSocketFilter,
     attach_socket_filter,
@@ -188,7 +188,7 @@ def test_kernel_steers_datagram_to_owner_of_call_id(group):
 LIKE_IT = ('From: "Caller" <sip:a@b>', "Call-Info: <http://a/b>", "Session-ID: ab5", "Cart-ID: 7")
 
 
-@pytest.mark.parametrize("reach", SEARCH_LIMITS)
+@pytest.mark.parametrize("reach", CALL_ID_SEARCH_LIMIT_CHOICES)
 def test_headers_resembling_call_id_do_not_mislead_steering(group, reach):
     bpf.attach_bpf_program(
         group.fds[0], bpf.SO_ATTACH_REUSEPORT_CBPF, steering.build_steering_program(3, reach)
@@ -232,7 +232,8 @@ def test_shorter_bpf_program_is_tried_after_enomem(group, errors, told, monkeypa
     monkeypatch.setattr(bpf, "attach_bpf_program", attach_program)
     attach_call_id_steering([group], 3, log)
     assert tried == [
-        steering.build_steering_program(3, each) for each in SEARCH_LIMITS[: 1 + (ENOMEM in errors)]
+        steering.build_steering_program(3, each)
+        for each in CALL_ID_SEARCH_LIMIT_CHOICES[: 1 + (ENOMEM in errors)]
     ]
     assert [each[2] for each in log.events] == [{"reason": os.strerror(each)} for each in told]
 
@@ -492,9 +493,9 @@ def shedder() -> LoadShedder:
 def press(shedder: LoadShedder) -> None:
     """Overload the shedder until it drops most REGISTER refreshes without a response."""
     for number in range(100):
-        shedder.decide_admission(REFRESH, 0)
+        shedder.decide_admission(KIND_REGISTER_REFRESH, 0)
         shedder.observe_queue_delay(1.0, 1.0, 1.0 + number * 0.05)
-    assert shedder.shedding_threshold(REFRESH) * shedder.silent_drop_fraction > HALF
+    assert shedder.shedding_threshold(KIND_REGISTER_REFRESH) * shedder.silent_drop_fraction > HALF
 
 
 def test_filters_are_attached_under_overload_and_removed_after(ours, shedder):
@@ -502,7 +503,7 @@ def test_filters_are_attached_under_overload_and_removed_after(ours, shedder):
     # left behind by a killed worker
     attach_socket_filter(ours.fileno(), build_shedding_filter(SALT, 65_536))
     counting, reading = Counting(ours), [[]]
-    counters = ProcessTable.create(None, 1, measures.TOTAL_COLUMNS).counters(0)
+    counters = ProcessTable.create(None, 1, measures.METRIC_COLUMN_COUNT).counters(0)
     log = RecordingLog()
     early = LoadSheddingSocketFilter(shedder, lambda: reading[-1], counters, log)  # type: ignore[arg-type]
     reading.append([counting])  # the worker serves from now on
@@ -513,11 +514,11 @@ def test_filters_are_attached_under_overload_and_removed_after(ours, shedder):
     early.update_filters(100.05)  # too soon
     assert passed(ours, sent) == sent
     early.update_filters(100.2)
-    below = int(shedder.shedding_threshold(REFRESH) * shedder.silent_drop_fraction)
+    below = int(shedder.shedding_threshold(KIND_REGISTER_REFRESH) * shedder.silent_drop_fraction)
     assert passed(ours, sent) == [data for data in sent if shedding_hash(data, SALT) >> 16 >= below]
     counting.dropped += 50
     early.update_filters(100.3)
-    assert counters.get(SHED_UNREAD) == shedder.shed_count == 50
+    assert counters.get(SHED_UNREAD) == shedder.shed_request_count == 50
     counting.dropped += 5
     early.remove_filters()
     assert passed(ours, sent) == sent
@@ -539,7 +540,7 @@ def test_filters_follow_easing_overload_and_count_drops_of_all_sockets(ours):
         lambda kind: 65_536,
         int,
     )
-    counters, reading = ProcessTable.create(None, 1, measures.TOTAL_COLUMNS).counters(0), []
+    counters, reading = ProcessTable.create(None, 1, measures.METRIC_COLUMN_COUNT).counters(0), []
     early = LoadSheddingSocketFilter(shedder, lambda: reading, counters, RecordingLog())  # type: ignore[arg-type]
     reading += [Counting(ours), Counting(ours)]
     for now, shedder.silent_drop_fraction in ((1.0, 1.0), (2.0, 0.5)):
@@ -559,7 +560,7 @@ def test_every_socket_gets_filter_and_loses_it_after_overload(ours):
     shedder: Any = SimpleNamespace(
         hash_salt=SALT, shedding_threshold=lambda kind: 65_536, count_kernel_drops=int
     )
-    counters = ProcessTable.create(None, 1, measures.TOTAL_COLUMNS).counters(0)
+    counters = ProcessTable.create(None, 1, measures.METRIC_COLUMN_COUNT).counters(0)
     with socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as first:
         reading: Any = [Counting(first), Counting(ours)]
         early = LoadSheddingSocketFilter(shedder, lambda: reading, counters, RecordingLog())  # type: ignore[arg-type]
@@ -570,7 +571,7 @@ def test_every_socket_gets_filter_and_loses_it_after_overload(ours):
 
 
 def test_socket_filter_does_not_close_descriptors(ours, shedder):
-    counters = ProcessTable.create(None, 1, measures.TOTAL_COLUMNS).counters(0)
+    counters = ProcessTable.create(None, 1, measures.METRIC_COLUMN_COUNT).counters(0)
     early = LoadSheddingSocketFilter(shedder, lambda: [Counting(ours)], counters, RecordingLog())  # type: ignore
     del early
     assert os.fstat(ours.fileno())
@@ -604,13 +605,19 @@ def test_overload_start_and_end_are_logged_once(log, lines):
     shedder: Any = SimpleNamespace(shed_fraction=0.0, standing_queue_delay_s=0.2496)
     counters: Any = SimpleNamespace(add=lambda column, n: counted.append((column, n)))
     watch = OverloadLogger(shedder, counters, log)
-    for shedder.shed_fraction in (0.0, 0.4, 0.0, 0.6, *[0.0] * (OVERLOAD_END_DELAY_S + 3)):
+    for shedder.shed_fraction in (
+        0.0,
+        0.4,
+        0.0,
+        0.6,
+        *[0.0] * (OVERLOAD_ENDS_AFTER_NO_SHEDDING_S + 3),
+    ):
         watch.tick()
     begun, over = lines
     assert "overloaded delay_ms=250 turned_away=40%" in begun
     assert "overload ended seconds=3" in over
     assert counted == [(OVERLOADS, 1)]
-    for shedder.shed_fraction in (0.4, *[0.0] * OVERLOAD_END_DELAY_S):
+    for shedder.shed_fraction in (0.4, *[0.0] * OVERLOAD_ENDS_AFTER_NO_SHEDDING_S):
         assert "overload ended seconds=1" not in lines[-1]
         watch.tick()
     assert "overload ended seconds=1" in lines[-1]
@@ -623,7 +630,7 @@ def test_connections_use_tcp_keepalive_to_detect_dead_peers():
         socket.TCP_KEEPIDLE: TCP_KEEPALIVE_IDLE_S,
         socket.TCP_KEEPINTVL: TCP_KEEPALIVE_INTERVAL_S,
         socket.TCP_KEEPCNT: TCP_KEEPALIVE_PROBES,
-        socket.TCP_USER_TIMEOUT: USER_TIMEOUT_MS,
+        socket.TCP_USER_TIMEOUT: TCP_USER_TIMEOUT_MS,
     }
     with open_listening_socket(TCP, Endpoint("127.0.0.1", 0)) as listener:
         phone = socket.create_connection(listener.getsockname())
@@ -657,7 +664,7 @@ def test_each_listener_of_streams_has_a_number_of_its_own():
     found = open_stream_listeners(Config.model_validate({"listen": listen}))
     for each in found:
         each.sock.close()
-    assert [(each.listener_id - FIRST_STREAM_LISTENER, each.transport) for each in found] == [
+    assert [(each.listener_id - FIRST_STREAM_LISTENER_ID, each.transport) for each in found] == [
         (0, TCP),
         (1, WS),
     ]

@@ -11,13 +11,13 @@ import pytest
 
 from tests.unit.workers.supervisor.simulated_system import System, World
 from workers.runtime.child import ChildSpec, ExitCode
-from workers.runtime.log_levels import FIRST_WORKER_ROW as FIRST_ROW
+from workers.runtime.log_levels import FIRST_WORKER_PROCESS_TABLE_ROW as FIRST_ROW
 from workers.supervisor import signals
 from workers.supervisor.generations import create_initial_slots
 from workers.supervisor.process import (
-    ERROR_PAUSE_S,
     LOG_FLUSH_INTERVAL_S,
-    MAX_FAILED_ITERATIONS,
+    MAX_FAILED_LOOP_ITERATIONS,
+    PAUSE_AFTER_LOOP_ERROR_S,
     Supervisor,
 )
 from workers.supervisor.slots import ChildProcesses, ProcessExit
@@ -45,7 +45,7 @@ def test_supervisor_heartbeat_is_in_milliseconds(world):
 def test_awaited_children_are_forked_before_workers_and_others_after(world):
     specs = [
         ChildSpec("streams", int, count=2),
-        ChildSpec("worker", int, reads_sockets=True),
+        ChildSpec("worker", int, reads_sip_udp_sockets=True),
         ChildSpec("storage", int, starts_before_workers=True),
     ]
     children = create_initial_slots(specs, ())
@@ -253,7 +253,11 @@ def test_ready_notification_is_retried_after_error(world, name):
 def test_event_that_always_fails_is_dropped_without_blocking_others(world):
     def hang_up() -> None:
         once(
-            world, world.supervisor, "_on_signal", ValueError("?"), times=MAX_FAILED_ITERATIONS + 1
+            world,
+            world.supervisor,
+            "_on_signal",
+            ValueError("?"),
+            times=MAX_FAILED_LOOP_ITERATIONS + 1,
         )
         world.machine.signals = [signal.SIGHUP]
 
@@ -263,18 +267,20 @@ def test_event_that_always_fails_is_dropped_without_blocking_others(world):
             world.supervisor,
             "_on_child_exit",
             ValueError("?"),
-            times=MAX_FAILED_ITERATIONS + 1,
+            times=MAX_FAILED_LOOP_ITERATIONS + 1,
         )
         world.machine.ended.append(ProcessExit(world.pids[1], 1))
 
-    rest = [*[lambda: None] * MAX_FAILED_ITERATIONS, world.later(1.0)]
+    rest = [*[lambda: None] * MAX_FAILED_LOOP_ITERATIONS, world.later(1.0)]
     said: list[str] = []
     assert (
         world.run(hang_up, *rest, end, *rest, lambda: said.extend(world.property.count_logged)) == 0
     )
     assert world.machine.forks == 3
     failed = [line for line in said if line.startswith("supervisor recovered from error")]
-    assert len(failed) == 2 * (MAX_FAILED_ITERATIONS + 1), "each event has used all its attempts"
+    assert len(failed) == 2 * (MAX_FAILED_LOOP_ITERATIONS + 1), (
+        "each event has used all its attempts"
+    )
 
 
 def test_long_traceback_is_logged_from_its_end(world):
@@ -356,4 +362,4 @@ def test_failed_iteration_is_followed_by_a_pause(world):
     world.supervisor.slots[0].respawn_at = 0.0
     assert world.supervisor._seconds_to_next_deadline() == 0.0
     world.supervisor._on_iteration_error(ValueError())
-    assert world.supervisor._seconds_to_next_deadline() == ERROR_PAUSE_S
+    assert world.supervisor._seconds_to_next_deadline() == PAUSE_AFTER_LOOP_ERROR_S

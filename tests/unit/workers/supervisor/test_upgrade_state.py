@@ -23,14 +23,14 @@ from workers.settings.value_types import Endpoint
 from workers.supervisor import upgrade_state
 from workers.supervisor.slots import ProcessExit
 from workers.supervisor.upgrade import parse_dry_run_result
-from workers.supervisor.upgrade_environment import DRY_RUN_ENV_VAR, HANDOVER_ENV_VAR
+from workers.supervisor.upgrade_environment import DRY_RUN_ENV_VAR, UPGRADE_STATE_FD_ENV_VAR
 from workers.supervisor.upgrade_restore import adopt_inherited_children, build_rollback_target
 from workers.supervisor.upgrade_state import (
+    LiveUpgradeHistory,
     PreviousProgram,
     ProgramCommand,
-    ProgramHistory,
     SavedChild,
-    SavedGeneration,
+    SavedWorkerGeneration,
     UpgradeState,
 )
 from workers.system import priority
@@ -65,7 +65,7 @@ def form(**values: Any) -> UpgradeState:
     usual |= {"edition": 3, "nice": 0, "lock": create_memfd(64), "sockets": {}, "backlog": "\xff\n"}
     usual |= {"files": {"x.table": create_memfd(64)}, "events": {"readers": (os.eventfd(0),)}}
     serving = {"number": 1, "endpoints": ("127.0.0.1:5060",), "step": "serving", "version": 0}
-    generations = (SavedGeneration(**serving, deadline=float("inf")),)
+    generations = (SavedWorkerGeneration(**serving, deadline=float("inf")),)
     more = {"pipes": {"log": os.pipe()}, "children": (place(1),), "generations": generations}
     return UpgradeState(**{**usual, **more, **values})
 
@@ -80,7 +80,7 @@ def test_state_round_trips_through_file():
     before = previous(create_memfd(64))
     given = form(before=before, backlog="a line\n" * 20_000)
     fd = upgrade_state.write_upgrade_state(given)
-    found = upgrade_state.read_upgrade_state({HANDOVER_ENV_VAR: str(fd)})
+    found = upgrade_state.read_upgrade_state({UPGRADE_STATE_FD_ENV_VAR: str(fd)})
     assert found == given
     found.check_compatibility()
     assert {*found.fds_to_keep_open()["/"]} >= {
@@ -129,9 +129,9 @@ def test_state_with_fewer_counters_is_accepted():
 @pytest.mark.parametrize(
     "environment",
     [
-        {HANDOVER_ENV_VAR: "no number"},
-        {HANDOVER_ENV_VAR: str(2**30)},
-        {HANDOVER_ENV_VAR: str(create_memfd(64))},
+        {UPGRADE_STATE_FD_ENV_VAR: "no number"},
+        {UPGRADE_STATE_FD_ENV_VAR: str(2**30)},
+        {UPGRADE_STATE_FD_ENV_VAR: str(create_memfd(64))},
     ],
 )
 def test_unreadable_state_is_rejected(environment):
@@ -140,12 +140,12 @@ def test_unreadable_state_is_rejected(environment):
 
 
 def test_state_is_valid_for_one_process_only():
-    mine = {HANDOVER_ENV_VAR: str(upgrade_state.write_upgrade_state(form()))}
+    mine = {UPGRADE_STATE_FD_ENV_VAR: str(upgrade_state.write_upgrade_state(form()))}
     assert upgrade_state.read_upgrade_state(mine).pid == os.getpid()
     with pytest.raises(SipherdError, match="belongs to another process"):
         upgrade_state.read_upgrade_state({**mine, DRY_RUN_ENV_VAR: "1"})
     parents = {
-        HANDOVER_ENV_VAR: str(upgrade_state.write_upgrade_state(form(pid=os.getppid()))),
+        UPGRADE_STATE_FD_ENV_VAR: str(upgrade_state.write_upgrade_state(form(pid=os.getppid()))),
         DRY_RUN_ENV_VAR: "1",
     }
     assert upgrade_state.read_upgrade_state(parents).pid == os.getppid()
@@ -153,11 +153,14 @@ def test_state_is_valid_for_one_process_only():
 
 def test_program_record_contains_its_configuration_revision():
     lineage, board = (
-        ProgramHistory(3, command("2"), command("3")),
+        LiveUpgradeHistory(3, command("2"), command("3")),
         SimpleNamespace(fd=create_memfd(64)),
     )
     resources: Any = SimpleNamespace(
-        config=Config(), policy_bytecode=b"code", program_history=lineage, revision_board=board
+        config=Config(),
+        policy_bytecode=b"code",
+        live_upgrade_history=lineage,
+        config_reload_state=board,
     )
     image = build_rollback_target(resources)
     assert (image.program_number, image.command, image.revision_board_fd) == (
@@ -187,14 +190,14 @@ def test_rollback_state_uses_format_of_previous_program():
     same = ("counters", "settings", "eventfds", "streams")
     assert all(getattr(back, name) == getattr(came, name) for name in same)
     assert [(child.role, child.pid) for child in back.children] == [("control", 7)]
-    lineage = ProgramHistory.from_upgrade_state(back)
-    assert (lineage.program_count, lineage.rollback_target, lineage.rollback_reason) == (
+    lineage = LiveUpgradeHistory.from_upgrade_state(back)
+    assert (lineage.current_program_number, lineage.rollback_target, lineage.rollback_reason) == (
         1,
         None,
         "version 2: too bad",
     )
-    assert (lineage.command, lineage.received_state) == (command(VERSION), back)
-    assert ProgramHistory.from_upgrade_state(came).rollback_target == before
+    assert (lineage.command, lineage.inherited_upgrade_state) == (command(VERSION), back)
+    assert LiveUpgradeHistory.from_upgrade_state(came).rollback_target == before
     assert upgrade_state.build_rollback_state(now, now, "").streams == {"16": 9}
 
 
@@ -264,7 +267,7 @@ def test_exec_passes_all_descriptors_and_failure_makes_them_private(path, monkey
             state,
             "@it",
         )
-        assert all(map(os.get_inheritable, (int(variables[HANDOVER_ENV_VAR]), *fds)))
+        assert all(map(os.get_inheritable, (int(variables[UPGRADE_STATE_FD_ENV_VAR]), *fds)))
         raise FileNotFoundError
 
     state, ahead = form(nice=priority.current_nice()), []
@@ -279,7 +282,7 @@ def test_exec_passes_all_descriptors_and_failure_makes_them_private(path, monkey
     assert (any(map(os.get_inheritable, fds)), ahead) == (False, [True])
     assert {*os.listdir("/proc/self/fd")} <= before
     os.set_inheritable(state.lock_fd, True)
-    variables = {HANDOVER_ENV_VAR: str(fd := upgrade_state.write_upgrade_state(state))}
+    variables = {UPGRADE_STATE_FD_ENV_VAR: str(fd := upgrade_state.write_upgrade_state(state))}
     upgrade_state.accept_upgrade_state(state, variables)
     assert (variables, os.get_inheritable(state.lock_fd)) == ({}, False)
     assert not any(os.path.exists(f"/proc/self/fd/{each}") for each in (fd, *state.files.values()))
@@ -379,7 +382,7 @@ def test_new_process_roles_get_rows_after_inherited_ones():
     specs = [
         ChildSpec("control", int),
         ChildSpec("tracer", int, count=2),
-        ChildSpec("udp worker", int, reads_sockets=True),
+        ChildSpec("udp worker", int, reads_sip_udp_sockets=True),
         ChildSpec("storage", int),
     ]
     family = adopt_inherited_children(form(children=kept), specs)

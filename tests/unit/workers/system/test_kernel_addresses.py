@@ -108,18 +108,18 @@ def test_ipv6_address_counts_after_duplicate_address_detection():
 
 def test_interrupted_dump_is_requested_again():
     table = completed(link(2), address(VIP))
-    table.start_dump()
+    table.start_netlink_dump()
     table.feed_netlink_datagram(link(2))
     assert not table.has_address(VIP), "a new dump replaces all earlier state"
     disturbed = message(module.RTM_NEWLINK, b"", 2, module.NLM_F_DUMP_INTR)
     assert not table.feed_netlink_datagram(disturbed + message(module.NLMSG_DONE, bytes(4), 2))
     assert table.has_failed
-    table.start_dump()
+    table.start_netlink_dump()
     assert not table.has_failed
     assert not table.feed_netlink_datagram(message(module.NLMSG_ERROR, bytes(4), 3))
     assert table.has_failed
     assert not table.is_complete
-    table.start_dump()
+    table.start_netlink_dump()
     assert table.feed_netlink_datagram(
         message(module.NLMSG_DONE, bytes(4), 4) + message(module.RTM_NEWLINK, b"", 4)
     )
@@ -129,8 +129,8 @@ def test_interrupted_dump_is_requested_again():
 
 def test_the_end_of_an_older_dump_is_not_the_end_of_this_one():
     table = LocalAddressTable()
-    table.start_dump()
-    table.start_dump()
+    table.start_netlink_dump()
+    table.start_netlink_dump()
     assert not table.feed_netlink_datagram(message(module.NLMSG_DONE, bytes(4), 1))
     assert not table.is_complete
 
@@ -138,7 +138,7 @@ def test_the_end_of_an_older_dump_is_not_the_end_of_this_one():
 def test_message_or_attribute_may_have_empty_payload():
     table = completed(link(2), address(VIP, attributes=attribute(3, b"")))
     assert [*module.parse_netlink_attributes(attribute(3, b"") * 2)] == [(3, b""), (3, b"")]
-    table.start_dump()
+    table.start_netlink_dump()
     assert table.feed_netlink_datagram(message(module.NLMSG_DONE, b"", 2))
 
 
@@ -200,8 +200,8 @@ def test_socket_overflow_triggers_new_dump(watch, on_loopback, monkeypatch):
         ip("address", "del", "127.0.64.78/32", "dev", "lo")
     ip("address", "add", f"{LO_VIP}/32", "dev", "lo")
     began = []
-    begin = watch.table.start_dump
-    monkeypatch.setattr(watch.table, "start_dump", lambda: began.append(begin()))
+    begin = watch.table.start_netlink_dump
+    monkeypatch.setattr(watch.table, "start_netlink_dump", lambda: began.append(begin()))
     watch.read_pending_messages()
     assert began
     assert watch.table.is_complete
@@ -210,7 +210,7 @@ def test_socket_overflow_triggers_new_dump(watch, on_loopback, monkeypatch):
 
 def test_failed_dump_is_retried(watch):
     watch.read_until_complete()
-    watch.table.start_dump()
+    watch.table.start_netlink_dump()
     watch.table.feed_netlink_datagram(message(module.NLMSG_ERROR, bytes(4), 2))
     watch.read_until_complete()
     assert watch.table.has_address(ipaddress.ip_address("127.0.0.1"))

@@ -109,7 +109,7 @@ def test_memory_is_trimmed_repeatedly_as_large_flood_subsides():
     trims = []
     trimmer = memory.MemoryTrimmer(trims.append)
     for floods in (20, 4, 0):
-        trimmer.record_transaction_count(floods * memory.MIN_FLOOD_TRANSACTIONS)
+        trimmer.record_transaction_count(floods * memory.MIN_PEAK_TRANSACTIONS_FOR_TRIM)
     assert trims == [0, 0]
 
 

@@ -10,7 +10,7 @@ import pytest
 from workers.system import pure_python
 from workers.system.pure_python import (
     PURE_PYTHON_ENV_VAR,
-    ROOT,
+    SOURCE_ROOT_DIRECTORY,
     SourceOnlyFinder,
     select_compiled_or_source,
     unset_pure_python_env_var,
@@ -20,7 +20,7 @@ from workers.system.pure_python import (
 def test_finder_finds_only_project_source_modules():
     find = SourceOnlyFinder().find_spec
     for name in ("proxy/sip/message", "workers/system/wakeups"):
-        assert find(name.replace("/", "."), None).origin == f"{ROOT / name}.py"
+        assert find(name.replace("/", "."), None).origin == f"{SOURCE_ROOT_DIRECTORY / name}.py"
     others = ("workers.streams.socket_calls", "workers.udp", "tests.support.recorded")
     assert [find(name, None) for name in others] == [None] * 3
 

@@ -15,19 +15,19 @@ from workers.runtime.child import ChildProcessContext
 from workers.runtime.mailbox import Mailbox
 from workers.runtime.periodic_loop import run_periodic_loop
 from workers.system.wakeups import (
-    ChangeRingReaders,
-    WakeupListener,
+    ChangeRingReaderWaker,
+    EventfdWakeupListener,
     signal_eventfd,
     wake_inbox_owners,
 )
-from workers.timekeeper.sweep_schedule import SweepSchedule
+from workers.timekeeper.sweep_schedule import ExpirySweepSchedule
 
 NOW = 1_700_000_000
 
 
 def test_each_listener_gets_shared_wakeup_once():
     eventfd = os.eventfd(0, os.EFD_NONBLOCK)
-    bells = [WakeupListener(eventfd), WakeupListener(eventfd)]
+    bells = [EventfdWakeupListener(eventfd), EventfdWakeupListener(eventfd)]
     assert not any(is_readable(bell.fileno()) for bell in bells)
     signal_eventfd(eventfd)
     for bell in bells:
@@ -49,7 +49,7 @@ def test_signalling_saturated_eventfd_is_harmless():
 def test_change_in_any_table_wakes_sleeping_readers():
     ring = ChangeRing.create(None, 64)
     eventfds = [os.eventfd(0, os.EFD_NONBLOCK) for _ in range(3)]
-    readers = ChangeRingReaders(ring, eventfds)
+    readers = ChangeRingReaderWaker(ring, eventfds)
     assert ring.request_reader_wakeup(1, ring.head_position)
     assert ring.request_reader_wakeup(2, ring.head_position)
     readers.wake()
@@ -64,7 +64,7 @@ def test_change_in_any_table_wakes_sleeping_readers():
 
 def test_table_is_skipped_until_it_changes_or_a_record_is_due(child):
     table = child.tables.location
-    rest = SweepSchedule(child, table)
+    rest = ExpirySweepSchedule(child, table)
     assert rest.is_sweep_needed(NOW)
     assert not rest.is_sweep_needed(NOW)
     binding = Binding(b"sip:a@192.0.2.1")
@@ -84,12 +84,14 @@ def test_wakeup_causes_one_iteration_which_wakes_change_readers(child):
             ring.append_change(6, b"key"), signal_eventfd(news)
         elif len(turns) == 3:
             # a pending wakeup does not delay the exit
-            signal_eventfd(child.parent_fd), signal_eventfd(news)
+            signal_eventfd(child.supervisor_liveness_fd), signal_eventfd(news)
         return 20
 
     turns, ring = [], child.tables.changes
-    child.stop_fd, child.parent_fd, news, reader = fds = [os.eventfd(0) for _ in range(4)]
-    child.change_ring_readers.eventfds.append(reader)
+    child.stop_fd, child.supervisor_liveness_fd, news, reader = fds = [
+        os.eventfd(0) for _ in range(4)
+    ]
+    child.change_ring_reader_waker.eventfds.append(reader)
     assert run_periodic_loop(child, turn, news) == 0
     assert (len(turns), turns[2] - turns[1] > 0.015) == (3, True)
     assert (child.is_ready, is_readable(reader)) == (True, True)
@@ -109,7 +111,7 @@ def test_sleep_ends_on_wakeup_or_in_time_for_heartbeat(child, has_complete_feed,
 
     turns = []
     monkeypatch.setattr(ChildProcessContext, "max_sleep_s", 3_600 if has_complete_feed else 0.03)
-    child.stop_fd, child.parent_fd, news = fds = [os.eventfd(0) for _ in range(3)]
+    child.stop_fd, child.supervisor_liveness_fd, news = fds = [os.eventfd(0) for _ in range(3)]
     assert (run_periodic_loop(child, turn, news), len(turns)) == (0, 2)
     assert has_complete_feed or turns[1] - turns[0] > 0.025
     for fd in fds:

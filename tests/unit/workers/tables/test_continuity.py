@@ -5,11 +5,11 @@ from __future__ import annotations
 import pytest
 
 from proxy.shm.continuity import (
-    complete_since_ms,
-    init_complete_since,
+    init_no_records_lost_since,
     last_shutdown,
-    mark_table_complete,
-    record_shutdown,
+    mark_no_records_lost_since,
+    no_records_lost_since_ms,
+    record_clean_shutdown,
 )
 from proxy.shm.location_table import LocationTable
 from workers.settings.sections import Config
@@ -28,7 +28,7 @@ def lasting(tmp_path, log):
         table = open_and_resize_table(
             opening, "location.table", LocationTable, capacity, lambda payload: 1
         )
-        init_complete_since(table, now)
+        init_no_records_lost_since(table, now)
         return table
 
     return opened
@@ -37,19 +37,19 @@ def lasting(tmp_path, log):
 def test_new_table_is_complete_since_its_creation(lasting):
     """A missing call that began after that time has ended; one that began before it was lost."""
     table = lasting(now=100.25)
-    assert complete_since_ms(table) == 100_250
-    mark_table_complete(table, 200)
-    assert complete_since_ms(table) == 100_250
+    assert no_records_lost_since_ms(table) == 100_250
+    mark_no_records_lost_since(table, 200)
+    assert no_records_lost_since_ms(table) == 100_250
 
 
 def test_timestamp_written_by_earlier_version_is_honoured(lasting):
     """The earlier version stores whole seconds, and resets them after a power failure."""
     table = lasting(now=100.25)
     table.arena.put_u64(616, 301)
-    assert complete_since_ms(table) == 301_000
+    assert no_records_lost_since_ms(table) == 301_000
     before = table.arena.copy(0, 4_096)
     table.set_legacy_timestamp(400)
-    mark_table_complete(table, 500)
+    mark_no_records_lost_since(table, 500)
     assert table.arena.copy(0, 4_096) == before, (
         "unchanged, so that the earlier version deletes no rows after a rollback"
     )
@@ -58,37 +58,43 @@ def test_timestamp_written_by_earlier_version_is_honoured(lasting):
 def test_power_failure_resets_timestamp_once(lasting):
     lasting().close(clean=True)
     table = lasting(boot=b"another", now=150)
-    assert complete_since_ms(table) == 100_000, "the shutdown was clean"
-    record_shutdown(table, 5, 120)
+    assert no_records_lost_since_ms(table) == 100_000, "the shutdown was clean"
+    record_clean_shutdown(table, 5, 120)
     table.close()
     table = lasting(boot=b"the next", now=200.5)
     assert last_shutdown(table) == (0, 0)
-    mark_table_complete(table, 300)
-    assert complete_since_ms(table) == 200_500, "a restart of the storage process changes nothing"
+    mark_no_records_lost_since(table, 300)
+    assert no_records_lost_since_ms(table) == 200_500, (
+        "a restart of the storage process changes nothing"
+    )
 
 
 def test_dropping_corrupt_record_resets_timestamp(lasting):
     """The record's database row then restores it instead of being deleted."""
     table = lasting()
     assert table.commit(b"alice", 0, b"record", 0, 1)
-    record_shutdown(table, 5, 120)
+    record_clean_shutdown(table, 5, 120)
     table.arena.put(
         table.slabs.follow_link(table.bucket_head_offset(table.hash_key(b"alice"))) + 40, b"?"
     )
     table.close(clean=True)
     table = lasting(now=200)
-    assert (table.count, complete_since_ms(table), last_shutdown(table)) == (0, 200_000, (0, 0))
+    assert (table.count, no_records_lost_since_ms(table), last_shutdown(table)) == (
+        0,
+        200_000,
+        (0, 0),
+    )
 
 
 def test_resized_table_keeps_timestamp(lasting):
     table = lasting()
-    record_shutdown(table, 5, 120)
+    record_clean_shutdown(table, 5, 120)
     table.close()
     table = lasting(capacity=128, now=200)
     assert table.capacity == 128
-    assert complete_since_ms(table) == 100_000
+    assert no_records_lost_since_ms(table) == 100_000
     assert last_shutdown(table) == (5, 120)
     table.close()
     table = lasting(capacity=256, boot=b"the next", now=300)
-    assert complete_since_ms(table) == 300_000
+    assert no_records_lost_since_ms(table) == 300_000
     assert last_shutdown(table) == (0, 0)

@@ -11,7 +11,7 @@ from workers.settings.sections import Config
 from workers.tables.file_specs import SharedFileOpenContext
 from workers.tables.inherited import inherit_tables, mapped_files
 from workers.tables.shared_files import open_shared_tables
-from workers.tables.streams import MAX_STREAMS_SLOTS, StreamTables
+from workers.tables.streams import MAX_STREAMS_PROCESSES, StreamTables
 
 
 def with_all(config: Config, **sections: Any) -> Config:
@@ -69,7 +69,7 @@ def test_every_stream_listener_is_handed_over_and_closed(config):
     hosts = [f"127.0.0.{number}:{free_port()}" for number in (1, 2)]
     config = with_all(config, listen={"tcp": hosts})
     streams = StreamTables.open(config)
-    assert len(streams.mailboxes) == len(streams.flow_tables.tables) == MAX_STREAMS_SLOTS
+    assert len(streams.mailboxes) == len(streams.flow_tables.tables) == MAX_STREAMS_PROCESSES
     assert all(streams.mailboxes[0].put(bytes(30_000)) for _ in range(9)), "a burst fits"
     sockets = {number: os.dup(fd) for number, fd in streams.listener_descriptors().items()}
     eventfds = tuple(each.eventfd for each in streams.mailboxes)

@@ -16,17 +16,17 @@ import pytest
 from loadtests.machine.ports import free_port
 from proxy.dialog.decoded import DialogRecord, Leg
 from proxy.dialog.decoded import encode as encode_dialog
-from proxy.dialog.record import dialog_gauge_weight
+from proxy.dialog.record import dialog_gauge_increment
 from proxy.dialog.states import DialogState
 from proxy.errors import ShmError, ShmUnavailable
-from proxy.limits.measures import TOTAL_COLUMNS
+from proxy.limits.measures import METRIC_COLUMN_COUNT
 from proxy.registrar.binding import Binding, encode
 from proxy.script_tables.table import ScriptTable, ScriptTableContext
 from proxy.shm import table_ids
 from proxy.shm.change_reader import ChangeReader
-from proxy.shm.continuity import complete_since_ms
+from proxy.shm.continuity import no_records_lost_since_ms
 from proxy.shm.inbox import Inbox
-from proxy.shm.nonce_table import ACCEPTED, NONCE_TOO_OLD
+from proxy.shm.nonce_table import NONCE_ACCEPTED, NONCE_TOO_OLD
 from proxy.shm.process_table import ProcessTable
 from proxy.versions.hlc import HybridClock
 from workers.settings.cluster import ClusterSettings
@@ -37,7 +37,7 @@ from workers.system.clocks import wall_ms
 from workers.tables import runtime_dir as module
 from workers.tables.file_specs import SharedFileOpenContext
 from workers.tables.inherited import inherit_tables, mapped_files
-from workers.tables.location import SHARED_FILE_SPECS, create_private_location
+from workers.tables.location import SHARED_FILE_SPECS, create_scratch_location_table
 from workers.tables.persistent import quarantine_file
 from workers.tables.runtime_dir import (
     LOCK_FILE,
@@ -47,7 +47,11 @@ from workers.tables.runtime_dir import (
     read_boot_id,
     supervisor_pid,
 )
-from workers.tables.shared_files import EVENT_RING_BYTES, EVENTS_FILE, open_shared_tables
+from workers.tables.shared_files import (
+    HISTORY_EVENT_QUEUE_BYTES,
+    HISTORY_EVENT_QUEUE_FILE,
+    open_shared_tables,
+)
 from workers.tables.streams import StreamTables
 
 
@@ -59,7 +63,7 @@ def test_start_creates_expected_files_and_removes_stale_ones(config, log, tmp_pa
     for name in ("sources.table", "cluster.state", "worker-1.private"):
         (tmp_path / name).write_text("of the last start")
     open_shared_tables(config, log).close(clean=True)
-    create_private_location(config, "worker-1").close(clean=True)
+    create_scratch_location_table(config, "worker-1").close(clean=True)
     assert sorted(path.name for path in tmp_path.iterdir()) == [
         "changes.ring",
         "destinations.table",
@@ -93,7 +97,7 @@ def test_records_survive_restart(config, log, lines):
     tables.close(clean=True)
     again = open_shared_tables(config, log)
     assert again.location.read_with_commit_stamp(b"a@x")[0] == record(b"sip:a@b")
-    assert complete_since_ms(again.location) > 0
+    assert no_records_lost_since_ms(again.location) > 0
     assert "table attached" in lines[-1]
     assert "was_clean=True" in lines[-1]
     again.close(clean=True)
@@ -155,7 +159,7 @@ def test_dialog_gauges_are_preserved_by_resize(config, log):
         for number, state in enumerate(states if capacity == 100 else ()):
             call = DialogRecord(key=b"%d\0a" % number, node=7, dialog_id_number=number, state=state)
             tables.dialogs.commit(
-                call.key, 0, encode_dialog(call), 2**31, dialog_gauge_weight(state)
+                call.key, 0, encode_dialog(call), 2**31, dialog_gauge_increment(state)
             )
         assert (tables.dialogs.capacity, tables.dialogs.count_early_and_active()) == (
             capacity,
@@ -167,7 +171,7 @@ def test_dialog_gauges_are_preserved_by_resize(config, log):
 def test_profiles_without_values_have_room_for_all_calls_too(config, log):
     dialog = DialogSettings(enabled=True, capacity=5_000, profiles_no_value=("a", "b", "c"))
     tables = open_shared_tables(config.model_copy(update={"dialog": dialog}), log)
-    assert tables.profiles.member_capacity >= 40_000
+    assert tables.profiles.member_slot_count >= 40_000
     tables.close(clean=True)
 
 
@@ -175,8 +179,8 @@ def test_table_records_unclean_shutdown(config, log):
     open_shared_tables(config, log).close(clean=False)
     tables = open_shared_tables(config, log)
     assert (
-        tables.location.recovery_result.was_clean,
-        tables.location.recovery_result.same_boot,
+        tables.location.crash_recovery_result.was_clean,
+        tables.location.crash_recovery_result.same_boot,
     ) == (False, True)
     boot_id = Path("/proc/sys/kernel/random/boot_id").read_text().strip()
     assert read_boot_id() == UUID(boot_id).bytes
@@ -192,7 +196,7 @@ def test_each_table_reports_changes_under_its_id(config, log):
         table_ids.DIALOGS: tables.dialogs,
         table_ids.GATEWAY_STATES: tables.destinations,
         table_ids.SUBSCRIPTIONS: tables.subscriptions,
-        table_ids.STORED_REQUESTS: tables.waking,
+        table_ids.STORED_REQUESTS: tables.stored_requests,
         table_ids.SCRIPT_TABLES: tables.script_tables["notes"],
     }
     reader = ChangeReader(tables.changes)
@@ -211,12 +215,12 @@ def test_event_ring_exists_only_for_history_or_webhooks(config, log, tmp_path, h
     given = {"control": {"history_hours": hours}, "webhook": {"url": url}}
     config = Config.model_validate({**kept, **given})
     # left by a version with a smaller ring
-    Inbox.create(str(tmp_path / EVENTS_FILE), 4_096).arena.close()
+    Inbox.create(str(tmp_path / HISTORY_EVENT_QUEUE_FILE), 4_096).arena.close()
     for begins in (True, False):
         tables = open_shared_tables(config, log)
         assert (tables.events is not None) == is_kept
         if is_kept:
-            assert tables.events.size == EVENT_RING_BYTES
+            assert tables.events.size == HISTORY_EVENT_QUEUE_BYTES
             assert tables.events.is_empty == begins, "the events survive a restart"
             tables.events.push(0, b"", 0, b"event")
             tables.events.arena.close()
@@ -243,8 +247,8 @@ def test_upgrade_inherits_each_file_and_creates_missing_ones(config, log, tmp_pa
     # from a version with fewer counters
     tables.process_table = ProcessTable.create(None, tables.process_table.row_count, 5)
     path = str(tmp_path / "processes-2.table")  # from the next version, which lacks one counter
-    tables.process_table.extension = ProcessTable.create(
-        path, tables.process_table.row_count, TOTAL_COLUMNS - 6
+    tables.process_table.overflow_table = ProcessTable.create(
+        path, tables.process_table.row_count, METRIC_COLUMN_COUNT - 6
     )
     tables.script_tables["notes"].commit(b"key", 0, b"record", 99, 1)
     tables.inbox(1).push(0, b"", 0, b"late")
@@ -256,12 +260,12 @@ def test_upgrade_inherits_each_file_and_creates_missing_ones(config, log, tmp_pa
     for number in (1, 2):
         earlier.append(tables)
         tables = inherit_tables(fds, SharedFileOpenContext(tmp_path, config, log))
-        tables.process_table.counters(3).add(TOTAL_COLUMNS - 1)
+        tables.process_table.counters(3).add(METRIC_COLUMN_COUNT - 1)
         assert (
             tables.process_table.column_count,
-            tables.process_table.counter_total(TOTAL_COLUMNS - 1),
+            tables.process_table.counter_total(METRIC_COLUMN_COUNT - 1),
         ) == (
-            TOTAL_COLUMNS,
+            METRIC_COLUMN_COUNT,
             number,
         )
         fds = {name: arena.descriptor for name, arena in mapped_files(tables).items()}
@@ -308,7 +312,7 @@ def test_dialog_ids_differ_between_starts(config, log):
     config = config.model_copy(update={"dialog": DialogSettings(enabled=True, capacity=100)})
     for start in range(2):
         tables = open_shared_tables(config, log)
-        assert tables.dialogs.id_epoch() >= began + start
+        assert tables.dialogs.dialog_id_epoch() >= began + start
         tables.close(clean=True)
 
 
@@ -355,8 +359,8 @@ def test_profiles_have_room_for_all_calls(config, log, contents, groups, members
     for capacity in (5_000, 100):  # a lower capacity, but existing calls keep their slots
         dialog = dialog.model_copy(update={"capacity": capacity})
         tables = open_shared_tables(config.model_copy(update={"dialog": dialog}), log)
-        assert groups <= tables.profiles.group_capacity < 2 * groups
-        assert members <= tables.profiles.member_capacity < 2 * members
+        assert groups <= tables.profiles.profile_entry_capacity < 2 * groups
+        assert members <= tables.profiles.member_slot_count < 2 * members
         for number in range(101):
             tables.dialogs.commit(b"%d" % number, 0, b"", 2**31, 0)
         tables.close(clean=True)
@@ -383,7 +387,7 @@ def test_nonce_older_than_new_table_file_is_rejected(config, log):
     tables = open_shared_tables(Config.model_validate(kept | given), log)
     now_ms = wall_ms() + 1
     used = [tables.nonces.record_use(at, at, 1, 1, now_ms // 1_000) for at in (before_ms, now_ms)]
-    assert used == [NONCE_TOO_OLD, ACCEPTED]
+    assert used == [NONCE_TOO_OLD, NONCE_ACCEPTED]
     tables.close(clean=True)
 
 
@@ -437,7 +441,7 @@ def test_three_bad_files_are_kept(tmp_path):
 
 
 def test_runtime_directory_is_locked_exclusively(tmp_path, monkeypatch):
-    monkeypatch.setattr(module, "LOCK_WAIT_S", 0.02)
+    monkeypatch.setattr(module, "RUNTIME_DIR_LOCK_TIMEOUT_S", 0.02)
     (tmp_path / LOCK_FILE).write_text("999999999999\n")
     with (tmp_path / LOCK_FILE).open() as asked:
         fcntl.flock(asked, fcntl.LOCK_SH)  # as a command does that only checks the lock
@@ -448,7 +452,7 @@ def test_runtime_directory_is_locked_exclusively(tmp_path, monkeypatch):
         lock_runtime_dir(tmp_path)
     os.ftruncate(held, 0)
     assert supervisor_pid(tmp_path) == 0, "the owner has not written its PID yet"
-    monkeypatch.setattr(module, "LOCK_WAIT_S", 20.0)
+    monkeypatch.setattr(module, "RUNTIME_DIR_LOCK_TIMEOUT_S", 20.0)
     # the other server's last process exits
     monkeypatch.setattr(module.time, "sleep", lambda _: os.close(held))
     os.close(lock_runtime_dir(tmp_path))

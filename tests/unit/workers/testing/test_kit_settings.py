@@ -198,7 +198,7 @@ def test_address_without_mask_matches_only_itself(kit):
     harness, hosts = kit(), ("192.0.2.9", "2001:db8::9", "192.0.2.8", "2001:db8::8")
     for host in hosts[:2]:
         harness.add_address(2, host)
-    group_of = harness.world.worker.features[AddressGroups].group_of
+    group_of = harness.world.worker.features[AddressGroups].group_id_for_address
     assert [group_of(parse_address(host.encode(), 5060)) == 2 for host in hosts] == [
         True,
         True,

@@ -15,7 +15,7 @@ import pytest
 
 from proxy.dialog.decoded import DialogRecord, encode
 from proxy.dialog.profiles import DialogProfiles
-from proxy.dialog.record import dialog_gauge_weight, dialog_key
+from proxy.dialog.record import dialog_gauge_increment, dialog_key
 from proxy.dialog.rules import DialogTrackingSettings
 from proxy.dialog.states import DialogState, EndReason
 from proxy.dialog.store import DialogStore
@@ -56,7 +56,7 @@ class Place:
             record = DialogRecord(
                 key=dialog_key(b"call-%d" % self.made, b"tag"),
                 node=1,
-                epoch=5,
+                dialog_id_epoch=5,
                 dialog_id_number=self.made,
                 state=DialogState.DELETED,
                 created_ms=(NOW - 60) * 1000,
@@ -66,7 +66,7 @@ class Place:
             )
             payload = encode(record)
             assert self.table.commit(
-                record.key, 0, payload, NOW - 1, dialog_gauge_weight(DialogState.DELETED)
+                record.key, 0, payload, NOW - 1, dialog_gauge_increment(DialogState.DELETED)
             )
 
     def lifetimes(self) -> DialogExpirySweep:

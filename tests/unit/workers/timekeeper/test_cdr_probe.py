@@ -6,9 +6,13 @@ import errno
 import os
 
 from proxy.limits.counters import CDR_FAILURES, CDR_WRITTEN
-from proxy.shm.node_conditions import CDR_FILE_ERRNO, read_condition
+from proxy.shm.node_conditions import CDR_FILE_ERRNO_KEY, read_health_value
 from tests.support.workers.child_fixtures import without_root_privileges
-from workers.timekeeper.cdr_probe import WRITE_FAILURE_HOLD_S, CdrFileProbe, predict_write_error
+from workers.timekeeper.cdr_probe import (
+    UNHEALTHY_AFTER_WRITE_FAILURE_S,
+    CdrFileHealthCheck,
+    predict_write_error,
+)
 
 
 def test_write_errors_are_predicted_without_creating_the_file(tmp_path, monkeypatch):
@@ -26,13 +30,16 @@ def test_write_errors_are_predicted_without_creating_the_file(tmp_path, monkeypa
 
 
 def test_failed_write_counts_until_one_succeeds_or_it_is_forgotten(child):
-    probe, counters = CdrFileProbe(child), child.tables.process_table.counters(child.process_row)
+    probe, counters = (
+        CdrFileHealthCheck(child),
+        child.tables.process_table.counters(child.process_row),
+    )
     seen = []
     for now, counter in enumerate((None, CDR_FAILURES, None, CDR_WRITTEN, CDR_FAILURES)):
         if counter is not None:
             counters.add(counter)
         probe.tick(now)
-        seen.append(read_condition(child.tables.periodic_task_runs, CDR_FILE_ERRNO))
+        seen.append(read_health_value(child.tables.periodic_task_runs, CDR_FILE_ERRNO_KEY))
     assert seen == [0, errno.EIO, errno.EIO, 0, errno.EIO]
-    probe.tick(4 + WRITE_FAILURE_HOLD_S)
-    assert read_condition(child.tables.periodic_task_runs, CDR_FILE_ERRNO) == 0
+    probe.tick(4 + UNHEALTHY_AFTER_WRITE_FAILURE_S)
+    assert read_health_value(child.tables.periodic_task_runs, CDR_FILE_ERRNO_KEY) == 0

@@ -13,12 +13,12 @@ from types import SimpleNamespace
 import orjson
 import pytest
 
-from proxy.constants import INTERNAL_LISTENER
+from proxy.constants import INTERNAL_MESSAGE_LISTENER_ID
 from proxy.dialog.call_detail import build_cdr, format_cdr
-from proxy.dialog.deadlines import BYE_TIMEOUT_S, MEDIA_RELEASE_TIMEOUT_S
+from proxy.dialog.deadlines import BYE_RESPONSE_TIMEOUT_S, MEDIA_RELEASE_TIMEOUT_S
 from proxy.dialog.decoded import encode
 from proxy.dialog.dialog import Dialog
-from proxy.dialog.layout import BYES_PENDING, OPENSIPS_DID_BIT, USES_MEDIA_RELAY
+from proxy.dialog.layout import BYE_PENDING_FLAGS, FLAG_USES_MEDIA_RELAY, OPENSIPS_DIALOG_ID_BIT
 from proxy.dialog.states import DialogEvent, EndReason
 from proxy.limits import counters
 from proxy.shm.history import HistoryEvent
@@ -82,7 +82,7 @@ class Node:
 
     def ended(self, flags: int = 0, tag: bytes = b"") -> Dialog:
         dialog = self.call(tag=tag)
-        assert dialog.end(DialogEvent.TERMINATE, EndReason.MI_TERMINATION, 0, flags)
+        assert dialog.end(DialogEvent.ENDED_BY_SERVER, EndReason.MI_TERMINATION, 0, flags)
         return dialog
 
     def tick(self, seconds: int) -> int:
@@ -98,7 +98,7 @@ class Node:
             for slot in tables.worker_table.active_slots()
             for row in tables.inbox(slot).pop_batch(100)
         ]
-        return [data for listener, _, _, data in rows if listener == INTERNAL_LISTENER]
+        return [data for listener, _, _, data in rows if listener == INTERNAL_MESSAGE_LISTENER_ID]
 
 
 @pytest.fixture
@@ -108,17 +108,17 @@ def node(child: ChildProcessContext) -> Node:
 
 def test_ended_calls_get_cdr_and_are_then_removed(node, lines, monkeypatch):
     monkeypatch.setattr(
-        "workers.timekeeper.sweep_schedule.BUCKETS_PER_CHUNK", 1
+        "workers.timekeeper.sweep_schedule.HASH_BUCKETS_PER_SCAN_CHUNK", 1
     )  # as in a large table
     synced: list[tuple[int, int]] = []  # file size and dialog count at each sync
     monkeypatch.setattr(
         os, "fdatasync", lambda fd: synced.append((os.fstat(fd).st_size, node.table.count))
     )
     dialog, other = node.call(1), node.call(3)
-    assert other.end(DialogEvent.TERMINATE, EndReason.MI_TERMINATION, 0)
+    assert other.end(DialogEvent.ENDED_BY_SERVER, EndReason.MI_TERMINATION, 0)
     assert dialog.set_variable(b"price", b"3")
     assert dialog.set_variable(b"secret", b"4")
-    assert dialog.end(DialogEvent.TERMINATE, EndReason.MI_TERMINATION, 0)
+    assert dialog.end(DialogEvent.ENDED_BY_SERVER, EndReason.MI_TERMINATION, 0)
     assert [node.tick(seconds) for seconds in (4, 5)] == [2, 0]
     written = (node.child.config.node.runtime_dir / "cdr").read_bytes().splitlines()
     assert synced == [(sum(len(line) + 1 for line in written), 2)], (
@@ -133,25 +133,25 @@ def test_ended_calls_get_cdr_and_are_then_removed(node, lines, monkeypatch):
 
 def test_cdr_written_by_crashed_timekeeper_is_not_repeated(node):
     first, second, file = node.ended(), node.call(3), CdrFile(node.child.config.dialog.cdr_file)
-    assert second.end(DialogEvent.TERMINATE, EndReason.MI_TERMINATION, 0)
+    assert second.end(DialogEvent.ENDED_BY_SERVER, EndReason.MI_TERMINATION, 0)
     assert file.append([format_cdr(first.key, first.encoded_record, ())])
     assert node.tick(5) == 0
     assert read_last_cdr_dialog_ids(file.path) == [
-        each.record().unique_did for each in (first, second)
+        each.record().unique_dialog_id for each in (first, second)
     ]
     assert node.child.tables.process_table.counter_total(counters.CDR_WRITTEN) == 1
     # OpenSIPS dialog IDs have another format
-    adopted = replace(first.record(), dialog_id_number=OPENSIPS_DID_BIT | 7)
+    adopted = replace(first.record(), dialog_id_number=OPENSIPS_DIALOG_ID_BIT | 7)
     line = format_cdr(adopted.key, encode(adopted), ())
     assert all(node.timekeeper._expiry_sweep._write_cdrs(file, [line]) for _ in range(2))
-    assert read_last_cdr_dialog_ids(file.path)[2:] == [adopted.unique_did]
+    assert read_last_cdr_dialog_ids(file.path)[2:] == [adopted.unique_dialog_id]
 
 
 def test_many_calls_are_processed_in_batches_with_heartbeats(node, pauses, monkeypatch):
     """The scan for newly started calls sends heartbeats too."""
-    monkeypatch.setattr("workers.timekeeper.webhook.SCAN_BATCH_SIZE", 1)
+    monkeypatch.setattr("workers.timekeeper.webhook.DIALOGS_PER_SCAN_BATCH", 1)
     for number in range(90):
-        assert node.call(number).end(DialogEvent.TERMINATE, EndReason.MI_TERMINATION, 0)
+        assert node.call(number).end(DialogEvent.ENDED_BY_SERVER, EndReason.MI_TERMINATION, 0)
     node.child.config = with_setting(node.child.config, "webhook", "url", "http://127.0.0.1:1/")
     history = EventHistoryWriter(node.child)
     history.tick(0.0, NOW * 1_000)
@@ -193,7 +193,7 @@ def test_cdr_is_not_written_for_concurrently_changed_call(node):
     """A late 2xx may revive the call."""
     dialog, lifetimes = node.ended(), node.timekeeper._expiry_sweep
     lifetimes.tracker.store.set_time((NOW + 5) * 1_000)
-    lifetimes.on_ended_dialog_due(lifetimes.tracker.get_dialog(dialog.key))
+    lifetimes.on_ended_dialog_timer(lifetimes.tracker.get_dialog(dialog.key))
     assert dialog.set_variable(b"price", b"3")
     lifetimes.on_sweep_done()
     assert node.table.count == 1
@@ -204,7 +204,7 @@ def test_call_stays_ended_in_table_while_cdr_cannot_be_written(child, tmp_path, 
     child.config = configured(tmp_path, cdr_file=tmp_path)
     node = Node(child)
     dialog, failures = node.ended(), []
-    assert node.call(3).end(DialogEvent.TERMINATE, EndReason.MI_TERMINATION, 0)
+    assert node.call(3).end(DialogEvent.ENDED_BY_SERVER, EndReason.MI_TERMINATION, 0)
     for seconds in (5, 9, 10):
         assert node.tick(seconds) == 2
         failures.append(child.tables.process_table.counter_total(counters.CDR_FAILURES))
@@ -220,7 +220,7 @@ def test_call_stays_ended_in_table_while_cdr_cannot_be_written(child, tmp_path, 
 def test_ended_calls_are_logged_without_cdr_file(child, tmp_path, lines):
     child.config = configured(tmp_path, cdr_file=None)
     node = Node(child)
-    did = node.ended().record().unique_did
+    did = node.ended().record().unique_dialog_id
     assert node.tick(5) == 0
     assert [line for line in lines if "call ended" in line and did in line]
 
@@ -234,7 +234,7 @@ def test_active_node_adds_ended_calls_to_history_of_all_nodes(child, acts):
     history.tick(0.0, NOW * 1_000)
     node.timekeeper = DialogMaintenance(child, history)
     missed = node.tracker.create(invite(3), b"s:1", tag=b"east")
-    assert missed.end(DialogEvent.TERMINATE, EndReason.MI_TERMINATION, 0)
+    assert missed.end(DialogEvent.ENDED_BY_SERVER, EndReason.MI_TERMINATION, 0)
     calls = [node.ended(tag=b"east").call_id, missed.call_id]
     assert node.call(5, tag=b"east").is_live
     node.tick(5), node.tick(60)  # by then the live call's timer is due
@@ -265,7 +265,7 @@ def test_due_call_is_handed_to_its_worker(node):
 
 @pytest.mark.parametrize(
     ("flag", "timeout_s"),
-    [(BYES_PENDING, BYE_TIMEOUT_S), (USES_MEDIA_RELAY, MEDIA_RELEASE_TIMEOUT_S)],
+    [(BYE_PENDING_FLAGS, BYE_RESPONSE_TIMEOUT_S), (FLAG_USES_MEDIA_RELAY, MEDIA_RELEASE_TIMEOUT_S)],
 )
 def test_ended_call_waits_for_bye_and_media_relay_responses(node, flag, timeout_s):
     dialog = node.ended(flag)

@@ -10,7 +10,7 @@ from proxy.constants import TLS
 from proxy.dialog import rejection_sources
 from proxy.dialog.decoded import DialogRecord, decode, encode
 from proxy.dialog.ended_call import call_history_event, encode_call_event
-from proxy.dialog.layout import BYES_PENDING, CDR_STARTED
+from proxy.dialog.layout import BYE_PENDING_FLAGS, FLAG_CDR_WRITE_STARTED
 from proxy.dialog.states import DialogState
 from proxy.registrar.binding import Binding
 from proxy.registrar.binding import encode as encode_bindings
@@ -24,14 +24,14 @@ from proxy.shm.history_codec import add_answered_call, split_events
 from workers.control.commands import CommandRegistry
 from workers.control.commands.command import CommandError
 from workers.control.event_text import (
-    EVENT_TEXTS,
+    TEMPLATE_BY_EVENT_KIND,
     format_clock_time,
     format_event_sentence,
     format_rejection_sentence,
 )
 from workers.runtime.day_samples import load_metric_samples
 from workers.runtime.mailbox import Mailbox
-from workers.tables.runtime_dir import DAILY_STATS_FILE, HISTORY_FILE
+from workers.tables.runtime_dir import DAILY_STATS_FILE, EVENT_HISTORY_FILE
 from workers.tables.streams import StreamTables
 from workers.timekeeper.event_files import open_event_file
 from workers.timekeeper.history import EventHistoryWriter, expired_binding_events
@@ -58,7 +58,9 @@ def test_history_explains_missed_call_by_expired_registration(child, timekeeper)
     contact = {"contact": "sip:4930222@203.0.113.9:40001", "expires": 60}
     commands.call("ul_add", {"table_name": "location", "aor": BOB.decode(), **contact})
     assert TableSweeper(child, timekeeper).remove_expired_bindings(later) == 1
-    missed = CALL._replace(at_ms=later * 1_000, code=404, rejected_by=rejection_sources.NO_PHONE)
+    missed = CALL._replace(
+        at_ms=later * 1_000, code=404, rejected_by=rejection_sources.REJECTED_NO_REGISTERED_PHONE
+    )
     timekeeper.record_event(missed)
     timekeeper.record_event(missed._replace(callee_aor=b"nobody@example.com", call_id=b"c2@x"))
     timekeeper.record_event(
@@ -79,7 +81,7 @@ def test_history_explains_missed_call_by_expired_registration(child, timekeeper)
 
 
 def test_later_rejections_do_not_change_time_since_phone_left(child, timekeeper):
-    missed = CALL._replace(code=404, rejected_by=rejection_sources.NO_PHONE)
+    missed = CALL._replace(code=404, rejected_by=rejection_sources.REJECTED_NO_REGISTERED_PHONE)
     gone = HistoryEvent(EventKind.EXPIRED, (NOW - 600) * 1_000, BOB)
     timekeeper.record_event(gone)
     for code in range(400, 420):
@@ -108,7 +110,11 @@ def test_flapping_phone_is_gone_since_its_last_expiry(child, timekeeper):
     ):
         timekeeper.record_event(HistoryEvent(kind, (NOW - ago) * 1_000, BOB))
     timekeeper.record_event(
-        CALL._replace(at_ms=(NOW - 120) * 1_000, code=404, rejected_by=rejection_sources.NO_PHONE)
+        CALL._replace(
+            at_ms=(NOW - 120) * 1_000,
+            code=404,
+            rejected_by=rejection_sources.REJECTED_NO_REGISTERED_PHONE,
+        )
     )
     timekeeper.record_event(HistoryEvent(event_kind, (NOW + 60) * 1_000, BOB))
     assert history_texts(child, "4930111")[0].endswith(
@@ -119,7 +125,10 @@ def test_flapping_phone_is_gone_since_its_last_expiry(child, timekeeper):
 def test_unregistered_phone_is_listed_by_its_latest_event(child, timekeeper):
     for ago, kind in ((900, EventKind.REFUSED), (600, EventKind.EXPIRED), (300, EventKind.REFUSED)):
         event = HistoryEvent(
-            kind, (NOW - ago) * 1_000, b"Bob@example.com", rejected_by=rejection_sources.PASSWORD
+            kind,
+            (NOW - ago) * 1_000,
+            b"Bob@example.com",
+            rejected_by=rejection_sources.REJECTED_BY_AUTHENTICATION,
         )
         timekeeper.record_event(event._replace(at_ms=event.at_ms - 120_000))
         timekeeper.record_event(event)
@@ -205,8 +214,11 @@ def test_each_rejection_source_has_its_own_message():
 def test_each_event_message_includes_its_details():
     facts = {"source": b"203.0.113.8:5060", "phrase": b"Snom", "duration_ms": 3_660_000, "node": 3}
     event = HistoryEvent(EventKind.REGISTERED, NOW * 1_000, ALICE, **facts)
-    told = {kind: format_event_sentence(event._replace(kind=kind), ALICE) for kind in EVENT_TEXTS}
-    assert len({*told.values()}) == len(EVENT_TEXTS)
+    told = {
+        kind: format_event_sentence(event._replace(kind=kind), ALICE)
+        for kind in TEMPLATE_BY_EVENT_KIND
+    }
+    assert len({*told.values()}) == len(TEMPLATE_BY_EVENT_KIND)
     for kind in (EventKind.REGISTERED, EventKind.MOVED, EventKind.UNREGISTERED, EventKind.EXPIRED):
         assert told[kind].endswith(" 203.0.113.8:5060 (Snom)")
     assert "1 h 1 min" in told[EventKind.BANNED]
@@ -273,7 +285,7 @@ def test_transferor_history_shows_transfer_result(timekeeper, child):
 
 def test_an_ended_call_is_counted_once_however_long_it_stays(timekeeper, child):
     # BYES_PENDING: not finished yet; CDR_STARTED: already recorded
-    for number, flags in enumerate((0, 0, 0, BYES_PENDING, CDR_STARTED)):
+    for number, flags in enumerate((0, 0, 0, BYE_PENDING_FLAGS, FLAG_CDR_WRITE_STARTED)):
         record = DialogRecord(b"c%d\0a" % number, from_uri=b"sip:" + ALICE, to_uri=b"sip:" + BOB)
         record.flags = flags
         record.created_ms, record.end_code = NOW * 1_000 + number, 486
@@ -285,7 +297,7 @@ def test_an_ended_call_is_counted_once_however_long_it_stays(timekeeper, child):
 
 
 def test_ended_calls_are_sent_to_peers_and_dedup_set_is_limited(timekeeper, child, monkeypatch):
-    monkeypatch.setattr("workers.timekeeper.history.MAX_REMEMBERED_CALLS", 2)
+    monkeypatch.setattr("workers.timekeeper.history.MAX_CALLS_IN_DUPLICATE_FILTER", 2)
     mailbox = child.clusterer_mailbox = Mailbox.open(4_096)
     record = DialogRecord(b"", from_uri=b"sip:" + ALICE, to_uri=b"sip:" + BOB, state=5)
     record.created_ms = record.ended_ms = NOW * 1_000
@@ -328,7 +340,8 @@ def test_repeated_events_are_merged_into_one_entry(child, timekeeper):
     wrong = HistoryEvent(EventKind.REFUSED, NOW * 1_000, ALICE, source=b"203.0.113.8:1", code=401)
     for number in range(212):
         again = wrong._replace(
-            at_ms=wrong.at_ms + number * 30_000, rejected_by=rejection_sources.PASSWORD
+            at_ms=wrong.at_ms + number * 30_000,
+            rejected_by=rejection_sources.REJECTED_BY_AUTHENTICATION,
         )
         timekeeper.record_event(again)
     (one,) = history_texts(child, "203.0.113.8")
@@ -352,7 +365,7 @@ def test_time_on_another_day_includes_date():
 
 
 def test_history_file_size_is_configured_or_automatic(child):
-    path = child.config.node.runtime_dir / HISTORY_FILE
+    path = child.config.node.runtime_dir / EVENT_HISTORY_FILE
     for expected, size in ((0, MIN_FILE_BYTES), (3 << 20, 3 << 20)):
         control = child.config.control.model_copy(update={"history_bytes": expected})
         child.config = child.config.model_copy(update={"control": control})
@@ -376,7 +389,7 @@ def test_events_expire_after_history_hours(child):
 
 def test_resized_history_file_keeps_events(child, timekeeper, lines):
     timekeeper.record_event(CALL)
-    path = child.config.node.runtime_dir / HISTORY_FILE
+    path = child.config.node.runtime_dir / EVENT_HISTORY_FILE
     timekeeper.close()
     path.with_suffix(".new").write_bytes(b"of one that died in the midst of this")
     larger = open_event_file(History, path, 2 << 20, pytest.fail)
@@ -397,7 +410,7 @@ def test_resized_history_file_keeps_events(child, timekeeper, lines):
 def test_zero_history_hours_disables_history(child):
     control = child.config.control.model_copy(update={"history_hours": 0})
     child.config = child.config.model_copy(update={"control": control})
-    path = child.config.node.runtime_dir / HISTORY_FILE
+    path = child.config.node.runtime_dir / EVENT_HISTORY_FILE
     path.write_bytes(b"of before")
     timekeeper = EventHistoryWriter(child)
     child.log.add_to_history(CALL), child.log.add_to_history(CALL._replace(code=503, occurrences=3))

@@ -8,18 +8,18 @@ from dataclasses import replace
 import pytest
 
 from proxy.features.gateways.registration import (
-    CSEQS_PER_REGISTRATION,
-    NOT_REGISTERED,
-    REGISTERED,
-    REGISTERING,
-    REGISTRAR_ERROR,
+    CSEQS_RESERVED_PER_REGISTRATION,
+    STATE_NOT_REGISTERED,
+    STATE_REGISTERED,
+    STATE_REGISTERING,
+    STATE_REGISTRAR_ERROR,
     GatewayRegistration,
 )
 from proxy.shm.gateway_table import (
     IS_DISABLED_FIELD,
-    REGISTERED_AT,
-    REGISTERED_UNTIL,
-    REGISTRATION_STATE,
+    REGISTERED_AT_FIELD,
+    REGISTERED_UNTIL_FIELD,
+    REGISTRATION_STATE_FIELD,
     GatewayTable,
 )
 from proxy.shm.shared_cluster_state import SharedClusterState
@@ -28,7 +28,7 @@ from workers.runtime.child import ChildProcessContext
 from workers.runtime.gateways import (
     GatewaySetsByName,
     build_gateway_set_definitions,
-    gateway_account_fields,
+    carrier_account_settings,
 )
 from workers.settings.gateways import GatewaySetSettings
 from workers.timekeeper import registrations
@@ -50,7 +50,7 @@ class RegistrationHarness:
 
     def __init__(self, child: ChildProcessContext) -> None:
         self.table = child.tables.gateways
-        self.row = self.table.claim_row(b"north", WALL)
+        self.row = self.table.find_or_allocate_row(b"north", WALL)
         self.registrations = OutboundRegisterScheduler(child)
         self.said: list[GatewayRegistration] = []
         self.wall = WALL
@@ -66,8 +66,8 @@ class RegistrationHarness:
         return [(each.entry.aor, each.entry.register) for each in self.said]
 
     def registered(self, seconds: int) -> None:
-        self.table.write_u32(self.row, REGISTRATION_STATE, REGISTERED)
-        self.table.write_u64(self.row, REGISTERED_UNTIL, self.wall + seconds)
+        self.table.write_u32(self.row, REGISTRATION_STATE_FIELD, STATE_REGISTERED)
+        self.table.write_u64(self.row, REGISTERED_UNTIL_FIELD, self.wall + seconds)
 
 
 @pytest.fixture
@@ -85,7 +85,7 @@ def make(
         keepers.append(RegistrationHarness(child))
         return keepers[-1]
 
-    monkeypatch.setattr(registrations, "send_to_call_owner", send)
+    monkeypatch.setattr(registrations, "send_to_worker_of_call", send)
     return made
 
 
@@ -95,7 +95,7 @@ def timekeeper(make: Callable[[], RegistrationHarness]) -> RegistrationHarness:
     timekeeper = make()
     assert timekeeper.look(described()) == [("sip:us@192.0.2.50", 300)]
     assert timekeeper.said[0].entry.registrar == "sip:192.0.2.50"
-    assert timekeeper.table.read_u32(timekeeper.row, REGISTRATION_STATE) == REGISTERING
+    assert timekeeper.table.read_u32(timekeeper.row, REGISTRATION_STATE_FIELD) == STATE_REGISTERING
     timekeeper.registered(300)
     return timekeeper
 
@@ -104,7 +104,7 @@ def test_registration_is_refreshed_before_expiry(timekeeper: RegistrationHarness
     first = timekeeper.said[0]
     assert timekeeper.look(described(), 260) == []
     assert timekeeper.look(described(), 20) == [("sip:us@192.0.2.50", 300)]
-    assert timekeeper.said[0].cseq == first.cseq + CSEQS_PER_REGISTRATION, (
+    assert timekeeper.said[0].cseq == first.cseq + CSEQS_RESERVED_PER_REGISTRATION, (
         "each REGISTER may be challenged"
     )
     assert timekeeper.said[0].attempt == 1, "no attempt has failed"
@@ -133,11 +133,11 @@ def test_short_registration_is_refreshed_two_seconds_before_expiry(
 
 def test_failed_registration_is_retried_with_attempt_count(timekeeper: RegistrationHarness) -> None:
     for attempt in (2, 3):
-        timekeeper.table.write_u32(timekeeper.row, REGISTRATION_STATE, REGISTRAR_ERROR)
+        timekeeper.table.write_u32(timekeeper.row, REGISTRATION_STATE_FIELD, STATE_REGISTRAR_ERROR)
         assert timekeeper.look(described(), 59) == []
         assert timekeeper.look(described()) == [("sip:us@192.0.2.50", 300)]
         assert timekeeper.said[0].attempt == attempt
-    timekeeper.table.write_u32(timekeeper.row, REGISTRATION_STATE, REGISTRAR_ERROR)
+    timekeeper.table.write_u32(timekeeper.row, REGISTRATION_STATE_FIELD, STATE_REGISTRAR_ERROR)
     timekeeper.look(described(password="y"))
     assert timekeeper.said[0].attempt == 1, "new credentials reset the attempt count"
 
@@ -147,7 +147,7 @@ def test_registration_without_result_is_retried_after_timeout(
 ) -> None:
     timekeeper = make()
     assert len(timekeeper.look(described())) == 1
-    timekeeper.table.write_u64(timekeeper.row, REGISTERED_AT, timekeeper.wall)
+    timekeeper.table.write_u64(timekeeper.row, REGISTERED_AT_FIELD, timekeeper.wall)
     assert timekeeper.look(described(), 79) == []
     assert len(timekeeper.look(described())) == 1
 
@@ -158,14 +158,18 @@ def test_request_is_repeated_if_worker_did_not_accept_it(
     timekeeper = make()
     timekeeper.is_heard = False
     assert timekeeper.look(described()) == []
-    assert timekeeper.table.read_u32(timekeeper.row, REGISTRATION_STATE) == NOT_REGISTERED
+    assert (
+        timekeeper.table.read_u32(timekeeper.row, REGISTRATION_STATE_FIELD) == STATE_NOT_REGISTERED
+    )
     timekeeper.is_heard = True
     assert timekeeper.look(described()) == [("sip:us@192.0.2.50", 300)]
 
 
 def test_backup_node_neither_registers_nor_unregisters(timekeeper: RegistrationHarness) -> None:
     assert timekeeper.look(described(), acts=False) == []
-    assert timekeeper.table.read_u32(timekeeper.row, REGISTRATION_STATE) == NOT_REGISTERED
+    assert (
+        timekeeper.table.read_u32(timekeeper.row, REGISTRATION_STATE_FIELD) == STATE_NOT_REGISTERED
+    )
     assert timekeeper.look(described(gone=True), acts=False) == []
 
 
@@ -193,11 +197,11 @@ def test_many_trunks_are_registered_in_batches(make: Callable[[], RegistrationHa
         {"trunk": GatewaySetSettings.model_validate({"members": members})}, {}
     )
     for name in [*members][1:]:  # the first has no row yet
-        timekeeper.table.claim_row(name.encode(), WALL)
+        timekeeper.table.find_or_allocate_row(name.encode(), WALL)
     assert [len(timekeeper.look(many)) for _ in range(3)] == [50, 9, 0]
     for row in (timekeeper.table.find_row(name.encode()) for name in [*members][1:]):
         (
-            timekeeper.table.write_u32(row, REGISTRATION_STATE, REGISTERED),
+            timekeeper.table.write_u32(row, REGISTRATION_STATE_FIELD, STATE_REGISTERED),
             timekeeper.table.write_u32(row, IS_DISABLED_FIELD, 1),
         )
     assert [len(timekeeper.look(many)) for _ in range(3)] == [50, 9, 0], (
@@ -258,7 +262,7 @@ def test_disabled_trunk_is_unregistered_and_registered_when_enabled(
     timekeeper.table.write_u32(timekeeper.row, IS_DISABLED_FIELD, 1)
     assert timekeeper.look(described()) == [("sip:us@192.0.2.50", 0)]
     assert timekeeper.look(described()) == []
-    timekeeper.table.write_u32(timekeeper.row, REGISTRATION_STATE, NOT_REGISTERED)
+    timekeeper.table.write_u32(timekeeper.row, REGISTRATION_STATE_FIELD, STATE_NOT_REGISTERED)
     assert timekeeper.look(described(), 1_000) == []
     timekeeper.table.write_u32(timekeeper.row, IS_DISABLED_FIELD, 0)
     assert timekeeper.look(described()) == [("sip:us@192.0.2.50", 300)]
@@ -272,7 +276,9 @@ def test_unregistering_stops_once_registration_has_expired(
     later.wall = timekeeper.wall
     said = [later.look(described(), 100) for _ in range(4)]
     assert said == [[("sip:us@192.0.2.50", 0)]] * 2 + [[]] * 2
-    assert timekeeper.table.read_u32(timekeeper.row, REGISTRATION_STATE) == NOT_REGISTERED
+    assert (
+        timekeeper.table.read_u32(timekeeper.row, REGISTRATION_STATE_FIELD) == STATE_NOT_REGISTERED
+    )
 
 
 def test_failed_unregister_is_retried(timekeeper: RegistrationHarness) -> None:
@@ -280,9 +286,9 @@ def test_failed_unregister_is_retried(timekeeper: RegistrationHarness) -> None:
     timekeeper.table.write_u32(timekeeper.row, IS_DISABLED_FIELD, 1)
     other, left = described(uri="sip:198.51.100.7"), [("sip:us@192.0.2.50", 0)]
     assert [timekeeper.look(other, seconds) for seconds in (1, 79, 1)] == [left, [], left]
-    timekeeper.table.write_u32(timekeeper.row, REGISTRATION_STATE, REGISTRAR_ERROR)
+    timekeeper.table.write_u32(timekeeper.row, REGISTRATION_STATE_FIELD, STATE_REGISTRAR_ERROR)
     assert [timekeeper.look(other, seconds) for seconds in (59, 1)] == [[], left]
-    timekeeper.table.write_u32(timekeeper.row, REGISTRATION_STATE, NOT_REGISTERED)
+    timekeeper.table.write_u32(timekeeper.row, REGISTRATION_STATE_FIELD, STATE_NOT_REGISTERED)
     assert timekeeper.look(other, 80) == [], "the unregistration has succeeded"
 
 
@@ -318,6 +324,6 @@ def test_aor_and_registrar_follow_from_gateway_settings() -> None:
         (entry,) = described(**given)["trunk"].members
         assert {name: getattr(entry, name) for name in expected} == expected
     (entry,) = described(username="")["trunk"].members
-    assert gateway_account_fields(entry) == {}, (
+    assert carrier_account_settings(entry) == {}, (
         "without a username, the table's account fields apply"
     )

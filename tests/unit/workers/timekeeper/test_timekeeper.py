@@ -12,10 +12,14 @@ from types import SimpleNamespace
 import orjson
 import pytest
 
-from proxy.cluster.destinations import ADMIN_STATE_RECORD, GatewayStateStore
+from proxy.cluster.destinations import RECORD_KIND_ADMIN_STATE, GatewayStateStore
 from proxy.errors import LockTimeout
 from proxy.limits import counters
-from proxy.limits.algorithms import FEEDBACK, NETWORK, SBT
+from proxy.limits.algorithms import (
+    ALGORITHM_CPU_FEEDBACK,
+    ALGORITHM_NETWORK_LOAD,
+    ALGORITHM_SLOT_BASED_TAILDROP,
+)
 from proxy.registrar.binding import Binding
 from proxy.registrar.commit import commit_bindings
 from proxy.registrar.tombstones import make_binding_tombstone
@@ -23,7 +27,7 @@ from proxy.script_tables.table import ScriptTable, ScriptTableContext
 from proxy.shm import pipe_view
 from proxy.shm.gateway_table import IS_DOWN_FIELD, STATE_CHANGED_AT_FIELD
 from proxy.shm.history import EventKind, History
-from proxy.shm.layout import CUSTOM_HEADER_OFFSET
+from proxy.shm.layout import KIND_SPECIFIC_HEADER_OFFSET
 from proxy.shm.pipes import ADMITTED, REJECTED
 from proxy.shm.script_records import ScriptRecordStore
 from proxy.shm.shared_cluster_state import SharedClusterState
@@ -32,7 +36,7 @@ from proxy.storage.status import PERSISTED_REMOVALS_KEY
 from proxy.versions.hlc import HybridClock
 from tests.support.workers.expiring_records import put
 from workers.runtime.child import ChildProcessContext
-from workers.settings.contents import DESTINATIONS, TABLES
+from workers.settings.contents import GATEWAY_STATES_DATA_NAME, SCRIPT_TABLES_DATA_NAME
 from workers.settings.gateways import GatewaySetSettings
 from workers.settings.node import ListenSettings
 from workers.settings.sections import Config
@@ -43,11 +47,11 @@ from workers.system.kernel_sockets import (
     read_proc_file,
     receive_queue_bytes,
 )
-from workers.system.memory import MIN_FLOOD_TRANSACTIONS, MemoryTrimmer
-from workers.tables.runtime_dir import HISTORY_FILE
+from workers.system.memory import MIN_PEAK_TRANSACTIONS_FOR_TRIM, MemoryTrimmer
+from workers.tables.runtime_dir import EVENT_HISTORY_FILE
 from workers.timekeeper import process
 from workers.timekeeper.load import (
-    QUEUE_SAMPLE_INTERVAL_S,
+    SOCKET_QUEUE_SAMPLE_INTERVAL_S,
     CpuTicks,
     ProcessCpuSampler,
     SystemLoadSampler,
@@ -56,7 +60,7 @@ from workers.timekeeper.load import (
     parse_cpu_ticks,
 )
 from workers.timekeeper.process import ErrorCounterLogger, TableSweeper
-from workers.timekeeper.sweep_schedule import SweepSchedule
+from workers.timekeeper.sweep_schedule import ExpirySweepSchedule
 
 NOW = 1_000_000
 
@@ -76,13 +80,13 @@ def test_sweep_removes_only_expired_bindings(child):
 def test_large_sweep_sends_heartbeats(child, pauses, monkeypatch):
     for number in range(900):
         put(child, b"u%d@x" % number, NOW - 1)
-    monkeypatch.setattr("workers.timekeeper.sweep_schedule.BUCKETS_PER_CHUNK", 16)
-    rest = SweepSchedule(child, child.tables.location)
+    monkeypatch.setattr("workers.timekeeper.sweep_schedule.HASH_BUCKETS_PER_SCAN_CHUNK", 16)
+    rest = ExpirySweepSchedule(child, child.tables.location)
     assert [rest.is_sweep_needed(NOW - 2) for _ in range(2)] == [True, False]
     assert len(pauses) >= 900 // 16
     pauses.clear()
     assert TableSweeper(child).remove_expired_bindings(NOW) == 900
-    assert len(pauses) >= 900 // process.SWEEP_BATCH_SIZE
+    assert len(pauses) >= 900 // process.EXPIRED_KEYS_PER_BATCH
     assert child.tables.location.count == 0
     assert child.tables.process_table.read_row(child.process_row).last_heartbeat_at > 0
 
@@ -99,7 +103,7 @@ def test_sweep_runs_once_a_second(child):
 
 def test_a_repair_is_counted_once(child):
     sweeper = TableSweeper(child)
-    child.tables.location.arena.add_u64(CUSTOM_HEADER_OFFSET + 16, 2)
+    child.tables.location.arena.add_u64(KIND_SPECIFIC_HEADER_OFFSET + 16, 2)
     assert child.tables.location.recovered_lock_count == 2
     for second in (10.0, 11.0):
         sweeper.tick(second, NOW)
@@ -118,9 +122,11 @@ def a_gateway(child: ChildProcessContext, now_ms: int) -> None:
         (lambda child, now_ms: None, False),
         (a_gateway, True),
         # from a database
-        (lambda child, now_ms: child.tables.gateways.publish_generation(1), True),
+        (lambda child, now_ms: child.tables.gateways.publish_snapshot_generation(1), True),
         (
-            lambda child, now_ms: child.tables.pipes.check_request(b"busy", 100, NETWORK, now_ms),
+            lambda child, now_ms: child.tables.pipes.check_request(
+                b"busy", 100, ALGORITHM_NETWORK_LOAD, now_ms
+            ),
             True,
         ),
     ],
@@ -135,7 +141,7 @@ def test_loop_runs_each_second_or_more_often_when_needed(child, monkeypatch, rea
     put(child, b"gone@x", NOW - 1)
     put(child, b"live@x", NOW + 60)
     child.tables.gateways.write_u32(
-        child.tables.gateways.claim_row(b"north", NOW), IS_DOWN_FIELD, 1
+        child.tables.gateways.find_or_allocate_row(b"north", NOW), IS_DOWN_FIELD, 1
     )
     child.tables.gateways.write_u64(
         child.tables.gateways.find_row(b"north"), STATE_CHANGED_AT_FIELD, NOW
@@ -146,7 +152,9 @@ def test_loop_runs_each_second_or_more_often_when_needed(child, monkeypatch, rea
     assert child.tables.process_table.counter_total(counters.SHMEM_MAX_USED_SIZE) > 0
     kinds = [
         event.kind
-        for event in History.open_shared(str(child.config.node.runtime_dir / HISTORY_FILE)).events()
+        for event in History.open_shared(
+            str(child.config.node.runtime_dir / EVENT_HISTORY_FILE)
+        ).events()
     ]
     assert kinds == [EventKind.GATEWAY_DOWN] * (reason is a_gateway) + [EventKind.EXPIRED]
 
@@ -260,7 +268,7 @@ def test_a_tombstone_stays_until_the_database_and_every_node_have_it(child, monk
         assert child.tables.location.count == left
 
 
-@pytest.mark.parametrize("shared", [TABLES, DESTINATIONS])
+@pytest.mark.parametrize("shared", [SCRIPT_TABLES_DATA_NAME, GATEWAY_STATES_DATA_NAME])
 def test_tombstone_is_removed_once_every_node_has_it(child, tmp_path, monkeypatch, shared):
     """Otherwise a node that was offline would restore the entry."""
     monkeypatch.setattr(Config, "is_content_replicated", lambda self, content: content == shared)
@@ -275,11 +283,11 @@ def test_tombstone_is_removed_once_every_node_has_it(child, tmp_path, monkeypatc
     table.set("key", 1, seconds=0), table.remove("key")
     gateways = GatewayStateStore(child.tables.destinations, 7, HybridClock())
     (
-        gateways.write_state(ADMIN_STATE_RECORD, b"north", b"\1", long_ago),
-        gateways.remove_state(ADMIN_STATE_RECORD, b"north", long_ago),
+        gateways.write_state(RECORD_KIND_ADMIN_STATE, b"north", b"\1", long_ago),
+        gateways.remove_state(RECORD_KIND_ADMIN_STATE, b"north", long_ago),
     )
     sweeper, left, tables = TableSweeper(child), [], (records, child.tables.destinations)
-    locks = [(each, number) for each in tables for number in range(each.stripe_mask + 1)]
+    locks = [(each, number) for each in tables for number in range(each.lock_stripe_mask + 1)]
     late = 1 << 62
     turns = ((late, 0, []), (0, late, []), (late, late, locks), (late, late, []))
     for turn, (before, known, busy) in enumerate(turns):
@@ -290,7 +298,10 @@ def test_tombstone_is_removed_once_every_node_has_it(child, tmp_path, monkeypatc
         for table, number in busy:
             table.arena.unlock(table.stripe_lock_offset(number))
         left.append(tuple(table.count for table in tables))
-    assert left == [*[(shared == TABLES, shared == DESTINATIONS)] * 3, (0, 0)]
+    assert left == [
+        *[(shared == SCRIPT_TABLES_DATA_NAME, shared == GATEWAY_STATES_DATA_NAME)] * 3,
+        (0, 0),
+    ]
     assert child.tables.process_table.counter_total(counters.LOCK_TIMEOUTS) == 1
 
 
@@ -389,14 +400,14 @@ def test_network_pipe_sees_queue_of_real_socket(child):
         gauge = SystemLoadSampler(child)
         gauge.tick(10.0)
         pipes = child.tables.pipes
-        assert pipes.check_request(b"busy", 100, NETWORK, 10_000) == ADMITTED
+        assert pipes.check_request(b"busy", 100, ALGORITHM_NETWORK_LOAD, 10_000) == ADMITTED
         with socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as sender:
             sender.sendto(bytes(1_000), receiver.getsockname())
         gauge.tick(11.0)  # the first tick that finds a NETWORK pipe
-        assert pipes.check_request(b"busy", 100, NETWORK, 11_000) == REJECTED
+        assert pipes.check_request(b"busy", 100, ALGORITHM_NETWORK_LOAD, 11_000) == REJECTED
         receiver.recv(2_000)
         gauge.tick(11.2)
-        assert pipes.check_request(b"busy", 100, NETWORK, 11_200) == ADMITTED
+        assert pipes.check_request(b"busy", 100, ALGORITHM_NETWORK_LOAD, 11_200) == ADMITTED
 
 
 def test_ipv4_and_ipv6_queues_are_summed(child, tmp_path, monkeypatch):
@@ -404,24 +415,27 @@ def test_ipv4_and_ipv6_queues_are_summed(child, tmp_path, monkeypatch):
     monkeypatch.setattr("workers.timekeeper.load.PROC_NET_UDP_FILES", (queues, queues))
     listen = ListenSettings(udp=(Endpoint("127.0.0.3", 5060), Endpoint("127.0.0.2", 5060)))
     child.config = child.config.model_copy(update={"listen": listen})
-    child.tables.pipes.check_request(b"busy", 0x900, NETWORK, 10_000)
+    child.tables.pipes.check_request(b"busy", 0x900, ALGORITHM_NETWORK_LOAD, 10_000)
     SystemLoadSampler(child).tick(10.0)
-    assert child.tables.pipes.check_request(b"busy", 0x900, NETWORK, 10_000) == REJECTED
+    assert (
+        child.tables.pipes.check_request(b"busy", 0x900, ALGORITHM_NETWORK_LOAD, 10_000) == REJECTED
+    )
 
 
 def test_feedback_pipes_get_their_drop_rate(child):
     pipes = child.tables.pipes
     gauge = SystemLoadSampler(child)
-    pipes.check_request(b"calm", 90, FEEDBACK, 10_000)
-    pipes.check_request(b"strict", 50, FEEDBACK, 10_000)
-    pipes.check_request(b"other", 50, SBT, 10_000)
+    pipes.check_request(b"calm", 90, ALGORITHM_CPU_FEEDBACK, 10_000)
+    pipes.check_request(b"strict", 50, ALGORITHM_CPU_FEEDBACK, 10_000)
+    pipes.check_request(b"other", 50, ALGORITHM_SLOT_BASED_TAILDROP, 10_000)
     for _ in range(2):
-        gauge.update_feedback_pipes(0.6, 10_000)
+        gauge.update_feedback_rate_limits(0.6, 10_000)
     rates = {pipe.name: pipe.drop_rate for pipe in pipe_view.list_pipes(pipes, 10_000)}
     assert rates == {b"calm": 0, b"strict": 500, b"other": 0}
-    SystemLoadSampler(child).update_feedback_pipes(0.6, 11_000)  # as after a timekeeper restart
+    # as after a timekeeper restart
+    SystemLoadSampler(child).update_feedback_rate_limits(0.6, 11_000)
     dump = pipe_view.dump_pipe(pipes, b"strict", 11_000)
-    assert dump.pipe.drop_rate == 750
+    assert dump.snapshot.drop_rate == 750
 
 
 def test_load_is_measured_per_second(child, tmp_path, monkeypatch):
@@ -430,11 +444,11 @@ def test_load_is_measured_per_second(child, tmp_path, monkeypatch):
     monkeypatch.setattr("workers.timekeeper.load.PROC_STAT_PATH", stat := tmp_path / "stat")
 
     class Noting(SystemLoadSampler):
-        def update_feedback_pipes(self, load: float, now_ms: int) -> None:
+        def update_feedback_rate_limits(self, load: float, now_ms: int) -> None:
             steps.append((now_ms, load))
 
     gauge = Noting(child)
-    child.tables.pipes.check_request(b"calm", 90, FEEDBACK, 10_000)
+    child.tables.pipes.check_request(b"calm", 90, ALGORITHM_CPU_FEEDBACK, 10_000)
     for tenth in range(100, 131, 2):
         busy = max(0, tenth - 116)  # busy from 11.6 s on
         stat.write_text(f"cpu {busy} 0 0 {tenth - busy} 0")
@@ -455,7 +469,7 @@ def test_new_calls_are_polled_each_iteration_and_rest_each_second(child, monkeyp
     monkeypatch.setattr(process, "DialogMaintenance", lambda _child, _history: timekeeper)
     monkeypatch.setattr(process, "run_periodic_loop", turns)
     monkeypatch.setattr(time, "monotonic", lambda: clock[0])
-    often = [int(QUEUE_SAMPLE_INTERVAL_S * 1_000)] * 4
+    often = [int(SOCKET_QUEUE_SAMPLE_INTERVAL_S * 1_000)] * 4
     assert process.run(child) == (often if is_followed else [500, 1_000, 250, 1_000])
     assert (len(followed), swept) == (4, [(101.0, NOW * 1_000), (102.0, NOW * 1_000)])
 
@@ -463,7 +477,7 @@ def test_new_calls_are_polled_each_iteration_and_rest_each_second(child, monkeyp
 def test_unused_pipes_expire(child):
     pipes = child.tables.pipes
     gauge = SystemLoadSampler(child)
-    pipes.check_request(b"p", 1, SBT, 10_000)
+    pipes.check_request(b"p", 1, ALGORITHM_SLOT_BASED_TAILDROP, 10_000)
     gauge.tick(20.0)
     assert pipes.pipe_count == 1
     gauge.tick(20.0 + 3_700)
@@ -551,17 +565,23 @@ def test_memory_is_trimmed_once_after_each_flood():
     ebb = MemoryTrimmer(trim)
     for taken in (
         0,
-        MIN_FLOOD_TRANSACTIONS - 1,
+        MIN_PEAK_TRANSACTIONS_FOR_TRIM - 1,
         0,
-        MIN_FLOOD_TRANSACTIONS,
-        MIN_FLOOD_TRANSACTIONS * 2,
-        MIN_FLOOD_TRANSACTIONS,
+        MIN_PEAK_TRANSACTIONS_FOR_TRIM,
+        MIN_PEAK_TRANSACTIONS_FOR_TRIM * 2,
+        MIN_PEAK_TRANSACTIONS_FOR_TRIM,
     ):
         ebb.record_transaction_count(taken)
     assert trims == []
-    for taken in (MIN_FLOOD_TRANSACTIONS // 2 - 1, 3, 0, MIN_FLOOD_TRANSACTIONS - 1, 0):
+    for taken in (
+        MIN_PEAK_TRANSACTIONS_FOR_TRIM // 2 - 1,
+        3,
+        0,
+        MIN_PEAK_TRANSACTIONS_FOR_TRIM - 1,
+        0,
+    ):
         ebb.record_transaction_count(taken)
     assert trims == [0]
-    ebb.record_transaction_count(MIN_FLOOD_TRANSACTIONS)
+    ebb.record_transaction_count(MIN_PEAK_TRANSACTIONS_FOR_TRIM)
     ebb.record_transaction_count(0)
     assert trims == [0, 0]

@@ -8,7 +8,7 @@ from typing import Any
 
 import pytest
 
-from proxy.dialog.layout import CDR_WRITTEN
+from proxy.dialog.layout import FLAG_CDR_WRITTEN
 from proxy.dialog.states import DialogEvent, EndReason
 from proxy.limits.counters import WEBHOOK_DROPPED
 from proxy.shm.changes import ChangeRing
@@ -21,19 +21,19 @@ from tests.support.calls.call_messages import in_dialog_request, invite, respons
 from tests.support.workers.changed_settings import with_setting
 from workers.runtime.dialogs import create_dialog_tracker
 from workers.runtime.log_levels import SharedLogLevels
-from workers.runtime.logs import Log, LogStyle
+from workers.runtime.logs import Log, LoggerSettings
 from workers.settings.sections import Config
 from workers.settings.storage import DialogSettings
-from workers.settings.webhook import EVENTS, WebhookSettings
-from workers.tables.runtime_dir import WEBHOOK_FILE
-from workers.tables.shared_files import CHANGE_RING_UNITS, open_shared_tables
+from workers.settings.webhook import WEBHOOK_EVENT_NAMES, WebhookSettings
+from workers.tables.runtime_dir import WEBHOOK_OUTBOX_FILE
+from workers.tables.shared_files import CHANGE_RING_CAPACITY_UNITS, open_shared_tables
 from workers.timekeeper.dialogs import DialogMaintenance
 from workers.timekeeper.history import EventHistoryWriter
 from workers.timekeeper.webhook import (
-    MAX_ANSWER_DETECTION_MS,
-    MAX_OPEN_FAILURES,
-    MAX_REJECTIONS_PER_TICK,
-    REOPEN_DELAY_S,
+    MAX_ANSWER_DETECTION_DELAY_MS,
+    MAX_OUTBOX_OPEN_FAILURES,
+    MAX_REJECTED_REQUEST_EVENTS_PER_TICK,
+    OUTBOX_OPEN_RETRY_DELAY_S,
 )
 
 NOW_MS = 1_700_000_000_000
@@ -62,7 +62,7 @@ def test_each_kind_has_the_fields_that_the_manual_names(timekeeper):
             HistoryEvent(kind, NOW_MS + kind, ALICE, BOB, b"203.0.113.8:5060", phrase=b"\xff<b>")
         )
     found = {each["type"]: each for each in webhook_events(timekeeper)}
-    assert {*found, "call_started", "call_ended"} == {*EVENTS}
+    assert {*found, "call_started", "call_ended"} == {*WEBHOOK_EVENT_NAMES}
     rows = [line for line in PAGE.read_text().splitlines() if line.startswith("| `")]
     for name, event in found.items():
         like = "registered" if name in ("moved", "unregistered", "expired") else name
@@ -89,7 +89,8 @@ def test_duplicate_event_is_queued_once_and_peer_event_not_at_all(child, timekee
 
 
 @pytest.mark.parametrize(
-    ("failures", "types"), [(MAX_OPEN_FAILURES, ["moved"]), (MAX_OPEN_FAILURES + 1, [])]
+    ("failures", "types"),
+    [(MAX_OUTBOX_OPEN_FAILURES, ["moved"]), (MAX_OUTBOX_OPEN_FAILURES + 1, [])],
 )
 def test_events_wait_limited_time_for_outbox_file(child, timekeeper, lines, failures, types):
     # a previous version still holds the file
@@ -97,12 +98,12 @@ def test_events_wait_limited_time_for_outbox_file(child, timekeeper, lines, fail
     child.log.add_to_history(HistoryEvent(EventKind.MOVED, NOW_MS, ALICE))
     for number in range(failures):
         (
-            timekeeper.tick(REOPEN_DELAY_S * number, NOW_MS),
-            timekeeper.tick(REOPEN_DELAY_S * number + 1, NOW_MS),
+            timekeeper.tick(OUTBOX_OPEN_RETRY_DELAY_S * number, NOW_MS),
+            timekeeper.tick(OUTBOX_OPEN_RETRY_DELAY_S * number + 1, NOW_MS),
         )
         before.close()  # the history file is free now
     before.webhook.outbox.close()
-    timekeeper.tick(REOPEN_DELAY_S * failures, NOW_MS)
+    timekeeper.tick(OUTBOX_OPEN_RETRY_DELAY_S * failures, NOW_MS)
     assert [each["type"] for each in webhook_events(timekeeper)] == types
     assert sum("cannot queue webhook events reason=" in line for line in lines) == failures
 
@@ -141,19 +142,22 @@ def test_expiry_seen_by_several_nodes_is_reported_once(child, timekeeper):
 
 def test_flood_of_rejections_evicts_no_other_events(child, timekeeper):
     refusal = HistoryEvent(EventKind.REFUSED, NOW_MS, ALICE, source=b"203.0.113.8:5060", code=401)
-    for number in range(MAX_REJECTIONS_PER_TICK):
+    for number in range(MAX_REJECTED_REQUEST_EVENTS_PER_TICK):
         timekeeper.record_event(HistoryEvent(EventKind.MOVED, NOW_MS, b"%d@x" % number))
     for number in range(50):
         timekeeper.record_event(refusal._replace(at_ms=NOW_MS + number))
-    assert len(webhook_events(timekeeper)) == MAX_REJECTIONS_PER_TICK + 1
-    for number in range(2 * MAX_REJECTIONS_PER_TICK):
+    assert len(webhook_events(timekeeper)) == MAX_REJECTED_REQUEST_EVENTS_PER_TICK + 1
+    for number in range(2 * MAX_REJECTED_REQUEST_EVENTS_PER_TICK):
         timekeeper.record_event(refusal._replace(user=b"%d@x" % number))
     timekeeper.record_event(HistoryEvent(EventKind.MOVED, NOW_MS, BOB))
-    assert len(webhook_events(timekeeper)) == 2 * MAX_REJECTIONS_PER_TICK + 1
-    assert child.tables.process_table.counter_total(WEBHOOK_DROPPED) == MAX_REJECTIONS_PER_TICK + 1
+    assert len(webhook_events(timekeeper)) == 2 * MAX_REJECTED_REQUEST_EVENTS_PER_TICK + 1
+    assert (
+        child.tables.process_table.counter_total(WEBHOOK_DROPPED)
+        == MAX_REJECTED_REQUEST_EVENTS_PER_TICK + 1
+    )
     timekeeper.tick(1.0, NOW_MS)
     timekeeper.record_event(refusal._replace(user=b"late@x"))
-    assert len(webhook_events(timekeeper)) == 2 * MAX_REJECTIONS_PER_TICK + 2
+    assert len(webhook_events(timekeeper)) == 2 * MAX_REJECTED_REQUEST_EVENTS_PER_TICK + 2
 
 
 NOTED = {"colour": "green", "size": "small"}
@@ -225,7 +229,7 @@ def test_answered_call_is_reported_once_and_cdr_is_written(calls, node):
     assert started["type"] == "call_started"
     assert started["data"]["variables"] == NOTED
     node.tracker.store.set_time(NOW_MS + 9_000)
-    call.end(DialogEvent.TERMINATE, EndReason.MI_TERMINATION, 0)
+    call.end(DialogEvent.ENDED_BY_SERVER, EndReason.MI_TERMINATION, 0)
     node.timekeeper.tick(100.0, NOW_MS + 100_000)
     node.timekeeper.report_answered_calls(101.0, NOW_MS + 101_000)
     assert node.told() == [("call_started", 0), ("call_ended", 9_000)]
@@ -237,17 +241,22 @@ def test_answered_call_is_reported_once_and_cdr_is_written(calls, node):
 @pytest.mark.parametrize(
     ("is_answered", "looked_ms", "wanted", "events"),
     [
-        (True, MAX_ANSWER_DETECTION_MS - 1, EVENTS, [("call_started", 0), ("call_ended", 500)]),
         (
             True,
-            MAX_ANSWER_DETECTION_MS,
-            EVENTS,
+            MAX_ANSWER_DETECTION_DELAY_MS - 1,
+            WEBHOOK_EVENT_NAMES,
+            [("call_started", 0), ("call_ended", 500)],
+        ),
+        (
+            True,
+            MAX_ANSWER_DETECTION_DELAY_MS,
+            WEBHOOK_EVENT_NAMES,
             [("call_ended", 500)],
         ),  # an earlier scan has reported its start
         (True, 0, ("call_ended",), [("call_ended", 500)]),
         (True, 0, ("call_started",), [("call_started", 0)]),
         (False, 0, ("call_failed",), [("call_failed", 500)]),
-        (False, -NOW_MS, EVENTS, [("call_failed", 500)]),  # no scan has run yet
+        (False, -NOW_MS, WEBHOOK_EVENT_NAMES, [("call_failed", 500)]),  # no scan has run yet
     ],
 )
 def test_short_call_is_kept_until_its_events_are_queued(
@@ -256,11 +265,11 @@ def test_short_call_is_kept_until_its_events_are_queued(
     """This holds even when nothing else needs the ended dialog."""
     calls.config = with_setting(calls.config, "dialog", "cdr_file", None)
     calls.config = with_setting(calls.config, "webhook", "events", wanted)
-    calls.log = Log(LogStyle("test", 0, False), SharedLogLevels("info"), lines.take)
+    calls.log = Log(LoggerSettings("test", 0, False), SharedLogLevels("info"), lines.take)
     node = Node(calls)
     call = node.call(is_answered)
     node.tracker.store.set_time(NOW_MS + 500)
-    call.end(DialogEvent.TERMINATE, EndReason.MI_TERMINATION, 0)
+    call.end(DialogEvent.ENDED_BY_SERVER, EndReason.MI_TERMINATION, 0)
     node.timekeeper.tick(6.0, NOW_MS + 6_000)
     node.history.tick(7.0, NOW_MS)
     # it may be noted after that
@@ -272,9 +281,9 @@ def test_short_call_is_kept_until_its_events_are_queued(
 @pytest.mark.parametrize(
     ("wanted", "looked", "events"),
     [
-        (EVENTS, True, [("call_started", 0)]),
+        (WEBHOOK_EVENT_NAMES, True, [("call_started", 0)]),
         (("call_ended",), True, []),
-        (EVENTS, False, []),  # the call is older than the outbox file
+        (WEBHOOK_EVENT_NAMES, False, []),  # the call is older than the outbox file
     ],
 )
 def test_call_answered_between_timekeepers_is_reported_by_next_one(
@@ -285,7 +294,10 @@ def test_call_answered_between_timekeepers_is_reported_by_next_one(
         node.timekeeper.report_answered_calls(0.0, NOW_MS)
     node.call()
     DialogMaintenance(calls, node.history).report_answered_calls(60.0, NOW_MS + 60_000)
-    assert (node.told(), node.timekeeper.reports_answered_calls) == (events, wanted == EVENTS)
+    assert (node.told(), node.timekeeper.reports_answered_calls) == (
+        events,
+        wanted == WEBHOOK_EVENT_NAMES,
+    )
 
 
 @pytest.mark.parametrize("fell_behind", [False, True])
@@ -295,7 +307,7 @@ def test_call_is_reported_even_if_change_notification_was_lost(calls, node, fell
     node.tracker.store.table.enable_change_log(ChangeRing.create(None, 4_096), DIALOGS)
     node.call()
     if fell_behind:
-        for _ in range(CHANGE_RING_UNITS + 1):
+        for _ in range(CHANGE_RING_CAPACITY_UNITS + 1):
             calls.tables.changes.append_change(LOCATION, b"somebody")
     else:
         calls.tables.changes.append_stripe_change(DIALOGS, 0)
@@ -311,7 +323,7 @@ def test_calls_that_start_or_end_together_are_all_reported(node):
         node.timekeeper.report_answered_calls(float(turn), NOW_MS)
         found.append(len(node.told()))
     for call in made:
-        assert call.end(DialogEvent.TERMINATE, EndReason.MI_TERMINATION, 0)
+        assert call.end(DialogEvent.ENDED_BY_SERVER, EndReason.MI_TERMINATION, 0)
     node.timekeeper.tick(9.0, NOW_MS + 9_000)
     assert (found, node.told()[4:]) == ([2, 4], [("call_ended", 0)] * 4)
 
@@ -325,7 +337,9 @@ def test_corrupt_record_does_not_block_other_calls(node):
 
 def test_reported_ended_call_does_not_start_again(node):
     """Its record is kept for the other nodes."""
-    assert node.call().end(DialogEvent.TERMINATE, EndReason.MI_TERMINATION, 0, CDR_WRITTEN)
+    assert node.call().end(
+        DialogEvent.ENDED_BY_SERVER, EndReason.MI_TERMINATION, 0, FLAG_CDR_WRITTEN
+    )
     node.timekeeper.report_answered_calls(0.0, NOW_MS)
     assert node.told() == []
 
@@ -355,7 +369,7 @@ def test_only_configured_event_types_are_queued(child, timekeeper):
 
 
 def test_outbox_size_follows_queue_bytes(child, timekeeper):
-    path = child.config.node.runtime_dir / WEBHOOK_FILE
+    path = child.config.node.runtime_dir / WEBHOOK_OUTBOX_FILE
     assert MIN_FILE_BYTES <= path.stat().st_size < 2 * MIN_FILE_BYTES
     timekeeper.webhook.outbox.close()
     child.config = with_setting(child.config, "webhook", "queue_bytes", 3 * MIN_FILE_BYTES)
@@ -385,5 +399,5 @@ def test_the_timekeeper_follows_a_reload(calls):
     dialog = DialogSettings.model_validate(dialog)
     calls.config = calls.config.model_copy(update={"dialog": dialog})
     calls.prepare_reload(calls)()
-    intervals = timekeeper._tracker.store.rules.timer_settings
+    intervals = timekeeper._dialog_tracker.store.rules.timer_settings
     assert (intervals.race_condition_timeout_s, intervals.delete_delay) == (9, 8)

@@ -11,7 +11,7 @@ from typing import Any, Self
 import pytest
 
 from loadtests.machine.ports import free_port
-from proxy.constants import INTERNAL_LISTENER, TLS
+from proxy.constants import INTERNAL_MESSAGE_LISTENER_ID, TLS
 from proxy.limits import bounds
 from proxy.limits.counters import TRACE_DROPS, TRACED
 from proxy.shm.inbox import Inbox
@@ -19,8 +19,8 @@ from proxy.sip.address import Address, address_with_transport, parse_address
 from proxy.tracing.message_store import TracedMessageStore
 from proxy.tracing.selection import TraceSelector
 from proxy.tracing.traces import (
-    CONFIGURED_TRACE_NAME,
-    OUTGOING_FLAG,
+    CONFIG_FILE_TRACE_NAME,
+    OUTGOING_MESSAGE_FLAG,
     STATUS_PAGE_COLLECTOR,
     Trace,
     decode_traces,
@@ -30,7 +30,7 @@ from tests.support.calls.call_messages import invite
 from tests.support.sip import hep
 from tests.support.workers.changed_settings import with_setting
 from tests.support.workers.child_fixtures import is_readable
-from workers.runtime.child import ConfigReloadFollower
+from workers.runtime.child import ConfigReloadApplier
 from workers.runtime.internal_messages import InternalMessage
 from workers.settings.tracing import TraceSettings
 from workers.tables.runtime_dir import TRACED_MESSAGES_FILE
@@ -40,10 +40,10 @@ from workers.tracer.collectors import (
     create_trace_collector,
 )
 from workers.tracer.process import (
-    BATCH_INTERVAL_MS,
     IDLE_SLEEP_MS,
+    MESSAGE_BATCH_INTERVAL_MS,
     MESSAGES_PER_BATCH,
-    TRACE_BIT_COUNT,
+    TRACE_MASK_BIT_COUNT,
     Tracer,
 )
 from workers.tracer.trace_store import TracedMessageRecorder
@@ -73,13 +73,13 @@ def test_received_and_sent_messages_are_copied_in_order(child):
             (0, phone, MOMENT_NS, b"ACK" + BYE[3:]),
             (0, phone, MOMENT_NS, b""),
             (0, phone, 0, BYE),  # another worker has already seen it
-            (INTERNAL_LISTENER, b"", MOMENT_NS, b"BYE"),
+            (INTERNAL_MESSAGE_LISTENER_ID, b"", MOMENT_NS, b"BYE"),
         ]
     )
     tap.trace_sent([(b"\r\n", PHONE, 0, None), (b"ACK" + BYE[3:], BY_TLS, 0, None)])
     copies = ring.pop_batch(10)
     ways = [(4, SERVER.sockaddr + phone)] * 2 + [
-        (4 | OUTGOING_FLAG, SERVER.sockaddr + BY_TLS.sockaddr)
+        (4 | OUTGOING_MESSAGE_FLAG, SERVER.sockaddr + BY_TLS.sockaddr)
     ]
     assert [(expected, way) for expected, way, _, _ in copies] == ways
     times = [moment for _, _, moment, _ in copies]
@@ -120,7 +120,7 @@ def test_full_ring_drops_copies_without_blocking(child):
 def test_worker_follows_current_traces(child):
     """A call that matched earlier is still traced after another trace is added."""
     traces, seen = child.tables.traces, []
-    worker: Any = SimpleNamespace(internal_messages={})
+    worker: Any = SimpleNamespace(internal_message_handlers={})
     traffic = TrafficStats(child.tables.process_table.counters(3))
     worker.identity = SimpleNamespace(listeners=[SERVER])
     follower = TraceTapInstaller(child, worker, traffic)
@@ -134,7 +134,7 @@ def test_worker_follows_current_traces(child):
     )
     for expected, data in (([], first), ([alice], first), ([alice, all_of_it], BYE), ([], BYE)):
         traces.write(encode_traces(expected))
-        worker.internal_messages[InternalMessage.TRACES_CHANGED](b"")
+        worker.internal_message_handlers[InternalMessage.TRACES_CHANGED](b"")
         traffic.count_received([(0, PHONE.sockaddr, MOMENT_NS, data)])
         seen.append([copy[0] for copy in child.tables.traced_messages.pop_batch(9)])
     assert seen == [[], [1 << 1], [1 << 1 | 1 << 2], []]
@@ -172,7 +172,7 @@ class World:
 
     def order(self, order: bytes) -> list[Trace]:
         ring = self.child.tables.traced_messages
-        ring.push(INTERNAL_LISTENER, b"", 0, order)
+        ring.push(INTERNAL_MESSAGE_LISTENER_ID, b"", 0, order)
         self.tracer.run_iteration(self.now, 1_000_000)
         return decode_traces(self.child.tables.traces.read())
 
@@ -197,10 +197,10 @@ def test_traces_begin_and_end(child, lines, where):
         assert [trace.number for trace in world.begin("one", where)] == [1]
         told = [data for *_, data in child.tables.inbox(0).pop_batch(9)]
         assert told == [bytes((InternalMessage.TRACES_CHANGED,))], "the worker is notified at once"
-        for number in range(bounds.MAX_TRACES + 3):
+        for number in range(bounds.MAX_CONCURRENT_SIP_TRACES + 3):
             traces = world.begin(f"more {number}", where)
-        assert len(traces) == bounds.MAX_TRACES
-        assert len(world.order(b'{"end":"one"}')) == bounds.MAX_TRACES - 1
+        assert len(traces) == bounds.MAX_CONCURRENT_SIP_TRACES
+        assert len(world.order(b'{"end":"one"}')) == bounds.MAX_CONCURRENT_SIP_TRACES - 1
         # a restarted tracer continues the traces that need no connection
         with World(child) as successor:
             assert decode_traces(child.tables.traces.read()) == traces[1:]
@@ -231,7 +231,7 @@ def test_copy_has_source_and_destination_but_no_credentials(child, own, phone, p
         tap = world.tap(own)
         tap.trace_received([(0, phone.sockaddr, MOMENT_NS, credentials)])
         tap.trace_sent([(BYE, phone, 0, None)])
-        assert world.tracer.run_iteration(0.0, 1_000_000) == BATCH_INTERVAL_MS
+        assert world.tracer.run_iteration(0.0, 1_000_000) == MESSAGE_BATCH_INTERVAL_MS
         there, back = collector.wait_for_line("BYE", 2)
     source, to = (each.decode().replace("[", "").replace("]", "") for each in ends)
     shown = credentials.replace(b"Digest a", b"left out")
@@ -257,7 +257,7 @@ def test_configured_trace_never_expires(child):
         assert child.tables.process_table.counter_total(TRACE_DROPS) == 2
         world.tap(SERVER).trace_received([(0, PHONE.sockaddr, MOMENT_NS, BYE)] * MESSAGES_PER_BATCH)
         turns = [world.tracer.run_iteration(0.0, 9_000_000) for _ in range(2)]
-        assert turns == [0, BATCH_INTERVAL_MS], "no sleep after a full batch"
+        assert turns == [0, MESSAGE_BATCH_INTERVAL_MS], "no sleep after a full batch"
 
 
 @pytest.mark.parametrize(("hours", "kept"), [(2, [2, 0, 0]), (48, [2, 2, 0]), (0, [])])
@@ -323,7 +323,7 @@ def test_reload_changes_collector_of_configured_trace(child):
             )
             commit, child.config = child.prepare_reload(candidate), candidate.config
             commit()
-            assert traced() == ([(CONFIGURED_TRACE_NAME, expected)] if expected else [])
+            assert traced() == ([(CONFIG_FILE_TRACE_NAME, expected)] if expected else [])
         world.order(b'{"on":false}')
         assert traced() == []
         world.order(b'{"on":true}')
@@ -349,12 +349,12 @@ def test_disabled_trace_stays_disabled_after_tracer_crash(child, orders, reloads
         for order in orders:
             world.order(b'{"on":%b}' % order)
     (
-        child.revision_board.offer_revision(),
-        child.revision_board.commit_or_withdraw(should_commit=reloads),
+        child.config_reload_state.propose_new_config(),
+        child.config_reload_state.commit_or_abort_reload(should_commit=reloads),
     )
     for _ in range(2):
         # as at the start of every process
-        ConfigReloadFollower(child.revision_board, child.process_row)
+        ConfigReloadApplier(child.config_reload_state, child.process_row)
         with World(child):
             assert len(decode_traces(child.tables.traces.read())) == is_on
 
@@ -377,11 +377,11 @@ def test_a_new_trace_gets_no_messages_of_one_that_has_just_ended(child):
     numbers = []
     with World(child) as world:
         world.begin("stays", STATUS_PAGE_COLLECTOR)
-        for _ in range(TRACE_BIT_COUNT + 1):
+        for _ in range(TRACE_MASK_BIT_COUNT + 1):
             numbers.append(world.begin("goes", STATUS_PAGE_COLLECTOR)[1].number)
             world.order(b'{"end":"goes"}')
         world.begin("last", STATUS_PAGE_COLLECTOR)
-    assert numbers == [*range(2, TRACE_BIT_COUNT + 1), 2, 3]
+    assert numbers == [*range(2, TRACE_MASK_BIT_COUNT + 1), 2, 3]
     assert World(child).begin("of a successor", STATUS_PAGE_COLLECTOR)[2].number == 5
 
 
@@ -421,7 +421,7 @@ def test_buffer_for_stalled_collector_is_limited(child):
             collector.send(packet), collector.send(packet)
             collector.poll(turn / 10)
         assert collector.dropped_packets > 0
-        assert not collector.end_reason  # a configured trace does not end
+        assert not collector.trace_end_reason  # a configured trace does not end
         listener.accept()[0].close()
         lost = collector.dropped_packets + collector.unsent_packet_count
         collector.poll(50.0)
@@ -476,7 +476,7 @@ def test_reconnected_collector_gets_each_packet_once():
                 said.append(there.recv(99, socket.MSG_DONTWAIT))
             collector.poll(began + 1.0)
         assert (said, collector.dropped_packets, collector.buffered_bytes) == ([b"123"] * 2, 0, 0)
-        assert not collector.end_reason, "the configured collector is retried indefinitely"
+        assert not collector.trace_end_reason, "the configured collector is retried indefinitely"
 
 
 def test_slow_collector_gets_remaining_data_and_may_then_disconnect():
@@ -495,7 +495,7 @@ def test_slow_collector_gets_remaining_data_and_may_then_disconnect():
                 left -= len(there.recv(left)) if is_readable(there, 5) else 0
         assert is_readable(collector.sock, 20_000)
         collector.poll(0.2)
-        assert (left, collector.dropped_packets, collector.end_reason) == (
+        assert (left, collector.dropped_packets, collector.trace_end_reason) == (
             0,
             1,
             "the collector closed the connection",
@@ -510,11 +510,11 @@ def test_only_requested_trace_ends_when_collector_is_not_listening(ends_at, ende
     )
     for _ in range(3):
         collector.send(BYE)
-    assert collector.end_reason == ended
+    assert collector.trace_end_reason == ended
     assert collector.dropped_packets >= 2
-    collector.dropped_packets, collector.end_reason = 0, ""
+    collector.dropped_packets, collector.trace_end_reason = 0, ""
     collector.send(bytes(70_000))  # more than a datagram holds
-    assert (collector.dropped_packets, collector.end_reason) == (1, "")
+    assert (collector.dropped_packets, collector.trace_end_reason) == (1, "")
     collector.close()
 
 
@@ -536,8 +536,8 @@ def test_requested_trace_allows_five_seconds_for_collector_to_listen():
     for now, ended in ((0.0, ""), (4.9, ""), (5.0, "Connection refused")):
         while requester.next_connect_at <= now:
             requester.poll(now)
-        assert requester.end_reason == ended
-    requester.end_reason = ""
+        assert requester.trace_end_reason == ended
+    requester.trace_end_reason = ""
     with socket.create_server(("127.0.0.1", port)) as listener:
         requester.poll(5.09)
         assert requester.sock is None, "it reconnects ten times a second"
@@ -545,9 +545,9 @@ def test_requested_trace_allows_five_seconds_for_collector_to_listen():
             requester.poll(5.1)
         with listener.accept()[0] as panel:
             panel.send(b"it may speak"), requester.poll(5.2)
-            assert not requester.end_reason
+            assert not requester.trace_end_reason
         requester.poll(5.3)
-        assert requester.end_reason == "the collector closed the connection"
+        assert requester.trace_end_reason == "the collector closed the connection"
 
 
 def test_trace_without_listener_ends_after_five_seconds(child, lines):

@@ -10,13 +10,17 @@ import pytest
 
 from proxy.core.local_names import ServerIdentity
 from proxy.dialog.rules import DialogTrackingSettings
-from proxy.errors import BadFrame
+from proxy.errors import BadClusterFrame
 from proxy.features.topology_hiding.filter import TopologyHiding
 from proxy.sip.address import Address
 from proxy.sip.message import parse
 from tests.support.calls.flow import Flow
 from tests.support.calls.world import World
-from workers.runtime.anycast_messages import ANYCAST_COPY, ANYCAST_DATAGRAM, AnycastDatagram
+from workers.runtime.anycast_messages import (
+    ANYCAST_COPY_MESSAGE_TYPE,
+    ANYCAST_DATAGRAM_MESSAGE_TYPE,
+    AnycastDatagram,
+)
 from workers.runtime.mailbox import Mailbox
 from workers.udp import anycast as siblings
 from workers.udp.anycast import DIALOG_ID_PARAM, AnycastRouter, setup_anycast_router
@@ -33,7 +37,10 @@ def siblings_at(world: World, mailbox: Mailbox, number: int = 2) -> AnycastRoute
     child.tables, child.process_row = SimpleNamespace(process_table=process_table), 0
     world.worker.identity = ServerIdentity(world.listeners, (b"example.com",), node=number)
     siblings = setup_anycast_router(child, world.worker)
-    assert world.worker.internal_messages[ANYCAST_COPY] == siblings.on_copy_from_peer
+    assert (
+        world.worker.internal_message_handlers[ANYCAST_COPY_MESSAGE_TYPE]
+        == siblings.on_message_broadcast_by_peer
+    )
     return siblings
 
 
@@ -58,7 +65,7 @@ class Node:
 
     def gets(self, data: bytes) -> int:
         """Receive `data` and return the node it is forwarded to, or 0 if it is handled here."""
-        taken = self.anycast_router.divert_if_not_local(0, PHONE, data)
+        taken = self.anycast_router.forward_if_owned_by_other_node(0, PHONE, data)
         node = self.target_node(data)
         assert taken == bool(node)
         return node
@@ -68,7 +75,7 @@ class Node:
         told = self.mailbox.pop_messages(9)
         if not told:
             return 0
-        assert told[0][0] == ANYCAST_DATAGRAM
+        assert told[0][0] == ANYCAST_DATAGRAM_MESSAGE_TYPE
         assert not data or AnycastDatagram.decode(told[0][3:]) == (0, PHONE, data)
         return int.from_bytes(told[0][1:3], "little")
 
@@ -103,7 +110,7 @@ def test_response_is_forwarded_to_node_that_sent_request(node, via, to):
 def test_response_is_matched_by_listener_via_and_keeps_listener(node):
     node.world.listeners = (*node.world.listeners, Address.parse(b"198.51.100.1", 5070))
     response = b"SIP/2.0 200 OK\r\nVia: SIP/2.0/UDP 198.51.100.1:5070;node=1;branch=z9\r\n\r\n"
-    assert siblings_at(node.world, node.mailbox).divert_if_not_local(1, PHONE, response)
+    assert siblings_at(node.world, node.mailbox).forward_if_owned_by_other_node(1, PHONE, response)
     assert AnycastDatagram.decode(node.mailbox.pop_messages(9)[0][3:]) == (1, PHONE, response)
     assert node.gets(b"SIP/2.0 200 " + b"1;" * 40) == node.gets(b"SIP/2.0 200 1" + b"1;" * 40) == 0
 
@@ -134,7 +141,7 @@ def test_invite_retransmission_and_cancel_go_to_node_setting_up_call(node):
 
 def test_cancel_goes_to_node_that_last_changed_early_dialog(node):
     """The dialog record belongs to another node, which has forwarded the same INVITE."""
-    alice, tracker = node.flow.phones["alice"], node.world.worker.dialogs
+    alice, tracker = node.flow.phones["alice"], node.world.worker.dialog_tracker
     tracker.store.rules = DialogTrackingSettings(node=3, anycast=True)
     ((key, _),) = tracker.store.table.scan(0, 100)[0]
     assert tracker.get_dialog(key).edit_record(bool)
@@ -145,7 +152,7 @@ def test_cancel_goes_to_node_that_last_changed_early_dialog(node):
 
 def test_ack_for_failure_goes_to_node_that_retransmits_it(node):
     alice = node.flow.phones["alice"]
-    node.world.worker.dialogs.store.rules = DialogTrackingSettings(node=3, anycast=True)
+    node.world.worker.dialog_tracker.store.rules = DialogTrackingSettings(node=3, anycast=True)
     node.flow.run(["reply bob 603"])
     assert node.gets(alice.ack(alice.final_response())) == 3
 
@@ -175,16 +182,16 @@ def test_cancel_waits_for_dialog_replication(node):
     alice = node.flow.phones["alice"]
     invite = alice.request("INVITE", "sip:bob@example.com")
     cancel = alice.cancel()
-    assert node.anycast_router.divert_if_not_local(0, PHONE, cancel)
+    assert node.anycast_router.forward_if_owned_by_other_node(0, PHONE, cancel)
     assert node.target_node() == 0
     node.flow.deliver(alice, invite)
     node.flow.run(["wait 0.1"])
     assert node.target_node() == 1
-    assert node.anycast_router.held_request_count == 0
+    assert node.anycast_router.requests_awaiting_dialog_count == 0
 
 
 def test_cancel_of_local_invite_does_not_wait(node):
-    store = node.world.worker.dialogs.store
+    store = node.world.worker.dialog_tracker.store
     ((key, _),) = store.table.scan(0, 100)[0]
     assert store.remove_record(key, store.read_record(key)[1])
     assert node.gets(node.flow.phones["alice"].cancel()) == 0
@@ -194,8 +201,8 @@ def test_reinvite_waits_for_dialog_replication(node):
     node.flow.run(["reply bob 200", "ack alice"])
     alice = node.flow.phones["alice"]
     again = alice.in_dialog("INVITE")
-    store = node.world.worker.dialogs.store
-    call = node.world.worker.dialogs.match_dialog(parse(again))
+    store = node.world.worker.dialog_tracker.store
+    call = node.world.worker.dialog_tracker.match_dialog(parse(again))
     assert store.remove_record(call.key, call.commit_stamp)
     assert node.gets(again.replace(b"INVITE", b"ACK")) == 0, "an ACK is routed by its own Route"
     assert node.gets(again.replace(DIALOG_ID_PARAM, b"")) == 0, (
@@ -204,7 +211,7 @@ def test_reinvite_waits_for_dialog_replication(node):
     assert node.gets(again.replace(b";tag=" + parse(again).to_tag, b"")) == 0, (
         "an initial INVITE does not wait"
     )
-    assert node.anycast_router.divert_if_not_local(0, PHONE, again)
+    assert node.anycast_router.forward_if_owned_by_other_node(0, PHONE, again)
     assert node.target_node() == 0
     store.commit_record(call.key, 0, call.encoded_record)
     node.flow.run(["wait 1"])
@@ -218,7 +225,7 @@ def test_request_in_topology_hidden_call_waits_for_replication(tmp_path, policy,
     node = Node(tmp_path, f"policy={policy}")
     node.world.worker.features[TopologyHiding].used_by_policy = True
     node.flow.run(["reply bob 200"])
-    store = node.world.worker.dialogs.store
+    store = node.world.worker.dialog_tracker.store
     ((key, call),) = store.table.scan(0, 100)[0]
     alice = node.flow.phones["alice"]
     alice.enter_dialog(alice.final_response(), caller=True)
@@ -233,17 +240,19 @@ def test_request_in_topology_hidden_call_waits_for_replication(tmp_path, policy,
     node.world.worker.features[TopologyHiding].used_by_policy = False
     assert node.gets(request) == 0, "no wait if the policy does not use topology hiding"
     node.world.worker.features[TopologyHiding].used_by_policy = True
-    assert node.anycast_router.divert_if_not_local(0, PHONE, request)
+    assert node.anycast_router.forward_if_owned_by_other_node(0, PHONE, request)
     assert node.target_node() == 0
     store.commit_record(key, 0, call)
     node.flow.run(["wait 1"])
     assert node.target_node(request) == 2
-    assert node.anycast_router.held_request_count == 0
+    assert node.anycast_router.requests_awaiting_dialog_count == 0
 
 
 def test_cancel_of_unknown_call_is_handled_locally_after_timeout(node):
     node.flow.phones["alice"].request("INVITE", "sip:bob@example.com")
-    assert node.anycast_router.divert_if_not_local(0, PHONE, node.flow.phones["alice"].cancel())
+    assert node.anycast_router.forward_if_owned_by_other_node(
+        0, PHONE, node.flow.phones["alice"].cancel()
+    )
     told = []
     for pause in (0.49, 0.02, 1):
         node.flow.run([f"wait {pause}"])
@@ -255,9 +264,9 @@ def test_cancel_waits_long_enough_for_announcement_of_pending_invite(node):
     """The INVITE's node announces it after 0.2 s, and delivery may take 0.3 s."""
     alice = node.flow.phones["alice"]
     invite, cancel = alice.request("INVITE", "sip:bob@example.com"), alice.cancel()
-    assert node.anycast_router.divert_if_not_local(0, PHONE, cancel)
+    assert node.anycast_router.forward_if_owned_by_other_node(0, PHONE, cancel)
     node.flow.run(["wait 0.49"])
-    node.anycast_router.on_copy_from_peer(b"\1\0" + invite)
+    node.anycast_router.on_message_broadcast_by_peer(b"\1\0" + invite)
     node.flow.run(["wait 0.02"])
     assert node.target_node(cancel) == 1
 
@@ -267,13 +276,13 @@ def test_node_without_dialog_tracking_handles_all_calls(tmp_path):
     flow.run(["world", "phone alice 192.0.2.1:5060"])
     siblings = siblings_at(flow.world, Mailbox.open(1 << 16))
     invite = flow.phones["alice"].request("INVITE", "sip:bob@example.com")
-    assert not siblings.divert_if_not_local(0, PHONE, invite)
+    assert not siblings.forward_if_owned_by_other_node(0, PHONE, invite)
 
 
 def test_invite_and_cancel_go_to_node_whose_policy_is_waiting(node):
     alice = node.flow.phones["alice"]
     invite = alice.request("INVITE", "sip:bob@example.com")
-    node.anycast_router.on_copy_from_peer(b"\1\1" + invite)
+    node.anycast_router.on_message_broadcast_by_peer(b"\1\1" + invite)
     assert node.gets(invite) == node.gets(alice.cancel()) == 257
     assert node.gets(alice.request("INVITE", "sip:bob@example.com")) == 0
 
@@ -285,9 +294,9 @@ def test_call_owner_takes_precedence_over_nonce_issuer(node):
 
 def test_reload_keeps_announced_invites_and_uses_new_via(node):
     alice, before = node.flow.phones["alice"], node.anycast_router
-    before.on_copy_from_peer(b"\1\0" + alice.request("INVITE", "sip:bob@example.com"))
+    before.on_message_broadcast_by_peer(b"\1\0" + alice.request("INVITE", "sip:bob@example.com"))
     node.world.worker.identity = ServerIdentity((Address.parse(b"198.51.100.1", 5070),), (), node=2)
-    assert setup_anycast_router(before.child, node.world.worker, before) is before, (
+    assert setup_anycast_router(before.process_context, node.world.worker, before) is before, (
         "neighbouring workers share the router"
     )
     assert node.gets(alice.cancel()) == 1
@@ -295,11 +304,11 @@ def test_reload_keeps_announced_invites_and_uses_new_via(node):
 
 
 def test_oldest_announced_invites_are_evicted(node, monkeypatch):
-    monkeypatch.setattr(siblings, "MAX_REMOTE_INVITES", 2)
+    monkeypatch.setattr(siblings, "MAX_TRACKED_PEER_NODE_INVITES", 2)
     alice = node.flow.phones["alice"]
     invites = [alice.request("INVITE", "sip:bob@example.com") for _ in range(3)]
     for invite in invites:
-        node.anycast_router.on_copy_from_peer(b"\1\0" + invite)
+        node.anycast_router.on_message_broadcast_by_peer(b"\1\0" + invite)
     assert [node.gets(invite) for invite in invites] == [0, 1, 1]
 
 
@@ -318,16 +327,16 @@ def test_response_to_several_nodes_is_copied_to_all(node):
     assert node.mailbox.pop_messages(9) == []
     node.flow.run(["again bob"])
     answer = node.flow.phones["bob"].sent_before("200")
-    assert node.mailbox.pop_messages(9) == [bytes((ANYCAST_COPY,)) + answer]
-    node.anycast_router.on_copy_from_peer(b"\1\0" + answer)
+    assert node.mailbox.pop_messages(9) == [bytes((ANYCAST_COPY_MESSAGE_TYPE,)) + answer]
+    node.anycast_router.on_message_broadcast_by_peer(b"\1\0" + answer)
     assert node.mailbox.pop_messages(9) == [], "a copy is not copied again"
 
 
 def test_response_copied_from_peer_stops_retransmissions(node):
     node.flow.run(["request alice MESSAGE sip:bob@example.com"])
     bob = node.flow.phones["bob"]
-    node.anycast_router.on_copy_from_peer(b"\1\0" + bob.reply(200, "MESSAGE"))
-    assert node.anycast_router.node_by_remote_invite == {}
+    node.anycast_router.on_message_broadcast_by_peer(b"\1\0" + bob.reply(200, "MESSAGE"))
+    assert node.anycast_router.owner_node_by_pending_invite == {}
     (answer,) = node.world.collect()
     assert (answer.to, answer.message.status) == (node.flow.phones["alice"].at, 200)
     assert node.flow.run(["wait 40"]) == []
@@ -347,16 +356,19 @@ def test_branch_on_other_node_is_cancelled_when_call_setup_ends(tmp_path, ending
     one.run([ending])
     ended = told.pop()
     there = siblings_at(two.world, mailbox := Mailbox.open(1 << 16))
-    there.on_copy_from_peer(b"\1\0" + ended), there.on_copy_from_peer(b"\1\0" + ended)
+    (
+        there.on_message_broadcast_by_peer(b"\1\0" + ended),
+        there.on_message_broadcast_by_peer(b"\1\0" + ended),
+    )
     (cancel,) = two.world.collect()
     assert two.describe([cancel]) == ["bob <- CANCEL sip:bob@192.0.2.2:5060 [vias 1, mf 70]"]
     assert cancel.message.named(b"Reason") == parse(ended).named(b"Reason")
     assert len(two.run(["reply bob 200 CANCEL", "reply bob 487", "wait 40"])) == 1, (
         "only an ACK is sent"
     )
-    there.on_copy_from_peer(b"\1\0" + ended)
+    there.on_message_broadcast_by_peer(b"\1\0" + ended)
     assert (told, two.world.collect()) == ([], []), "the call setup ended long ago"
-    assert (there.node_by_remote_invite, mailbox.pop_messages(9)) == ({}, []), (
+    assert (there.owner_node_by_pending_invite, mailbox.pop_messages(9)) == ({}, []), (
         "no state is kept and nothing is copied again"
     )
 
@@ -377,26 +389,26 @@ def test_credentials_go_to_node_that_issued_nonce(node, start, credentials, to):
 
 
 def test_requests_waiting_for_replication_are_limited(node, monkeypatch):
-    monkeypatch.setattr(siblings, "MAX_HELD_REQUESTS", 2)
+    monkeypatch.setattr(siblings, "MAX_REQUESTS_AWAITING_DIALOG", 2)
     alice, taken = node.flow.phones["alice"], []
     for _ in range(3):
         alice.request("INVITE", "sip:bob@example.com")
-        taken.append(node.anycast_router.divert_if_not_local(0, PHONE, alice.cancel()))
+        taken.append(node.anycast_router.forward_if_owned_by_other_node(0, PHONE, alice.cancel()))
     assert taken == [True, True, False]
 
 
 def test_message_stays_local_if_mailbox_is_full(node):
     cancel = node.flow.phones["alice"].cancel()
-    node.anycast_router.broadcast_copy_to_peers(cancel)
+    node.anycast_router.broadcast_message_to_peers(cancel)
     for size in (4_000, 1):
         while node.mailbox.put(bytes(size)):
             pass
-    assert not node.anycast_router.divert_if_not_local(0, PHONE, cancel)
-    node.anycast_router.broadcast_copy_to_peers(cancel)
+    assert not node.anycast_router.forward_if_owned_by_other_node(0, PHONE, cancel)
+    node.anycast_router.broadcast_message_to_peers(cancel)
     assert node.world.count("sipherd:inbox_full") == 2
 
 
 @pytest.mark.parametrize("body", [b"", b"\0", b"\0\x10", bytes(18), b"\0\x10" + bytes(16)])
 def test_malformed_forwarded_datagram_is_rejected(body):
-    with pytest.raises(BadFrame):
+    with pytest.raises(BadClusterFrame):
         AnycastDatagram.decode(body)

@@ -16,7 +16,7 @@ import pytest
 
 from proxy.limits import counters as ids
 from proxy.limits.source import parse_source_key
-from proxy.shm.draining_calls import DrainingCalls
+from proxy.shm.draining_calls import DrainingWorkerCalls
 from proxy.shm.flood_guard import FloodGuard
 from proxy.shm.flood_sources import FloodSourceTable
 from proxy.shm.inbox import Inbox
@@ -230,12 +230,12 @@ def test_redirected_or_banned_datagram_does_not_block_later_ones(ours, peers, di
     sources.insert_and_ban(parse_source_key(stranger), 9_000, 0)
     ours.guard = FloodGuard(sources, dispatch.counters, ids.FLOOD_STOPPED, ids.FLOOD_DISPLACED, int)
     ours.anycast_router = SimpleNamespace(
-        divert_if_not_local=lambda listener, sockaddr, data: b"theirs" in data
+        forward_if_owned_by_other_node=lambda listener, sockaddr, data: b"theirs" in data
     )
     with socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as banned:
         banned.bind((stranger, 0))
         banned.sendto(b"REGISTER banned", port_of(ours))
-    draining_calls, before = DrainingCalls.create(None), of_the_other(b"REGISTER sip:a")
+    draining_calls, before = DrainingWorkerCalls.create(None), of_the_other(b"REGISTER sip:a")
     draining_calls.add(datagram_call_id_hash(before))
     dispatch.set_draining_workers([DrainingWorker(1, draining_calls, dispatch.inboxes[1], (0,))])
     for data in (b"REGISTER theirs", before, b"REGISTER ours"):
@@ -266,7 +266,7 @@ def test_receive_honours_batch_limit_and_reports_listener(ours, peers, dispatch)
 
     third, asked = DatagramSocket(ours.fd, 2), []
     third.anycast_router = SimpleNamespace(
-        divert_if_not_local=lambda listener, *_: asked.append(listener)
+        forward_if_owned_by_other_node=lambda listener, *_: asked.append(listener)
     )
     for _ in range(3):
         peers[0].sendto(b"REGISTER", port_of(ours))
@@ -301,10 +301,10 @@ def test_backlog_means_consecutive_full_batches_of_any_size(ours, peers, dispatc
 def test_register_that_needs_state_is_handed_to_owner(ours, peers, dispatch, inboxes):
     sockaddr = to(peers[0]).sockaddr
     register = of_the_other(b"REGISTER sip:a")
-    assert dispatch.hand_over_stateful_request(3, sockaddr, register)
+    assert dispatch.pass_stateful_request_to_owner_worker(3, sockaddr, register)
     assert inboxes[1].pop_batch(9) == [(3, sockaddr, 0, register)]
     own = next(n for n in range(1000) if not hash_call_id(b"%d" % n) & 1)
-    assert not dispatch.hand_over_stateful_request(
+    assert not dispatch.pass_stateful_request_to_owner_worker(
         3, sockaddr, b"REGISTER a\r\nCall-ID: %d\r\n\r\n" % own
     )
 

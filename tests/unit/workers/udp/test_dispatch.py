@@ -9,10 +9,10 @@ from typing import Any
 
 import pytest
 
-from proxy.constants import FIRST_STREAM_LISTENER, INTERNAL_LISTENER
+from proxy.constants import FIRST_STREAM_LISTENER_ID, INTERNAL_MESSAGE_LISTENER_ID
 from proxy.limits import counters as ids
 from proxy.shm import layout
-from proxy.shm.draining_calls import DrainingCalls
+from proxy.shm.draining_calls import DrainingWorkerCalls
 from proxy.shm.inbox import Inbox
 from proxy.shm.process_table import ProcessTable
 from proxy.shm.shards import ShardTable
@@ -21,18 +21,18 @@ from proxy.sip.address import parse_address
 from proxy.sip.scanner import datagram_call_id_hash, hash_call_id
 from tests.support.shm.processes import spawn, wait
 from workers.runtime.internal_messages import (
-    CLUSTERER_RECIPIENT,
-    MAX_QUEUED_MESSAGES,
+    CLUSTERER_PSEUDO_WORKER_INDEX,
+    MAX_MESSAGES_AWAITING_RETRY,
     RetryingInboxSender,
     broadcast_to_workers,
     send_internal_message,
-    send_to_call_owner,
+    send_to_worker_of_call,
 )
 from workers.runtime.mailbox import Mailbox
 from workers.streams.worker_dispatch import WorkerDispatcher
 from workers.tables.shared_files import draining_calls_file_name, inbox_file_name
 from workers.udp.dispatch import CallDispatcher, DrainingWorker
-from workers.udp.draining import DrainingCallPublisher
+from workers.udp.draining import DrainingCallIdPublisher
 
 OURS, THEIRS, BEFORE = 0, 1, 5
 
@@ -45,17 +45,18 @@ class Post:
         self.slots = ProcessTable.create(None, 1, ids.COUNTER_COUNT)
         shards = ShardTable.create(None, 2)
         self.dispatch = CallDispatcher(0, shards, self.inboxes, [-1] * 6, self.slots.counters(0))
-        self.kept = DrainingCalls.create()
+        self.kept = DrainingWorkerCalls.create()
         self.before = Inbox.create(None, 65_536)
 
     def precede(self, listeners: tuple[int, ...] = (3, 0, -1)) -> None:
         elder = DrainingWorker(BEFORE, self.kept, self.before, listeners)
-        eldest = DrainingWorker(BEFORE + 1, DrainingCalls.create(), self.before, ())  # has no calls
+        # has no calls
+        eldest = DrainingWorker(BEFORE + 1, DrainingWorkerCalls.create(), self.before, ())
         self.dispatch.set_draining_workers([eldest, elder])
 
     def gets(self, data: bytes, listener: int = 0) -> int:
         """Return the position of the worker that gets a datagram received on `listener`."""
-        if not self.dispatch.pass_to_owner(listener, b"address", 9, data):
+        if not self.dispatch.pass_to_owner_worker(listener, b"address", 9, data):
             return OURS
         for place, inbox in ((THEIRS, self.inboxes[1]), (BEFORE, self.before)):
             assert inbox is not None
@@ -81,8 +82,8 @@ def test_draining_call_goes_to_old_worker_with_its_listener_number(owner):
     post.kept.add(call)
     assert post.gets(data) == BEFORE
     assert post.listener == 3
-    assert post.gets(data, listener=FIRST_STREAM_LISTENER) == BEFORE
-    assert post.listener == FIRST_STREAM_LISTENER, (
+    assert post.gets(data, listener=FIRST_STREAM_LISTENER_ID) == BEFORE
+    assert post.listener == FIRST_STREAM_LISTENER_ID, (
         "stream listeners have the same numbers in all workers"
     )
     assert (post.gets(data, listener=1), post.listener) == (BEFORE, 0)
@@ -100,15 +101,15 @@ def test_sleeping_worker_is_woken_for_handed_over_request():
     counters = post.slots.counters(0)
     dispatch = CallDispatcher(0, ShardTable.create(None, 2), post.inboxes, [-1, bell], counters)
     assert post.inboxes[1].request_wakeup()
-    assert not dispatch.hand_over_stateful_request(0, b"address", invite(OURS)[0])
-    assert dispatch.hand_over_stateful_request(0, b"address", invite(THEIRS)[0])
+    assert not dispatch.pass_stateful_request_to_owner_worker(0, b"address", invite(OURS)[0])
+    assert dispatch.pass_stateful_request_to_owner_worker(0, b"address", invite(THEIRS)[0])
     assert os.eventfd_read(bell) == 1
     os.close(bell)
 
 
 def test_handoffs_and_inbox_overflows_are_counted():
     post, data = Post(), invite(THEIRS)[0].ljust(6_000, b"x")
-    assert all(post.dispatch.pass_to_owner(0, b"address", 9, data) for _ in range(20))
+    assert all(post.dispatch.pass_to_owner_worker(0, b"address", 9, data) for _ in range(20))
     assert post.inboxes[1] is not None
     given = len(post.inboxes[1].pop_batch(20))
     assert 0 < given < 20
@@ -134,7 +135,9 @@ def test_internal_message_wakes_sleeping_worker(child):
     assert child.tables.inbox(1).request_wakeup()
     assert send_internal_message(child, 1, 3, b"do it")
     assert os.eventfd_read(child.inbox_eventfds[1]) == 1
-    assert child.tables.inbox(1).pop_batch(10) == [(INTERNAL_LISTENER, b"", 0, b"\x03do it")]
+    assert child.tables.inbox(1).pop_batch(10) == [
+        (INTERNAL_MESSAGE_LISTENER_ID, b"", 0, b"\x03do it")
+    ]
     for fd in child.inbox_eventfds:
         os.close(fd)
 
@@ -142,7 +145,7 @@ def test_internal_message_wakes_sleeping_worker(child):
 def test_internal_message_goes_to_owner_of_call(child):
     for call_id in (b"a@b", b"c", b"d-e-f"):
         owner = child.tables.shards.owning_worker(hash_call_id(call_id))
-        assert send_to_call_owner(child, call_id, 1, call_id)
+        assert send_to_worker_of_call(child, call_id, 1, call_id)
         assert [data for *_, data in child.tables.inbox(owner).pop_batch(10)] == [b"\x01" + call_id]
 
 
@@ -157,7 +160,7 @@ def test_full_inbox_rejects_message(child):
 def test_broadcast_reaches_all_workers(child):
     for place in (0, 1):
         child.tables.worker_table.init_slot(place, 2, WorkerCommand.DRAIN)
-    child.tables.worker_table.announce_change()
+    child.tables.worker_table.increment_version()
     broadcast_to_workers(child, 1, b"news")
     assert [child.tables.inbox(place).pop_batch(9)[0][-1] for place in (0, 1)] == [b"\1news"] * 2
     while send_internal_message(child, 0, 1, bytes(60_000)):
@@ -172,27 +175,27 @@ def test_worker_started_after_sender_receives_messages(child):
     """The worker's files are mapped on demand."""
     place, directory, tables = 5, child.config.node.runtime_dir, child.tables
     inbox = Inbox.create(str(directory / inbox_file_name(place)), 65_536)
-    draining_calls = DrainingCalls.create(str(directory / draining_calls_file_name(place)))
+    draining_calls = DrainingWorkerCalls.create(str(directory / draining_calls_file_name(place)))
     for each in (0, place):  # the first has no draining calls
         tables.worker_table.init_slot(each, 2, WorkerCommand.DRAIN)
-    tables.worker_table.announce_change()
+    tables.worker_table.increment_version()
     draining_calls.add(hash_call_id(b"old"))
     assert [tables.inboxes[place], tables.draining_calls[place]] == [None, None]
     for number in (1, 2):
         assert send_internal_message(child, place, number, b"errand")
-        assert send_to_call_owner(child, b"old", number, b"call")
+        assert send_to_worker_of_call(child, b"old", number, b"call")
     told = [data for *_, data in inbox.pop_batch(9)]
     assert told == [b"\1errand", b"\1call", b"\2errand", b"\2call"]
     assert None not in (tables.inboxes[place], tables.draining_calls[place]), "each is mapped once"
-    assert not send_internal_message(child, CLUSTERER_RECIPIENT, 1, b"there is none")
+    assert not send_internal_message(child, CLUSTERER_PSEUDO_WORKER_INDEX, 1, b"there is none")
     streams = WorkerDispatcher(child)
     streams.refresh_draining_workers()
     phone = parse_address(b"192.0.2.1", 5060)
-    streams.dispatch(hash_call_id(b"old"), FIRST_STREAM_LISTENER, phone, 9, b"BYE")
-    assert inbox.pop_batch(9) == [(FIRST_STREAM_LISTENER, phone.sockaddr, 9, b"BYE")]
+    streams.dispatch(hash_call_id(b"old"), FIRST_STREAM_LISTENER_ID, phone, 9, b"BYE")
+    assert inbox.pop_batch(9) == [(FIRST_STREAM_LISTENER_ID, phone.sockaddr, 9, b"BYE")]
     assert tables.process_table.counter_total(ids.HANDED_OFF) == 1
     for _ in range(9):
-        streams.dispatch(hash_call_id(b"old"), FIRST_STREAM_LISTENER, phone, 9, bytes(20_000))
+        streams.dispatch(hash_call_id(b"old"), FIRST_STREAM_LISTENER_ID, phone, 9, bytes(20_000))
     lost = 9 - len(inbox.pop_batch(9))
     assert lost
     counted = [
@@ -224,9 +227,9 @@ def test_expired_messages_are_not_retried(child):
     deliveries, big = RetryingInboxSender(child), b"x" * 60_000
     while send_internal_message(child, 0, 1, b"x" * 60_000):
         pass
-    for _ in range(MAX_QUEUED_MESSAGES + 1):
+    for _ in range(MAX_MESSAGES_AWAITING_RETRY + 1):
         deliveries.send(0, 2, big)
-    assert len(deliveries.pending_messages) == MAX_QUEUED_MESSAGES
+    assert len(deliveries.pending_messages) == MAX_MESSAGES_AWAITING_RETRY
     # a retry does not extend the deadline
     deliveries.retry_pending(deliveries.pending_messages[0][0] - 0.001)
     child.tables.inbox(0).pop_batch(1_000)
@@ -235,13 +238,13 @@ def test_expired_messages_are_not_retried(child):
     assert not deliveries.pending_messages
     assert [data for *_, data in child.tables.inbox(0).pop_batch(9)] == [b"\3later"]
     lost = child.tables.process_table.counter_total(ids.INBOX_FULL)
-    assert lost == 1 + MAX_QUEUED_MESSAGES + 1
+    assert lost == 1 + MAX_MESSAGES_AWAITING_RETRY + 1
 
 
 def test_draining_worker_keeps_calls_it_sent_requests_in():
-    draining_calls, live = DrainingCalls.create(), {5, 6}
+    draining_calls, live = DrainingWorkerCalls.create(), {5, 6}
     layer: Any = SimpleNamespace(call_id_hashes=lambda: set(live))
-    publisher = DrainingCallPublisher(draining_calls, layer)
+    publisher = DrainingCallIdPublisher(draining_calls, layer)
     texts = [b"BYE sip:a SIP/2.0\r\nCall-ID: %b\r\n\r\n" % name for name in (b"x", b"y")]
     sent = [(texts[0], 7), (texts[0], 0)]
     publisher.publish_outgoing_calls(
@@ -284,7 +287,9 @@ def test_message_survives_a_descheduled_lock_holder(child, monkeypatch, message_
         counters = child.tables.process_table.counters(0)
         dispatcher = CallDispatcher(0, ShardTable.create(None, 2), [None, inbox], [], counters)
         for number in range(20):
-            if dispatcher.pass_to_owner(0, b"", 0, b"ACK x SIP/2.0\r\nCall-ID: %d\r\n" % number):
+            if dispatcher.pass_to_owner_worker(
+                0, b"", 0, b"ACK x SIP/2.0\r\nCall-ID: %d\r\n" % number
+            ):
                 break
     assert (wait(holder), len(inbox.pop_batch(9))) == (0, 1)
     os.close(is_held)

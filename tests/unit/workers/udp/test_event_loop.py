@@ -27,7 +27,7 @@ from proxy.transaction.layer import Transaction, TransactionUser
 from proxy.transaction.timers import TimerOwner
 from tests.support.calls.world import World
 from tests.support.workers.transaction_user import Caller
-from workers.system.wakeups import ChangeRingReaders
+from workers.system.wakeups import ChangeRingReaderWaker
 from workers.udp.datagrams import DatagramSocket, SystemPoller
 from workers.udp.dispatch import CallDispatcher
 from workers.udp.event_loop import HEARTBEAT_INTERVAL_S, WorkerEventLoop
@@ -49,7 +49,7 @@ class Silent:
 
     def __init__(self) -> None:
         self.active_lookups: dict[object, object] = {}
-        self.lookups_by_query: dict[object, object] = {}
+        self.waiting_lookups_by_dns_query: dict[object, object] = {}
 
 
 @pytest.fixture
@@ -62,7 +62,7 @@ def loop(world: World) -> WorkerEventLoop:
     resolver: Any = Silent()
     wake_fd = os.eventfd(0, os.EFD_NONBLOCK)
     inbox = Inbox.create(size=4096)
-    readers = ChangeRingReaders(ChangeRing.create(None, 64), [])
+    readers = ChangeRingReaderWaker(ChangeRing.create(None, 64), [])
     dispatch = CallDispatcher(0, ShardTable.create(None, 1), [inbox], [wake_fd], world.counters)
     return WorkerEventLoop(
         world.core, [], dispatch, inbox, wake_fd, readers, resolver, Poller(select.epoll())
@@ -81,7 +81,7 @@ def test_failing_periodic_callback_does_not_affect_others(loop, world):
     def fail(now: float) -> None:
         raise RuntimeError("late")
 
-    loop.timeout_checks.extend([float, float, fail])
+    loop.timeout_check_callbacks.extend([float, float, fail])
     loop.once_per_second_tasks.append(lambda: told.append("second"))
     for now in (10.0, 10.04, 10.06, 11.0):
         loop.run_timers(now)
@@ -156,7 +156,7 @@ def test_only_readable_sockets_are_read(loop):
 
 def test_neighbour_sockets_are_read_when_epoll_reports_them(loop):
     fds = [loop.wake_fd + n for n in (1, 2, 3)]
-    loop.neighbour_sockets = {fds[0]: Queued(1_000, 3), fds[1]: Queued(1_000, 4)}
+    loop.next_worker_sockets = {fds[0]: Queued(1_000, 3), fds[1]: Queued(1_000, 4)}
     own = Queued(1_000, 1)
     loop.run_iteration()
     own.fd, loop.sockets_being_read = fds[2], [own]
@@ -166,7 +166,7 @@ def test_neighbour_sockets_are_read_when_epoll_reports_them(loop):
     loop.run_iteration()
     columns = ids.NEIGHBOUR_DATAGRAMS, ids.RECEIVED_DATAGRAMS, ids.TURNS
     assert [loop.counters.get(column) for column in columns] == [7, 8, 1]
-    assert loop.neighbour_sockets[fds[0]].most_ns == own.most_ns > 0
+    assert loop.next_worker_sockets[fds[0]].most_ns == own.most_ns > 0
 
 
 def test_replacement_worker_detects_stall_since_predecessor_last_read(loop, world):
@@ -197,7 +197,7 @@ class Waiting(BatchSocket):
 
 def test_datagrams_queued_during_stall_are_dropped(loop, world):
     loop.sockets_being_read.append(Waiting())  # type: ignore[arg-type]
-    loop.neighbour_sockets[9] = neighbour = Waiting()  # type: ignore[assignment]
+    loop.next_worker_sockets[9] = neighbour = Waiting()  # type: ignore[assignment]
     loop.run_iteration()
     loop.run_iteration()
     assert loop.sockets_being_read[0].waits == 3
@@ -285,7 +285,7 @@ def test_batch_size_halves_after_slow_iteration_and_doubles_after_fast(loop, mon
     for _ in range(FEWEST + 1):
         loop.inbox.push(0, PEER.sockaddr, time.time_ns(), b"\r\n")
     loop.run_iteration()
-    assert (loop.counters.get(ids.HANDED_IN), loop.backlog_delay_ns > 0) == (FEWEST, True)
+    assert (loop.counters.get(ids.HANDED_IN), loop.backlogged_queue_delay_ns > 0) == (FEWEST, True)
     for most in (32, BATCH, BATCH):
         worked[0] += 1.0
         assert (loop.run_iteration(), loop.batch_size) == (False, most)
@@ -295,13 +295,13 @@ def test_standing_queue_activates_load_shedder(loop, world):
     shedder = world.worker.load_shedder
     loop.sockets_being_read.append(Queued(40_000_000, BATCH - 1))  # type: ignore[arg-type]
     assert not loop.run_iteration()
-    assert (loop.queue_delay_ns, loop.backlog_delay_ns) == (40_000_000, 0)
+    assert (loop.queue_delay_ns, loop.backlogged_queue_delay_ns) == (40_000_000, 0)
     assert not shedder.is_shedding
     loop.sockets_being_read += [Queued(30_000_000), Queued(20_000_000)]  # type: ignore[list-item]
     assert loop.run_iteration()
-    assert (loop.queue_delay_ns, loop.backlog_delay_ns) == (40_000_000, 30_000_000)
+    assert (loop.queue_delay_ns, loop.backlogged_queue_delay_ns) == (40_000_000, 30_000_000)
     assert shedder.is_shedding
-    assert shedder.reject_cutoff_ns == 0
+    assert shedder.oldest_arrival_to_reject_ns == 0
 
 
 def test_lateness_is_judged_by_receive_timestamp(loop, world):
@@ -316,11 +316,11 @@ def test_lateness_is_judged_by_receive_timestamp(loop, world):
     loop.run_iteration()
     assert loop.counters.get(ids.HANDED_IN) == 2
     assert 900_000_000 <= loop.queue_delay_ns <= time.time_ns() - came_ns
-    assert (shedder.is_too_old_to_reject, loop.backlog_delay_ns) == (True, 0)
+    assert (shedder.is_too_old_to_reject, loop.backlogged_queue_delay_ns) == (True, 0)
     for _ in range(BATCH):
         loop.inbox.push(0, PEER.sockaddr, time.time_ns() - 900_000_000, b"\r\n")
     loop.run_iteration()
-    assert loop.backlog_delay_ns >= 900_000_000, "more messages may be waiting"
+    assert loop.backlogged_queue_delay_ns >= 900_000_000, "more messages may be waiting"
     loop.inbox.push(0xFFFF, b"", 0, b"\0")  # internal messages have no timestamp
     loop.run_iteration()
     assert loop.queue_delay_ns == 0
@@ -336,10 +336,10 @@ def test_message_latency_is_queue_delay_plus_iteration_time(loop, monkeypatch):
     loop.run_iteration()
     taken = (
         measures.PROCESSING_TIME_COLUMN
-        + measures.MESSAGE_CLASSES.index("other request") * measures.HISTOGRAM_COLUMNS
+        + measures.HISTOGRAM_MESSAGE_CLASSES.index("other request") * measures.COLUMNS_PER_HISTOGRAM
     )
     sums_us = [
-        loop.counters.get(each + measures.BUCKET_COUNT)
+        loop.counters.get(each + measures.HISTOGRAM_BUCKET_COUNT)
         for each in (measures.QUEUE_TIME_COLUMN, taken)
     ]
     assert sums_us == [3_000, 253_000]
@@ -375,10 +375,10 @@ def test_nat_ping_responses_are_batched_while_otherwise_idle(loop, monkeypatch):
         wait_with(loop, lambda timeout, most: [(5, select.EPOLLIN)])
         found.append((more, len(naps)))
     assert found == [(False, 0), (False, 1), (False, 1), (False, 2), (False, 2), (True, 2)]
-    loop.core.worker.internal_messages[9] = (heard := []).append
+    loop.core.worker.internal_message_handlers[9] = (heard := []).append
     loop.inbox.push(0xFFFF, b"", 0, b"\x09news")
     loop.run_iteration()
-    loop.timeout_checks.append(heard.append), now.append(1_000.25)
+    loop.timeout_check_callbacks.append(heard.append), now.append(1_000.25)
     loop.run_iteration()
     assert heard == [b"news", 1_000.25]
 
@@ -402,7 +402,7 @@ def test_loop_does_not_sleep_while_inbox_has_messages(loop):
 def test_all_sockets_use_current_flood_guard(loop):
     own, others = Waiting(), Waiting()
     loop.sockets.append(own)  # type: ignore[arg-type]
-    loop.neighbour_sockets[5] = others  # type: ignore[assignment]
+    loop.next_worker_sockets[5] = others  # type: ignore[assignment]
     sources = FloodSourceTable.create(
         None, 64, sampling_interval_ms=1_000, max_datagrams_per_interval=5, seed=7
     )
@@ -461,7 +461,7 @@ def test_messages_are_sent_from_their_listeners_socket(loop, world):
 
 def test_listen_handles_internal_messages_and_returns_sip_messages(loop):
     heard: list[bytes] = []
-    loop.core.worker.internal_messages[9] = heard.append
+    loop.core.worker.internal_message_handlers[9] = heard.append
     loop.inbox.push(0xFFFF, b"", 0, b"\x09news")
     loop.inbox.push(0, PEER.sockaddr, 0, OPTIONS_REQUEST % 1)
     loop.once_per_second_tasks.append(lambda: heard.append(b"a second"))
@@ -498,7 +498,7 @@ def test_dns_queries_are_expired_only_while_any_is_pending(loop):
     expired: list[float] = []
     loop.resolver.process_timeouts = lambda: expired.append(1)
     loop.run_timers(1.0)
-    for waits in (loop.resolver.active_lookups, loop.resolver.lookups_by_query):
+    for waits in (loop.resolver.active_lookups, loop.resolver.waiting_lookups_by_dns_query):
         waits[b"gw"] = 1
         loop.run_timers(2.0)
         waits.clear()

@@ -17,7 +17,7 @@ from tests.support.workers.changed_settings import with_setting
 from workers.runtime.child import ChildProcessContext
 from workers.runtime.internal_messages import InternalMessage
 from workers.settings.registrar_rules import build_registrar_rules
-from workers.udp.nat_pinger import RESPONSES_PER_MESSAGE, NatPinger
+from workers.udp.nat_pinger import PING_RESPONSES_PER_IPC_MESSAGE, NatPinger
 from workers.udp.revision import build_server_identity
 from workers.udp.tap import TraceTap
 from workers.udp.traffic import TrafficStats
@@ -70,11 +70,11 @@ def test_worker_pings_its_share_until_it_has_handed_over(harness):
     harness.pinged()
     assert 0 < harness.pinged() < PHONES
     places.set_command(1, WorkerCommand.NO_WORKER)
-    places.announce_change()
+    places.increment_version()
     harness.pinged()  # in this round the other worker's phones may be pinged twice
     assert harness.pinged() == PHONES
     places.set_command(0, WorkerCommand.NO_WORKER)
-    places.announce_change()
+    places.increment_version()
     assert harness.pinged() == 0
 
 
@@ -89,7 +89,7 @@ def test_two_workers_ping_each_phone_once_between_them(harness):
 def test_sole_worker_pings_all_phones_with_current_listeners_and_rules(harness):
     tables, worker, harness.child.index = harness.child.tables, harness.world.worker, 1
     tables.worker_table.set_command(0, WorkerCommand.NO_WORKER)
-    tables.worker_table.announce_change(), tables.shards.distribute_shards([1])
+    tables.worker_table.increment_version(), tables.shards.distribute_shards([1])
     worker.identity = ServerIdentity([address("192.0.2.200:5060"), *harness.world.listeners], ())
     harness.child.listeners = harness.world.listeners
     worker.registrar.rules = build_registrar_rules(harness.child)
@@ -119,7 +119,7 @@ def test_worker_without_shards_sends_no_pings(harness):
 def test_ping_interval_follows_settings(harness, interval, rounds):
     harness.child.config = with_setting(harness.child.config, "nat", "ping", interval)
     harness.child.tables.worker_table.set_command(1, WorkerCommand.NO_WORKER)
-    harness.child.tables.worker_table.announce_change()
+    harness.child.tables.worker_table.increment_version()
     harness.pinged(60)
     assert harness.pinged(60) == rounds * PHONES
     assert (harness.dispatch.keepalive_responses is None) == (interval == 0), (
@@ -155,13 +155,13 @@ def test_response_to_other_workers_ping_is_forwarded(harness):
     ]
     assert codes == [3, 1]
     harness.dispatch.keepalive_responses, harness.child.index = (
-        list(range(1 << 20, (1 << 20) + RESPONSES_PER_MESSAGE + 9)),
+        list(range(1 << 20, (1 << 20) + PING_RESPONSES_PER_IPC_MESSAGE + 9)),
         1,
     )
     harness.pinged(1)
     told = [data[1:] for *_, data in harness.child.tables.inbox(0).pop_batch(9)]
     assert array("I", b"".join(told)).tolist() == list(
-        range(1 << 20, (1 << 20) + RESPONSES_PER_MESSAGE + 9)
+        range(1 << 20, (1 << 20) + PING_RESPONSES_PER_IPC_MESSAGE + 9)
     )
 
 
@@ -170,7 +170,7 @@ def test_ping_response_received_by_other_worker_is_recorded(harness):
     one, other = [
         keepalive_response & 0xFFFFFFFF for keepalive_response in harness.keepalive_responses[-2:]
     ]
-    harness.world.worker.internal_messages[InternalMessage.NAT_PING_RESPONSES](
+    harness.world.worker.internal_message_handlers[InternalMessage.NAT_PING_RESPONSES](
         array("I", [one]).tobytes()
     )
     assert harness.pinger.ping_scheduler.record_ping_responses(

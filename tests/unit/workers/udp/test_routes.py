@@ -7,12 +7,12 @@ import struct
 
 import pytest
 
-from proxy.constants import FIRST_STREAM_LISTENER, TCP
+from proxy.constants import FIRST_STREAM_LISTENER_ID, TCP
 from proxy.sip.address import Address, address_with_transport
 from tests.support.workers.netlink import address, attribute, completed, link, message
 from workers.system.kernel_addresses import LocalAddressTable
 from workers.udp.routes import (
-    MAX_CACHED_ROUTES,
+    MAX_CACHED_KERNEL_ROUTES,
     KernelRoute,
     ListenerSelector,
     create_listener_selector,
@@ -105,9 +105,9 @@ def test_route_is_cached_for_ten_seconds():
         ruler.now = now
         ruler.bits(b"10.0.0.9")
     assert len(ruler.asked) == 2
-    for number in range(MAX_CACHED_ROUTES + 1):
+    for number in range(MAX_CACHED_KERNEL_ROUTES + 1):
         ruler.bits(b"10.%d.%d.%d" % (number >> 16, number >> 8 & 255, number & 255))
-    assert len(ruler.ways._listener_mask_cache) <= MAX_CACHED_ROUTES
+    assert len(ruler.ways._listener_bitmask_by_destination) <= MAX_CACHED_KERNEL_ROUTES
 
 
 def test_new_local_address_is_used_within_seconds():
@@ -138,7 +138,7 @@ def test_listeners_of_streams_have_their_own_numbers():
         [Address.parse(b"192.0.2.1", 5060)], [Address.parse(b"127.0.0.1", 5060)]
     )
     assert ways is not None
-    assert ways(Address.parse(b"127.0.0.9", 5060)) == 1 << FIRST_STREAM_LISTENER
+    assert ways(Address.parse(b"127.0.0.9", 5060)) == 1 << FIRST_STREAM_LISTENER_ID
 
 
 def test_netlink_route_responses_are_parsed():

@@ -8,7 +8,7 @@ from typing import Any
 
 import pytest
 
-from proxy.constants import INTERNAL_LISTENER
+from proxy.constants import INTERNAL_MESSAGE_LISTENER_ID
 from proxy.limits import counters as ids
 from proxy.limits import measures
 from proxy.registrar.binding import LocationErrorCounts
@@ -32,25 +32,25 @@ PEER = parse_address(b"192.0.2.1", 5060)
 
 @pytest.fixture
 def counters() -> Counters:
-    return ProcessTable.create(None, 1, measures.TOTAL_COLUMNS).counters(0)
+    return ProcessTable.create(None, 1, measures.METRIC_COLUMN_COUNT).counters(0)
 
 
-@pytest.mark.parametrize("method", measures.METHODS[:-1])
+@pytest.mark.parametrize("method", measures.COUNTED_SIP_METHODS[:-1])
 def test_every_method_is_known(method):
     found = method_index(method.encode() + b" sip:a@b SIP/2.0\r\n")
-    assert measures.METHODS[found] == method
+    assert measures.COUNTED_SIP_METHODS[found] == method
 
 
 @pytest.mark.parametrize(
     "data", [b"", b"R", b"REGISTERS sip:", b"INVITEsip:", b"invite sip:a", b"\x00\xff", b"Z z z"]
 )
 def test_anything_else_is_other(data):
-    assert measures.METHODS[method_index(data)] == "other"
+    assert measures.COUNTED_SIP_METHODS[method_index(data)] == "other"
 
 
 def test_a_method_that_differs_in_one_of_its_first_letters_is_other():
     for data in (b"XYE sip:a@b SIP", b"BXE sip:a@b SIP", b"BYX sip:a@b SIP", b"BYEX sip:a@b SIP"):
-        assert measures.METHODS[method_index(data)] == "other"
+        assert measures.COUNTED_SIP_METHODS[method_index(data)] == "other"
 
 
 def test_status_code_is_read_from_status_line():
@@ -70,8 +70,8 @@ def test_status_code_is_read_from_status_line():
 def test_times_map_to_histogram_buckets():
     assert histogram_bucket(0) == histogram_bucket(100) == 0
     assert histogram_bucket(101) == 1
-    assert histogram_bucket(1_000_000) == measures.BUCKET_COUNT - 2
-    assert histogram_bucket(10**12) == measures.BUCKET_COUNT - 1
+    assert histogram_bucket(1_000_000) == measures.HISTOGRAM_BUCKET_COUNT - 2
+    assert histogram_bucket(10**12) == measures.HISTOGRAM_BUCKET_COUNT - 1
 
 
 def test_batch_is_counted_and_its_latency_recorded(counters):
@@ -79,35 +79,35 @@ def test_batch_is_counted_and_its_latency_recorded(counters):
     register, ringing = b"REGISTER sip:b SIP/2.0\r\n", b"SIP/2.0 180 Ringing\r\n"
     here = [(0, b"", 0, register), (0, b"", 0, register), (1, b"", 0, ringing)]
     traffic.count_received(here)
-    traffic.count_received([(INTERNAL_LISTENER, b"", 0, b"\x01INVITE")])
+    traffic.count_received([(INTERNAL_MESSAGE_LISTENER_ID, b"", 0, b"\x01INVITE")])
     traffic.count_sent([(b"SIP/2.0 200 OK\r\n", PEER, 0, None), (b"BYE sip:a SIP", PEER, 0, None)])
     traffic.record_latency(2_000_000, 400_000)
     traffic.record_latency(5_000_000, 5_000_000)  # no messages, so nothing is recorded
-    method = measures.METHODS.index
+    method = measures.COUNTED_SIP_METHODS.index
     assert counters.get(measures.RECEIVED_BY_METHOD_COLUMN + method("REGISTER")) == 2
     assert counters.get(measures.RECEIVED_BY_STATUS_COLUMN + 80) == 1
     assert counters.get(measures.SENT_BY_STATUS_COLUMN + 100) == 1
     assert counters.get(measures.SENT_BY_METHOD_COLUMN + method("BYE")) == 1
     register_at = (
         measures.PROCESSING_TIME_COLUMN
-        + measures.MESSAGE_CLASSES.index("REGISTER") * measures.HISTOGRAM_COLUMNS
+        + measures.HISTOGRAM_MESSAGE_CLASSES.index("REGISTER") * measures.COLUMNS_PER_HISTOGRAM
     )
     response_at = (
         measures.PROCESSING_TIME_COLUMN
-        + measures.MESSAGE_CLASSES.index("response") * measures.HISTOGRAM_COLUMNS
+        + measures.HISTOGRAM_MESSAGE_CLASSES.index("response") * measures.COLUMNS_PER_HISTOGRAM
     )
     assert counters.get(register_at + histogram_bucket(2_400)) == 2
-    assert counters.get(register_at + measures.BUCKET_COUNT) == 4_800
+    assert counters.get(register_at + measures.HISTOGRAM_BUCKET_COUNT) == 4_800
     assert counters.get(response_at + histogram_bucket(2_400)) == 1
     assert counters.get(measures.QUEUE_TIME_COLUMN + histogram_bucket(2_000)) == 3
-    assert counters.get(measures.QUEUE_TIME_COLUMN + measures.BUCKET_COUNT) == 6_000
+    assert counters.get(measures.QUEUE_TIME_COLUMN + measures.HISTOGRAM_BUCKET_COUNT) == 6_000
 
 
 def test_last_histogram_ends_at_last_column(counters):
     traffic = TrafficStats(counters)
     traffic.count_received([(0, b"", 0, b"SIP/2.0 699 No\r\n"), (0, b"", 0, b"SIP/2.0 200 ")])
     traffic.record_latency(10**13, 0)
-    assert counters.get(measures.TOTAL_COLUMNS - 1) == 2 * 10**10
+    assert counters.get(measures.METRIC_COLUMN_COUNT - 1) == 2 * 10**10
 
 
 # -- Tallies of a worker's components are added to its counters -----------------------------------
@@ -164,7 +164,7 @@ def test_drop_count_handles_kernel_counter_wraparound(counters):
     sockets: Any = [SimpleNamespace(kernel_drop_count=lambda n=n: counted[n]) for n in (0, 1)]
     layer, resolver = TransactionLayer(TimerConfig(), 100), DnsResolver(hosts_file="/dev/null")
     tallies = WorkerCounterPublisher(counters, layer, resolver, LocationErrorCounts(), sockets)
-    tallies.start_counting_drops(None)
+    tallies.start_counting_kernel_drops(None)
     for counted[:] in ((2**32 - 1, 40), (6, 40), (2**30, 50)):
         tallies.publish_counts()
         found.append(counters.get(ids.RECEIVE_DROPS))
@@ -188,7 +188,7 @@ def test_receive_drops_are_read_from_socket(child):
         )
         slots, row = child.tables.process_table, child.tables.process_table.counters(3)
         row.set(ids.RECEIVE_DROPS, 7)  # from the sockets of a previous worker in this row
-        assert tallies.start_counting_drops(None) == -7
+        assert tallies.start_counting_kernel_drops(None) == -7
         for _ in range(50):
             theirs.sendto(b"x" * 1_000, ours.getsockname())
         tallies.publish_counts()
@@ -196,9 +196,9 @@ def test_receive_drops_are_read_from_socket(child):
         dropped = slots.counter_total(ids.RECEIVE_DROPS) - 7
         assert 0 < dropped < 50
         row.set(ids.SHED_UNREAD, 2)  # dropped on purpose by the overload filter
-        tallies.stop_counting_drops()
+        tallies.stop_counting_kernel_drops()
         assert slots.counter_total(ids.RECEIVE_DROPS) - 7 == dropped - 2
         row.set(ids.RECEIVE_DROPS, 0)
         tallies.publish_counts()
         assert slots.counter_total(ids.RECEIVE_DROPS) == 0, "another worker counts these drops"
-        assert tallies.start_counting_drops(None) == dropped - 2
+        assert tallies.start_counting_kernel_drops(None) == dropped - 2

@@ -21,20 +21,20 @@ import pytest
 from loadtests.nodes.servers import wait_for
 from loadtests.phones.wire import build_register
 from proxy.cluster.destinations import GatewayStateStore
-from proxy.constants import FIRST_STREAM_LISTENER, TCP, TLS, UDP
+from proxy.constants import FIRST_STREAM_LISTENER_ID, TCP, TLS, UDP
 from proxy.core.local_names import ServerIdentity
 from proxy.core.pending import Pending
 from proxy.core.registry import Features
 from proxy.core.signing.signer import Signer
-from proxy.dialog.layout import LEG_LOST_IN_CRASH
+from proxy.dialog.layout import LEG_FLAG_LOST_IN_CRASH
 from proxy.errors import ConfigError
 from proxy.features.auth.address_groups import AddressGroups
 from proxy.features.auth.authentication import Authentication
 from proxy.features.auth.user_lookup import UserLookup
 from proxy.features.auth.user_queries import (
     ALIAS_QUERY_KIND,
+    ALLOWED_URIS_QUERY_KIND,
     SUBSCRIBER_QUERY_KIND,
-    URIS_QUERY_KIND,
 )
 from proxy.features.b2bua.resume import resume_transfer
 from proxy.features.dialog_tracking.call_tracker import CallTracker
@@ -47,15 +47,15 @@ from proxy.features.media.anchoring import MediaAnchor
 from proxy.features.policy_tools.toolbox import PolicyServices
 from proxy.features.push.wake_up import PushNotifier
 from proxy.features.sql_location.delayed_responses import DelayedRegisterResponses
-from proxy.features.sql_location.sql_only import SqlOnlyClient
+from proxy.features.sql_location.sql_only import SqlOnlyLocationClient
 from proxy.features.stored_requests.request_store import RequestStore, StoredRequest
 from proxy.gateways.gateway import GatewayEntry
 from proxy.gateways.route_table import RouteTable
 from proxy.limits.counters import INBOX_FULL, RECEIVED_DATAGRAMS, TURNS
-from proxy.shm.changes import MAX_READERS
+from proxy.shm.changes import MAX_RING_READERS
 from proxy.shm.gateway_table import IS_DOWN_FIELD
 from proxy.shm.shared_cluster_state import SharedClusterState
-from proxy.shm.table_ids import READER_STORAGE
+from proxy.shm.table_ids import STORAGE_CHANGE_READER
 from proxy.shm.worker_table import WorkerCommand, WorkerPhase, WorkerTable
 from proxy.sip.address import Address, address_with_transport, parse_address
 from proxy.sip.digest_algorithms import MD5
@@ -71,7 +71,7 @@ from tests.support.workers.udp_worker import Harness
 from workers.control.commands import CommandRegistry
 from workers.runtime.child import ChildProcessContext
 from workers.runtime.gateways import gateway_snapshot_path
-from workers.runtime.internal_messages import InternalMessage, find_call_owner
+from workers.runtime.internal_messages import InternalMessage, worker_index_for_call
 from workers.runtime.mailbox import Mailbox
 from workers.runtime.media_relays import build_media_relay_sets, set_relay_enabled
 from workers.settings.phones import RegistrarSettings
@@ -80,22 +80,22 @@ from workers.settings.routing import ResolverSettings as Settings
 from workers.settings.sections import Config
 from workers.settings.storage import DialogSettings
 from workers.tables.shared_files import open_shared_tables
-from workers.tables.users import ADDRESSES_LIST, DIALPLAN_LIST, DOMAINS_LIST
+from workers.tables.users import ADDRESS_TABLE_LIST_ID, DIALPLAN_TABLE_LIST_ID, DOMAIN_TABLE_LIST_ID
 from workers.testing.fake_worker import FakeWorker
-from workers.udp.authentication import ROWS_PER_STEP, setup_database_access
+from workers.udp.authentication import ROWS_PACKED_PER_TASK_STEP, setup_database_access
 from workers.udp.event_loop import HEARTBEAT_INTERVAL_S
 from workers.udp.gateways import GatewayUpdater
-from workers.udp.lifecycle import ACK_WAIT_S, WorkerLifecycle
+from workers.udp.lifecycle import SHUTDOWN_ACK_WAIT_S, WorkerLifecycle
 from workers.udp.media import MediaRelaySockets, MediaRelayUpdater
 from workers.udp.neighbours import (
-    START_WATCH_UP_TO_DATAGRAMS,
+    DATAGRAMS_PER_LOOP_TO_STOP_HELPING,
+    MAX_DATAGRAMS_PER_LOOP_TO_START_HELPING,
     STATELESS_METHOD_COUNTERS,
-    STOP_WATCH_ABOVE_DATAGRAMS,
     NextWorkerSocketWatcher,
     should_watch_next_worker,
 )
 from workers.udp.process import (
-    MAX_DEFERRED_DATAGRAMS,
+    MAX_DATAGRAMS_BUFFERED_AT_STARTUP,
     UdpWorker,
     create_http_lookups,
     create_resolver,
@@ -186,13 +186,15 @@ def test_reload_applies_media_relays_and_names_with_unchanged_gateways(child, tm
     assert [*gateways.sources.addresses_by_name()] == ["teams"], (
         "its requests are recognised by source address"
     )
-    assert gateways.timeouts["phones"].response_timeout == 3
+    assert gateways.timeouts_by_set_name["phones"].response_timeout == 3
     assert gateways.table.is_disabled(gateways.table.find_row(b"teams"))
     configure("192.0.2.8:2223")
     worker.identity = ServerIdentity([V4], ())  # as after a reload
     follower.tick()
     assert worker.features.get(Gateways) is gateways
-    assert worker.identity.advertised_names == {(b"sbc.example.com", 5061): b"sbc.example.com:5061"}
+    assert worker.identity.advertised_name_by_hostport == {
+        (b"sbc.example.com", 5061): b"sbc.example.com:5061"
+    }
     assert [
         member.name for member in worker.features[MediaAnchor].relay_client.sets[0].members
     ] == ["192.0.2.8:2223"]
@@ -212,7 +214,7 @@ class Lists:
     def __init__(self) -> None:
         self.is_published = self.is_initial_load_done = False
 
-    def apply_published_lists(self) -> None:
+    def apply_updates_from_shared_memory(self) -> None:
         self.is_initial_load_done = self.is_published
 
 
@@ -228,8 +230,8 @@ def learnt(
     """
     taken, said, ordered = [], [], chain(orders, repeat(None))
     worker: Any = SimpleNamespace(
-        child=SimpleNamespace(
-            previous_heartbeat_at=beaten_at, log=SimpleNamespace(warning=said.append)
+        process_context=SimpleNamespace(
+            predecessor_last_heartbeat_at=beaten_at, log=SimpleNamespace(warning=said.append)
         ),
         database_lists=lists[0],
         gateways=lists[1],
@@ -262,27 +264,27 @@ def test_lists_are_applied_in_iteration_in_which_they_arrive():
 
 
 def test_replacement_worker_waits_only_briefly_for_lists(monkeypatch):
-    monkeypatch.setattr("workers.udp.process.RESTART_LOAD_TIMEOUT_S", 0.01)
+    monkeypatch.setattr("workers.udp.process.RESTART_DATA_LOAD_TIMEOUT_S", 0.01)
     said = learnt(list, (Lists(), Lists()), beaten_at=5.0)
     assert said == ([], ["serving before the database is fully loaded"])
-    monkeypatch.setattr("workers.udp.process.RESTART_LOAD_TIMEOUT_S", -1.0)
+    monkeypatch.setattr("workers.udp.process.RESTART_DATA_LOAD_TIMEOUT_S", -1.0)
     assert learnt(list, (Lists(), Lists()), orders=(None, WorkerCommand.EXIT)) == ([], [])
 
 
 def test_starting_worker_queues_limited_datagrams_and_obeys_leave():
     waiting, orders = (
-        [b"x"] * (MAX_DEFERRED_DATAGRAMS // 2),
+        [b"x"] * (MAX_DATAGRAMS_BUFFERED_AT_STARTUP // 2),
         (None, None, None, WorkerCommand.EXIT),
     )
     found = learnt(waiting.copy, (Lists(), Lists()), orders=orders)
-    assert found == ([], [(INBOX_FULL, MAX_DEFERRED_DATAGRAMS // 2)] * 2), (
+    assert found == ([], [(INBOX_FULL, MAX_DATAGRAMS_BUFFERED_AT_STARTUP // 2)] * 2), (
         "drops start with the third batch"
     )
     assert learnt(waiting.copy, (Lists(), Lists()), is_supervised=False) == ([], [])
     lists = Lists(), Lists()
     lists[0].is_published = lists[1].is_published = True
-    taken, _ = learnt(lambda: [*range(MAX_DEFERRED_DATAGRAMS + 2)], lists)
-    assert taken == [*range(MAX_DEFERRED_DATAGRAMS)], (
+    taken, _ = learnt(lambda: [*range(MAX_DATAGRAMS_BUFFERED_AT_STARTUP + 2)], lists)
+    assert taken == [*range(MAX_DATAGRAMS_BUFFERED_AT_STARTUP)], (
         "the newest datagrams are dropped, as by a full socket"
     )
 
@@ -290,7 +292,7 @@ def test_starting_worker_queues_limited_datagrams_and_obeys_leave():
 def test_latest_gateways_are_loaded_before_first_call():
     lists = Lists(), Lists()
     lists[0].is_initial_load_done = lists[1].is_initial_load_done = True
-    lists[1].apply_published_lists = lambda: found.append("gateways")
+    lists[1].apply_updates_from_shared_memory = lambda: found.append("gateways")
     found: list[str] = []
     learnt(list, lists)
     assert found == ["gateways"]
@@ -304,13 +306,20 @@ def test_first_worker_rejects_policy_with_missing_await(child, tmp_path):
     child.policy_bytecode = compile_script(file)
     with pytest.raises(ConfigError, match="await"):
         load_initial_policy(child)
-    for child.is_first_of_role, child.previous_heartbeat_at in ((False, 0.0), (True, 5.0)):
+    for child.is_first_process_of_role, child.predecessor_last_heartbeat_at in (
+        (False, 0.0),
+        (True, 5.0),
+    ):
         assert load_initial_policy(child).on_request
 
 
 @pytest.mark.parametrize(
     ("command", "serves"),
-    [(WorkerCommand.SERVE, True), (WorkerCommand.REJECT_NEW, True), (WorkerCommand.EXIT, False)],
+    [
+        (WorkerCommand.SERVE, True),
+        (WorkerCommand.REJECT_NEW_REQUESTS, True),
+        (WorkerCommand.EXIT, False),
+    ],
 )
 def test_ready_worker_stands_by_until_next_command(child, tmp_path, command, serves):
     with worker_with_settings(child, tmp_path / "own") as harness:
@@ -319,11 +328,11 @@ def test_ready_worker_stands_by_until_next_command(child, tmp_path, command, ser
         child._report_ready = lambda: told.append("up")
         assert (lifecycle.wait_until_started(), told) == (serves, ["up"])
         assert places.phase(0) is WorkerPhase.READY
-        places.set_command(0, WorkerCommand.PREPARE)
+        places.set_command(0, WorkerCommand.INITIALIZE)
         os.eventfd_write(child.stop_fd, 1)
         assert lifecycle.wait_for_supervisor(20_000), "a command is waiting"
-        assert lifecycle.supervisor_poll.poll(0) == [], "the wakeup has been consumed"
-        os.eventfd_write(child.parent_fd, 1)
+        assert lifecycle.supervisor_fd_poller.poll(0) == [], "the wakeup has been consumed"
+        os.eventfd_write(child.supervisor_liveness_fd, 1)
         assert not lifecycle.wait_until_started(), "the supervisor has exited"
 
 
@@ -349,9 +358,9 @@ def stopping(states: list[TransactionState]) -> tuple[WorkerLifecycle, Any]:
     lifecycle = WorkerLifecycle.__new__(WorkerLifecycle)
     lifecycle.worker, lifecycle.worker_table = worker, SimpleNamespace(is_stopping=True)  # type: ignore[assignment]
     (
-        lifecycle.reject_started_at,
+        lifecycle.rejecting_requests_since,
         lifecycle.last_final_invite_response_at,
-        lifecycle.open_invite_count,
+        lifecycle.pending_invite_count,
     ) = (
         100.0,
         0.0,
@@ -374,7 +383,7 @@ def test_newer_worker_at_predecessor_position_is_not_a_predecessor():
     lifecycle.draining_workers = [SimpleNamespace(worker_index=0)]  # type: ignore[list-item]
     lifecycle.event_loop = SimpleNamespace(dispatcher=dispatch)  # type: ignore[assignment]
     lifecycle.on_worker_table_change()
-    for order in (WorkerCommand.CLOSE, WorkerCommand.NO_WORKER):
+    for order in (WorkerCommand.DRAIN_WITHOUT_NEW_MESSAGES, WorkerCommand.NO_WORKER):
         places.set_command(0, order)
         lifecycle.on_worker_table_change()
     for generation in (2, 3):
@@ -407,7 +416,7 @@ def test_the_ack_of_a_call_that_was_just_answered_is_waited_for(state):
     invites[0].state = state
     assert lifecycle.expects_more_messages()
     assert lifecycle.count_unfinished_requests() == 0
-    lifecycle.worker.now += ACK_WAIT_S
+    lifecycle.worker.now += SHUTDOWN_ACK_WAIT_S
     assert not lifecycle.expects_more_messages()
 
 
@@ -417,16 +426,28 @@ def test_the_ack_of_a_call_that_was_just_answered_is_waited_for(state):
 def test_neighbour_reading_starts_on_small_batches_and_stops_on_large():
     assert should_watch_next_worker(False, 0, 0, 0)
     assert should_watch_next_worker(
-        False, 100, 100 * START_WATCH_UP_TO_DATAGRAMS, 100 * START_WATCH_UP_TO_DATAGRAMS
+        False,
+        100,
+        100 * MAX_DATAGRAMS_PER_LOOP_TO_START_HELPING,
+        100 * MAX_DATAGRAMS_PER_LOOP_TO_START_HELPING,
     )
     assert not should_watch_next_worker(
-        False, 100, 100 * START_WATCH_UP_TO_DATAGRAMS + 1, 100 * START_WATCH_UP_TO_DATAGRAMS + 1
+        False,
+        100,
+        100 * MAX_DATAGRAMS_PER_LOOP_TO_START_HELPING + 1,
+        100 * MAX_DATAGRAMS_PER_LOOP_TO_START_HELPING + 1,
     )
     assert should_watch_next_worker(
-        True, 100, 100 * STOP_WATCH_ABOVE_DATAGRAMS, 100 * STOP_WATCH_ABOVE_DATAGRAMS
+        True,
+        100,
+        100 * DATAGRAMS_PER_LOOP_TO_STOP_HELPING,
+        100 * DATAGRAMS_PER_LOOP_TO_STOP_HELPING,
     )
     assert not should_watch_next_worker(
-        True, 100, 100 * STOP_WATCH_ABOVE_DATAGRAMS + 1, 100 * STOP_WATCH_ABOVE_DATAGRAMS + 1
+        True,
+        100,
+        100 * DATAGRAMS_PER_LOOP_TO_STOP_HELPING + 1,
+        100 * DATAGRAMS_PER_LOOP_TO_STOP_HELPING + 1,
     )
     assert should_watch_next_worker(True, 100, 100, 50)
     assert not should_watch_next_worker(True, 100, 100, 49), "the other datagrams belong to calls"
@@ -460,8 +481,8 @@ def test_neighbour_socket_is_polled_only_while_watched(pair):
     own = SimpleNamespace(anycast_router="siblings")
     turn: Any = SimpleNamespace(
         counters=counters,
-        neighbour_sockets={},
-        ready_neighbour_sockets=[],
+        next_worker_sockets={},
+        readable_next_worker_sockets=[],
         flood_guard="guard",
         sockets=[own],
     )
@@ -470,19 +491,19 @@ def test_neighbour_socket_is_polled_only_while_watched(pair):
         neighbours = NextWorkerSocketWatcher([quiet, borrowed], turn, poller)
         theirs.send(b"one")
         assert poller.poll(0) == []
-        neighbours.update_watch(is_serving=True)
+        neighbours.start_or_stop_watching(is_serving=True)
         assert [fd for fd, _ in poller.poll(0)] == [borrowed.fd]
-        assert turn.neighbour_sockets == {quiet.fd: quiet, borrowed.fd: borrowed}
+        assert turn.next_worker_sockets == {quiet.fd: quiet, borrowed.fd: borrowed}
         assert wakes_only_one(poller, borrowed.fd)
         assert (borrowed.guard, borrowed.anycast_router) == ("guard", "siblings")
 
         counters |= {TURNS: 10, RECEIVED_DATAGRAMS: 1_000}
-        neighbours.update_watch(is_serving=True)
+        neighbours.start_or_stop_watching(is_serving=True)
         assert poller.poll(0) == []
-        assert turn.neighbour_sockets == {}
+        assert turn.next_worker_sockets == {}
 
-        neighbours.update_watch(is_serving=True)  # nothing came since
-        assert turn.neighbour_sockets
+        neighbours.start_or_stop_watching(is_serving=True)  # nothing came since
+        assert turn.next_worker_sockets
         # Phones register one by one, then all at once; then they make calls.
         steps = (50, 13, True), (13, 25, True), (9, 25, False), (13, 25, False), (50, 0, False)
         for turns, alone, is_helping in steps:
@@ -492,12 +513,15 @@ def test_neighbour_socket_is_polled_only_while_watched(pair):
             }
             for each, more in came.items():
                 counters[each] = counters.get(each) + more
-            neighbours.update_watch(is_serving=True)
-            assert bool(turn.neighbour_sockets) == is_helping
-        neighbours.update_watch(is_serving=True)
-        turn.ready_neighbour_sockets = [borrowed]
-        neighbours.update_watch(is_serving=False), neighbours.update_watch(is_serving=False)
-        assert (turn.neighbour_sockets, turn.ready_neighbour_sockets) == ({}, [])
+            neighbours.start_or_stop_watching(is_serving=True)
+            assert bool(turn.next_worker_sockets) == is_helping
+        neighbours.start_or_stop_watching(is_serving=True)
+        turn.readable_next_worker_sockets = [borrowed]
+        (
+            neighbours.start_or_stop_watching(is_serving=False),
+            neighbours.start_or_stop_watching(is_serving=False),
+        )
+        assert (turn.next_worker_sockets, turn.readable_next_worker_sockets) == ({}, [])
         assert poller.poll(0) == []
 
 
@@ -508,7 +532,7 @@ def test_stored_request_is_orphaned_when_its_worker_or_node_is_gone():
     """No process has the highest possible PID."""
     acts = {(b"vip", 7), (b"vip", 8)}
     heir = StoredRequestRecovery.__new__(StoredRequestRecovery)
-    heir.child = SimpleNamespace(config=SimpleNamespace(node=SimpleNamespace(id=7)))
+    heir.process_context = SimpleNamespace(config=SimpleNamespace(node=SimpleNamespace(id=7)))
     heir.sharing_tag, heir.request_store = b"vip", SimpleNamespace(pid=os.getppid())
     found = []
     for heir.cluster_state in (
@@ -537,7 +561,7 @@ def test_replacement_worker_answers_stored_requests(child, tmp_path):
         ours = [
             request
             for request in requests
-            if find_call_owner(child, datagram_call_id_hash(request)) == child.index
+            if worker_index_for_call(child, datagram_call_id_hash(request)) == child.index
         ]
         others = [request for request in requests if request not in ours]
         dead = 2**31 - 1
@@ -583,7 +607,7 @@ def test_worker_resumes_orphaned_requests_of_any_listener_at_start(child, tmp_pa
 
         def poll(seconds: float, most: int) -> list[tuple[int, int]]:
             slept.append(seconds)
-            return [(child.parent_fd, select.EPOLLIN)]
+            return [(child.supervisor_liveness_fd, select.EPOLLIN)]
 
         worker.poller = SimpleNamespace(register=lambda *_: None, poll=poll)
         worker.loop.poller.epoll = worker.poller
@@ -611,7 +635,11 @@ def test_ringing_leg_of_crashed_worker_is_marked_lost(child, tmp_path):
         ann = ScriptedPhone("ann", Address.parse(b"127.0.0.1", harness.phone.getsockname()[1]))
         harness.ask(ann.register())
         names = (f"call-{n}" for n in range(99))
-        ours = (n for n in names if find_call_owner(child, hash_call_id(n.encode())) == child.index)
+        ours = (
+            n
+            for n in names
+            if worker_index_for_call(child, hash_call_id(n.encode())) == child.index
+        )
         invites = []
         for number in range(2):
             ann.received += harness.ask(ann.request("INVITE", ann.aor, call_id=next(ours)))
@@ -625,9 +653,9 @@ def test_ringing_leg_of_crashed_worker_is_marked_lost(child, tmp_path):
             child, harness.worker.loop.core, harness.worker.stored_requests
         ).resume_orphaned_requests()
         for invite in invites:
-            dialog = harness.worker.worker.dialogs.match_invite(invite, invite.branch)
-            assert [leg.flags & LEG_LOST_IN_CRASH for leg in dialog.record().callees] == [
-                LEG_LOST_IN_CRASH
+            dialog = harness.worker.worker.dialog_tracker.match_invite(invite, invite.branch)
+            assert [leg.flags & LEG_FLAG_LOST_IN_CRASH for leg in dialog.record().callees] == [
+                LEG_FLAG_LOST_IN_CRASH
             ]
         bridges = harness.worker.worker.features[CallTracker].bridge_manager
         assert bridges.resume_transfer.func is resume_transfer, "transfers are resumed too"
@@ -639,8 +667,8 @@ def test_tag_takeover_resumes_stored_requests_at_once(child, tmp_path, monkeypat
         page = child.tables.cluster = SharedClusterState.create(None, 7, ["vip"])
         monkeypatch.setattr(
             StoredRequestRecovery,
-            "_on_tag_change",
-            lambda _: resumed.append(page.tag_epoch(b"vip")),
+            "_on_sharing_tag_change",
+            lambda _: resumed.append(page.sharing_tag_epoch(b"vip")),
         )
         heir = StoredRequestRecovery(
             child, harness.worker.loop.core, harness.worker.stored_requests
@@ -664,7 +692,7 @@ def worker_with_settings(
     node = child.config.node.model_copy(update={"runtime_dir": directory}).model_dump()
     child.config = Config.model_validate({"node": node, **sections})
     child.tables = open_shared_tables(child.config, child.log)
-    child.reader_eventfds = [-1] * MAX_READERS  # no reader needs a wakeup
+    child.change_reader_eventfds = [-1] * MAX_RING_READERS  # no reader needs a wakeup
     with ExitStack() as opened:
         harness = Harness(child, opened, listeners)
         opened.callback(child.tables.close, clean=True)
@@ -678,12 +706,12 @@ def test_register_gets_503_when_database_write_times_out(child, tmp_path):
     with worker_with_settings(child, tmp_path / "own", **sections) as harness:
         worker = harness.worker.worker
         assert (
-            worker.internal_messages[InternalMessage.WRITES_COMMITTED]
+            worker.internal_message_handlers[InternalMessage.DATABASE_WRITES_COMMITTED]
             == worker.features[DelayedRegisterResponses].send_responses_once_stored
         )
         parked = worker.features.get(DelayedRegisterResponses)
-        assert (parked.ring_reader_index, parked.max_wait_s, parked.max_queue_length) == (
-            READER_STORAGE,
+        assert (parked.change_ring_reader_index, parked.max_wait_s, parked.max_queue_length) == (
+            STORAGE_CHANGE_READER,
             0.1,
             77,
         )
@@ -707,7 +735,7 @@ def test_a_worker_has_the_parts_that_its_settings_ask_for(child, tmp_path):
             os.getpid(),
             True,
         )
-        assert (PushNotifier in first.features, first.timer_c) == (True, 500.0)
+        assert (PushNotifier in first.features, first.timer_c_s) == (True, 500.0)
         assert (first.features.get(HomeNodeRouter), first.signer.mac_key0) == (
             None,
             Signer(child.secret).mac_key0,
@@ -717,13 +745,13 @@ def test_a_worker_has_the_parts_that_its_settings_ask_for(child, tmp_path):
         worker = harness.worker.worker
         assert (
             worker.features.get(PushNotifier),
-            worker.features[SqlOnlyClient].expire_fetched_records
-            in harness.worker.loop.timeout_checks,
+            worker.features[SqlOnlyLocationClient].expire_fetched_records
+            in harness.worker.loop.timeout_check_callbacks,
         ) == (None, True)
         worker.set_time(time.monotonic() + 2.0, worker.wall_ms)
         assert harness.worker.max_sleep_s() == HEARTBEAT_INTERVAL_S
         assert worker.registrar.table is not child.tables.location
-        assert worker.features[SqlOnlyClient].retry_after == b"Retry-After: 12\r\n"
+        assert worker.features[SqlOnlyLocationClient].retry_after == b"Retry-After: 12\r\n"
         assert harness.worker.storage_client.last_query_id >> 16 == os.getpid(), (
             "query IDs differ from a predecessor's"
         )
@@ -753,11 +781,11 @@ def test_cluster_worker_knows_home_nodes_and_anycast_peers(child, tmp_path):
         assert worker.features[PolicyServices].tables["kept"]._context.node == 7, (
             "peers can tell which node wrote a record"
         )
-        assert [socket.anycast_router.broadcast_copy_to_peers for socket in sockets] == [
+        assert [socket.anycast_router.broadcast_message_to_peers for socket in sockets] == [
             worker.send_to_anycast_peers
         ] * 2
         assert wakes_only_one(harness.worker.poller, sockets[1].fd)
-        assert worker.nat_pings.cluster is child.tables.cluster is not None
+        assert worker.nat_ping_scheduler.cluster is child.tables.cluster is not None
         siblings = sockets[0].anycast_router
         child.prepare_reload(child)()
         assert sockets[1].anycast_router is siblings, "a reload keeps what peers have announced"
@@ -767,21 +795,23 @@ def test_cluster_worker_knows_home_nodes_and_anycast_peers(child, tmp_path):
         child.stream_tables = SimpleNamespace(listen_addresses=(by_tcp,), listeners=[listener])
         identity = build_server_identity(child)
         assert (identity.get_routable_listener_mask(V4), identity.stream_listeners) == (
-            1 | 1 << FIRST_STREAM_LISTENER,
+            1 | 1 << FIRST_STREAM_LISTENER_ID,
             (by_tcp,),
         )
 
 
 def test_worker_uses_inbox_eventfd_and_shards_of_its_position(child, tmp_path):
     with worker_with_settings(child, tmp_path / "own", 2) as harness:
-        child.index, child.draining_listener_maps = 1, {0: (0, 1), 1: (1, 0)}
+        child.index, child.listener_ids_by_draining_worker = 1, {0: (0, 1), 1: (1, 0)}
         child.inbox_eventfds[1] = 99_999
         child.tables.shards.distribute_shards([1])
         child.tables.inbox(1).push(0, V4.sockaddr, 0, b"\r\n")
         second = UdpWorker(child)
         assert (second.loop.wake_fd, second.loop.inbox.is_empty) == (99_999, False)
         assert second.loop.dispatcher.owns_call_id(b"any")
-        assert [each.listener_number_map for each in second.lifecycle.draining_workers] == [
+        assert [
+            each.old_listener_id_by_current_id for each in second.lifecycle.draining_workers
+        ] == [
             (0, 1),
             (1, 0),
         ]
@@ -796,7 +826,7 @@ def test_http_lookup_carries_worker_position_and_unique_number(child, tmp_path):
     with worker_with_settings(child, tmp_path / "own") as harness:
         worker, child.index = harness.worker.worker, 1
         assert (
-            worker.internal_messages[InternalMessage.HTTP_RESULT]
+            worker.internal_message_handlers[InternalMessage.HTTP_RESULT]
             == worker.features[HttpLookupClient].on_result
         )
         create_http_lookups(child, child.lookups_mailbox, worker).start_lookup(
@@ -812,19 +842,19 @@ def test_user_lookups_query_database_and_are_shared_with_other_workers(child, tm
     with worker_with_settings(child, tmp_path / "own", auth=auth, **sections) as harness:
         worker, child.index = harness.worker.worker, 1
         child.tables.access_tables.row_lists.publish_rows(
-            DOMAINS_LIST, [[b"new.example", None, b"0"]]
+            DOMAIN_TABLE_LIST_ID, [[b"new.example", None, b"0"]]
         )
         setup_database_access(
             child, worker, lambda kind, fields, pending: asked.append((kind, fields))
         )
         assert worker.identity.domains.is_local_host(b"new.example"), "known from the start"
-        assert worker.features[Authentication].nonces.lifetime_ms == 77_000
-        for kind in (SUBSCRIBER_QUERY_KIND, ALIAS_QUERY_KIND, URIS_QUERY_KIND):
+        assert worker.features[Authentication].nonce_issuer.lifetime_ms == 77_000
+        for kind in (SUBSCRIBER_QUERY_KIND, ALIAS_QUERY_KIND, ALLOWED_URIS_QUERY_KIND):
             worker.features[UserLookup].send_query(kind, [kind], Pending())
         assert asked == [
             (QueryKind.SUBSCRIBER, [SUBSCRIBER_QUERY_KIND]),
             (QueryKind.ALIASES, [ALIAS_QUERY_KIND]),
-            (QueryKind.URIS, [URIS_QUERY_KIND]),
+            (QueryKind.URIS, [ALLOWED_URIS_QUERY_KIND]),
         ]
         worker.features[UserLookup].notify_workers(b"news")
         assert [len(child.tables.inbox(index).pop_batch(9)) for index in range(3)] == [1, 0, 1]
@@ -844,7 +874,7 @@ def test_reload_keeps_domains_from_database(child, tmp_path):
     ) as harness:
         worker = harness.worker.worker
         child.tables.access_tables.row_lists.publish_rows(
-            DOMAINS_LIST, [[b"new.example", None, b"0"]]
+            DOMAIN_TABLE_LIST_ID, [[b"new.example", None, b"0"]]
         )
         harness.worker.loop.run_timers(worker.now + 1.0)
         child.prepare_reload(child)()
@@ -852,15 +882,17 @@ def test_reload_keeps_domains_from_database(child, tmp_path):
         assert worker.registrar.rules.domains.is_local_host(b"new.example")
         queries = child.tables.storage_queries
         queries.pop_batch(99)
-        worker.internal_messages[InternalMessage.RELOAD_LIST](bytes((ADDRESSES_LIST,)))
+        worker.internal_message_handlers[InternalMessage.RELOAD_CACHED_TABLE](
+            bytes((ADDRESS_TABLE_LIST_ID,))
+        )
         ((*_, asked),) = queries.pop_batch(99)
         assert decode_storage_query(asked).kind == QueryKind.ADDRESSES
         assert (
-            worker.internal_messages[InternalMessage.CREDENTIALS_RESULT]
+            worker.internal_message_handlers[InternalMessage.CREDENTIALS_RESULT]
             == worker.features[UserLookup].on_worker_notification
         )
         assert worker.features.get(Authentication) is not None
-        child.tables.access_tables.row_lists.publish_rows(DOMAINS_LIST, [])
+        child.tables.access_tables.row_lists.publish_rows(DOMAIN_TABLE_LIST_ID, [])
         harness.worker.loop.run_timers(worker.now + 2.0)
         assert not worker.identity.domains.is_local_host(b"new.example"), (
             "the list is checked every second"
@@ -873,13 +905,13 @@ def test_address_is_untrusted_after_last_table_row_is_removed(child, tmp_path):
     with worker_with_settings(
         child, tmp_path / "own", storage=storage, auth={"enabled": True}
     ) as harness:
-        page, place = child.tables.access_tables.locate_row_list(DIALPLAN_LIST)
+        page, place = child.tables.access_tables.locate_shared_table_copy(DIALPLAN_TABLE_LIST_ID)
         page.publish_rows(place, [])
         for rows in ([[b"4", b"192.0.2.9", b"32", b"0", b"any", None, None]], []):
-            child.tables.access_tables.row_lists.publish_rows(ADDRESSES_LIST, rows)
-            harness.worker.database_lists.apply_published_lists()
+            child.tables.access_tables.row_lists.publish_rows(ADDRESS_TABLE_LIST_ID, rows)
+            harness.worker.database_lists.apply_updates_from_shared_memory()
             groups.append(
-                harness.worker.worker.features[AddressGroups].group_of(
+                harness.worker.worker.features[AddressGroups].group_id_for_address(
                     parse_address(b"192.0.2.9", 5060)
                 )
             )
@@ -893,11 +925,13 @@ def test_reload_keeps_offered_digest_algorithms(child, tmp_path):
         child, tmp_path / "own", storage=storage, auth={"enabled": True}
     ) as harness:
         answer = SimpleNamespace(status=QueryStatus.ANSWERED, rows=[[b"0", b"0"]])
-        harness.worker.database_lists.on_digest_algorithms(SimpleNamespace(result=answer))
-        nonces = harness.worker.worker.features[Authentication].nonces
+        harness.worker.database_lists.on_digest_algorithm_query_result(
+            SimpleNamespace(result=answer)
+        )
+        nonces = harness.worker.worker.features[Authentication].nonce_issuer
         child.prepare_reload(child)()
         assert harness.worker.worker.features[Authentication].offered_algorithms == (MD5,)
-        assert harness.worker.worker.features[Authentication].nonces is nonces, (
+        assert harness.worker.worker.features[Authentication].nonce_issuer is nonces, (
             "a nonce is never issued twice"
         )
 
@@ -910,27 +944,31 @@ def test_later_of_two_list_loads_wins(child, tmp_path):
     ) as harness:
         worker, lists = harness.worker.worker, harness.worker.database_lists
         lists.tick()
-        for rows in ([[b"old.example", None, b"0"]] * (ROWS_PER_STEP + 1), []):
-            lists.on_list_loaded(
-                DOMAINS_LIST, SimpleNamespace(status=QueryStatus.ANSWERED, rows=rows)
+        for rows in ([[b"old.example", None, b"0"]] * (ROWS_PACKED_PER_TASK_STEP + 1), []):
+            lists.on_table_loaded(
+                DOMAIN_TABLE_LIST_ID, SimpleNamespace(status=QueryStatus.ANSWERED, rows=rows)
             )
         for step in range(1, 4):
             worker.transaction_layer.timers.fire_due(worker.now + step)
-        assert child.tables.access_tables.row_lists.read_rows(DOMAINS_LIST)[1] == []
-        rows = [[b"%d.example" % n, None, b"0"] for n in range(ROWS_PER_STEP + 1)]
-        steps = lists.publish_list(DOMAINS_LIST, rows)
+        assert child.tables.access_tables.row_lists.read_rows(DOMAIN_TABLE_LIST_ID)[1] == []
+        rows = [[b"%d.example" % n, None, b"0"] for n in range(ROWS_PACKED_PER_TASK_STEP + 1)]
+        steps = lists.write_table_to_shared_memory(DOMAIN_TABLE_LIST_ID, rows)
         # publishing another list does not interfere
-        next(steps), deque(lists.publish_list(ADDRESSES_LIST, [])), deque(steps)
-        assert child.tables.access_tables.row_lists.read_rows(DOMAINS_LIST)[1] == rows
+        (
+            next(steps),
+            deque(lists.write_table_to_shared_memory(ADDRESS_TABLE_LIST_ID, [])),
+            deque(steps),
+        )
+        assert child.tables.access_tables.row_lists.read_rows(DOMAIN_TABLE_LIST_ID)[1] == rows
 
 
 def test_tagged_periodic_task_runs_on_active_node_only(child):
     page = SharedClusterState.create(None, 7, ["vip"])
     found = []
     for child.tables.cluster in (None, page):
-        found.append(create_task_scheduler(child, None)._is_active_for_tag("vip"))  # type: ignore[arg-type]
+        found.append(create_task_scheduler(child, None)._sharing_tag_active_check("vip"))  # type: ignore[arg-type]
     page.set_sharing_tag_state(b"vip", 1, active=True)
-    found.append(create_task_scheduler(child, None)._is_active_for_tag("vip"))  # type: ignore[arg-type]
+    found.append(create_task_scheduler(child, None)._sharing_tag_active_check("vip"))  # type: ignore[arg-type]
     assert found == [True, False, True]
 
 
@@ -939,8 +977,8 @@ def test_periodic_task_run_blocks_next_while_its_process_lives(child):
     for child.process_row in (5, 3, 0):  # the first row has no process
         works = create_task_scheduler(child, None)  # type: ignore[arg-type]
         found.append(
-            works._shared_run_table.try_begin_run(
-                b"work", 1, 1_000 + len(found), works._is_process_alive
+            works._shared_job_run_table.try_begin_run(
+                b"work", 1, 1_000 + len(found), works._process_liveness_check
             )
         )
     assert found == [True, True, False]
@@ -974,7 +1012,7 @@ def test_gateways_and_relays_from_tables_are_used_within_a_second(child, tmp_pat
         book = RouteTable.create_table_file(
             str(gateway_snapshot_path(tmp_path / "own", 1)), {}, 0, orjson.dumps(read)
         )
-        child.tables.gateways.publish_generation(1)
+        child.tables.gateways.publish_snapshot_generation(1)
         harness.worker.loop.run_timers(worker.now + 1.0)
         assert (
             harness.worker.gateways.is_initial_load_done,
@@ -1008,7 +1046,7 @@ def test_reload_applies_gateways_and_worker_registers_trunk_on_request(child, tm
         child.prepare_reload(child)()
         assert [*worker.features[Gateways].sets] == ["out"]
         entry = GatewayEntry("a", uri, register=60, registrar=uri, aor="sip:we@example.com")
-        worker.internal_messages[InternalMessage.REGISTER_TRUNK](
+        worker.internal_message_handlers[InternalMessage.REGISTER_TRUNK](
             GatewayRegistration("c", 1, 0, entry).encoded_message
         )
         assert harness.ask(b"\r\n")[0].method == "REGISTER"
@@ -1028,7 +1066,7 @@ def test_disabled_media_relay_is_unused_within_a_second(child, tmp_path):
         }
         table, off = child.tables.gateways, []
         # disabled by another node
-        known = GatewayStateStore(child.tables.destinations, 9, worker.clock)
+        known = GatewayStateStore(child.tables.destinations, 9, worker.version_clock)
         for entry in build_media_relay_sets(child.config.media, {})[0]:
             set_relay_enabled(0, entry, False, known, worker.wall_ms)
             harness.worker.engines.tick()

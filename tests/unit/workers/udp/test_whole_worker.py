@@ -16,7 +16,7 @@ import pytest
 
 from loadtests.machine.ports import free_port
 from loadtests.phones.wire import build_register
-from proxy.constants import FIRST_STREAM_LISTENER, TCP, UDP, WS
+from proxy.constants import FIRST_STREAM_LISTENER_ID, TCP, UDP, WS
 from proxy.dialog.states import DialogState
 from proxy.features.dialog_tracking.call_tracker import CallTracker
 from proxy.features.policy_tools.toolbox import PolicyServices
@@ -113,25 +113,25 @@ def test_worker_serves_until_told_to_leave_or_supervisor_exits(harness, is_told)
         child._report_ready = lambda: beats.append(None)
         harness.places.set_command(0, WorkerCommand.EXIT)
         os.eventfd_write(child.stop_fd, 1)
-        yield [(child.stop_fd if is_told else child.parent_fd, select.EPOLLIN)]
+        yield [(child.stop_fd if is_told else child.supervisor_liveness_fd, select.EPOLLIN)]
 
     events, server = wakings(), 99_999
     worker.watched_fds.add(server)
     worker.resolver.process_ready_socket = lambda *how: heard.append(how)
-    worker.next_worker_watcher.update_watch = serves.append
+    worker.next_worker_socket_watcher.start_or_stop_watching = serves.append
     watched: dict[int, int] = {}
     worker.poller = SimpleNamespace(register=watched.__setitem__, poll=lambda *_: next(events))
     worker.loop.poller.epoll = worker.poller
     harness.places.set_command(0, WorkerCommand.SERVE)
     assert worker.serve() == 0
-    bells = dict.fromkeys((child.stop_fd, child.parent_fd), select.EPOLLIN)
+    bells = dict.fromkeys((child.stop_fd, child.supervisor_liveness_fd), select.EPOLLIN)
     assert watched == bells | {child.inbox_eventfds[0]: select.EPOLLIN | select.EPOLLET}
     assert heard == [(server, True, False), (server, False, True)]
     assert (serves[0], serves[-1]) == (True, not is_told)
     assert beats or not is_told, "each look at its orders is a sign of life"
     found = child.tables.location.count, harness.counted(ids.DNS_QUERIES)
     assert found == ((200, 2) if is_told else (0, 0))
-    assert worker.lifecycle.supervisor_poll.poll(0) == [] or not is_told, (
+    assert worker.lifecycle.supervisor_fd_poller.poll(0) == [] or not is_told, (
         "else it would never sleep again"
     )
 
@@ -160,7 +160,7 @@ def test_worker_told_to_leave_before_serving_handles_nothing(harness):
 
 def test_leaving_worker_drains_inbox_messages_without_timestamp(harness):
     """Such messages, like REGISTERs handed over for state, never mark a batch as full."""
-    harness.worker.worker.internal_messages[99] = (heard := []).append
+    harness.worker.worker.internal_message_handlers[99] = (heard := []).append
     for _ in range(BATCH + 1):
         send_internal_message(harness.child, 0, 99, b"")
     assert (harness.worker.finish_and_exit(), len(heard)) == (0, BATCH + 1)
@@ -181,11 +181,13 @@ def test_overloaded_worker_still_handles_dns_and_media_relay_sockets(harness, by
 
     def hear(fd: int, events: int) -> None:
         heard.append((fd, len(came) < 20 * BATCH))
-        os.eventfd_write(harness.child.parent_fd, os.eventfd_read(fd))
+        os.eventfd_write(harness.child.supervisor_liveness_fd, os.eventfd_read(fd))
 
     worker.on_socket_event = hear
-    worker.worker.internal_messages[99] = another_comes
-    worker.loop.sockets[0].anycast_router = SimpleNamespace(divert_if_not_local=another_comes)
+    worker.worker.internal_message_handlers[99] = another_comes
+    worker.loop.sockets[0].anycast_router = SimpleNamespace(
+        forward_if_owned_by_other_node=another_comes
+    )
     worker.watch_socket(server := os.eventfd(1), True, False)
     harness.order(WorkerCommand.SERVE)
     for _ in range(BATCH):
@@ -218,17 +220,22 @@ def test_closed_nameserver_port_fails_lookup_at_once(child):
 
 
 def test_worker_has_handler_for_every_internal_message(harness):
-    internal_messages = harness.worker.worker.internal_messages
+    internal_messages = harness.worker.worker.internal_message_handlers
     to_others = {
         "CLUSTER_COMMAND",
         "PROVISIONED_ROWS",
         "HISTORY_EVENT",
         "HISTORY_EVENTS",
-        "AUTH_DROP",
+        "INVALIDATE_CREDENTIALS",
         "ANYCAST_DATAGRAM",
     }
     # it has no database, connections or anycast peers
-    by_databases = {"WRITES_COMMITTED", "CREDENTIALS_RESULT", "RELOAD_LIST", "SYNC_LISTS"}
+    by_databases = {
+        "DATABASE_WRITES_COMMITTED",
+        "CREDENTIALS_RESULT",
+        "RELOAD_CACHED_TABLE",
+        "APPLY_AND_CONFIRM_CACHED_TABLES",
+    }
     unheard = {each.name for each in InternalMessage if each not in internal_messages}
     assert unheard == to_others | by_databases | {"REQUEST_UNSENT", "HTTP_RESULT", "ANYCAST_COPY"}
 
@@ -241,12 +248,12 @@ def test_worker_ends_call_on_request_and_shares_subscription_table(harness):
     head = BYE.partition(b"\r\n")[2].replace(b"BYE", b"INVITE")[:-2]
     head += b"Contact: <sip:%b>\r\n\r\n" % phone
     new = b"INVITE sip:a@example.com SIP/2.0\r\n" + head.replace(b";tag=a", b"")
-    call = worker.dialogs.create(parse(new), ours)
+    call = worker.dialog_tracker.create(parse(new), ours)
     call.on_answer(parse(b"SIP/2.0 200 OK\r\n" + head), ours, phone)
     assert call.edit_record(partial(mark_for_termination, now=0))
-    worker.internal_messages[InternalMessage.DIALOG_DUE](call.key)
+    worker.internal_message_handlers[InternalMessage.DIALOG_DUE](call.key)
     assert "BYE" in {each.method for each in harness.ask()}
-    assert worker.dialogs.subscriptions.table is harness.child.tables.subscriptions
+    assert worker.dialog_tracker.subscriptions.table is harness.child.tables.subscriptions
 
 
 @pytest.mark.parametrize(
@@ -255,7 +262,7 @@ def test_worker_ends_call_on_request_and_shares_subscription_table(harness):
 def test_replacement_worker_drops_datagrams_queued_during_stall(
     child, monkeypatch, silent_s, waited_s, dropped
 ):
-    child.previous_heartbeat_at = 0.0 if silent_s is None else time.monotonic() - silent_s
+    child.predecessor_last_heartbeat_at = 0.0 if silent_s is None else time.monotonic() - silent_s
     clock = SimpleNamespace(monotonic=time.monotonic, time=lambda: time.time() + waited_s)
     monkeypatch.setattr("workers.udp.lifecycle.time", clock)
     with ExitStack() as open:
@@ -280,7 +287,9 @@ def test_each_counter_is_incremented_once_per_request(harness):
     harness.worker.loop.run_iteration()
     assert harness.statistics() == dict.fromkeys(each, 2) | received | {"sipherd:handed_in": 1}
     assert (
-        harness.counted(measures.RECEIVED_BY_METHOD_COLUMN + measures.METHODS.index("REGISTER"))
+        harness.counted(
+            measures.RECEIVED_BY_METHOD_COLUMN + measures.COUNTED_SIP_METHODS.index("REGISTER")
+        )
         == 2
     )
 
@@ -309,9 +318,9 @@ def test_worker_runs_periodic_tasks_while_serving_and_clears_old_filter(harness)
     done[2:] = []
     worker.loop.run_timers(worker.worker.now + 1.0)
     assert done == [
-        worker.transaction_layer.slots_used,
+        worker.transaction_layer.capacity_slots_used,
         "work",
-        worker.transaction_layer.slots_used,
+        worker.transaction_layer.capacity_slots_used,
     ]
 
 
@@ -319,7 +328,7 @@ def test_sleeping_processes_are_woken_for_their_work(harness):
     """Another worker is woken for its calls, and a change ring reader for each registration."""
     tables, bells = harness.child.tables, [os.eventfd(0, os.EFD_NONBLOCK) for _ in range(2)]
     harness.child.inbox_eventfds[1] = bells[1]
-    harness.child.change_ring_readers.eventfds.append(bells[0])
+    harness.child.change_ring_reader_waker.eventfds.append(bells[0])
     harness.order(WorkerCommand.SERVE)
     assert tables.inbox(1).request_wakeup()
     assert tables.changes.request_reader_wakeup(0, tables.changes.head_position)
@@ -330,7 +339,9 @@ def test_sleeping_processes_are_woken_for_their_work(harness):
     assert len(tables.inbox(1).pop_batch(9)) == 1
     worker, request = harness.worker.worker, BYE.replace(b"of-before", b"%d" % theirs)
     assert not worker.features[PolicyServices].owns_call_id(b"%d" % theirs)
-    assert worker.hand_over_to_owner(0, SOMEWHERE.sockaddr, request), "what needs state after all"
+    assert worker.hand_over_to_call_id_owner(0, SOMEWHERE.sockaddr, request), (
+        "what needs state after all"
+    )
     assert len(tables.inbox(1).pop_batch(9)) == 1
     for bell in bells:
         os.close(bell)
@@ -373,7 +384,7 @@ def test_reload_applies_all_policy_features_and_releases_old_policy(harness, tmp
     assert (
         worker.features[TopologyHiding].used_by_policy,
         worker.features[CallTracker].stores_sdp,
-        core.rewrites_caller,
+        core.policy_rewrites_caller_id,
     ) == (True, True, True)
     assert before
     harness.worker.loop.run_timers(worker.now + 1.0)
@@ -397,7 +408,7 @@ def test_stopping_worker_rejects_new_requests_and_reports_when_empty(harness):
     harness.order(WorkerCommand.SERVE)
     assert harness.ask()
     harness.places.set_stopping()
-    assert harness.order(WorkerCommand.REJECT_NEW)
+    assert harness.order(WorkerCommand.REJECT_NEW_REQUESTS)
     (answer,) = harness.ask()
     assert answer.status == 503
     assert 5 <= int(answer.named(b"Retry-After")[0]) <= 15
@@ -420,7 +431,7 @@ def test_stopping_worker_rejects_new_requests_and_reports_when_empty(harness):
 def test_closing_worker_rejects_requests_on_both_listeners(child):
     with ExitStack() as open:
         harness, found = Harness(child, open, listeners=2), []
-        harness.order(WorkerCommand.CLOSE, 0b11)
+        harness.order(WorkerCommand.DRAIN_WITHOUT_NEW_MESSAGES, 0b11)
         for listener in child.listeners:
             harness.phone.connect(("127.0.0.1", listener.port))
             found += [message.status for message in harness.ask()]
@@ -465,10 +476,10 @@ def test_draining_worker_reads_only_listeners_left_to_it(harness, left, answers)
         shards.owning_worker(hash_call_id(each)): each for each in (b"%d" % n for n in range(99))
     }
     shards.distribute_shards([1])
-    keeping = loop.draining_publisher
-    assert harness.order(WorkerCommand.CLOSE, left)
+    keeping = loop.draining_call_id_publisher
+    assert harness.order(WorkerCommand.DRAIN_WITHOUT_NEW_MESSAGES, left)
     owned = [loop.dispatcher.owns_call_id(calls[place]) for place in (0, 1)]
-    assert (owned, loop.draining_publisher) == ([True, False], keeping)
+    assert (owned, loop.draining_call_id_publisher) == ([True, False], keeping)
 
 
 @pytest.mark.parametrize("left", [0, 1])
@@ -491,19 +502,19 @@ def test_draining_worker_keeps_only_the_removed_listener(child, left):
 def test_worker_answers_datagram_on_neighbours_socket(harness):
     with socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as theirs:
         theirs.bind(("127.0.0.1", 0))
-        harness.child.neighbour_sockets, own = [[theirs.fileno()]], harness.phone.getsockname()[1]
+        harness.child.next_worker_sockets, own = [[theirs.fileno()]], harness.phone.getsockname()[1]
         worker = harness.worker = UdpWorker(harness.child)
         harness.order(WorkerCommand.SERVE)
-        worker.next_worker_watcher.update_watch(is_serving=True)
+        worker.next_worker_socket_watcher.start_or_stop_watching(is_serving=True)
         harness.phone.sendto(build_register("u", own, domain="example.com"), theirs.getsockname())
         worker.loop.wait_for_events(), worker.loop.run_iteration()
     assert parse(harness.phone.recv(4_096)).status == 200
 
 
 def test_draining_call_is_passed_to_predecessor(child):
-    tables, child.draining_listener_maps = child.tables, {1: (4,)}
+    tables, child.listener_ids_by_draining_worker = child.tables, {1: (4,)}
     bell = child.inbox_eventfds[1] = os.eventfd(0, os.EFD_NONBLOCK)
-    tables.worker_table.init_slot(0, 2, WorkerCommand.PREPARE)
+    tables.worker_table.init_slot(0, 2, WorkerCommand.INITIALIZE)
     tables.worker_table.init_slot(1, 1, WorkerCommand.DRAIN)
     tables.shards.distribute_shards([0])
     tables.draining_calls[1].add(datagram_call_id_hash(BYE))
@@ -528,27 +539,27 @@ def test_udp_size_limit_applies_only_with_tcp_listener(child, by, udp_bytes, lim
     with ExitStack() as open:
         worker = Harness(child, open).worker
         large, flows = (
-            worker.worker.large_request_selector,
+            worker.worker.large_request_tcp_selector,
             child.stream_tables.flow_tables.tables[0],
         )
         assert (None if large is None else large.max_udp_bytes) == limit
-        assert worker.worker.flows is child.stream_tables.flow_tables
+        assert worker.worker.flow_tables is child.stream_tables.flow_tables
         assert worker.resolver._transports == (UDP, TCP if by == "tcp" else WS)
-        assert InternalMessage.REQUEST_UNSENT in worker.worker.internal_messages
+        assert InternalMessage.REQUEST_UNSENT in worker.worker.internal_message_handlers
         flows.reset()
         # messages that are not sent over UDP go to the streams process
         for data in (response(200).data, BYE):
             worker.transaction_layer.send_stateless(
-                data, address_with_transport(SOMEWHERE, TCP), FIRST_STREAM_LISTENER
+                data, address_with_transport(SOMEWHERE, TCP), FIRST_STREAM_LISTENER_ID
             )
         worker.loop.send_outbox()
         assert len(child.stream_tables.mailboxes[0].inbox.pop_batch(9)) == 2
         for data in (response(200).data, BYE):  # over a closed connection
             worker.transaction_layer.send_stateless(
-                data, address_with_transport(SOMEWHERE, WS, 7), FIRST_STREAM_LISTENER
+                data, address_with_transport(SOMEWHERE, WS, 7), FIRST_STREAM_LISTENER_ID
             )
         worker.loop.send_outbox()
-        byes = measures.SENT_BY_METHOD_COLUMN + measures.METHODS.index("BYE")
+        byes = measures.SENT_BY_METHOD_COLUMN + measures.COUNTED_SIP_METHODS.index("BYE")
         assert [worker.loop.counters.get(each) for each in (byes, ids.SEND_ERRORS)] == [2, 2]
     child.stream_tables.stop_listening()
 
@@ -579,7 +590,7 @@ def test_replacement_worker_counts_drops_since_crash(harness):
 
 
 @pytest.mark.parametrize(
-    ("order", "reads"), [(WorkerCommand.REJECT_NEW, 1), (WorkerCommand.EXIT, 0)]
+    ("order", "reads"), [(WorkerCommand.REJECT_NEW_REQUESTS, 1), (WorkerCommand.EXIT, 0)]
 )
 def test_worker_started_during_shutdown_rejects_or_reads_nothing(harness, order, reads):
     harness.order(order)
@@ -612,10 +623,10 @@ def test_iteration_with_only_other_workers_calls_is_counted(harness, monkeypatch
 def test_dialog_update_blocked_by_lock_is_retried_later(harness, lines):
     harness.order(WorkerCommand.SERVE)
     harness.ask()
-    tracker, table = harness.worker.worker.dialogs, harness.child.tables.dialogs
+    tracker, table = harness.worker.worker.dialog_tracker, harness.child.tables.dialogs
     call = tracker.create(invite(), b"s:1")
     hashed = table.hash_key(call.key)
-    table.lock_stripe(hashed & table.stripe_mask)
+    table.lock_stripe(hashed & table.lock_stripe_mask)
     call.on_answer(response(200), b"s:2", b"192.0.2.2:5060")
     table.arena.unlock(table.stripe_lock_offset(hashed))
     assert call.state == DialogState.UNCONFIRMED
