@@ -87,7 +87,7 @@ class CallReplay(TimerOwner):
         """
         request = self.request
         if request.stored_invite_replay is self and now >= self.policy_deadline:
-            self.continue_without_policy()
+            self.restore_remaining_branches()
         if request.stored_invite_replay is self or (
             self._waits_for_media() and now < self.policy_deadline
         ):
@@ -116,7 +116,7 @@ class CallReplay(TimerOwner):
         """
         return self.branch_groups_to_restore[0][0]
 
-    def cancel_after_restore(self, reason: bytes) -> None:
+    def defer_cancel_until_restored(self, reason: bytes) -> None:
         """Cancel the request once its branches are restored."""
         self.cancel_reason = reason
 
@@ -136,7 +136,7 @@ class CallReplay(TimerOwner):
                 _add_untried_targets(fork, targets, [item for item in matches if item])
         self._wait_for_branches(fork, stored[-1].ring_deadline_ms)
 
-    def continue_without_policy(self) -> None:
+    def restore_remaining_branches(self) -> None:
         """Restore the remaining branches of a taken-over call directly from its dialog record,
         because running the policy again has not recreated them.
         """

@@ -369,7 +369,7 @@ def test_many_records_are_processed_in_batches_with_heartbeats(make_mirror, edit
     """Otherwise a process that reads or writes 100,000 records would be considered hung."""
     mirror, seen = make_mirror(), []
     table, keys = mirror.table, [b"u%d@example.com" % number for number in range(5)]
-    for name in ("SCAN_BATCH_SIZE", "RECORDS_PER_RESCAN_STEP", "ROWS_PER_RESCAN_STEP"):
+    for name in ("RECORDS_PER_TABLE_SCAN_BATCH", "RECORDS_PER_RESCAN_STEP", "ROWS_PER_RESCAN_STEP"):
         monkeypatch.setattr(f"workers.storage.mirror.{name}", 2)
     monkeypatch.setattr(LocationSqlMirror, "rows_per_page", 2)
     monkeypatch.setattr(
