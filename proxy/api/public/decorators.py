@@ -89,7 +89,7 @@ def on_request(*methods: Any, record_route: bool = True, preloaded_route: bool =
         async def to_phones(request: sipherd.Request) -> None:
             request.relay(request.lookup())
     """
-    options = {"record_route": record_route, "preloaded_route": preloaded_route}
+    options = {"adds_record_route": record_route, "allows_preloaded_route": preloaded_route}
     return _register_for_methods("on_request", methods, options)
 
 
