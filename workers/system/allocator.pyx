@@ -31,6 +31,7 @@ cdef extern from "Python.h":
     void PyMem_GetAllocator(PyMemAllocatorDomain, PyMemAllocatorEx *) noexcept
     void PyMem_SetAllocator(PyMemAllocatorDomain, PyMemAllocatorEx *) noexcept
     int count_trailing_zeros "__builtin_ctzll"(uint64_t) noexcept
+    void prefetch "__builtin_prefetch"(const void *) noexcept
 
 cdef enum:
     UNIT_BYTES = 16  # block sizes are multiples of this, and a size class is a number of units
@@ -215,6 +216,7 @@ cdef void *allocate(void *context, size_t size) noexcept:
         return allocate_from_page(fallback, size_class)
     size_classes[size_class].cache = block.next
     size_classes[size_class].cache_room += 1
+    prefetch(block.next)  # other processes have used the CPU's cache since the last batch
     return block
 
 
