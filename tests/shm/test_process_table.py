@@ -190,6 +190,13 @@ def test_least_recently_used_gateway_row_is_reused():
         assert [table.find_or_allocate_row(name, 9) for name in (b"new", b"newer")] == rows[:2]
 
 
+def test_gateway_failure_count_exceeds_16_bits():
+    table = GatewayTable.create(None, 1)
+    for _ in range(65_537):
+        table.count_failure(0, 503)
+    assert table.failures_by_code(0) == {503: 65_537}
+
+
 def test_crash_while_reassigning_a_gateway_row_leaves_no_stale_state():
     for kill in crash_points(4):
         table = GatewayTable.create(None, 1)
