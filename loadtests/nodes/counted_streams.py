@@ -143,7 +143,8 @@ class StreamBenchmark(WorkerBenchmark):
         """
         self.valgrind_counter.send_client_request(ValgrindCounter.TOGGLE_COLLECT_REQUEST)
         self.streams.run_iteration(self.streams.wait_for_events(0.0))
-        self.loop.wait_for_events(lambda *_: [])
+        self.loop.max_sleep_s = 0.0
+        self.loop.wait_for_events()
         self.loop.run_iteration()
         self.valgrind_counter.send_client_request(ValgrindCounter.TOGGLE_COLLECT_REQUEST)
 
