@@ -129,11 +129,9 @@ def emit_conditional_assignments(
         for target, code in outputs.items():
             emit_variable_assignment(scope, target, code)
     finally:
-        code_nodes, scope.emitted_nodes, scope.current_function.assigned_variables = (
-            scope.emitted_nodes,
-            outer,
-            assigned,
-        )
+        code_nodes = scope.emitted_nodes
+        scope.emitted_nodes = outer
+        scope.current_function.assigned_variables = assigned
     if code_nodes:
         scope.emitted_nodes.append(IfNode(test, code_nodes, []))
 

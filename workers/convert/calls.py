@@ -51,11 +51,9 @@ def translate_call(scope: TranslationScope, call: Call) -> PythonExpression:
     if call.name == "msg_apply_changes":
         added_headers = scope.flow_state.facts_with_prefix(messages.ADDED_HEADER_FACT_PREFIX)
         scope.add_facts(Fact.MSG_APPLY_CHANGES_CALLED, removed=added_headers)
-    outer, scope.return_code_before_call, scope.return_code = (
-        scope.return_code_before_call,
-        scope.return_code,
-        None,
-    )
+    outer = scope.return_code_before_call
+    scope.return_code_before_call = scope.return_code
+    scope.return_code = None
     try:
         if call.name in VALUE_FUNCTIONS:
             return VALUE_FUNCTIONS[call.name](scope, call)

@@ -13,23 +13,19 @@ from workers.convert.value_runtime import number_of
 
 # Value types. BOOL_TYPE is any expression that is only tested for truth.
 STR_TYPE, INT_TYPE, BOOL_TYPE, NONE_TYPE = "str", "int", "bool", "none"
-OPTIONAL_STR_TYPE, OPTIONAL_INT_TYPE, STR_OR_INT_TYPE, ANY_TYPE = (
-    "str | None",
-    "int | None",
-    "str | int",
-    "any",
-)
+OPTIONAL_STR_TYPE = "str | None"
+OPTIONAL_INT_TYPE = "int | None"
+STR_OR_INT_TYPE = "str | int"
+ANY_TYPE = "any"
 NULLABLE_TYPES: Final = (OPTIONAL_STR_TYPE, OPTIONAL_INT_TYPE, ANY_TYPE, NONE_TYPE)
 # Operator precedence levels, from tightest to loosest.
-(
-    ATOM_PRECEDENCE,
-    ADDITION_PRECEDENCE,
-    COMPARISON_PRECEDENCE,
-    NOT_PRECEDENCE,
-    AND_PRECEDENCE,
-    OR_PRECEDENCE,
-    TERNARY_PRECEDENCE,
-) = 9, 6, 5, 4, 3, 2, 1
+ATOM_PRECEDENCE = 9
+ADDITION_PRECEDENCE = 6
+COMPARISON_PRECEDENCE = 5
+NOT_PRECEDENCE = 4
+AND_PRECEDENCE = 3
+OR_PRECEDENCE = 2
+TERNARY_PRECEDENCE = 1
 
 
 class PythonExpression(NamedTuple):

@@ -304,11 +304,9 @@ def build_integer_comparison(
     comparator: str, left: PythonExpression, right: PythonExpression
 ) -> PythonExpression:
     """Compare two int expressions, folding constants and return codes."""
-    comparator, left_number, other = (
-        comparator.replace("ieq", "=="),
-        constant_number(left),
-        constant_number(right),
-    )
+    comparator = comparator.replace("ieq", "==")
+    left_number = constant_number(left)
+    other = constant_number(right)
     if left_number is not None and other is not None:
         return (
             TRUE_LITERAL if _OPERATOR_FUNCTIONS[comparator](left_number, other) else FALSE_LITERAL
@@ -336,10 +334,8 @@ def _compare_call_result(
     """Translate a comparison of a function call with a number, such as `f() == 1`. As in the
     original server, the call counts as 1 for success and 0 for failure.
     """
-    expression, right = (
-        scope.translate_as_condition(value.left),
-        translate_number(scope, value.right),
-    )
+    expression = scope.translate_as_condition(value.left)
+    right = translate_number(scope, value.right)
     if comparator not in _OPERATOR_FUNCTIONS or constant_number(right) is None:
         return scope.report_unsupported(format_expression(value), "compare a call with a number")
     yes, no = (

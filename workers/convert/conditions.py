@@ -116,11 +116,9 @@ def report_inexact_return_code(scope: TranslationScope) -> None:
 
 def translate_if(scope: TranslationScope, statement: IfStatement) -> None:
     """Translate an `if` statement."""
-    test, rc, verdict_count = (
-        statement.test,
-        scope.return_code,
-        len(scope.report.verdicts_with_line_ranges),
-    )
+    test = statement.test
+    rc = scope.return_code
+    verdict_count = len(scope.report.verdicts_with_line_ranges)
     nodes, before, read = len(scope.emitted_nodes), scope.flow_state, _variables_read(scope)
     assigned = set(scope.current_function.assigned_variables)
     code = scope.translate_as_condition(test)
@@ -131,19 +129,15 @@ def translate_if(scope: TranslationScope, statement: IfStatement) -> None:
     modes = conversion_modes(test)
     if (needs_lines or "authorize" in modes) and (nested := _split_condition(statement)):
         del scope.emitted_nodes[nodes:], scope.report.verdicts_with_line_ranges[verdict_count:]
-        scope.flow_state, scope.return_code, scope.current_function.assigned_variables = (
-            before,
-            rc,
-            assigned,
-        )
+        scope.flow_state = before
+        scope.return_code = rc
+        scope.current_function.assigned_variables = assigned
         translate_if(scope, nested)
         return
     if selects_ack_or_cancel(test):
         _report_ack_and_cancel(scope, statement.then_body)
-    notes, read_by_test = (
-        slice(verdict_count, len(scope.report.verdicts_with_line_ranges)),
-        _variables_read(scope),
-    )
+    notes = slice(verdict_count, len(scope.report.verdicts_with_line_ranges))
+    read_by_test = _variables_read(scope)
     scope.enclosing_conditions.append(test)
     then, other = _translate_branches(scope, statement, code)
     scope.enclosing_conditions.pop()
@@ -347,10 +341,8 @@ def _return_code_in_branch(
 def translate_while(scope: TranslationScope, statement: WhileStatement) -> None:
     """Translate a `while` loop, which both servers leave after `max_while_loops` iterations."""
     outer, assigned = scope.flow_states_at_loop_breaks, scope.current_function.assigned_variables
-    verdict_count, rows = (
-        len(scope.report.verdicts_with_line_ranges),
-        (statement.first_line, statement.first_line),
-    )
+    verdict_count = len(scope.report.verdicts_with_line_ranges)
+    rows = (statement.first_line, statement.first_line)
     check = IfStatement(
         *rows, UnaryOperation("!", statement.test), [JumpStatement(*rows, "break", None)], []
     )

@@ -23,12 +23,10 @@ from __future__ import annotations
 
 from typing import Final, NamedTuple
 
-SEVERITY_SECURITY, SEVERITY_ROUTING, SEVERITY_RECORDS, SEVERITY_MINOR = (
-    "safety",
-    "calls",
-    "records",
-    "comfort",
-)
+SEVERITY_SECURITY = "safety"
+SEVERITY_ROUTING = "calls"
+SEVERITY_RECORDS = "records"
+SEVERITY_MINOR = "comfort"
 SEVERITIES: Final = (
     SEVERITY_SECURITY,
     SEVERITY_ROUTING,

@@ -183,11 +183,9 @@ class TranslationPass(RouteTranslator):
         ):
             return old
         routes, variables = self.previous_pass_route_summaries, self.previous_pass_variable_usage
-        routes.dependencies, variables.dependencies, self.report.verdicts_with_line_ranges = (
-            {},
-            {},
-            [],
-        )
+        routes.dependencies = {}
+        variables.dependencies = {}
+        self.report.verdicts_with_line_ranges = []
         summary = self.translate_route(key, block, state)
         for called in old.function.flow_state_by_called_route if old else ():
             self.route_entry_states[called].pop(key, None)

@@ -77,10 +77,8 @@ def _query_subscriber(scope: TranslationScope, call: Call) -> str | None:
     """Emit the SQL query that the auth_db module would run, unless `authorize()` already runs the
     same query.
     """
-    is_plain, loaded = (
-        scope.is_modparam_enabled("auth_db.calculate_ha1"),
-        _load_credentials_columns(scope),
-    )
+    is_plain = scope.is_modparam_enabled("auth_db.calculate_ha1")
+    loaded = _load_credentials_columns(scope)
     secret, user, domain = (
         (scope.modparam(f"auth_db.{name}_column") or default)
         for name, default in (("password", "ha1"), ("user", "username"), ("domain", "domain"))

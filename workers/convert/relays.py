@@ -378,10 +378,8 @@ def _convert_t_on_route(scope: TranslationScope, call: Call) -> PythonExpression
 
 
 def _convert_t_is_set(scope: TranslationScope, call: Call) -> PythonExpression:
-    name, statement = (
-        _REQUEST_VALUES_KEY_BY_ROUTE_TYPE.get(argument_text(scope, call)),
-        scope.statement,
-    )
+    name = _REQUEST_VALUES_KEY_BY_ROUTE_TYPE.get(argument_text(scope, call))
+    statement = scope.statement
     if name is None:
         return reject_call(scope, call, "unknown type of route")
     body = (

@@ -9,11 +9,9 @@ from typing import Final, NamedTuple
 from workers.convert.mappings import SEVERITIES, SEVERITY_MINOR, SEVERITY_ROUTING
 from workers.convert.reading import SourceLine
 
-VERDICT_CONVERTED, VERDICT_NOTHING_TO_DO, VERDICT_NEEDS_DECISION = (
-    "carried over",
-    "nothing to do",
-    "to decide",
-)
+VERDICT_CONVERTED = "carried over"
+VERDICT_NOTHING_TO_DO = "nothing to do"
+VERDICT_NEEDS_DECISION = "to decide"
 # a later line of a block that is reported on its first line
 VERDICT_CONTINUATION_LINE: Final = "continued"
 GENERAL_DIFFERENCES_NOTE: Final = (

@@ -50,12 +50,10 @@ from workers.convert.runtime_source import IMPORT_LINE_BY_NAME, SOURCE_BY_HELPER
 from workers.convert.tokens import STRING_TOKEN as QUOTED
 from workers.convert.tokens import unquote_string_literal
 
-REQUEST_ROUTE_CONTEXT, REPLY_ROUTE_CONTEXT, FAILURE_ROUTE_CONTEXT, BRANCH_ROUTE_CONTEXT = (
-    "request",
-    "reply",
-    "failure",
-    "branch",
-)
+REQUEST_ROUTE_CONTEXT = "request"
+REPLY_ROUTE_CONTEXT = "reply"
+FAILURE_ROUTE_CONTEXT = "failure"
+BRANCH_ROUTE_CONTEXT = "branch"
 # A plain route is translated once for each context that calls it, under a route type of its own.
 SUBROUTE_TYPES: Final = {
     REQUEST_ROUTE_CONTEXT: "route",
@@ -74,11 +72,9 @@ LOG_FUNCTIONS: Final = split_words(
     "xlog xdbg xinfo xnotice xwarn xerr xcrit xalert xbug log xlogl xlogm xlogml"
 )
 # What a route does: it only sets flags, only logs or changes the response, or anything else.
-ROUTE_ONLY_SETS_FLAGS, ROUTE_LOGS_OR_EDITS_REPLY, ROUTE_HAS_OTHER_EFFECT = (
-    "flag",
-    "message",
-    "other",
-)
+ROUTE_ONLY_SETS_FLAGS = "flag"
+ROUTE_LOGS_OR_EDITS_REPLY = "message"
+ROUTE_HAS_OTHER_EFFECT = "other"
 MAIN_ROUTE: Final = "route[]"
 DEFAULT_ONREPLY_ROUTE_KEY: Final = "onreply_route[]"  # it needs no arming
 # Keys in `TranslationScope.constants` for facts about the script as a whole.

@@ -66,11 +66,9 @@ _GATEWAY_FIELD_BY_MODPARAM: Final = {
     "_dsdst_=>uri": "uri",
 }
 # Facts about an AVP, which are collected like the value types of a variable.
-_AVP_USAGE_READ_BY_INDEX, _AVP_USAGE_POPPED, _AVP_USAGE_WRITTEN_REPEATEDLY = (
-    "indexed",
-    "popped",
-    "repeated",
-)
+_AVP_USAGE_READ_BY_INDEX = "indexed"
+_AVP_USAGE_POPPED = "popped"
+_AVP_USAGE_WRITTEN_REPEATEDLY = "repeated"
 
 
 def translate_index(scope: TranslationScope, text: str) -> str:

@@ -129,10 +129,8 @@ class RouteTranslator(TranslationScope):
             self.explanation_for_converted_lines,
         )
         if block.syntax_error:
-            self.statement_first_line, reason = (
-                block.syntax_error.line_index,
-                f"syntax error: {block.syntax_error.reason}",
-            )
+            self.statement_first_line = block.syntax_error.line_index
+            reason = f"syntax error: {block.syntax_error.reason}"
             self.report.record_verdict(
                 self.statement_first_line, self.statement_first_line, VERDICT_NEEDS_DECISION, reason
             )

@@ -78,10 +78,8 @@ def _report_unsupported_arguments(scope: TranslationScope, call: Call) -> Python
 
 def _convert_string_test(scope: TranslationScope, call: Call) -> PythonExpression:
     """Translate a script function that tests strings, such as `starts_with()` or `ends_with()`."""
-    template, expressions = (
-        _STRING_TEST_TEMPLATES[call.name],
-        _translate_string_arguments(scope, call),
-    )
+    template = _STRING_TEST_TEMPLATES[call.name]
+    expressions = _translate_string_arguments(scope, call)
     if len(expressions) != len(set(re.findall(r"\{\d\}", template))):
         return _report_unsupported_arguments(scope, call)
     try:

@@ -243,10 +243,8 @@ def _read_untransformed(
 
 def _read_header(scope: TranslationScope, variable: ParsedVariable) -> PythonExpression:
     """Translate `$hdr(name)`, `$(hdr(name)[index])` and `$hdrc(name)`."""
-    name, headers = (
-        translate_text(scope, variable.argument),
-        f"{received_message_code(scope)}.headers",
-    )
+    name = translate_text(scope, variable.argument)
+    headers = f"{received_message_code(scope)}.headers"
     if (
         not re.fullmatch(r"[\w.!%+~-]+", constant_value(name) or "variable")
         or not variable.argument

@@ -143,10 +143,8 @@ def script_variable_name(variable: ParsedVariable) -> str:
 
 def resolved_variable_name(scope: TranslationScope, variable: ParsedVariable) -> str:
     """Return a variable's Python name, which no route, flag or other variable has."""
-    base, name = (
-        "var" if variable.variable_class == "vz" else variable.variable_class,
-        script_variable_name(variable),
-    )
+    base = "var" if variable.variable_class == "vz" else variable.variable_class
+    name = script_variable_name(variable)
     identity = (
         base,
         variable.argument.strip() if base == "avp" else name,
