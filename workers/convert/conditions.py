@@ -21,7 +21,7 @@ from workers.convert.code import (
     simplify_return_code,
 )
 from workers.convert.expressions import USE_SEPARATE_CONDITION_HINT
-from workers.convert.flow_state import UNREACHABLE_STATE, Fact
+from workers.convert.flow_state import UNREACHABLE_STATE, Fact, FlowState
 from workers.convert.grammar import (
     BinaryOperation,
     Call,
@@ -126,8 +126,8 @@ def translate_if(scope: TranslationScope, statement: IfStatement) -> None:
         USE_SEPARATE_CONDITION_HINT in report_entry.explanation
         for *_, report_entry in scope.report.verdicts_with_line_ranges[verdict_count:]
     )
-    modes = conversion_modes(test)
-    if (needs_lines or "authorize" in modes) and (nested := _split_condition(statement)):
+    needs_lines |= "authorize" in conversion_modes(test)
+    if needs_lines and (nested := _split_condition(statement)):
         del scope.emitted_nodes[nodes:], scope.report.verdicts_with_line_ranges[verdict_count:]
         scope.flow_state = before
         scope.return_code = rc
@@ -141,15 +141,7 @@ def translate_if(scope: TranslationScope, statement: IfStatement) -> None:
     scope.enclosing_conditions.append(test)
     then, other = _translate_branches(scope, statement, code)
     scope.enclosing_conditions.pop()
-    if selects_ack_or_cancel(test, False) and not scope.narrow_flow_state(before, test, False):
-        _report_ack_and_cancel(scope, _unreachable_statements(scope, statement.else_body))
-    is_assumed = modes - _MODES_WITHOUT_CONSTANT_TEST_NOTE or _reads_return_code(test)
-    if (
-        code in (TRUE_LITERAL, FALSE_LITERAL)
-        and is_assumed
-        and scope.narrow_flow_state(before, test, code == FALSE_LITERAL)
-    ):
-        _report_unreachable_branch(scope, statement, code == TRUE_LITERAL)
+    _report_lost_branches(scope, statement, code, before)
     may_act = bool(_UNSUPPORTED_CALL_PATTERN.search(code.text)) or not is_side_effect_free(
         PythonExpression(code.text.replace("missing(", "str("))
     )
@@ -175,6 +167,20 @@ def translate_if(scope: TranslationScope, statement: IfStatement) -> None:
             usage.read_for_request_types_mask = read.get(name, 0)
             if name not in read:
                 usage.reading_routes.clear()
+
+
+def _report_lost_branches(
+    scope: TranslationScope, statement: IfStatement, code: PythonExpression, before: FlowState
+) -> None:
+    """Report a branch that only ACK and CANCEL take, or only a result that sipherd never has."""
+    test, is_true = statement.test, code == TRUE_LITERAL
+    if selects_ack_or_cancel(test, False) and not scope.narrow_flow_state(before, test, False):
+        _report_ack_and_cancel(scope, _unreachable_statements(scope, statement.else_body))
+    if not is_true and code != FALSE_LITERAL:
+        return
+    modes = conversion_modes(test) - _MODES_WITHOUT_CONSTANT_TEST_NOTE
+    if (modes or _reads_return_code(test)) and scope.narrow_flow_state(before, test, not is_true):
+        _report_unreachable_branch(scope, statement, is_true)
 
 
 def _variables_read(scope: TranslationScope) -> dict[str, int]:

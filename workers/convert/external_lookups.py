@@ -342,9 +342,14 @@ def convert_subscriber_query(scope: TranslationScope, call: Call) -> PythonExpre
         values["domain"] = domain
     if is_group:
         values["grp"] = as_str(translate_argument(scope, call.arguments[1])).text
-    tests = " AND ".join(f"{name} = :{name}" for name in values)
+    columns = {
+        name: scope.modparam(f"{module}.{name.removesuffix('name')}_column") or name
+        for name in values
+    }
+    tests = " AND ".join(f"{column} = :{name}" for name, column in columns.items())
+    statement = quote_python_string(f"SELECT {columns['username']} FROM {table} WHERE {tests}")
     arguments = ", ".join(f"{name}={value}" for name, value in values.items())
-    query = f'await request.sql_query("SELECT username FROM {table} WHERE {tests}", {arguments})'
+    query = f"await request.sql_query({statement}, {arguments})"
     return PythonExpression(f"({query}).rows", BOOL_TYPE)
 
 

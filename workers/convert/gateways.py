@@ -102,6 +102,9 @@ def _convert_dispatch(scope: TranslationScope, call: Call) -> PythonExpression:
         arguments_code.append(f"key={as_str(translate_format_string(scope, key)).text}")
     if algorithm in _ORDER_BY_ALGORITHM:
         scope.constants[_ORDER_BY_ALGORITHM[algorithm]] = ""
+    if algorithm == "9" and scope.is_kamailio:
+        text = "weights are relative here; in Kamailio, one gateway gets what is missing to 100"
+        scope.add_report_note(text, SEVERITY_MINOR)
     if algorithm == "8" and len(set(_DS_SELECT_ALGORITHM_PATTERN.findall(scope.script_text))) > 1:
         text = "priorities now apply to all dispatcher sets, also to those with other algorithms"
         scope.add_report_note(text)
@@ -189,6 +192,8 @@ def _convert_find_gateway(scope: TranslationScope, call: Call) -> PythonExpressi
             )
     else:
         arguments.append('"dr_gateways"' if module == "drouting" else f'"{module}"')
+    if scope.is_kamailio and module == "dispatcher" and port not in ("", "0"):
+        return PythonExpression(f"is_gateway(request, {', '.join(arguments)})", BOOL_TYPE)
     text = f"request.find_gateway({', '.join(arguments)}) is not None"
     return PythonExpression(text, BOOL_TYPE, COMPARISON_PRECEDENCE)
 

@@ -319,9 +319,9 @@ def _convert_has_body(scope: TranslationScope, call: Call) -> PythonExpression:
         return has_body
     if not re.fullmatch(r"[\w/+.-]+", content_type):
         return reject_call(scope, call, "the content type must be a constant")
-    text = (
-        f'{message}.received.headers.get("Content-Type", "").lower().startswith("{content_type}")'
-    )
+    default = "" if searches_parts else "application/sdp"  # as Kamailio assumes
+    header = f'{message}.received.headers.get("Content-Type", "{default}")'
+    text = f'{header}.lower().startswith("{content_type}")'
     if searches_parts:
         part = quote_python_string(f"content-type: {content_type}")
         return PythonExpression(

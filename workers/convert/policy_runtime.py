@@ -16,10 +16,10 @@ from workers.convert.value_runtime import is_within, name_addr, uri_part
 __all__ = [
     "append_branch", "auth_error", "branch_targets", "change_host", "current_target",
     "destination_uri", "failure", "find_contacts", "fix_nated_sdp", "header_pairs", "insert_header",
-    "is_first_hop", "is_myself", "is_nat_contact", "lookup", "media_options", "missing", "nat_test",
-    "next_gateway", "redirect_contacts", "relay", "relay_with_routes", "remove_received",
-    "rtpengine_options", "select_gateways", "set_dialog_timeout", "set_outbound_proxy",
-    "set_relay_option", "set_send_socket", "take_targets",
+    "is_first_hop", "is_gateway", "is_myself", "is_nat_contact", "lookup", "media_options",
+    "missing", "nat_test", "next_gateway", "redirect_contacts", "relay", "relay_with_routes",
+    "remove_received", "rtpengine_options", "select_gateways", "set_dialog_timeout",
+    "set_outbound_proxy", "set_relay_option", "set_send_socket", "take_targets",
 ]
 # fmt: on
 if TYPE_CHECKING:
@@ -135,6 +135,12 @@ def select_gateways(
         return False
     request.values["resource"] = options.get("resource", "")
     return next_gateway(request, in_uri)
+
+
+def is_gateway(request: sipherd.Request, host: str, port: int, gateways: str = "") -> bool:
+    """ds_is_from_list(): in Kamailio, a gateway whose URI has no port matches any port."""
+    found = request.find_gateway(host, None, gateways)
+    return bool(found and (not found.uri.port or request.find_gateway(host, port, gateways)))
 
 
 def next_gateway(request: sipherd.Request, in_uri: bool = False) -> bool:

@@ -509,9 +509,11 @@ def _convert_send_request(scope: TranslationScope, call: Call) -> PythonExpressi
     fields = set(re.findall(r"\$uac_req\((\w+)\)\s*=[^=]", scope.script_text)) - {"all"}
     if not {"method", "ruri"} <= fields or fields & {"auser", "apasswd", "evroute"}:
         return reject_call(scope, call, "use request.send_request(), or a gateway with a password")
+    if "hdrs" in fields and re.search(r'(?i)(?:"|\\n)\s*(?:Contact|Route)\s*:', scope.script_text):
+        scope.add_report_note("send_request() gives 500 if $uac_req(hdrs) has Contact or Route")
     for name in sorted(fields - {"method", "ruri", *_UAC_REQ_FIELDS}):
         text = f"{format_expression(call)}: $uac_req({name}) is not converted"
-        scope.add_report_note(text, SEVERITY_ROUTING if name == "ouri" else SEVERITY_MINOR)
+        scope.add_report_note(text, SEVERITY_MINOR if name == "callid" else SEVERITY_ROUTING)
     values = {name: f"$uac_req({name})" for name in ("method", "ruri", *_UAC_REQ_FIELDS)}
     given = [
         _UAC_REQ_FIELDS.get(name, "{}").format(as_str(translate_variable(scope, variable)).text)

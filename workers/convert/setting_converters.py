@@ -43,8 +43,8 @@ _LISTENER_OPTION_PATTERN: Final = re.compile(
 _LISTENER_SEPARATOR: Final = re.compile(
     rf"(?i)(?<!\sas)(?<!\sadvertise)(?<!\s)\s+[\"']?(?={_TRANSPORT_PREFIX_REGEX})"
 )
-# Variables whose values are in the standard CDR fields `caller`, `callee`, `source` and `number`.
-_STANDARD_CDR_VARIABLES: Final = split_words("$fU $fd $fu $tU $td $tu $si $rU $rd $ci $au")
+# Variables whose values are in the standard CDR fields `caller`, `callee`, `source` and `call_id`.
+_STANDARD_CDR_VARIABLES: Final = split_words("$fU $fd $fu $tU $td $tu $si $ci")
 # Variables that have the same value when a request is relayed as when it is accounted.
 _RELAY_INVARIANT_VARIABLE_PATTERN: Final = re.compile(
     r"\$(?:[ft][Uudn]|ft|[ro][Uud]|s[ip]|ci|ua|a[uUrdi]|Au|pr|proto|R[ip]|hdr\([\w-]+\))"

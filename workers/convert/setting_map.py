@@ -310,7 +310,7 @@ cfgutils corex counters db_mysql db_postgres db_sqlite db_text debugger dialog d
 db_flatstore db_http db_mongodb db_redis uuid xml
 diversion domain drouting enum event_route event_routing exec fraud_detection geoip2 gflags group
 htable http_async_client http_client ipops jansson json kemix kex lcr load_balancer math mathops
-maxfwd mid_registrar mmgeoip mqueue mtree nat_traversal nathelper ndb_redis options path sctp stun
+maxfwd mid_registrar mmgeoip mqueue mtree nat_traversal nathelper ndb_redis options path stun
 pdt permissions pike pipelimit proto_bin proto_hep proto_tcp proto_tls proto_udp proto_ws proto_wss
 pv ratelimit regex registrar rest_client rr rtimer rtp_relay rtpengine rtpproxy sanity sdpops
 secfilter secsipid signaling sipmsgops siptrace siputils sl speeddial sqlops statistics tcpops

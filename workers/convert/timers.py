@@ -96,33 +96,19 @@ def build_periodic_functions(
             continue
         body = body.replace('"""The main route."""', f'"""{block.route_type}[{block.name}]."""')
         name = re.sub(r"\W+", "_", block.name or block.route_type).strip("_").lower()
-        name = (
-            f"timer_{name}"
-            if name in RESERVED_PYTHON_NAMES | taken or not name.isidentifier()
-            else name
-        )
+        if name in RESERVED_PYTHON_NAMES | taken or not name.isidentifier():
+            name = f"timer_{name}"
         while name in taken:
             name += "_"
         taken.add(name)
         main.constants |= own.constants
-        for item in settings:
-            report.override_verdict(
-                item.first_line, item.last_line, f"routing.py, {name}", VERDICT_CONVERTED
-            )
-        if f"route[{block.name}]" not in main.route_summaries:
-            report.override_verdict(
-                block.first_line, block.last_line, f"routing.py, {name}", VERDICT_CONVERTED
-            )
+        is_called = block.route_type == "route" and f"route[{block.name}]" in main.route_summaries
+        rows = [(each.first_line, each.last_line) for each in settings]
+        for first, last in rows if is_called else (*rows, (block.first_line, block.last_line)):
+            report.override_verdict(first, last, f"routing.py, {name}", VERDICT_CONVERTED)
         if not seconds and ".table(" in body:
-            report.overriding_verdicts.append(
-                (
-                    block.first_line,
-                    block.first_line,
-                    ReportEntry(
-                        VERDICT_NEEDS_DECISION, NOTE_ON_START_RUNS_AT_RELOAD, SEVERITY_MINOR
-                    ),
-                )
-            )
+            note = ReportEntry(VERDICT_NEEDS_DECISION, NOTE_ON_START_RUNS_AT_RELOAD, SEVERITY_MINOR)
+            report.overriding_verdicts.append((block.first_line, block.first_line, note))
         decorator = f"every({seconds})" if seconds else "on_start"
         yield f"\n@sipherd.{decorator}\nasync def {name}(server: sipherd.Server) -> None:\n{body}"
 

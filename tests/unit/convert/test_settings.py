@@ -7,6 +7,7 @@ from functools import reduce
 
 import pytest
 
+from sipherd.testing import PolicyKit
 from tests.support.convert.conversion import convert_text, lint_errors
 from tests.support.convert.oracle.converted import list_decisions
 from workers.convert.conversion import convert_script
@@ -39,6 +40,7 @@ def modparam(name: str, value: object) -> str:
         (modparam("acc.db_flag", 1) + "route[A] { setflag(1); }", "dialog.cdr_tables", True),
         ("listen=10.0.0.1", "listen.tcp", ["10.0.0.1:5060"]),
         (modparam("acc.db_extra", "a=$si;b=$dlg_var(b)"), "dialog.cdr_variables", ["a", "b"]),
+        (modparam("acc.log_extra", "a=$fU;b=$rU"), "dialog.cdr_variables", ["b"]),
         (modparam("acc.extra_fields", "db: a->b; c"), "dialog.cdr_variables", ["b", "c"]),
         (
             'loadmodule "uac_registrant.so"\ndb_default_url="sqlite:///a.db"',
@@ -186,3 +188,24 @@ def test_inactive_gateway_is_disabled_unless_it_is_pinged(tmp_path, flags, inter
     settings = tomllib.loads(convert_text(tmp_path, head + DISPATCH).files["sipherd.toml"])
     (member,) = settings["gateways"]["dispatcher-1"]["members"].values()
     assert member.get("enabled", True) == is_enabled
+
+
+@pytest.mark.parametrize(("port", "status"), [("", b"200"), (":5060", b"403"), (":5070", b"200")])
+def test_gateway_without_a_port_matches_any_source_port(tmp_path, port, status):
+    (tmp_path / "dispatcher.list").write_text(f"1 sip:192.0.2.50{port}\n")
+    main = 'if (ds_is_from_list(1)) sl_send_reply(200, "OK"); else sl_send_reply(403, "No");'
+    convert_text(tmp_path, f'{KAMAILIO}loadmodule "dispatcher.so"\nroute {{ {main} }}')
+    kit = PolicyKit(settings=tmp_path / "sipherd.toml")
+    assert kit.request("MESSAGE", "sip:1@a", source="192.0.2.50:5070")[-1].data[8:11] == status
+
+
+def test_subscriber_query_uses_the_columns_of_auth_db(tmp_path):
+    head = modparam("auth_db.user_column", "login") + modparam("auth_db.domain_column", "realm")
+    head += modparam("auth_db.use_domain", 1)
+    main = 'route { if (db_does_uri_exist("$ru", "users")) t_relay(); }'
+    query = "SELECT login FROM users WHERE login = :username AND realm = :domain"
+    assert query in convert_text(tmp_path, head + main).files["routing.py"]
+
+
+def test_converted_startup_route_is_not_reported(tmp_path):
+    assert list_decisions(convert_text(tmp_path, 'startup_route { xlog("up"); }' + MAIN)) == []
