@@ -23,22 +23,22 @@ from workers.udp import event_loop
 # needs more for something every message requires, raise the limit and give the reason in the
 # commit. TLS has no limit because OpenSSL does most of the work.
 BOUNDS = {
-    "options": 13_820,
-    "register": 22_800,
-    "restarted": 22_800,
-    "digest": 34_230,
-    "yealink": 35_040,
-    "zoiper": 34_380,
-    "call": 103_500,
-    "call@2": 133_200,
-    "tracked": 166_300,
-    "hidden": 402_300,
-    "between": 513_200,
-    "provider-phone": 342_300,
-    "provider-carrier": 366_300,
-    "trunk": 321_000,
-    "tcp-refresh": 32_260,
-    "tcp-call": 183_000,
+    "options": 13_690,
+    "register": 22_580,
+    "restarted": 22_580,
+    "digest": 33_680,
+    "yealink": 34_250,
+    "zoiper": 33_570,
+    "call": 103_100,
+    "call@2": 128_400,
+    "tracked": 156_600,
+    "hidden": 384_900,
+    "between": 496_100,
+    "provider-phone": 312_100,
+    "provider-carrier": 329_000,
+    "trunk": 285_200,
+    "tcp-refresh": 32_140,
+    "tcp-call": 180_400,
 }
 
 
