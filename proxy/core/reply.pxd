@@ -25,7 +25,7 @@ cdef class ReplyRewriter:
     cdef readonly Relay relay
     cdef readonly ServerIdentity server_identity
     cdef readonly object on_reply
-    cdef readonly bytes find_policy_contact_uri
+    cdef readonly bytes contact_set_by_policy
     @cython.locals(reply=Reply, changes=HeaderChanges)
     cpdef bytes rewrite_response(
         self, Message message, Target target, bytes added_lines, tuple edits

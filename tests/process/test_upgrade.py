@@ -169,7 +169,10 @@ def with_more(target: str) -> dict[str, tuple[str, str]]:
     point = '"workers.timekeeper.process", shutdown_grace_s=grace_s),\n'
     return {
         "cli/roles": (point, f'{point}        ChildSpec("further", {target}),\n'),
-        "tables/inherited": ("measures.TOTAL_COLUMNS -", "measures.TOTAL_COLUMNS + 9 -"),
+        "tables/inherited": (
+            "measures.METRIC_COLUMN_COUNT -",
+            "measures.METRIC_COLUMN_COUNT + 9 -",
+        ),
     }
 
 

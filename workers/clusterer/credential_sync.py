@@ -1,7 +1,7 @@
 """Propagation of credential cache invalidations (`auth_drop`) to all other cluster nodes.
 
-A removed user or an old password then stops working on every node. The body of an AUTH_DROP frame
-is a `CredentialInvalidation` as a JSON array; later versions may append fields.
+A removed user or an old password then stops working on every node. The body of a DROP_CREDENTIALS
+frame is a `CredentialInvalidation` as a JSON array; later versions may append fields.
 """
 
 from __future__ import annotations
@@ -105,7 +105,7 @@ class CredentialCacheInvalidator:
 
 
 def _decode_invalidation(body: bytes) -> CredentialInvalidation:
-    """Parse the body of an AUTH_DROP frame; raise BadFrame if it is malformed."""
+    """Parse the body of a DROP_CREDENTIALS frame; raise BadFrame if it is malformed."""
     try:
         fields = orjson.loads(body)
     except orjson.JSONDecodeError:
@@ -116,4 +116,4 @@ def _decode_invalidation(body: bytes) -> CredentialInvalidation:
         ):
             table = rest[0] if rest and isinstance(rest[0], str) else ""
             return CredentialInvalidation(user, realm, is_removed, issued_ms, table)
-    raise BadClusterFrame("malformed AUTH_DROP frame")
+    raise BadClusterFrame("malformed DROP_CREDENTIALS frame")

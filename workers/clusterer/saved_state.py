@@ -16,7 +16,15 @@ from typing import Any, Final
 import orjson
 
 from workers.runtime.child import ChildProcessContext
-from workers.settings.contents import REPLICATED_DATA_KINDS, SCRIPT_TABLES_DATA_NAME
+from workers.settings.contents import (
+    DIALOGS_DATA_NAME,
+    GATEWAY_STATES_DATA_NAME,
+    LOCATION_DATA_NAME,
+    REPLICATED_DATA_KINDS,
+    SCRIPT_TABLES_DATA_NAME,
+    STORED_REQUESTS_DATA_NAME,
+    SUBSCRIPTIONS_DATA_NAME,
+)
 
 STATE_FILE_NAME: Final = "cluster.json"
 
@@ -117,8 +125,15 @@ def read_table_hash_seeds(child: ChildProcessContext) -> list[int]:
         if kind.table_id and child.config.is_content_replicated(kind.name)
     ]
     scripts = child.tables.script_tables.values() if SCRIPT_TABLES_DATA_NAME in shared else ()
+    table_by_name = {
+        LOCATION_DATA_NAME: child.tables.location,
+        DIALOGS_DATA_NAME: child.tables.dialogs,
+        GATEWAY_STATES_DATA_NAME: child.tables.destinations,
+        SUBSCRIPTIONS_DATA_NAME: child.tables.subscriptions,
+        STORED_REQUESTS_DATA_NAME: child.tables.stored_requests,
+    }
     tables = [
-        *(getattr(child.tables, name) for name in shared if name != SCRIPT_TABLES_DATA_NAME),
+        *(table_by_name[name] for name in shared if name != SCRIPT_TABLES_DATA_NAME),
         *scripts,
     ]
     return [0 if table is None else table.seed for table in tables]
