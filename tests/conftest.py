@@ -37,7 +37,7 @@ def pytest_addoption(parser: pytest.Parser, pluginmanager: pytest.PytestPluginMa
         "--pure", action="store_true", help="run the Python sources, not the compiled modules"
     )
     parser.addoption(
-        "--rewrite", action="store_true", help="take over what the text scenarios printed"
+        "--rewrite", action="store_true", help="update the recordings with the current output"
     )
     parser.addoption(
         "--outcomes", metavar="PREFIX", help="list tests in PREFIX.failed and PREFIX.skipped"

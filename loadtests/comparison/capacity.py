@@ -32,10 +32,11 @@ FULL_TABLES_MAX_CPU_RATIO: Final = 1.1  # the cost must not grow; rounds differ 
 
 
 def find_sustained_rate(start_server: Callable[[], Deployment], seconds: float) -> int:
-    """Return the highest rate of calls at which none fails and hardly any is retransmitted.
+    """Return the highest call rate at which no call fails and hardly any needs a retransmission.
 
-    The search starts at the rate with 64 calls in flight. Return 0 if no rate is sustained. A
-    server that has been overloaded is replaced, because it may keep failing at any rate.
+    The search starts at the rate that the server reaches with 64 calls in flight. Return 0 if no
+    rate is sustained. After a failed trial a new server is started, because a server that has been
+    overloaded may keep failing at any rate.
     """
     deployment = start_server()
     busy = deployment.run_load(seconds)
@@ -74,10 +75,13 @@ def find_sustained_rate(start_server: Callable[[], Deployment], seconds: float) 
 def measure_latency(
     deployment: Deployment, rate: int, rounds: int, seconds: float
 ) -> dict[str, Any]:
-    """Return the median and p99 latency at a steady rate, as medians of consecutive rounds.
+    """Return the median and the p99 latency at a steady rate.
 
-    For calls this is the set-up time, from the first INVITE to the 200. The rounds do not alternate
-    with another server's, so that each server is slowed down by its own deferred work.
+    Each value is the median over `rounds` rounds. For calls, the latency is the set-up time from
+    the first INVITE to the 200.
+
+    The rounds run back to back instead of alternating with another server's rounds. Work that a
+    server defers during one round therefore slows down that same server in the next round.
     """
     runs = [deployment.run_load(seconds, "-r", rate, "-H", CALL_DURATION_S) for _ in range(rounds)]
     for run in runs:

@@ -95,11 +95,14 @@ class SharedServices:
 
 
 class Deployment:
-    """The nodes of one server, set up for one benchmark case. The first node gets the load.
+    """The nodes of one server, set up for one benchmark case.
 
-    The set-ups are "provider", "trunk" and "lookup" from `loadtests/nodes/setups`; "debian",
-    Debian's kamailio.cfg, converted for sipherd; and "plain" and "minimal", the default policy
-    beside a Kamailio script with or without validation of requests.
+    The first node gets the load. A case uses one of these set-ups:
+
+    - "provider", "trunk", "lookup": from `loadtests/nodes/setups`.
+    - "debian": Debian's kamailio.cfg, converted for sipherd.
+    - "plain": sipherd's default policy, or a Kamailio script that validates requests.
+    - "minimal": the same policy, or a Kamailio script that does not validate requests.
     """
 
     title = ""

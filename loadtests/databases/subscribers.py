@@ -39,8 +39,9 @@ def run_subscriber_database(
 ) -> Iterator[SubscriberDatabase]:
     """Run a database with callers u0, u1, … and callees b0, b1, …, all with `PASSWORD`.
 
-    `disk_mib` limits the size of the database's disk, if the process may mount. With
-    `idle_timeout_s`, a proxy closes connections that are idle for that long.
+    `disk_mib` limits the size of the database's disk. It is ignored if this process is not allowed
+    to mount file systems. With `idle_timeout_s`, a proxy in front of the database closes
+    connections that are idle for that long.
     """
     from workers.storage.setup import create_tables
 

@@ -402,7 +402,8 @@ class OutgoingCall:
     async def send_request(self, method: str, *others: int) -> int:
         """Send a request in this call and return its status, or 0 on timeout.
 
-        Any status other than 200 or one of `others` is recorded as a failure.
+        A timeout is recorded as a failure. So is any status that is neither 200 nor listed in
+        `others`.
         """
         self.has_ended = self.has_ended or method in ("BYE", "CANCEL")
         self.dialog.cseq += method != "CANCEL"

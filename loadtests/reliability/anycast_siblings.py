@@ -115,8 +115,8 @@ class AnycastPhone(Phone):
     def receive_raw(self, timeout: float = 2.0) -> bytes | None:
         """Return the next datagram, ignoring any CANCEL for the call in `cancelled_call_id`.
 
-        A node that times out waiting to learn of the INVITE forwards such a CANCEL statelessly
-        (§16.10).
+        Such a CANCEL can come from a node that did not handle the INVITE. That node waits to learn
+        of the INVITE, and forwards the CANCEL statelessly if the wait times out (§16.10).
         """
         while (data := super().receive_raw(timeout)) and data.startswith(b"CANCEL "):
             if Packet(data).get("call-id") != self.cancelled_call_id:
@@ -126,7 +126,8 @@ class AnycastPhone(Phone):
     def discard_received(self) -> None:
         """Discard received datagrams, but ACK each retransmitted 487 for `cancelled_invite`.
 
-        That call was so short that the first ACK may have reached a node that did not know of it.
+        The cancelled call was very short. The first ACK may therefore have reached a node that did
+        not know of the call yet.
         """
         while (data := self.receive_raw(0.0)) is not None:
             got, invite = Packet(data), self.cancelled_invite
@@ -383,11 +384,11 @@ def count_bindings(node: anycast.AnycastNode, user: str) -> int:
 
 
 def find_late_retransmissions(rounds: list[ScenarioRound]) -> list[str]:
-    """Return the messages that the nodes still retransmit although the phones have responded to
-    them.
+    """Return the messages that the nodes still retransmit although the phones have responded.
 
-    Earlier retransmissions may be due to a busy machine and are ignored. Any further one arrives
-    within T2.
+    Retransmissions that have already arrived are discarded, because a busy machine may have caused
+    them. The function then waits a little longer than T2, the longest interval between two
+    retransmissions.
     """
     phones = {
         anycast_phone.sock: anycast_phone

@@ -101,9 +101,11 @@ class RecordingRegistrant(Registrant):
             self.timed_out_operations.append(operation)
 
     def check_stored_binding(self, cseq: int | None) -> str:
-        """Compare the CSeq that a node stores for this phone (None: no binding) with what was
-        confirmed. Return "well" if they agree, "lost" for a missing binding, or "resurrected" for a
-        removed one that is back.
+        """Check a node's stored binding for this phone against what the registrar confirmed.
+
+        `cseq` is the CSeq of the stored binding, or None if the node has no binding. Return "well"
+        if the two agree, "lost" if the confirmed binding is missing, or "resurrected" if a removed
+        binding is back.
         """
         sure = self.last_confirmed_operation
         if sure is None:

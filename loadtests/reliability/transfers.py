@@ -98,8 +98,10 @@ PartyAndDialog = tuple[Party, Dialog]  # one party of a call
 
 
 class TransferTestRun:
-    """One run of the call transfer test, with its simulated user agents. They use several UDP
-    sockets, because some take part in calls with the same Call-ID.
+    """One run of the call transfer test, with its simulated user agents.
+
+    The user agents are spread over several UDP sockets, because some of them take part in calls
+    with the same Call-ID.
     """
 
     def __init__(self, args: argparse.Namespace, server: Sipherd, carrier: int) -> None:

@@ -285,8 +285,11 @@ class TrunkLimitRun:
         nodes: tuple[ClusterNode, ...],
         concurrent_action: Callable[[], Awaitable[None]] | None = None,
     ) -> None:
-        """Wait until the nodes' quotas add up to the gateway's call limit, run a burst of calls,
-        and wait until all call counts are zero.
+        """Run one round of calls against the gateway's call limit, and record it under `name`.
+
+        The round starts once the quotas of `nodes` add up to the limit. It makes a burst of calls
+        and then keeps dialling, while `concurrent_action` runs if given. It ends when all call
+        counts are back to zero.
         """
         counted = time.monotonic()
         await asyncio.to_thread(

@@ -60,10 +60,11 @@ def find_modules_running_symbol(
     definitions: collections.Counter[str],
     seen: Collection[str] = (),
 ) -> set[str]:
-    """Return the compiled modules whose copy of the C function `symbol` was executed in the
-    profile.
+    """Return the compiled modules whose copy of the C function `symbol` ran in the profile.
 
-    Each module has its own copy of Cython's helper functions, and calls only that copy.
+    Each module has its own copy of Cython's helper functions, and calls only that copy. The modules
+    are therefore found by following `callers` upwards. `definitions` counts the copies of each
+    symbol, and `seen` holds the symbols already visited.
     """
     if symbol not in definitions or symbol in seen:
         return set()

@@ -31,7 +31,9 @@ from loadtests.results.command import build_option_parser, run_and_report
 def measure_cost_pairs(
     row: BenchmarkCase, other_root: Path, directory: Path, pairs: int, seconds: float
 ) -> list[tuple[float, float]]:
-    """Start two versions of sipherd and load them alternately. Return the CPU time per operation of
+    """Start two versions of sipherd and load them alternately with the benchmark case `row`.
+
+    `other_root` is the source directory of the other version. Return the CPU time per operation for
     each pair of runs, as (this version, other version).
     """
     directory.mkdir()

@@ -1,9 +1,11 @@
 """Password lookup through the policy's `find_password` instead of the `subscriber` table.
 
-The function is treated like the database: it is called only for credentials with a valid nonce,
-once for all waiting requests, and its result is cached equally long. A LookupError or OSError marks
-the password source as down. Any other exception fails only that query, because a username from the
-network may have caused it.
+`find_password` is treated like the database. It is called only for credentials with a valid nonce.
+Requests that wait for the same password share one call. Its result is cached for as long as a
+database result.
+
+A LookupError or OSError marks the password source as down. Any other exception fails only that
+query, because a username from the network may have caused it.
 """
 
 from __future__ import annotations

@@ -14,10 +14,13 @@ from proxy.shm.periodic_task_runs import PeriodicTaskCoordinator
 
 
 class PeriodicJobs:
-    """Checks every second for due periodic jobs; the node's first worker to see one runs it.
+    """The scheduler that checks every second which of the policy's periodic jobs are due.
 
-    `is_process_alive` tells whether a process table row has a live process, and `is_active_for_tag`
-    whether this node is active for a sharing tag.
+    The first worker on the node that finds a job due runs it.
+
+    The callback `is_process_alive` takes a row number of the process table and tells whether that
+    process is alive. The callback `is_active_for_tag` tells whether this node is active for a
+    sharing tag.
     """
 
     def __init__(

@@ -244,10 +244,10 @@ class Request(ProxyRequest, Server):
             self.relay_state.topology_hiding = TopologyHidingState(flags, prefix)
 
     def stand_between(self, user: bool = False) -> None:
-        """Handle the call as a back-to-back user agent (B2BUA), for peers that do not accept a
-        proxy. This includes topology hiding.
+        """Handle the call as a back-to-back user agent (B2BUA), for peers that reject proxies.
 
-        Each party gets a server-generated Call-ID, tags, CSeq numbers and session timers.
+        Each party gets a server-generated Call-ID, tags, CSeq numbers and session timers. B2BUA
+        mode includes topology hiding. With `user`, each Contact keeps its user part.
         """
         check_session_interval(self.message)
         self.hide(B2BUA_PREFIX, user)
@@ -275,10 +275,15 @@ class Request(ProxyRequest, Server):
         engines: int = 0,
         codecs: Collection[str] = (),
     ) -> bool:
-        """Route the call's media through a media relay (rtpengine) configured in `[media]`. Return
-        False if the relay set `engines` has none available.
+        """Route the call's media through a media relay (rtpengine) configured in `[media]`.
 
-        If `codecs` are given, the callee is offered only those and the relay transcodes.
+        `caller` and `callee` are the media profiles of the two parties. `networks` names the
+        relay's interface towards the caller and its interface towards the callee. `record` enables
+        call recording. `engines` is the number of the relay set to use. If `codecs` are given, the
+        callee is offered only those and the relay transcodes.
+
+        Return False if that relay set is not available, or if the request does not create a tracked
+        call.
         """
         # decided before the redirect
         if self.forwarded_by is not None and self.redirect_visited_aors is not None:
@@ -418,10 +423,14 @@ class Request(ProxyRequest, Server):
         return calls is not None and calls.restore_route_from_dialog(self.relay_state)
 
     def attest(self, level: StrOrBytes, origid: StrOrBytes | None = None) -> bool:
-        """Sign an initial INVITE with STIR/SHAKEN attestation "A", "B" or "C"; call before `relay`.
+        """Sign an initial INVITE with STIR/SHAKEN; call this before `relay`.
 
-        A signed call that is forwarded to another number gets a `div` PASSporT instead. Return
-        False if the call stays unsigned because the caller or the callee has no telephone number.
+        `level` is the attestation level: "A", "B" or "C". `origid` is the origination identifier,
+        by default a UUID for this call. If the call is already signed and is forwarded to another
+        number, it gets a `div` PASSporT instead.
+
+        Return False if the call stays unsigned because the caller or the callee has no telephone
+        number.
         """
         return attest(self, as_text(level), None if origid is None else as_text(origid))
 
@@ -496,8 +505,11 @@ class Request(ProxyRequest, Server):
     ) -> Awaitable[User | None]:
         """Authenticate the sender (RFC 3261 §22); await it to get the `User`.
 
-        The result is None if the request got a 401, 407, 403 or 503 instead. With `own`, the To of
-        a REGISTER or the From of any other request must be the user's own address.
+        The result is None if the request was instead challenged (401, 407) or rejected (403, 503).
+
+        If `www` is True the challenge is a 401, and if False a 407. By default only REGISTER gets
+        401. With `own`, the To of a REGISTER or the From of any other request must be the
+        authenticated user's own address.
         """
         self.has_unawaited_authorize = True
         return _make_authorize_awaitable(self, None if realm is None else as_bytes(realm), www, own)
@@ -556,11 +568,11 @@ class Request(ProxyRequest, Server):
     def follow(
         self, outcome: Outcome | GatewayResult, at_most: int = 5
     ) -> Awaitable[Outcome | GatewayResult]:
-        """Follow a phone's 3xx redirect, if the policy's `on_request` handler allows the
-        redirecting user to call the new URI.
+        """Follow a phone's 3xx redirect; await it to get the new outcome.
 
-        Await it to get the new outcome, or `outcome` itself if that is not a 3xx. Loops are
-        prevented, and at most `at_most` redirects are followed per call.
+        The policy's `on_request` handler decides whether the redirecting user may call the new URI.
+        If `outcome` is not a 3xx, it is returned unchanged. Loops are prevented, and at most
+        `at_most` redirects are followed per call.
         """
         return MustAwaitWrapper("follow", follow_if_redirected(self, outcome, at_most))
 
@@ -591,10 +603,17 @@ class Request(ProxyRequest, Server):
     ) -> Awaitable[GatewayResult]:
         """Forward the request to a set of [gateways] with failover; await it for the result.
 
-        Gateway order and capacity limits are applied. Requests with the same `key` go to the same
-        gateway. At most `at_most` gateways are tried, and the statuses in `try_next` cause
-        failover. If no gateway has capacity, the caller gets 503 unless the policy does something
-        else. With a load_balancer `resource`, only that resource's limits count.
+        The set's gateway order and capacity limits are applied. If no gateway has capacity, the
+        caller gets 503 unless the policy does something else.
+
+        Args:
+            gateways: The name of the set, or the result of `routes()`.
+            key: Requests with the same key go to the same gateway.
+            at_most: The maximum number of gateways to try.
+            try_next: The statuses that cause failover to the next gateway.
+            timeout: Seconds to wait for an answer.
+            silence: Seconds to wait for any response from a gateway.
+            resource: A load_balancer resource. If given, only its limits count.
         """
         where = as_text(gateways) if isinstance(gateways, bytes) else gateways
         return relay_to(self, where, key, at_most, try_next, timeout, silence, as_text(resource))
@@ -659,8 +678,10 @@ class AuthorizeAwaitable:
 def follow_if_redirected(
     request: Request, outcome: Outcome | GatewayResult, max_redirects: int
 ) -> Pending | Coroutine[Any, Any, Outcome | GatewayResult]:
-    """Return an awaitable that follows the redirect if `outcome` is a 3xx response. After a 2xx the
-    awaitable is already complete, which avoids creating a coroutine.
+    """Return an awaitable that follows the redirect if `outcome` is a 3xx response.
+
+    If `outcome` is a 2xx, the awaitable is already complete and gives `outcome`. That saves
+    creating a coroutine.
     """
     if not 200 <= getattr(outcome, "status", 0) < 300:  # a wrong argument fails when awaited
         return follow_redirect(request, outcome, max_redirects)
@@ -681,11 +702,11 @@ def has_identity_headers(message: Message) -> bool:
 def try_authenticate_fast(
     request: Request, realm: bytes | None, www: bool | None, check_user: bool
 ) -> Any:
-    """Try to check a request's digest credentials at once, without a database lookup, as the fast
-    path of `authorize`.
+    """Try to check a request's digest credentials at once, without a database lookup.
 
-    The result is the user if the digest fast path accepts the request, None if the request had no
-    credentials and was challenged, and `NotImplemented` if `authenticate` must decide.
+    This is the fast path of `authorize`. Return the user if the credentials are accepted. Return
+    None if the request had no credentials and was challenged. Return `NotImplemented` if
+    `authenticate` must decide.
     """
     request.has_unawaited_authorize = False
     auth = request.worker.features.get(Authentication)

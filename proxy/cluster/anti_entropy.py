@@ -5,20 +5,18 @@ A node receives at most one snapshot at a time and sends at most one.
 A node has a *baseline* (a complete copy of the data at some point) if any of these is true:
 
 - It received a complete snapshot from a node with a baseline.
-- It is a seed, and no node with a baseline was reachable for 5 s
-  (`ClusterTimers.seed_fallback_delay_ms`,
-  OpenSIPS'
-  seed_fallback_interval).
+- It is a seed node, and no node with a baseline was reachable for 5 s
+  (`ClusterTimers.seed_fallback_delay_ms`, OpenSIPS' seed_fallback_interval).
 - It is the only node, or an operator told it to start alone.
 - It restarted with the tables that it had when it was stopped.
 
 A node is *synced* if it has a baseline and is up to date with every reachable node. A partial
-snapshot never counts as complete, and a seed does not declare itself synced while it is receiving
-one.
+snapshot never counts as complete. A seed node does not declare itself synced while it is receiving
+a snapshot.
 
-A node without a baseline chooses as its donor the node with a baseline that has the fewest
-snapshots to serve. Ties are broken by the joining node's ID, which spreads the load when several
-nodes join.
+A node without a baseline requests a snapshot from a peer that has a baseline. It chooses the peer
+with the fewest snapshots to serve. Ties are broken by the joining node's ID, which spreads the load
+when several nodes join.
 """
 
 from __future__ import annotations

@@ -99,11 +99,10 @@ class LinkReceiver:
         return self.state >= LinkState.CATCHING_UP
 
     def check_batch_order(self, start_position: int, end_position: int) -> int:
-        """Check whether a batch of replicated changes from the peer is the next one expected, a
-        duplicate, or follows a gap.
+        """Check whether a batch of replicated changes from the peer is the next one expected.
 
-        The batch covers the positions above `first_backlog_position`, up to and including
-        `end_position`. Return 1 if it is the next one to apply, 0 if it is a duplicate, or -1 if
+        The batch covers the backlog positions above `start_position`, up to and including
+        `end_position`. Return 1 if it is the next batch to apply, 0 if it is a duplicate, or -1 if
         earlier changes are missing.
         """
         if start_position > self.applied_change_position or start_position > end_position:

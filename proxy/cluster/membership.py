@@ -117,9 +117,9 @@ class Membership:
     def allowed_clock_lead_ms(self, node: int, max_lead_ms: int) -> int:
         """Return how many milliseconds ahead of the local clock a peer's record timestamp may be.
 
-        The normal limit is `max_lead_ms`. If the peer's clock is correct now, the limit is raised
-        to accept records that it wrote while its clock was ahead. Their timestamps will never
-        change, and rejecting them would block all later changes.
+        The normal limit is `max_lead_ms`. It is raised for a peer whose clock was ahead earlier but
+        is correct now. The records that the peer wrote back then keep their future timestamps.
+        Rejecting those records would block all later changes from that peer.
         """
         peer = self.peers[node]
         is_right = peer.last_heartbeat is not None and peer.clock_offset_ms <= max_lead_ms

@@ -79,12 +79,11 @@ class LastWriterWinsCodec(RecordCodec):
     def remove_expired_parts(
         self, body: bytes, local_node_id: int, now_s: int, grace_s: int, tombstone_cutoff: int
     ) -> bytes | None:
-        """Return None if a replicated record has expired and can be deleted; otherwise return
-        `body` unchanged.
+        """Return None if a replicated record can be deleted; otherwise return `body` unchanged.
 
-        It can be deleted if it has expired, or if it is a tombstone with a version below
-        `tombstone_cutoff`. A record written by another node is kept for `grace_s`
-        extra seconds.
+        A tombstone can be deleted if its version is below `tombstone_cutoff`. Any other record can
+        be deleted once it has expired. A record that another node wrote is kept for `grace_s` extra
+        seconds.
         """
         version, origin, flags, _, expires = RECORD_HEADER_STRUCT.unpack_from(body)
         if flags & TOMBSTONE_FLAG:

@@ -1,9 +1,9 @@
-"""Detects peers that may have newer dialog state than this node, and aligns the nodes' clocks for
-dialog timers.
+"""Detects peers that may have newer dialog state, and aligns the clocks for dialog timers.
 
-A node cannot tell a crashed peer from one behind a broken link, which may still handle calls. It
-therefore waits for an unreachable peer before it treats missing dialog updates as significant. The
-wait starts with the next SIP message, because a node that receives none may itself be isolated.
+A node cannot tell whether an unreachable peer has crashed or is still handling calls behind a
+broken link. It therefore waits a while for that peer before it relies on its own dialog state. The
+wait starts only when the node receives its next SIP message, because a node that receives no SIP
+traffic may itself be isolated.
 """
 
 from __future__ import annotations
@@ -79,12 +79,15 @@ class PeerDialogSyncTracker:
         )
 
     def update(self, now: int, sip_messages: int) -> int:
-        """Return whether a peer may have dialog updates that this node lacks; call every second.
+        """Return whether a peer may have dialog updates that this node lacks.
 
-        `PEERS_IN_SYNC` means no, or that the wait for them has timed out. `PEERS_RESYNC_PENDING`
-        means that a peer is unreachable or still catching up.
-        `PEERS_UNREACHABLE_AND_NO_SIP_TRAFFIC` means that this node may be isolated: it reaches no
-        peer, and `sip_messages`, its total of received SIP messages, has not increased since.
+        Call this every second. `sip_messages` is the total number of SIP messages that this node
+        has received. The result is one of:
+
+        - `PEERS_IN_SYNC`: no updates are missing, or the wait for them has timed out.
+        - `PEERS_RESYNC_PENDING`: a peer is unreachable or still catching up.
+        - `PEERS_UNREACHABLE_AND_NO_SIP_TRAFFIC`: this node may be isolated. It reaches no
+          peer, and it has received no SIP message since it lost them.
         """
         links = self.cluster.link_by_peer.values()
         for link in links:
@@ -152,13 +155,13 @@ class PeerDialogSyncTracker:
             del self._reconnect_times_by_peer[link.peer_node_id]
 
     def steady_clock_lag_ms(self, sharing_tag: str, now: int) -> int:
-        """Return by how many ms this node's clock for dialog timers is behind that of the node to
-        which the cluster aligns its clocks.
+        """Return how many ms this node's steady clock is behind the cluster's reference node.
 
-        The steady clock is the one that ignores wall clock steps (proxy/dialog/clock_steps.py). The
-        reference is the active node for the sharing tag `sharing_tag` or, without a tag, the
-        running node with the lowest ID. The result is 0 if no correction is needed. Call this every
-        second.
+        The steady clock drives dialog timers and ignores wall clock steps
+        (proxy/dialog/clock_steps.py). The reference node is the active node for `sharing_tag`.
+        Without a tag, it is the running node with the lowest ID.
+
+        The result is 0 if no correction is needed. Call this every second.
         """
         cluster, membership = self.cluster, self.cluster.membership
         running = [node for node, _ in membership.list_live_peers(now)]

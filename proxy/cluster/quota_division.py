@@ -73,8 +73,8 @@ def _needs_more_quota(demand: ChannelDemand, quota: int) -> bool:
 def _split_evenly(channels: int, demands: Sequence[ChannelDemand]) -> list[int]:
     """Give each node the channels of its active calls and split the remainder evenly.
 
-    Nodes that had to reject calls are served first. Leftover channels go to the nodes that already
-    have free ones.
+    Nodes that recently had to reject calls get their share of the remainder first. If the remainder
+    does not divide evenly, the extra channels go to the nodes with the most unused quota.
     """
     calls = sum(demand.active_calls for demand in demands)
     if calls > channels:  # over the limit: scale down, so that not every ended call is replaced

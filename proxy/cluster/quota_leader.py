@@ -64,11 +64,11 @@ class LocalGatewayQuota:
 
 @dataclass(slots=True)
 class PeerQuotaState:
-    """What the leader node, which divides the gateways' call limits, knows about one peer's quotas
-    and usage.
+    """The leader node's view of one peer's gateway quotas and usage.
 
-    It holds the usage that the peer has reported and the quotas assigned to it since it last chose
-    a leader.
+    The leader is the node that divides the gateways' call limits among the nodes. This object holds
+    the usage that the peer has reported, and the quotas assigned to the peer since it last chose a
+    leader.
     """
 
     quota_session_id: int
@@ -93,11 +93,10 @@ class PeerQuotaState:
                 self.report_by_gateway[gateway.gateway_name] = gateway
 
     def follows_leader(self, leader: int, epoch: int) -> bool:
-        """Return True if the peer accepts the node `leader` as the one that assigns its gateway
-        quotas, and has reported its usage of all gateways.
+        """Return True if the peer accepts `leader` as its leader and has reported all its gateways.
 
-        `epoch` identifies the leader's current process run. The peer must have reported its usage
-        of all its gateways.
+        The leader is the node that assigns gateway quotas. `epoch` identifies the leader's current
+        process run, and must match the epoch that the peer knows.
         """
         is_led = (self.leader_node_id, self.leader_start_epoch) == (leader, epoch)
         return is_led and len(self.report_by_gateway) >= min(

@@ -1,25 +1,23 @@
 """Cluster-wide gateway call limits: each node holds a quota of channels and uses it locally.
 
-A gateway that accepts 30 calls has 30 channels. One node, the leader, divides them. The others
+A gateway that accepts 30 calls has 30 channels. One node, the leader, divides them. The other nodes
 report their usage and demand, and change their quotas only when the leader assigns new ones.
 
-- **No channel is assigned twice.** The leader assigns a channel only if the sum of what all nodes
-  may hold leaves one free, and not while a reachable node follows no leader or a different one.
-- **An unreachable node keeps its quota** for `ClusterTimers.quota_lease_ms`, and so does a node
-  that has lost its
-  leader. Until then, the two halves of a split cluster never exceed the limit together. Afterwards
-  each half considers the other dead and reclaims its channels, except those of calls known to be
-  active.
-- **A node starts with only the channels of its active calls.** It gets more once all peers have
-  responded or `ClusterTimers.peer_failure_timeout_ms` has passed. An even quota is reserved for a
-  node
-  that was never seen,
-  until its lease expires.
+- **No channel is assigned twice.** The leader adds up the channels that all nodes may
+  hold, and assigns only the remainder. It assigns nothing while a reachable node has
+  no leader or a different leader.
+- **An unreachable node keeps its quota** for `ClusterTimers.quota_lease_ms` (the
+  lease). So does a node that has lost its leader. During the lease, the two halves of
+  a split cluster never exceed the limit together. Afterwards each half considers the
+  other dead and reclaims its channels, except those of calls known to be active.
+- **A node starts with only the channels of its active calls.** It gets more once all
+  peers have responded or `ClusterTimers.peer_failure_timeout_ms` has passed. For a
+  node that was never seen, an equal share is reserved until its lease expires.
 
-If no leader is reachable, the node with the lowest ID leads. If two leaders meet, the lower ID
-stays. Messages carry state, never increments, so any of them may be lost or duplicated. An
-assignment is valid for one session of the follower, which starts a new session whenever it chooses
-a leader.
+If no leader is reachable, the node with the lowest ID becomes the leader. If two leaders meet, the
+one with the lower ID stays leader. Messages carry state, never increments, so any of them may be
+lost or duplicated. A node starts a new session whenever it chooses a leader, and an assignment is
+valid for only one session.
 """
 
 from __future__ import annotations

@@ -1,8 +1,10 @@
 """Change replication: send local changes to the peers and apply theirs to the local tables.
 
-Every peer gets the same batches of current records, each at its own rate. When the change ring
-later reports a change that came from a peer, its fingerprint is already known, so it is never
-forwarded.
+Every peer gets the same batches of current records, and receives them at its own rate.
+
+Local changes are read from the change ring, the shared log of table writes. That log also lists the
+writes that applied a peer's change. Those are never sent on, because the record's fingerprint
+(content hash) is already up to date and the record counts as unchanged.
 """
 
 from __future__ import annotations
@@ -210,8 +212,7 @@ class Replication:
         self.outbox.counters["skips"] += 1
 
     def _get_change_batch(self, start_position: int, allow_deltas: bool) -> EncodedChangeBatch:
-        """Return a batch of the local changes that follow the backlog position
-        `first_backlog_position`.
+        """Return a batch of the local changes that follow the backlog position `start_position`.
 
         If `allow_deltas` is True, the batch may hold only the changed part of a record. That is
         allowed for a first transmission to a synced peer; a retransmission always uses full
@@ -230,10 +231,11 @@ class Replication:
     def _build_full_record_batch(
         self, start_position: int, stop_at_encoded_batches: bool
     ) -> EncodedChangeBatch:
-        """Build a batch for replication from the backlog, with each changed record in full rather
-        than as a delta.
+        """Build a batch of the changes after `start_position`, with full records instead of deltas.
 
-        A record that changed several times appears once, in its current state.
+        A record that changed several times appears once, in its current state. With
+        `stop_at_encoded_batches`, the batch ends where the already encoded batches of this event
+        loop iteration begin.
         """
         limit = MAX_REPLICATION_BATCH_RECORDS
         if stop_at_encoded_batches and start_position < self.change_encoder.first_backlog_position:
@@ -309,12 +311,14 @@ class Replication:
         self.outbox.send_frame(link, FrameKind.HELLO, 0, hello.encode())
 
     def resend_welcome_frame(self, link: PeerLink, now: int) -> None:
-        """Periodically resend the WELCOME frame, which tells a peer from which backlog position
-        this node sends its record changes, until the peer acknowledges it.
+        """Resend the WELCOME frame to a peer periodically until the peer acknowledges it.
 
-        The message is an unsolicited WELCOME frame. It is needed because a peer that sends no HELLO
-        has not noticed that this node briefly lost or reset the link. If no changes follow, nothing
-        else would reveal that the WELCOME or its ACK was lost.
+        WELCOME tells the peer from which backlog position this node sends its record changes.
+        Normally it is the response to a HELLO. A peer sends no HELLO if it has not noticed that
+        this node briefly lost or reset the link, so it gets an unsolicited WELCOME.
+
+        That frame or its ACK may be lost. If no record changes follow, nothing would reveal the
+        loss, so the frame is repeated.
         """
         sending = link.sender
         if sending.is_sending_changes and (
@@ -615,9 +619,11 @@ class Replication:
     def tombstone_cutoff_version(self, wall: int) -> int:
         """Return the record version below which tombstones (deletion markers) can be dropped.
 
-        A tombstone is no longer needed if any record that it could delete has expired anyway. It is
-        also no longer needed once every node has confirmed that all nodes have it, and any frame
-        then in flight has long since arrived.
+        A tombstone is no longer needed in either of two cases:
+
+        - Every record that it could delete has expired anyway.
+        - Every node has confirmed that all nodes have the tombstone, and enough time has
+          passed for all frames that were in flight at that moment to arrive.
         """
         timers = self.settings.timers
         lead = self.settings.max_clock_lead_ms

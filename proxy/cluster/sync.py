@@ -1,35 +1,39 @@
-"""Snapshots: a node copies from a peer all replicated records in the hash buckets whose checksums
-differ.
+"""Snapshots: copying from a peer the replicated records that may differ from the local ones.
 
-An empty node differs in every bucket and gets everything; a node that missed a few changes gets a
-few buckets. This is the only catch-up and repair mechanism.
+Records are grouped into hash buckets with one checksum each. The peer that sends the snapshot (the
+donor) sends all records of the buckets whose checksums differ. An empty node differs in every
+bucket and gets everything; a node that missed a few changes gets a few buckets. This is the only
+catch-up and repair mechanism.
 
-- SNAPSHOT_REQUEST (5): `u64` request ID, increasing · `u16` 4096 · `u64` the requester's checksum
-  of each
-  bucket.
-- SNAPSHOT_DEFERRED (6): `u64` request ID. The donor is busy or is still scanning its tables.
-- SNAPSHOT (7): the sequence is the frame number, from 0 · `u64` request ID · records of the
-  differing buckets, including tombstones.
-- SNAPSHOT_END (8): the sequence is the number of frames · `u64` request ID · `u64` number of
-  records · `u64` digest, the sum of `mix64(key hash ^ body hash)` over the records sent.
-- SNAPSHOT_ACK (9): the sequence is the next expected frame · `u64` request ID · `u8` gap.
+- SNAPSHOT_REQUEST (5): `u64` request ID, increasing · `u16` 4096 · `u64` the
+  requester's checksum of each bucket.
+- SNAPSHOT_DEFERRED (6): `u64` request ID. The donor is busy or is still scanning its
+  tables.
+- SNAPSHOT (7): the sequence is the frame number, from 0 · `u64` request ID · records
+  of the differing buckets, including tombstones.
+- SNAPSHOT_END (8): the sequence is the number of frames · `u64` request ID · `u64`
+  number of records · `u64` digest, the sum of `mix64(key hash ^ body hash)` over the
+  records sent.
+- SNAPSHOT_ACK (9): the sequence is the next expected frame · `u64` request ID · `u8`
+  gap.
 
 Rules:
 
-- A node sends one snapshot at a time and receives one at a time. Live changes continue in parallel.
-  At most 16 snapshot frames of about 16 KiB are in flight.
-- The donor compares the buckets once its digests include all its changes so far. Later changes
-  arrive as DATA.
-- One SNAPSHOT_ACK may cover several frames. Out-of-order frames are dropped and unacknowledged
-  frames
-  are retransmitted. Five seconds without progress abort the snapshot, so a donor that has scanned
-  for one second sends a frame even if it is empty.
-- The snapshot is complete only if the frame count, record count and digest match what arrived. The
-  receiver then has everything that the donor had.
+- A node sends one snapshot at a time and receives one at a time. Live changes continue
+  in parallel. At most 16 snapshot frames of about 16 KiB are in flight.
+- The donor compares the buckets once its checksums include all its changes so far.
+  Later changes arrive as DATA frames.
+- One SNAPSHOT_ACK may cover several frames. Out-of-order frames are dropped, and
+  unacknowledged frames are retransmitted.
+- Five seconds without progress abort the snapshot. A donor that has scanned its tables
+  for one second therefore sends a frame even if the frame is empty.
+- The snapshot is complete only if the frame count, record count and digest match what
+  arrived. The receiver then has everything that the donor had.
 
-A node compares its digests with a peer's at once in CATCHING_UP, 5 s after a link recovers, and
-then every 30 s unless the root digest in the peer's recent heartbeats matched. Lost data is
-therefore always repaired, whatever the cause.
+A node compares its checksums with a peer's at once when the link is in state CATCHING_UP, 5 s after
+a link recovers, and then every 30 s. The periodic comparison is skipped if the checksum over all
+records (root digest) in the peer's recent heartbeats matched the local one. Lost data is therefore
+always repaired, whatever the cause.
 """
 
 from __future__ import annotations

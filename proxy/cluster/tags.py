@@ -1,15 +1,17 @@
-"""Sharing tags, as in OpenSIPS: cluster-wide names for each of which one node is active and the
-others are backups (R13).
+"""Sharing tags, as in OpenSIPS: cluster-wide names that each select one active node (R13).
 
-The active node for a tag sends pings, ends calls that exceed their lifetime, and sends everything
-else that must be sent only once. Every node starts as backup; only an operator or the virtual IP
-hook activates one.
+The other nodes are backups for the tag. The active node sends pings, ends calls that exceed their
+lifetime, and sends everything else that must be sent only once. Every node starts as a backup. Only
+an operator or the virtual IP hook makes a node active.
 
-Each activation has a new epoch, `milliseconds << 16 | node`, higher than all epochs seen for the
-tag, so no two nodes ever use the same one. The node announces it at once in its heartbeats, and the
-higher epoch wins everywhere. Stepping down (after losing the virtual IP) creates a new epoch with
-holder 0. A node that learns from a peer that it is the holder has restarted since, and steps down.
-Epochs too far in the future are rejected, like versions.
+Each activation has a new epoch, `milliseconds << 16 | node`. It is higher than all epochs seen for
+the tag, and no two nodes ever use the same epoch. The node announces it at once in its heartbeats,
+and the higher epoch wins everywhere. Epochs too far in the future are rejected, like record
+versions.
+
+A node steps down when it loses the virtual IP. That creates a new epoch in which no node is active
+(node 0). A node also steps down if a peer names it as active in an epoch that it does not know,
+because that activation dates from before the node restarted.
 """
 
 from __future__ import annotations
@@ -99,8 +101,11 @@ class SharingTags:
     ) -> bool:
         """Adopt a sharing tag's state from a peer's heartbeat if it is newer than ours.
 
-        Return True if the local state changed. A state with a timestamp too far in the future is
-        ignored; `lead_ms` can raise that limit.
+        Return True if the local state changed.
+
+        `epoch` contains a timestamp. The state is ignored if that timestamp is more than
+        `max_clock_lead_ms` ahead of the wall clock time `wall`. If `lead_ms` is larger, it is the
+        limit instead.
         """
         tag = self._tags.get(name)
         if tag is None or not self.is_newer_epoch(epoch, tag.activation_epoch):

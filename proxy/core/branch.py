@@ -210,8 +210,9 @@ class Branch(TransactionUser):
     def schedule_timer_c(self, worker: WorkerContext, now: float) -> None:
         """Schedule the next check of timer C, at most 64*T1 ahead.
 
-        Timers cannot be cancelled, and a short call should not stay in memory for the three minutes
-        of timer C. Whole seconds keep the number of timer queues small.
+        Timers cannot be cancelled. A single timer for the full three minutes of timer C would
+        therefore keep even a short call in memory that long. The delay is rounded up to whole
+        seconds, because each distinct duration needs its own timer queue.
         """
         left = float(int(self.timer_c_deadline - now + 0.999))
         layer = worker.transaction_layer
@@ -302,12 +303,10 @@ def responder_nat_address(response: Message, target: Target, destination: Addres
 
 
 def address_after_nat_rebinding(response: Message, target: Target, destination: Address) -> bytes:
-    """Return the address that was called if the callee's NAT has assigned it a new port; otherwise
-    return empty bytes.
+    """Return the called address if the callee's NAT has given the callee a new port; else b"".
 
-    This is the case if the response's Contact has the host that was called but another port: the
-    NAT assigned a new port that the phone does not know. The result is then the address that was
-    called, otherwise empty.
+    This is detected when the response's Contact has the same host as `destination`, the called
+    address, but a different port. The phone does not know its new port, so its Contact is wrong.
     """
     contact = remote_target(response)
     if (

@@ -14,10 +14,13 @@ MAX_CSEQ_OFFSET = MAX_CHALLENGES  # each challenge of a gateway adds 1
 
 
 def increase_cseq(relay: Relay, increment: int) -> None:
-    """Increase the CSeq of a forwarded request by `increment`, e.g. to resend it with credentials.
+    """Increase a forwarded request's CSeq by `increment`, e.g. to resend it with credentials.
 
-    0 undoes the increase; responses with the higher CSeq are still translated back. The INVITE of a
-    tracked call carries the increase in its Record-Route, for a node that lacks the dialog record.
+    An `increment` of 0 undoes an earlier increase. Responses with the higher CSeq still get the
+    original CSeq back.
+
+    The initial INVITE of a tracked call also carries the increment in its Record-Route. A node that
+    lacks the dialog record reads it from there.
     """
     message = relay.message
     relay.original_cseq = message.cseq

@@ -16,10 +16,10 @@ from proxy.registrar.lookup import Target
 
 
 def default_target(relay: Relay, has_own_route: bool) -> Target:
-    """Return the target of a request for which the policy has named none.
+    """Return the target of a request that the policy relays without naming a target.
 
-    The request follows its Route or Request-URI. A withheld identity is removed from an in-dialog
-    request if the next hop is untrusted.
+    The request follows its Route or Request-URI. If an in-dialog request asks for privacy and the
+    next hop is untrusted, its identity headers are removed.
     """
     target = target_for_request_uri(relay)
     for feature in relay.worker.features.on_relay_without_targets_hooks:

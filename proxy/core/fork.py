@@ -143,11 +143,12 @@ class Fork(ResponseContext):
             self.start_branch(target, breadth, now)
 
     def _start_next_q_value_group(self, now: float) -> None:
-        """Start a branch to each of the untried targets with the highest q value, and divide the
-        request's Max-Breadth (RFC 5393) equally among them.
+        """Start a branch to each of the untried targets with the highest q value.
 
-        If the request has spiralled, the serial groups share the breadth too, because bindings that
-        point at each other multiply requests in serial forking just as in parallel forking.
+        The request's Max-Breadth (RFC 5393) is divided equally among these branches. If the request
+        has spiralled, Max-Breadth is first divided among all its q value groups. The reason is that
+        bindings that point at each other multiply requests in serial forking just as in parallel
+        forking.
         """
         breadth = self.relay.max_breadth() // self.serial_fork_group_count
         if not self.untried_q_value_groups:
@@ -519,9 +520,9 @@ class Fork(ResponseContext):
     def on_response_overdue(self, now: float) -> None:
         """Handle a branch that has had no response for some time.
 
-        For a non-INVITE request, send one 100 Trying upstream (RFC 4320 §4.1). An INVITE has
-        already had its 100; before it is retransmitted, check whether another anycast node receives
-        the responses.
+        For a non-INVITE request, send one 100 Trying upstream (RFC 4320 §4.1). For an INVITE, the
+        100 has already been sent. Instead, check before the INVITE is retransmitted whether another
+        anycast node receives its responses, and if so end this fork.
         """
         if self.is_invite:
             self._end_if_other_worker_has_call(now)
@@ -562,10 +563,10 @@ class Fork(ResponseContext):
         self._cancel_open_branches(now)
 
     def end_with_status(self, status: int, now: float) -> None:
-        """Cancel all branches and end the fork, because this server has itself sent the final
-        response `status`.
+        """Cancel all branches and end the fork, because this server has sent its own final
+        response.
 
-        `status` is the code of that response, which the policy may have sent, for example.
+        `status` is the code of that response. The policy may have sent it, for example.
         """
         self.owner = self.response_rewriter = None
         if not self.final_status:
@@ -618,11 +619,12 @@ class Fork(ResponseContext):
     def _end_if_other_worker_has_call(self, now: float) -> bool:
         """End this node's fork and return True if another worker or node handles the call.
 
-        That is the case after a takeover, or if another anycast node receives the responses. Two
-        nodes that share an address may both forward one INVITE with the same Via branch. A phone
-        responds to the first copy, and may ring again when the second is retransmitted, so each
-        node may get the responses of different phones. A node that has received only non-6xx
-        failures then lets the other node handle the phones that are still ringing.
+        That is the case after a takeover, or if another anycast node receives the responses.
+
+        Two anycast nodes may both forward one INVITE with the same Via branch. A phone responds to
+        the first copy, and may ring again when the second copy is retransmitted. Each node may
+        therefore get the responses of different phones. If this node has received only failures
+        other than 6xx, it leaves the phones that are still ringing to the other node.
         """
         if self.drop_if_taken_over():
             return True

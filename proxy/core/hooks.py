@@ -294,7 +294,8 @@ class DialogObserver:
     def guess_cancel_targets(self, relay: Relay) -> list[tuple[Any, int]]:
         """Guess where to send a CANCEL whose INVITE an unreachable cluster node has forwarded.
 
-        Each item is a target, and the number of digest challenges that preceded the INVITE.
+        Return a list of (target, challenge count) pairs. The count says how often the INVITE was
+        sent to that target again with credentials and a higher CSeq.
         """
         return []
 
@@ -369,9 +370,10 @@ class DialogObserver:
 
 
 class TopologyFilter:
-    """Base class of the topology hiding feature. Its default methods leave messages unchanged.
+    """Base class of the topology hiding feature.
 
-    The core and the policy see only internal messages: those that would exist without hiding.
+    Its default methods leave messages unchanged. The core and the policy always see messages as
+    they would be without topology hiding.
     """
 
     def attach_hooks(self, features: Features) -> None:

@@ -22,13 +22,19 @@ MAX_CACHED_URI_BYTES = 128  # maximum length of a cached URI
 class ServerIdentity:
     """The server's listening addresses and served domains.
 
-    `listeners` are the UDP addresses in index order; `stream_listeners`, those of other transports,
-    have the indexes from FIRST_STREAM_LISTENER_ID on. `domains` are in lower case. `advertised` has
-    the public addresses of all listeners if they differ, and `local_host_ports` the machine's own
-    names. `get_routable_listener_mask(address)` returns a bitmask of the listeners that have a
-    route to an address, or 0 if unknown. `advertised_name_by_hostport` maps host and port to the
-    names by which gateways know this server. `node` is the node ID if other nodes share the
-    addresses (anycast).
+    Args:
+        listeners: The UDP addresses, in the order of their listener indexes.
+        domains: The served domains, in lower case.
+        stream_listeners: The addresses of other transports. Their indexes start at
+            `FIRST_STREAM_LISTENER_ID`.
+        advertised: The public addresses of all listeners, if they differ from the above.
+        get_routable_listener_mask: A function that returns a bitmask of the listeners
+            with an IP route to a given address, or 0 if that is unknown.
+        local_host_ports: The machine's own host names.
+        node: The node ID, if other nodes share the addresses (anycast).
+
+    The attribute `advertised_name_by_hostport` maps a host and port to the name by which gateways
+    know this server.
     """
 
     def __init__(

@@ -17,9 +17,11 @@ MAX_SPIRALS = bounds.MAX_SPIRALS
 def has_looped(relay: Relay, source: Address) -> bool:
     """Return True if a request has come from `source` before, unchanged (RFC 3261 §16.3 step 4).
 
-    A request that an application server returns unchanged is no loop the first time. A changed
-    request also counts as a loop after too many spirals, because bindings that point at each other
-    can keep it circulating.
+    An application server may send a request back unchanged. The first time, that is not a loop,
+    because the request originally came from another sender.
+
+    A changed request counts as a loop too once it has spiralled too often, because bindings that
+    point at each other can keep it circulating.
     """
     message = relay.message
     if message.via_count == 1:

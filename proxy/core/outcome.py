@@ -54,8 +54,8 @@ class Outcome(Pending):
     def set_timeout(self, fork: Fork, timeout: float, now: float) -> None:
         """Start the timer that ends this `relay()` after `timeout` seconds.
 
-        For an initial INVITE, also start the timer after which the ringing request is stored, so
-        that another worker can recover it after a crash.
+        For an initial INVITE, also start a second timer. If the INVITE is still ringing when that
+        timer fires, it is stored so that another worker can recover it after a crash.
         """
         self.fork = fork
         self.timeout = round_timeout(timeout)
@@ -66,11 +66,10 @@ class Outcome(Pending):
             timers.start(now, STORE_RINGING_INVITE_DELAY_S, self, STORE_RINGING_INVITE_TIMER_ID)
 
     def on_timer(self, timer: int, now: float) -> None:
-        """Handle the expiry of the timeout of a `relay()` call, or of the timer for storing a
-        ringing INVITE.
+        """Handle the expiry of one of the two timers of a `relay()` call.
 
-        Either its timeout has expired and the open branches are given up, or the INVITE has rung
-        long enough to be stored for crash recovery.
+        When the timeout expires, the open branches are given up. When the other timer expires, the
+        INVITE has rung long enough to be stored for crash recovery.
         """
         fork = self.fork
         if fork is not None and timer == STORE_RINGING_INVITE_TIMER_ID:

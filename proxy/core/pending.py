@@ -93,8 +93,7 @@ class Pending(TimerOwner):
 
 
 class PendingOperations:
-    """The asynchronous operations, such as lookups, that the policy runs in one worker are waiting
-    for.
+    """The asynchronous operations, such as lookups, that one worker's policies are waiting for.
 
     The class limits how many may be pending and gives each a timeout.
     """

@@ -66,11 +66,11 @@ class ProxyRequest(ServerRequest):
 
     @property
     def is_emergency(self) -> bool:
-        """Return True if the request belongs to an emergency call, as defined in `[routing]
-        emergency`.
+        """Return True if the request belongs to an emergency call (see `[routing] emergency`).
 
-        Emergency calls are exempt from limits, and any caller can write To and Resource-Priority.
-        For a new call these headers therefore count only from a gateway or a trusted address.
+        For a new call, the To and Resource-Priority headers count only if the request comes from a
+        gateway or a trusted address. Otherwise any caller could set them to bypass the limits from
+        which emergency calls are exempt.
         """
         return self._is_emergency()
 
@@ -265,11 +265,12 @@ def _check_targets(worker: WorkerContext, targets: list[Target]) -> None:
 
 
 def is_same_tenant(worker: WorkerContext, user: Uri, tenant_domain: bytes) -> bool:
-    """Return True if the URI `user` names a local user of the same tenant (customer) as the local
-    domain `tenant_domain`.
+    """Return True if the URI `user` names a local user of the tenant that owns `tenant_domain`.
 
-    Without the `use_domain` setting, all local domains form one tenant. A URI with a local address
-    but a foreign port does not count, because it is never challenged.
+    A tenant is one customer. Without the `use_domain` setting, all local domains form one tenant.
+
+    The result is False for a URI that has a local host but a port that is not this server's,
+    because a sender who uses such a URI is never challenged for credentials.
     """
     domains = worker.registrar.rules.domains
     own = domains.local_domain_for_host(user.host)

@@ -1,7 +1,7 @@
 """CDR fields that say why a call was rejected and which route it took.
 
 Policies need not set them. Any API call that denies a request (`join_profile`, `pipe`, `lookup` and
-so on) stores its name in `request.refuser`, which is recorded with the response.
+so on) stores its own name in `request.rejected_by`. That name is recorded with the response.
 """
 
 from __future__ import annotations
@@ -76,12 +76,13 @@ def record_branch_failure(relay: Relay, branch: Branch) -> CdrFields:
 
 
 def is_ordinary_challenge(relay: Relay, branch: Branch) -> bool:
-    """Return True if a branch ended with a 401 or 407 challenge that should be passed to the
-    caller, who may have credentials for it.
+    """Return True if a branch ended with a 401 or 407 that the caller may have credentials for.
 
-    Such a challenge is not a call failure. A caller that has authenticated to this server has no
-    credentials for the next hop, however. For that caller a challenge is a failure, usually of a
-    trunk that lacks its `username`.
+    Such a challenge is passed to the caller and does not count as a call failure.
+
+    The result is False if the caller has already authenticated to this server, because such a
+    caller has no credentials for the next hop. The usual cause is a trunk whose `username` is not
+    configured. The result is also False if the challenge came from a registered phone.
     """
     is_challenge = branch.status in CHALLENGE_STATUSES and branch.response is not None
     return is_challenge and not relay.authenticated_caller and not branch.target.methods

@@ -62,9 +62,11 @@ _request_buffer = BytesBuilder()
 class Relay:
     """The data that all branches of one forwarded request share and are built from.
 
-    The first `own_route_count` Route values are this server's and are removed. With
-    `drops_last_route_value` so is the last one, where a strict router put the Request-URI.
-    `pending_header_changes` has the policy's header changes, and `headers_before_rewrite` the
+    The first `own_route_count` Route values are this server's and are removed. If
+    `drops_last_route_value` is set, the last Route value is removed too, because a strict router
+    put the Request-URI there.
+
+    `pending_header_changes` holds the policy's header changes. `headers_before_rewrite` holds the
     received values of a rewritten From or To.
     """
 
@@ -212,8 +214,8 @@ class Relay:
     def resolve_target(self, target: Target, dns_result_receiver: Any) -> Address | None:
         """Return a target's address, or None if a DNS lookup was started for it.
 
-        The lookup's result goes to `dns_result_receiver`. Raises BadMessage or LocateError if the
-        target is unusable.
+        The lookup's result goes to `dns_result_receiver`. Raises BadMessage or NextHopUnreachable
+        if the target is unusable.
         """
         address = self.get_cached_target_address(target)
         if address is None:
@@ -259,9 +261,10 @@ class Relay:
     def _address_cache_key(self, target: Target) -> bytes:
         """Return the cache key for the resolved address of a target.
 
-        The key is the target's URI, plus the outgoing listener if that is not UDP. A user part that
-        is a phone number is left out, so that all numbers at one host share an entry. Any other
-        user part stays in the key, so that each such URI is validated by the parser.
+        The key is the target's URI. If the outgoing listener is not UDP, its index is added. A user
+        part that is a phone number is left out, so that all numbers at one host share an entry. Any
+        other user part stays in the key, because a cache hit skips the parser that must validate
+        such a URI.
         """
         key = target.uri
         if len(key) <= MAX_ADDRESS_CACHE_KEY_BYTES and key.startswith(b"sip:"):
@@ -276,8 +279,11 @@ class Relay:
     def next_hop(self, target: Target) -> Uri:
         """Return the next-hop URI of a branch (§16.6 step 7).
 
-        In order of precedence: the policy's next hop, Path, remaining Route, received address,
-        target URI. If that names no transport, an in-dialog request uses the recorded route's.
+        The first of these that exists is used: the next hop set by the policy, the target's Path,
+        the remaining Route, the target's received address, the target's URI.
+
+        If a Route or target URI names no transport, an in-dialog request uses the transport from
+        this server's own Route entry.
         """
         if target.next_hop:
             return parse_uri(target.next_hop)
@@ -295,10 +301,11 @@ class Relay:
         )
 
     def select_listener(self, target: Target, address: Address) -> int:
-        """Return the listener to send from, or -1 if none fits.
+        """Return the index of the listener to send from, or -1 if none fits.
 
-        Preference goes to the target's socket (from its registration or the policy), then the
-        dialog's, then any with a route to the address.
+        The first choice is the target's own socket, which its registration or the policy has set.
+        The second is the listener that this server's Route entry names. Otherwise any listener with
+        an IP route to `address` is used.
         """
         identity = self.worker.identity
         chosen = self.outgoing_listener

@@ -94,9 +94,10 @@ class ReplyRewriter:
         added_lines: bytes,
         edits: tuple[tuple[int, bytes | None], ...],
     ) -> bytes:
-        """Return the response to forward, with `added_lines` added; b"" if the policy dropped it.
+        """Return the response to forward, or b"" if the policy dropped it.
 
-        `edits` are applied too, unless the policy changed the same header.
+        `added_lines` are header lines to add. `edits` are (header index, new value) pairs, where
+        None removes the line. An edit is not applied if the policy changed the same header.
         """
         reply = Reply(message, target)
         reply.changes.line_edits = edits

@@ -612,11 +612,10 @@ class ServerRequest(PolicyRunner):
     # -- responses ------------------------------------------------------------------------------
 
     def on_timer(self, timer: int, now: float) -> None:
-        """Send 100 Trying for an INVITE after 200 ms (RFC 3261 §17.2.1), or postpone it if the
-        INVITE has not been forwarded yet.
+        """Send 100 Trying for an INVITE after 200 ms (RFC 3261 §17.2.1).
 
-        Until then the caller keeps retransmitting, so another worker gets the INVITE if this one
-        crashes (R20).
+        If the INVITE has not been forwarded yet, the 100 is postponed. Without a 100 the caller
+        keeps retransmitting, so another worker gets the INVITE if this worker crashes (R20).
         """
         server = self.server_transaction
         if server is None or server.datagram or self.final_status or self.dropped:
@@ -645,8 +644,10 @@ class ServerRequest(PolicyRunner):
     def reply_address(self) -> Address:
         """Return the address for responses, always on the source host (§18.2.2, RFC 3581 §4).
 
-        Via's port is used only if Via's host is the source. Some old phones send from one port and
-        listen on another, but a phone behind NAT knows neither public value.
+        Some old phones send from one port and listen on another, so the port in Via is used if the
+        host in Via is the source host. Otherwise the source port is used, because a phone behind
+        NAT knows neither its public host nor its public port. The source port is also used if Via
+        has `rport`.
         """
         port = self.message.sent_by_port() or SIP_PORT
         if port == self.source.port or self.message.wants_rport() or self.source.transport:
@@ -732,10 +733,11 @@ class ServerRequest(PolicyRunner):
 
 
 def _was_cancelled_via_other_node(fork: Fork) -> bool:
-    """Return True if another cluster node has forwarded the caller's CANCEL for an INVITE that this
-    worker took over after a crash or failover.
+    """Return True if the caller's CANCEL must have been forwarded by another cluster node.
 
-    That is the only cause of a 487 before the ring timeout if this worker has sent no CANCEL.
+    This applies to an INVITE that this worker took over after a crash or failover. The evidence is
+    a 487 that arrived before the ring timeout, although this worker sent no CANCEL. Such a 487 has
+    no other cause.
     """
     return any(
         branch.status == 487

@@ -144,7 +144,7 @@ class ResponseContext(BranchOwner):
         """Return the branch with the best failure response; prefer 487 if the caller cancelled.
 
         If the policy has called `relay()` again, `first_index` is the index of the first branch of
-        that attempt. Earlier branches are considered only if the attempt has none.
+        that attempt. Earlier branches are considered only if that attempt started no branch.
         """
         first_index = max(first_index, self.ignored_failure_count)
         branches = (

@@ -1,5 +1,6 @@
-"""Route preprocessing (RFC 3261 §16.4): removes our Route entries and verifies their signature. The
-signature is the `k` parameter, which the code calls the cookie.
+"""Route preprocessing (RFC 3261 §16.4): removal and verification of our own Route entries.
+
+Each entry is signed. The signature is the `k` parameter, which the code calls the cookie.
 """
 
 from __future__ import annotations
@@ -128,11 +129,13 @@ def _has_valid_route_cookie(relay: Relay, uri: Uri) -> bool:
 
 
 def _matches_tracked_dialog(relay: Relay, did: bytes) -> bool:
-    """Return True if a request with an unsigned Route entry still belongs to a tracked dialog.
+    """Return True if a request belongs to a tracked dialog despite having no valid cookie.
 
-    Such a dialog was created by OpenSIPS, which has no cookies, or under another secret. Knowing
-    the Call-ID, both tags and the dialog ID proves membership; a dialog from OpenSIPS may have no
-    ID.
+    The cookie is the signature in this server's Route entry. It is missing if OpenSIPS created the
+    dialog, and invalid if the dialog was created under another secret.
+
+    The request is accepted if its Call-ID, both tags and the dialog ID `did` match the dialog.
+    `did` may be empty only for a dialog from OpenSIPS.
     """
     tracker = relay.worker.dialog_tracker
     if tracker is None:

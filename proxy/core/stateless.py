@@ -122,11 +122,13 @@ def handle_unmatched_response(
 def _restore_cseq_from_via_branch(
     worker: WorkerContext, response: Message, next_branch: bytes, origin: bytes
 ) -> Message:
-    """Return a response with the caller's original CSeq, after a node that is now unreachable
-    increased it to authenticate to a trunk. The original number is found by trying lower ones until
-    the Via branch signature verifies.
+    """Return `response` with the caller's original CSeq restored.
 
-    The signature covers the caller's CSeq, so only the right number verifies.
+    A node that is now unreachable may have increased the CSeq to authenticate to a trunk. The
+    signature in our Via branch covers the original CSeq. Lower numbers are therefore tried until
+    the signature verifies. If none does, `response` is returned unchanged.
+
+    `next_branch` and `origin` are passed to `Signer.verify_via_branch`.
     """
     for shift in range(min(MAX_CSEQ_OFFSET, response.cseq) + 1):
         restored = response_with_cseq(response, response.cseq - shift) if shift else response
@@ -167,11 +169,11 @@ def _forward_stateless_response(
 def _with_callee_contact_token(
     worker: WorkerContext, answer: Message, source: Address, listener: int
 ) -> Message:
-    """Return a 2xx with a signed token for the gateway's Contact added to this server's
-    Record-Route entry. The token is needed if no reachable node has stored that Contact in a dialog
-    record.
+    """Return the 2xx `answer` with a signed token added to this server's Record-Route entry.
 
-    Toll fraud protection then admits the caller's re-INVITEs to that Contact.
+    The token vouches for the gateway's Contact, so that toll fraud protection admits the caller's
+    re-INVITEs to that Contact. It is needed if no reachable node has stored the Contact in a dialog
+    record.
     """
     data, contact = answer.data, remote_target(answer)
     ours = data.find(worker.identity.record_route_prefixes[listener], 0, answer.body_start)
@@ -280,8 +282,11 @@ def forward_ack_fast(worker: WorkerContext, ack: Message, source: Address, liste
 def handle_unmatched_ack(request: ProxyRequest, rewrites_caller: bool) -> None:
     """Handle an ACK that matches no transaction, usually by forwarding it statelessly (§16.11).
 
-    This is the ACK for a 2xx, or one whose transaction was lost in a worker crash. The ACK for this
+    Either the ACK is for a 2xx, or its transaction was lost in a worker crash. The ACK for this
     server's own stateless rejection is absorbed.
+
+    `rewrites_caller` is True if the policy may rewrite From. An ACK without this server's Route
+    then gets an anonymous From, because the From that the callee saw is no longer known.
     """
     worker = request.worker
     request.undo_topology_hiding()
@@ -366,10 +371,11 @@ def _send_cancel_to_likely_targets(cancel: ProxyRequest, dialog_observer: Dialog
 
 
 def _stateless_targets(request: ProxyRequest) -> list[Target]:
-    """Return the targets for an ACK or CANCEL whose INVITE transaction this worker does not have.
+    """Return the targets for an ACK or CANCEL whose INVITE transaction this worker lacks.
 
-    They are those that the INVITE would get. The request may follow its dialog's Route, go to local
-    bindings, or leave the domain if a registered phone sent it.
+    They are the targets that the INVITE would get. A request with this server's Route follows its
+    dialog's route. A request for a local user goes to that user's bindings. A request for another
+    domain is forwarded only if a registered phone sent it.
     """
     if request.has_own_route:
         return [target_for_request_uri(request.relay_state)]
@@ -419,6 +425,7 @@ def _send_to_address(
     """Send an ACK or CANCEL statelessly to a resolved address (RFC 3261 §16.11).
 
     It gets the same Via branch as its INVITE, so that the next hop can match the two.
+    `challenge_count` is how often the INVITE was sent again with credentials and a higher CSeq.
     """
     worker = request.worker
     relay = request.relay_state

@@ -45,9 +45,11 @@ from proxy.sip.uri import aor_key, parse_uri, uri_with
 def target_for_request_uri(relay: Relay) -> Target:
     """Return the target of a request that is forwarded to its Request-URI (§16.5).
 
-    If the Request-URI is the Contact of a directly connected phone behind NAT, the real address
-    comes from the tracked dialog, else from the flow token in our Route. A call that spirals
-    through another registrar has one dialog, but one Route per pass.
+    The Request-URI may be the Contact of a phone behind NAT, with no proxy in between. The phone's
+    real address is then taken from the tracked dialog, or else from the flow token in our Route.
+
+    The dialog does not always have the address. A call that spirals through another registrar has
+    only one dialog record, but a Route entry for each pass through this server.
     """
     if not relay.message.to_tag:
         if relay.flow_tokens:
@@ -134,8 +136,8 @@ def _out_of_dialog_target(worker: WorkerContext, request: Message, request_uri: 
 def target_at_real_address(contact: bytes, real_address: bytes, socket: bytes) -> Target:
     """Return a target for a phone at its known real address, without a location lookup.
 
-    `contact` is the phone's Contact URI, `real_address` its real address, and `socket` the listener
-    to send from.
+    `contact` is the phone's Contact URI. `real_address` is the address at which the phone is
+    reached through NAT. `socket` is the listener to send from.
     """
     target = target_for(contact, b"", socket)
     target.received = real_address

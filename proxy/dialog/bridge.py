@@ -101,8 +101,9 @@ class Bridge(StoredFields):
 
     @property
     def bridged_endpoint(self) -> CallEndpoint | None:
-        """A reference to the other call that is bridged to this one, and to the party that has left
-        it; None if there is no such call.
+        """The vacant end of the other call that is bridged to this one; None if there is none.
+
+        A vacant end is the end of a call whose party has left.
         """
         if not self.bridged_dialog_key:
             return None
@@ -236,11 +237,12 @@ class TransferState(StoredFields):
         return not self.has_transferor_left and not self.is_bye_pending
 
     def is_caller_replaced(self, consultation_call_key: bytes) -> bool:
-        """Return True if this attended transfer has completed and has replaced the caller in the
-        consultation call `consultation_call_key`.
+        """Return True if this attended transfer has replaced the caller of a consultation call.
 
-        The consultation call is the one to the transfer target. Once the transfer is bridged, the
-        replaced caller only has to leave that call.
+        The consultation call is the call between the transferor and the transfer target.
+        `consultation_call_key` is the key of its dialog record. The result is True once the calls
+        are bridged, if the transferor was the caller in that call. The transferor then only has to
+        hang up.
         """
         return (
             self.step == STEP_CALLS_BRIDGED
@@ -369,9 +371,12 @@ def record_party_left(
 ) -> None:
     """Record that one party has left a call, and optionally bridge the call to another.
 
-    `departed_end` is the departed party's end of the call. `partner`, if given, is the end of the
-    other call whose party has left too. `bridged_unique_dialog_id` is the CDR ID of that call, or
-    of the call that was bridged last.
+    Args:
+        record: The call's dialog record.
+        departed_end: The end of this call whose party has left.
+        partner: The end of the other call whose party has left too, if there is one.
+        partner_unique_did: The CDR ID of that call, or of the call that was bridged last.
+        transfer_call_key: The key of the call whose transfer involves this call.
     """
     bridge = Bridge(
         departed_end.callee_tag,
@@ -440,12 +445,13 @@ def last_sent_cseq(leg: Leg, to_caller: bool) -> int:
 
 
 def rebase_cseq(leg: Leg, to_caller: bool, last_sent_cseq: int, peer_cseq: int) -> None:
-    """Adjust the CSeq offset for requests sent to the caller or callee, after a transfer has
-    connected that party to a new one.
+    """Adjust the CSeq shift of a leg after a transfer has connected its party to a new peer.
 
-    The new peer's requests must continue the CSeq sequence that the party knows. `peer_cseq` is the
-    new peer's last CSeq, and `last_sent_cseq` the highest CSeq that the party has received. Numbers
-    may be skipped but are never lowered, because the record stores the offset unsigned.
+    The party is the caller if `to_caller` is True, and otherwise the callee. The new peer's
+    requests must continue the CSeq sequence that the party knows. `peer_cseq` is the new peer's
+    last CSeq, and `last_sent_cseq` is the highest CSeq that the party has received.
+
+    Numbers may be skipped but are never lowered, because the record stores the shift unsigned.
     """
     last_sent_cseq = max(last_sent_cseq, peer_cseq)
     if to_caller:

@@ -79,9 +79,11 @@ def original_cseq(payload: bytes, leg_offset: int, to_caller: bool, sent_cseq: i
 def allocate_cseq(leg: Leg, to_caller: bool, resent_cseq: int = 0) -> int:
     """Return the next CSeq number for a request that this server sends within a dialog.
 
-    The leg is updated so that later forwarded requests get higher numbers. The result is 0 if no
-    number is left. Pass `resent_cseq` to resend a request that was received with that CSeq; its ACK
-    is then renumbered by the same amount.
+    `leg` is updated so that later forwarded requests get higher numbers. The result is 0 if the
+    CSeq would exceed its maximum.
+
+    To resend a received request under a new CSeq, pass its original CSeq as `resent_cseq`. The ACK
+    for that request is then renumbered by the same amount.
     """
     if to_caller:
         last = max(leg.cseq, resent_cseq)
@@ -114,11 +116,14 @@ def allocate_cseq(leg: Leg, to_caller: bool, resent_cseq: int = 0) -> int:
 def _next_cseq_shift_state(
     last_received: int, generated_cseq: int, base_cseq: int, previous_offset: int
 ) -> tuple[int, int, int]:
-    """Compute how a party's CSeq numbers are shifted once this server inserts one more request into
-    its dialog.
+    """Compute the new CSeq shift for when this server inserts a request into a dialog.
 
-    `last_received` is the last CSeq received from the party. The result holds the generated
-    request's CSeq, the party's CSeq at that time, and the offset that applies up to that CSeq.
+    `last_received` is the last CSeq received from the party in whose name the request is sent. The
+    other three arguments are the current shift state, and the result is their new values:
+
+    - `generated_cseq`: the CSeq of the last inserted request, or 0 if there was none.
+    - `base_cseq`: the party's last CSeq when that request was inserted.
+    - `previous_offset`: the amount added to the party's CSeqs up to `base_cseq`.
     """
     if generated_cseq == 0:
         return last_received + 1, last_received, 0

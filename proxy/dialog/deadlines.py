@@ -91,10 +91,11 @@ def _has_cancel_race(record: DialogRecord) -> bool:
 
 
 def _ack_deadline(record: DialogRecord) -> int:
-    """Return the deadline for the ACK of an answered call, or 0 if none is outstanding.
+    """Return the deadline for the ACK of an answered call, or 0 if no ACK is outstanding.
 
-    See RFC 3261 §13.2.2.4. After forking, the only remaining callee may be one that never got its
-    ACK. A callee that is still running gives up after 64*T1 (§13.3.1.4).
+    See RFC 3261 §13.2.2.4. The deadline also applies to a forked call if the callee that got its
+    ACK has left and the only remaining callee never got an ACK. A callee that has not crashed stops
+    waiting for the ACK after 64*T1 (§13.3.1.4).
     """
     states = {leg.state for leg in record.callees}
     if DialogState.CONFIRMED in states or DialogState.CONFIRMED_NA not in {*states, record.state}:

@@ -131,7 +131,7 @@ class DialogRecord:
     gateways_tried: bytes = extension_field(b"gateways")  # names of the gateways that were tried
     # the number as sent, unless the callee is a registered phone
     outgoing_called_number: bytes = extension_field(b"number")
-    # the source of the rejection (proxy/core/reject_reasons.py)
+    # the source of the rejection (rejection_sources.py)
     rejected_by: bytes = extension_field(b"refuser")
     rejection_phrase: bytes = extension_field(b"phrase")  # reason phrase of the rejection
     # the caller's user@domain, if From does not show it
@@ -184,9 +184,9 @@ class DialogRecord:
     def db_id(self) -> int:
         """The value for the `dlg_id` column of OpenSIPS' `dialog` table.
 
-        It consists of an index into OpenSIPS' hash table and a 32-bit number. OpenSIPS crashes on
-        an index beyond its table, so a dialog ID from sipherd 0.1.0 is mapped using the default
-        table size.
+        It consists of an index into OpenSIPS' hash table and a 32-bit number. A dialog ID from
+        sipherd 0.1.0 contains no such index, so the index is computed for OpenSIPS' default table
+        size. OpenSIPS would crash on an index beyond the end of its table.
         """
         if self.dialog_id_number & at.OPENSIPS_DIALOG_ID_BIT:
             return self.dialog_id_number ^ at.OPENSIPS_DIALOG_ID_BIT

@@ -323,9 +323,12 @@ class Dialog:
     ) -> None:
         """Store both parties' new Contacts after a 2xx to a re-INVITE or UPDATE (RFC 3261 §12.2).
 
-        `contact` and `real_address` are the Contact URI and real (NAT) address of the party whose
-        message this handle was looked up for; the `other_` arguments are those of its peer. An
-        empty Contact, one that this node has not seen, leaves that party's remote target unchanged.
+        `contact` and `real_address` are the Contact URI and real (NAT) address of one party: the
+        caller if `self.from_caller` is True, and otherwise the callee. `other_contact` and
+        `other_real_address` belong to the other party.
+
+        Pass an empty Contact if this node has not seen it. That party's remote target then stays
+        unchanged.
         """
         for _ in range(MAX_COMMIT_ATTEMPTS):
             leg = self.callee_leg_offset
@@ -600,11 +603,10 @@ class Dialog:
         return self.store.rules.replicated or self.commit_stamp == _UNREPLICATED_COMMIT_STAMP
 
     def _inferred_end_flags(self, reason: int) -> int:
-        """Return the dialog record flags which say that a call was ended by a timeout, not by a
-        party's SIP message.
+        """Return the record flags that mark a call's end as inferred from a timeout.
 
-        The result is 0 if the end was not inferred, for example because a party sent BYE or a
-        failure response.
+        The result is 0 if the end is certain, for example because a party sent a BYE or a failure
+        response.
         """
         if reason == END_REASON_FAILED:
             source = (self.staged_extension_fields or {}).get(b"refuser", EMPTY_BYTES)
@@ -624,11 +626,11 @@ class Dialog:
         )
 
     def _with_clock_step(self, draft: bytearray) -> bytearray:
-        """Return the modified dialog record `draft` with a field that says how far the system clock
-        has been adjusted, so that the call's duration can be corrected.
+        """Return the modified record `draft` with the clock step stored beside its changed times.
 
-        The adjustment is stored beside a changed answer or end time, unless `draft` already has a
-        new one for that time.
+        The clock step is the total adjustment of the system clock (clock_steps.py). It is needed to
+        correct the call's duration. It is stored for the answer time and for the end time, if
+        `draft` changes them. A clock step that `draft` has already changed is kept.
         """
         before = self.encoded_record
         for offset in (ANSWERED_MS_OFFSET, ENDED_MS_OFFSET):

@@ -44,10 +44,10 @@ EMPTY_REQUEST_CONTENT = RequestContent()
 
 
 def routing_to_party(party: Leg) -> DialogRouting:
-    """Return the Request-URI, Route, next hop and socket for an in-dialog request to `party`. Raise
-    `BadMessage` if its remote target is unknown.
+    """Return the Request-URI, Route, next hop and socket for an in-dialog request to `party`.
 
-    A party behind a NAT is sent to its real address instead of the private one in Contact.
+    If the party is behind NAT and has no route set, the next hop is its real address instead of the
+    private address in its Contact. Raise `BadMessage` if the party's remote target is unknown.
     """
     if not party.contact:
         raise BadMessage("the remote target of the dialog is not known")
@@ -72,9 +72,10 @@ def build_in_dialog_request(
     via: bytes,
     content: RequestContent = EMPTY_REQUEST_CONTENT,
 ) -> bytes:
-    """Build an in-dialog request to the caller or `callee`; `via` is our complete Via line.
+    """Build an in-dialog request to the caller if `to_caller` is True, or else to `callee`.
 
-    Each party gets the From and To URIs that it has seen before.
+    `via` is this server's complete Via line. The From and To URIs are the ones that the recipient
+    has seen before, which differ between the parties if the policy rewrote them.
     """
     name = method.encode()
     call_id = record.call_id if to_caller else record.callee_call_id or record.call_id

@@ -42,10 +42,10 @@ def real_address_for_contact(contact: bytes, known_private_uri: bytes, source: A
 def _choose_real_address(
     contact: bytes, private_host: bytes, private_port: int, source: Address
 ) -> bytes:
-    """Return the source address to send to if a party is behind NAT, or empty bytes if its
-    `contact` is reachable.
+    """Return the source address if a party is behind NAT, or b"" if its `contact` is reachable.
 
-    `private_host` and `private_port` are an address known to be wrong; the host may be empty.
+    `private_host` and `private_port` are an address at which the party is already known to be
+    unreachable. `private_host` is empty if no such address is known.
     """
     if source.flow:
         return source.uri_target

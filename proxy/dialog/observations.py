@@ -1,22 +1,29 @@
-"""Handling of ACKs, BYEs and failure responses that arrive before another cluster node has
-replicated the call's dialog record or its 2xx. They are kept and applied later.
+"""Handling of ACKs, BYEs and INVITE responses that arrive before their call is replicated.
 
-An ACK proves that a call was answered, a 2xx tells where the callee is, and a BYE or a failure
-response proves that the call has ended. A node that cannot apply such an *observation* to a record
-retries for 30 seconds, which covers replication lag. If a peer is unreachable, it also stores the
-observation in the dialog table. From there it is replicated, and every node that has the call's
-record applies it, however late that is.
+With several nodes, a message can reach a node that does not yet have the call's dialog record, or
+has not yet learned of its 2xx. The message still carries information. An ACK proves that the call
+was answered. A 2xx tells where the callee is. A BYE or a failure response proves that the call has
+ended.
+
+The node keeps this information as an *observation* (`UnmatchedMessage`). It tries to apply the
+observation to the record for 30 seconds, which covers replication lag. If a peer is unreachable,
+the node also stores the observation in the dialog table. From there it is replicated, and every
+node that has the call's record applies it, however late that is.
 
 A stored observation has the form of a tombstone, so all other code and earlier versions ignore it.
 Its flags include `FLAG_UNMATCHED_MESSAGE_RECORD`, and its key is
 
     Call-ID, 0, caller's tag, 0, "!<event> <1 if sent by the caller> <dialog ID> <callee's tag>"
 
-For a 2xx, the fields of `CalleeRouting` follow, each after a space; if that makes the key too long,
-the observation is not stored.
+For a 2xx, the fields of `CalleeRouting` follow in the key, each after a space. If that makes the
+key too long, the observation is not stored.
 
-The header holds its time as the creation time, its CSeq, its status as the end code, the INVITE's
-branch hash, and the clock step (clock_steps.py) in the 8 bytes of the timeout and lifetime.
+The fields of the record header are reused as follows:
+
+- The creation time holds the time of the message.
+- The CSeq holds the message's CSeq, and the end code holds its status.
+- The branch hash holds the hash of the INVITE's branch.
+- The 8 bytes of the timeout and lifetime hold the clock step (clock_steps.py).
 """
 
 from __future__ import annotations
@@ -76,14 +83,14 @@ class CalleeRouting(NamedTuple):
 
 
 class UnmatchedMessage(NamedTuple):
-    """An ACK, BYE or final response that this node could not yet apply to its call's dialog record.
-    It proves that the call was answered or has ended.
+    """An ACK, BYE or final response that could not yet be applied to its call's dialog record.
 
-    It is an ACK, the response to a BYE, or the final response to an INVITE. It is kept until it
-    can be applied to the call's record, which may be on another node.
+    The message is an ACK, the response to a BYE, or the final response to an INVITE. It proves that
+    the call was answered or has ended. It is kept until it can be applied to the call's record,
+    which may be on another node.
     """
 
-    dialog_event: int  # `DialogEvent.ACK`, `BYE`, `SUCCESS` or `FAILURE`
+    dialog_event: int  # `DialogEvent.ACK`, `BYE`, `INVITE_2XX` or `INVITE_FAILED`
     call_id: bytes
     caller_tag: bytes  # without a `did`, the two tags of a BYE may be in either order
     callee_tag: bytes
@@ -150,10 +157,10 @@ def on_unmatched_ack_or_bye(dialog: Dialog, event: int, cseq: int, status: int) 
 def apply_or_defer_unmatched_message(
     store: DialogStore, unmatched: UnmatchedMessage
 ) -> Dialog | None:
-    """Update a call's dialog record from an ACK, BYE or response, or keep the message until the
-    record has been replicated to this node.
+    """Apply an ACK, BYE or response to its call's dialog record, or keep it for later.
 
-    Return the call's dialog if this has ended the call.
+    The message is kept until the record has been replicated to this node. Return the dialog if the
+    message has ended the call, and otherwise None.
     """
     is_settled, ended = apply_unmatched_message(store, unmatched)
     if is_settled or (
@@ -169,11 +176,10 @@ def apply_or_defer_unmatched_message(
 def apply_unmatched_message(
     store: DialogStore, unmatched: UnmatchedMessage
 ) -> tuple[bool, Dialog | None]:
-    """Update a call's dialog record from an ACK, BYE or response that could not be applied on
-    arrival, if this node has the record now.
+    """Apply an earlier ACK, BYE or response to its dialog record, if that has arrived by now.
 
-    Return a pair: whether the observation can be discarded, and the call's dialog if this has ended
-    the call.
+    Return a pair. The first item is True if `unmatched` need not be kept any longer. The second
+    item is the dialog if the message has ended the call, and otherwise None.
     """
     found = _find_call_of_message(store, unmatched)
     if found is None:
@@ -226,8 +232,9 @@ def _find_call_of_message(
 ) -> tuple[Dialog, UnmatchedMessage] | None:
     """Find the dialog of an ACK, BYE or response that matched no dialog record when it arrived.
 
-    Return the call and the observation, whose caller and callee tags are swapped if necessary to
-    match the call.
+    Return (dialog, message), or None if there is still no such dialog. The returned message is
+    normally `unmatched` itself. A BYE without a dialog ID may come from either party, so its caller
+    and callee tags are swapped if the dialog matches only that way.
     """
     key = dialog_key(unmatched.call_id, unmatched.caller_tag)
     candidates = [(key + b"\0" + unmatched.did, unmatched)] if unmatched.did else []
@@ -265,10 +272,10 @@ def _belongs_to_call(unmatched: UnmatchedMessage, payload: bytes) -> bool:
 
 
 def _record_reflects_message(payload: bytes, unmatched: UnmatchedMessage) -> bool:
-    """Return True if the dialog record `payload` already contains the effect of an ACK, BYE or
-    response, so that the message need not be kept.
+    """Return True if a dialog record already contains the effect of an ACK, BYE or response.
 
-    That requires that no peer's copy of the record can still replace it.
+    The message `unmatched` then need not be kept. The result is False while a peer's copy could
+    still replace the record `payload` and undo that effect.
     """
     if unmatched.dialog_event == DialogEvent.INVITE_FAILED:
         return payload[at.STATE_OFFSET] > DialogState.EARLY
@@ -311,8 +318,11 @@ def _record_after_message(
 def _record_after_peer_2xx(
     answer: UnmatchedMessage, address: CalleeRouting, payload: bytes
 ) -> bytearray | None:
-    """Return a dialog record updated for a 2xx that another node has seen; None if unchanged. The
-    record gets the callee's address, and the time of the 2xx if that is earlier.
+    """Return a dialog record updated for a 2xx that another node has seen; None if unchanged.
+
+    `answer` is the 2xx, and `payload` is the current record. The record gets the callee's address
+    from `address`. If the 2xx is older than the recorded answer time, its time becomes the answer
+    time.
     """
     changed = _with_callee_address(payload, answer, address) or payload
     leg = find_leg_offset(changed, answer.callee_tag)
@@ -327,10 +337,10 @@ def _record_after_peer_2xx(
 def _with_callee_address(
     payload: bytes, answer: UnmatchedMessage, address: CalleeRouting
 ) -> bytes | None:
-    """Return a dialog record with the callee's address from a 2xx added. The result is None if the
-    call has ended or the record already has that address.
+    """Return a copy of a dialog record with the callee's `address` from the 2xx `answer` added.
 
-    The leg counts as answered only once its ACK is applied.
+    The result is None if the call has ended or the leg already has an address. The leg is not
+    marked as answered here; that happens when its ACK is applied.
     """
     record = decode(dialog_key(answer.call_id, answer.caller_tag), payload)
     leg = record.find_callee(answer.callee_tag)
@@ -350,8 +360,10 @@ def _with_callee_address(
 def _record_after_failure(
     store: DialogStore, unmatched: UnmatchedMessage, payload: bytes
 ) -> bytearray | None:
-    """Return a dialog record that is ended by a failure response which another node forwarded. The
-    result is None if the call was answered or is already known to have ended.
+    """Return a copy of a dialog record, ended by a failure response that another node forwarded.
+
+    `unmatched` is that response. The result is None if the call was answered or is already known to
+    have ended.
     """
     flags = get_u32(payload, at.FLAGS_OFFSET)
     is_open = payload[at.STATE_OFFSET] != DialogState.DELETED or flags & at.FLAG_END_INFERRED
@@ -475,10 +487,11 @@ def _with_answer_time(payload: bytes, leg_offset: int, time_ms: int) -> bytes:
 def _with_end_from_message(
     payload: bytes, leg_offset: int, unmatched: UnmatchedMessage
 ) -> bytearray | None:
-    """Return a copy of a dialog record with its end time moved back to that of a BYE which is
-    applied late.
+    """Return a copy of a dialog record with the end time corrected to the time of a BYE.
 
-    The result is None unless the observation is such a BYE, on the call's last leg.
+    `unmatched` is a message that is applied some time after it arrived. The result is None unless
+    it is a BYE that is older than the recorded end, and the leg at `leg_offset` was the last leg to
+    end.
     """
     flags = get_u32(payload, at.FLAGS_OFFSET)
     is_last = get_u64(payload, leg_offset + at.LEG_ENDED_MS_OFFSET) == get_u64(

@@ -1,8 +1,8 @@
 """Preservation of the data in a `dialog` row that only OpenSIPS uses.
 
-This covers flag and route names, module flags, which variables are integers and which profiles are
-shared. It is stored with the call in one dialog variable that policies cannot see, so OpenSIPS
-finds the row as it left it.
+This data consists of flag names, route names, module flags, the list of integer variables and the
+list of shared profiles. sipherd keeps it with the call, in one dialog variable that policies cannot
+see. When sipherd writes the row again, OpenSIPS finds its data unchanged.
 """
 
 from __future__ import annotations

@@ -1,9 +1,11 @@
 """Decides which of two cluster nodes knows a call's answer and end more reliably.
 
-A message that a node has received is an observation. An inference is what a node concludes from
-a missing one: that a call has failed for lack of a response, or that it was answered because a BYE
-came. The peer may have received the missing message. The functions here read only a record's
-header, so they work on tombstones too.
+A node has *observed* an event if it received the SIP message for it. A node has *inferred* an event
+if it concluded it without that message. For example, it infers a failure when no response arrives,
+and an answer when a BYE arrives without a 2xx. An inference is less reliable, because the peer may
+have received the missing message.
+
+The functions here read only a record's header, so they work on tombstones too.
 """
 
 from __future__ import annotations
@@ -85,8 +87,10 @@ def compare_outcome_certainty(first: bytes, second: bytes) -> int:
     """Compare two nodes' records of one call by how certain their answer and end are.
 
     The result is positive if `first` is more certain, negative if `second` is, and otherwise 0. The
-    answer is compared before the end. An answered call that has ended in only one of the records
-    gives 0, because the merge then ends it leg by leg.
+    certainty of the answer is compared first, and then the certainty of the end.
+
+    The result is also 0 if the call was answered and has ended in only one of the records. In that
+    case the merge ends the call leg by leg.
     """
     answer = answer_certainty_rank(first)
     if answer != answer_certainty_rank(second):

@@ -49,9 +49,12 @@ class PeerSyncTimes:
         self._table_arena.put_u64(_LAST_SYNC_TIME_OFFSET, wall_ms)
 
     def replicated_until_ms(self, peer_set_hash: int) -> int:
-        """Return the time in ms up to which this node has received all calls of its peers, or 0.
+        """Return the time in ms up to which this node has received all calls of its peers.
 
-        A call that was created earlier and has no record here is known to have ended.
+        If a call was created before that time and has no record here, it is known to have ended.
+
+        `peer_set_hash` is a hash of the current set of peers. The result is 0 if the time was
+        stored for a different set, or if this node has lost records since.
         """
         has_lost_records = self._table_arena.u64(
             _LAST_SYNC_TIME_OFFSET
@@ -67,12 +70,15 @@ class PeerSyncTimes:
         return get_u64(payload, at.CREATED_MS_OFFSET) < synced_at + OUTAGE_DETECTION_DELAY_MS
 
     def may_be_ringing_on_peer(self, payload: bytes, rules: DialogTrackingSettings) -> bool:
-        """Return True if a call has failed on `node`, but the failure may not have been replicated,
-        so that another node still has the call as ringing.
+        """Return True if a call failed on this node, but a peer may still have it as ringing.
 
-        A peer that takes it over gets the callee's failure response again, and writes a CDR with a
-        later end. That CDR is not delayed, because it is the only one if this node has died. An
-        anycast node takes over no ringing call.
+        That happens if contact with the peer was lost before the failure was replicated. If the
+        peer then takes the call over, it receives the callee's failure response again and writes a
+        CDR with a later end time. The peer does not delay that CDR, because it is the only CDR if
+        this node has crashed.
+
+        With anycast the result is always False, because anycast nodes do not take over ringing
+        calls.
         """
         is_ours = get_u16(payload, at.DIALOG_ID_NODE_OFFSET) == rules.node
         if rules.anycast or not is_ours or get_u64(payload, at.ANSWERED_MS_OFFSET):

@@ -1,7 +1,8 @@
-"""Deferral, for a few seconds, of SIP messages whose dialog record has not been replicated because
-a cluster peer is unreachable.
+"""Deferral of SIP messages whose dialog record has not been replicated to this node.
 
-A message that waits is dropped. Its retransmission may find the record here, or reach that peer.
+This applies for a few seconds, and only while a cluster peer is unreachable. A deferred message is
+not queued but dropped, so its sender retransmits it. By then the record may have arrived, or the
+retransmission may reach the peer that has the record.
 """
 
 from __future__ import annotations

@@ -1,30 +1,37 @@
-"""Merging of the copies of a dialog record that two cluster nodes hold. The copy in which the call
-has progressed further wins (R11).
+"""Merging of the copies of a dialog record that two cluster nodes hold.
 
-A record (table 2) is replicated byte for byte as it is stored, because nothing in it is node-local.
-It counts as one part. Its version and its owner, the node that changed it last, serve as version
-and origin.
+The copy in which the call has progressed further wins (R11).
 
-A dialog that has finally ended becomes a tombstone: a 120-byte header in state 5 with the flags
-`FLAG_CDR_WRITE_STARTED` and `FLAG_CDR_WRITTEN`, no legs and empty strings. It stays until every
-node has it, so that no node treats the call as live or writes its CDR again. A record in state 5
-without `FLAG_CDR_WRITTEN` also counts as dead in the digests, but is not pruned.
+A dialog record (table 2) is replicated byte for byte as it is stored, because nothing in it is
+node-local. Unlike an AoR with its bindings, it is not divided into separately versioned parts.
+Replication uses the record's version, and treats its owner (the node that changed it last) as its
+origin.
 
-Of two records with the same key, the later INVITE wins: the higher creation time, then the higher
-dialog ID as bytes. A new INVITE that replaces an old record is given a higher creation time; for
-one dialog ID the time never changes.
+A dialog that has finally ended becomes a tombstone: a 120-byte header in state 5 (DELETED) with the
+flags `FLAG_CDR_WRITE_STARTED` and `FLAG_CDR_WRITTEN`, no legs and empty strings. It stays until
+every node has it, so that no node treats the call as live or writes its CDR again. A record in
+state 5 without `FLAG_CDR_WRITTEN` also counts as a tombstone in the checksums, but is not deleted.
 
-For the same INVITE, what a node has observed wins over what a node has inferred (outcome.py), even
-if the CDR of the inference has been written; a second CDR then supersedes it. Among equals, the
-record whose CDR is written wins, then the one whose CDR is being written, then the one that a
-transfer has bridged. After that, version, owner and bytes decide as in other tables. A node that
-was partitioned while a call rang, and gave it up, cannot undo the answer that another node has
-seen.
+If two records have the same key but belong to different INVITEs, the later INVITE wins. That is the
+record with the higher creation time, or else the higher dialog ID, compared as bytes. A new INVITE
+that replaces an old record is given a higher creation time. For one dialog ID the creation time
+never changes.
+
+If both records belong to the same INVITE, these rules decide, in order:
+
+1. What a node has seen in a SIP message wins over what a node has only inferred
+   (outcome.py). For example, a node that gave up a ringing call during a partition
+   cannot undo the answer that another node has seen. If a CDR was already written
+   from the inference, a second CDR supersedes it.
+2. A record whose CDR is written wins, then one whose CDR is being written, then one
+   that a transfer has bridged.
+3. Version, owner and bytes decide, as in other tables.
 
 With anycast, two nodes may both have handled one INVITE. Their dialog IDs then have the same number
-and count as one call, and a ringing record wins over one without any response. If only the losing
-record knows of a callee's ACK or BYE, the result has the winner's version and the loser's state for
-that leg. Each leg also gets the higher CSeq numbers of the two records.
+and count as one call, and a ringing record wins over a record without any response.
+
+If only the losing record knows of a callee's ACK or BYE, the result has the winner's version and
+the loser's state for that leg. Each leg also gets the higher CSeq numbers of the two records.
 """
 
 from __future__ import annotations
@@ -238,10 +245,11 @@ def cdr_write_progress(payload: bytes) -> int:
 
 
 def _add_answer_details(winner: bytes, loser: bytes) -> bytes:
-    """Copy the details of a call's 2xx from the discarded replica `loser` into the kept `winner`.
+    """Copy the details of a call's 2xx from the discarded copy `loser` into the kept `winner`.
 
-    The winning node may have seen only the ACK and still have the higher version. If both records
-    have an answer time, the earlier one is used, because the later is that of a retransmission.
+    `winner` can lack these details although it has the higher version, because its node may have
+    seen only the ACK. If both records have an answer time, the earlier time is used, because the
+    later time comes from a retransmitted 2xx.
     """
     w, p = winner, loser
     if not (
@@ -473,9 +481,12 @@ def _has_later_leg_state(
 ) -> bool:
     """Return True if another copy of a dialog record has a later state for a callee leg.
 
-    `winner` is the record that wins the merge and `loser` the other copy; `leg_offset` and
-    `loser_leg_offset` are the leg's offsets in them. A leg that has seen a BYE stays ended.
-    Otherwise the state after the later answer wins.
+    `winner` is the record that wins the merge, and `loser` is the other copy. `leg_offset` and
+    `loser_leg_offset` are the leg's offsets in them.
+
+    The state in `loser` is later if only `loser` has seen the leg's BYE. For an answered leg, it is
+    also later if it is further advanced and its answer time is not earlier than the answer time in
+    `winner`.
     """
     state = winner[leg_offset + LEG_STATE_OFFSET]
     if state == STATE_EARLY:

@@ -1,9 +1,15 @@
 """Conversion between dialog records and rows of OpenSIPS' `dialog` table, version 12.
 
-An OpenSIPS row describes a caller and one callee. Data without a column (other callees, SDP, CSeq
-shifts) goes into `vars`, in the same format as the policy's variables: first `_v`, the version, at
-a fixed offset so that SQL can compare it, then `_sipherd`, the encoded record. A column that
-another program has changed since takes precedence over the encoded record.
+An OpenSIPS row describes a caller and one callee. It has no columns for other callees, SDP or CSeq
+shifts. That data goes into the `vars` column as two extra variables, in the same format as the
+policy's variables:
+
+- `_v` is the record's version. It comes first, at a fixed offset, so that SQL can
+  compare it.
+- `_sipherd` is the whole encoded record.
+
+If another program has changed a column since the row was written, that column takes precedence over
+the encoded record.
 """
 
 from __future__ import annotations
@@ -160,10 +166,10 @@ def read_row_version(row: Mapping[str, Any]) -> int:
 
 
 def read_version_before_foreign_edit(row: Mapping[str, Any]) -> int:
-    """Return the record version that a row had before another program, such as OpenSIPS, changed
-    it.
+    """Return the record version that a row had before another program changed the row.
 
-    The version is searched anywhere in the `vars` column. The result is 0 if it was removed.
+    The other program is usually OpenSIPS. It may have moved the version, so the whole `vars` column
+    is searched. The result is 0 if the version was removed.
     """
     digits = dict(parse_opensips_list(_bytes_from_column(row["vars"]))).get(
         RECORD_VERSION_VARIABLE, b""
@@ -344,8 +350,11 @@ _COLUMN_READERS: Final[dict[str, Callable[[DialogRecord, Leg, Any], None]]] = {
 
 
 def _encode_vars_column(record: DialogRecord) -> bytes:
-    """Build the `vars` column of a `dialog` table row from the record's version, the encoded record
-    and the dialog variables, omitting what does not fit.
+    """Build the `vars` column of a `dialog` table row.
+
+    The column holds the record's version, the encoded record and the dialog variables. If they do
+    not fit, SDP and early legs are left out of the encoded record. Raise `CorruptRecord` if it is
+    still too large.
     """
     mark = b"%b%016x|" % (VARS_COLUMN_PREFIX, record.version)
     opensips_data = record.variables.get(OPENSIPS_DATA_VARIABLE, b"")

@@ -83,11 +83,12 @@ def active_session_timers(record: DialogRecord) -> SessionTimersByLeg:
 def record_session_refresh(
     record: DialogRecord, to_caller: bool, now: int, retry_after_s: int = 0
 ) -> bool:
-    """Restart a leg's session timer in the dialog record, because this server sends a session
-    refresh to the caller (if `to_caller`) or to the callee.
+    """Restart a leg's session timer in the dialog record when this server sends a refresh.
 
-    Return False if that leg has no session timer. If `retry_after_s` is set, the next refresh is
-    scheduled that many seconds from now instead, to retry after glare.
+    The leg is the caller's if `to_caller` is True, and otherwise the callee's. Return False if that
+    leg has no session timer.
+
+    To retry after glare, pass `retry_after_s`. The next refresh is then due in that many seconds.
     """
     timers = decode_session_timers(record.session_timers)
     timer = timers.get(to_caller)

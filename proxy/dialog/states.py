@@ -147,7 +147,7 @@ DIALOG_EVENT_COUNT = len(DialogEvent)
 def flatten_transitions() -> bytes:
     """Return the dialog state machine's transition table as a flat byte string.
 
-    The byte at `state * EVENT_COUNT + event` is the next state, or 0 if the event is ignored.
+    The byte at `state * DIALOG_EVENT_COUNT + event` is the next state; 0 ignores the event.
     """
     flat = bytearray((max(DialogState) + 1) * DIALOG_EVENT_COUNT)
     for state, row in DIALOG_TRANSITIONS.items():

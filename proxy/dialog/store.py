@@ -149,12 +149,14 @@ class DialogStore:
     def is_responsible_for(self, payload: bytes) -> bool:
         """Return True if this node is responsible for a dialog's pings, timeout, CDR and removal.
 
-        A dialog with a sharing tag belongs to the node that is active for the tag. One without a
-        tag belongs to the node that changed it last, or to any node once it is ten minutes overdue.
+        A dialog with a sharing tag belongs to the node that is active for the tag. A dialog without
+        a tag belongs to the node that changed it last. Once such a dialog is ten minutes overdue,
+        it belongs to any node.
 
-        With anycast, several nodes may each think that they changed it last. It then belongs to the
-        node that created it, unless that node is several seconds late or another has started the
-        CDR.
+        With anycast, several nodes may each have a copy that names them as the last writer. An
+        anycast dialog therefore belongs to the node that created it. The last writer is responsible
+        instead if the dialog's check is several seconds overdue, or if writing of the CDR has
+        begun.
         """
         if self.cluster is None:
             return True
@@ -169,10 +171,10 @@ class DialogStore:
         return is_dialog_long_overdue(payload, self.wall) and not self.cluster.has_sharing_tag(tag)
 
     def sharing_tag_epoch(self, payload: bytes) -> int:
-        """Return a number that changes whenever a dialog's sharing tag (its high availability
-        group) fails over.
+        """Return the epoch of a dialog's sharing tag (its high availability group).
 
-        The epoch changes when another node becomes active for the tag, so it reveals a failover.
+        The epoch is a number that changes whenever another node becomes active for the tag.
+        Comparing two epochs therefore reveals a failover. Without a cluster the result is 0.
         """
         return (
             0
@@ -192,11 +194,10 @@ class DialogStore:
         return is_waiting and PeerSyncTimes(self.table).is_split_brain(self.wall_ms)
 
     def with_new_version(self, draft: bytearray, previous_version: int) -> bytes:
-        """Return the modified dialog record `draft` as bytes, with a new version number and this
-        node as its last writer.
+        """Return the modified dialog record `draft` as bytes, with a new version number.
 
-        The record gets a new version above `previous_version`, so that replication prefers it to
-        older copies.
+        The version is higher than `previous_version`, so that replication prefers this record to
+        older copies. This node is recorded as the last writer.
         """
         p = draft
         put_u16(p, OWNER_NODE_OFFSET, self.rules.node)

@@ -36,9 +36,10 @@ def is_cdr(value: object) -> bool:
 
 
 def call_key_of_cdr(cdr: CdrFields) -> str:
-    """Return a text that is equal for all CDRs of one call, and for no others.
+    """Return a key that is equal for all CDRs of one call, and for no others.
 
-    Anycast nodes that have both routed an INVITE agree only in the last part of the `did`.
+    Only the last part of the dialog ID (`did`) is used. If two anycast nodes have routed the same
+    INVITE, the other parts of their dialog IDs differ.
     """
     number = str(cdr["did"]).rpartition(".")[2]
     return f"{number} {cdr.get('caller_tag', '')} {cdr.get('call_id', cdr['did'])}"

@@ -152,10 +152,11 @@ class DialogSweep:
             self.on_call_cleanup_due(dialog)
 
     def _apply_unmatched_message(self, message_entry: Dialog) -> None:
-        """Update a call's dialog record from an ACK, BYE or response that a node stored because it
-        lacked that record.
+        """Apply a stored ACK, BYE or response to the dialog record of its call.
 
-        Later sweeps retry it until it has been applied or no node can need it.
+        A node stored the message because it did not have that record when the message arrived. If
+        the message cannot be applied yet, later sweeps retry until it is applied or no node can
+        need it.
         """
         store, key = self.tracker.store, message_entry.key
         seen = read_unmatched_message(key, message_entry.encoded_record)
@@ -184,11 +185,15 @@ class DialogSweep:
         return not self.is_table_nearly_full
 
     def _must_delay_cdr_for_peer(self, payload: bytes) -> bool:
-        """Return True if an ended call's CDR must wait, because another node may know more about
-        it.
+        """Return True if an ended call's CDR must wait, because a peer may know more about the
+        call.
 
-        That applies to an inferred answer or end, to a failure that the peer may see again, and to
-        all calls if the peer is known to be handling calls too.
+        The CDR waits in three cases:
+
+        - The call's answer or end was inferred, not seen in a SIP message.
+        - The call has failed, but the peer may still have it as ringing. The peer would then
+          receive the failure response again.
+        - A split brain was seen, so the peer has been handling calls too.
         """
         is_doubtful = self._has_seen_split_brain or is_outcome_inferred(payload)
         if not is_doubtful and self._sweeps_since_peer_sync < SWEEPS_AFTER_PEER_RESYNC:
@@ -208,12 +213,13 @@ class DialogSweep:
         )
 
     def sweep_tombstones(self, cutoff_version: int, replicated_version: int = 0) -> int:
-        """Delete a batch of dialog tombstones with versions below `cutoff_version`; return the
-        count.
+        """Delete a batch of dialog tombstones older than `cutoff_version`; return the count.
 
-        If the table is nearly full, newer tombstones are deleted too. A tombstone that has not
-        reached a peer which knows the call is kept, unless the table is almost out of space. All
-        versions below `replicated_version` have reached every peer.
+        If the table is nearly full, newer tombstones are deleted too.
+
+        Tombstones with versions below `replicated_version` have reached every peer. A later
+        tombstone is kept if a peer knows its call, because that peer still needs it. Even such a
+        tombstone is deleted when the table is almost out of space.
         """
         store = self.tracker.store
         table = store.table

@@ -56,12 +56,12 @@ class TopologyHidingState:
     """Topology hiding state of one dialog.
 
     `flags` holds the flag letters, then the caller's CSeq offset, then a slash and the callee's
-    CSeq offset. The offsets make each party's first request appear with CSeq 1.
+    CSeq offset. The offsets make each party's first request appear with CSeq 1. `call_id_prefix` is
+    the prefix of the callee's Call-ID, if the callee gets a separate Call-ID.
 
-    `call_id_prefix` is the prefix of the callee's Call-ID, if it gets a separate one. `own_routes`
-    holds our own Route values, the one facing the callee first. `routes_to_caller` and
-    `routes_to_callee` are the route sets beyond this server. These three are comma-separated header
-    values.
+    `own_routes`, `routes_to_caller` and `routes_to_callee` are comma-separated Route values.
+    `own_routes` holds this server's own entries, starting with the entry that faces the callee. The
+    other two are the route sets from this server to each party.
     """
 
     def __init__(

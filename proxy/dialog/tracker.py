@@ -194,11 +194,11 @@ class DialogTracker:
             )
 
     def _branch_hash(self, branch: bytes, request_uri: bytes) -> int:
-        """Return a hash of an INVITE's Via branch, which distinguishes INVITEs with the same
-        Call-ID and From tag.
+        """Return a hash of an INVITE's Via branch.
 
-        It is the same on every node, so that a peer recognizes the INVITE. RFC 2543 phones have no
-        unique branch, so the Request-URI is used; they do not fork.
+        The hash distinguishes INVITEs with the same Call-ID and From tag. It is the same on every
+        node, so that a peer recognizes the INVITE. RFC 2543 phones send no unique branch, so their
+        Request-URI is hashed instead. That is enough because these phones do not fork.
         """
         if not branch.startswith(BRANCH_MAGIC_COOKIE):
             branch = request_uri
@@ -305,12 +305,14 @@ class DialogTracker:
         return found
 
     def _rekey_ended_dialog(self, key: bytes, payload: bytes, commit_stamp: int) -> bool:
-        """Store an ended dialog under a different table key, to free its Call-ID and tag for a
-        retried INVITE.
+        """Move an ended dialog to another table key, so that a retried INVITE can use its key.
 
         A caller retries with the same Call-ID and tag after a 407, for example (RFC 3261 §8.1.3.5).
-        A crash between the two writes leaves two copies with one dialog ID. Return False if there
-        is no room for both, because a record whose CDR is pending must not be lost.
+
+        The record is first copied and then removed from the old key. A crash between these two
+        writes leaves two copies with one dialog ID. If there is no room for the copy, the old
+        record is kept and the result is False, because a record whose CDR is pending must not be
+        lost.
         """
         store = self.store
         is_stored = store.commit_record(key + b"\0" + format_dialog_id(payload), 0, payload)
@@ -324,10 +326,10 @@ def _creation_time_after(old_record: bytes, did: bytes, now_ms: int) -> int:
 
 
 def _is_retransmitted_invite(payload: bytes, cseq: int, branch_hash: int) -> bool:
-    """Return True if an INVITE is a retransmission of the one that created a dialog record.
+    """Return True if an INVITE is a retransmission of the INVITE that created a dialog record.
 
-    A caller that has sent the ACK does not retransmit. An ended record that was answered, or whose
-    CDR is being written, is a finished call and does not match.
+    A confirmed dialog never matches, because a caller that has sent the ACK does not retransmit. An
+    ended dialog matches only if it was never answered and the writing of its CDR has not begun.
     """
     p = payload
     if (
@@ -348,7 +350,8 @@ def _is_retransmitted_invite(payload: bytes, cseq: int, branch_hash: int) -> boo
 def _is_late_retransmission(payload: bytes, cseq: int, branch_hash: int, now_ms: int) -> bool:
     """Return True for a late INVITE retransmission of a recently answered or cancelled call.
 
-    The worker or node that saw the response would absorb it (RFC 6026 §7.1), but may have died.
+    Normally the INVITE's server transaction absorbs such a retransmission (RFC 6026 §7.1). This
+    check is needed because the worker or node that had the transaction may have crashed.
     """
     p = payload
     if (

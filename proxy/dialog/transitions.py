@@ -308,10 +308,11 @@ def _mark_answered(draft: bytearray, store: DialogStore, status: int, cancelled:
 
 
 def bring_next_check_forward(draft: bytearray, store: DialogStore) -> None:
-    """Bring forward the time at which the periodic sweep next looks at a dialog, if necessary.
+    """Make the periodic sweep check a dialog before its lifetime expires, if necessary.
 
-    This applies to a dialog that needs keepalive pings, must be ended if a CANCEL crosses its 2xx,
-    or has another timer before its lifetime expires.
+    An earlier check is needed if the dialog has keepalive pings or another timer. It is also needed
+    if the dialog must be ended because a CANCEL has crossed its 2xx. The record `draft` is changed
+    in place.
     """
     p = draft
     flags = get_u32(p, FLAGS_OFFSET) & FLAGS_NEEDING_CHECK_BEFORE_EXPIRY
@@ -433,9 +434,10 @@ def _bye_implies_missed_2xx(
 ) -> bool:
     """Return True if a BYE shows that the call was answered although no 2xx is recorded.
 
-    The 2xx then passed through another node and has not been replicated yet. A callee sends BYE
-    only after answering (RFC 3261 §15). A caller may also end an early dialog, but then this node
-    is the one that saw it ring.
+    In that case the 2xx passed through another node, whose record has not been replicated yet. A
+    callee sends BYE only after answering (RFC 3261 §15), so its BYE always counts. A caller may
+    also send BYE to end an early dialog. The caller's BYE therefore counts only if another node
+    wrote the record last.
     """
     p = payload
     if p[leg_offset + LEG_STATE_OFFSET] != STATE_EARLY:
@@ -449,7 +451,8 @@ def copy_with_implied_answer(
     """Return a copy of a dialog record with one callee leg marked as answered at `wall_ms`.
 
     This is for a leg whose 2xx passed through another node, so that this node never saw it. The
-    ACK follows the 2xx at once. Set `is_inferred` if the time is that of the BYE instead.
+    time of the ACK is a good answer time, because the ACK follows the 2xx at once. Set
+    `is_inferred` if `wall_ms` is the time of a later request, such as the BYE.
     """
     p = payload
     draft = mutable_copy(payload)

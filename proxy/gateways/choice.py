@@ -1,8 +1,11 @@
 """Gateway selection and failover order within a gateway set.
 
 Health is checked again at each step, so a gateway that has gone down since the first choice is
-skipped. The first choice stays fast even with a hundred gateways: it is made among all members and
-used if that gateway is available.
+skipped.
+
+The first choice is fast even with a hundred gateways. A gateway of the top priority is picked
+without regard to health, and only that gateway is checked. The whole set is scanned only if that
+gateway is unavailable.
 """
 
 from __future__ import annotations
@@ -205,11 +208,10 @@ class GatewaySelector:
         return [candidates[index], candidates[other + (other >= index)]]
 
     def _free_capacity_score(self, gateway: Gateway) -> float:
-        """Return the unused fraction of a gateway's concurrent call limit, as its score for load
-        balancing.
+        """Return a gateway's score for load balancing; the highest score is selected.
 
-        Without a call limit, return minus its calls per unit of weight, so that fewer calls score
-        higher.
+        The score is the unused fraction of the gateway's concurrent call limit. For a gateway
+        without a limit it is `-calls / weight`, so that fewer calls score higher.
         """
         calls = 0 if self.get_call_count is None else self.get_call_count(gateway)
         if gateway.calls > 0:

@@ -181,11 +181,11 @@ def _uri_host_port_params(uri: bytes) -> bytes:
 
 
 class GatewaySet:
-    """A group of interchangeable gateways for load balancing and failover. `order` is the selection
-    strategy, such as by weight.
+    """A group of interchangeable gateways for load balancing and failover.
 
-    With `first_try_ignores_priority`, any member can be the first choice and priority only orders
-    the failover, as in OpenSIPS' dispatcher.
+    `order` is the strategy for selecting a gateway, such as by weight. If
+    `first_try_ignores_priority` is True, any gateway in the set can be the first choice. Priority
+    then determines only the order of failover, as in OpenSIPS' dispatcher.
     """
 
     def __init__(

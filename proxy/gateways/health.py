@@ -89,11 +89,10 @@ def suspend_gateway(table: GatewayTable, row: int, seconds: int, wall_ms: int) -
 
 
 def record_trial_call(table: GatewayTable, row: int, wall_ms: int) -> None:
-    """Record that a call is being sent to a gateway, so that a gateway that is down gets no further
-    test call for a while.
+    """Record that a call is being sent to a gateway, to limit test calls while it is down.
 
-    A gateway that is down gets one real call per interval as a test, so the next such call is
-    postponed.
+    A gateway that is down gets one real call per interval as a test. This postpones its next test
+    call by that interval. Nothing is recorded for a gateway that is up.
     """
     if table.read_u32(row, IS_DOWN_FIELD):
         table.write_u64(row, NEXT_TRIAL_CALL_AT_FIELD, wall_ms + DOWN_GATEWAY_TRIAL_INTERVAL_MS)

@@ -1,8 +1,10 @@
-"""Prefix routing table in a shared file that all processes read and whose rules never change.
+"""The prefix routing table, in a shared file that all processes read.
 
-Rules are stored in a hash table by group and prefix, so a longest-prefix match needs one lookup per
-distinct prefix length. The file also has one word per distinct time recurrence that says whether it
-currently applies; the timekeeper updates these words.
+The rules in a file never change. They are stored in a hash table by group and prefix, so a
+longest-prefix match needs one lookup per distinct prefix length.
+
+A rule can be limited to a recurring time window. For each distinct window, the file has one word
+that says whether it applies now. The timekeeper process updates these words.
 """
 
 from __future__ import annotations

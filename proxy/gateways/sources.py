@@ -20,7 +20,8 @@ ListenerAndPort = tuple[bytes | None, int | None]
 class GatewayNetworkIndex:
     """The IP networks from which gateways send requests, according to their `sources` setting.
 
-    `host in networks` is also true for the gateways' own addresses, which are given as `hosts`.
+    Use the `in` operator to test whether a host is in one of the networks. The gateways' own
+    addresses, which are passed as `hosts`, match too.
     """
 
     def __init__(self, gateways: Iterable[Gateway], hosts: Container[bytes]) -> None:
@@ -116,10 +117,12 @@ class GatewaySourceIndex:
         return gateway in self._gateways_by_host.get(host, {}).get((ANY_LISTENER_OR_PORT, port), ())
 
     def find_gateway(self, source: Address, socket: bytes) -> Gateway | None:
-        """Return the gateway at `source` for a request received on listener `socket`, or None.
+        """Return the gateway that sent a request from the address `source`, or None.
 
-        If several gateways share the host, a matching listener is preferred, then a matching port.
-        The `sources` networks count only for a host that is no gateway's own address.
+        `socket` is the listener that received the request. If several gateways share the host, one
+        with a matching listener is preferred, and then one with a matching port. The networks in
+        the gateways' `sources` settings are searched only if no gateway has the host as its own
+        address.
         """
         gateways_by_key = self._gateways_by_host.get(source.host)
         if gateways_by_key is None:

@@ -34,10 +34,11 @@ def run_pid_step(
     """Run one step of the PID controller that drops requests to hold a target CPU load.
 
     Return the new drop rate and controller state. `target_load` and `load` are CPU fractions from 0
-    to 1.
+    to 1. The error is `target_load - load`, so it is negative under overload.
 
-    The integral is clamped to prevent windup: it stays at or below zero, so that idle time earns no
-    credit, and above the value that drops everything, so that the controller recovers at once.
+    The integral of the error is clamped to prevent windup. It never exceeds zero, so that a long
+    idle period does not delay the reaction to an overload. It never falls below the value at which
+    all requests are dropped, so that the controller recovers as soon as the overload ends.
     """
     error = target_load - load
     total = (

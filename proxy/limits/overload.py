@@ -1,13 +1,16 @@
 """Overload control: shed a fraction of new requests based on queueing delay.
 
-The input is the standing queue delay: the age of the oldest message in loop iterations that could
-not drain the queue. A queue that one iteration drains was only a burst or a scheduling delay. When
-the minimum delay over 0.1 s stays above the target, a PI controller modelled on PIE (RFC 8033)
-adjusts `pressure`, the fraction of new work to shed. The least important requests are shed first.
-Messages of existing dialogs and transactions are never shed.
+The controller measures the standing queue delay. This is the age of the oldest message, counted
+only in loop iterations that could not empty the queue. A queue that one iteration empties was only
+a burst or a scheduling delay.
 
-Under pressure, requests that have waited several times the target are shed before all others. They
-would be served late, and at the start of an overload they make up most of the queue.
+When the minimum delay over 0.1 s stays above the target, a PI controller modelled on PIE (RFC 8033)
+adjusts `shed_fraction`, the fraction of new work to shed. The least important requests are shed
+first. Messages of existing dialogs and transactions are never shed.
+
+While load is being shed, requests that have waited several times the target delay are shed before
+all others. They would be served late, and at the start of an overload they make up most of the
+queue.
 
 A hash of the request's bytes selects which requests are shed. A retransmission is therefore treated
 like its original, and a dropped request is not admitted half a second later.
@@ -36,9 +39,10 @@ VERDICT_REJECT: Final = 1  # with a 503
 VERDICT_DROP: Final = 2  # the request is stale, or there is no capacity to respond
 
 CONTROLLER_UPDATE_INTERVAL_S: Final = 0.05  # seconds between controller updates
-INTEGRAL_GAIN: Final = 12.5  # pressure change per second, per second of excess delay
+INTEGRAL_GAIN: Final = 12.5  # change of the shed fraction per second and second of excess delay
 PROPORTIONAL_GAIN: Final = 5.0  # critically damped with the integral gain; time constant 0.2 s
-SHED_FRACTION_DECAY: Final = 0.93  # pressure factor after an interval without a queue, as in PIE
+# shed fraction factor after an interval without a queue, as in PIE
+SHED_FRACTION_DECAY: Final = 0.93
 MAX_CONTROLLER_TIME_STEP_S: Final = 0.2  # cap on the elapsed time used in an update
 SHEDDING_HASH_RANGE: Final = 65_536  # exclusive upper bound of the 16-bit hash value
 HASHED_MESSAGE_PREFIX_BYTES: Final = 256  # the first line and the topmost Via, with its branch
@@ -77,10 +81,10 @@ _MASK32 = MASK32
 
 
 def shedding_hash(data: bytes, salt: int) -> int:
-    """Return the 32-bit hash that decides whether a request is rejected under overload. It covers
-    the request's first bytes, so each retransmission gets the same hash.
+    """Return the 32-bit hash that decides whether a request is shed under overload.
 
-    Only the upper 16 bits are compared with the threshold.
+    The hash covers the request's first bytes, so each retransmission gets the same hash. Only its
+    upper 16 bits are compared with the shedding threshold.
     """
     p = data
     size = min(len(data), _HASHED_MESSAGE_PREFIX_BYTES) & ~3
@@ -148,9 +152,9 @@ class LoadShedder:
     def observe_queue_delay(self, oldest_age_s: float, standing_delay_s: float, now: float) -> None:
         """Report the queueing delays of one event loop iteration to the overload controller.
 
-        The controller periodically recomputes from them how much load to shed. `oldest_age_s` is
-        the age of the oldest message, and `standing_queue_delay_s` is the age of the oldest message
-        in a queue that was not drained.
+        The controller periodically uses these delays to recompute how much load to shed.
+        `oldest_age_s` is the age of the oldest message. `standing_delay_s` is the age of the oldest
+        message in a queue that the iteration could not empty.
         """
         if standing_delay_s < self._min_queue_delay_s:
             self._min_queue_delay_s = standing_delay_s
@@ -166,8 +170,8 @@ class LoadShedder:
         """Compute the arrival times before which queued messages count as too old to be served.
 
         The cutoffs apply to the current event loop iteration. `oldest_age_s` is the age of the
-        oldest message, and `standing_queue_delay_s` is the age of the oldest message in a queue
-        that could not be drained.
+        oldest message. `standing_delay_s` is the age of the oldest message in a queue that could
+        not be emptied.
         """
         self.is_too_old_to_serve = self.is_too_old_to_reject = False
         self.oldest_arrival_to_reject_ns = (
@@ -185,7 +189,9 @@ class LoadShedder:
     def classify_message_age(self, received_ns: int) -> None:
         """Record whether the current message has been queued for too long to be served.
 
-        `received_ns` is its receive time, or 0 if the kernel gave no timestamp.
+        This sets `is_too_old_to_serve`, and also `is_too_old_to_reject` if the message is too old
+        to get any response. `received_ns` is its receive time, or 0 if the kernel gave no
+        timestamp.
         """
         self.is_too_old_to_serve = 0 < received_ns < self.oldest_arrival_to_serve_ns
         self.is_too_old_to_reject = 0 < received_ns < self.oldest_arrival_to_reject_ns

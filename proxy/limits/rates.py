@@ -10,9 +10,11 @@ def sliding_window_count(previous_count: int, current_count: int, elapsed: int, 
     """Estimate the number of events in a sliding window of length `period`.
 
     `previous_count` and `current_count` are the counts of the last two fixed periods, and `elapsed`
-    is the time elapsed in the current one. The previous count is assumed to be evenly spread, so
-    the estimate does not drop to zero at a period boundary. An event that may just have left the
-    window is not counted, so a steady stream exactly at the limit is never rejected.
+    is the time elapsed in the current one. The previous period counts in proportion to its overlap
+    with the window, so the estimate does not drop to zero at a period boundary.
+
+    That share is rounded down, and an event exactly at the window's edge is left out. A steady
+    stream exactly at the limit is therefore never rejected.
     """
     if previous_count == 0:
         return current_count
@@ -20,11 +22,11 @@ def sliding_window_count(previous_count: int, current_count: int, elapsed: int, 
 
 
 def is_in_sample_fraction(sequence_number: int, numerator: int, denominator: int) -> bool:
-    """Return True for a fixed fraction of sequence numbers, to select that share of events
-    deterministically.
+    """Return True for the fraction `numerator`/`denominator` of all sequence numbers.
 
-    Of any long run of consecutive numbers, the fraction `numerator`/`denominator` is selected,
-    evenly spread. Multiples of the golden ratio achieve this for any fraction, even while the
+    This samples events without randomness. The sequence number is multiplied by the golden ratio,
+    and the fractional part of the product is compared with the wanted fraction. The selected
+    numbers are therefore evenly spread over any long run of consecutive numbers, even while the
     fraction changes.
     """
     return ((sequence_number * _GOLDEN_RATIO_32) & _MASK32) * denominator < numerator << 32

@@ -50,11 +50,10 @@ class BindingUpdate:
 
     @property
     def history_event_kind(self) -> int:
-        """The code that tells the registration history whether this REGISTER has added, moved or
-        removed a contact.
+        """The type of event that this REGISTER adds to the registration history.
 
-        It is 1 if a contact was added, 2 if one changed its address, 3 if one was removed, and 0
-        for no event.
+        It is 1 if a contact was added, 2 if a contact changed its address, 3 if a contact was
+        removed, and 0 for no event.
         """
         if self.address_changed_count or (self.added_count and self.removed_count):
             return 2
@@ -151,10 +150,11 @@ def _remove_binding(update: BindingUpdate, binding: Binding) -> None:
 def _removes_outdated_flow_contact(
     binding: Binding, uri: Uri, registration: ParsedRegister
 ) -> bool:
-    """Return True if a REGISTER removes an outdated Contact of an outbound flow that has a new one.
+    """Return True if a REGISTER removes only the former Contact of an outbound flow.
 
-    The binding must then be kept. A phone whose address changes binds the new contact and removes
-    the old one, in one request or two. Both contacts identify the same flow.
+    A phone whose address changes registers its new contact and removes the old one, in one request
+    or two. Both contacts have the same instance and reg-id, so the removal of the old contact `uri`
+    matches the new `binding`. In that case the binding must be kept.
     """
     if _is_same_contact_uri(binding.contact, uri):
         return False
@@ -222,8 +222,11 @@ def _find_binding(
 ) -> Binding | None:
     """Return the binding that `contact` refers to, or None.
 
-    A push client is matched by its token (RFC 8599 §5.3), then a flow by instance and reg-id (RFC
-    5626 §6), then any contact by URI (RFC 3261 §10.3, step 7).
+    The first of these comparisons that finds a binding decides:
+
+    1. The push token, if the contact has one and has no reg-id (RFC 8599 §5.3).
+    2. The instance and reg-id, for an outbound flow (RFC 5626 §6).
+    3. The contact URI (RFC 3261 §10.3, step 7).
     """
     reg_id = contact_reg_id(contact)
     if registration.push_tokens and contact.uri in registration.push_tokens and not reg_id:
@@ -284,10 +287,10 @@ def _update_binding(binding: Binding, contact: ContactValue, registration: Parse
 
 def _evict_bindings(update: BindingUpdate, registration: ParsedRegister) -> None:
     """Remove the oldest bindings of an AoR that has too many, or reject the REGISTER with 503.
-    Bindings that this REGISTER has added or refreshed are never removed.
 
-    Bindings with the same Call-ID belong to the same phone (RFC 3261 §10.2). They are evicted
-    first, even if evicting other phones' bindings is not allowed.
+    Bindings that this REGISTER has added or refreshed are never removed. Bindings with the same
+    Call-ID as the REGISTER belong to the same phone (RFC 3261 §10.2) and are removed first. Other
+    phones' bindings are removed only if the rule `replace_when_full` allows it.
     """
     rules = registration.rules
     surplus = len(update.bindings) - rules.max_contacts

@@ -16,21 +16,23 @@ CONTACT_HASH_MASK: Final = 0x3FFF
 def contact_id(aor: bytes, contact: bytes, call_id: bytes = b"") -> int:
     """Return the value for the `contact_id` column of OpenSIPS' `location` table.
 
-    It is the same on every node and across restarts. Pass `call_id` if contacts are distinguished
-    by Call-ID.
+    The value is the same on every node and across restarts. Pass `call_id` if contacts are
+    distinguished by Call-ID.
 
-    Bits 46 to 61 are OpenSIPS' hash of the AoR; it skips rows without it. Bits 14 to 45 are the
-    same for all contacts of a user, because OpenSIPS uses them to find contacts when it pings.
+    Bits 46 to 61 must be OpenSIPS' hash of the AoR, or OpenSIPS skips the row. Bits 14 to 45 are
+    the same for all contacts of a user, because OpenSIPS uses them to find contacts when it pings.
+    The remaining low bits are a hash of the contact and Call-ID.
     """
     number: int = (opensips_hash(aor) & 0xFFFF) << 46 | crc32(aor) << 14
     return number | crc32(call_id, crc32(contact)) & CONTACT_HASH_MASK
 
 
 def contact_ids(aor: bytes, contacts: Iterable[tuple[bytes, bytes]]) -> list[int]:
-    """Return a distinct value for OpenSIPS' `contact_id` column for each of a user's contacts.
-    `contacts` holds pairs of contact URI and Call-ID, where the Call-ID may be empty.
+    """Return a distinct value of OpenSIPS' `contact_id` column for each of a user's contacts.
 
-    `aor` is the AoR as OpenSIPS knows it: only the user name without `use_domain`.
+    `contacts` holds pairs of contact URI and Call-ID, where the Call-ID may be empty. `aor` is the
+    AoR in the form that OpenSIPS uses. If OpenSIPS' `use_domain` setting is off, that is only the
+    user name.
     """
     found: list[int] = []
     for contact, call_id in contacts:

@@ -80,8 +80,10 @@ class Domains:
         return self._find_domain_for_variant(host) if home is None else home
 
     def _find_domain_for_variant(self, host: bytes) -> bytes | None:
-        """Return the local domain that `host` stands for if it is a subdomain, has a trailing dot
-        or is a non-canonical IPv6 address; otherwise None.
+        """Return the local domain for a `host` that has no exact match, or None.
+
+        This recognises a name with a trailing dot, a non-canonical IPv6 address, and a subdomain of
+        a domain that accepts subdomains. A subdomain is returned as a domain of its own.
         """
         if b":" in host:
             return self.domain_by_host.get(canonical_ipv6(host))

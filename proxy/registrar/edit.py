@@ -117,13 +117,14 @@ class LocationEditor:
     def remove_excess_merged_bindings(
         self, aor: bytes, max_bindings: int, merged_records: tuple[bytes, bytes], now_ms: int
     ) -> int:
-        """Remove an AoR's bindings in excess of `max_bindings` after a replication merge; return
-        the count.
+        """Remove the bindings by which an AoR exceeds `max_bindings` after a replication merge.
 
-        `merged_records` are the records that were merged. If one of them already had more bindings,
-        as `ul_add` and an edge proxy allow, that number is the limit. Permanent and recently
-        registered bindings are kept. Every node ranks the bindings alike, so all nodes remove the
-        same ones.
+        Return the number removed. Permanent and recently registered bindings are kept in preference
+        to others. Every node ranks the bindings alike, so all nodes remove the same ones.
+
+        `merged_records` are the records that were merged. One of them may already exceed the limit,
+        because `ul_add` and an edge proxy are allowed to add more bindings. Its number of bindings
+        is then used as the limit.
         """
         now = now_ms // 1_000
         for source in merged_records:
@@ -182,8 +183,9 @@ def _retention_rank(binding: Binding) -> tuple[bool, int, int, int, bytes]:
 
 
 def _matches_contact(binding: Binding, contact: bytes, received: bytes | None) -> bool:
-    """Return True if a binding has this contact and, if given, this source address.
+    """Return True if a binding has this contact and, if given, the source address `received`.
 
-    Several bindings can share a contact: flows (RFC 5626 §6), or Call-IDs with `match_call_id`.
+    The contact alone may match several bindings. They can belong to different outbound flows (RFC
+    5626 §6), or have different Call-IDs if `match_call_id` is enabled.
     """
     return binding.contact == contact and received in (None, binding.received)

@@ -186,8 +186,9 @@ def _target_from_binding(payload: bytes, offset: int, methods: int) -> Target:
 def read_register_source_hosts(payload: bytes, offset: int) -> bytes:
     """Return the source and Via hosts of the REGISTER that created a stored binding.
 
-    `offset` is the binding's offset in the location record. The hosts are not stored, and the
-    result is empty, if requests for the binding go to the host that sent the REGISTER.
+    `offset` is the binding's offset in the location record `payload`. The hosts are stored only for
+    a binding that points somewhere other than the REGISTER's source. For all other bindings the
+    result is empty.
     """
     start, end = (
         binding_string_offset(payload, offset, BINDING_STRING_COUNT),

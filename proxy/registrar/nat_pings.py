@@ -1,9 +1,12 @@
 """NAT keepalive: OPTIONS pings that keep NAT bindings open and detect dead contacts.
 
-Each contact's ping time within the interval follows from the clock and its bucket in the location
-table. Pings are thus spread evenly, and a node that takes over continues the same schedule. Each
-worker pings its share of the table; other workers pass on the responses that reach them. Only
-unresponsive contacts are marked in the table, so a contact that responds costs no write.
+A contact is pinged once per interval, at a moment computed from the clock and the contact's bucket
+in the location table. Pings are thus spread evenly, and after a failover the other node continues
+the same schedule.
+
+Each worker pings the contacts in its part of the table. A worker that receives the response to
+another worker's ping passes it on. Only unresponsive contacts are marked in the table, so a contact
+that responds costs no write.
 """
 
 from __future__ import annotations
@@ -125,8 +128,9 @@ class NatPingScheduler:
     ) -> list[NatPing]:
         """Return the NAT keepalive pings that this worker must send now.
 
-        The location table is split into `worker_count` equal parts, of which this worker handles
-        number `worker_index`.
+        Each contact is pinged every `interval` seconds. The location table is split into
+        `worker_count` equal parts, and this worker pings the contacts in the part with the index
+        `worker_index`.
         """
         buckets = self.table.bucket_mask + 1
         first = buckets * worker_index // worker_count
@@ -174,10 +178,12 @@ class NatPingScheduler:
     def _needs_ping(self, payload: bytes, offset: int, now: int, interval: int) -> bool:
         """Return True if this node must send NAT keepalive pings to the binding at `offset`.
 
-        The binding must be live and behind NAT. One whose expiry is no longer than the ping
-        `interval` needs none, because its refreshes keep the NAT open. A recent REGISTER is no
-        reason to skip a ping, because the next one would then come up to two intervals after that
-        REGISTER.
+        The binding must be live and behind NAT, and this node must be responsible for it. A binding
+        that was registered for at most one ping `interval` needs no pings, because its refreshes
+        keep the NAT open.
+
+        A ping is not skipped just because a REGISTER arrived recently. Pings follow a fixed
+        schedule, so the NAT could then see no traffic for up to two intervals.
         """
         return (
             get_u16(payload, offset + FLAGS_OFFSET) & FLAG_BEHIND_NAT != 0
@@ -205,8 +211,10 @@ class NatPingScheduler:
         call_id: bytes,
         pings: list[NatPing],
     ) -> None:
-        """Queue an OPTIONS ping to a contact, from the socket on which it registered. Its NAT would
-        drop a ping from any other socket.
+        """Append an OPTIONS ping for the binding at `offset` to the list `pings`.
+
+        The ping is sent from the socket on which the contact registered, because the phone's NAT
+        would drop a ping from any other socket.
         """
         socket = read_binding_string(payload, offset, SOCKET_INDEX)
         listener = self.listeners.get(socket, -1)
@@ -298,10 +306,10 @@ class NatPingScheduler:
         return True
 
     def record_ping_responses(self, ping_ids: list[int], wall_ms: int) -> list[int]:
-        """Record that the NAT keepalive pings `ping_ids` got a response. Return the IDs of the
-        pings that this worker has not sent.
+        """Record that the NAT keepalive pings with the IDs `ping_ids` got a response.
 
-        Bits above the low 32 of each number are ignored.
+        Only the low 32 bits of each item are used as the ID. Return the IDs for which this worker
+        has no outstanding ping, such as pings that another worker sent.
         """
         others: list[int] = []
         for ping_id in ping_ids:

@@ -1,9 +1,8 @@
-"""Recording of the hosts that a REGISTER came from, for toll fraud checks on a Contact or Path that
-points elsewhere.
+"""Recording of the hosts that a REGISTER came from, for toll fraud checks.
 
-The proxy needs this to decide whether a Contact or a Path may lead to a gateway
-(proxy/features/toll_fraud). Most bindings are reached at the source of their REGISTER and store
-nothing.
+A Contact or Path can point to a host other than the REGISTER's sender, such as a gateway. The proxy
+uses the recorded hosts to decide whether to allow that (proxy/features/toll_fraud). Most bindings
+are reached at the source address of their REGISTER, and nothing is recorded for them.
 """
 
 from __future__ import annotations

@@ -1,8 +1,9 @@
 """SIP push notifications (RFC 8599): parsing and storing the push parameters of a Contact.
 
-The token is enough to wake the phone, so it is removed from the widely visible contact URI and
-stored in an extension field of the binding, as provider, param and prid separated by spaces. The
-URI ends in `PUSH_URI_MARKER` instead, which shows a lookup that there is a token.
+Anyone who knows the push token can wake the phone, and the contact URI is widely visible. The token
+is therefore removed from the URI and stored in an extension field of the binding. The field holds
+the provider, param and prid, separated by spaces. `PUSH_URI_MARKER` is appended to the URI, so that
+a lookup can tell that the binding has a token.
 """
 
 from __future__ import annotations
@@ -118,13 +119,15 @@ class PushablePhone(NamedTuple):
 def _select_apns_destination(
     provider: str, param: str, prid: str, event: str
 ) -> tuple[str, str, str]:
-    """Return the provider, topic and device token for an Apple push notification about `event`. If
-    the phone has no token of the right type, another of its tokens is used.
+    """Return the provider, topic and device token for an Apple push notification.
 
-    Linphone registers one or two tokens, `AAAA:remote&BBBB:voip`, and appends their types to the
-    app name, `TEAM.org.example.remote&voip`. A token without a type gets the first one in the
-    app name that no other token has. Before RFC 8599 Linphone sent no team ID and put the
-    environment last: `org.example.voip.dev`.
+    The `event` "message" needs a `remote` token, and any other event needs a `voip` token. If the
+    phone has no token of that type, another of its tokens is used.
+
+    Linphone puts one or two tokens into `prid`, as `AAAA:remote&BBBB:voip`. It appends their types
+    to the app name in `param`, as `TEAM.org.example.remote&voip`. A token without a type gets the
+    first of those types that no other token has. Before RFC 8599, Linphone sent no team ID and put
+    the environment last: `org.example.voip.dev`.
     """
     app, _, last = param.rpartition(".")
     if last in ("prod", "dev") and not _APPLE_TEAM_ID_PATTERN.match(param):
@@ -149,10 +152,11 @@ def _select_apns_destination(
 def parse_push_contact(
     contact: ContactValue, requested_expires: int, rejects_too_brief: bool, rules: PushRules
 ) -> PushContact:
-    """Extract the push parameters from a contact that requests an expiry of `requested_expires`.
+    """Split a Contact URI into the URI to store and its push parameters (RFC 8599).
 
-    Raise 555 for an unsupported provider and 400 for an invalid token. If `rejects_too_brief` is
-    set, raise 423 for an expiry too short for push.
+    Reject the REGISTER with 555 for an unsupported provider and with 400 for an invalid token. If
+    `rejects_too_brief` is True, also reject it with 423 if `requested_expires` is too short for
+    push. These checks are skipped if `requested_expires` is 0.
     """
     offset = contact.uri.find(b"@") + 1
     head, *params = contact.uri[offset:].split(b";")

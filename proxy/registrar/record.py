@@ -166,11 +166,11 @@ def _is_tombstone(payload: bytes, offset: int) -> bool:
 
 
 def location_gauge_increment(payload: bytes, count: int) -> int:
-    """Return the value that a location record adds to the location table's running count of
-    bindings.
+    """Return the amount that a location record contributes to the table's `gauge_total`.
 
-    That is its number of bindings. A record in which all bindings are removed adds
-    `TOMBSTONE_GAUGE_VALUE` instead, so that one gauge counts both.
+    This is the record's number of bindings, not counting tombstones. A record that holds only
+    tombstones contributes the large constant `TOMBSTONE_GAUGE_VALUE` instead. Both the number of
+    bindings and the number of tombstone-only records can thus be read from one total.
     """
     units = 0
     offset = HEADER_BYTES

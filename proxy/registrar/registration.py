@@ -63,8 +63,8 @@ class ParsedRegister:
     def source_hosts_to_store(self, contact: ContactValue) -> bytes:
         """Return the REGISTER's source and Via hosts, to be stored with the binding of `contact`.
 
-        Toll fraud protection uses them. The result is empty if the binding leads back to the
-        REGISTER's source.
+        Toll fraud protection needs them for a binding that points to another host. The result is
+        empty if requests for the binding go to the host that sent the REGISTER.
         """
         if is_reached_at_register_source(contact.uri, self.received, self.path, self.source):
             return b""
@@ -152,7 +152,9 @@ def _read_aor(registration: ParsedRegister, to_uri: Uri) -> None:
 def _check_request_uri_domain(request_uri: Uri, domain: bytes, rules: RegistrarRules) -> None:
     """Check that a REGISTER's Request-URI names a local domain (RFC 3261 §10.3, step 1).
 
-    Many phones use the server's host name instead, some in upper case.
+    The host may be the AoR's `domain` or any other name of this server. Many phones put the
+    server's host name there, some in upper case. Raise `BadMessage` with 404 for another host, or
+    with 416 if the URI is not a SIP URI.
     """
     if not request_uri.is_sip:
         raise BadMessage("Unsupported URI Scheme", 416)

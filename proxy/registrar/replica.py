@@ -105,7 +105,9 @@ def _binding_fingerprint(payload: bytes, offset: int) -> int:
 def is_peer_binding_newer(remote: bytes, offset: int, local: bytes, local_offset: int) -> bool:
     """Return True if the peer's state of a binding wins over the local one.
 
-    The higher version wins, then the higher origin node, then a tombstone, then the higher bytes.
+    The higher version wins. If the versions are equal, the higher origin node ID wins. If those are
+    equal too, a tombstone wins over a live binding. A bytewise comparison decides any remaining
+    tie.
     """
     left = get_u64(remote, offset)
     right = get_u64(local, local_offset)
@@ -166,8 +168,8 @@ def _apply_wildcard_removal(
 ) -> bytes:
     """Build the merged location record, without the bindings that a `Contact: *` has removed.
 
-    `newest_bindings` holds the newer copy of each binding from the local record `local` and the
-    peer's `remote`.
+    `local` is this node's record and `remote` is the peer's. For each binding in either record,
+    `newest_bindings` holds the newer copy, as a pair of record and offset.
     """
     wildcard_record, everything_at = newest_bindings[WILDCARD_CONTACT]
     if get_u16(wildcard_record, everything_at + FLAGS_OFFSET) & TOMBSTONE_FLAG:
@@ -186,8 +188,10 @@ def _apply_wildcard_removal(
 
 
 def is_binding_older(payload: bytes, offset: int, other: bytes, other_offset: int) -> bool:
-    """Return True if the binding at `offset` of `payload` has a lower version than the one in
-    `other`. The ID of the writing node breaks a tie.
+    """Return True if one binding has a lower version than another.
+
+    The first binding is at `offset` in the record `payload`, and the second is at `other_offset` in
+    the record `other`. The ID of the writing node breaks a tie.
     """
     left = get_u64(payload, offset)
     right = get_u64(other, other_offset)
@@ -365,11 +369,11 @@ class BindingsCodec(RecordCodec):
         return draft.to_bytes()
 
     def expand_delta(self, body: bytes, local: bytes | None) -> bytes | None:
-        """Rebuild a full location record from a delta, the short form without strings in which a
-        peer replicates a registration refresh.
+        """Rebuild a full location record from the delta record `body` that a peer has sent.
 
-        The omitted strings are taken from the local record `local`. The result is None if they do
-        not match the hash that was sent. A full record is returned unchanged.
+        A delta record replicates a registration refresh. It carries a hash in place of the
+        bindings' strings. The strings are taken from the local record `local`. Return None if the
+        local strings do not match the hash. A full record is returned unchanged.
         """
         if body[0] != DELTA_RECORD_FORMAT_VERSION:
             return body
@@ -401,8 +405,9 @@ class BindingsCodec(RecordCodec):
     ) -> bytes | None:
         """Return a location record without its expired bindings; None if nothing is left.
 
-        Tombstones with a version below `tombstone_cutoff` are dropped too. A binding registered on
-        another node than `local_node_id` expires `grace_s` seconds later than by the local clock.
+        Tombstones with a version below `tombstone_cutoff` are dropped too. `local_node_id` is this
+        node's ID. A binding that was registered on another node is kept for `grace_s` seconds after
+        its expiry time, because that node's clock may differ from ours.
         """
         count = binding_count(body)
         over = 0

@@ -1,8 +1,8 @@
-"""Comparison of the in-memory location table with its database rows: which rows to write or delete,
-and which bindings to load.
+"""Comparison of the in-memory location table with its rows in the database.
 
-A row is deleted only if this node has removed its binding. Bindings that only the database has are
-loaded, and of two states of one binding the newer wins, wherever it is.
+The comparison decides which rows to write or delete, and which bindings to load. A row is deleted
+only if this node has removed its binding. A binding that exists only in the database is loaded. If
+memory and the database have different versions of a binding, the newer one wins.
 """
 
 from __future__ import annotations
@@ -29,10 +29,10 @@ DIGEST_AFTER_UNCERTAIN_COMMIT: Final = -1
 class KnownDatabaseRows(NamedTuple):
     """The database rows of one AoR, as far as this node has read or written them.
 
-    `rows` alternates row IDs and versions, in one flat tuple to save memory per phone.
-    `static_fields_digest` is the digest (`static_fields_digest`) of a single row's other columns,
-    or 0 if unknown. `newest_tombstone_version` is the version of the last removal written to the
-    database.
+    `row_ids_and_versions` alternates row IDs and versions, in one flat tuple to save memory per
+    phone. If the AoR has a single row, `static_fields_digest` is a digest of the fields that a
+    refresh leaves unchanged; it is 0 if unknown. `newest_tombstone_version` is the version of the
+    last removal written to the database.
     """
 
     row_ids_and_versions: tuple[int, ...]
@@ -50,9 +50,10 @@ class KnownDatabaseRows(NamedTuple):
 class RowChanges(NamedTuple):
     """The database writes that bring the `location` rows of one AoR up to date.
 
-    `rows_to_delete` maps row IDs to versions; a row is deleted unless it is newer.
-    `unwritten_tombstones` are the removals not yet written to the database.
-    `known_rows_after_write` describes the rows afterwards, and is None if nothing is left.
+    `rows_to_delete` maps row IDs to versions. A row is deleted only if its version in the database
+    is not higher than the given one. `unwritten_tombstones` are the removals not yet written to the
+    database. `known_rows_after_write` describes the rows after the writes, and is None if nothing
+    is left.
     """
 
     rows_to_write: list[LocationRow]
@@ -83,10 +84,13 @@ def compute_row_changes(
 ) -> RowChanges | None:
     """Return the writes that bring an AoR's rows up to date, or None if none are needed.
 
-    `default_domain` is the domain to omit from rows when OpenSIPS runs without domains.
+    `key` is the AoR, `known_rows` describes its rows in the database, and `bindings` are its
+    bindings in memory. `by_call_id` makes the Call-ID part of each row's ID. `default_domain` is
+    the domain to omit from rows when OpenSIPS runs without domains.
 
-    Every change raises a binding's version, so a row with an equal version is current. A row with a
-    higher version comes from a wrong clock; it is deleted first, or it would never be replaced.
+    Every change raises a binding's version, so a row with the same version as its binding is up to
+    date. A row with a higher version was written with a wrong clock. That row is deleted first,
+    because a write never replaces a row with a higher version.
     """
     before = known_rows or NO_KNOWN_ROWS
     versions = before.versions_by_row_id

@@ -1,8 +1,8 @@
 """Fast path for writing registration refreshes, which update four columns of one row.
 
-Nearly all registrar writes are such refreshes. A digest of the record's other fields shows that the
-row already has them. The UPDATE applies only if the row still has the version written last, so it
-never overwrites another writer's row.
+Nearly all registrar writes are such refreshes. To recognise one, a digest of the record's other
+fields is compared with the digest remembered for the database row. The UPDATE applies only if the
+row still has the version that this node last saw, so it never overwrites another writer's change.
 """
 
 from __future__ import annotations
@@ -39,8 +39,9 @@ MAX_DB_CSEQ = 0x7FFF_FFFF  # cseq is signed in OpenSIPS' table
 class LocationWritePlan(NamedTuple):
     """Changed location records, sorted by how they are written to the database.
 
-    A plain registration refresh needs only a short UPDATE; `known_rows_after_write` describes the
-    rows after those updates. All other changes need the general path.
+    `refresh_updates` holds the parameters of one short UPDATE for each plain registration refresh.
+    `known_rows_after_write` describes the rows after those updates. `other_changed_records` holds
+    (AoR, record) for all other changes, which need a full comparison with the database rows.
     """
 
     refresh_updates: list[RefreshUpdateParameters]
@@ -74,7 +75,9 @@ def plan_location_writes(
 ) -> LocationWritePlan:
     """Sort changed location records into plain registration refreshes and all other changes.
 
-    A refresh that this node received can be written to the database with a short UPDATE.
+    A refresh that this node received can be written to the database with a short UPDATE. `keys` are
+    the AoRs of the changed records in `table`, and `known_rows` describes their current database
+    rows. `node` is this node's ID. `to_db_time` converts a Unix time to the database's format.
     """
     refreshed: list[RefreshUpdateParameters] = []
     after: dict[bytes, KnownDatabaseRows] = {}

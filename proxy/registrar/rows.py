@@ -1,12 +1,14 @@
 """Conversion between bindings and rows of OpenSIPS' `location` table.
 
-Data without a column goes into `kv_store`, which is JSON in OpenSIPS too. The version comes first,
-with a fixed width so that SQL can compare it. The sharing tag uses OpenSIPS' own key. A string that
-is too long for its column or is not UTF-8 is stored in full in `kv_store`, and approximated in the
-column.
+Binding data that has no column of its own goes into the `kv_store` column, which is JSON in
+OpenSIPS too. The binding's version comes first and has a fixed width, so that SQL can compare it.
+The sharing tag is stored under the same JSON key as in OpenSIPS.
 
-OpenSIPS preserves these keys in a different order but updates only the columns, so a key is valid
-only while its column still matches it.
+A string that is too long for its column or is not UTF-8 is stored in full in `kv_store`, and the
+column gets an approximation.
+
+When OpenSIPS rewrites a row, it reorders our JSON keys but keeps their values, and updates only the
+columns. A value in `kv_store` is therefore used only while it still matches its column.
 """
 
 from __future__ import annotations

@@ -154,8 +154,8 @@ class Registrar:
     def lookup_targets(self, uri: Uri, method: str, now: int) -> list[Target]:
         """Return the live contacts of the user in `uri` that allow `method`, highest q first.
 
-        The user may have registered under any local domain or address. An empty `method` matches
-        every contact.
+        If the URI's AoR has none, the same user is looked up under this server's other domains and
+        addresses (`Domains.fallback_aors`). An empty `method` matches every contact.
         """
         domains = self.rules.domains
         targets = lookup(self.table, domains.aor_key_for_uri(uri), method, now, self.error_counts)
@@ -200,8 +200,11 @@ class Registrar:
         commit_stamp: int,
         offset: int,
     ) -> RegisterResult | None:
-        """Renew the expiry of the binding at `offset` of an AoR's location record and write it.
-        Return None if another process has changed the record meanwhile.
+        """Renew the expiry of one binding, write its location record and return the 200 result.
+
+        `payload` is the stored record, `count` is its number of bindings, and `offset` is the
+        binding's offset in it. Return None if another process has changed the record since it was
+        read.
         """
         contact = registration.contacts[0]
         record = copy_with_refreshed_binding(
@@ -225,8 +228,10 @@ class Registrar:
     def _update_bindings(
         self, registration: ParsedRegister, payload: bytes | None, count: int, commit_stamp: int
     ) -> RegisterResult | None:
-        """Apply all contacts of a REGISTER to the AoR's location record and write it. Return None
-        if another process has changed the record meanwhile.
+        """Apply all contacts of a REGISTER, write the location record and return the 200 result.
+
+        `payload` is the AoR's stored record, or None, and `count` is its number of bindings. Return
+        None if another process has changed the record since it was read.
         """
         stored = decode(payload) if count and payload is not None else []
         live = [binding for binding in stored if binding.is_live(registration.now)]

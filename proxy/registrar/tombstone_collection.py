@@ -1,10 +1,12 @@
-"""Deletion of tombstones (markers of removed bindings) when they take up too much of the location
-table.
+"""Deletion of tombstones when they take up too much of the location table.
 
-Tombstones stay until every node has them, so they accumulate while a node is down. Live
-registrations have priority. If there are too many tombstones or the table is nearly full, those
-that every node has are deleted first, then the oldest. A node that was down may then bring such a
-binding back until it expires.
+A tombstone marks a removed binding. It normally stays until every node has received it, so
+tombstones accumulate while a node is down.
+
+Live registrations have priority, so tombstones are deleted if there are too many or the table is
+nearly full. The tombstones that every node has received are deleted first, and then the oldest. If
+a node that was down has missed a deleted tombstone, it may restore the removed binding, which then
+stays until it expires.
 """
 
 from __future__ import annotations
@@ -24,8 +26,10 @@ def has_excess_tombstones(table: SharedHashTable) -> bool:
 
 
 def _count_excess_tombstones(table: SharedHashTable) -> int:
-    """Return how many location records that hold only removal markers must be deleted. The result
-    is 0 or negative if there are not too many.
+    """Return how many tombstone-only records must be deleted from the location table.
+
+    The result is 0 or negative if these records are within their limit and the table has enough
+    free space.
     """
     tombstone_count = table.gauge_total // TOMBSTONE_GAUGE_VALUE
     max_tombstones = table.capacity // MAX_TOMBSTONE_SPACE_DIVISOR
@@ -36,7 +40,8 @@ def _count_excess_tombstones(table: SharedHashTable) -> int:
 class TombstoneCollector:
     """Incremental deletion of excess tombstones (removal markers) from the location table.
 
-    A first scan finds the age from which tombstones must go, and a second scan deletes them.
+    A first scan of the table determines how old a tombstone must be to be deleted. A second scan
+    deletes the tombstones that are at least that old.
     """
 
     def __init__(self, table: SharedHashTable) -> None:
@@ -87,10 +92,10 @@ class TombstoneCollector:
             return False
 
     def _version_above_oldest(self, count: int) -> int:
-        """Return the version below which tombstones must be deleted in order to remove the `count`
-        oldest ones found in the last scan.
+        """Return the cutoff version for deleting the `count` oldest tombstones of the last scan.
 
-        The result is 0 if no tombstone is to be deleted.
+        Tombstones with a version below the cutoff are to be deleted. The result is 0 if there is
+        nothing to delete.
         """
         versions, self._scanned_versions = sorted(self._scanned_versions), []
         if count <= 0 or not versions:

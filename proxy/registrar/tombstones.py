@@ -1,30 +1,33 @@
-"""Tombstones: markers that tell other cluster nodes that a binding has been removed (R11).
+"""Tombstones: markers that tell other cluster nodes that a binding has been removed.
 
-Without a tombstone, a node that missed the removal would bring the binding back.
+Without a tombstone, a node that missed the removal would bring the binding back (rule R11 in
+ARCHITECTURE.md).
 
-`expires` refers to the origin node's clock. The binding expires then on that node, and on other
-nodes 5 s plus twice the measured clock offset later. Expiry is not replicated. An expired binding
-from a peer is accepted only if it replaces an older one.
+Expiry is not replicated. A binding's `expires` time refers to the clock of the node on which it was
+registered. Other nodes keep the binding for a grace time of 5 s plus twice the measured clock
+offset. An expired binding from a peer is accepted only if it replaces an older one.
 
 A tombstone can be dropped when either condition holds:
 
-- `ClusterTimers.max_record_lifetime_s` (the longest registration, 7200 s), the grace time and twice
-  `max_lead_ms`
-  have passed since its version, so everything that it could delete has expired.
-- Every node's `stable` time, less `max_lead_ms`, shows that all nodes have it, and it is ten
-  minutes old, so that no earlier frame can still be in flight.
+1. Every binding that it could delete has expired. Its age must exceed the sum of
+   `ClusterTimers.max_record_lifetime_s` (the longest registration, 7200 s), the grace
+   time and twice `max_clock_lead_ms` (the permitted clock skew).
+2. Every node has it, and it is ten minutes old, so that no earlier frame can still be
+   in flight. Each node's heartbeat reports the time up to which its changes have
+   reached all nodes; `max_clock_lead_ms` is subtracted from that time.
 
 Ended calls, which are numerous on a busy node, need only the second condition, without the ten
-minutes: every node that could send an older state has confirmed the newer one.
+minutes. Every node that could send an older state of the call has confirmed the newer one.
 
-Tombstone-only location records may fill a quarter of the table, but not its last sixteenth
-(`TombstoneCollector`). Beyond that they are dropped as soon as every node has them. If that is not
-enough, the oldest are dropped anyway and counted (`removals_forgotten`), because new registrations
-have priority. Meanwhile a REGISTER that removes a contact unknown to this node succeeds without
-leaving a tombstone, so that such requests cannot fill the table.
+Tombstone-only location records may fill a quarter of the table, provided that a sixteenth of the
+table stays free (`TombstoneCollector`). Beyond that they are dropped as soon as every node has
+them. If that is not enough, the oldest are dropped anyway and counted (`removals_forgotten`),
+because new registrations have priority. While the limit is exceeded, a REGISTER that removes a
+contact unknown to this node succeeds without leaving a tombstone, so that such requests cannot fill
+the table.
 
 If records can live forever, set `ClusterTimers.max_record_lifetime_s` to 0. Only the second
-condition then applies, and a node that is down for long keeps tombstones alive on the others.
+condition then applies, so the other nodes keep their tombstones for as long as one node is down.
 """
 
 from __future__ import annotations
@@ -37,9 +40,10 @@ MAX_TOMBSTONES_PER_AOR = MAX_CONTACT_TOMBSTONES
 
 
 def binding_key(binding: Binding) -> bytes:
-    """Return the key by which two copies of a binding are recognised as the same binding.
+    """Return the key that identifies a binding within its AoR, on every node.
 
-    It is the instance and reg-id for an outbound flow (RFC 5626), otherwise the contact URI.
+    For an outbound flow (RFC 5626), the key is the instance and reg-id. Otherwise it is the contact
+    URI.
     """
     if binding.reg_id == 0:
         return binding.contact
@@ -80,11 +84,11 @@ def make_binding_tombstones(bindings: list[Binding], now: int, node: int) -> lis
 def bindings_with_tombstones(
     remaining: list[Binding], stored: list[Binding], new_tombstones: list[Binding], version: int
 ) -> list[Binding]:
-    """Return the entries to store for an AoR: its remaining bindings and its removal markers.
+    """Return the entries to store for an AoR: the bindings `remaining` and the tombstones.
 
-    `remaining` are the remaining bindings. The markers (tombstones) are the old ones in `stored`
-    and the new ones in `new_tombstones`, except where a kept binding replaces them. A `*` tombstone
-    replaces all older ones. If there are too many, only the newest are kept.
+    The tombstones (removal markers) are the old ones in `stored` plus `new_tombstones`, which get
+    the version `version`. A tombstone is omitted if its binding is in `remaining`, or if it is
+    older than a `Contact: *` tombstone. If there are too many tombstones, only the newest are kept.
     """
     names = {binding_key(binding) for binding in remaining}
     dead: dict[bytes, Binding] = {}

@@ -17,11 +17,14 @@ def apply_ban_record(
     wall_ms: int,
     now_ms: int,
 ) -> bool:
-    """Ban or unban an IP address on this node according to a ban record shared by the cluster.
+    """Ban or unban an IP address on this node according to a replicated ban record.
 
-    Return True if the address is now banned. `wall_ms` is the current wall-clock time, in which the
-    record expires; `now_ms` is the current time on the clock of the flood protection table
-    `sources`.
+    Return True if the address is now banned. `name` is the record's key, which contains the
+    address, and `body` is the encoded record. The ban is stored in the flood protection table
+    `sources`. An address in `trusted` is never banned.
+
+    The record and the table use different clocks, so the current time is passed twice: `wall_ms` is
+    the wall-clock time, and `now_ms` is the time on the table's clock.
     """
     try:
         source = parse_source_key(name[1:].decode())  # skip the leading zero byte

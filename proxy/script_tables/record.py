@@ -1,19 +1,21 @@
-"""The record format of policies' key-value tables (script tables). A record holds a text or an
-integer, and cluster nodes can merge their copies in any order.
+"""The record format of policies' key-value tables (script tables).
 
-A record is a list of parts, each written by one node. A text value is that of the newest part. A
-number is the sum of all parts, so concurrent increments on different nodes are not lost. Only the
-node that created a part changes it, and each part expires on its own. Setting or removing a key
-sets a cutoff that invalidates all older parts. The tombstone of a removed record lives as long as
-the record would have.
+A record holds a text or an integer, and cluster nodes can merge their copies in any order. To allow
+that, a record is a list of parts, each written by one node. For a text, the newest part is the
+value. For a number, the value is the sum of all parts, so concurrent increments on different nodes
+are not lost. Only the node that created a part changes it, and each part expires on its own.
+
+Setting or removing a key stores a cutoff version, which invalidates all older parts. A removed
+record stays as a tombstone until the time at which it would have expired.
 
 Layout, by byte offset:
 
 - 0: u64 version and u16 node of the cutoff; parts up to the cutoff are invalid
 - 10: u16 number of parts
 - 12: u64 wall-clock ms until which the cutoff must be kept
-- 20: the parts in version order. Each has u64 creation version, u16 node, u16 text length (65535
-  for a number), u32 change count, u64 expiry in wall-clock ms, then the text or an i64.
+- 20: the parts in version order. Each has u64 creation version, u16 node, u16 text
+  length (65535 for a number), u32 change count, u64 expiry in wall-clock ms, then the
+  text or an i64.
 """
 
 from __future__ import annotations
@@ -61,8 +63,8 @@ _INTEGER_VALUE_MARKER: Final = 0xFFFF
 class PerNodeValue:
     """One cluster node's contribution to the value of a key in a script table.
 
-    A counter is the sum of its parts, so concurrent increments on different nodes are not lost. A
-    text value is that of the newest part.
+    A counter is the sum of all nodes' contributions, so concurrent increments on different nodes
+    are not lost. For a text value, the newest contribution wins.
     """
 
     def __init__(
@@ -208,8 +210,10 @@ class ScriptTableRecord:
     ) -> ScriptTableRecord:
         """Return a copy of the counter record with `amount` added.
 
-        An existing counter keeps its expiry time. With `reset_expiry`, this node's share of the
-        count gets the new expiry time `expires_at_ms`.
+        Each node has its own share of the count, with its own expiry time. `node_version` is the
+        version and node ID of this write. A new counter expires at `expires_at_ms`. An existing
+        counter keeps its expiry time, unless `reset_expiry` is True; this node's share then expires
+        at `expires_at_ms`.
         """
         live = self.unexpired_node_values(now_ms)
         part = live[-1] if live else None
@@ -243,8 +247,8 @@ class ScriptTableRecord:
     ) -> ScriptTableRecord:
         """Return a copy of the record in which one node's value, `new_part`, is added or updated.
 
-        Expired values that are older than all of the unexpired ones, `unexpired_node_values`, are
-        dropped.
+        `live_parts` are the record's unexpired values. An expired value is dropped if it was
+        created before all of those and before `new_part`.
         """
         first, cut = new_part.created_version, self.deleted_up_to_version
         for part in live_parts:

@@ -234,11 +234,14 @@ def commit_with_eviction(
     body: bytes | None,
     counters: Counters,
 ) -> bool:
-    """Write a script table record, or delete it if `body` is None, evicting others if necessary.
+    """Write the script table record `name`, or delete it if `body` is None.
 
-    Return False if another process has changed the record since it was read with the commit stamp
-    `commit_stamp` (see `SharedHashTable.commit`). If the table is full, the nearby record that
-    expires soonest is evicted and the eviction is counted.
+    `commit_stamp` comes from the earlier read of the record (see `SharedHashTable.commit`). Return
+    False if another process has changed the record since then.
+
+    If the table is full, a few records are sampled and the one that expires first is evicted. The
+    eviction is counted in `counters`. If several evictions make no room, the new record is dropped
+    and the result is still True.
     """
     if body is None:
         return records.commit(name, commit_stamp, None, 0, 0)
@@ -253,8 +256,10 @@ def _commit_decoded_record(
     body: bytes,
     counters: Counters,
 ) -> bool:
-    """Write a script table record, evicting others if the table is full; False on a write conflict.
-    `body` is the encoded form of `record`.
+    """Write a script table record, evicting other records if the table is full.
+
+    `body` is the encoded form of `record`. Return False if another process has changed the record
+    since it was read.
     """
     due_ms = record.latest_expiry_ms(record.tombstone_expires_at_ms)
     if due_ms == NEVER_EXPIRES:
@@ -279,8 +284,9 @@ def delete_expired_records(
 ) -> None:
     """Delete the expired and corrupt records of a script table.
 
-    `cutoffs` is the result of `SharedClusterState.expiry_cutoffs`, which says how long replicas and
-    tombstones are kept.
+    `cutoffs` is the result of `SharedClusterState.expiry_cutoffs`, which says how long other nodes'
+    records and tombstones are kept. The callback `between_batches` is called after each batch of
+    records.
     """
     me, grace_s, before = cutoffs
     for names in iter_batches(

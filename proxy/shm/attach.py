@@ -33,7 +33,7 @@ _MIN_TABLE_BYTES = 8 << 20
 class FileTable(SharedHashTable):
     """A shared hash table backed by a file.
 
-    `KIND` identifies the contents, and `EXPECTED_BYTES_PER_RECORD` is the space per record,
+    `FILE_KIND` identifies the contents, and `EXPECTED_BYTES_PER_RECORD` is the space per record,
     including overhead.
     """
 
@@ -157,9 +157,10 @@ def _clear_pages(table: SharedHashTable) -> int:
 
 
 def _list_dirty_unassigned_pages(table: SharedHashTable) -> list[int]:
-    """List the unassigned pages that may contain data, without reading any page.
+    """Return the pages that belong to no slot size but may still contain old data.
 
-    Reading a file hole would make the kernel allocate memory for it and for the pages around it.
+    The pages are not read; the file system is asked which parts of the file contain data. Reading a
+    file hole would make the kernel allocate memory for it and for the pages around it.
     """
     slabs = table.slabs
     found = []

@@ -1,6 +1,8 @@
 """Lookup, validation and repair of the hash chains in a shared table.
 
-A stripe consists of every 1024th bucket. It has one robust lock, an epoch and counts.
+Buckets are grouped into stripes; a stripe consists of every 1024th bucket. Each stripe has one
+robust lock, its record counts, and a change counter (epoch) by which lock-free readers detect a
+concurrent write.
 """
 
 from __future__ import annotations

@@ -77,8 +77,7 @@ class ChangeReader:
         self._writer_stalled_since_ms = -1
 
     def skip_to_ring_head(self) -> None:
-        """Discard all unread entries of the shared log of table writes, and clear the flag which
-        says that entries were lost.
+        """Discard all unread entries of the shared change log, and clear `has_missed_changes`.
 
         Call this before rereading the tables in full, so that no change made during the reread is
         missed.
@@ -110,11 +109,14 @@ class ChangeReader:
         return table_changes
 
     def read_next_entry(self, now_ms: int) -> int:
-        """Read the next entry of the shared log of table writes and return a code for its type.
+        """Read the next entry of the shared log of table writes and return one of these codes.
 
-        The code means a change to one record, a change to all records under one lock (a stripe), no
-        entry yet, or an overrun in which entries were lost. The entry's table and key are left in
-        the ring's `table` and `key` attributes.
+        - `ENTRY_RECORD_CHANGED`: one record has changed.
+        - `ENTRY_LOCK_STRIPE_CHANGED`: any record under one lock (a stripe) may have changed.
+        - `ENTRY_NOT_YET_WRITTEN`: there is no new entry.
+        - `ENTRY_OVERWRITTEN`: entries were lost before this reader could read them.
+
+        The entry's table and key are left in the ring's `table` and `key` attributes.
         """
         ring = self.ring
         if ring.lost_change_count != self._last_lost_change_count:
@@ -140,8 +142,8 @@ class ChangeReader:
     def skip_own_change(self, key: bytes, end_position: int) -> bool:
         """Skip the change log entry for a write that this process made itself.
 
-        `key` is the record's key and `ring_end_position` is the log position after the entry.
-        Return False and do nothing if it is not the next unread entry.
+        `key` is the record's key and `end_position` is the log position after the entry. Return
+        False and do nothing if that entry is not the next unread one.
         """
         if self.position + ring_slots_for_key(key) != end_position:
             return False

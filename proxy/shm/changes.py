@@ -193,13 +193,14 @@ class ChangeRing:
         return self.arena.u64(_LOST_CHANGE_COUNT_OFFSET)
 
     def read_entry(self, position: int) -> int:
-        """Read the entry at `position` of the shared log of table writes. Return one of the
-        `ENTRY_*` codes, which tells its type.
+        """Read the change ring entry at `position` and return one of these codes.
 
-        A change to one record, or to a whole lock stripe, sets `table`, `key` and `next_position`;
-        for a stripe, the key is its number. A skipped entry sets only `next_position`. The
-        remaining codes mean that no entry is published there yet, or that it was already
-        overwritten.
+        - `ENTRY_RECORD_CHANGED`: sets the attributes `table`, `key` and `next_position`.
+        - `ENTRY_LOCK_STRIPE_CHANGED`: sets the same attributes. `key` is the number of a
+          stripe (the buckets that share one lock) in which any record may have changed.
+        - `ENTRY_SKIPPED`: sets only `next_position`.
+        - `ENTRY_NOT_YET_WRITTEN`: no writer has published an entry there yet.
+        - `ENTRY_OVERWRITTEN`: the entry has been overwritten by a newer one.
         """
         if position >= self._cached_head_position:
             self._cached_head_position = self.arena.u64(_RING_HEAD_OFFSET)

@@ -43,11 +43,10 @@ def mark_no_records_lost_since(table: SharedHashTable, now: float) -> None:
 
 
 def init_no_records_lost_since(table: SharedHashTable, now: float) -> None:
-    """Initialise at server start the timestamp that says since when a shared table has lost no
-    records.
+    """Initialise, at server start, the time since which a shared table has lost no records.
 
-    The stored time is kept unless a power cut or damage has lost records, in which case it becomes
-    `now`.
+    If records were lost through a power cut or corruption, the time is set to `now`. Otherwise the
+    stored time is kept.
     """
     if not _has_lost_no_records(table):
         table.arena.put_u64(_LOSSLESS_SINCE_S_OFFSET, 0)
@@ -55,11 +54,10 @@ def init_no_records_lost_since(table: SharedHashTable, now: float) -> None:
 
 
 def copy_record_loss_state(table: SharedHashTable, larger_table: SharedHashTable) -> None:
-    """Copy the header fields with which record loss is detected from a shared table to the larger
-    table that replaces it.
+    """Copy the data for detecting lost records to the larger table that replaces `table`.
 
-    This is the time since which the table has lost no records, and the token stored at the last
-    shutdown.
+    Two things are copied from the file header: the time since which the table has lost no records,
+    and the token stored at the last clean shutdown.
     """
     record_clean_shutdown(larger_table, *last_shutdown(table))
     for word in (

@@ -25,9 +25,11 @@ class DialogTable(FileTable):
     def begin_dialog_id_epoch(self, now: int) -> int:
         """Choose and return a new epoch, the number that keeps dialog IDs unique across restarts.
 
-        It is derived from `now` (seconds). Call this before any ID is reserved; the ID counter is
-        not reset. An ID can repeat only if two servers start in the same second of a clock that was
-        set back, and one of them has a new file.
+        The new epoch is `now` (in seconds) or the stored epoch plus one, whichever is higher. Call
+        this before any dialog ID is reserved. The ID counter is not reset.
+
+        An ID can repeat only if the clock was set back, so that two server runs start in the same
+        second, and one of those runs uses a new table file.
         """
         epoch = max(self.arena.u32(_DIALOG_ID_EPOCH_OFFSET) + 1, now) & 0xFFFFFFFF
         self.arena.put_u32(_DIALOG_ID_EPOCH_OFFSET, epoch)

@@ -37,8 +37,9 @@ def earliest_expiry(table: SharedHashTable, cursor: int, limit: int) -> tuple[in
 
 
 def _earliest_in_bucket(table: SharedHashTable, bucket: int) -> int:
-    """Return the earliest expiry time of the records in a hash bucket. Return 0 if the bucket is
-    corrupt, so that the expiry scan runs at once and repairs it.
+    """Return the earliest expiry time of the records in a hash bucket.
+
+    Return 0 if the bucket is corrupt, so that the expiry scan runs at once and repairs it.
     """
     first = _NO_EXPIRY
     offset = table.slabs.follow_link(table.bucket_head_offset(bucket))

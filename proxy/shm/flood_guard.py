@@ -22,9 +22,12 @@ class FloodGuard:
     iteration. `dropped_counter_id` and `evicted_counter_id` are the statistics counters for dropped
     datagrams and evicted sources.
 
-    `on_limit_exceeded(source, now_ms)` is called when a source exceeds the limit, and may ban it.
-    `is_emergency_call(datagram)` returns True for an emergency call. A limited number of those pass
-    despite a ban, and only a few datagrams of a flood are inspected.
+    The callback `on_limit_exceeded(source, now_ms)` is called when a source exceeds the limit, and
+    may ban the source.
+
+    The callback `is_emergency_call(datagram)` returns True for an emergency call. A limited number
+    of emergency calls pass despite a ban. To save CPU time, this callback is run on only a few
+    datagrams of a flood.
     """
 
     def __init__(

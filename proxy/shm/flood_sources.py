@@ -1,14 +1,17 @@
 """The flood guard's shared table of per-source datagram counts and bans.
 
-The table is four-way set-associative, and all processes update it by compare-and-swap only. A new
-source in a full set evicts the least valuable entry: first one from an earlier time unit, then the
-one with the lowest count. A banned source is evicted only if all four are banned, and then the one
-whose ban ends first. A crash loses at most a count.
+Each hash bucket has four slots, and all processes update them by compare-and-swap only. A crash
+loses at most a count.
 
-Layout: a power-of-two number of sets from offset 4096. A slot has 32 bytes: u64 source, u32 time
-unit, u32 count, u48 ban expiry in ms, u16 hash of the banned source, u64 0. The ban and count are
-cleared before a slot is reassigned. If a slow process writes a ban into a reassigned slot, the hash
-does not match and the ban has no effect.
+A new source in a full bucket evicts another source. A source that has sent nothing in the current
+sampling interval is evicted first, and otherwise the source with the lowest count. If all four
+sources are banned, the one whose ban ends first is evicted; a banned source is never evicted
+otherwise.
+
+Layout: a power-of-two number of buckets from offset 4096. A slot has 32 bytes: u64 source, u32
+interval number, u32 count, u48 ban expiry in ms, u16 hash of the banned source, u64 0. The ban and
+count are cleared before a slot is reassigned. If a slow process writes a ban into a reassigned
+slot, the hash does not match and the ban has no effect.
 """
 
 from __future__ import annotations
@@ -44,11 +47,10 @@ _BANNED_SOURCE_EVICTION_COST = 1 << 32
 
 
 class FloodSourceTable:
-    """The shared table of datagram counts and bans per source address. Times are in monotonic
-    milliseconds.
+    """The shared table of datagram counts and bans per source address.
 
-    Times are monotonic ms. A source may send `max_datagrams_per_interval` datagrams per
-    `sampling_interval_ms` ms.
+    Times are in monotonic milliseconds. A source may send `max_datagrams_per_interval` datagrams
+    per `sampling_interval_ms` ms.
     """
 
     def __init__(
@@ -146,11 +148,11 @@ class FloodSourceTable:
         return _SOURCE_ALLOWED if least == 0 else _EVICTED_OTHER_SOURCE
 
     def _eviction_cost(self, offset: int, interval_number: int, now_ms: int) -> int:
-        """Return how important it is to keep the source address in the slot at `offset`. When its
-        bucket is full, the lowest score is evicted.
+        """Return a score for how important it is to keep the source in the slot at `offset`.
 
-        The score is 0 for an unused or outdated slot, and otherwise the source's current datagram
-        count. A banned source scores higher than any count.
+        When a bucket is full, the source with the lowest score is evicted. The score is the
+        source's datagram count in the current sampling interval, `interval_number`, or 0 for an
+        unused slot. A banned source scores higher than any count.
         """
         source = self.arena.u64(offset)
         if source == 0:
@@ -163,10 +165,10 @@ class FloodSourceTable:
         return word & _MASK32 if word >> 32 == interval_number else 0
 
     def _increment_datagram_count(self, offset: int, interval_number: int) -> int:
-        """Count one datagram for the source address in a slot, in the sampling interval
-        `interval_number`.
+        """Count one datagram for the source address in the slot at `offset`.
 
-        Return the new count, or 0 if concurrent updates by other processes prevented the increment.
+        `interval_number` identifies the current sampling interval. Return the new count, or 0 if
+        concurrent updates by other processes prevented the increment.
         """
         interval_number &= _MASK32
         for _ in range(_MAX_CAS_ATTEMPTS):

@@ -40,7 +40,7 @@ SCAN_CHUNK_BYTES: Final = 8 << 20  # bytes of the file searched at a time
 DUPLICATE_SEARCH_DEPTH: Final = 16  # recent events of a user that are checked for duplicates
 REPEAT_MERGE_WINDOW_MS: Final = 4 * 3_600_000  # repeats within this time are merged into one event
 # A repeated call replaces the stored event, so that this has the newest Call-ID. After this many
-# repeats, calls that follow each other within FLOOD_GAP_MS only increase the count.
+# repeats, calls that follow each other within CALL_FLOOD_MAX_GAP_MS only increase the count.
 CALL_FLOOD_REPEAT_THRESHOLD: Final = 10
 CALL_FLOOD_MAX_GAP_MS: Final = 2_000
 
@@ -203,11 +203,11 @@ class HistoryEvent(NamedTuple):
         )
 
     def should_replace(self, earlier: HistoryEvent) -> bool:
-        """Return True if this call event should overwrite `earlier`, the stored event of a previous
-        attempt at the same call.
+        """Return True if this call event should overwrite the stored event `earlier`.
 
-        Replacing it keeps the newest Call-ID in the history. During a flood of rapid repeats the
-        result is False, so that only the repeat count is increased.
+        `earlier` describes a previous attempt at the same call. Replacing it keeps the newest
+        Call-ID in the history. The result is False if the Call-ID is empty or unchanged. It is also
+        False during a flood of rapid repeats, so that only the repeat count is increased.
         """
         gap_ms = self.at_ms - earlier.last_occurrence_ms
         return self.call_id not in (b"", earlier.call_id) and gap_ms >= (
@@ -271,10 +271,10 @@ class History(EventFile):
             position -= 8 * step
 
     def find_duplicate_or_repeat(self, event: HistoryEvent) -> tuple[int, HistoryEvent] | None:
-        """Find a recent stored event with which `event` can be merged: the same event reported
-        twice, or an earlier occurrence of it.
+        """Find a recent stored event with which `event` can be merged.
 
-        Return its position and the stored event, or None if there is none.
+        That is either the same event, reported twice, or an earlier event that `event` repeats.
+        Return the stored event's position and the event itself, or None if there is none.
         """
         for position, body in list_similar_events(
             self.ring, event.encode(), DUPLICATE_SEARCH_DEPTH + 1
@@ -327,11 +327,11 @@ class History(EventFile):
             position = self.ring.next_position(position)
 
     def numbers_ending_with(self, suffix: bytes) -> Iterator[bytes]:
-        """Yield user@domain for each phone number in the history that ends with the digits
-        `suffix`.
+        """Yield user@domain for each phone number in the history that ends with `suffix`.
 
-        For speed, the raw file is searched. The bytes before a number may also be digits, so each
-        candidate is verified by a lookup.
+        For speed, the digits are searched for in the raw file, without decoding events. There, the
+        unrelated bytes before a number may also look like digits. Each candidate is therefore
+        verified by a normal lookup.
         """
         ring, needle = self.ring, suffix + b"@"
         runs = set()

@@ -223,9 +223,11 @@ def _have_same_text(body: bytes, other_body: bytes, field_index: int) -> bool:
 def append_event(ring: EventRing, body: bytes, category: int) -> None:
     """Append an encoded event to the history and add it to the search indexes.
 
-    It is indexed by user, other party, source host and Call-ID. If a user's transfer created the
-    call, the transferor is indexed instead of the source host. Unless `category` is 0, the event is
-    also added to that category's list, from which a crash can leave it missing.
+    The event is indexed by user, other party, source host and Call-ID. If a user's transfer created
+    the call, the transferor is indexed instead of the source host.
+
+    Unless `category` is 0, the event is then linked into the list of events of that category. After
+    a crash between the two steps, the event is stored but missing from that list.
     """
     p = body
     by_user = (

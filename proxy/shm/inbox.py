@@ -124,10 +124,12 @@ class Inbox:
         return is_queued
 
     def _lock(self) -> bool:
-        """Acquire the producers' lock; return False after a timeout.
+        """Acquire the lock that senders need to append a message; return False on a timeout.
 
-        A holder that is merely descheduled is waited for, because few senders can retry. One that
-        is frozen delays each other process only once.
+        The normal timeout is long enough to wait for a lock holder that the OS has descheduled. A
+        failure usually loses the message, because most senders cannot try again later. After one
+        timeout, this process uses a short timeout until it gets the lock again. A frozen lock
+        holder therefore causes only one long wait in each process.
         """
         try:
             if self.arena.lock(_LOCK_OFFSET):
@@ -246,8 +248,10 @@ class Inbox:
     def request_wakeup(self) -> bool:
         """Ask senders to wake the process that owns this inbox, which is about to sleep.
 
-        Return False, and withdraw the request, if messages are already waiting. Each request gets a
-        new odd ID, which is incremented when the request ends.
+        Return False, and withdraw the request, if messages are already waiting.
+
+        The request is stored as a counter in shared memory. An odd value is the ID of a pending
+        request. The counter is incremented to an even value when the request ends.
         """
         number = self.arena.u32(_WAKEUP_REQUEST_OFFSET)
         self.arena.put_u32(_WAKEUP_REQUEST_OFFSET, (number + 1) | 1)

@@ -248,10 +248,10 @@ def read_header(arena: Arena, kind: bytes, layout: str) -> FileHeader:
 
 
 def raise_if_header_mismatch(arena: Arena, is_mismatch: bool) -> None:
-    """Raise ShmError for an inconsistent shared file header if `is_mismatch` is True.
+    """Raise ShmError, saying that the file's header is inconsistent, if `is_mismatch` is True.
 
-    The calling code passes the result of its own comparison of the header with the file or with
-    this program.
+    This function compares nothing itself. The calling code checks the header against the file or
+    against this program's layout, and passes the result.
     """
     if is_mismatch:
         raise ShmError(f"{arena.path} has an inconsistent header")

@@ -14,7 +14,7 @@ class LocationTable(FileTable):
     """The shared memory table of registrations, keyed by AoR, with expiry in Unix seconds.
 
     For statistics, each record stores its number of live bindings, or the special value
-    `layout.TOMBSTONE_UNITS` if all its bindings were removed.
+    `layout.TOMBSTONE_GAUGE_VALUE` if all its bindings were removed.
     """
 
     FILE_KIND = b"location"

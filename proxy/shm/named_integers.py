@@ -1,7 +1,7 @@
 """A small shared table of named 64-bit integers that processes update without a lock.
 
-From offset 4096, each slot has the u64 hash of a name and its u64 word. A name is added by
-compare-and-swap, and stays until its slot is needed for another name.
+The slots start at offset 4096. Each holds the u64 hash of a name and the u64 value. A name is added
+by compare-and-swap, and stays until its slot is needed for another name.
 """
 
 from __future__ import annotations

@@ -1,7 +1,7 @@
 """Status values that one process publishes for the node's health check.
 
-An example is the errno of the CDR file. They are stored in the same shared integers as the state of
-the periodic jobs.
+An example is the errno of a failed write to the CDR file. The values are stored in the table of
+named shared integers that also holds the state of the periodic jobs.
 """
 
 from __future__ import annotations

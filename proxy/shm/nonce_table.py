@@ -328,8 +328,9 @@ class NonceTable:
                 self.arena.put_u64(offset, 0)
 
     def _free_or_oldest_slot(self, bucket_offset: int) -> int:
-        """Return the offset of a free slot in one set (hash bucket) of the nonce table. If the set
-        is full, return the slot of its oldest nonce.
+        """Return the offset of a free slot in the hash bucket at `bucket_offset`.
+
+        If the bucket is full, return the offset of the slot that holds its oldest nonce.
         """
         found = offset = bucket_offset + _BUCKET_SLOTS_OFFSET
         for _ in range(_SLOTS_PER_BUCKET):

@@ -34,9 +34,10 @@ def opensips_hash(data: bytes) -> int:
 def opensips_dialog_id(did: bytes, call_id: bytes, size: int) -> bytes:
     """Return a 16-byte dialog ID whose first 8 bytes are a valid OpenSIPS `dlg_id`.
 
-    The `dlg_id` consists of the call's hash bucket and 31 more bits. Those bits are scrambled
-    because two nodes with their own counters may write to one table. The top bit distinguishes this
-    format from that of 0.1.0.
+    The `dlg_id` consists of the Call-ID's bucket in an OpenSIPS hash table with `size` buckets, and
+    31 bits derived from the original ID `did`. Those bits are a hash rather than a plain counter
+    value. Otherwise two nodes, each with its own counter, could write the same ID to one table. The
+    top bit is set, to distinguish this format from the format of sipherd 0.1.0.
     """
     low = fnv1a_slice(did, 8, 14, 0) + get_u64(did, 0) * HASH_MULTIPLIER & MASK31
     dialog_id = mutable_copy(did)
@@ -46,12 +47,11 @@ def opensips_dialog_id(did: bytes, call_id: bytes, size: int) -> bytes:
 
 
 def shared_dialog_id(did: bytes, common_id: int) -> bytes:
-    """Return a variant of the dialog ID `did` that is the same on all cluster nodes that handle one
-    INVITE.
+    """Return a variant of the dialog ID `did` on which all nodes that handle an INVITE agree.
 
-    The low 31 bits of `did` are replaced by `common_id`, a number that is equal on all nodes. The
-    ID then finds the dialog record of either node. An ID that is not in OpenSIPS format is returned
-    unchanged.
+    The low 31 bits of `did` are replaced by `common_id`, a number that is equal on all nodes. If
+    two nodes handle the same INVITE, a lookup by this ID therefore finds the dialog record of
+    either node. An ID that is not in OpenSIPS format is returned unchanged.
     """
     if not did[7] & 0x80:
         return did

@@ -73,10 +73,9 @@ class EventOutbox(EventFile):
 
     @property
     def processed_until_ms(self) -> int:
-        """The wall-clock time in ms up to which the process that fills this outbox has handled all
-        events.
+        """The wall-clock time in ms up to which this outbox's writer has handled all events.
 
-        It is stored in the file, so that it survives a restart of that process.
+        It is stored in the file, so that it survives a restart of the writing process.
         """
         return self.ring.arena.u64(_PROCESSED_UNTIL_MS_OFFSET)
 

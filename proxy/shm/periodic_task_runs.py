@@ -1,8 +1,11 @@
 """Cross-process scheduling of a policy's periodic tasks, so that runs never overlap.
 
-Each task has one word: the u48 monotonic ms at which its last run started, and the u16 process
-table row of the running process plus 1 (0 once the run has ended). A run starts with a
-compare-and-swap. After a crash, the word names a process that no longer exists.
+Each task has one 64-bit word. The upper 48 bits are the monotonic time in ms at which its last run
+started. The lower 16 bits identify the process that is running the task, as its process table row
+plus 1, or are 0 once the run has ended.
+
+A process starts a run with a compare-and-swap of that word. If it crashes, the word refers to a
+dead process, which does not prevent the next run.
 """
 
 from __future__ import annotations

@@ -27,11 +27,11 @@ class RateLimitHashIndex:
         self._hash_seed = seed
 
     def clear_deletion_markers(self, index: int) -> int:
-        """Free the slots that deleted rate limits (pipes) have left in the open-addressing hash
-        index, up to the position `index`.
+        """Free the hash index slots that deleted pipes still occupy at and before `index`.
 
-        This keeps failed lookups short. Markers on the probe path of a live pipe stay, and no entry
-        moves, so concurrent lookups still succeed.
+        The index uses open addressing, so a deleted rate limit pipe leaves a marker that lookups
+        must step over. Clearing the markers keeps failed lookups short. A marker stays if a lookup
+        of an existing pipe passes through it. No entry moves, so concurrent lookups still succeed.
         """
         passed = 0  # tags, from `index` backwards, that are on a probe path
         for step in range(1, self._index_mask + 1):
@@ -50,10 +50,9 @@ class RateLimitHashIndex:
         return 0
 
     def _probe_length(self, index: int) -> int:
-        """Return how many slots of the hash index a lookup probes to find the rate limit (pipe) at
-        the position `index`.
+        """Return how many slots a lookup examines to reach the pipe in the hash slot `index`.
 
-        Return 0 if that position of the hash index holds no rate limit pipe.
+        Return 0 if that slot holds no rate limit pipe.
         """
         number = self._arena.u64(_HASH_INDEX_OFFSET + 8 * index) & _MASK32
         if not 0 < number <= self._capacity:

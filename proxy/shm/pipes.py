@@ -1,10 +1,13 @@
 """Rate limit pipes whose counts are shared by all processes.
 
-A count is one word of (u32 epoch, u32 count) that changes only by compare-and-swap. A check
-therefore takes no lock, a crash needs no repair, and a word from an old epoch counts as zero. A
-check increments first and reads the sum afterwards, undoing its increment if the limit is exceeded.
-The last of several concurrent checks sees all increments, so together they never admit too many.
-Only creating and removing a pipe takes the robust lock.
+A counter is one word that holds a u32 count and a u32 epoch, the number of the time interval that
+the count belongs to. A word from an earlier interval counts as zero. The word changes only by
+compare-and-swap, so a rate limit check takes no lock and a crash needs no repair.
+
+A check increments the counter first and reads the pipe's total afterwards. If the total exceeds the
+limit, it undoes its increment. The last of several concurrent checks sees all increments, so
+together they never admit too many requests. Only creating and removing a pipe takes the robust
+lock.
 """
 
 from __future__ import annotations

@@ -1,9 +1,12 @@
 """Dialog profile membership in shared memory, with atomic join and leave.
 
-A group is a profile with one value, and a member is a dialog ID. The owner word of a member's slot
-is authoritative; the group's count is derived from it. The holder of a stripe's robust lock first
-writes an intent record. If it dies, the next holder inspects the slot and corrects the count. The
-whole table is rebuilt from the dialogs at every start.
+A group is a profile with one value, such as the calls of one user. Its members are dialog IDs. Each
+member has a slot, whose first word names its group. That word is authoritative, and the group's
+member count is derived from it.
+
+Groups are protected by robust locks. Before a change, the lock holder records what it is about to
+do. If it dies, the next holder reads that record, inspects the member's slot and corrects the
+count. The whole table is rebuilt from the dialogs at every start.
 """
 
 from __future__ import annotations
@@ -123,9 +126,11 @@ class ProfileTable:
     ) -> bool:
         """Add a dialog to a dialog profile, unless that would exceed the profile's call limit.
 
-        Return False if the group already has `limit` dialogs; a limit of 0 means unlimited. Call
-        this once per dialog, or pass `may_be_member` so that an existing member is not added twice.
-        TableFull and LockTimeout leave the table unchanged.
+        `key` is the profile name and value. Return False if it already has `limit` dialogs,
+        including those that peers have reported. A limit of 0 means unlimited.
+
+        Call this once per dialog, or set `may_be_member` so that an existing member is not added
+        twice. If TableFull or LockTimeout is raised, the table is unchanged.
         """
         hash32 = self.hash_profile_key(key)
         stripe_offset = self._lock_stripe(hash32)
@@ -172,10 +177,12 @@ class ProfileTable:
     def store_peer_count(
         self, key: bytes, node: int, incarnation: int, count: int, expires_at: int, now: int
     ) -> bool:
-        """Store the number of dialogs that a peer node reports for the profile name and value
-        `key`.
+        """Store the number of dialogs that the peer `node` reports for a dialog profile value.
 
-        Return False if the report predates that node's last restart, or if there is no room for
+        `key` is the profile name and value. `incarnation` is a number that increases with every
+        restart of the peer. The count is valid until `expires_at`.
+
+        Return False if the report predates the peer's last restart, or if there is no room for
         another peer's count.
         """
         hash32 = self.hash_profile_key(key)
@@ -275,9 +282,11 @@ class ProfileTable:
     ) -> tuple[list[tuple[int, bytes, bytes, int, int]], int]:
         """Return the next batch of dialog profile memberships and the cursor to continue at.
 
-        Cursor 0 starts a scan and marks its end. Each item is (slot, profile key, dialog ID, dialog
-        key hash, join time). The key is empty for a slot that is being assigned. A sparse table
-        returns fewer than `limit` items, to bound the time spent scanning.
+        Pass cursor 0 to start a scan. A returned cursor of 0 means that the scan is complete.
+
+        Each item is (slot, profile key, dialog ID, dialog key hash, join time). The profile key is
+        empty for a slot that is being assigned. The number of slots examined per call is limited,
+        so a sparse table yields fewer than `limit` items.
         """
         found: list[tuple[int, bytes, bytes, int, int]] = []
         member = cursor

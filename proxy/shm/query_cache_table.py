@@ -8,7 +8,8 @@ from proxy.shm.attach import FileTable
 class QueryCacheTable(FileTable):
     """The shared memory table that caches the results of database queries.
 
-    Expiry times are in Unix seconds. `gauge_total` is the number of cached "not found" results.
+    Expiry times are in Unix seconds. In this table, the inherited statistic `gauge_total` is the
+    number of cached "not found" results.
     """
 
     FILE_KIND = b"answers"

@@ -290,8 +290,9 @@ def _count_leaked_slots(
 ) -> tuple[int, int]:
     """Return a table's total number of slots and the number of leaked slots.
 
-    A slot is leaked if it is in neither a hash chain nor a free list. A concurrent writer may move
-    a slot during the check, so each suspect is checked again.
+    A slot is leaked if it is in neither a hash chain nor a free list. `slot_marks` marks the slots
+    that were found in a chain or list. A concurrent writer may have moved a slot since then, so
+    with `take_locks` each unmarked slot is checked again.
     """
     slabs = table.slabs
     slots = 0

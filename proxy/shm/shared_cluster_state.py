@@ -1,20 +1,22 @@
 """Cluster state that the clusterer publishes to the other processes of its node.
 
-The file `cluster.state` holds the sharing tag states, the sync status and the tombstone horizon.
-Only the clusterer writes it. Each value is one word that is valid on its own, so neither a
-concurrent read nor a crash exposes a partial update. The values stay in effect if the clusterer
-dies.
+The file `cluster.state` holds the sharing tag states, the sync status and the cutoffs for deleting
+tombstones. Only the clusterer writes it. Each value is one word that is valid on its own, so
+neither a concurrent read nor a crash exposes a partial update. The values stay in effect if the
+clusterer dies.
 
 Layout, by byte offset:
 
-- 4096: five u64: the clusterer's incarnation, the version below which tombstones can be dropped,
-  the version below which all nodes have everything, grace seconds, tag change count
-- 4136: u64: what the peers may know about calls, such as `PEERS_RESYNC_PENDING`
+- 4096: five u64: the number that identifies this run of the clusterer, the version
+  below which tombstones can be dropped, the version below which every node has all
+  changes, the expiry grace period in seconds, and the number of tag changes
+- 4136: u64 `PEERS_*` constant: whether a peer's dialog updates may be missing here
 - 4160: 8 clusters, u64 each: cluster ID, with bit 32 set if synced
-- 4224: 64 tags, u64 each: epoch, with bit 63 set if this node is active
+- 4224: 64 tags, u64 each: the tag's epoch, with bit 63 set if this node is active
 
-The supervisor creates a new file with every tag in backup state. A restarted clusterer resumes with
-the same epochs, unless a tag's virtual IP has moved away in the meantime.
+A tag's epoch increases whenever its state changes. The supervisor creates a new file with every tag
+in backup state. A restarted clusterer resumes with the same epochs, unless a tag's virtual IP has
+moved away in the meantime.
 """
 
 from __future__ import annotations
@@ -163,12 +165,13 @@ class SharedClusterState:
     def expiry_cutoffs(self, tag: bytes = b"") -> tuple[int, int, int]:
         """Return the values that decide when replicated records may be deleted.
 
-        The result is (this node's ID, grace period in seconds, tombstone version). Records created
-        by another node outlive their expiry by the grace period, because that node's clock decides.
-        Tombstones below the version can be dropped.
+        The result is (this node's ID, grace period in seconds, tombstone cutoff). A record created
+        by another node is kept for the grace period after it expires, because its expiry time
+        refers to that node's clock. Tombstones with a version below the cutoff can be dropped.
 
-        If `tag` names a sharing tag, the active node treats all records as its own and a backup
-        node treats none as its own.
+        If `tag` names a sharing tag, the tag's state decides instead of the record's creator. On
+        the active node the grace period is 0, so all records expire on time. On a backup node the
+        node ID is 0, so all records get the grace period.
         """
         me = self.node
         grace_s = self.arena.u64(_EXPIRY_GRACE_SECONDS_OFFSET)
@@ -218,20 +221,18 @@ class SharedClusterState:
         self.arena.put_u64(offset, word)
 
     def peer_sync_state(self) -> int:
-        """Return a `PEERS_*` constant that tells whether this node may be missing a peer's dialog
-        updates.
+        """Return whether this node may be missing a peer's dialog updates, as a `PEERS_*` constant.
 
-        `PEERS_IN_SYNC` means no, or that the wait for them has timed out. `PEERS_RESYNC_PENDING`
-        means that a peer is unreachable or has just reconnected.
-        `PEERS_UNREACHABLE_AND_NO_SIP_TRAFFIC` means that no peer is reachable and no SIP message
-        has arrived since, so this node may be isolated.
+        - `PEERS_IN_SYNC`: no updates are missing, or the wait for them has timed out.
+        - `PEERS_RESYNC_PENDING`: a peer is unreachable or has just reconnected.
+        - `PEERS_UNREACHABLE_AND_NO_SIP_TRAFFIC`: all peers have become unreachable and no SIP
+          message has arrived since then, so this node may be cut off from the network.
         """
         state: int = self.arena.u64(_PEER_SYNC_STATE_OFFSET)
         return state
 
     def set_peer_sync_state(self, state: int) -> None:
-        """Publish to the other processes whether this node may be missing dialog updates from a
-        peer.
+        """Tell the other processes whether this node may be missing a peer's dialog updates.
 
         `state` is one of the `PEERS_*` constants. Only the clusterer process may call this.
         """

@@ -114,10 +114,9 @@ class SharedRowLists:
         return None if found is None else (found[0], list(unpack_rows(found[1])))
 
     def read_encoded_rows(self, list_index: int) -> tuple[int, bytes] | None:
-        """Return the version and the still encoded rows of the shared table copy at index
-        `list_index`.
+        """Return the version and the rows of a shared database table copy, without decoding them.
 
-        Return None if the copy is being replaced or is corrupt.
+        `list_index` selects the table. Return None if the copy is being replaced or is corrupt.
         """
         offset = self._list_offset(list_index)
         generation = self.arena.u32(offset + _LIST_GENERATION_OFFSET)

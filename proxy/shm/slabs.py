@@ -150,8 +150,9 @@ class SlabAllocator:
     def allocate_slot(self, size: int, hash32: int, replaced_slot_size: int) -> int:
         """Allocate a slot of at least `size` bytes and return its offset, or raise TableFull.
 
-        `hash32` is the record's key hash. `replaced_slot_size` is the size of the slot that will be
-        freed in exchange, or 0.
+        `hash32` is the record's key hash. If the new record replaces an old one,
+        `replaced_slot_size` is the size of the old record's slot; otherwise it is 0. The last free
+        slot of a free list is reserved for replacing a slot of the same size.
         """
         units = (size + 31) >> 5
         if units > _MAX_SLOT_SIZE_IN_32_BYTE_UNITS:

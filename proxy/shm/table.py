@@ -154,11 +154,13 @@ class SharedHashTable(HashChains):
         return 0
 
     def prefetch_buckets(self, bucket: int, end: int, record_bytes: int) -> bytes:
-        """Prefetch the next hash buckets of a table scan into the CPU cache, from `bucket` up to at
-        most `end`. Return their chain heads as packed u32 values, where 0 means an empty bucket.
+        """Prefetch the records of the next few hash buckets of a table scan into the CPU cache.
 
-        `record_bytes` bytes of each bucket's first record, usually the only one, are prefetched. A
-        scan would otherwise wait for one cache miss per record.
+        The batch starts at `bucket` and ends before `end` at the latest. For each bucket, the first
+        `record_bytes` bytes of its first record are prefetched; most buckets have no second record.
+        Without this, a scan would wait for one cache miss per record.
+
+        Return the buckets' chain heads as packed u32 values, where 0 means an empty bucket.
         """
         count = min(end - bucket, _BUCKETS_PER_PREFETCH)
         heads = self.arena.copy(self.bucket_head_offset(bucket), 4 * count)
@@ -243,7 +245,7 @@ class SharedHashTable(HashChains):
     def scan_expired(self, now: int, cursor: int, limit: int) -> tuple[list[bytes], int]:
         """Return the next batch of keys whose records have expired by `now`, and the next cursor.
 
-        Cursor 0 starts a scan and marks its end.
+        Pass cursor 0 to start a scan. A returned cursor of 0 means that the scan is complete.
         """
         found: list[bytes] = []
         bucket = cursor

@@ -1,18 +1,22 @@
 """The shared table of the supervisor's commands to workers and of each worker's phase.
 
-Each worker has a slot, with an inbox, a wake-up channel, a set of draining calls and a process
-table row. Every word has one writer: the supervisor writes commands and the worker writes its
-phase. `version` increases with every change that workers must see, and each worker acknowledges it.
+Each worker has a slot, which also selects its inbox, wake-up channel, set of draining calls and
+process table row. Every word has one writer: the supervisor writes commands and the worker writes
+its phase. The table's `version` increases with every change that workers must see, and each worker
+acknowledges it.
 
 Layout of `workers.table`: u32 version and u32 stopping flag at 4096, then 192 slots of 64 bytes
 from 4160. A slot has u32 generation, u32 command, u32 phase, u32 acknowledged version and u32
-active calls; at 24, the u64 mask of listeners still read; then the u64 baseline of its sockets'
-drop count.
+active calls. At 24 follows the u64 mask of the listeners that the worker still reads, and then the
+u64 baseline of its sockets' drop count.
 
-A worker that hands over puts the Call-IDs of its transactions into its set and then reports that it
-is draining. From then on, other workers pass messages for those calls to its inbox. The set has one
-writer and each change is one store; hashes 0 and 1 are stored as 2 and 3. A crash leaves the set
-readable, and the supervisor tells the other workers to stop consulting it.
+A worker that is being replaced first adds the Call-ID hashes of its transactions to its set of
+draining calls (draining_calls.py). It then reports that it is draining. From then on, other workers
+pass messages for those calls to its inbox. Hashes 0 and 1 are stored as 2 and 3, because 0 and 1
+mark free and removed entries.
+
+The set has one writer and each change is one store, so a crash leaves it readable. The supervisor
+then tells the other workers to stop consulting it.
 """
 
 from __future__ import annotations
@@ -223,8 +227,7 @@ class WorkerTable:
         return self.arena.u64(_slot_offset(worker_slot) + _RETAINED_LISTENER_MASK_OFFSET)
 
     def generation(self, worker_slot: int) -> int:
-        """Return the generation number of a worker, which tells old workers from their
-        replacements.
+        """Return a worker's generation, which distinguishes old workers from their replacements.
 
         Workers that were started together have the same generation number. The value is meaningless
         for an empty slot.

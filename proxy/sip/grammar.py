@@ -1,9 +1,12 @@
 """Scanners for the RFC 3261 §25.1 grammar that locate the parts of a value without copying.
 
-Every scanner takes the bytes and a start and end index within a header value or URI. The caller has
-checked that CR and LF occur only in line folds, so both count as white space. When compiled, `data`
-is a raw pointer, and each read is guarded by `end` or by the NUL that terminates every bytes
-object. In pure Python the caller appends a NUL, and an over-read raises IndexError.
+Every scanner takes the bytes `data` and a start and end index within a header value or URI. The
+calling code has checked that CR and LF occur only in line folds, so the scanners treat both as
+white space.
+
+When compiled with Cython, `data` is a raw pointer without bounds checks. Each loop stops at `end`
+or at the NUL that terminates every bytes object. In pure Python, the calling code appends that NUL,
+and reading beyond it raises IndexError.
 """
 
 from __future__ import annotations

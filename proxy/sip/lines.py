@@ -205,10 +205,11 @@ def skip_header_name(data: bytes, start: int, end: int) -> int:
 
 
 def _check_irregular_name(data: bytes, start: int, pos: int, end: int) -> int:
-    """Examine a header name that is not directly followed by a colon.
+    """Check whether a header line whose name is not directly followed by a colon is usable.
 
-    Return -1 if the message can be normalised: there is white space before the colon, or a blank
-    line with a bare LF. Otherwise raise BadMessage.
+    The line begins at `start`, and its name ends at `pos`. Return -1 if `normalize_message` can
+    repair the line. That is the case if white space precedes the colon, or if the line is blank and
+    ends in a bare LF. Otherwise raise BadMessage.
     """
     if pos >= end:
         raise BadMessage("The header fields do not end in a blank line")

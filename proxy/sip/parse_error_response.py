@@ -80,8 +80,9 @@ def build_parse_error_response(
 ) -> bytes | None:
     """Build the error response to a request that failed to parse.
 
-    Return None if the message must be dropped: a response, an ACK, or no usable Via. The result
-    exceeds the request's size by at most the reason phrase and `received`.
+    Return None if the message must be dropped because it is a response, is an ACK or has no usable
+    Via. The response is larger than the request by at most the length of the reason phrase and the
+    Via `received` parameter.
     """
     matched = _REQUEST_LINE_PATTERN.match(data)
     if matched is None or matched[1] == b"ACK":  # an ACK never gets a response (RFC 3261 §17.2.1)

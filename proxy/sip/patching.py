@@ -315,10 +315,14 @@ def build_forwarded_request(
 ) -> bytes:
     """Build the forwarded copy of a request (RFC 3261 §16.6).
 
-    This proxy's Via line `via` and the extra header lines `insert` go before the first header. If
-    `branch` is given, `via` ends where the branch value starts. `top_via` replaces the sender's Via
-    value. `edits` are pairs of header index and new value, where None removes the line. A negative
-    `max_forwards` leaves that header unchanged.
+    Args:
+        via: This proxy's Via line, which becomes the first header.
+        top_via: The value that replaces the sender's Via value.
+        max_forwards: The new Max-Forwards; a negative value leaves it unchanged.
+        drop_routes: The number of Route values to remove.
+        insert: Extra header lines, which follow this proxy's Via.
+        edits: Pairs of header index and new value. None removes the line.
+        branch: If given, it is appended to `via`, which must then end in `branch=`.
     """
     draft = _reusable_message_builder
     draft.reset()

@@ -116,8 +116,10 @@ def find_call_id_offsets(data: bytes) -> int:
 
 
 def _call_id_value_span(data: bytes, start: int, end: int) -> int:
-    """Return the offsets of a Call-ID value as `start << 16 | end`, or -1 if it is empty. White
-    space and line folds before the value are skipped.
+    """Return the offsets of a Call-ID value, or -1 if the value is empty.
+
+    The two offsets are packed as `value_start << 16 | value_end`. White space and line folds before
+    the value are skipped.
     """
     while start < end and LWS_CHARS[data[start]]:
         start += 1

@@ -1,7 +1,8 @@
 """Scanners that locate the parts of Via, name-addr and CSeq values (RFC 3261 §20).
 
-They follow the conventions of `grammar` and copy nothing. `offsets` is an array of 24; the last
-four describe the current parameter.
+They follow the conventions of the `grammar` module and copy nothing. Each scanner writes its
+results into `offsets`, an array of 24 integers. The last four elements hold the position of the
+header parameter that is being scanned.
 """
 
 from __future__ import annotations
@@ -80,11 +81,17 @@ def _scan_protocol(data: bytes, pos: int, end: int) -> int:
 def scan_via(data: bytes, start: int, end: int, offsets: list[int]) -> int:
     """Scan one Via value into `offsets`; return the index of the following comma, or `end`.
 
-    Indexes of `offsets`: 0-1 transport, 2-3 host (with brackets), 4 port (0: none), 5-6 branch, 7-8
-    received, 9-10 rport value, 11 end of the rport name, 12 the first ';' (or the end of the
-    value), 13 end of the value, 14 its start, 15-16 maddr, 17-18 ttl, 19 start of the received
-    name. A start of -1 means absent. For rport without a value, 9 equals 10; without "=", 11 is
-    equal too.
+    The elements of `offsets` are listed below. A pair is a start and an end index in `data`, and a
+    start of -1 means that the part is absent.
+
+    - 0-1: transport; 2-3: host, with brackets; 4: port number, or 0 for none
+    - 5-6: branch; 7-8: received; 9-10: rport value; 15-16: maddr; 17-18: ttl
+    - 11: end of the name `rport`; 19: start of the name `received`
+    - 12: the first ';', or the end of the Via value if it has no parameters
+    - 13: end of the Via value; 14: start of the Via value
+
+    If rport has no value, elements 9 and 10 are equal. If it has no "=" either, element 11 equals
+    them too.
     """
     i = skip_lws(data, start, end)
     offsets[14] = i
@@ -262,10 +269,15 @@ def _scan_display_name(data: bytes, pos: int, end: int, offsets: list[int]) -> i
 def scan_name_addr(data: bytes, start: int, end: int, offsets: list[int]) -> int:
     """Scan a name-addr or addr-spec and its parameters; return the next comma's index or `end`.
 
-    Indexes of `offsets`: 0-1 raw display name, 2-3 URI, 4 the first ';' (or the end of the value),
-    5 end of the value, 6-7 tag, 8 true if in <>, 9 start of the value. For a Contact: 10-11 q,
-    12-13 expires, 14-15 +sip.instance, 16-17 reg-id. A start of -1 means absent; an absent tag also
-    ends at -1.
+    The results are written to the elements of `offsets` listed below. A pair is a start and an end
+    index in `data`. A start of -1 means that the part is absent; for an absent tag, the end is -1
+    too.
+
+    - 0-1: raw display name; 2-3: URI; 6-7: tag
+    - 4: the first ';', or the end of the value if it has no parameters
+    - 5: end of the value; 9: start of the value
+    - 8: true if the URI is enclosed in <>
+    - Contact only: 10-11: q; 12-13: expires; 14-15: +sip.instance; 16-17: reg-id
     """
     i = skip_lws(data, start, end)
     if i >= end:

@@ -185,11 +185,10 @@ class ProvisionedRecordIndex:
 
 
 def is_mass_deletion(deleted_count: int, remaining_count: int) -> bool:
-    """Return True if so many provisioned records were deleted at once that the table is probably
-    being re-imported.
+    """Return True if a deletion is so large that the table is probably being re-imported.
 
-    `deleted_count` is the number of records that disappeared from the table at once, and
-    `remaining_count` is the number that remain.
+    `deleted_count` is the number of provisioned records that disappeared from the table at once,
+    and `remaining_count` is the number that remain.
     """
     return deleted_count > MASS_DELETE_THRESHOLD and deleted_count > remaining_count
 

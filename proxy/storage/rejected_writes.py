@@ -1,11 +1,11 @@
-"""A list in shared memory that tells workers which registration writes the database rejected.
+"""A shared list that tells workers which registration writes the database rejected.
 
-The storage process updates the list before it reports that all changes up to that point are
-written. A write is identified by a hash of its AoR and version.
+A write is identified by a hash of its AoR and version. The storage process first adds a rejected
+write to the list, and only then reports that change as processed.
 
-The list holds a u64 position followed by the hashes of the most recent rejected writes. If more
-writes were rejected at once than fit, any change before that position in the change ring (the
-shared log of table writes) may have been among them.
+The list holds a u64 position in the change ring (the shared log of table writes), followed by the
+hashes of the most recent rejected writes. The position matters if more writes were rejected at once
+than fit into the list. Any change before that position may then have been rejected.
 """
 
 from __future__ import annotations

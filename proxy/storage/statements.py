@@ -130,13 +130,14 @@ def upsert_unless_older(version_column: VersionColumn, dialect: str) -> Insert:
 def update_refreshed_contact(dialect: str) -> TextClause:
     """Build the statement that updates a `location` row for a registration refresh.
 
-    It changes only the expiry, CSeq, modification time and version, and only if the row still has
-    the version in the parameter `known`. The parameter `now` is the new version; both include the
-    marker prefix.
+    It changes only the expiry, CSeq, modification time and version. The bound parameter `known` is
+    the version that the row must still have, and `now` is the new version. Both start with the
+    prefix that marks a sipherd version.
 
-    The MySQL form updates thousands of rows in one statement, which an UPDATE could not. It counts
-    each updated row as two and each missing row as one; if a row was missing, the transaction must
-    not be committed. The other dialects count each row as one.
+    For MySQL, the statement is INSERT ... ON DUPLICATE KEY UPDATE, because that can update
+    thousands of rows at once and an UPDATE cannot. MySQL's affected row count is two for each
+    updated row. A missing row is inserted incomplete and counts as one; the transaction must then
+    not be committed. The other dialects count each updated row as one.
     """
     end = LOCATION_VERSION_COLUMN.version_prefix_length + 16
     if dialect in UPSERT_INSERT_BY_DIALECT:

@@ -195,10 +195,10 @@ def message_size(data: bytes, start: int, end: int) -> int:
 
 
 def cache_last_scan(message: bytes, start: int) -> None:
-    """Remember that the latest header scan belongs to `message`, so that it is not scanned again.
+    """Remember that the latest header scan belongs to `message`, to avoid scanning it again.
 
-    Call this after `message_size`. `start` is the offset at which the message began in the scanned
-    data.
+    Call this after `message_size` has scanned a buffer and `message` has been cut out of it.
+    `start` is the offset at which the message began in that buffer.
     """
     _cached_header_scan.data = message
     if _cached_header_scan.branch_start > 0:
@@ -227,8 +227,9 @@ def scan_branch_and_method(message: bytes, with_method: bool) -> HeaderScan:
 def ensure_content_length(message: bytes) -> bytes:
     """Add Content-Length if it is missing, because streams require it (RFC 3261 §20.14).
 
-    UDP and WebSocket senders may omit it. If a body merely looks like that header, the parser has
-    already added a real one.
+    UDP and WebSocket senders may omit the header. As a shortcut, a message that ends with a
+    Content-Length line is returned unchanged. This is safe even if that text is really the end of
+    the body, because the parser has then already added a real header.
     """
     p = message
     end = len(message)

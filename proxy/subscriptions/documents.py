@@ -1,8 +1,8 @@
 """NOTIFY bodies for BLF and presence: dialog-info (RFC 4235) and PIDF (RFC 3863).
 
-Phones differ in how they handle several dialogs, an empty document and a call that rings elsewhere.
-A document therefore always has exactly one dialog, and a caller is shown as busy from the first
-ring.
+Phones differ in how they display a document with several dialogs or with none, so a document always
+has exactly one dialog. They also differ in how they display an outgoing call that is still ringing,
+so a caller is shown as busy from the first ring.
 """
 
 from __future__ import annotations
@@ -39,10 +39,13 @@ def dialog_info_document(watched: bytes, version: int, dialog: str) -> bytes:
 def dialog_element(
     call_role: UserRoleInCall | None, user: bytes, shows_callers: bool = False
 ) -> str:
-    """Return the `<dialog>` element for a user's call, or a terminated one if `call_role` is None.
+    """Return the `<dialog>` element for a user's call, or a terminated one if there is no call.
 
-    A caller's dialog has no remote tag, so that the answer does not change the document. The remote
-    party and the identifiers needed for call pickup are included only with `shows_callers`.
+    `call_role` is the call and the user's part in it, or None. The remote party and the identifiers
+    needed for call pickup are included only if `shows_callers` is True.
+
+    If the user is the caller, the element has no remote tag. That tag becomes known only when the
+    callee answers, and adding it would change the document and cause another NOTIFY.
     """
     if call_role is None:
         return IDLE_DIALOG_XML

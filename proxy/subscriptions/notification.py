@@ -52,7 +52,8 @@ class Notification(NamedTuple):
         return cls(aor, decode(watcher)[0], int(number), int(left), body)
 
     def routing(self, real_address: bytes) -> DialogRouting:
-        """Return the target URI and route set for sending this NOTIFY to the watcher.
+        """Return the Request-URI, Route, next hop and socket for sending this NOTIFY.
+
         `real_address` is the watcher's public address if it is behind NAT.
         """
         watcher = self.watcher

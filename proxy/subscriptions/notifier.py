@@ -1,9 +1,12 @@
 """Scheduling of BLF and presence NOTIFYs from the dialog table (RFC 6665, 4235, 3856).
 
 Every notification is built from the current calls. The last state sent to each watcher is cached
-only to avoid duplicates; if the cache is lost or delivery is in doubt, the state is sent again. The
-CSeq, which is also the document version, counts tenths of a second since the subscription began, so
-it increases whichever process or node sends the next NOTIFY.
+only to avoid duplicates. If the cache is lost or a NOTIFY may not have arrived, the state is sent
+again.
+
+A NOTIFY's CSeq is the time since the subscription began, in tenths of a second. It therefore always
+increases, no matter which process or node sends the NOTIFY. The same number is used as the version
+of the XML document.
 """
 
 from __future__ import annotations
@@ -54,10 +57,10 @@ class NotifiedState(NamedTuple):
     state: str | None  # the state sent; None if delivery is in doubt
 
     def is_up_to_date(self, current: NotifiedState) -> bool:
-        """Return True if this state, already sent to a watcher, makes a NOTIFY for `current`
-        unnecessary.
+        """Return True if the watcher already has the state `current` and needs no NOTIFY.
 
-        Once the subscription is terminated, the call or presence state is not compared.
+        This object is the state that was last sent to the watcher. Once the subscription is
+        terminated, a change of the call or presence state no longer counts.
         """
         return self[1:3] == current[1:3] and (self.is_terminated or self.state == current.state)
 
@@ -120,8 +123,9 @@ class Notifier:
     def on_watched_user_found_by_scan(self, aor: bytes, now: float, wall_s: int) -> None:
         """Schedule a BLF update for a watched user that a full scan of the subscriptions has found.
 
-        Unless a subscription is recent, the watchers were notified before, so these updates are
-        spread over `WATCHED_USER_RECHECK_INTERVAL_S`.
+        The update is due at once if the user has a recent subscription or is already known to this
+        notifier. Otherwise the watchers have been notified before, so the update is not urgent.
+        Such updates are spread over `WATCHED_USER_RECHECK_INTERVAL_S` to avoid a burst of NOTIFYs.
         """
         is_new = any(
             subscription.modified >= wall_s - MAX_NOTIFY_DELIVERY_S

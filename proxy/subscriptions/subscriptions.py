@@ -167,9 +167,11 @@ class Subscriptions:
     def _find_record(
         self, aor: bytes, watcher: Binding, now: int
     ) -> tuple[bytes, bytes | None, int] | None:
-        """Find the table record in which to store a subscription to the user `aor`.
+        """Find the table record in which to store the subscription `watcher` to the user `aor`.
 
-        Return its key, content and commit stamp, or None if the user has too many watchers.
+        A user's subscriptions can span several records. The record that already holds this
+        subscription is chosen, or else the first one with room. Return its key, content and commit
+        stamp, or None if the user has too many watchers.
         """
         found, watching = None, 0
         size = MAX_RECORD_BYTES - len(encode([watcher]))

@@ -1,11 +1,11 @@
 """Index from users and their phones to their calls in the dialog table.
 
-The parties of a call are the users in From and To, the account of an anonymous caller, and the
-phones involved, because a call may ring a user whom neither header names. Only this index is kept;
-call state is read from the table on demand.
+A call is indexed under the users in From and To, and under the account of an anonymous caller. It
+is also indexed under the phones involved, because a call may ring a user whom neither header names.
+The index holds no call state; that is read from the dialog table on demand.
 
-A phone is identified by its contact and the host at which it is reached, because two customers may
-use the same private address.
+A phone is identified by its contact and the host at which it is reached. The contact alone is not
+unique, because two customers may use the same private address.
 """
 
 from __future__ import annotations
@@ -62,9 +62,10 @@ def possible_phone_ids(
 ) -> set[bytes]:
     """Return the IDs of the registered phones that could be this party of a call, for BLF.
 
-    Each ID is the normalized `contact` plus a host. If the party's `real_address` behind NAT is
-    known, there is exactly one ID. Otherwise one ID has the host of the first route or of the
-    Contact, and another the host of `source_address`.
+    Each ID is the normalized `contact` plus a host at which the phone may be reached. If the
+    party's public address behind NAT, `real_address`, is known, only its host is used. Otherwise
+    there are up to two IDs. One uses the host of the first of the `routes`, or the Contact's host
+    if there are no routes. The other uses the host of `source_address`.
     """
     normalized = normalize_contact(contact)
     if real_address:
@@ -228,8 +229,9 @@ class UserCallIndex:
 def is_leg_to_own_phone(leg: Leg, phones_by_id: dict[bytes, Target]) -> bool:
     """Return True if a leg goes to one of the user's phones rather than, say, voicemail.
 
-    If the user has no registered phone, any registered callee counts: the number may belong to a
-    group, or the registration may have been lost.
+    `phones_by_id` holds the user's registered contacts. If there are none, a leg to any registered
+    phone counts, because the dialled number may belong to a group or the user's registration may
+    have been lost.
     """
     if not phones_by_id:
         return not leg.flags & at.LEG_FLAG_NOT_REGISTERED_PHONE

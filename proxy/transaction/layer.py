@@ -121,8 +121,10 @@ class TransactionUser(TimerOwner):
         """Handle a failure to send one of the transaction's messages."""
 
     def on_slow_response(self, client: Transaction, now: float) -> None:
-        """Handle a request that has had no response for some time, but has not timed out. This is
-        called when an INVITE is retransmitted, and when timer E reaches T2.
+        """Handle a request that has had no response for some time but has not timed out.
+
+        For an INVITE, this is called when the request is retransmitted. For other methods, it is
+        called when the retransmission interval (timer E) reaches T2.
         """
 
     def on_transaction_released(self, transaction: Transaction) -> None:
@@ -173,10 +175,11 @@ class Transaction(TransactionEntry):
                 self.layer.stats[STAT_RESPONSE_RESENT] += 1
 
     def start_user_timer(self, now: float, duration: float, timer: int) -> None:
-        """Start a timer that calls the transaction user's `on_timer` after `duration` seconds,
-        unless the user has been detached from the transaction by then.
+        """Start a timer that calls the transaction user's `on_timer` after `duration` seconds.
 
-        Unlike a timer of its own, this does not keep the user in memory after the final response.
+        Nothing is called if the transaction user (TU) has been detached from the transaction by
+        then. The timer refers only to the transaction, so it does not keep the TU in memory after
+        the final response. A timer that the TU started directly would do so.
         """
         self.layer.timers.start(now, duration, self, STIMULUS_COUNT + timer)
 

@@ -145,11 +145,11 @@ class Timers:
         return None if earliest == NO_DEADLINE else earliest
 
     def next_wakeup_time(self) -> float:
-        """Return the time at which the event loop should next call `fire_due`; infinity without
-        timers.
+        """Return when the event loop should next call `fire_due`, or infinity if no timer runs.
 
-        That is the earliest deadline, delayed by the slack of a queue that has just fired. So a
-        dense series of timers costs few wake-ups, and a single timer is on time.
+        This is normally the earliest deadline. However, a timer queue that has just fired waits at
+        least its `batching_delay_s` before it fires again. Timers that expire close together thus
+        share one wake-up, while an isolated timer fires on time.
         """
         earliest = NO_DEADLINE
         for queue in self._queues:

@@ -44,10 +44,10 @@ class RecordCodec:
         return self.live_data_fingerprint, self.tombstone_fingerprint
 
     def hash_static_part(self, body: bytes) -> int:
-        """Return a hash of the part of a record that rarely changes, for delta replication. Return
-        0 if the record is always sent in full.
+        """Return a hash of a record's static part, the data that most changes leave untouched.
 
-        The static part is the data that most changes leave untouched.
+        Delta replication sends this hash in place of the static part. Return 0 if the record is
+        always sent in full.
         """
         return 0
 
@@ -90,8 +90,12 @@ def merge_peer_record(
 ) -> bytes | None:
     """Merge a peer's record into the local one; return the result, or None if unchanged.
 
-    An expired record is not added, but it still replaces an older one. Raise
-    `ReplicationDeltaBaseMissing` for a delta record whose static part is not available.
+    If there is no local record, the expired parts of the peer's record are dropped, according to
+    `cutoffs` (see `SharedClusterState.expiry_cutoffs`). If there is one, even expired data from the
+    peer replaces older local data.
+
+    Raise `ReplicationDeltaBaseMissing` if `remote` is a delta record and `local` lacks the data
+    that the delta omits.
     """
     whole = codec.expand_delta(remote, local)
     if whole is None:

@@ -35,9 +35,10 @@ def run(config: Path) -> NoReturn:
 
 
 def _check_toml_syntax(file: Path) -> None:
-    """Check the TOML syntax of the configuration file and report errors at once.
+    """Check the TOML syntax of the configuration file, and raise ConfigError if it is invalid.
 
-    This runs before the slow imports, because another node may be waiting to restart.
+    This runs before the slow imports, so that a start with a broken file fails at once. Another
+    node may be waiting for the outcome before it restarts.
     """
     try:
         parse_config_toml(file, read_config_text(file))

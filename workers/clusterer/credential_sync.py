@@ -105,7 +105,7 @@ class CredentialCacheInvalidator:
 
 
 def _decode_invalidation(body: bytes) -> CredentialInvalidation:
-    """Parse the body of a DROP_CREDENTIALS frame; raise BadFrame if it is malformed."""
+    """Parse the body of a DROP_CREDENTIALS frame; raise `BadClusterFrame` if it is malformed."""
     try:
         fields = orjson.loads(body)
     except orjson.JSONDecodeError:

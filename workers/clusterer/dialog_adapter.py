@@ -50,9 +50,10 @@ EMPTY_RECORD = b""
 class DialogAdapter(ReplicationAdapter):
     """Replication adapter for the dialog table, which also maintains profile membership.
 
-    The profile table is local to each node. Calls of other nodes are added to it like local ones,
-    so a limit counts each call once on every node. They join regardless of the limit, because they
-    already exist, and leave when their end is replicated.
+    Each node has its own dialog profile table, which is not replicated. This adapter adds the calls
+    of other nodes to it like local calls, so a limit counts each call once on every node. Such a
+    call is added even if that exceeds the limit, because the call already exists. It is removed
+    when the peer reports its end.
     """
 
     def __init__(

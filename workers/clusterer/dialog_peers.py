@@ -91,12 +91,14 @@ class DialogPeerPublisher:
         return max(0, min(settled, wall - cluster.settings.max_clock_lead_ms))
 
     def _stale_call_cutoff_ms(self) -> int:
-        """Return the creation time before which an unknown dialog received from a peer counts as
-        ended.
+        """Return the cutoff time for recognising a peer's outdated dialogs, or 0 for no cutoff.
 
-        A dialog that was created before the cutoff and is unknown here has ended. Only a peer that
-        returns after an outage sends such dialogs. At other times the result is 0, so that a clock
-        that is set back cannot make new calls look old.
+        A peer that returns after an outage may send dialogs that have ended in the meantime. All
+        dialogs created before the cutoff were replicated to this node. If such a dialog is no
+        longer known here, it has therefore ended.
+
+        The result is 0 while all peers are in sync, so that a clock that is set back cannot make
+        new calls look old.
         """
         table = self._child.tables.dialogs
         if table is None or all(watch.has_all_peer_changes for watch in self._peer_watches):

@@ -1,8 +1,11 @@
 """Storage of this node's gateway channel quotas and usage in the shared profile table.
 
-A channel in use is a member of a dedicated profile group, so it is acquired and released like any
-membership and is equally crash-safe. The quota is stored as the number of channels that other nodes
-hold. A worker therefore acquires a channel and checks the current quota in one atomic step.
+Each gateway has a dedicated entry in the dialog profile table. A call acquires a channel by joining
+that entry and releases it by leaving, which is as crash-safe as any other profile membership.
+
+The quota is stored indirectly, as the number of channels that the other nodes hold. The table
+includes that number in its limit check. A worker therefore checks the current quota and acquires a
+channel in one atomic step.
 """
 
 from __future__ import annotations
@@ -112,7 +115,8 @@ class GatewayChannelCounters:
     def _channels_in_use(self, name: bytes) -> int:
         """Return the number of a gateway's channels that this node's calls occupy.
 
-        While a new quota could not be stored yet, the whole of the old quota is reported as in use.
+        If storing a new quota in shared memory has failed, workers can still use all of the old
+        quota. The old quota is then returned in place of the actual number.
         """
         share = self._quota_by_gateway.get(name, 0)
         if name in self._unstored_quota_by_gateway:
@@ -142,10 +146,13 @@ class GatewayChannelCounters:
 class GatewayCallScan:
     """Background scan of the calls through gateways that have a call limit.
 
-    It assigns a channel to each local call that lacks one, and counts the calls of dead nodes.
-    Local calls have no channel after a start, when a gateway first gets a limit, and when they were
-    set up by a worker of the previous version, which keeps running for half a minute after an
-    upgrade.
+    It counts the calls of dead nodes. It also assigns a channel (one unit of the gateway's call
+    limit) to each local call that lacks one. A local call lacks a channel in three cases:
+
+    - The server has just started.
+    - The gateway had no limit when the call began.
+    - A worker of the previous version set up the call. Such workers keep running for
+      half a minute after an upgrade.
     """
 
     MEMBERS_PER_BATCH: Final = 20_000  # members per batch, a few milliseconds of work
@@ -171,7 +178,8 @@ class GatewayCallScan:
         """Scan the next batch of calls through gateways that have a call limit, if a scan is due.
 
         `gateway_names` are those gateways, and `dead_nodes` are the nodes that no longer route
-        calls. Return True once a complete scan has been made for these values.
+        calls. The scan restarts when either argument changes. Return True if a scan has been
+        completed since the last such change.
         """
         if self._first_scan_at < 0:
             self._first_scan_at = now

@@ -1,8 +1,8 @@
-"""Decides whether an impaired node should hand its traffic over to a healthier peer.
+"""Decision whether an impaired node should hand its traffic over to a healthier peer.
 
-keepalived and Pacemaker see only the local health check. If it failed on every impaired node, a
-fault that all nodes share would leave the virtual IP with none of them. So the nodes compare their
-severities, and only one that is worse off than a peer gives way.
+keepalived and Pacemaker see only the local health check. If that check failed on every impaired
+node, a fault that affects all nodes would make them all give up the virtual IP. The nodes therefore
+compare the severity of their faults. A node hands over only if a peer is healthier.
 """
 
 from __future__ import annotations
@@ -60,7 +60,7 @@ class FailoverDecider:
 
         Args:
             local_severity_level: This node's `NodeImpairmentSeverity`.
-            peers: The severities of the reachable, synchronised peers, by node ID.
+            severity_by_peer: The severities of the reachable, synchronised peers, by node ID.
             is_peer_active: Whether a peer has the virtual IP; None if no sharing tag follows one.
             now: Monotonic time in milliseconds.
         """

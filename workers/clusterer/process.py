@@ -75,7 +75,8 @@ class ReplicationLoopPacer:
     def on_tick(self, now: int) -> None:
         """Record that a replication step starts now, and compute when the next one may start.
 
-        A step may start before its scheduled time if work was left over.
+        On average, steps are at least `MIN_TICK_INTERVAL_MS` apart. After an idle period, a few
+        steps may run back to back, so that a new change is sent at once.
         """
         self.next_tick_at = (
             min(max(self.next_tick_at, now - TICK_BURST_ALLOWANCE_MS), now) + MIN_TICK_INTERVAL_MS

@@ -1,8 +1,11 @@
 """Clusterer state that survives a restart, in one small file in the runtime directory.
 
-The epoch increases at every start, even if the file was lost or the clock was set back (but not
-both). It is written before the first frame is sent. If the write fails, for example on a full disk,
-the node keeps running, because the shared page and the clock also provide the epoch.
+The file holds the epoch, a number by which peers detect that the clusterer has restarted. At every
+start, the new epoch is derived from the file, the cluster state in shared memory and the clock. It
+therefore increases even if the file was lost or the clock was set back (but not both).
+
+The file is written before the first frame is sent. If the write fails, for example on a full disk,
+the node keeps running, because the next start can still use shared memory and the clock.
 """
 
 from __future__ import annotations

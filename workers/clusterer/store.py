@@ -176,11 +176,10 @@ class ReplicatedTableStore:
         )
 
     def scan_records(self, cursor: int, limit: int) -> tuple[list[ReplicatedRecord], int]:
-        """Return the next batch of about `limit` records in a scan of all replicated tables, and
-        the cursor at which to continue.
+        """Return about `limit` records from a scan of all replicated tables, and the next cursor.
 
-        Cursor 0 marks both the start and the end. The bits above `SCAN_CURSOR_POSITION_BITS` select
-        the table.
+        Pass cursor 0 to start a scan. A returned cursor of 0 means that the scan is complete. The
+        cursor's bits above `SCAN_CURSOR_POSITION_BITS` select the table.
         """
         number = cursor >> SCAN_CURSOR_POSITION_BITS
         if number >= len(self.tables):  # tables have been excluded since the scan began

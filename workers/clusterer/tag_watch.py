@@ -1,8 +1,11 @@
-"""Activates and releases this node's sharing tags, and publishes their state to other processes.
+"""Activation and release of this node's sharing tags.
 
-A tag with an address follows that virtual IP, so whatever moves the IP decides which node is
-active. A tag without one waits for `clusterer_shtag_set_active`. Changes reach the shared page in
-the same loop iteration, and a node that has lost its address steps down before doing anything else.
+A tag can be configured with a virtual IP address. The node that has the address is then active, so
+the tool that moves the IP controls the failover. A tag without an address is activated by the
+command `clusterer_shtag_set_active`.
+
+Changes are published to the other processes, through shared memory, in the same loop iteration. A
+node that has lost the address releases the tag before doing anything else.
 """
 
 from __future__ import annotations
@@ -89,7 +92,7 @@ class SharingTagManager:
 
     @property
     def are_sharing_tags_settled(self) -> bool:
-        """True if no sharing tag is held by a node that is unreachable or has left the cluster.
+        """True if every node that holds a sharing tag is reachable and still in the cluster.
 
         Otherwise this node may have to take a tag over, so the tags are checked more often.
         """
@@ -154,10 +157,11 @@ class SharingTagManager:
     def _warn_on_split_brain(
         self, name: str, address: Address, active_node: int, cluster: Cluster
     ) -> None:
-        """Log a warning if a virtual IP address is on this node while a peer is active for it.
+        """Log a warning if this node has a sharing tag's virtual IP but a peer holds the tag.
 
         This indicates a split brain. `active_node` is the node that is active for the sharing tag
-        `name`, or 0 if there is no conflict.
+        `name`. Nothing is logged if it is 0 or this node, or if the conflict has already been
+        logged.
         """
         other = active_node if active_node != cluster.settings.node else 0
         if other and self._split_brain_peer_by_tag.get(name, 0) != other:
@@ -244,9 +248,12 @@ def decide_tag_state(
 ) -> bool | None:
     """Decide whether this node activates a sharing tag that follows a virtual IP address.
 
-    Return True to activate the tag, False to release it and None for no change. The tag is
-    activated when its address appears, is present at startup, or is present while no node holds the
-    tag. A node that took the tag meanwhile, by its own address or by command, keeps it.
+    Return True to activate the tag, False to release it and None for no change. `is_ip_local` and
+    `was_ip_local` say whether the address is on this node now and at the previous check.
+
+    The tag is activated when the address appears, is present at startup, or is present while no
+    node holds the tag. It is released when the address is gone. If a peer takes the tag while the
+    address is still here, because it got the address too or by command, the peer keeps the tag.
     """
     is_active = tag.active_node == node
     if not is_ip_local:

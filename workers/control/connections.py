@@ -1,7 +1,8 @@
 """A small stream server that limits its connections and closes them on any error.
 
-asyncio's own servers do not report a connection for which they have no memory, and may leave it
-open. Here each socket belongs to one task, which always closes it.
+It is used instead of asyncio's servers. If those run out of memory while accepting a connection,
+they do not report it and may leave the socket open. Here each socket belongs to one task, which
+always closes it.
 """
 
 from __future__ import annotations
@@ -201,8 +202,9 @@ class LimitedConnectionServer:
 def accept_without_fd_leak(listener: socket.socket) -> socket.socket:
     """Accept a connection without leaking its descriptor if Python runs out of memory.
 
-    This is safe only in a single-threaded process, because another thread could take the descriptor
-    number meanwhile.
+    The descriptor number that accept(2) will use is determined in advance, so that it can be closed
+    if no socket object is created. This is safe only in a single-threaded process, because another
+    thread could take that number meanwhile.
     """
     number = os.dup(listener.fileno())
     os.close(number)  # the lowest free descriptor, which accept(2) will use

@@ -86,7 +86,8 @@ class HistoryEventFormatter:
     def format_address(self, source: bytes) -> str:
         """Format the IP address and port that an event came from.
 
-        A subclass that links the address to a search leaves the port out of the search term.
+        A subclass may turn the address into a link to a history search. That search uses only the
+        IP address, without the port.
         """
         return self.format_text(source)
 

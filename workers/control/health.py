@@ -1,8 +1,8 @@
-"""The health check, which reads from shared memory whether the node is serving, fault-free and in
-sync.
+"""The health check: whether the node is serving, free of faults and in sync.
 
-`sipherd health`, `GET /health`, the metrics and `uptime` all use this check. It involves no process
-but the caller, so it is just as fast under overload and a frozen server cannot block it.
+`sipherd health`, `GET /health`, the metrics and `uptime` all use this check. It only reads shared
+memory and asks no other process. It is therefore just as fast under overload, and a frozen server
+cannot block it.
 """
 
 from __future__ import annotations
@@ -333,8 +333,8 @@ def _not_synced_reason(
 ) -> str:
     """Return the reason why this node may be missing data, or "" if it is in sync.
 
-    The arguments include the status that the storage process and the clusterer have published, if
-    those processes exist.
+    `storage_status` and `cluster_status` are the status reports that the storage process and the
+    clusterer have published. `cluster_status` is None if the node has no clusterer.
     """
     if storage_status.get("away"):
         return "no database is reachable"

@@ -35,8 +35,9 @@ async def download_certificate(
 ) -> bytes:
     """Return the file at a certificate URL; raise FetchError if that fails or is not allowed.
 
-    The host is resolved once and `get` receives the address that was checked, so a second DNS
-    response cannot lead elsewhere.
+    The host is resolved once with `resolve`, and its addresses are checked. Only the hosts in
+    `repositories` may have private addresses. `get` then downloads from a checked IP address, so a
+    second DNS lookup cannot redirect the request (DNS rebinding).
     """
     parsed = parse_certificate_url(url, repositories)
     try:

@@ -78,9 +78,11 @@ async def _resolve(host: str, port: int) -> list[SocketAddress]:
 async def connect_to_first(
     addresses: Sequence[SocketAddress],
 ) -> tuple[socket.socket, SocketAddress]:
-    """Return the first socket that connects, and its address; or raise the last OSError.
+    """Connect to one of `addresses`, and return the socket and the address that succeeded.
 
-    The next address is tried when an attempt fails or is slow (RFC 8305 §5).
+    The addresses are tried in order. The next attempt starts when the previous attempt fails or is
+    slow (RFC 8305 §5), and the first connection to be established is used. If all attempts fail,
+    raise the last OSError.
     """
     remaining = list(addresses)
     attempts: dict[socket.socket, SocketAddress] = {}

@@ -1,8 +1,8 @@
 """An HTTP/1.1 client for the lookups of policies, with persistent connections.
 
-A request on an open connection needs no task, coroutine or asyncio timer, which would cost more
-than the rest of a call. The client follows no redirects, keeps no cookies, uses no proxy and does
-not decompress.
+A request on an open connection uses no task, coroutine or asyncio timer, because those would cost
+more CPU time than the rest of the SIP call. The client follows no redirects, keeps no cookies, uses
+no proxy and does not decompress.
 """
 
 from __future__ import annotations

@@ -145,8 +145,8 @@ class PushServiceClient:
     async def _send_apns(self, push: dict[str, str]) -> int:
         """Send a push through APNs and return the HTTP status.
 
-        No push is sent for a `cancel` event: an app that finds no call after a push ends it by
-        itself.
+        For a `cancel` event, nothing is sent and 200 is returned. The app stops ringing by itself
+        when the call that an earlier push announced does not arrive.
         """
         app = APNS_PN_PARAM_PATTERN.fullmatch(push["param"])
         if app is None:

@@ -140,10 +140,11 @@ class WebhookSender:
     async def _is_event_invalid(
         self, session: ClientSession, rejected_event: list[UndeliveredEvent]
     ) -> bool:
-        """Test whether the webhook server rejected an event because that event itself is invalid.
+        """Return True if the webhook server rejects an event because the event is invalid.
 
-        Other events are posted as a probe. Return True if the server accepts one of them but
-        rejects this event again, which shows that the server is working.
+        A broken server would reject every event, so later events are posted as a test. If the
+        server accepts one of them, it is working, and `rejected_event` is posted again. The event
+        counts as invalid if it is rejected a second time.
         """
         assert self.outbox is not None
         others = (

@@ -1,8 +1,8 @@
-"""The notifier process: reads the shared log of table changes and asks workers to send NOTIFYs.
+"""The notifier process: reads the shared log of table changes and has workers send NOTIFYs.
 
-Without subscriptions it only checks whether any appear. All its state can be rebuilt from the
-tables (design rule R10). After any process or node dies, it notifies the watchers again, because
-the last NOTIFY may have been lost with it.
+While there are no subscriptions, it only checks for new subscriptions. All its state can be rebuilt
+from the shared tables (design rule R10). After any process or node has crashed, all subscribers are
+notified again, because the last NOTIFY may have been lost in the crash.
 """
 
 from __future__ import annotations
@@ -153,9 +153,11 @@ class NotifierProcess:
         return Notifier(self._subscriptions, calls, *ways, shows_callers, self._is_phone_reachable)
 
     def _is_phone_reachable(self, phone: Target) -> bool:
-        """Return False if all connections of a phone have closed and push cannot wake it.
+        """Return True if a phone may still be reachable.
 
-        The connections of another node are unknown here, and count as open.
+        A phone is unreachable only if all its connections have closed and a push notification
+        cannot wake it. Connections to another node count as open, because their state is unknown
+        here.
         """
         streams = self._process_context.stream_tables
         if (

@@ -1,12 +1,14 @@
 """Anycast: passes a SIP message to the node that has its transaction.
 
-A worker gives the message to its clusterer, which sends it to that node; the clusterer there puts
-it into the inbox of the worker that owns the call, as if it had arrived directly. Format: u16 node,
-u8 listener, u8 length of the sender's sockaddr, the sockaddr, the datagram. The node number is
-omitted between nodes.
+A worker gives the message to its clusterer, which sends it to that node. The clusterer there puts
+it into the inbox of the worker that owns the call, as if it had arrived directly.
 
-An `ANYCAST_COPY_MESSAGE_TYPE` goes to all other nodes. The worker that owns the call receives u16
-node and the datagram; the copy of an INVITE goes to all workers.
+The format is: u16 node, u8 listener, u8 length of the sender's sockaddr, the sockaddr, the
+datagram. The node number is omitted on the link between nodes.
+
+A message of type `ANYCAST_COPY_MESSAGE_TYPE` goes to all other nodes. On each of them, the worker
+that owns the call receives the sending node's number (u16) and the datagram. The copy of an INVITE
+goes to all workers.
 """
 
 from __future__ import annotations

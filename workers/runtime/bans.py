@@ -23,10 +23,11 @@ WRONG_PASSWORD_COUNT_KEY_PREFIX: Final = "wrong"
 
 
 class SourceBanManager:
-    """Bans source addresses that exceed a limit or that the policy asks to ban.
+    """The manager that bans source addresses, for exceeding a limit or at the policy's request.
 
-    Bans for exceeding the datagram rate are local to this node; all others are cluster-wide. The
-    replicated table `shared` stores cluster-wide bans and counts wrong passwords.
+    A ban for exceeding the datagram rate applies only on this node. All other bans apply to the
+    whole cluster. The constructor's `shared` argument is the replicated table that stores the
+    cluster-wide bans and the counts of wrong passwords.
     """
 
     def __init__(

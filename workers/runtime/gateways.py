@@ -168,11 +168,11 @@ def build_gateway_set_definitions(
 
 
 def carrier_account_settings(entry: GatewayEntry) -> dict[str, Any]:
-    """Return, by name, those settings of a gateway that belong to this server's account with the
-    carrier, such as its credentials.
+    """Return a gateway's carrier account settings as a dict of field name to value.
 
-    They include the credentials, the outbound registration and `our_name`. They apply in every
-    gateway set that contains the gateway.
+    These settings describe this server's account with the carrier. They include the credentials,
+    the outbound registration and `entry.our_name`, the name by which the gateway knows this server.
+    They apply in every gateway set that contains the gateway.
     """
     account_fields = {*REGISTRATION_FIELDS} - {"uri", "socket"} if entry.username else ()
     extension_names = [item for item in ("our_name", "user", "sources") if getattr(entry, item)]
@@ -356,12 +356,14 @@ def find_outdated_enable_overrides(
     previous: set[GatewayStateRecord],
     now_ms: int,
 ) -> set[GatewayStateRecord]:
-    """Return the operator's enable/disable overrides that no longer apply because the gateway's
-    definition has changed since.
+    """Return the operator's enable/disable overrides that are outdated.
 
-    `previous` is the result of the last call. An override in it is deleted once the gateway's
-    definition changes back, so that it does not take effect again. It is not deleted earlier
-    because other nodes may still have the old definition.
+    An override is outdated if the `enabled` value in the gateway's definition has changed since the
+    operator's command. It is ignored but not yet deleted, because other nodes may still have the
+    old definition.
+
+    `previous` is the result of the last call. If the definition of a gateway in `previous` has
+    changed back, its override is deleted, so that it does not take effect again.
     """
     commands = {
         item.gateway_or_node_key[-1]: item

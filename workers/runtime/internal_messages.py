@@ -36,7 +36,7 @@ class InternalMessage(enum.IntEnum):
     """
 
     HTTP_RESULT = 8  # result of a policy's HTTP lookup
-    # the database has what was committed up to ring.done(READER_STORAGE)
+    # the database has all changes up to the storage process's position in the change ring
     DATABASE_WRITES_COMMITTED = 1
     STORAGE_RESULT = 2  # part of a storage query result
     CREDENTIALS_RESULT = 3  # result of a credentials query: a state and the query key
@@ -63,7 +63,7 @@ class InternalMessage(enum.IntEnum):
     POLICY_EVENT = POLICY_EVENT_MESSAGE  # for an `on_event` handler, in the webhook's JSON
     DIALOG_DUE = 5  # a timer is due in the dialog with this key
     PICKUP = CALL_PICKUP_MESSAGE_TYPE  # call pickup: add a branch to a ringing call
-    # like DIALOG, but sent by another worker for bridged legs
+    # like DIALOG_DUE, but sent by another worker for bridged legs
     CHECK_BRIDGED_LEG = DIALOG_WORK_DUE_MESSAGE_TYPE
     PING_DIALOG = 15  # ping both legs of the dialog with this key
 

@@ -52,9 +52,8 @@ def create_memfd(size: int) -> int:
 
 
 def log_level_threshold(level: str) -> int:
-    """Convert a log level name, such as "debug", to the form in which log levels are stored in
-    shared memory.
+    """Convert a log level name, such as "debug", to the byte value used in shared memory.
 
-    A process logs the line if its log level byte in shared memory is at least this value.
+    A process writes a log line of that level if its own log level byte is at least this value.
     """
     return LEVEL_NUMBER_BY_NAME[level] + _UNSIGNED_LOG_LEVEL_BIAS

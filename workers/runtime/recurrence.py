@@ -217,9 +217,9 @@ def _parse_recurrence(text: str) -> TimePredicate:
 def _enclosing_calendar_period(parts: list[str]) -> Any:
     """Return the calendar period (day, week, month or year) that bounds a recurring time window.
 
-    The result is a dateutil rrule frequency. It is the timerec's own frequency, unless its fields
-    in `parts` narrow it: selecting days or weeks makes it daily, and selecting months makes it at
-    most monthly.
+    `parts` holds the fields of the `timerec` value, starting with the frequency. The result is a
+    dateutil rrule frequency, normally that same frequency. If the fields select days or weeks, the
+    result is DAILY. If they select only months, a yearly frequency becomes MONTHLY.
     """
     frequency, _, _, byday, bymonthday, byyearday, byweekno, bymonth = parts[:8]
     chosen = _parse_frequency(frequency)
@@ -233,9 +233,13 @@ def _make_latest_occurrence_finder(
 ) -> Callable[[int], datetime | None]:
     """Return a function that finds when a recurring time window most recently started.
 
-    The function takes a time in minutes and returns the last start up to the end of that minute, or
-    None. For daily and weekly rules only the last two periods are generated. The rule's interval is
-    applied here, because rrule would keep searching for a day that the interval always skips.
+    The function takes a Unix time in minutes. It returns the latest start up to the end of that
+    minute, or None if there is none.
+
+    For daily and weekly rules, only the occurrences of the last two days or weeks are generated.
+
+    `interval` (every Nth period) is applied here and not by `rule`. dateutil's rrule would
+    otherwise keep searching for a day that the interval always skips.
     """
     # For a date such as 30 February, rrule searches until the year 9999, so start close to it.
     late = start.replace(year=_FAR_FUTURE_LEAP_YEAR, tzinfo=None)

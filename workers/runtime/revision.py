@@ -1,9 +1,11 @@
 """Distributes a reloaded configuration and policy to all processes with a two-phase commit.
 
-The `SharedConfigReloadState` is mapped before the first fork. The supervisor offers a revision
-there; each process prepares for it and votes in its row; the supervisor then either commits it, and
-all processes apply it, or withdraws it, and none does. A process forked later starts with the
-committed revision.
+A revision is one numbered version of the configuration and policy. It is exchanged through
+`SharedConfigReloadState`, which is mapped before the first fork.
+
+The supervisor proposes a revision. Each process prepares for it and records whether it can apply
+it. The supervisor then either commits the revision, so that all processes apply it, or withdraws
+it, so that none does. A process that is forked later starts with the committed revision.
 """
 
 from __future__ import annotations

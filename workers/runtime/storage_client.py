@@ -1,8 +1,10 @@
 """A worker's non-blocking client for database queries, which the storage process runs.
 
-Each query has a number and a `Pending`, the future that receives its result. The result arrives in
-one or more messages in the worker's inbox. A query that times out finishes as `TIMED_OUT`; a
-`Pending` that can still use the result is finished again when it arrives.
+Each query has an ID and a `Pending`, the future that receives its result. The result arrives in one
+or more messages in the worker's inbox.
+
+If a query times out, its `Pending` is finished with `TIMED_OUT`. If the result arrives later and
+the `Pending` can still use it, the `Pending` is finished a second time with that result.
 """
 
 from __future__ import annotations
@@ -63,9 +65,11 @@ def wait_for_storage_ready(
     """Delay a worker's startup until the storage process is ready to answer queries.
 
     The first authentication could otherwise fail to find its user. If the node has no registrations
-    in memory, also wait for them to be loaded, because calls would get 404. The wait is limited to
-    `seconds` and ends if all databases are down. A restarted worker does not wait, because it has
-    calls pending.
+    in memory, also wait until they are loaded, because calls would get 404. The wait lasts at most
+    `seconds`, and ends early if all databases are down.
+
+    A worker that replaces a crashed one does not wait, because it must continue that worker's
+    calls.
     """
     if child.predecessor_last_heartbeat_at:
         return
@@ -117,10 +121,11 @@ class StorageQueryRetryTimer(TimerOwner):
 
 
 class StorageClient:
-    """Sends one worker's database queries to the storage process and collects the results.
+    """The client that sends one worker's database queries to the storage process.
 
-    `first` is the first query number to use. It must be above those of the worker that this one
-    replaces, whose results may still arrive and would be mistaken for another user's.
+    Results are matched to queries by ID, and the IDs count up from `first`. If this worker replaces
+    another, `first` must be above the IDs that the old worker used. Results for the old worker may
+    still arrive, and a reused ID could match one user's data to the query for another user.
     """
 
     def __init__(

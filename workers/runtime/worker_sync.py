@@ -21,11 +21,13 @@ SYNC_REQUEST_RESEND_INTERVAL_S: Final = 0.25  # a full inbox or socket drops mes
 
 
 def sync_workers(child: ChildProcessContext, message: InternalMessage) -> None:
-    """Ask all workers to apply the latest database tables or gateways, and wait for their
-    confirmations. `message` says which of the two.
+    """Ask all workers to apply the latest database tables or gateways, and wait until they have.
 
-    A timeout is not an error: a worker that is being replaced loads the tables when it starts, and
-    one of an older version has checked for new tables by then.
+    `message` selects whether they apply the tables or the gateways.
+
+    A timeout is not an error. A worker that does not confirm may be being replaced, and its
+    replacement loads the tables when it starts. Or it may run an older program version, whose
+    periodic check finds the new tables before the timeout.
     """
     waiting = set(child.tables.worker_table.active_slots())
     deadline = time.monotonic() + WORKER_CONFIRMATION_TIMEOUT_S

@@ -1,9 +1,13 @@
-"""Keeps one row per call in `acc` and `missed_calls`, although several nodes may write its CDR.
+"""An index that keeps one row per call in `acc` and `missed_calls`.
 
-Those tables have no column for the dialog ID. The extra table `sipherd_cdr_index` therefore
-records, for each recent call, how to find its row and the rank of its CDR. The rank decides which
-of two CDRs for one call is kept (proxy/dialog/supersession.py). If two nodes insert a call at the
-same moment, the primary key fails one transaction, which is then retried.
+Several nodes may write a CDR for the same call, and those tables have no column for the dialog ID.
+The extra table `sipherd_cdr_index` therefore records how to find the row of each recent call.
+
+It also records the rank of the call's CDR. The rank decides which of two CDRs for one call is kept
+(proxy/dialog/supersession.py).
+
+If two nodes insert the same call at the same moment, one transaction violates the index's primary
+key and is retried.
 """
 
 from __future__ import annotations

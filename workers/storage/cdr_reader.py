@@ -41,10 +41,10 @@ class CdrFileReader:
     def read_after(
         self, start: CdrFilePosition | None
     ) -> tuple[list[CdrFields], CdrFilePosition | None]:
-        """Return the next batch of CDRs after a position, and the new position.
+        """Return the next batch of CDRs after the position `start`, and the new position.
 
-        Without a position, compressed files are left out. Raises OSError if the files are being
-        rotated; try again then.
+        If `start` is None, reading begins with the oldest file that is not compressed. Raise
+        OSError if the files are being rotated; the caller should then try again.
         """
         with ExitStack() as stack:
             files = self._open_files(stack, start is not None)
@@ -68,11 +68,13 @@ class CdrFileReader:
     def _open_files(
         self, stack: ExitStack, includes_compressed: bool
     ) -> list[tuple[CdrFilePosition, Path, BufferedIOBase]]:
-        """Open the current and rotated CDR files that are not empty, oldest first. Return each with
-        its start position.
+        """Open the current and rotated CDR files that are not empty, oldest first.
 
-        A copy of a file comes right after its original, because otherwise the reader would loop
-        back to it.
+        Return (start position, path, open file) for each. `stack` closes the files. Compressed
+        files are left out unless `includes_compressed` is set.
+
+        Files that start with the same CDR are copies and are listed together. Otherwise the reader
+        would return to a later copy of a file that it has already finished.
         """
         paths = self._list_files()
         found: dict[CdrFilePosition, list[tuple[Path, BufferedIOBase]]] = {}

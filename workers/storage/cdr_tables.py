@@ -73,9 +73,10 @@ def _cdr_to_row(
 
 
 def _file_stat_signature(path: Path) -> tuple[int, int, int]:
-    """Return a value that changes when a CDR is appended or the file is rotated.
+    """Return a value that changes when a CDR is appended or the CDR file is rotated.
 
-    After a rotation the file is missing until the next CDR, but the rotated one may be unfinished.
+    After a rotation, the file is missing until the next CDR is written. The directory's status is
+    used during that time, because the rotated file may still contain CDRs that have not been read.
     """
     status = (path if path.exists() else path.parent).stat()
     return status.st_ino, status.st_size, status.st_mtime_ns
@@ -193,10 +194,11 @@ class CdrTableWriter:
             yield table, [row.values for row in rows if row.table_name == name]
 
     def _reflect_table(self, connection: Connection, name: str) -> Table:
-        """Read a CDR table's columns from the database and return an SQLAlchemy `Table`. The
-        previous object is reused while the columns are unchanged.
+        """Read a CDR table's columns from the database and return an SQLAlchemy `Table`.
 
-        SQLAlchemy caches compiled statements by table object, and keeps hundreds of them alive.
+        The previous `Table` object is reused while the columns are unchanged. A new object per call
+        would waste memory, because SQLAlchemy's statement cache keeps hundreds of these objects
+        alive.
         """
         columns = {item["name"]: item["type"] for item in inspect(connection).get_columns(name)}
         key, description = (connection.engine, name), repr(columns)

@@ -84,13 +84,14 @@ EXCEPTION_BY_ERROR_KIND: Final = {
 
 
 class Database(MonitoredDatabase):
-    """An SQL database with one connection, and a circuit breaker that suspends use during outages.
+    """An SQL database with one connection and a circuit breaker that suspends use in an outage.
 
-    With `is_read_only`, the connection is read-only. With `is_read_only` or `runs_policy_sql`,
-    statements come from a policy and may be invalid in any way.
+    `is_read_only` opens a read-only connection. If `is_read_only` or `runs_policy_sql` is set, the
+    statements come from a policy and may be invalid. An unknown error is then attributed to the
+    statement instead of to an outage.
 
-    The heartbeat callback is called before each statement, so that many slow statements do not get
-    the process killed.
+    `heartbeat` is called before each statement, so that a series of slow statements does not get
+    the process killed as hung.
     """
 
     def __init__(
@@ -123,10 +124,14 @@ class Database(MonitoredDatabase):
     ) -> ResultT:
         """Run `operation` in a transaction, retrying after a conflict with another transaction.
 
-        With `read_only`, the work is a query and is not retried after a timeout. Raise
-        `DatabaseUnavailable` if the database is down, its subclass `ReadOnlyDatabase` if the work
-        writes to a read-only server, and `SqlStatementRejected` if the database rejects a
-        statement.
+        A timeout also counts as a conflict. `read_only` marks the operation as a query, which is
+        not retried after a timeout.
+
+        Raises:
+            DatabaseUnavailable: The database is down.
+            ReadOnlyDatabase: The operation writes to a read-only server. This is a
+                subclass of `DatabaseUnavailable`.
+            SqlStatementRejected: The database rejects a statement.
         """
         if not self.is_available():
             raise DatabaseUnavailable(self.last_error)
@@ -167,9 +172,9 @@ class Database(MonitoredDatabase):
     def is_writable(self) -> bool:
         """Return True if the database is available and is neither a standby nor read-only.
 
-        The server is asked at most once per second. Except for a policy's statements, a server
-        that is known to be read-only is asked in the background, so that it cannot delay writes
-        to the primary.
+        The server is asked at most once per second. A server that is known to be read-only is asked
+        by a background thread, so that it cannot delay writes to the primary. A connection for the
+        policy's SQL statements always asks directly.
         """
         if not self.is_available():
             return False

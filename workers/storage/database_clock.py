@@ -1,9 +1,11 @@
 """The database's clock, a common time base for all nodes regardless of their time zones.
 
-`last_modified` is a DATETIME without a zone. It is written in the database server's zone, like
-NOW(). If the table also has rows from OpenSIPS, it is written in this machine's local time, as
-OpenSIPS does. The order of changes is decided by versions instead, which are independent of time
-zones and daylight saving time.
+The `last_modified` column is a DATETIME without a time zone. sipherd writes it in the database
+server's time zone, like NOW(). If the table also has rows from OpenSIPS, sipherd uses this
+machine's local time instead, as OpenSIPS does.
+
+The order of changes does not depend on this column. It is decided by record versions, which are
+independent of time zones and daylight saving time.
 """
 
 from __future__ import annotations

@@ -268,12 +268,15 @@ class DatabaseSet:
         return refused
 
     def tombstone_purge_version_by_table(self, now: int) -> dict[str, int]:
-        """Return, for each in-memory table, the record version below which deletion markers
-        (tombstones) can be purged.
+        """Return, for each in-memory table, the record version below which tombstones can be
+        purged.
 
-        A tombstone marks a deleted record in memory, and is needed until the deletion has been
-        written to the databases. A database that is not in use may keep a removed contact until it
-        expires.
+        A tombstone marks a deleted record in memory. It is needed until the deletion has been
+        written to the databases.
+
+        For registrations, this includes databases that are not in use, because they may still hold
+        the removed contact. For dialogs, one database is enough. No tombstone is kept longer than
+        the maximum registration time or the default dialog timeout.
         """
         settings, found = self.process_context.config, {}
         for table_id, all_of, longest in (

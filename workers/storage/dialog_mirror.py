@@ -46,10 +46,10 @@ BAD_SCHEMA_RETRY_DELAY_S: Final = 15.0  # delay before retrying a table with the
 
 
 class DialogSqlMirror(SqlMirror):
-    """Keeps the `dialog` table of one SQL database in sync with the in-memory dialog table.
+    """The mirror that keeps a database's `dialog` table in sync with the dialogs in memory.
 
-    Each active dialog has one row. Other nodes that write to the table are told apart by node ID,
-    unless dialogs are replicated between them.
+    Each active dialog has one row. Several nodes may write to the same table. This node loads only
+    its own rows, recognized by node ID, unless dialogs are replicated between the nodes.
     """
 
     version_column = statements.DIALOG_VERSION_COLUMN
@@ -145,8 +145,9 @@ class DialogSqlMirror(SqlMirror):
     def reconcile_with_database(self) -> int:
         """Compare the in-memory dialogs with the database; return the number of changed records.
 
-        If a rewrite of all dialogs was requested, all rows count as outdated, and unreadable rows
-        are treated as belonging to this node.
+        If `needs_full_table_rewrite` is set, the rows of all active dialogs are marked as outdated
+        so that they are written again. Unreadable rows are then treated as this node's own rows, so
+        that they are deleted.
         """
         changed = super().reconcile_with_database()
         for key, known in (
@@ -238,10 +239,10 @@ class DialogSqlMirror(SqlMirror):
         return False
 
     def _has_ended(self, record: DialogRecord) -> bool:
-        """Return True if a dialog that was found in the database but not in memory is known to have
-        ended.
+        """Return True if a dialog that is in the database but not in memory must have ended.
 
-        That is the case if it was created in this node's in-memory table and is no longer there.
+        That is certain if this node created the dialog and the in-memory table has lost no records
+        since then. The dialog can then be missing only because it ended and was removed.
         """
         return (
             record.node == self.node_id

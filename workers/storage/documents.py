@@ -103,9 +103,11 @@ def decode_location_document(document: bytes) -> bytes | None:
 
 
 def _document_expiry(bindings: Iterable[Binding], max_registration_s: int) -> int:
-    """Return a document's expiry time, or 0 if it has a permanent contact.
+    """Return the Unix time at which an AoR's document expires, or 0 if a contact is permanent.
 
-    A tombstone is kept for as long as the removed contact could have lived.
+    The document must outlive all its contacts and tombstones (markers of removed contacts). A
+    tombstone is kept for `max_registration_s` after the removal, because the removed contact cannot
+    be valid for longer.
     """
     latest = 0
     for binding in bindings:

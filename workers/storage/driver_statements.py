@@ -52,7 +52,9 @@ def query_mysql(
 ) -> ResultSets:
     """Run a query for several sets of parameter values in one round trip; yield each result.
 
-    Only the leading sets may be run. The server stops at the first query that fails.
+    There may be fewer results than sets, and the caller must then run the remaining sets again. The
+    round trip has a size limit, and the server stops at the first query that fails.
+    `count_statement` is called with the start time of each query.
     """
     driver: Any = connection.connection.dbapi_connection
     queries = _bind_values(driver, statement, parameters)
@@ -83,10 +85,13 @@ def _fetch_rows(result: Any) -> Iterator[Sequence[Any]]:
 
 
 def _bind_values(driver: Any, statement: str, parameters: Sequence[SqlParameters]) -> list[bytes]:
-    """Return the SQL statement once per set of parameter values, with the values escaped in it.
+    """Return one complete SQL query for each set of values in `parameters`.
 
-    The list stops at a size limit, and before a set of values that the driver rejects. Such a set
-    raises its exception only when it is first in a later call, so that it fails no other query.
+    Each query is `statement` with the escaped values in place of the placeholders.
+
+    The list may cover only the first few sets. It ends at a size limit, or just before a set that
+    the driver cannot escape. The driver's exception is raised only if that set is the first in
+    `parameters`, so a bad set does not fail the other queries.
     """
     template, names = _mysql_template(statement, driver.encoding)
     queries: list[bytes] = []

@@ -1,7 +1,8 @@
 """Parses gateways and routes from rows of OpenSIPS and Kamailio tables, without any I/O.
 
-An invalid row is reported and skipped; the other rows still apply. Variant spellings from people
-and spreadsheets are accepted if they are unambiguous.
+An invalid row is reported and skipped; the other rows still apply. Values that were typed by hand
+or exported from a spreadsheet may have a nonstandard format. They are accepted if their meaning is
+unambiguous.
 """
 
 from __future__ import annotations
@@ -67,11 +68,13 @@ class UnknownSocketError(ValueError):
 
 
 class GatewayRowParser:
-    """Parses table rows into gateways, carriers and rules, and collects the row errors.
+    """The parser of table rows into gateways, carriers and rules, which collects the row errors.
 
-    `listeners` are the sockets that gateways may use (None allows any). `names` are the gateway
-    names that already count toward the gateway limit. `contact_address` is the host and port for
-    the Contact of a `uacreg` row that has none.
+    Args:
+        listeners: The sockets that gateways may use. None allows any socket.
+        names: The gateway names that already count toward the gateway limit.
+        contact_address: The host and port for the Contact of a `uacreg` row that
+            specifies no contact address.
     """
 
     def __init__(

@@ -142,9 +142,9 @@ class GatewayTableLoader:
     def prepare_reload(self, child: ChildProcessContext) -> ReloadCommitCallback | None:
         """Load the gateway tables that a new configuration adds, before the reload takes effect.
 
-        Calls may need these tables at once. Return None while the load is running, for at most
-        `CONFIG_RELOAD_TABLE_LOAD_TIMEOUT_S`; after that, return the function that commits the
-        reload.
+        Calls may need these tables as soon as the reload is committed. Return None while they are
+        loading; the caller then calls again later. Return the function that commits the reload once
+        they are loaded, or once `CONFIG_RELOAD_TABLE_LOAD_TIMEOUT_S` has passed.
         """
         now = time.monotonic()
         held, offered = (

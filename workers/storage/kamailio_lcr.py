@@ -1,8 +1,10 @@
 """Converts the tables of Kamailio's `lcr` module to dynamic routing rows, without any I/O.
 
-Kamailio tries the gateways of all matching prefixes, longest first, then by priority and weight.
-A dynamic routing rule stands alone, so each rule also lists the gateways of its shorter prefixes.
-Gateways with equal priority become a carrier that is ordered by weight.
+Kamailio tries the gateways of all matching prefixes, ordered by longest prefix, then by priority
+and weight. Dynamic routing uses only the gateways of one rule. Each converted rule therefore also
+lists the gateways of the shorter prefixes that match its own prefix.
+
+Gateways with equal priority become one carrier, whose gateways are ordered by weight.
 """
 
 from __future__ import annotations

@@ -126,10 +126,11 @@ class KamailioTables:
                 yield f"sipherd does not write Kamailio's table {table}: set {remedy}"
 
     def sql_to_restore_original_schema(self, versions: Mapping[str, int]) -> Iterator[str]:
-        """Yield SQL that restores Kamailio's tables after an earlier sipherd altered them.
+        """Yield SQL statements that undo an earlier sipherd release's changes to Kamailio's tables.
 
-        They undo the changes of `sipherd db upgrade` in an earlier release. Added columns are left
-        in place unless they make Kamailio's inserts fail.
+        `sipherd db upgrade` of that release altered these tables. The statements restore Kamailio's
+        table versions, and drop added columns only if they make Kamailio's inserts fail. `versions`
+        maps each table name to its current number in the `version` table.
         """
         for table, number in schema.TABLE_VERSIONS.items():
             name = table.name

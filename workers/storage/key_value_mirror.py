@@ -120,11 +120,12 @@ class LocationKeyValueMirror(MirroredTable[bytes]):
     def _merge_and_check_write_needed(
         self, key: bytes, document: bytes, unmerged_records: dict[bytes, bytes]
     ) -> bool:
-        """Merge an AoR's document from the key-value store into the in-memory location table, and
-        report whether the document must be rewritten.
+        """Merge an AoR's stored document into memory; return True if it must be written again.
 
-        Return True if the document may lack data that this node has, so that it must be written
-        again.
+        A write is needed if the document may lack data that this node has.
+
+        If the in-memory table has no room, the document's record is added to `unmerged_records` and
+        True is returned. The next write attempt then includes that record's contacts.
         """
         try:
             return self._merge_document(key, document)
@@ -144,9 +145,14 @@ class LocationKeyValueMirror(MirroredTable[bytes]):
     ) -> tuple[list[ConditionalDocumentWrite], list[bytes]]:
         """Decide which location records must be written to the key-value store.
 
-        Return the documents to write, and the AoRs whose stored documents must be read first. A
-        read is needed if a record has changed but has no newer contact: it has then either lost an
-        expired contact or received something that another node has yet to write.
+        Return the documents to write, and the AoRs whose stored documents must be read first.
+
+        A read is needed if a record differs from the stored version but has no newer contact.
+        Either a contact has expired, or the change came from another node that has yet to write it.
+        `force_write` skips this read.
+
+        `unmerged_records` holds stored records that did not fit into the in-memory table. Their
+        contacts are included in the new documents.
         """
         changes, keys_to_read_first = [], []
         for key in keys:
@@ -189,9 +195,11 @@ class LocationKeyValueMirror(MirroredTable[bytes]):
     def _merge_document(self, key: bytes, document: bytes) -> bool:
         """Merge a document from the key-value store into the in-memory location table.
 
-        Return True if this node has data that the document lacks. If the table cannot hold the
-        record, raise ShmError without noting the document's version, so that the document is not
-        overwritten.
+        Return True if this node has data that the document lacks.
+
+        Raise ShmError if the table cannot hold the record. The document's version is then not
+        remembered. A later compare-and-set write therefore fails instead of overwriting contacts
+        that this node has not merged.
         """
         theirs = decode_location_document(document)
         now = int(time.time())
@@ -289,7 +297,8 @@ class LocationKeyValueMirror(MirroredTable[bytes]):
     def reconcile_with_database(self) -> int:
         """Load all registrations from the key-value store; return the change in the contact count.
 
-        After a failover from another store, the scan runs in the background instead.
+        If this store was on standby and now takes over from another store, the call returns at once
+        and the load continues in the background.
         """
         takes_over = self.is_standby
         self.discard_cached_database_state()
@@ -351,20 +360,25 @@ class LocationKeyValueMirror(MirroredTable[bytes]):
             yield True
 
     def set_last_fully_written_at(self, unix_time: int) -> None:
-        """Override the base class to do nothing, so that the in-memory location table does not
-        purge its markers of removed contacts.
+        """Do nothing, so that the in-memory location table keeps its tombstones.
 
-        Tombstones are markers of removed contacts. The base class records up to which time all
-        changes were written, which lets the table drop older ones. That would be wrong here
-        because, unlike an SQL database, a key-value store has tombstones only inside its records.
+        A tombstone is the marker of a removed contact. The base class records the time up to which
+        all changes were written, and the table then purges older tombstones.
+
+        That is safe with an SQL database, which stores tombstones separately. A key-value store has
+        them only inside each AoR's document, so they must stay in the in-memory record from which
+        the document is written.
         """
 
 
 class KeyValueServerGroup(DatabaseFailoverGroup):
     """A group of key-value servers, of which one is the master and the others are replicas.
 
-    A former master that comes back unchanged is not used again, because it is about to become a
-    replica or was started by mistake. All nodes choose the server with the most recent write.
+    There is no failback. A former master may come back and still act as a master, but it is then
+    about to become a replica or was started by mistake. The node therefore stays with the active
+    server.
+
+    At startup, every node chooses the server with the most recent write.
     """
 
     def databases_by_preference(self) -> list[MirroredDatabase]:

@@ -88,9 +88,11 @@ class ContactTombstoneTable:
     """The database table in which nodes record removed contacts (tombstones) for each other.
 
     A node that was disconnected or stopped may still have a contact in memory that another node has
-    since removed, perhaps with an update that no other node has seen. The tombstone tells it that
-    the contact is gone. Tombstones are kept for as long as the removed contact could have lived. If
-    the table cannot be created, registrations are stored without it.
+    since removed. Its copy may even include an update that no other node has seen. The tombstone
+    tells that node that the contact is gone.
+
+    A tombstone is kept for as long as the removed contact could have stayed registered. If this
+    table cannot be created, registrations are still stored, but without tombstones.
     """
 
     def __init__(
@@ -551,8 +553,12 @@ class LocationSqlMirror(SqlMirror):
     def _version_for_opensips_row(self, key: bytes, binding: Binding) -> int:
         """Return the record version to assign to a `location` row that OpenSIPS wrote.
 
-        It is higher than any version from before this start. Only one of the two servers runs at a
-        time, and OpenSIPS may use another time zone.
+        The version is normally derived from the row's modification time. That time may be too
+        early, because OpenSIPS may use another time zone.
+
+        If memory holds a different version of the contact from before this server started, the row
+        gets at least the startup version and so takes precedence. Only one of the two servers runs
+        at a time, so OpenSIPS wrote the row while sipherd was stopped.
         """
         version = record_version_for_time(binding.modified) or 1
         payload = self.table.read_with_commit_stamp(key)[0]

@@ -61,11 +61,14 @@ class WriteBatch:
         self.rows_after_commit_by_key: dict[bytes, KnownDatabaseRows | None] = {}
 
     def split_by_row(self, new_row_by_deleted_id: dict[int, LocationRow]) -> Iterator[WriteBatch]:
-        """Split a rejected write batch into small ones, so one bad row cannot block the rest.
+        """Split a rejected write batch into small batches, so one bad row cannot block the rest.
 
-        The first holds the plain deletions. Each further one holds a new row and the deletions of
-        the rows that it replaces. Registration refreshes are omitted, because none are made for a
-        record after a failed transaction.
+        `new_row_by_deleted_id` maps the ID of a deleted row to the new row that replaces it. The
+        first batch holds the tombstones and the deletions that have no replacement. Each further
+        batch holds one new row and the deletions of the rows that it replaces.
+
+        Refresh-only updates need no batch, because after a failed transaction a record is written
+        as whole rows.
         """
         rest = WriteBatch()
         rest.tombstones = self.tombstones
@@ -88,13 +91,15 @@ class WriteBatch:
 def _rescan_database(mirror: SqlMirror, start_version: int) -> Iterator[bool]:
     """Reread a database table in steps to find how it differs from the in-memory table.
 
-    Rows from other writers are loaded, and records whose rows are missing are queued to be written
-    again. `start_version` is the record version at the start of the scan. Rows with later versions
-    may be written during the scan, so they do not count as missing.
+    The two can differ because other servers have written to the database, or because it is a
+    lagging replica or a restored backup. Rows from other writers are loaded. Records whose rows are
+    missing are queued to be written again.
 
-    Other servers may have written to the database, or it may be a lagging replica or a restored
-    backup. Each step reads only a few rows, because REGISTER responses wait for the writes between
-    steps.
+    `start_version` is the record version at the start of the scan. The scan may miss newer rows
+    because they are written while it runs, so they do not count as missing.
+
+    Each step reads only a few rows. Writes are made only between steps, and REGISTER responses may
+    be waiting for them.
     """
     seen = array("Q")
     for rows in mirror.read_row_pages(ROWS_PER_RESCAN_STEP):
@@ -231,10 +236,10 @@ class SqlMirror(MirroredTable[KnownDatabaseRows]):
                 self._write_as_ascii(keys[0])
 
     def _write_as_ascii(self, key: bytes) -> None:
-        """Retry a record that the database has rejected, writing it row by row and escaped to
-        ASCII.
+        """Retry the write of a record that the database has rejected.
 
-        Rows that are still rejected are retried when the record next changes.
+        This time the text is escaped to ASCII and each row is written separately. A row that is
+        rejected again is retried when the record next changes.
         """
         group = self.build_write_batch([key])
         group.rows_to_upsert = [self.escape_row_to_ascii(row) for row in group.rows_to_upsert]

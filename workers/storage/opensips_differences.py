@@ -87,9 +87,11 @@ def _check_location_rows(connection: Connection, config: Config) -> Iterator[str
 
 
 def _registration_lifetime_from_row_s(row: Any) -> int:
-    """Return a contact's registration lifetime in seconds, as computed from its `location` row.
+    """Return a `location` row's `expires` minus its `last_modified`, in seconds.
 
-    The result includes an unknown UTC offset, because a DATETIME column has no time zone.
+    This is the contact's registration lifetime plus an error. `last_modified` is a DATETIME without
+    a time zone and is read as UTC, so the result is off by the writer's UTC offset. Return 0 if the
+    row is invalid.
     """
     try:
         changed = row.last_modified

@@ -73,12 +73,16 @@ class PolicySqlSession:
         is_typed: bool,
         results: list[StatusAndRows],
     ) -> None:
-        """Run an SQL query once for each set of values in `parameters`, and append each result to
-        `results`. If `results` already has N entries, the first N sets are skipped.
+        """Run an SQL query for each set of values in `parameters`; append the results to `results`.
 
-        At least one result is appended, unless an exception is raised. The exception concerns the
-        first set of values that is still without a result. Columns are encoded as text, or with
-        their type if `is_typed`.
+        The call may return before all sets have run, and the caller then calls it again. If
+        `results` already has N entries, the first N sets are skipped.
+
+        Each call appends at least one result or raises an exception. An exception belongs to the
+        first set that has no result yet.
+
+        `seconds` is the time limit. Column values are encoded as text, or with their type if
+        `is_typed` is set.
         """
         until = time.monotonic() + seconds
 

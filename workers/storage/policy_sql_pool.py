@@ -3,9 +3,9 @@
 Each thread has its own connections and sends its results to the workers. The database aborts
 statements that take too long.
 
-Under load, waiting executions of the same query are run as a batch, which saves round trips and
-context switches. A query is batched only while it is known to be fast, because the members of a
-batch wait for each other. While one batch runs, the next one collects executions.
+Under load, waiting executions of the same query are run as one batch, which saves round trips and
+context switches. While a batch runs, new executions are collected for the following batch. A query
+is batched only while it is known to be fast, because the executions in a batch wait for each other.
 """
 
 from __future__ import annotations
@@ -178,11 +178,13 @@ class PolicySqlPool:
             signal_eventfd(self.wake_fd)
 
     def wait_for_next_batch(self, databases: list[tuple[Database, Database]]) -> JobBatch:
-        """Wait for the next batch and return it, meanwhile probing failed databases.
+        """Wait for the next batch of SQL jobs and return it.
 
-        Without the probes, the first query after an outage would fail, even if it came much later.
-        `databases` pairs each of this thread's database objects with the main loop's object for the
-        same database.
+        While waiting, the thread tries to reconnect to databases that have failed. Otherwise the
+        first query after an outage would fail, even if it came much later.
+
+        `databases` has one pair per database: this thread's `Database` object and the main loop's.
+        The main loop's object shows whether the operator has disabled the database.
         """
         while True:
             failed = [
@@ -207,8 +209,10 @@ class PolicySqlPool:
             }
 
     def _record_duration(self, statement: str, started_at: float) -> None:
-        """Decide from an SQL query's run time whether its executions may be batched: a slow run
-        suspends batching for a while, and a fast first run enables it.
+        """Decide from an SQL query's run time whether its executions may be batched.
+
+        A slow run suspends batching of that statement for a while. A statement that has not run
+        before becomes eligible for batching if its first run is fast.
         """
         now = time.monotonic()
         if len(self._batching_state_by_statement) >= MAX_STATEMENTS_TRACKED_FOR_BATCHING:
@@ -223,10 +227,10 @@ class PolicySqlPool:
     def run_queries(
         self, readers: list[PolicySqlSession], jobs: JobBatch, timeout_s: float
     ) -> list[StatusAndRows]:
-        """Execute a batch of SQL queries on the first database that responds, and return each
-        query's result.
+        """Run a batch of SQL queries on the first database that responds; return their results.
 
-        A read-only server comes last, because it may not have the policy's latest writes yet.
+        `readers` holds this thread's session for each database. Read-only servers are tried last,
+        because they may not have the policy's latest writes yet.
         """
         statement, is_typed = jobs[0].statement, jobs[0].query.kind == QueryKind.TYPED_QUERY
         parameters = [job.parameters for job in jobs]

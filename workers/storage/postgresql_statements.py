@@ -1,7 +1,8 @@
-"""Runs the SQL statements of policies on psycopg's own cursor.
+"""Runs the SQL statements of policies directly on a psycopg cursor.
 
-SQLAlchemy cannot parse a cast after a placeholder, buffers whole results, and converts values to
-Python objects whose text differs from PostgreSQL's.
+SQLAlchemy is bypassed for three reasons. It cannot parse a cast that follows a placeholder. It
+buffers the whole result. It also converts values to Python objects, whose text form differs from
+PostgreSQL's.
 """
 
 from __future__ import annotations
@@ -100,10 +101,10 @@ class PostgresqlStatements:
         values: dict[str, SqlParameterValue],
         is_typed: bool,
     ) -> Generator[Sequence[Any], None, None]:
-        """Run a query. Yield its column names ([] if it has no rows), then each row as it arrives.
+        """Run a query, and yield first its column names and then each row as it arrives.
 
-        Values are in PostgreSQL's text format, except for booleans, bytea and, with `is_typed`,
-        numbers.
+        If the query has no rows, only [] is yielded. Values are in PostgreSQL's text format, except
+        that booleans and bytea are converted. With `is_typed`, numbers are converted too.
         """
         converters = _PYTHON_TYPE_RESULT_CONVERTERS if is_typed else _TEXT_RESULT_CONVERTERS
         self._install_raw_bytes_loaders(connection.connection.driver_connection)

@@ -1,8 +1,10 @@
-"""The storage process, which writes in-memory table changes to the databases in batches and runs
-the workers' queries.
+"""The storage process, which does the database work for the other processes.
 
-Each iteration writes the accumulated changes in one transaction and then notifies all waiting
-workers. The ring is also read while a database is down, so changes are delayed but not lost.
+It runs the workers' queries and writes changes of the in-memory tables to the databases. Each loop
+iteration writes the accumulated changes in one transaction and then notifies all waiting workers.
+
+The changes are read from the change ring, the shared log of table writes. The ring is also read
+while a database is down, so changes are delayed but not lost.
 """
 
 from __future__ import annotations
@@ -76,9 +78,11 @@ VIRTUAL_IP_POLL_INTERVAL_S: Final = 0.1
 class VirtualIpTakeoverWatcher:
     """Watcher that rereads the databases' registrations when a virtual IP moves to this machine.
 
-    Servers that share a database but no cluster link learn about each other only through it. After
-    a split brain, the server that takes over has been running all along and lacks the registrations
-    that were made on its peer.
+    Two servers may share a database without having a cluster link. Each then learns the other's
+    registrations only from the database.
+
+    After a split brain, the server that takes over has not restarted, so it has not loaded the
+    registrations that were made on the other server.
     """
 
     def __init__(self, child: ChildProcessContext, database_set: DatabaseSet) -> None:
@@ -392,7 +396,8 @@ class StorageProcess:
         """Decode the queries that other processes have sent and pass each to its handler.
 
         Subscriber lookups are collected and served together. All other queries are handled in
-        order. Return True if there were queries, and all of them were the SQL of policies.
+        order. Return True if `messages` is not empty and contains only SQL statements from the
+        policy.
         """
         users: list[StorageQuery] = []
         policy_sql_count = 0

@@ -119,8 +119,11 @@ class ProvisionedTable:
     ) -> tuple[dict[int, ScannedRowRange], TableScanResult]:
         """Read a provisioned table to find the records that may have changed since the last scan.
 
-        Return the checksums of each range of rows (page) and those records. `previous_pages` holds
-        the pages of the previous scan. The record IDs in `ids_to_recheck` are always reported.
+        The table is read in ranges of rows, called pages. `previous_pages` holds the page checksums
+        from the previous scan.
+
+        Return a pair: the new page checksums, and the records that may have changed. The records in
+        `ids_to_recheck` are always included.
         """
         pages: dict[int, ScannedRowRange] = {}
         found = TableScanResult(set(ids_to_recheck), {}, {})

@@ -232,10 +232,13 @@ class ProvisioningSyncState:
     def _update_record_replication_states(
         self, table: str, record_ids: Sequence[int], scan_result: TableScanResult, now_ms: int
     ) -> RecordKeys:
-        """Update the replication versions of records whose rows changed, and return their keys.
+        """Update the replication state of records whose rows changed, and return their keys.
 
-        An unknown key is returned as []. If a record matches the state stored in the database, it
-        was not written locally: the database was restored from a backup.
+        A record whose key is unknown has the key [] in the result.
+
+        A record normally counts as a local change and gets a new version. The exception is a record
+        whose rows match the checksum in the database's replication state table. Its rows and its
+        state were restored together from a backup, so the stored state is adopted.
         """
         query = select(
             _replication_state_columns.id,
@@ -297,8 +300,10 @@ class ProvisioningSyncState:
     ) -> RowSyncResponse:
         """Build the response to a peer's request to synchronize provisioned rows.
 
-        It holds as many records as fit, from the hash buckets whose checksums differ from the
-        peer's.
+        Records are grouped into hash buckets, and `peer_checksums` holds the peer's checksum of
+        each bucket. The response contains the records of the buckets whose checksums differ,
+        starting at `first_bucket`. If it reaches its size limit, it names the bucket at which to
+        continue.
         """
         records: list[ProvisionedRecord] = []
         size = 0

@@ -33,7 +33,8 @@ ResultT = TypeVar("ResultT")
 class ConditionalDocumentWrite(NamedTuple):
     """A compare-and-set write of one AoR's document to the key-value store.
 
-    It succeeds only if the stored document has `expected_version`; b"" means that none must exist.
+    The write succeeds only if the stored document has the version `expected_version`. If
+    `expected_version` is b"", it succeeds only if the AoR has no document yet.
     """
 
     aor: bytes
@@ -73,10 +74,10 @@ class KeyValueLocationStore(MonitoredDatabase, ABC):
 
     @abstractmethod
     def connect(self) -> str:
-        """Open the connection and return an id that changes when the server restarts.
+        """Open the connection and return an ID that changes when the key-value server restarts.
 
-        Raise one of `unavailable_exceptions` if the server does not accept writes, such as a
-        replica.
+        Raise one of `unavailable_exceptions` if the server does not accept writes, for example
+        because it is a replica.
         """
 
     @abstractmethod
@@ -125,10 +126,13 @@ class KeyValueLocationStore(MonitoredDatabase, ABC):
     # -- Shared by all backends ------------------------------------------------------------------
 
     def run_operation(self, operation: Callable[..., ResultT], *values: Any) -> ResultT:
-        """Call a backend method, connecting if needed. Raise `DatabaseUnavailable` on failure.
+        """Call the store's method `operation` with `values`, connecting first if needed.
 
-        The call is retried on a new connection if the old one was closed while idle. A write cannot
-        be applied twice, because its first attempt changes the version.
+        Raise `DatabaseUnavailable` on failure.
+
+        If the connection was closed while idle, the call is retried on a new connection. This is
+        safe for writes, because they are compare-and-set. If the first attempt was applied, it
+        changed the stored version, so the retry changes nothing.
         """
         if not self.is_available():
             raise DatabaseUnavailable(self.last_error)

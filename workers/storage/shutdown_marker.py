@@ -1,10 +1,11 @@
-"""A marker written at a clean shutdown. It tells the next start that a database had received all
-in-memory changes.
+"""A marker that tells the next start that the database was complete at shutdown.
 
-At shutdown, everything in the tables has been written, and the same random number is stored in the
-tables and in the database. If the two match at the next start, any missing row was deleted by
-another writer, such as OpenSIPS, which leaves no tombstones. A database that was lost or restored
-from a backup has a different number and is rewritten in full.
+A clean shutdown first writes all in-memory changes to the database. It then stores the same random
+number in the shared-memory tables and in the database.
+
+If the numbers match at the next start, any missing row was deleted by another writer. This is the
+only way to detect deletions by OpenSIPS, which leaves no tombstones. A database that was lost or
+restored from a backup has a different number and is rewritten in full.
 """
 
 from __future__ import annotations
@@ -32,11 +33,11 @@ _shutdown_marker_table: Final = schema.removed_contacts
 def write_shutdown_marker(
     databases: Iterable[Database], node: int, tables: Iterable[SharedHashTable]
 ) -> None:
-    """Mark a clean shutdown by storing the same random number in each database and in each
-    persistent shared-memory table.
+    """Mark a clean shutdown with a random number.
 
-    Call this after all changes have been written. If the numbers match at the next start, the
-    database is known to have been complete.
+    The same number is stored in each database and in each persistent shared-memory table. Call this
+    after all changes have been written. If the numbers match at the next start, the database had
+    received every change before the shutdown.
     """
     number = secrets.randbits(62) | 1
     note = {"id": node, "aor": b"", "record": number.to_bytes(8, "big")}
@@ -57,10 +58,12 @@ def write_shutdown_marker(
 
 
 def consume_shutdown_marker(database: Database, node: int, table: SharedHashTable) -> int:
-    """Read and clear the marker that the last clean shutdown left in a database.
+    """Check the marker of the last clean shutdown against a database, and clear the marker.
 
-    Return the record version below which all changes to `table` were in this database at shutdown,
-    or 0 if that is unknown. Clearing makes the marker valid for one start only.
+    Return a record version: at shutdown, the database had every change to `table` with a lower
+    version. Return 0 if the marker is missing or does not match.
+
+    The marker is cleared in `table`, so it is valid for one start only.
     """
     number, left_at = last_shutdown(table)
     record_clean_shutdown(table, 0, 0)

@@ -47,10 +47,10 @@ class MirroredDatabase:
         )
 
     def requires_table(self, mirror: MirroredTable[Any]) -> bool:
-        """Return True if a failure to write the table of `mirror` should take the whole database
-        out of use.
+        """Return True if a failed write of `mirror`'s table must take this database out of use.
 
-        That is the case if the table is essential, or if the database itself is down or read-only.
+        That is the case if the mirror sets `failure_marks_database_down`, which the dialog mirror
+        does not. It is also the case if the database itself is down or read-only.
         """
         return mirror.failure_marks_database_down or self.is_unusable
 
@@ -179,7 +179,10 @@ class DatabaseFailoverGroup:
     def flush(self, table_id: int, queued_until: int) -> bool:
         """Write the pending changes of an in-memory table to the databases that are in use.
 
-        Return True if all of those databases now have the changes.
+        `queued_until` is the Unix time up to which all changes have been queued for writing.
+
+        Return True if all databases in use now have the changes. In parallel mode, one working
+        database is enough: failed databases are taken out of use and catch up later.
         """
         written = bool(self.active_databases)
         for store in self.active_databases:

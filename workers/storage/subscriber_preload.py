@@ -1,9 +1,10 @@
 """Preloads all subscribers into the credential cache when lookups come in a burst.
 
-After a start, or after a quiet hour, all phones authenticate at once, and a query for a single user
-costs fifty times as much as one row of a bulk read. When many users have been looked up
-individually, the `subscriber` table is therefore read page by page into the workers' shared cache,
-if it fits.
+After a server start, or after an hour with little traffic, all phones may authenticate at once. A
+query for a single user costs fifty times as much as one row of a bulk read.
+
+Once many users have been looked up individually, the whole `subscriber` table is therefore read
+page by page into the workers' shared cache. This is done only if the table fits into the cache.
 """
 
 from __future__ import annotations
@@ -23,7 +24,7 @@ from workers.storage.database_set import DatabaseSet
 from workers.storage.query_handlers import SELECT_SUBSCRIBERS, row_to_fields
 from workers.tables.users import build_query_cache
 
-# individual lookups within BURST_WINDOW_S that trigger a preload
+# individual lookups within LOOKUP_COUNT_WINDOW_S that trigger a preload
 LOOKUP_COUNT_TRIGGERING_PRELOAD: Final = 500
 LOOKUP_COUNT_WINDOW_S: Final = 10.0
 ROWS_PER_PAGE: Final = 1_000

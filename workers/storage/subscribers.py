@@ -185,10 +185,13 @@ def write_users(
     needs_plaintext: bool,
     on_progress: Callable[[int, int], None] | None = None,
 ) -> list[WriteOutcome]:
-    """Add distinct users or change their credentials, and return the outcome for each.
+    """Add users or change their credentials, and return the outcome for each.
 
-    `needs_plaintext` is `[auth] calculate_ha1`. `on_progress` receives the number of users done
-    and their total. After UserRejected, the caller must roll the transaction back.
+    `users` must not contain the same user twice. `needs_plaintext` is the value of `[auth]
+    calculate_ha1`: if it is True, a user with hashes but no plaintext password is rejected.
+    `on_progress` is called with the number of users done so far and the total number.
+
+    If UserRejected is raised, the caller must roll the transaction back.
     """
     planner = _SubscriberBatchWriter(connection, users, needs_plaintext)
     outcomes: list[WriteOutcome] = []
@@ -311,10 +314,11 @@ class _SubscriberBatchWriter:
             raise UserRejected(index, "password", "the column password drops trailing spaces")
 
     def _check_new_name(self, index: int, user: UserWrite) -> None:
-        """Raise UserRejected if the database cannot tell a new username from an existing one.
+        """Raise UserRejected if the database treats a new username as equal to an existing name.
 
-        This happens with case-insensitive columns, for example. In a bulk write, only names that
-        differ just in letter case are checked; the unique index catches other conflicts.
+        This happens with case-insensitive columns, for example. In a bulk write, the database is
+        asked only if the name differs from a known name just in letter case. The unique index
+        catches other conflicts. `index` is the user's position in the list being written.
         """
         name, domain = user.name, user.domain
         if (

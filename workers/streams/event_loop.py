@@ -367,8 +367,10 @@ class StreamLoop(OpenConnections):
     def _track_sent_message(self, connection: StreamConnection, data: bytes) -> None:
         """Update the connection's record of open transactions for a SIP message being sent.
 
-        A request is recorded as awaiting a response. A response stops this process from
-        retransmitting the matching inbound request to the worker.
+        An outgoing request is recorded as awaiting a response.
+
+        This process passes an inbound request to its worker repeatedly until the worker responds.
+        An outgoing response ends these retransmissions for the matching request.
         """
         head = scan_branch_and_method(data, self.pending_inbound_requests.pending_cancel_count > 0)
         if head.branch_start == 0 or head.method_kind == ACK_METHOD_FIRST_BYTE:

@@ -138,8 +138,10 @@ class ConnectionHandshaker:
     def _apply_forwarded_for(self, connection: StreamConnection, upgrade: WebSocketUpgrade) -> bool:
         """Take the client address from X-Forwarded-For; return False if that client is rejected.
 
-        Each proxy appends the address it saw, so the list is read from the end. Entries that the
-        browser supplied come before those.
+        Each HTTP proxy appends the address from which it received the request. The list is
+        therefore read from the end, and the first address that is not a trusted proxy is the
+        client's. Entries further to the left are ignored, because the browser may have supplied
+        them.
         """
         reply = None
         for host in reversed(upgrade.forwarded_for):

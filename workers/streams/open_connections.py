@@ -176,10 +176,11 @@ class OpenConnections(ConnectionCallbacks):
             self.stalled_handshakes.pop(connection, None)
 
     def exempt_stalled_handshakes_from_limit(self) -> None:
-        """Exclude handshakes whose peer is silent from the limit on concurrent handshakes.
+        """Stop counting stalled handshakes toward the limit on concurrent handshakes.
 
-        Otherwise they could block new connections. They keep their timeout, and the oldest are
-        closed if they exceed a tenth of the connection limit.
+        A handshake is stalled if its peer has sent nothing for a while. Such handshakes could
+        otherwise block new connections. Their timeout still applies. If their number exceeds a
+        tenth of the connection limit, the oldest are closed.
         """
         for connection in list(self.connections_in_handshake):
             if self.now - connection.last_received_at >= HANDSHAKE_STALLED_AFTER_S:
@@ -227,12 +228,12 @@ class OpenConnections(ConnectionCallbacks):
         return connection
 
     def _reuse_or_connect(self, destination: Address, listener: int) -> StreamConnection | None:
-        """Return an outbound connection to the address `destination`, opening a new one if
-        necessary.
+        """Return an outbound connection to `destination`, opening a new one if necessary.
 
-        If `destination` is a bare IP address, an open connection to that address is reused whatever
-        host name it was opened for. Carriers put an IP address in Contact although their
-        certificate is for their domain.
+        If `destination` is a bare IP address, any open outbound connection to that address is
+        reused, even one that was opened for a host name. Carriers put an IP address in Contact
+        although their certificate names their domain, so a new TLS connection would fail
+        verification.
         """
         if destination.name == destination.host:
             found: StreamConnection | None = self.connection_by_address.get(

@@ -21,11 +21,12 @@ SUPPORTED_PYTHON_VERSIONS: Final = ((3, 11), (3, 12), (3, 13), (3, 14))
 
 
 def set_session_ticket_key(contexts: Iterable[ssl.SSLContext], key: bytes) -> bool:
-    """Make TLS server contexts share one session ticket key, so that clients can resume sessions.
+    """Make TLS server contexts share one session ticket key, so clients can resume sessions.
 
-    Return False if this Python build gives no access to that OpenSSL setting. Contexts that verify
-    client certificates are skipped, because a resumed session is not verified again, although its
-    CA may no longer be trusted.
+    Return False if this Python build gives no access to that OpenSSL setting.
+
+    Contexts that verify client certificates are skipped. A resumed session is not verified again,
+    so a client could otherwise reconnect after its CA has lost trust.
     """
     file = getattr(_ssl, "__file__", None)
     if (

@@ -1,7 +1,8 @@
 """Sans-I/O TLS for stream connections, based on ssl.MemoryBIO.
 
-All connections of a process share one input and one output BIO, which are empty between calls. Two
-BIOs per connection would be an eighth of an idle connection's memory.
+All connections of a process share one input BIO and one output BIO, which are empty between calls.
+This saves memory: a pair of BIOs per connection would make up an eighth of an idle connection's
+memory.
 """
 
 from __future__ import annotations

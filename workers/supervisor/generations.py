@@ -404,8 +404,9 @@ class WorkerGenerations:
     def publish_worker_commands(self) -> int:
         """Wake the workers so that they execute the commands (serve, drain, exit) set for them.
 
-        The commands are in the shared worker table, where workers that have exited are now marked
-        as gone. Return the table's new version number, which each worker acknowledges.
+        The commands are in the shared worker table. This call also marks the workers that have
+        exited as gone in that table. Return the table's new version number, which each worker
+        acknowledges.
         """
         for all_generation in self.all_generations:
             for slot in all_generation.slots:

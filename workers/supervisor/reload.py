@@ -116,7 +116,9 @@ class ReloadProcedure:
     def _ask_processes_to_prepare(self, replaces_workers: bool) -> ProcedureGenerator[None]:
         """Ask all processes to prepare for the new configuration, and wait for their results.
 
-        Raise SipherdError if one of them cannot apply it or does not respond in time.
+        `replaces_workers` is True if the reload starts new workers, which must then become ready
+        too. Raise SipherdError if a process cannot apply the configuration or does not respond in
+        time.
         """
         self.resources.config_reload_state.propose_new_config()
         self.resources.wake_all_children()
@@ -149,12 +151,11 @@ class ReloadProcedure:
         return self._process_names_with_prepare_result(None) or ("the new workers" if waits else "")
 
     def _process_names_with_prepare_result(self, vote: bool | None) -> str:
-        """Return the comma-separated names of the processes that have accepted, rejected or not yet
-        responded to the new configuration, as selected by `vote`.
+        """Return the comma-separated names of the processes whose vote on the reload is `vote`.
 
-        `vote` is True for those that can apply it, False for those that cannot, and None for
-        those that have not responded. Processes that still run an older program version do not take
-        part and are left out.
+        A process votes True if it can apply the new configuration, and False if it cannot. None
+        selects the processes that have not voted yet. Processes that still run an older program
+        version do not vote and are left out.
         """
         resources = self.resources
         return ", ".join(

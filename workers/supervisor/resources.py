@@ -62,8 +62,8 @@ _PID_STRUCT: Final = struct.Struct("=i")
 class LogOutput:
     """The path that log lines take from all processes to stderr or the log file.
 
-    Children write to a pipe, and the supervisor copies the lines to the destination (the sink). It
-    also holds each process's log level.
+    Children write to `pipe`, and the supervisor copies the lines to `sink`, the destination.
+    `log_levels` holds the log level of each process.
     """
 
     log_levels: SharedLogLevels
@@ -346,10 +346,11 @@ class SupervisorResources:
     def _worker_socket_fds(
         self, slot: ChildSlot, generation: WorkerGeneration, worker_offset: int
     ) -> list[list[int]]:
-        """Return the UDP socket descriptors that a worker reads, as one list per listener.
+        """Return the UDP socket descriptors of a worker, as one list per listener.
 
-        With `worker_offset` 0 this is the worker in `slot`. With 1 it is the next worker of the
-        same generation, whose sockets this one reads if that worker stalls.
+        With `worker_offset` 0, return the sockets of the worker in `slot`. With 1, return the
+        sockets of the following worker in `generation`. The worker in `slot` reads those too when
+        their own worker is slow to do so.
         """
         if not slot.generation or worker_offset >= len(generation.slots):
             return []
@@ -368,12 +369,12 @@ class SupervisorResources:
 def _map_listeners_to_old_workers(
     generation: WorkerGeneration, generations: list[WorkerGeneration]
 ) -> dict[int, tuple[int, ...]]:
-    """For each worker of an older generation, return the listener numbers by which it knows the
-    listening addresses of `generation`.
+    """Map the listener numbers of `generation` to the numbers that each older worker uses.
 
-    The same address can have a different number in each generation of workers. The result has a
-    tuple for each older worker's index, with -1 for an address on which that worker does not
-    listen.
+    The same listening address can have a different number in each generation of workers.
+
+    The result maps each older worker's index to a tuple. Item N of the tuple is that worker's
+    number for listener N of `generation`, or -1 if that worker does not listen on the address.
     """
     found: dict[int, tuple[int, ...]] = {}
     for older in generations:

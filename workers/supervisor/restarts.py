@@ -84,7 +84,8 @@ def _was_killed_externally(exit: ProcessExit, slot: ChildSlot) -> bool:
 def _max_restarts_before_backoff(exit: ProcessExit, slot: ChildSlot) -> int:
     """Return how often a child may fail in quick succession before its restarts are delayed.
 
-    The number depends on whether it was killed externally, and on whether it had finished starting.
+    A child that was killed from outside has a limit of its own. Any other child is allowed only one
+    failure if it had not finished starting.
     """
     if _was_killed_externally(exit, slot):
         return MAX_STARTUP_KILLS_BEFORE_BACKOFF  # limited, because it may be the OOM killer

@@ -1,8 +1,8 @@
-"""Signal handling: blocked before the first fork and read from a signalfd in one place.
+"""Signal handling: signals are blocked before the first fork and read from a signalfd.
 
-No handler can run at a bad moment. The supervisor keeps the signals blocked and polls the signalfd.
-A child inherits the mask, so a signal that arrives between the fork and `init_child_signals` stays
-pending until the child has set its dispositions.
+The supervisor keeps the signals blocked and polls the signalfd in one place, so no signal handler
+can interrupt its work. A child inherits the signal mask. A signal that arrives just after the fork
+therefore stays pending until the child has set up its own handling in `init_child_signals`.
 """
 
 from __future__ import annotations

@@ -1,8 +1,10 @@
-"""UDP sockets: bound once by the supervisor, as SO_REUSEPORT groups with one per worker.
+"""UDP sockets, which the supervisor binds once and which outlive every worker.
 
-They outlive every worker. A killed worker's receive queue stays in its socket, and its replacement
-continues reading there. A group grows with the worker count but never shrinks, because closing a
-socket would lose its queue; a worker then reads several.
+Each listening address has an SO_REUSEPORT group with one socket per worker. If a worker is killed,
+its receive queue stays in its socket, and its replacement continues reading there.
+
+A group grows with the worker count but never shrinks, because closing a socket would lose its
+queue. If the worker count is reduced, a worker reads several sockets.
 """
 
 from __future__ import annotations
@@ -26,8 +28,9 @@ SO_RCVBUFFORCE: Final = 33
 class ReuseportSocketGroup:
     """The UDP sockets that share one listening address through SO_REUSEPORT.
 
-    There is at least one per worker. Only the first `bound_socket_count` are bound: a bound socket
-    gets its share of the datagrams, so the others are bound when a worker starts reading them.
+    The group has at least one socket per worker. Only the first `bound_socket_count` sockets are
+    bound. The kernel delivers datagrams to a socket as soon as it is bound, so the other sockets
+    stay unbound until a worker starts reading them.
     """
 
     endpoint: Endpoint
@@ -111,9 +114,10 @@ def _adopt_socket(fd: int, endpoint: Endpoint) -> socket.socket:
 
 
 def has_listening_address(endpoints: Sequence[Endpoint]) -> bool:
-    """Return True if this machine still has one of the listening addresses.
+    """Return True if this machine still has at least one of the listening addresses.
 
-    A virtual IP may have moved to another node. Loopback counts only if there is no other address.
+    It may have none if a virtual IP has moved to another node. Loopback addresses are ignored,
+    unless the server listens only on loopback.
     """
     hosts = {endpoint.host for endpoint in endpoints}
     return any(map(is_local_address, hosts - {"127.0.0.1", "::1"} or hosts))

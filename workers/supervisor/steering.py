@@ -1,9 +1,13 @@
 """Call-ID steering: the kernel delivers each datagram to the worker that owns its call.
 
 An unprivileged classic BPF program on a listener's sockets finds the Call-ID and hashes it as
-`datagram_call_id_hash` does. Messages it cannot parse, such as those with the compact header form,
-go to a worker chosen by source address and from there through an inbox (R3). REGISTER and OPTIONS
-are not steered either, because any worker can handle them.
+`datagram_call_id_hash` does.
+
+The program cannot parse every message, for example one with the compact header form. Such a message
+goes to a worker chosen by source address, which passes it to the inbox of the call's owner (design
+rule R3).
+
+REGISTER and OPTIONS are not steered by Call-ID, because any worker can handle them.
 """
 
 from __future__ import annotations

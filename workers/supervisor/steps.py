@@ -15,11 +15,13 @@ T = TypeVar("T")
 
 @dataclass(frozen=True, slots=True)
 class WaitCondition:
-    """A condition that a reload or an upgrade waits for by yielding this object.
+    """A condition that a reload or an upgrade waits for.
 
-    The generator is resumed with True when the condition holds, or with False on timeout.
-    `condition` is called again if it raises, so it is also the place for work that must not stop
-    halfway.
+    Reloads and upgrades are generators that yield this object. The generator is resumed with True
+    once `condition` returns True, or with False on timeout.
+
+    If `condition` raises an exception, it is called again later. Work that must be retried until it
+    is complete can therefore be done inside `condition`.
     """
 
     condition: Callable[[], bool]

@@ -56,10 +56,11 @@ class RealSystemCalls:
         self.restore_normal_priority = priority.use_normal_scheduling
 
     def fork(self, child: Callable[[], int]) -> int:
-        """Fork a process that runs `child` and dies with its parent; return the PID.
+        """Fork a process that runs `child` and exits if its parent does; return the PID.
 
-        The child waits until the parent has its PID: the fork may succeed with no memory left for
-        the return value, which would leave an unknown process running.
+        The new process waits until the parent confirms that it knows the PID. `os.fork` can create
+        the process and then fail to allocate memory for its return value. Without the confirmation,
+        a process unknown to the parent would keep running.
         """
         ack_read_fd, ack_write_fd = os.pipe2(os.O_CLOEXEC)
         parent, pid, status = os.getpid(), -1, _CRASH_EXIT_STATUS

@@ -60,8 +60,10 @@ class ProgramCommand(UpgradeStateModel):
     def from_current_process(cls) -> ProgramCommand:
         """Return the command line with which this process was started.
 
-        After an installation, the same path may lead to a new version. A script is run directly, by
-        its shebang line, because the next version may use another Python.
+        A live upgrade runs this command again, because the same path then leads to the newly
+        installed version. If the program is an executable script, the command omits the Python
+        interpreter. The script's shebang line then selects it, because the new version may use
+        another Python.
         """
         executable, arguments = sys.executable, sys.orig_argv[1:]
         if arguments[:1] == sys.argv[:1] and os.access(sys.argv[0], os.X_OK):
@@ -288,8 +290,11 @@ def build_rollback_state(
 ) -> UpgradeState:
     """Build the state to hand back to the previous program version when an upgrade has failed.
 
-    `inherited_upgrade_state` came from the previous version. The result contains only what that
-    version supports: its settings and counters, and its kinds of child process and eventfd.
+    `state` is the current state, and `received_state` is the state that the previous version passed
+    to this one. `reason` says why the upgrade failed.
+
+    The result contains only what the previous version supports: its settings and counters, and its
+    kinds of child process and eventfd.
     """
     before = received_state.rollback_target
     assert before is not None

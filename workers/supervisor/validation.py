@@ -41,8 +41,9 @@ class ValidationProcess:
     ) -> ProcedureGenerator[tuple[ProcessExit, list[str]]]:
         """Run `validate` in a forked process; return its exit status and the lines it wrote.
 
-        The process may run at idle priority for `idle_priority_s`. After `timeout_s` it is killed
-        and `SipherdError` is raised.
+        `validate` receives the file descriptor to which it writes those lines. If the process is
+        still running after `idle_priority_s`, it is raised from idle to normal priority. After
+        `timeout_s` it is killed and `SipherdError` is raised.
         """
         output_fd, write = os.pipe2(os.O_CLOEXEC | os.O_NONBLOCK)
         try:

@@ -1,12 +1,14 @@
 """CPU scheduling priorities of sipherd's processes.
 
 The supervisor runs at raised priority, and so does a child until it is ready. Replacing a worker
-takes a few milliseconds of CPU time, but behind a queue of busy processes it takes a tenth of a
-second while calls wait.
+needs only a few milliseconds of CPU time. At normal priority on a busy machine it would take a
+tenth of a second, and calls would wait that long.
 
-The streams, storage and lookups processes, and workers under high load, do not preempt others when
-woken; they handle what arrives meanwhile in one batch. The process that validates a new
-configuration runs at idle priority.
+The streams, storage and lookups processes do not preempt other processes when they are woken.
+Neither do workers under high load. They wait for their turn and then handle all accumulated work in
+one batch.
+
+The process that validates a new configuration runs at idle priority.
 """
 
 from __future__ import annotations

@@ -1,8 +1,10 @@
 """Ensures that a process runs either all compiled modules or only plain Python.
 
-A compiled module cannot use objects of an uncompiled one. `setup.py` installs
-`BUILD_COMPLETE_MARKER_MODULE` after all other modules, so a process that starts without it uses
-only sources, even if modules are compiled in the meantime.
+The two cannot be mixed, because a compiled module cannot use the objects of an uncompiled module.
+
+`setup.py` installs the compiled `BUILD_COMPLETE_MARKER_MODULE` last, so its presence shows that the
+build is complete. A process that starts without it imports only Python sources, even if the build
+finishes later.
 """
 
 from __future__ import annotations
@@ -50,8 +52,8 @@ def select_compiled_or_source() -> None:
 def unset_pure_python_env_var() -> None:
     """Remove SIPHERD_PURE from the environment if this process runs the compiled modules.
 
-    The variable permits running as plain Python. Without it, later upgrades require compiled
-    modules too.
+    The variable permits running as plain Python. A version started by a live upgrade inherits the
+    environment, so removing the variable makes that version require compiled modules too.
     """
     if is_compiled():
         os.environ.pop(PURE_PYTHON_ENV_VAR, None)

@@ -94,7 +94,7 @@ def open_listening_socket(transport: int, endpoint: Endpoint) -> socket.socket:
     try:
         sock.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
         _set_options(sock)  # accepted sockets inherit them
-        # the client sends first, so defer accept() until it has, or DEFER_ACCEPT_S passes
+        # the client sends first, so defer accept() until it has, or TCP_DEFER_ACCEPT_S passes
         if transport != TCP:
             sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_DEFER_ACCEPT, TCP_DEFER_ACCEPT_S)
         sock.bind((endpoint.host, endpoint.port))

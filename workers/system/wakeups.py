@@ -1,7 +1,7 @@
 """Wakes sleeping processes through eventfds.
 
-Readers of the change ring are woken by the process that wrote to it. For everything else there is
-one shared eventfd, which wakes every process that sleeps for long periods.
+A process that writes to the change ring (the shared log of table writes) wakes the ring's readers.
+Other notifications use one shared eventfd, which wakes all processes that sleep for long periods.
 """
 
 from __future__ import annotations

@@ -1,7 +1,8 @@
 """The shared files for dialog tracking: the persistent dialog table and the profile table.
 
-The profile table is rebuilt from the dialogs at every start, so it is kept in anonymous memory.
-In a file, nearly every call would cause a write fault after the kernel's writeback.
+The profile table is rebuilt from the dialogs at every start, so it is kept in anonymous memory. A
+file would be slower. The kernel write-protects a file's page whenever it has written the page to
+disk, so nearly every call would cause a page fault.
 """
 
 from __future__ import annotations
@@ -135,9 +136,10 @@ def add_dialog_to_profiles(
     hash32: int,
     now: int,
 ) -> int:
-    """Add a dialog to the dialog profiles that its record names, unless it is already a member.
+    """Add a dialog to the dialog profiles listed in its record, unless it is already a member.
 
-    Only profiles declared in the configuration are considered. Return their number.
+    Profiles that are not in `declared`, the profiles of the configuration, are skipped. `did` is
+    the dialog ID. Return the number of profiles that the dialog now belongs to.
     """
     joined = 0
     for name, value in record.profiles if record.state != DialogState.DELETED else ():

@@ -66,8 +66,8 @@ def open_persistent_table(
 ) -> TableType:
     """Open or create a shared table that survives a server restart.
 
-    The table records since when its contents are complete. An intact file keeps that timestamp; a
-    new or damaged one gets the current time.
+    The table stores the time since which it has lost no records. An intact file keeps that
+    timestamp. A new or damaged file gets the current time.
     """
     table = open_and_resize_table(context, name, table_class, capacity, count_record)
     init_no_records_lost_since(table, time.time())

@@ -112,8 +112,10 @@ NODE_SECRET_FILE: Final = "secret"
 
 
 def load_or_create_node_secret(config: Config) -> bytes:
-    """Return the node's secret key, from which Via branches are computed. If none is configured,
-    one is generated once and stored in a file.
+    """Return the node's secret key, from which Via branches are computed.
+
+    The key is derived from `[node] secret`. Without that setting, a random key is generated once
+    and stored in a file in the runtime directory.
     """
     from hashlib import blake2b  # imported late, so that control clients start faster
 

@@ -132,10 +132,11 @@ def _reuse_or_create_file(
     create: Callable[[str], FileT],
     matches_settings: Callable[[FileT], bool],
 ) -> FileT:
-    """Open an existing shared file if it is valid and suits the settings, or create an empty one.
+    """Open an existing shared file if it is valid and suits the settings, or create it anew.
 
-    `matches_settings` checks the settings. Discarding the old file is safe because its contents can
-    be fetched again.
+    `attach` opens the existing file, `matches_settings` checks it against the settings, and
+    `create` makes an empty file. Discarding the old file is safe because its contents can be
+    fetched again.
     """
     file = attach_existing_file(context.directory / name, attach, context.log.error)
     if file is not None:

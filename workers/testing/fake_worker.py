@@ -90,8 +90,9 @@ class RecordingLog:
 class FakeWorker:
     """A simulated node without sockets: `deliver` takes a datagram and returns what is sent.
 
-    `names` holds the DNS records, `dialogs` enables dialog tracking and `cluster` supplies the
-    cluster state; other keywords are registrar rules.
+    The constructor's `names` argument maps host names to the addresses that DNS returns. `dialogs`
+    enables dialog tracking, and `cluster` supplies the cluster state. Additional keyword arguments
+    (`**rules`) are settings of the registrar.
     """
 
     def __init__(

@@ -34,9 +34,10 @@ _CONTAINER_TYPES: Final = (tuple, list, set, frozenset, dict)
 
 
 class MixedTextChecker:
-    """Run-time checks for bytes mixed with str, called from an instrumented policy.
+    """Run-time checks that find where a policy mixes bytes with str.
 
-    The `report` callback gets the location and the description of each problem once.
+    The policy is compiled with calls to these checks. The `report` callback is called once per
+    problem, with its location and description.
     """
 
     def __init__(self, path: Path) -> None:

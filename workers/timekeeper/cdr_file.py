@@ -24,11 +24,11 @@ CDR_FILE_MODE: Final = 0o640
 
 
 class CdrFile:
-    """CDR file in JSON Lines format, appended by one process and reopened after rotation.
+    """The CDR file in JSON Lines format, appended by one process and reopened after rotation.
 
-    A dialog is removed from its table only after its CDR is written. If the writer is killed in
-    between, its successor finds the dialog ID at the end of the file and does not write it again;
-    it also removes a partly written line.
+    A dialog is removed from its table only after its CDR is written. The writing process may be
+    killed between these two steps. The restarted process then finds the dialog ID at the end of the
+    file and does not write the CDR again. It also removes a partly written last line.
     """
 
     def __init__(self, path: Path) -> None:

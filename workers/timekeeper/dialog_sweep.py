@@ -1,8 +1,10 @@
-"""The timekeeper's sweep of the dialog table: timers of live calls, and CDRs of ended ones.
+"""The timekeeper's sweep of the dialog table: timers of live calls, and CDRs of ended calls.
 
-A dialog belongs to the worker that owns its Call-ID, so that worker is notified of a due timer
-repeatedly until the record shows that it has acted. A call whose set-up no worker handles any more
-is ended. An ended dialog is removed once its CDR has been written.
+A dialog's timers are handled by the worker that owns its Call-ID. When a timer is due, each sweep
+notifies that worker until the dialog record shows that the worker has acted.
+
+If a call is still being set up but no worker handles it any more, the call is ended. An ended
+dialog is removed once its CDR has been written.
 """
 
 from __future__ import annotations

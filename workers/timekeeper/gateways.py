@@ -132,7 +132,9 @@ class GatewayHealthMonitor:
     def _is_ping_due(self, entry: GatewayEntry, interval: float, now: float) -> bool:
         """Return True if a gateway should be pinged now.
 
-        A down or suspect gateway is pinged more often; one that responds to calls is not pinged.
+        `interval` is the normal time between pings. A gateway that is down or has timed out
+        repeatedly is pinged more often. A response to a call postpones the next ping, except for a
+        gateway with the `our_name` setting, which expects regular pings.
         """
         row = self._gateway_table.find_row(entry.name.encode())
         if row < 0 or self._gateway_table.is_disabled(row):

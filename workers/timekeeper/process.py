@@ -1,13 +1,13 @@
 """The timekeeper: removes expired records and reclaims slots left by crashed writers.
 
-It also logs, for the whole node, conditions that workers only count because they can occur in
-floods.
+It also logs certain errors for the whole node. Workers only count those errors, because they can
+occur in floods.
 
-It works in chunks of a fraction of a millisecond and yields the CPU in between: a UDP worker does
+It works in chunks of a fraction of a millisecond and yields the CPU in between. A UDP worker does
 not preempt other processes, so its calls would otherwise wait for a whole sweep.
 
-All its work may be repeated or delayed: a lookup never returns an expired contact, so a killed
-timekeeper only costs memory until it is restarted.
+All its work may be repeated or delayed. A lookup never returns an expired contact, so if the
+timekeeper is killed, expired records only take up memory until it is restarted.
 """
 
 from __future__ import annotations
@@ -228,11 +228,10 @@ class TableSweeper:
         return expired
 
     def _binding_expiry_cutoffs(self, now_wall: int) -> BindingExpiryCutoffs:
-        """Return the thresholds that decide which expired bindings and deletion markers
-        (tombstones) may be purged from the location table.
+        """Return the limits that decide what may be purged from the location table.
 
-        Bindings may be purged once they have expired, and tombstones once every node and database
-        has received them.
+        A binding may be purged once it has expired. A tombstone (the marker of a removed binding)
+        may be purged once every node and database has received it.
         """
         config, tables = self._process_context.config, self._process_context.tables
         cutoffs = standalone_expiry_cutoffs(config.node.id, now_wall)
@@ -308,7 +307,8 @@ class ErrorCounterLogger:
     def _increase_since_last_logged(self, column: int, now: float) -> int:
         """Return by how much an error counter has grown since it was last logged.
 
-        Return 0 if it was logged less than a minute ago. A nonzero result counts as logged.
+        Return 0 if it was logged less than a minute ago. The caller must log a nonzero result,
+        because this call records that increase as logged.
         """
         total = self._process_table.counter_total(column)
         logged, at = self._last_logged_by_counter[column]

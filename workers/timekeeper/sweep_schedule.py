@@ -14,10 +14,11 @@ HASH_BUCKETS_PER_SCAN_CHUNK: Final = 4_096  # hash buckets scanned per chunk
 
 
 class ExpirySweepSchedule:
-    """Decides whether a table must be scanned for expired records, to avoid needless sweeps.
+    """The schedule that decides whether a table must be scanned for expired records.
 
-    A sweep is needed only if the change ring (R10) shows a change or the earliest known deadline
-    has come.
+    A scan is needed only if the earliest known expiry time has come, or if a table has changed
+    since the last check. Changes show in the change ring, the shared log of table writes (design
+    rule R10).
     """
 
     def __init__(self, child: ChildProcessContext, table: SharedHashTable) -> None:

@@ -80,9 +80,10 @@ CALL_STARTED_FIELDS: Final = (
 
 
 class WebhookOutboxWriter:
-    """Queues events for the webhook in the outbox file, from which the lookups process sends them.
+    """The writer that queues webhook events in the outbox file.
 
-    Events that the policy handles with `on_event` are also sent to a worker.
+    The lookups process reads that file and posts the events. If the policy handles an event with
+    `on_event`, the event is also sent to a worker.
     """
 
     def __init__(self, child: ChildProcessContext) -> None:
@@ -120,10 +121,10 @@ class WebhookOutboxWriter:
 
     @property
     def is_ready(self) -> bool:
-        """True unless webhook events must wait because the outbox file has yet to be opened.
+        """True if events can be passed to this writer now, False while the outbox is being opened.
 
-        They need not wait when the outbox file is open, is not used, or could not be opened and has
-        been given up on.
+        The writer is ready if the outbox file is open, if no webhook is configured, or if opening
+        the file has failed too often.
         """
         is_open = self.outbox is not None or not self._process_context.config.webhook.url
         return is_open or self._file_open_failure_count > MAX_OUTBOX_OPEN_FAILURES

@@ -1,7 +1,10 @@
-"""Trace collectors. Sending never blocks: packets not accepted are dropped and counted.
+"""Senders of HEP packets to trace collectors.
 
-Tools that request a trace wait for a connection and end the trace by closing it. The control panel
-only starts listening after it has made its request.
+Sending never blocks. A packet that cannot be sent or buffered is dropped and counted.
+
+A tool that requests a trace listens for a connection from the tracer, and ends the trace by closing
+that connection. The OpenSIPS Control Panel starts listening only after it has made its request, so
+connecting is retried for a few seconds.
 """
 
 from __future__ import annotations

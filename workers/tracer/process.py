@@ -79,8 +79,8 @@ class Tracer:
     def _config_revision(self) -> bytes:
         """The number of the configuration revision that the tracer is running, as bytes.
 
-        It is stored when an operator runs `trace mode=off`, so that the pause ends at the next
-        reload.
+        When an operator pauses tracing with `trace mode=off`, this number is stored with the pause.
+        The next reload changes the number, which ends the pause.
         """
         return b"%d" % self._process_context.config_reload_state.get_active_revision(
             self._process_context.process_row

@@ -1,17 +1,22 @@
 """Anycast: passes each message to the node that has its transaction.
 
-A response goes to the node named in this cluster's Via. A retransmitted INVITE, its CANCEL and the
-ACK for a failure go to the node that created the dialog record, and so do re-INVITEs, because that
-node retransmits a failure response until it gets the ACK. If two nodes forwarded the same INVITE,
-the one that receives the callee's responses owns it and is the last to have changed the record.
+A response goes to the node named in the Via that this cluster added.
 
-While a policy is still waiting there is no record, so its node announces the INVITE to the others.
-A node that ends an INVITE before a callee has responded announces that too, because the others may
-have received that callee's responses. Digest credentials go to the node that issued the nonce,
-which tracks its use. Any node can handle the other in-dialog requests (proxy/dialog/replica.py).
+A retransmitted INVITE, its CANCEL and the ACK for a failure response go to the node that created
+the dialog record. So do re-INVITEs, because the node that sends a failure response retransmits it
+until it gets the ACK. If two nodes forwarded the same INVITE, the owner is the node that receives
+the callee's responses. That node is the last to have changed the dialog record.
 
-Any other request may be forwarded by several nodes. Its recipient sends every response by the first
-Via it received; a node that gets such a response again passes it to the others.
+There is no dialog record yet while a policy is waiting, so the node then announces the INVITE to
+the other nodes. A node also announces that it has ended an INVITE before a callee responded,
+because the other nodes may have received that callee's responses.
+
+A request with digest credentials goes to the node that issued the nonce, which tracks the nonce's
+use. Any node can handle the other in-dialog requests (proxy/dialog/replica.py).
+
+Any other request may be forwarded by several nodes. Its recipient sends all responses to the Via of
+the first copy that it received. A node that gets a duplicate response therefore passes it to the
+other nodes.
 """
 
 from __future__ import annotations
@@ -77,11 +82,11 @@ class AnycastRouter:
         self.via_prefixes_without_node_id: list[bytes] = []
 
     def update_via_prefixes(self) -> None:
-        """Recompute the Via header prefixes that identify a response to a request sent by any node
-        of this anycast cluster.
+        """Recompute the Via prefixes that identify responses to this anycast cluster's requests.
 
-        It is each listener's Via value up to the node ID. Call this after the worker's addresses
-        have been set or changed.
+        There is one prefix per listener. It is the listener's Via value, cut off before the node
+        ID, so it matches the Via of every node. Call this after the worker's addresses have been
+        set or changed.
         """
         own_end = len(b"%d" % self.node_id + BRANCH_PARAM)
         self.via_prefixes_without_node_id = [
@@ -124,7 +129,12 @@ class AnycastRouter:
     def broadcast_message_to_peers(self, data: bytes) -> None:
         """Send a copy of a SIP message to all other anycast nodes.
 
-        This is done for a request that is waiting on this node, and for a duplicate response.
+        Three kinds of message are sent:
+
+        - An INVITE for which this node's policy is still waiting, so that the other nodes
+          know where it is being handled.
+        - A CANCEL for a branch whose provisional response may have reached another node.
+        - A response that arrives after the final response, which another node may need.
         """
         send_internal_message(
             self.process_context, CLUSTERER_PSEUDO_WORKER_INDEX, ANYCAST_COPY_MESSAGE_TYPE, data

@@ -188,8 +188,10 @@ class DatabaseTableCacheLoader:
         """Handle a request to confirm that this worker uses the latest database contents.
 
         The confirmation goes to `reply_address` once all earlier queries have their results and the
-        latest lists are loaded. The storage process returns results in order, so a dummy subscriber
-        query marks that point.
+        latest domain, address and dialplan lists are loaded.
+
+        To wait for the earlier queries, the worker sends a dummy subscriber query. The storage
+        process returns results in order, so the dummy's result arrives last.
         """
 
         def on_result(_result: Any) -> None:

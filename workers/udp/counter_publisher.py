@@ -104,9 +104,11 @@ class WorkerCounterPublisher:
     def start_counting_kernel_drops(self, drop_baseline: int | None) -> int:
         """Start counting the datagrams that the kernel drops on this worker's sockets.
 
-        The kernel's counters are per socket, and sockets outlive workers, so drops are counted from
-        a baseline, which is returned. `drop_baseline` is the baseline of the previous worker at
-        this index, or None if there was none.
+        The kernel counts drops per socket, and sockets outlive workers. The worker therefore
+        subtracts a baseline from the kernel's total.
+
+        `drop_baseline` is the baseline of the previous worker with the same index. If it is None, a
+        new baseline is computed. Return the baseline that is used.
         """
         if drop_baseline is None:
             counted = self._counters.get(ids.RECEIVE_DROPS) + self._counters.get(ids.SHED_UNREAD)

@@ -1,9 +1,12 @@
-"""Hands each datagram to the inbox of the worker that owns its Call-ID.
+"""Passes each datagram to the inbox of the worker that owns its Call-ID.
 
-Requests that probably need no state stay with the receiving worker, which saves a hand-off and a
-wake-up; if one does need state, `pass_stateful_request_to_owner_worker` passes it on later. Under a
-backlog they go to their owner too, to spread the load. Calls in progress when new workers took over
-stay with the draining worker.
+A request that can probably be handled statelessly stays with the worker that received it, which
+saves a hand-off and a wake-up. If it turns out to need state,
+`pass_stateful_request_to_owner_worker` passes it on later. When the receiving worker has a backlog,
+these requests also go to their owner, to spread the load.
+
+After new workers have taken over, calls that were already in progress stay with the old, draining
+worker.
 """
 
 from __future__ import annotations

@@ -1,7 +1,11 @@
 """One iteration of a UDP worker's event loop.
 
-Receive a batch from every socket, hand off datagrams that other workers own, read those handed in,
-run the proxy core on them, fire due timers and send everything. Then sleep until the next event.
+1. Receive a batch of datagrams from every socket.
+2. Pass the datagrams of other workers' calls to those workers.
+3. Read the datagrams that other processes have put into this worker's inbox.
+4. Run the proxy core on this worker's datagrams.
+5. Fire the timers that are due, and send all output.
+6. Sleep until the next event.
 """
 
 from __future__ import annotations
@@ -130,12 +134,12 @@ class WorkerEventLoop:
         self.cpu_time_after_last_full_batch = 0.0  # CPU time after the last full batch
 
     def run_until_event(self, last_heartbeat_at: float) -> list[EpollEvent]:
-        """Run the event loop until epoll reports a descriptor that the caller must handle, or until
-        it is time for the heartbeat to the supervisor.
+        """Run the event loop until the caller must handle an epoll event or send a heartbeat.
 
-        Return the events that this loop does not handle; the caller must run an iteration after
-        handling them. Return no events once a heartbeat interval has passed since
-        `last_heartbeat_at`.
+        Return the events of the descriptors that this loop does not handle itself. After handling
+        them, the caller must call `run_iteration`.
+
+        Return [] once a heartbeat interval has passed since `last_heartbeat_at`.
         """
         while True:
             others = None if self.has_backlog else self.wait_for_events()
@@ -219,8 +223,9 @@ class WorkerEventLoop:
     def _decide_sleep_to_batch_keepalives(self, count: int, has_backlog: bool) -> None:
         """Decide whether the worker may sleep briefly so that NAT keepalive responses accumulate.
 
-        It may if this iteration received nothing else. Handling these responses in batches saves
-        wake-ups.
+        Handling these responses in batches saves wake-ups. Sleeping is allowed if there is no
+        backlog and all `count` datagrams received in this iteration were keepalive responses. The
+        decision is stored in `may_sleep_to_batch_keepalives`.
         """
         pongs = len(self.dispatcher.keepalive_responses or ())
         self.may_sleep_to_batch_keepalives = (
@@ -307,10 +312,11 @@ class WorkerEventLoop:
     def _read_next_worker_sockets(
         self, now_ns: int, max_wait_ns: int, batch: list[IncomingDatagram]
     ) -> int:
-        """Read datagrams from the next worker's sockets, which this worker also watches while it is
-        idle.
+        """Read datagrams from the sockets of the worker that follows this one.
 
-        Append those for this worker to `batch`, and return the number read.
+        At low traffic, each worker also watches those sockets to reduce latency (neighbours.py).
+        Append the datagrams that this worker must process to `batch`, and return the total number
+        read.
         """
         count = 0
         for sock in self.readable_next_worker_sockets:
@@ -320,11 +326,11 @@ class WorkerEventLoop:
         return count
 
     def _discard_stale_datagrams(self, stalled_s: float) -> None:
-        """Discard the datagrams that piled up in the sockets while this process was suspended or
-        got no CPU time.
+        """Discard the datagrams that were queued while this process was not running.
 
-        Their senders will retransmit or have failed over to another node, where an old REGISTER
-        would undo newer registrations.
+        The process was suspended or got no CPU time for `stalled_s` seconds. The senders will
+        retransmit, or have failed over to another node in the meantime. Processing an old REGISTER
+        now could undo a newer registration made on that node.
         """
         count = 0
         for sock in (*self.sockets_being_read, *self.next_worker_sockets.values()):

@@ -216,8 +216,9 @@ class WorkerLifecycle:
     def count_unfinished_requests(self) -> int:
         """Return the number of requests that still await a response in this worker.
 
-        At shutdown, transactions count only for a few seconds; the next start or another node takes
-        them over.
+        During a shutdown, pending transactions are included only for the first few seconds. They
+        need not delay the shutdown further, because the restarted server or another node takes them
+        over.
         """
         worker = self.worker
         delayed = worker.features.get(DelayedRegisterResponses)

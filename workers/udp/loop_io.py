@@ -1,7 +1,8 @@
 """The base classes through which a UDP worker's event loop uses clocks, epoll and sockets.
 
-Their methods are typed, so the compiled loop calls those of datagrams.pyx without creating Python
-objects. That matters at low rates, where each message has a loop iteration of its own.
+datagrams.pyx has compiled implementations of them. The methods are typed, so the compiled loop can
+call these implementations without creating Python objects. That saving matters at low traffic,
+where every message needs a whole loop iteration.
 """
 
 from __future__ import annotations

@@ -1,10 +1,15 @@
-"""Lets an idle worker also read the next worker's sockets, to reduce latency at low traffic.
+"""Lets an idle worker also read another worker's sockets, to reduce latency at low traffic.
 
-At low traffic each datagram wakes a worker and waits until the kernel runs that worker, which takes
-milliseconds if its CPU is busy. So every worker also watches the next worker's sockets, and the
-kernel wakes whichever of the two is asleep. At high traffic this is turned off, because datagrams
-then accumulate into cheaper batches. It is also off for call traffic, which would have to be handed
-back to its owner.
+The workers form a ring, and each watches the sockets of the worker that follows it, called the next
+worker.
+
+At low traffic, each datagram has to wake a worker. If that worker's CPU is busy, the datagram waits
+for milliseconds. With two workers watching each socket, the kernel wakes whichever of them is
+asleep.
+
+This is turned off at high traffic, because it is then cheaper to let datagrams accumulate into
+batches. It is also off if most traffic belongs to calls, because those messages would have to be
+passed back to the worker that owns the call.
 """
 
 from __future__ import annotations
@@ -28,10 +33,10 @@ STATELESS_METHOD_COUNTERS: Final = tuple(
 
 
 class NextWorkerSocketWatcher:
-    """Lets an idle worker also read the next worker's sockets while traffic is low.
+    """The switch that lets an idle worker also read the following worker's sockets.
 
-    Whichever of the two workers is asleep is woken, which lowers latency if the other's CPU is
-    busy.
+    It is on only while traffic is low. A datagram on those sockets then wakes whichever of the two
+    workers is asleep. This lowers latency if the other worker's CPU is busy.
     """
 
     def __init__(
@@ -83,11 +88,14 @@ class NextWorkerSocketWatcher:
 def should_watch_next_worker(
     is_watching: bool, iterations: int, datagrams: int, stateless_requests: int
 ) -> bool:
-    """Return True if traffic is such that this worker should also read the next worker's sockets.
+    """Return True if this worker should also read the sockets of the worker that follows it.
 
     Traffic must be low, and at least half of it must be REGISTER or OPTIONS requests, which any
-    worker can handle. `datagrams` is the number of datagrams received in `iterations` loop
-    iterations, and `stateless_requests` is the number of such requests among them.
+    worker can handle. If the worker is already reading those sockets (`is_watching`), a separate
+    traffic threshold applies.
+
+    `datagrams` is the number of datagrams received in `iterations` loop iterations.
+    `stateless_requests` is the number of REGISTER and OPTIONS requests among them.
     """
     return (
         datagrams

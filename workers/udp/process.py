@@ -85,7 +85,8 @@ MAX_DATAGRAMS_BUFFERED_AT_STARTUP = 1_000  # datagrams from other workers buffer
 class UdpWorker:
     """One UDP worker: its sockets, inbox, timers, proxy core and main loop.
 
-    With the default `poller_class`, a simulation can replace the clocks of the `time` module.
+    `poller_class` provides the event loop's clocks and epoll calls. The default class reads the
+    clocks through the `time` module, so a simulation can patch them.
     """
 
     def __init__(

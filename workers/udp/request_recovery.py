@@ -35,9 +35,11 @@ MAX_CLUSTER_SYNC_WAIT_S: Final = 10.0  # a node whose peers are down may never b
 
 
 class StoredRequestRecovery:
-    """Resumes the requests that a crashed worker or a failed node has left behind.
+    """The component that resumes requests left behind by a crashed worker or a failed node.
 
-    These are tracked calls in setup, and the stored requests that were waiting for a phone.
+    It resumes calls that were still being set up, if they have a dialog record. It also resumes
+    requests that were stored in shared memory while they waited for a phone, for example after a
+    push notification.
     """
 
     def __init__(
@@ -92,8 +94,9 @@ class StoredRequestRecovery:
         self._on_sharing_tag_change()
 
     def _on_sharing_tag_change(self) -> None:
-        """Resume the requests left by a failed node after a sharing tag has changed. After a
-        restart, wait until this node's replicated data is in sync.
+        """Resume the requests left by a failed node, because a sharing tag has changed state.
+
+        If this node has just restarted, they are resumed only once its replicated data is in sync.
         """
         page = self.cluster_state
         is_synced = page is None or all(

@@ -108,11 +108,11 @@ def create_flood_guard(
 
 
 def _peer_hosts(child: ChildProcessContext) -> set[bytes]:
-    """Return the IP addresses of the rest of the cluster: the other nodes, the virtual IPs and the
-    addresses in `[cluster] homes`.
+    """Return the IP addresses of the rest of the cluster.
 
-    They are protected from being used as a request's destination. This node's own hosts are left
-    out, because on those only the listening ports are protected.
+    These are the other nodes, the virtual IPs and the addresses in `[cluster] homes`. They are
+    protected destinations: a request must not be able to target them. This node's own listening
+    addresses are left out, because only their listening ports are protected, not the whole host.
     """
     hosts: set[str] = set()
     for cluster in child.config.cluster.clusters:

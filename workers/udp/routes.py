@@ -48,11 +48,13 @@ class KernelRoute(NamedTuple):
 
 
 class ListenerSelector:
-    """Finds the listeners from which a multihomed server can send to a destination.
+    """The selector of the listeners from which a multihomed server can send to a destination.
 
-    The result is a bitmask of listener numbers, or 0 if unknown. A listener qualifies if its
-    address is on the interface of the kernel's route and not in a different network from the
-    route's source address. This includes a virtual IP, which the kernel itself would not choose.
+    Calling it returns a bitmask of listener numbers, or 0 if the route is unknown.
+
+    It asks the kernel for the route to the destination. A listener qualifies if its address is on
+    that route's interface, unless the address is in a different subnet from the route's source
+    address. A virtual IP can thus qualify, although the kernel would not choose it as the source.
     """
 
     def __init__(

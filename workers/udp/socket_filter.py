@@ -1,9 +1,11 @@
 """Drops excess REGISTERs in the kernel when there is no time even to reject them.
 
-Reading and discarding a datagram costs a quarter of serving it, so a worker offered twice its
-capacity would spend a third of its time on that. An unprivileged classic BPF socket filter hashes
-the same bytes as the load shedder and so drops exactly the same requests. It only drops REGISTER,
-which is never in a dialog and is recognizable by its first bytes.
+Reading and discarding a datagram costs a quarter as much as serving it. A worker that receives
+twice its capacity would spend a third of its time on discarding.
+
+The filter is an unprivileged classic BPF program. It hashes the same bytes as the worker's load
+shedder, so both drop exactly the same requests. It drops only REGISTER, which is never in a dialog
+and is recognizable by its first bytes.
 """
 
 from __future__ import annotations

@@ -39,11 +39,14 @@ class StreamSender:
     def send_requests(
         self, outbox: list[OutboxEntry], failed: list[OutboxEntry]
     ) -> list[OutboxEntry]:
-        """Pass the outgoing TCP, TLS and WebSocket requests to the streams processes.
+        """Pass the TCP, TLS and WebSocket requests in `outbox` to the streams processes.
 
-        Responses on these transports are held for `send_responses`, and UDP messages are returned
-        to the caller. Requests go first so that, if the worker dies in between, the client has no
-        response and retransmits.
+        Return the UDP messages in `outbox`, which the caller must send. Requests that cannot be
+        passed on are appended to `failed`.
+
+        Responses on TCP, TLS and WebSocket are held until `send_responses` is called. If the worker
+        crashes between the two calls, the original request has had no response and is therefore
+        retransmitted.
         """
         datagrams: list[OutboxEntry] = []
         for entry in outbox:

@@ -56,7 +56,7 @@ for place, end_us in enumerate(measures.HISTOGRAM_BUCKET_BOUNDS_US):
 
 
 def method_index(data: bytes) -> int:
-    """Return the index of a request's method in `measures.METHODS`, without parsing it.
+    """Return the statistics index of a request's method, without parsing the request.
 
     The method is recognized by its first three letters and its length.
     """

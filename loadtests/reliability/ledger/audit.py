@@ -154,11 +154,11 @@ def _find_ringing_violations(call: Call) -> Iterator[str]:
 def find_cdr_violations(
     call: Call, cdrs: Sequence[Cdr], has_failed: bool, is_split: bool = False
 ) -> Iterator[str]:
-    """Yield the ways in which a call's CDRs, merged from all nodes, differ from what its parties
-    observed.
+    """Yield the ways in which a call's CDRs differ from what its parties observed.
 
-    Of a call that `has_failed`, the parties may have different views, so only the number of its
-    CDRs is checked.
+    `cdrs` are the call's CDRs, merged from all nodes. If `has_failed` is True, only the number of
+    CDRs is checked, because the parties of a failed call may disagree about what happened.
+    `is_split` is True if the call took place during a split brain.
     """
     if len(cdrs) > 1:
         yield f"CDRs conflict: {[_summarize_cdr(item) for item in cdrs]}"

@@ -1,8 +1,8 @@
 """Connection-oriented flows: whether a phone's connection is open, and routing over it.
 
-Our Via names the connection on which a request arrived (`;i=tls-1a2b`), and its branch
-authenticates that. A worker that never saw the request can thus send the response over the same
-connection (R4).
+Our Via names the connection on which a request arrived (`;i=tls-1a2b`). The signature in the Via
+branch covers that name. A worker that never saw the request can thus send the response over the
+same connection (R4).
 """
 
 from __future__ import annotations
@@ -104,9 +104,10 @@ def format_connection_id(source: Address) -> bytes:
 def response_destination(our_via: Via, next_via: Via) -> tuple[Address | None, bytes]:
     """Return where to forward a response that matches no transaction.
 
-    `our_via` is this server's Via and `next_via` the next one. The result is the destination (None
-    if there is none) and the request's origin, which is needed to verify the signature in this
-    server's Via branch.
+    `our_via` is this server's Via, and `next_via` is the Via below it. The result is a pair
+    (destination, origin). The destination is None if `next_via` gives no usable address. The origin
+    names the host and connection that the request came from. It is needed to verify the signature
+    in this server's Via branch.
     """
     address = response_address(next_via)
     name = our_via.param(b"i")

@@ -79,7 +79,9 @@ def with_default_transport(uri: Uri, transport: bytes) -> Uri:
 
 
 def next_hop(uri: Uri, supported_transports: tuple[bytes, ...]) -> NextHop:
-    """Return a URI's next hop (RFC 3263 §4); raise LocateError if its transport is unusable."""
+    """Return a URI's next hop (RFC 3263 §4); raise NextHopUnreachable if its transport is
+    unusable.
+    """
     transport = uri.transport
     if uri.scheme == b"sips":
         if transport == b"udp":

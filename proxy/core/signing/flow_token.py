@@ -105,8 +105,9 @@ def callee_token_edits(
 ) -> tuple[tuple[int, bytes | None], ...]:
     """Return the edit that adds the callee's flow token to our Record-Route in a response.
 
-    It applies only if our entry `route` is on top. A proxy may give each party a different
-    Record-Route (RFC 3261 §16.7 step 8).
+    `route` is this server's Record-Route entry. The result is empty unless that entry is the top
+    one. The edit is allowed because a proxy may give each party a different Record-Route (RFC 3261
+    §16.7 step 8).
     """
     index = response.first_header_index(RECORD_ROUTE)
     if index < 0 or not contact:
@@ -123,10 +124,11 @@ def callee_token_edits(
 
 
 def callee_contact_token(signer: Signer, message: Message, contact: bytes, host: bytes) -> bytes:
-    """Return a signed Record-Route parameter that records the Contact in the 2xx received from
-    `host`.
+    """Return a signed Record-Route parameter that vouches for the callee's Contact.
 
-    `message` is that 2xx, or a later request of the caller. Only the Contact's user is signed.
+    `contact` is the Contact URI in the callee's 2xx, and `host` is the host that sent the 2xx. The
+    signature covers `host` and the user part of `contact`. `message` supplies the Call-ID and From
+    tag; it is the 2xx or a later request from the caller.
     """
     signed = b"%b%b %b" % (CALLEE_CONTACT_TOKEN_PARAM, parse_uri(contact).user, host)
     return CALLEE_CONTACT_TOKEN_PARAM + signer.route_cookie(

@@ -1,8 +1,11 @@
 """Tokens that keep a policy's From and To changes consistent for the whole dialog.
 
-Each party keeps using the values that it saw (RFC 3261 §12.2.1.1), so in-dialog requests are
-translated. Both versions travel in our Record-Route, encrypted so that the callee cannot read the
-original caller. So does the caller's Contact if a gateway got our host name instead.
+Each party keeps using the From and To values that it saw (RFC 3261 §12.2.1.1), so in-dialog
+requests must be translated. The original and the rewritten values both travel in a token in our
+Record-Route. The token is encrypted so that the callee cannot read the caller's original identity.
+
+If a gateway was given our host name in place of the caller's Contact, the real Contact travels in
+the same way.
 """
 
 from __future__ import annotations
@@ -19,10 +22,10 @@ CALLER_CONTACT_TOKEN_PARAM = b";caller-at="
 def encode_from_to_token(
     signer: Signer, call_id: bytes, values: list[bytes], param_prefix: bytes = FROM_TO_TOKEN_PARAM
 ) -> bytes:
-    """Return a Record-Route URI parameter that carries the values `values`, encrypted.
+    """Return a Record-Route URI parameter that carries `values` in encrypted form.
 
-    The values are normally the original and rewritten From and To of a call. They must not contain
-    NUL bytes.
+    `values` are normally the original and rewritten From and To of a call. They must not contain
+    NUL bytes. `param_prefix` is the text that precedes the token, including the parameter's name.
     """
     return param_prefix + encrypt_token(signer, call_id, values)
 

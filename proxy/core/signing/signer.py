@@ -110,9 +110,11 @@ class Signer:
     ) -> bytes:
         """Return the signed Via branch parameter with which `request` is forwarded.
 
-        `origin` identifies the source host, `loop_hash` is the result of `loop_hash` and
-        `target_hash` that of `target_hash`. Every worker and node computes the same branch for the
-        same input, and ACK and CANCEL get the same branch as their INVITE.
+        `origin` identifies the source host. The arguments `loop_hash` and `target_hash` are the
+        results of the methods with the same names.
+
+        Every worker and node computes the same branch for the same input. An ACK or CANCEL gets the
+        same branch as its INVITE.
         """
         suffix = loop_hash << 32 | target_hash
         return _format_branch(self._branch_mac(request.branch, origin, request, suffix), suffix)

@@ -155,11 +155,12 @@ class Authentication(Feature):
         return found
 
     def _is_legacy_realm(self, request: ServerRequest, uri: Uri, realm: bytes) -> bool:
-        """Return True if the URI's host is a domain alias that sipherd 0.1.0 used in place of
-        `realm`.
+        """Return True if the URI's host is a domain alias that sipherd 0.1.0 used as the realm.
 
-        Users who registered at a local IP address then have HA1 values with that address as the
-        realm. No other host is accepted, because a user belongs to the realm of their credentials.
+        In that version, a user who registered at a local IP address was challenged with that
+        address as the realm. Such a user's stored HA1 values still depend on it. The host must be
+        an alias of `realm`. No other host is accepted, because the realm of the credentials decides
+        which domain the user belongs to.
         """
         if self.rules.realm or uri.host not in request.worker.identity.domains.domain_by_host:
             return False
@@ -254,10 +255,11 @@ class Authentication(Feature):
     def rechallenge(
         self, request: ServerRequest, credentials: Credentials, as_registrar: bool, realm: bytes
     ) -> None:
-        """Challenge again after a failure, with weaker algorithms if there are any.
+        """Challenge again after a failed authentication, with weaker algorithms if there are any.
 
-        The user may only have an HA1 for a weaker algorithm. Unknown users get the same challenge,
-        so it does not reveal which user has which HA1.
+        The failure may mean that the user's HA1 is stored only for a weaker algorithm. Unknown
+        users get the same challenge, so that the challenge does not reveal which HA1 values a user
+        has.
         """
         weaker = [
             offered_algorithm
@@ -295,9 +297,12 @@ class Authentication(Feature):
     def _digest_uri_matches(self, request: ServerRequest, digest_uri: bytes) -> bool:
         """Return True if the digest `uri` matches the Request-URI, ignoring port and parameters.
 
-        Many phones omit the port and parameters from the digest. A match never permits a callee or
-        registrar that the phone did not intend. With topology hiding, the digest `uri` is this
-        server's address, which the phone saw in place of the other party's Contact.
+        Many phones omit the port and parameters from the digest. User and domain are still
+        compared, so the credentials cannot be used for another callee or registrar than the phone
+        intended.
+
+        With topology hiding, the digest `uri` must be this server's address, because the phone saw
+        that address in place of the other party's Contact.
         """
         request_uri = parse_uri(request.message.request_uri)
         try:
@@ -320,8 +325,9 @@ class Authentication(Feature):
     def nonce_issued_ms(self, credentials: Credentials, realm: bytes, source: bytes) -> int:
         """Return the time when the credentials' nonce was issued, or 0 if we did not issue it.
 
-        All algorithms are tried, because a phone without algorithm support uses the nonce of the
-        first challenge with MD5.
+        A nonce is tied to the algorithm of its challenge, but it is checked against all algorithms
+        here. This is for phones that ignore the `algorithm` parameter: they take the nonce of the
+        first challenge and use it with MD5.
         """
         found = self.nonce_issuer.verified_issue_time_ms(
             credentials.nonce, realm, credentials.algorithm, source
@@ -428,12 +434,12 @@ class Authentication(Feature):
     def next_subscriber_query(
         self, credentials: Credentials, domain: bytes, tried_count: int
     ) -> SubscriberQuery | None:
-        """Return the next database query to try for the user in the credentials; None if none is
-        left.
+        """Return the next database query to try for the user in the credentials, or None.
 
-        `tried_count` is the number of queries that have found no user so far. Several may be
-        needed: domains that share a realm may each have their own users, and a username may include
-        the domain, which some phones include in the HA1 and others do not.
+        `tried_count` is the number of queries that have found no user so far. Several queries may
+        be needed, for two reasons. Domains that share a realm may each have their own users. A
+        username may also include the domain, and phones differ in whether that domain is part of
+        the HA1.
         """
         name, realm = credentials.username, credentials.realm
         if tried_count == 1 and domain != realm:

@@ -62,11 +62,11 @@ class DigestNonceIssuer:
         return head + hex_digits(self._mac(head, realm, algorithm, source), 16)
 
     def _new_serial(self, now_ms: int) -> int:
-        """Return a pseudorandom serial number for a new nonce. Its low bits select where the nonce
-        is stored in the replay protection table.
+        """Return a pseudorandom serial number for a new nonce.
 
-        Its low bits select a set of the nonce table. A few consecutive nonces share the bits that
-        select the memory page, because writing to a page that is not dirty yet costs a page fault.
+        The low bits of the serial select where the nonce is stored in the replay protection table.
+        A few consecutive nonces are placed in the same memory page of that table, because the first
+        write to a clean page costs a page fault.
         """
         _mac_hasher.reset_with_key(self.siphash_key0, self.siphash_key1, False)
         _mac_hasher.add_number(now_ms)

@@ -1,12 +1,13 @@
 """Shared-memory cache of user query results (credentials, aliases, URIs).
 
-Record layout:
+Record layout, with sizes in bytes and times in wall-clock seconds:
 
-    <state: 1> <fetched: 4, wall seconds> <asked: 4, wall seconds> <body>
+    <state: 1> <result_received_at: 4> <last_query_sent_at: 4> <body>
 
-`CachedResult.result_received_at` is when the database returned the result,
-`CachedResult.last_query_sent_at` when it was last queried. A process updates the query time before
-it queries. Only one concurrent update succeeds, so each query runs once per node.
+`CachedResult.result_received_at` is when the database returned the result.
+`CachedResult.last_query_sent_at` is when the database was last queried. A process updates the query
+time before it sends a query. If several processes try that at once, only one succeeds, so each
+query runs once per node.
 """
 
 from __future__ import annotations

@@ -47,11 +47,11 @@ WorkerNotifier = Callable[[bytes], None]
 
 
 class PendingUserQuery(Pending):
-    """A database query about a user that is in progress.
+    """A running database query about a user.
 
-    When it completes, the result is cached and the other workers are notified. A result that
-    arrives after the timeout is still cached. Otherwise a database that is slower than the request
-    rate would get ever more useless queries.
+    When the query completes, its result is cached and the other workers are notified. A result that
+    arrives after the timeout is cached too. If it were discarded, later requests would repeat the
+    query, and a slow database would fall further and further behind.
     """
 
     def __init__(self, user_lookup: UserLookup, query: UserQuery) -> None:
@@ -132,8 +132,9 @@ class UserLookup:
     def allow_early_refresh(self, cached_result: CachedResult) -> bool:
         """Return True if a cached result may be refreshed early, e.g. after a wrong password.
 
-        A very recent result is not refreshed, and a running refresh is awaited. Refreshes are
-        rate-limited, so that password guessing slows down neither the database nor this worker.
+        The result is False if the cached result is very recent, or if a query for it has only just
+        been sent. Refreshes are also rate-limited, so that password guessing slows down neither the
+        database nor this worker.
         """
         now = self.worker.wall
         # UNKNOWN: the cache was full

@@ -183,11 +183,10 @@ class TargetOfferReinvite(Reinvite):
         super().send_reinvite()
 
     def on_timer(self, timer: int, now: float) -> None:
-        """Retry the re-INVITE to the transfer target after glare, or discard this object once it
-        has expired.
+        """Retry the re-INVITE after glare, or discard this object.
 
-        Timer 0 retries the request after glare. The other timer discards it once no response can
-        arrive any more.
+        `timer` is 0 for the glare retry. Any other value is the cleanup timer, which fires once no
+        more responses can arrive.
         """
         if timer == 0:
             super().on_timer(timer, now)

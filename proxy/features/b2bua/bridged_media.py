@@ -1,11 +1,12 @@
 """SDP handling across two bridged calls, each of which may have its own media relay or none.
 
-If both calls have a relay, the two are chained: each relay is given the other's address as the new
-address of the replaced party. Each party thus keeps its encryption, codecs and network.
+If both calls have a relay, the two relays are chained. In each call, the other call's relay takes
+the place of the party that the transfer has removed. The remaining parties thus keep their
+encryption, codecs and network.
 
-Relays normally learn the address of a phone behind NAT from incoming RTP. This learning is turned
-off towards another relay, because a replaced party may send RTP a moment longer and would get the
-audio back.
+A relay normally learns the address of a phone behind NAT from incoming RTP. This learning is turned
+off on the side that faces another relay. The removed party may send RTP a moment longer, and the
+relay would otherwise learn that party's address and send the audio there.
 """
 
 from __future__ import annotations
@@ -51,7 +52,8 @@ def rewrite_sdp_for_leg(
 ) -> None:
     """Pass a message through the call's media relay, if any, then call `callback` with it.
 
-    A request here is server-generated and carries the SDP of a party in another call.
+    If `message` is a request, this server has generated it, and its SDP comes from a party in
+    another call.
     """
     store_media_relay_sdp_origins(dialog)
     if message.is_request:

@@ -233,10 +233,11 @@ class BridgeManager(BridgedCalls):
     def _mark_other_leg_ended(
         self, dialog: Dialog, reason: EndReason | None = None, headers: bytes = b""
     ) -> Dialog | None:
-        """Mark the dialog that is bridged with `dialog` as due for a BYE, and return it. If no
-        `reason` is given, the call is recorded as ended by a party's BYE.
+        """Mark the dialog that is bridged with `dialog` as due for a BYE, and return that dialog.
 
-        `headers` are extra header lines for that leg's BYE.
+        The result is None if there is no such live dialog. If no `reason` is given, the call is
+        recorded as ended by a party's BYE. `headers` are extra header lines for the BYE that is to
+        be sent.
         """
         partner = self.find_bridged_dialog(dialog)
         if partner is None or not partner.is_live:
@@ -371,11 +372,10 @@ class BridgeManager(BridgedCalls):
         return SdpOriginRewriter(self.tracker, relays, sender, receiver)
 
     def on_target_refresh(self, dialog: Dialog, contact: bytes, real_address: bytes) -> None:
-        """Store the new Contact of a party whose re-INVITE or UPDATE was forwarded to the other
-        leg.
+        """Store the new Contact of a party whose re-INVITE or UPDATE went to the other bridged leg.
 
-        `dialog` is that other leg. The Contact and `real_address` are stored in
-        the party's own dialog.
+        `dialog` is the leg to which the request was forwarded. `contact` and `real_address` are
+        stored in the sender's own dialog, which is bridged to `dialog`.
         """
         partner = self.find_bridged_dialog(dialog)
         if partner is not None:

@@ -116,12 +116,13 @@ def _store_bridge_partner(
     partner: CallToBridge,
     cseq_pairs: LastCseqsOfBothCalls,
 ) -> bool:
-    """Store in the dialog record of one of a transfer's two calls that it is bridged to the
-    other.
+    """Store in one call's dialog `record` that a transfer has bridged it to the call `partner`.
 
-    `call_end` is the end (caller or callee) that the transferor leaves, and `partner` describes
-    the other call. `cseq_pairs` has the last CSeq numbers of the party that stays in this call,
-    then those of the party in the other call. Return False if the leg no longer exists.
+    `call_end` is the end of this call (caller or callee) that the transferor leaves. `cseq_pairs`
+    has two entries. The first holds the last CSeq numbers of the party that stays in this call. The
+    second holds the same numbers for the party in the other call.
+
+    Return False if the leg no longer exists.
     """
     leg = record.find_callee(call_end.callee_tag)
     if leg is None:

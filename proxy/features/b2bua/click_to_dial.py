@@ -1,11 +1,12 @@
 """Click-to-call (third-party call control): the call to the first of the two parties.
 
-In step STARTING the first party gets an INVITE without SDP. In step CALLING it has answered and is
-on hold, and the rest is an ordinary transfer. With `renegotiate`, the second party answers the
-first party's offer instead.
+In `STEP_TRANSFEREE_NOT_YET_CALLED`, the first party gets an INVITE without SDP. In
+`STEP_CALLING_TARGET`, the first party has answered and is on hold. From there on, the call is an
+ordinary transfer to the second party. With `renegotiate`, the first party is not put on hold, and
+the second party answers its SDP offer instead.
 
 The dialog record exists before the INVITE is sent. While the call rings, the worker updates the
-record every second; if that stops, another worker resends the same INVITE.
+record every second. If the updates stop, another worker resends the same INVITE.
 """
 
 from __future__ import annotations

@@ -22,11 +22,12 @@ from proxy.sip.message import parse
 
 
 def connected_line_header(tracker: DialogTracker, party: CallEndpoint, refer: bytes = b"") -> bytes:
-    """Return the P-Asserted-Identity line that identifies `party` to the phone it is connected to.
+    """Return the P-Asserted-Identity line that identifies `party` to the phone it talks to.
 
-    The result is empty if the party's call is gone. If `party` has been replaced, the party of the
-    bridged call is named. `refer` is the REFER that transfers `party`, whose To may have its
-    display name.
+    The result is empty if the party's call is gone. If a transfer has replaced `party`, the line
+    names the party of the bridged call instead.
+
+    `refer` is the REFER that transfers `party`, if any. Its To header may supply the display name.
     """
     dialog: Dialog | None = tracker.get_dialog(party.dialog_key)
     if dialog is not None and not is_party_present(dialog.record(), party.is_caller):

@@ -320,10 +320,10 @@ class MusicOnHold(TimerOwner):
             self.bridge_manager.end_call(self.transfer.key, EndReason.UPSTREAM_BYE)
 
     def _offer_sdp_to_transferor(self) -> bool:
-        """After a failed transfer, send the transferor a re-INVITE with the transferee's SDP.
+        """Send the transferor a re-INVITE with the transferee's SDP, after a failed transfer.
 
-        This is for a transferor that made no SDP offer when asked. Return False if the transferee's
-        SDP is not known.
+        This is the fallback if the transferor was asked for an SDP offer and made none. Return
+        False if the transferee's SDP is not known.
         """
         _, transfer_state = self.transfer.load_dialog_and_state()
         found = self.bridge_manager.find_party(self.transferee)

@@ -52,8 +52,8 @@ class Loopback(TimerOwner):
     ) -> None:
         """Set up a server-generated request as if it had been received, with a server transaction.
 
-        Its responses go to the callback `handler`, and are prepared as for a party at the address
-        `receiver`.
+        Its responses go to the callback `handler`. They are built as if they were going to be sent
+        to a party at the address `receiver`.
         """
         message, relay = request.message, request.relay_state
         relay.top_via = message.value(message.first_header_index(VIA))

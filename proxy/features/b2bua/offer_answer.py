@@ -1,9 +1,9 @@
-"""SDP offer/answer in a transfer: the transfer target is offered the transferee's latest SDP.
+"""SDP offer/answer in a transfer: the target is offered the transferee's latest SDP.
 
-Every carrier accepts such an INVITE. The transferee is re-INVITEd only after the target answers,
-and may then choose another port or other codecs. In that case the target gets a re-INVITE with
-them. If the target then changes its port too, or if the policy requests it from the start, the
-transferee is asked for an offer that the target answers.
+Every carrier accepts an INVITE with an offer. The transferee gets a re-INVITE only after the target
+has answered. The transferee may then choose another port or other codecs, and the target gets a
+re-INVITE with those changes. If the target changes its port too, the transferee is asked for an
+offer, which the target answers. The policy can also request this last method from the start.
 
 SRTP keys and ICE credentials are valid for one answer only. If they are used, or no SDP is known,
 the INVITE has no offer and the target makes one (RFC 3261 §13.2.1).
@@ -65,12 +65,11 @@ def reusable_sdp_offer(dialog: Dialog, call_end: CallEndpoint) -> bytes:
 
 
 def is_sdp_compatible(current_sdp: bytes, offered_sdp: bytes, peer_answer: bytes) -> bool:
-    """Return True if a party's new SDP `current_sdp` is so similar to its earlier offer that the
-    other party needs no re-INVITE.
+    """Return True if a party's new SDP has changed so little that its peer needs no re-INVITE.
 
-    `offered_sdp` is the party's earlier SDP, which the peer was offered, and `peer_answer` the
-    peer's answer. The new SDP must have the same addresses and transport as the first, and all
-    codecs of the second.
+    `current_sdp` is the party's new SDP. `offered_sdp` is its earlier SDP, which the peer was
+    offered, and `peer_answer` is the peer's answer. `current_sdp` must have the same addresses,
+    transport and direction as `offered_sdp`, and all codecs of `peer_answer`.
     """
     streams = [parse_sdp(item).streams for item in (current_sdp, offered_sdp, peer_answer)]
     if len({len(item) for item in streams}) > 1:
@@ -128,9 +127,10 @@ def has_transferee_accepted_target_sdp(transfer_state: TransferState) -> bool:
 class TransfereeOfferReinvite(Reinvite):
     """A re-INVITE without SDP that asks the transferee for an offer; the ACK has the answer.
 
-    While the offer is open, `TransferState.interim_ack_cseq` is set and
+    While the offer is unanswered, `TransferState.interim_ack_cseq` is set and
     `TransferState.interim_answer_sdp` is empty. The answer comes from the transfer target or the
-    music-on-hold server, or it is a hold answer.
+    music-on-hold server. Otherwise this server generates an answer that puts the transferee on
+    hold.
     """
 
     def __init__(self, transfer: Transfer, moved: CallEndpoint, on_sdp: SdpCallback) -> None:
@@ -300,8 +300,8 @@ def update_target_sdp(transfer: Transfer, sdp: bytes) -> None:
 def _on_target_sdp_answer(transfer: Transfer, raw_sdp: bytes, sdp_answer: bytes) -> None:
     """Handle the transfer target's SDP answer to the transferee's changed SDP.
 
-    The two calls are bridged, unless the target has changed its media address, which needs another
-    renegotiation.
+    Normally the two calls are now bridged. If the target has changed its media address, the
+    transferee gets another re-INVITE first. The transfer fails if there is no SDP answer.
     """
     _, transfer_state = transfer.load_dialog_and_state()
     if transfer_state is None:

@@ -4,9 +4,9 @@ The parked party has called the server or was transferred to it (`LocalCallee`).
 party calls the server too. The two calls are then bridged as in an attended transfer with the
 server as transferor.
 
-If both parties use the same codecs, the retrieving party gets the parked party's SDP at once and
-only the parked party is re-INVITEd. Otherwise, or if the parked party's media address has changed,
-both are.
+If both parties use the same codecs, the retrieving party gets the parked party's SDP at once, and
+only the parked party gets a re-INVITE. Both parties get a re-INVITE if the codecs differ or if the
+parked party's media address has changed.
 """
 
 from __future__ import annotations
@@ -216,12 +216,11 @@ def _parked_party_sdp(parked_dialog: Dialog) -> bytes:
 def run_parking_actions(
     bridge_manager: BridgeManager, dialog: Dialog, parked: ParkingState
 ) -> None:
-    """Do what is due for a parked call or for a call that retrieves one: bridge the two, or ring
-    back the user who parked it.
+    """Take the next step for a parked call, or for a call that retrieves a parked call.
 
-    If its ACK was lost, the call is treated as confirmed. A retrieving call is bridged to the
-    parked one. A parked call whose time is up is transferred back (recall), or ended if there is no
-    recall target.
+    If the call's ACK was lost, the call is treated as confirmed. A retrieving call is bridged to
+    the parked call. A parked call whose time is up is transferred back to the user who parked it
+    (recall), or ended if there is no recall target.
     """
     if bridge_manager.local_uas.has_missed_ack(dialog, parked):
         dialog.edit_record(_confirm_without_ack)

@@ -68,9 +68,11 @@ def parse_refer_to(
 
 
 def _transferor_local_uri(refer: Message, domains: Domains, user: User | None) -> Uri | None:
-    """Return the transferor's URI in its local domain; None if it is not known to have one.
+    """Return the transferor's URI in a local domain, or None if no such URI is known.
 
-    A callee's From repeats the To of the INVITE, where a carrier may have put any URI.
+    Normally this is the From URI of the REFER. If From has another domain than the known transferor
+    `user`, that user's URI is returned instead. This is needed because a callee's From repeats the
+    To of the INVITE, where a carrier may have put any URI.
     """
     sender = parse_uri(refer.from_uri)
     home = domains.local_domain_for_host(sender.host) if sender.is_sip else None
@@ -80,11 +82,10 @@ def _transferor_local_uri(refer: Message, domains: Domains, user: User | None) -
 
 
 def _default_domain_uri(refer: Message, domains: Domains) -> Uri | None:
-    """Return a URI whose domain completes a Refer-To phone number, for a transferor that is not in
-    a local domain.
+    """Return a URI with the domain to append to a phone number in Refer-To.
 
-    It names the transferee's local domain, or else this server's default domain. The result is None
-    if there is no local domain.
+    This is used if the transferor is not in a local domain. The domain is the transferee's local
+    domain, or else this server's default domain. The result is None if there is no local domain.
     """
     transferee = parse_uri(refer.to_addr.uri)
     host = domains.local_domain_for_host(transferee.host) if transferee.is_sip else None
@@ -111,8 +112,10 @@ def decode_billed_user(text: bytes) -> User | None:
 def transferor_headers(refer: Message, user: User | None, domains: Domains) -> bytes:
     """Return the Referred-By and Diversion lines that name the transferor to the target.
 
-    Referred-By is copied from the REFER (RFC 3892 §2.2). Carriers accept a foreign caller ID only
-    with one of the customer's numbers in Diversion, as after a 3xx.
+    Referred-By is copied from the REFER (RFC 3892 §2.2). Diversion is needed because the new call
+    shows the transferee's caller ID. Carriers accept a caller ID that is not their customer's only
+    if Diversion has one of the customer's numbers. The same holds for a call that a 3xx has
+    forwarded.
     """
     sender = parse_uri(refer.from_uri)
     is_anonymous = sender.is_sip and is_anonymous_uri(sender)

@@ -460,8 +460,9 @@ def _diverter_headers(
 ) -> bytes:
     """Return the Referred-By and Diversion lines for the INVITE to a transfer target.
 
-    They name the transferor. For a transfer started by a control command, Diversion names the
-    billed user, unless that user is a party of the call.
+    After a REFER, both lines name the transferor. A transfer that a control command has started
+    gets only Diversion, which names the billed `user`. That line is left out if the user is the
+    transferee or the transfer target.
     """
     refer = parse(transfer_state.refer_request)
     if refer.has(REFER_TO):

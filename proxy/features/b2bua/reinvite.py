@@ -228,8 +228,8 @@ def record_reinvite_2xx(
 ) -> bool:
     """Update the dialog record from the 2xx to a re-INVITE that this server has sent.
 
-    That is the session timer, the party's Contact and the accepted SDP offer. Return True if the
-    Contact changed.
+    The session timer, the party's Contact and the accepted SDP `offer` are stored. Return True if
+    the Contact changed.
     """
     dialog = bridge_manager.load_dialog(call_end.dialog_key) if response.status < 300 else None
     if dialog is None or not dialog.is_live:

@@ -30,15 +30,16 @@ class OtherSide:
         self.relay = relay
 
     def takes(self, method: str) -> bool:
-        """Return True if the recipient of an in-dialog request supports `method`, according to the
-        Allow header of its REGISTER.
+        """Return True if the recipient of an in-dialog request supports `method`.
 
-        Unregistered parties such as carriers count as not supporting it, because they may advertise
-        a method and ignore it. Without dialog tracking the result is True, because the server could
-        not act in their place.
+        The Allow header of the recipient's REGISTER decides. An unregistered party, such as a
+        carrier, gives False, because it may advertise a method and then ignore it. Without dialog
+        tracking the result is True, because the server could not handle the request in the
+        recipient's place.
 
         For a phone's REFER that transfers a call, the result is False, so that `transfer()` carries
-        it out. A relayed REFER would come back as an unrelated call by the transferee.
+        out the transfer. If the REFER were relayed, the transferee's new INVITE would look like an
+        unrelated call.
         """
         dialog = self.dialog
         if dialog is None or dialog.callee_leg_offset < 0:
@@ -63,12 +64,11 @@ class OtherSide:
         return receiver.binding is not None and receiver.binding.methods & method_bit > 0
 
     def _is_transfer_by_phone(self, dialog: Dialog) -> bool:
-        """Return True if the request is a phone's REFER in an answered call that the server can
-        transfer.
+        """Return True for a phone's REFER in an answered call that the server can transfer.
 
-        A REFER from a gateway or a PBX gives False. The call to its transfer target would be routed
-        with the permissions of that sender's address, which seldom cover the transferee's outgoing
-        calls.
+        The result is False for a REFER from a gateway or a PBX. The server would route the call to
+        the transfer target with the permissions of that sender's address. Those permissions seldom
+        allow the outgoing calls that the transferee may make.
         """
         relay, calls = self.relay, self.worker.features.get(CallTracker)
         if relay is None or calls is None or not calls.stores_sdp:

@@ -1,9 +1,9 @@
 """One SDP session per dialog: each party keeps seeing the same o= line (RFC 3264 §8).
 
-After a transfer, the SDP that a party receives comes from another user agent. Stacks that compare
-versions ignore it unless it has the previous origin with a higher version. So the dialog record
-stores the origin last sent to each party. It is only observed until the server first takes part in
-the call, and rewritten from then on.
+After a transfer, the SDP that a party receives comes from another user agent. Some SIP stacks
+ignore new SDP unless it has the previous origin and a higher version. The dialog record therefore
+stores the o= line that was last sent to each party. At first, o= lines are forwarded unchanged.
+They are rewritten once the server itself has taken part in the call.
 
 The version rises only if the rest of the SDP has changed. A request that is repeated after a worker
 crash therefore stays identical, and so does a session refresh (RFC 4028 §7.4).
@@ -162,9 +162,9 @@ def store_media_relay_sdp_origins(dialog: Dialog) -> None:
 class SdpOriginRewriter:
     """The SDP rewriter that keeps the o= line consistent for each party in in-dialog messages.
 
-    It is used in place of `MediaAnchor`. `media_anchor` is the call's media relay handler, if any,
-    which gets the SDP first. The dialogs are those of the request's sender and receiver, as for
-    `BridgedSdpRewriter`.
+    It is used in place of `MediaAnchor`. If the call has a media relay, `media_anchor` rewrites the
+    SDP first. `sender_dialog` is the dialog of the request's sender, and `receiver_dialog` is the
+    dialog of its receiver.
     """
 
     def __init__(

@@ -1,9 +1,12 @@
 """The state machine of a call transfer, as a table.
 
 The step is stored in the dialog record before anything is sent, so another worker can resume a
-transfer at any step. A blind transfer starts at CALLING and an attended one at ASKING. A
-click-to-dial call stays at STARTING until its first party answers, and the consultation call of
-an attended transfer stays at OFFERING; both are then replaced, not advanced.
+transfer at any step. A blind transfer starts at `STEP_CALLING_TARGET`, and an attended transfer at
+`STEP_AWAITING_TARGET_OFFER`.
+
+A click-to-dial call stays at `STEP_TRANSFEREE_NOT_YET_CALLED` until its first party answers. The
+consultation call of an attended transfer stays at `STEP_REQUESTING_SDP_OFFER`. Only a failure leads
+out of these two steps in the table. On success, the stored state is replaced directly.
 
 An event that the table does not list for a step is ignored. It is a late response or timer.
 """

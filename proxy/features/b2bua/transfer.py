@@ -1,13 +1,13 @@
 """The state machine of a call transfer that this server carries out. The transferee is connected to
 the transfer target only after the target has answered.
 
-    CALLING   INVITE to the transfer target with the transferee's latest SDP
-    MOVING    re-INVITE to the transferee with the target's SDP
-    AGREEING  re-INVITE to the target if the transferee's SDP has changed
-    JOINING   SDP is agreed; the two dialog records are bridged
-    JOINED    the transferor gets the final NOTIFY and a BYE
-    FAILED    the transferor is notified of the failure; the call is unchanged. A transferor
-              who has hung up is recalled, which starts again at CALLING
+    STEP_CALLING_TARGET         INVITE to the transfer target with the transferee's latest SDP
+    STEP_REINVITING_TRANSFEREE  re-INVITE to the transferee with the target's SDP
+    STEP_REINVITING_TARGET      re-INVITE to the target if the transferee's SDP has changed
+    STEP_BRIDGING_CALLS         SDP is agreed; the two dialog records are bridged
+    STEP_CALLS_BRIDGED          the transferor gets the final NOTIFY and a BYE
+    STEP_TRANSFER_FAILED        the transferor is notified, and the call is unchanged. If the
+                                transferor has hung up, the server calls it as a new target
 
 Each step is stored in the dialog's `TransferState` before anything is sent. After a crash another
 worker resends with the same branches and CSeq numbers, so receivers see retransmissions.
@@ -409,8 +409,9 @@ class Transfer(TransferorDialog):
     def yield_to_target_reinvite(self, key: bytes) -> bool:
         """Give the transfer target's re-INVITE precedence after re-INVITE glare (RFC 3261 §14.1).
 
-        `key` is the call in which that re-INVITE arrived. If the transfer is waiting to retry its
-        own re-INVITE, the calls are bridged at once and the result is True.
+        `key` is the dialog key of the call in which the target's re-INVITE arrived. If the transfer
+        is waiting to retry its own re-INVITE, it gives up the retry and bridges the calls at once.
+        Return True in that case.
         """
         _, transfer_state = self.load_dialog_and_state()
         if (

@@ -35,7 +35,8 @@ MAX_EXPIRES_S: Final = 3_600  # also the default without Expires (RFC 4235 §3.4
 async def handle_blf_subscribe(request: ProxyRequest, allow_anyone: bool) -> bool:
     """Handle a SUBSCRIBE for a local user's state; return False for any other request.
 
-    An in-dialog SUBSCRIBE is not challenged, because it has to know the dialog's tags.
+    An in-dialog SUBSCRIBE is not challenged. It is accepted only with the tags of an existing
+    subscription, which only the subscriber knows.
     """
     message, tracker = request.message, request.worker.dialog_tracker
     if tracker is None or not _is_blf_subscribe(request):

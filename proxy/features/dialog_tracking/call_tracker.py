@@ -256,9 +256,10 @@ class CallTracker(DialogObserver):
     def on_in_dialog_request(self, relay: Relay, dialog: Dialog) -> int:
         """Track an in-dialog request; return 0, or 481 if the dialog has already ended.
 
-        BYE and subscription requests are allowed even in an ended dialog. The first BYE may not
-        have reached its receiver if the forwarding worker crashed, and subscriptions, especially
-        that of a REFER, outlive the call (RFC 5057 §4).
+        A BYE is allowed even in an ended dialog, because the worker that forwarded the first BYE
+        may have crashed before sending it. Requests of a subscription are allowed too, because a
+        subscription can outlive the call (RFC 5057 §4). The usual case is the subscription that a
+        REFER creates.
         """
         if relay.topology_hiding is not None and relay.topology_hiding.is_b2bua:
             reply_locally_if_needed(relay, dialog)
@@ -374,10 +375,12 @@ class CallTracker(DialogObserver):
     ) -> bool:
         """Return True if another anycast node is receiving the responses to an INVITE.
 
-        That is assumed if the call was answered on that node. If no response has arrived here
-        (`has_response` is False), it is also assumed when that node made the last update to the
-        dialog, or has seen ringing on one of `unresponsive_branches`, the branches without a
-        response here.
+        That is assumed if the call was answered on the other node. If no response has arrived here
+        (`has_response` is False), either of these signs is enough too:
+
+        - The other node made the last update to the dialog.
+        - The other node has seen ringing on one of `unresponsive_branches`, the branches
+          for which this node has received no response.
         """
         dialog, store = relay.dialog, self.tracker.store
         if dialog is None or dialog.callee_leg_offset >= 0 or not store.rules.anycast:
@@ -593,8 +596,8 @@ class CallTracker(DialogObserver):
     def on_ack_sent(self, relay: Relay) -> None:
         """Record a forwarded ACK in its dialog.
 
-        An ACK that carries this server's Route is known to acknowledge a 2xx. The ACK for a failure
-        repeats the INVITE's Route, which lacks that entry.
+        An ACK that carries this server's Route entry is known to acknowledge a 2xx. The ACK for a
+        failure response cannot have that entry, because it repeats the Route headers of the INVITE.
         """
         dialog = relay.dialog
         if dialog is None:
@@ -691,11 +694,10 @@ def _with_dialog_options(
 
 
 def _flags_for_from_header(relay: Relay) -> int:
-    """Return the dialog record flag for an INVITE whose From is authenticated or anonymous; 0 if it
-    is neither.
+    """Return the dialog record flag that describes an INVITE's From header.
 
-    It is `FLAG_CALLER_AUTHENTICATED` if From names the authenticated user, and
-    `FLAG_CALLER_ANONYMOUS` if From is anonymous.
+    The result is `FLAG_CALLER_AUTHENTICATED` if From names the authenticated user,
+    `FLAG_CALLER_ANONYMOUS` if From is anonymous, and otherwise 0.
     """
     uri = relay.message.from_uri
     if user_at_host(uri) == relay.authenticated_caller:

@@ -63,10 +63,10 @@ def shift_request_cseq(relay: Relay, dialog: Dialog) -> None:
 
 
 def _store_shift_from_route(relay: Relay, dialog: Dialog) -> None:
-    """Copy the CSeq offset from this server's Route entry into the dialog record, unless the record
-    already has one.
+    """Copy the CSeq offset from this server's Route entry into a dialog record that lacks it.
 
-    It has none if the 2xx passed a node that lacked the record, as in a split brain.
+    The offset is missing if the 2xx was forwarded by a node that did not have the record, as in a
+    split brain.
     """
     record = dialog.encoded_record
     if not get_u32(record, dialog.callee_leg_offset + LEG_GENERATED_CSEQ_OFFSET):
@@ -100,9 +100,10 @@ def record_initial_cseq_shift(
 def _with_initial_cseq_shift(
     tag: bytes, received_cseq: int, sent_cseq: int, record: bytes
 ) -> bytearray | None:
-    """Return a copy of a dialog record that stores the offset between the caller's INVITE CSeq and
-    the one sent to the callee. Return None if the callee leg `tag` is unknown or already has an
-    offset.
+    """Return a copy of a dialog record that stores the CSeq offset towards the callee `tag`.
+
+    `received_cseq` is the CSeq of the caller's INVITE, and `sent_cseq` is the CSeq with which the
+    INVITE was forwarded. Return None if the callee leg is unknown or already has an offset.
     """
     leg = find_leg_offset(record, tag)
     if leg < 0 or get_u32(record, leg + LEG_GENERATED_CSEQ_OFFSET):

@@ -1,8 +1,8 @@
-"""Concurrent call limits during a cluster split brain: before a new call is rejected, check whether
-the counted calls are still up.
+"""A recheck of concurrent call limits during a cluster split brain.
 
-Some of them may have ended through the unreachable peer. They are pinged, and the INVITE gets no
-response for a moment, so that its retransmission finds the corrected count.
+Some of the calls that count against a limit may have ended through the unreachable peer. Before a
+new call is rejected, the counted calls are therefore pinged. The new INVITE gets no response for a
+moment, so the caller retransmits it. The retransmission is checked against the corrected count.
 """
 
 from __future__ import annotations
@@ -38,11 +38,12 @@ class SplitBrainCallLimitCheck:
         self.next_check_at = 0.0
 
     def on_limit_reached(self, request: ProxyRequest, name: bytes, value: bytes) -> None:
-        """Ping the calls of a dialog profile that has reached its limit, to find those that have
-        ended. This happens only in a split brain. The new INVITE is dropped meanwhile, so that its
-        retransmission sees the corrected count.
+        """Ping the calls of a dialog profile that is at its limit, to find those that have ended.
 
-        A full gateway is not checked, because the call can use the next one.
+        This happens only in a split brain. `name` and `value` identify the profile. The new INVITE
+        is dropped meanwhile, so that its retransmission is checked against the corrected count.
+
+        A gateway's call limit is not rechecked, because the call can use the next gateway.
         """
         if (
             name in BUILTIN_PROFILES

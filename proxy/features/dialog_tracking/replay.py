@@ -108,7 +108,7 @@ class CallReplay(TimerOwner):
             branch.resume_after_takeover is not None for branch in fork.branches
         )
 
-    # -- the core's `Replay` interface ------------------------------------------------------------
+    # -- the core's `StoredInviteReplay` interface -------------------------------------------------
 
     def peek_next_stored_branch(self) -> StoredBranch:
         """Return, without consuming it, the next branch that is to be restored from the dialog
@@ -199,11 +199,11 @@ class CallReplay(TimerOwner):
         return is_due and must_confirm_ring_timeout(self.dialog)
 
     def _may_have_stopped_ringing(self, branch: Branch) -> bool:
-        """Return True if a branch is stored as ringing, but may have got its final response through
-        a cluster peer that is unreachable.
+        """Return True if a branch that is stored as ringing may already have a final response.
 
-        Its callee would take a retransmitted INVITE for a new call, or repeat a 487 that then looks
-        like the confirmation of a ring timeout.
+        That response would have gone to an unreachable cluster peer. The INVITE of such a branch
+        must not be retransmitted. The callee could take it for a new call. The callee could also
+        repeat an old 487, which would be mistaken for the confirmation of a ring timeout.
         """
         store = self.dialog.store
         is_outdated = PeerSyncTimes(store.table).is_long_outage(store.wall_ms)

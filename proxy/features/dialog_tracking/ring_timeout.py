@@ -1,9 +1,9 @@
-"""Ring timeouts while a cluster peer is unreachable: the callee must confirm with a 487 that it was
-still ringing (R23).
+"""Confirmation of ring timeouts while a cluster peer is unreachable (R23).
 
-The peer may have forwarded the answer or the caller's CANCEL, and voicemail must not be called
-then. So the timeout only sends CANCEL, which has no effect on a callee that has stopped ringing.
-A 487 proves that the callee was still ringing, and the node that receives it continues the policy.
+The unreachable peer may have forwarded the callee's 2xx or the caller's CANCEL. In both cases the
+policy must not go on to call voicemail. A ring timeout therefore only sends CANCEL, which has no
+effect on a callee that has stopped ringing. A 487 response proves that the callee was still
+ringing. The node that receives the 487 continues the policy.
 """
 
 from __future__ import annotations
@@ -26,10 +26,11 @@ WAIT_FOR_487_TIMEOUT_S: Final = 8.0  # covers the retransmission after 7.5 s (RF
 
 
 def must_confirm_ring_timeout(dialog: Dialog) -> bool:
-    """Return True if an unreachable cluster peer may have received messages of this unanswered
-    call, so that a ring timeout needs the callee's confirmation.
+    """Return True if the callee must confirm this call's ring timeout with a 487.
 
-    A call without a sharing tag uses this node's own address. Anycast nodes have their own rules.
+    That is needed if an unreachable cluster peer may have received messages of the call. A call
+    without a sharing tag uses this node's own address, so it needs the confirmation only in a split
+    brain. The result is always False in an anycast cluster, which has its own rules.
     """
     store = dialog.store
     if store.peer_replication_state() == PEERS_IN_SYNC or store.rules.anycast:
@@ -45,12 +46,13 @@ def ringing_branches(fork: Fork) -> list[Branch]:
 
 
 class RingTimeoutConfirmation(TimerOwner):
-    """A check that a call's callees were still ringing at its ring timeout: it sends CANCEL and
-    waits for their 487 responses.
+    """A check that a call's callees were still ringing at the ring timeout.
 
-    If one is missing, the callee is either down or has finished through the peer.
-    `should_drop_fork` decides whether the call is then left alone. Its argument is True if the
-    callee has responded to the CANCEL.
+    It sends CANCEL and waits for the 487 responses. If a 487 is missing, that callee is down, or
+    its final response went through the cluster peer.
+
+    The callback `should_drop_fork` then decides whether the fork is dropped silently, which leaves
+    the call to the peer. Its argument is True if such a callee has responded to the CANCEL itself.
     """
 
     def __init__(self, fork: Fork, should_drop_fork: Callable[[bool], bool]) -> None:
@@ -66,8 +68,10 @@ class RingTimeoutConfirmation(TimerOwner):
         self.fork.expire_open_branches(now, True)
 
     def on_timer(self, timer: int, now: float) -> None:
-        """Handle the end of the wait for 487 responses. If one is missing, either drop the fork
-        silently, leaving the call to the peer node, or let the policy continue with a ring timeout.
+        """Handle the end of the wait for 487 responses.
+
+        If a 487 is missing, `should_drop_fork` decides what happens. Either the fork is dropped
+        silently and the call is left to the peer node, or the policy continues with a ring timeout.
         """
         fork = self.fork
         unconfirmed = [each for each in self.branches if each.state != FINAL_RESPONSE_RECEIVED]
@@ -86,12 +90,13 @@ class RingTimeoutConfirmation(TimerOwner):
 
 
 def on_unrequested_487(fork: Any, branch: Branch, is_peer_unreachable: bool) -> bool:
-    """Handle a 487 for an INVITE whose caller has sent no CANCEL to this node. Return True if the
-    487 results from a ring timeout.
+    """Handle a 487 for an INVITE whose caller has sent no CANCEL to this node.
 
-    After the branch's deadline, it responds to the CANCEL of this node's or the peer's ring
-    timeout. Before, an unreachable peer has forwarded the caller's CANCEL, so the call is
-    cancelled.
+    If the branch's ring timeout has expired, this node or its cluster peer sent the CANCEL because
+    of that timeout. The result is then True.
+
+    Otherwise the result is False. If the peer is unreachable, the earlier 487 means that the peer
+    has forwarded the caller's CANCEL, so the call is cancelled here too.
     """
     if fork.final_status or fork.is_in_dialog or branch.is_timed_out:
         return False

@@ -238,8 +238,9 @@ def _put_branch(buffer: bytearray, start: int, branch: Branch, gateway: bytes) -
 
 
 def _put_string(buffer: bytearray, offset: int, text: bytes) -> int:
-    """Write `text` with a length prefix into `buffer` and return the offset after it. If it does
-    not fit, return the buffer's size limit.
+    """Write `text` with a length prefix into `buffer`, and return the offset after it.
+
+    If `text` does not fit, nothing is written and the result is `MAX_SETUP_STATE_BYTES`.
     """
     size = len(text)
     if offset + 2 + size >= MAX_SETUP_STATE_BYTES:

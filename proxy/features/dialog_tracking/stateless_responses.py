@@ -124,11 +124,13 @@ def _store_branch_cdr_fields(
 def _store_inferred_cdr_fields(
     call_tracker: CallTracker, dialog: Dialog, response: Message, source: Address
 ) -> int:
-    """Store the gateway and called number for the CDR, deduced from a response to an INVITE that
-    another cluster node has forwarded. Return the flags for the callee leg in the dialog record.
+    """Store the gateway and called number for the CDR, as deduced from a response.
 
-    The response's source identifies the gateway. The number is known only if the Via branch shows
-    that the policy has not changed it.
+    Another cluster node has forwarded the INVITE, so this node does not know how it was routed. The
+    response's source identifies the gateway. The number is stored only if the Via branch shows that
+    the policy did not change the number.
+
+    Return the flags for the callee leg in the dialog record.
     """
     protected = call_tracker.worker.features[ProtectedAddresses]
     gateway = protected.gateways and protected.gateways.sources.find_gateway(source, EMPTY_BYTES)
@@ -178,10 +180,10 @@ def _dialog_ids(response: Message) -> list[bytes]:
 
 
 def _store_2xx_of_unknown_call(store: DialogStore, response: Message, source: Address) -> None:
-    """Store the callee's address from a 2xx whose INVITE is known only to an unreachable cluster
-    peer.
+    """Store the callee's address from a 2xx whose INVITE only an unreachable peer knows.
 
-    That peer needs it for its own requests to the callee, and to admit re-INVITEs to a gateway.
+    The address is replicated to that cluster peer later. The peer needs it to send its own requests
+    to the callee, and to allow re-INVITEs to a callee that is a gateway.
     """
     contact = remote_target(response)
     real_address = real_address_for_contact(contact, EMPTY_BYTES, source)

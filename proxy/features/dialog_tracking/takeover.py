@@ -1,15 +1,19 @@
-"""Takeover of unanswered calls by another worker or cluster node after a crash or failover (R22).
+"""Takeover of unanswered calls by another worker or node after a crash or failover (R22).
 
-The setup state in a call's dialog record names the owner. A worker takes a call over when it
-starts, when its node becomes active for the call's sharing tag, or when it receives a message of
-the call and has no transaction for it. The former owner drops its fork silently when its node loses
-the virtual IP, or at the latest when a timer makes it read the record.
+The setup state in a call's dialog record names the worker that owns the call. Another worker takes
+the call over in three cases: the worker has just started, its node has become active for the call's
+sharing tag, or it receives a message of the call and has no transaction for it. The former owner
+drops its fork silently when its node loses the virtual IP. At the latest, it does so when a timer
+makes it read the record.
 
 While a peer is unreachable, a ring timeout needs the callee's confirmation (ring_timeout.py). Other
-branch timeouts do not fail the call on a node that may be cut off, or that shares the traffic with
-its peer in a split brain. Such a node drops the fork and replays it once, which retransmits the
-INVITE as a probe. Unless the callee responds that it is ringing, the call waits for its next
-message or for the end of the network partition.
+branch timeouts do not fail the call if the responses may not be reaching this node. That is so if
+the node may be cut off from the network, or if it shares the traffic with its peer in a split
+brain.
+
+The node then drops the fork and restores it once from the dialog record. This retransmits the
+INVITE as a probe. If the callee responds that it is ringing, the call continues. Otherwise the call
+waits for its next message or for the end of the network partition.
 """
 
 from __future__ import annotations
@@ -183,8 +187,10 @@ class CallTakeover:
         return True
 
     def _may_be_finished_by_peer(self, fork: Fork, dialog: Dialog, is_callee_up: bool) -> bool:
-        """Return True if this worker should drop a call after its ring timeout, because the callee
-        has sent no 487 and a cluster peer may have finished the call.
+        """Return True if a cluster peer may have finished a call whose ring timeout got no 487.
+
+        This worker should then drop its fork. `is_callee_up` is True if the callee has responded to
+        the CANCEL itself.
         """
         if self._is_handled_by_other_worker(fork, dialog):
             return True
@@ -193,10 +199,10 @@ class CallTakeover:
         )
 
     def _dialog_if_single_owner(self, fork: Fork) -> Dialog | None:
-        """Return the dialog that a fork's initial INVITE creates. Return None for an in-dialog
-        request, and in an anycast cluster, where a call has no single owner.
+        """Return the dialog that a fork's initial INVITE creates, if one worker owns that call.
 
-        Anycast nodes share a call by which of them receives its responses.
+        Return None for an in-dialog request. Also return None in an anycast cluster, where a call
+        has no single owner: whichever node receives a response handles it.
         """
         return None if fork.is_in_dialog or self.store.rules.anycast else fork.relay.dialog
 
@@ -217,8 +223,9 @@ class CallTakeover:
     def _may_continue_on_peer(self, dialog: Dialog) -> bool:
         """Return True if an unreachable peer may be receiving the messages of a call.
 
-        A call without a sharing tag uses this node's own address, which no peer takes over. Its
-        timeouts therefore take effect even if this node may be cut off.
+        A call without a sharing tag uses this node's own address, which no peer takes over. Except
+        in a split brain, such a call gives False. Its timeouts therefore take effect even if this
+        node may be cut off from the network.
         """
         return must_confirm_ring_timeout(dialog) and self._may_miss_responses()
 
@@ -250,9 +257,10 @@ class CallTakeover:
             self._resume_calls(keys)
 
     def _poll_peer_state(self) -> None:
-        """Check whether the cluster peers are reachable, and record when a network outage of this
-        node begins and ends. After it, apply the ACKs, BYEs and responses that the peers have
-        received for this worker's calls.
+        """Check whether the cluster peers are reachable, and track this node's network outages.
+
+        The start and end of an outage are recorded. Once the peers are in sync again, the ACKs,
+        BYEs and responses that they received for this worker's calls are applied.
         """
         before, state = self.peer_replication_state, self.store.peer_replication_state()
         # A late heartbeat is no outage, and must not cost a scan of the table.
@@ -270,11 +278,14 @@ class CallTakeover:
             self.peer_resync_deadline, self.next_dialog_scan_at = 0.0, now
 
     def _apply_deferred_dialog_events(self) -> None:
-        """Apply to this worker's calls the dialog events, such as a BYE, that a node saw while it
-        lacked the dialog record. This must happen before any timeout can fire.
+        """Apply stored dialog events, such as a BYE, to this worker's calls.
 
-        That also frees the limits of ended calls. The timekeeper applies and removes all
-        observations, but only some seconds later.
+        A node stores such an event if it receives the message before it has the dialog record. The
+        events must be applied before any timeout can fire. Applying them also stops ended calls
+        from counting against limits.
+
+        The `timekeeper` process applies and removes all stored events too, but only some seconds
+        later.
         """
         batches = iter_batches(self.store.table.scan, SCAN_BATCH_ROWS)
         stored = [
@@ -329,11 +340,14 @@ class CallTakeover:
     def take_over_call_of_message(
         self, message: Message, data: bytes, source: Address, listener: int
     ) -> bool:
-        """Take over the unanswered call to which a response or CANCEL belongs that matches no
-        transaction here. Return False if there is no such call.
+        """Take over an unanswered call because a response or CANCEL for it has arrived here.
 
-        The sharing tag is not consulted, because it follows the virtual IP with a delay. `data` is
-        processed again once the call's transactions exist.
+        `message` matches no transaction of this worker. Its raw bytes, `data`, are processed again
+        once the call's transactions exist. Return True if the message was queued or dropped, and
+        False if there is no call to take over.
+
+        It is not checked whether this node is active for the call's sharing tag. The tag becomes
+        active only some time after the virtual IP has moved.
         """
         dialog = self.call_tracker.tracker.get_dialog(dialog_key(message.call_id, message.from_tag))
         state = None if dialog is None else self._usable_setup_state(dialog)
@@ -369,10 +383,11 @@ class CallTakeover:
         return self.store.peer_replication_state() in (PEERS_IN_SYNC, PEERS_HEARTBEAT_LATE)
 
     def _resume_transfer(self, target_call: Dialog) -> bool:
-        """Restart the interrupted transfer that placed `target_call`, the call to its target.
+        """Restart the interrupted transfer whose call to the transfer target is `target_call`.
 
-        Return False if that transfer is still running or does not need to resend its INVITE. The
-        restart may happen later; the resent INVITE then makes the target retransmit its response.
+        Return False if that transfer is still running or does not need to resend its INVITE. True
+        does not mean that the restart has already happened, because another worker may own the
+        transfer. When the INVITE is resent, the target retransmits its response.
         """
         bridge_manager, bridge = (
             self.call_tracker.bridge_manager,
@@ -465,8 +480,8 @@ class CallTakeover:
     def _resumable_setup_state(self, dialog: Dialog | None) -> CallSetupState | None:
         """Return the stored INVITE and branches of a call that this worker can take over, or None.
 
-        This node must listen on the address to which the caller sent the INVITE. A call to a
-        transfer target gives None, because the transfer resends that INVITE itself.
+        This node must listen on the address to which the caller sent the INVITE. The result is None
+        for a call to a transfer target, because the transfer resends that INVITE itself.
         """
         state = None if dialog is None else self._usable_setup_state(dialog)
         listeners = self.worker.identity.listeners

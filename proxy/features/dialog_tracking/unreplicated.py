@@ -71,13 +71,17 @@ class UnknownCallFilter(Feature):
             request.dropped = True
 
     def must_drop(self, message: Message, source: Address) -> bool:
-        """Return True if a response that matches no known branch must be dropped, because an
-        unreachable peer handles its call. A CANCEL for an unknown call is only remembered, and
-        gives False.
+        """Return True if a response must be dropped because an unreachable peer handles its call.
 
-        After a failure, the peer may authenticate, fail over or call voicemail instead of passing
-        it on. It would do none of that after the caller's CANCEL. A 481 to a CANCEL may come from
-        a wrong guess of `guess_branches_to_cancel`.
+        `message` is a response or CANCEL that matches no known branch. A CANCEL is only remembered,
+        and gives False.
+
+        A failure response to an INVITE may be dropped, because the peer might not pass it on to the
+        caller. The peer might instead authenticate, fail over or call voicemail. It would do none
+        of that after the caller's CANCEL, so the failure of a cancelled call is not dropped.
+
+        A 481 to a CANCEL is dropped, because it may result from a wrong guess by
+        `guess_branches_to_cancel`.
         """
         if self.dialog_store.peer_replication_state() == PEERS_IN_SYNC:
             return False
@@ -101,11 +105,14 @@ class UnknownCallFilter(Feature):
 def guess_branches_to_cancel(
     tracker: DialogTracker, gateways: Any, cancel: Relay
 ) -> list[tuple[Target, int]]:
-    """Return the gateway branches on which an unreachable peer may have sent the INVITE that
-    `cancel` refers to. Each item is (target, number of digest challenges responded to).
+    """Return the gateway branches on which an unreachable peer may have sent a cancelled INVITE.
 
-    Via branches are computed (R4), so the gateway that has the INVITE recognises its CANCEL, and
-    the others respond 481. That fails if the policy has changed the number.
+    `cancel` is the CANCEL for that INVITE. Each item of the result is a pair: the target, and the
+    number of digest challenges (0 or 1) that the peer may have responded to.
+
+    Every node computes the same Via branch for the same target (R4). The gateway that has the
+    INVITE therefore recognises the CANCEL, and the other gateways respond 481. The guess fails if
+    the policy has changed the called number.
     """
     message = cancel.message
     if gateways is None or tracker.match_invite(message, message.branch) is not None:
@@ -124,9 +131,11 @@ def guess_branches_to_cancel(
 def recover_unreplicated_dialog(tracker: DialogTracker, relay: Relay) -> Dialog | None:
     """Return the dialog of an ACK or BYE whose call was answered through another cluster node.
 
-    The dialog is found by the ID in the Route, and the callee leg that has not been replicated yet
-    is added. If the whole record is missing in a cluster, the result is a placeholder. Otherwise it
-    is None.
+    The dialog record is found by the dialog ID in the Route header. Its callee leg has not been
+    replicated yet, so the leg is built from the request and added.
+
+    If there is no record either, the result is a placeholder dialog, or None if dialogs are not
+    replicated. The result is also None for any other request.
     """
     message, did = relay.message, relay.did
     if not did or not message.to_tag or message.method not in ("ACK", "BYE"):
@@ -146,10 +155,11 @@ def recover_unreplicated_dialog(tracker: DialogTracker, relay: Relay) -> Dialog 
 
 
 def infer_missed_2xx(dialog: Dialog, method: str) -> None:
-    """Mark a ringing call as answered when a re-INVITE or REFER shows that its 2xx went through
-    another cluster node.
+    """Mark a ringing call as answered because a re-INVITE or REFER has arrived in it.
 
-    The 2xx has then passed an unreachable peer, which later supplies its time.
+    Such a request shows that the 2xx went through another cluster node. This applies only while the
+    peers are not in sync. The current time is stored as the answer time, until the peer replicates
+    the true one.
     """
     store = dialog.store
     if method not in ("INVITE", "REFER") or store.peer_replication_state() == PEERS_IN_SYNC:
@@ -180,9 +190,11 @@ def read_cseq_shift_of_response(response: Message) -> int:
 
 
 def _restore_cseq_shift(dialog: Dialog, tag: bytes, shift: int) -> None:
-    """Store how far CSeq numbers are shifted towards a callee whose leg was missing from the dialog
-    record. `shift` is the value in the request's Route; if it is 0, the value is derived from the
-    INVITE's only pending branch.
+    """Store the CSeq offset towards a callee whose leg was missing from the dialog record.
+
+    `tag` is the callee's tag, and `shift` is the offset given in the request's Route. If `shift` is
+    0 and the INVITE has exactly one pending branch, the offset is derived from the CSeq of that
+    branch.
     """
     state = load_setup_state(dialog.encoded_record)
     sent = [branch.cseq for branch in state.branches if not branch.failure_status] if state else []
@@ -205,8 +217,10 @@ def _placeholder_dialog_for_request(tracker: DialogTracker, relay: Relay) -> Dia
 
 
 def _callee_leg_from_request(relay: Relay, tag: bytes, by_caller: bool) -> Leg:
-    """Build the callee leg that a dialog record lacks from an in-dialog request. If the caller has
-    sent it, its Request-URI and Route give the callee's Contact and route set.
+    """Use an in-dialog request to build the callee leg that is missing from a dialog record.
+
+    `tag` is the callee's tag, and `by_caller` is True if the caller sent the request. In that case
+    the Request-URI gives the callee's Contact, and the Route headers give the route set.
     """
     leg = Leg(tag, state=DialogState.EARLY)
     if by_caller:

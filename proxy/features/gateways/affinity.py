@@ -19,11 +19,14 @@ MAX_CHALLENGED_CALL_IDS: Final = 10_000  # challenges that a worker remembers
 
 
 def has_user_affinity(gateway_set: GatewaySet, method: str) -> bool:
-    """Return True if a gateway set sends all of a user's requests with this method to one gateway.
+    """Return True if a gateway set sends all of a user's `method` requests to one gateway.
 
-    A set with `keep_uri` consists of registrars, which expect a user's calls where that user has
-    registered. A set with the order `listed` needs no such affinity, and one with `free_slots` is
-    balanced by load instead.
+    REGISTER requests have this affinity. Other methods have it only in a set with `keep_uri`. Such
+    a set consists of registrars, and a user's calls must go to the registrar at which the user has
+    registered.
+
+    A set with the order `listed` needs no affinity for any method. A set with the order
+    `free_slots` balances calls by load instead.
     """
     if gateway_set.order == ORDER_AS_LISTED or not gateway_set.members:
         return False

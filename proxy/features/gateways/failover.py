@@ -297,9 +297,13 @@ class GatewayFailover:
     def _reselect_gateway_after_takeover(self) -> Pending | None:
         """Select the same gateway as the previous worker did, for a call that was taken over.
 
-        The call already holds a channel on that gateway. If the next stored branch is not for a
-        gateway of this set, the set is finished, provided that it was tried. If the stored branch
-        is for no gateway at all, it is restored first and the set is tried afterwards.
+        The next branch that the dialog record stores decides:
+
+        - If it went to an untried gateway of this set, that gateway is used. The call
+          already holds a channel there.
+        - Otherwise, if a gateway of this set has been tried, the set is finished.
+        - Otherwise, if it went to a gateway of another set, this set had no free gateway.
+        - Otherwise it went to no gateway. It is restored first, and the set is tried next.
         """
         request = self.request
         assert request.stored_invite_replay is not None
@@ -496,11 +500,11 @@ def _branch_with_gateway_result(fork: Fork, target: Target) -> Branch:
 
 
 def _is_transfer_back_to_gateway(request: ProxyRequest) -> bool:
-    """Return True if this server has generated an INVITE because of a gateway's REFER, and the
-    transfer target is at a gateway too.
+    """Return True for a transfer's INVITE whose transferor and target are both at gateways.
 
-    Its Request-URI must then stay as the Refer-To gave it, because Microsoft Teams identifies the
-    transfer target by the parameters of that URI.
+    This server has generated the INVITE because of a gateway's REFER. The Request-URI must stay as
+    the Refer-To gave it, because Microsoft Teams identifies the transfer target by the parameters
+    of that URI.
     """
     server = request.server_transaction
     if (

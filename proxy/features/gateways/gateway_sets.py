@@ -129,7 +129,7 @@ class Gateways(Feature):
     def filter_by_resource(self, members: GatewaySet, resource: str) -> GatewaySet:
         """Return the gateways of a set that offer a load_balancer resource, such as transcoding.
 
-        Each gets that resource's call limit in place of its own.
+        In the result, each gateway's call limit is replaced by its limit for that resource.
         """
         found = self._sets_by_resource.get((id(members), resource))
         if found is None:

@@ -121,11 +121,13 @@ class TrunkRegistration:
         self.digest_client = DigestClient(entry.username.encode(), entry.password.encode())
 
     def send_register(self, addresses: tuple[Address, ...] = ()) -> None:
-        """Send the REGISTER. Each new registration attempt goes to the next of the gateway's
-        addresses.
+        """Send the trunk's REGISTER.
 
-        A retry keeps the addresses of the first REGISTER, because a nonce is valid only at the
-        server that issued it.
+        If the gateway has several addresses, each new registration attempt uses the next address.
+
+        A retry within one attempt, as after a challenge, passes the `addresses` that were resolved
+        for the first REGISTER. It thus reaches the same server, which is the only one that accepts
+        the nonce.
         """
         if self.entry.register:
             self._store_state(

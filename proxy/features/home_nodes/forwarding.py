@@ -1,10 +1,12 @@
-"""Routing to phones that are reachable only through the cluster node at which they registered
-(their home node), because of NAT or a TCP, TLS or WebSocket connection.
+"""Routing to phones that are reachable only through their home node in the cluster.
 
-Each binding records its node of origin. If that node has another home address, the request is sent
-there with its Request-URI unchanged and a Route signed for this call. That node delivers it only to
-its own bindings, so it cannot loop. The sending node has already authenticated the request, counted
-the call and run the policy.
+The home node is the node at which a phone registered. Only that node can reach a phone behind NAT
+or on a TCP, TLS or WebSocket connection.
+
+Each binding records its home node. If that node's address differs from this node's, the request is
+sent there. The Request-URI stays unchanged, and a Route that is signed for this call is added. The
+home node delivers the request only to its own bindings, so the request cannot loop. The sending
+node has already authenticated the request, counted the call and run the policy.
 """
 
 from __future__ import annotations
@@ -114,11 +116,11 @@ class HomeNodeRouter(Feature):
         return route_suffix in b",".join(message.values(ROUTE))
 
     def _route_signature(self, message: Any, home_address: bytes) -> bytes:
-        """Return the signature for the Route that sends a request to a phone's home node in the
-        cluster.
+        """Return the signature for the Route that sends a request to a phone's home node.
 
-        It has no timestamp, so that the Via branch is the same for retransmissions (R4). `message`
-        is any object with a Call-ID and From tag, such as an unsent policy request.
+        The signature has no timestamp. A retransmission therefore gets the same Route, and so the
+        same Via branch (R4). `message` is any object with a Call-ID and a From tag, such as a
+        request that the policy is about to send.
         """
         return self.signer.route_cookie(message.call_id, message.from_tag, b"home:" + home_address)
 

@@ -121,8 +121,11 @@ class MediaAnchor:
     ) -> bool:
         """Update the SDP offer/answer state for a message without SDP.
 
-        An INVITE without SDP asks for an offer, and a 2xx without SDP selects which early answer
-        applies. The result is always False, because nothing needs rewriting.
+        An INVITE without SDP asks for an offer. A 2xx without SDP confirms the SDP answer that its
+        callee sent in an early response. If another callee has sent an answer since, the confirmed
+        answer is sent to the media relay again.
+
+        The result is always False, because nothing needs rewriting.
         """
         by, to = sender_receiver_tags(message)
         if message.is_request:
@@ -145,8 +148,9 @@ class MediaAnchor:
     def roll_back_offer(self, dialog: Dialog, message: Message) -> None:
         """Roll the media relay back after an in-dialog offer was rejected.
 
-        rtpengine has no rollback command, so the previous offer and answer are replayed, unless the
-        offer went to a new relay session.
+        rtpengine has no rollback command, so the previous offer and answer are sent to it again. If
+        the rejected offer went to a new relay session, that session is deleted instead, and the
+        call returns to its previous session.
         """
         current = self.reload_dialog(dialog)
         # the same in the request and in its failure response
@@ -390,10 +394,10 @@ class SdpRewrite:
             self._fail()
 
     def _retry_or_fail_over(self, session: MediaSession, ng_response: NgResponse | None) -> bool:
-        """After a media relay has failed, send the SDP to the next one, or retry if it did not
-        respond.
+        """Send the SDP to the next media relay after the current relay has failed.
 
-        Return False if no further attempt is made.
+        If there is no other relay, the same relay is tried again, but only after a timeout
+        (`ng_response` is None). Return False if no further attempt is made.
         """
         relay_client = self.media_anchor.relay_client
         failed_session = (self.relay_name, relay_call_id(self.dialog, session.session_number))

@@ -53,10 +53,11 @@ def callee_codec_options(codecs: str) -> dict[str, BencodeValue]:
 
 
 def caller_codec_options(codecs: str, caller_sdp: bytes) -> dict[str, BencodeValue]:
-    """Return the rtpengine transcoding options for an SDP offer that the callee sends to the
-    caller, who may not support its codecs.
+    """Return the rtpengine transcoding options for an SDP offer from the callee to the caller.
 
-    If it lacks them all, the first codec of the caller's SDP `caller_sdp` is added by transcoding.
+    `codecs` are the codecs that the policy has chosen for the callee. If the caller's SDP,
+    `caller_sdp`, has none of them, the caller's first codec is added to the offer by transcoding.
+    Otherwise the result is empty.
     """
     known = [name for name in parse_sdp(caller_sdp).codecs if name != DTMF_CODEC.upper()]
     is_understood = not known or any(name.upper() in known for name in codecs.split())

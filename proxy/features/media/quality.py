@@ -16,8 +16,9 @@ QualityStats = dict[str, Any]
 def parse_media_relay_quality_stats(ng_response: NgResponse, caller: bytes) -> QualityStats:
     """Extract packets, loss (%) and jitter (ms) of caller and callee from a relay response.
 
-    Of several callees, the one with the most packets counts. Loss and jitter come from the other
-    party's RTCP reports, if any. The result is empty if the response is malformed.
+    If there are several callees, the callee with the most packets is used. The loss and jitter of a
+    party's audio come from the RTCP reports of the party that received it, if there are any. The
+    result is empty if the response is malformed.
     """
     try:
         return _stats_by_party(

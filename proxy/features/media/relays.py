@@ -215,9 +215,10 @@ class MediaRelayClient:
     def delete_session(
         self, relay_name: str, session_id: bytes, on_response: NgCallback, tag: bytes = b""
     ) -> None:
-        """Delete a call's session on a relay; with a party's `tag`, statistics are returned.
+        """Delete a call's session on a media relay.
 
-        The command waits while `MAX_SESSION_DELETES_IN_FLIGHT` others have no response yet.
+        If a party's `tag` is given, the relay's response includes statistics. The command is queued
+        while `MAX_SESSION_DELETES_IN_FLIGHT` other `delete` commands await their responses.
         """
         fields: dict[str, BencodeValue] = {"command": "delete", "call-id": session_id}
         if tag:
@@ -243,8 +244,9 @@ class MediaRelayClient:
     def tick(self) -> None:
         """Ping the media relays that are down, and send the `delete` commands that had to wait.
 
-        This runs every second. The deletes are needed because a recovered relay may have processed
-        old offers of calls that have since moved to other relays.
+        This runs every second. A relay that has recovered may still have processed old offers,
+        although those calls have since moved to other relays. The `delete` commands remove the
+        sessions that such offers created.
         """
         for name in self.relays_by_name:
             if self.is_relay_down(name):

@@ -126,9 +126,10 @@ class MediaSession:
         return "" if receiver is None else "IP6" if receiver.is_v6 else "IP4"
 
     def would_lose_srtp_keys(self, message: Message, sdp: bytes) -> bool:
-        """Return True if this T.38 offer would make the relay drop the receiver's SRTP keys.
+        """Return True if this T.38 offer would make the media relay drop the receiver's SRTP keys.
 
-        The phone keeps using those keys if the offer is rejected.
+        The loss matters if the offer is rejected, because the receiving phone then keeps using
+        those keys.
         """
         by, to = sender_receiver_tags(message)
         encrypts = b"RTP/SAVP" in self.sdp_by_tag[to].received

@@ -134,8 +134,10 @@ def _put_symbol(q: bytearray, bit: int, symbol: int) -> int:
 
 
 def _put_bits(q: bytearray, bit: int, value: int, width: int) -> int:
-    """Append the `width` low bits of `value` (at most 25) to the zero-filled buffer `q` at the bit
-    position `bit`. Return the next bit position.
+    """Append the `width` low bits of `value` to the zero-filled buffer `q`.
+
+    `width` is at most 25. `bit` is the bit position at which to write. Return the next bit
+    position.
     """
     put_u32(q, bit >> 3, q[bit >> 3] | value << (bit & 7))
     return bit + width

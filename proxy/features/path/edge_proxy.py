@@ -6,11 +6,15 @@ of our nodes can thus reach the phone's connection or NAT mapping without a tabl
     Path: <sip:192.0.2.100:5060;lr;phone=203.0.113.8:40001~transport+tls~flow+1f~0123456789abcdef
            ;contact=10.0.0.7:5061~tls;socket=192.0.2.100:5061~tls;ob>
 
-`phone` is the flow token: the phone's real address, signed together with the host and port of its
-Contact. That Contact normally comes back as the Request-URI. A registrar may replace its host and
-port by ours (Asterisk's `rewrite_contact`), so `contact` repeats them. It needs no signature of its
-own, because the token is valid only for the right value. `socket` is the listener that the phone
-uses, for registrars that keep only the first of two Path entries.
+`phone` is the flow token. It holds the phone's real address, signed together with the host and port
+of the phone's Contact.
+
+`contact` repeats that host and port. Normally the Contact comes back as the Request-URI, but a
+registrar may replace its host and port by ours (Asterisk's `rewrite_contact`). `contact` needs no
+signature, because a forged value would make the flow token invalid.
+
+`socket` is the listener that the phone uses. It is needed for registrars that keep only the first
+of two Path entries.
 """
 
 from __future__ import annotations
@@ -53,11 +57,13 @@ TRANSPORT_PARAM_PATTERN: Final = re.compile(rb";transport=[^;]*", re.IGNORECASE)
 
 
 def add_path(relay: Relay) -> None:
-    """Add a Path header with flow tokens to a REGISTER, so that the registrar sends requests for
-    the phone through this server.
+    """Add a Path header with flow tokens to a REGISTER.
 
-    Registrars reject Path without `Supported: path`, so that is added if missing. Some phones then
-    reject Path in the response (`strips_path_from_response`).
+    The registrar then sends requests for the phone through this server.
+
+    Registrars reject Path without `Supported: path`, so that header is added if the phone did not
+    send it. Such a phone may reject a response that contains Path.
+    `relay.strips_path_from_response` is therefore set, which removes Path from the response.
     """
     message = relay.message
     signer, reach = relay.worker.signer, relay.source.uri_target
@@ -136,8 +142,9 @@ class EdgeProxy(Feature):
 def _target_from_flow_token(relay: Relay) -> Target:
     """Return the target for the phone that the flow token in this server's Path entry names.
 
-    It has the phone's Contact and real address, and the phone's listener is selected for sending.
-    Without a valid token, the target is the Request-URI with an empty `received`.
+    The target has the phone's Contact and real address. The listener that the phone uses becomes
+    the request's outgoing listener. Without a valid token, the target is the Request-URI, and
+    `Target.received` is empty.
     """
     signer, tokens = relay.worker.signer, relay.flow_tokens
     for uri in (relay.request_uri, *_restored_contacts(relay)):
@@ -172,8 +179,8 @@ def _target_behind_proxy(phone: Target, route: bytes) -> Target:
 def _restored_contacts(relay: Relay) -> list[bytes]:
     """Return the phone's possible Contact URIs, in case the registrar rewrote the Request-URI.
 
-    Each is the Request-URI with the host, port and transport of one Contact that this server noted
-    in its Path.
+    This server's Path entry lists the host, port and transport of each registered Contact. For each
+    of these Contacts, the result has a copy of the Request-URI with that host, port and transport.
     """
     scheme, _, rest = relay.request_uri.partition(b":")
     user, at_sign, rest = rest.rpartition(b"@")

@@ -92,10 +92,11 @@ def copy_register_with_granted_expiry(request: Message, response: Message) -> Me
 
 
 def _granted_expiry_s(contact: ContactValue, response: Message) -> int:
-    """Return the seconds that a response grants to a contact; -1 if it does not say.
+    """Return the expiry in seconds that a response grants to a contact, or -1 if it gives none.
 
-    A registrar that rewrites contacts lists them with another host and port. If several then have
-    the contact's user, the longest expiry counts, because that binding was refreshed last.
+    A registrar that rewrites contacts lists them with another host and port. They are then matched
+    by user part. If several match, the longest expiry counts, because that binding was refreshed
+    last.
     """
     try:
         uri = parse_uri(contact.uri)

@@ -53,8 +53,8 @@ async def _route_redirected(
 ) -> Outcome | GatewayResult:
     """Run the routing policy for the new URI from a 3xx response.
 
-    The call counts as made by `owner`, the user whose phone sent the 3xx. If that call fails, the
-    request is restored to its earlier state.
+    The forwarded call counts as made by `owner`, the user whose phone sent the 3xx. If the
+    forwarded call fails, the request gets its previous Request-URI and headers back.
     """
     relay, before, forwarder = request.relay_state, request.outcome, request.forwarded_by
     uri, changes, message = (
@@ -118,10 +118,10 @@ def _record_forwarding_user(request: ProxyRequest, user: bytes) -> None:
 def _next_redirect_uri(
     response: Message, phone: Target, called_uri: Uri, domains: Domains, visited: list[bytes]
 ) -> bytes:
-    """Return the highest-q Contact of a 3xx that was not tried yet, or empty bytes.
+    """Return the untried Contact URI with the highest q-value in a 3xx, or empty bytes.
 
-    Many phones append their own host to the number that the user entered; it is replaced by the
-    called domain.
+    Many phones append their own host to the number that the user entered. That host is replaced by
+    the domain of `called_uri`.
     """
     try:
         contacts = parse_contacts(response.headers(CONTACT))
@@ -156,11 +156,13 @@ def diversion_value(diverter: bytes, reason: bytes) -> bytes:
 
 
 def _take_redirecting_phone(fork: Fork | None, first_branch: int) -> Target | None:
-    """Return the registered phone whose 3xx is to be followed, and turn all 3xx results into 480.
+    """Return the registered phone whose 3xx is to be followed, and turn all 3xx into 480.
 
-    No redirect can then reach the caller. Only branches from index `first_branch` on are
-    candidates. The result is None if the 3xx did not come from a registered phone, because its user
-    is then unknown, or if it was already followed.
+    Changing the status keeps any redirect from reaching the caller. Only branches from index
+    `first_branch` on are candidates.
+
+    The result is None if the 3xx was already followed. It is also None if the 3xx did not come from
+    a registered phone, because the forwarding user is then unknown.
     """
     if fork is None:
         return None

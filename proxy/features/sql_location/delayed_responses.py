@@ -1,8 +1,11 @@
-"""Write-through registration: the 200 to a REGISTER is delayed until the database has it.
+"""Write-through registration: the 200 to a REGISTER waits until the bindings are stored.
 
-Only these responses wait. They are sent in order of arrival, up to the change ring position that
-the storage process has made durable; after a timeout the response is 503. If the database rejects
-the row, a retry would fail too, so the response is 500 (RFC 3261 §10.3).
+No other response is delayed. Binding changes reach the storage process through a ring buffer, the
+change ring. A 200 is sent once that process has written the ring to the database up to the
+REGISTER's change. The responses leave in order of arrival.
+
+After a timeout the response is 503. If the database rejects the row, a retry would fail too, so the
+response is 500 (RFC 3261 §10.3).
 """
 
 from __future__ import annotations
@@ -79,8 +82,10 @@ class DelayedRegisterResponses(Feature):
         """Queue the 200 to a REGISTER until the database has stored the bindings.
 
         Return True if this queue now takes care of the response, or False if the 200 can be sent at
-        once. A REGISTER that changed nothing may repeat one that is not yet written, so it waits
-        for all earlier changes.
+        once.
+
+        A REGISTER that changed nothing waits until all earlier changes are stored, because it may
+        repeat a REGISTER whose change has not been written yet.
         """
         if result.is_record_changed:
             position, version = table.last_change_ring_position, self.version_clock.last_version

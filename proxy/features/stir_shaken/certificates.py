@@ -30,7 +30,7 @@ SignatureCheck = Callable[[bytes, bytes], bool]  # (signed data, signature)
 class CertificateResult(NamedTuple):
     """The result of fetching and validating the certificate at one URL."""
 
-    status: int  # VERIFIED, or the SIP status of the failure
+    status: int  # STATUS_VERIFIED, or the SIP status of the failure
     expires_at: float  # Unix time until which the result may be cached
     detail: str = ""  # the cause of a failure
     public_key: str = ""  # X9.62 point in hexadecimal

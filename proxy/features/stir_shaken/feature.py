@@ -185,10 +185,10 @@ class StirShaken(Feature):
         self.states_by_relay: dict[Relay, StirShakenCallState] = {}
 
     def attach_hooks(self, features: Features) -> None:
-        """Subscribe to the routing hooks, so that this feature's `create_fork` hook runs before all
-        others.
+        """Subscribe to the routing hooks, with this feature's `create_fork` hook first.
 
-        It must be first because that hook stops at the first feature that creates a fork.
+        The `create_fork` hooks are called only until one of them creates a fork. In a later
+        position, this feature's hook might never be called.
         """
         super().attach_hooks(features)
         features.create_fork_hooks = (self, *features.create_fork_hooks[:-1])
@@ -219,11 +219,10 @@ class StirShaken(Feature):
             call.update_cdr()
 
     def create_fork(self, relay: Relay) -> None:
-        """Store the STIR/SHAKEN CDR fields in the call's dialog record. This routing hook could
-        create a fork, but does not.
+        """Store the STIR/SHAKEN CDR fields in the call's dialog record; never create a fork.
 
-        This hook is used because automatic dialog tracking creates that record only when the INVITE
-        is first forwarded.
+        The `create_fork` routing hook is used only for its timing. It runs when the INVITE is first
+        forwarded, and automatic dialog tracking does not create the record before then.
         """
         call = self.states_by_relay.get(relay)
         if call is not None:

@@ -54,7 +54,8 @@ class VerificationService:
     ) -> Verdict:
         """Verify a `shaken` PASSporT and its `div` PASSporTs; raise VerificationError on failure.
 
-        The claims are checked first, so that a replayed token causes no download.
+        The claims (time and numbers) are checked before the signatures, so that a replayed PASSporT
+        causes no certificate download.
         """
         now = request.worker.wall
         for passport in (original, *diversions):
@@ -100,8 +101,9 @@ def follow_diversions(
     """Link `div` PASSporTs, in any header order, to the original call (RFC 8946 §4.2).
 
     Returns:
-        The numbers that the call was sent to, the most recent last, and the PASSporTs that
-        forward none of these numbers.
+        Two lists. The first has the numbers that the call was sent to, the most recent
+        last. The second has the `div` PASSporTs that could not be linked, because they
+        divert a number that was never called.
     """
     destinations, unlinked = list(original.dest), list(diversions)
     while linked := [item for item in unlinked if item.diverted_number in destinations]:

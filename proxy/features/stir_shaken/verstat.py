@@ -39,11 +39,11 @@ _VERSTAT_PARAM_PATTERN: Final = re.compile(
 
 
 def set_verstat(relay: Relay, number: str, verstat: str) -> None:
-    """Remove all received `verstat` parameters from a request, and add this server's result to the
-    URI that has the calling number.
+    """Replace all received `verstat` parameters in a request with this server's result.
 
-    That address is in P-Asserted-Identity, else in From. An asserted identity with another number
-    gets no `verstat`, because the result does not apply to it.
+    `verstat` is added to each P-Asserted-Identity URI that has the calling `number`. If there is no
+    such URI, it is added to From. An asserted identity with another number gets no `verstat`,
+    because the result does not apply to that number.
     """
     changes, message = relay.header_changes(), relay.message
     current = changes.changed_value(FROM) or message.value(message.first_header_index(FROM))
@@ -84,7 +84,8 @@ def with_verstat(value: bytes, verstat: str) -> bytes:
     """Return a name-addr whose URI also has the given `verstat` parameter.
 
     `verstat` is a tel URI parameter, so it belongs in the user part if the URI has `user=phone`
-    (RFC 3261 §19.1.6). Without that, phones would show it as part of the number.
+    (RFC 3261 §19.1.6). In any other URI it becomes a URI parameter, because phones would show it as
+    part of the number if it were in the user part.
     """
     address = parse_name_addr(value)
     uri, parameter = parse_uri(address.uri), b";verstat=" + verstat.encode()

@@ -1,9 +1,11 @@
-"""Shared storage of requests that wait for a phone to ring, answer or wake up, so that they survive
-a worker crash.
+"""Shared storage that lets waiting requests survive a worker crash.
 
-A caller stops retransmitting after any response, so the policy's no-answer handling would be lost
-with the worker. The worker or node that takes over injects the stored requests again and computes
-the same branches (R4).
+These requests wait for a phone to ring, answer or wake up. A caller stops retransmitting after any
+response. Without the stored copy, nothing would restart the policy after a crash, and its no-answer
+handling would be lost.
+
+The worker or node that takes over processes the stored requests as if it had just received them. It
+computes the same branches (R4).
 """
 
 from __future__ import annotations

@@ -3,10 +3,10 @@ gateway or another trusted address (protected.py).
 
 `Target.provenance` says where the URI came from. A target that the policy built is not checked.
 
-    BINDING_URI   allowed if the REGISTER came from that host
-    REFERRED      never allowed: the policy must route a 3xx Contact or a Refer-To itself
-    IN_DIALOG     allowed if the receiving party of the dialog is at a protected address
-    UNROUTED      allowed if the sender is trusted or has authenticated
+    URI_FROM_REGISTRATION       allowed if the REGISTER came from that host
+    URI_FROM_REDIRECT_OR_REFER  never allowed: the policy must route these itself
+    URI_FROM_SIGNED_ROUTE       allowed if the dialog's receiving party is at a protected address
+    URI_FROM_UNSIGNED_ROUTE     allowed if the sender is trusted or has authenticated
 """
 
 from __future__ import annotations
@@ -156,11 +156,11 @@ def mark_target_as_redirected(relay: Relay, target: Target) -> None:
 
 
 def _is_allowed_for_binding(worker: WorkerContext, binding: Target, address: Address) -> bool:
-    """Return True if toll fraud protection allows a request for a registered contact to be sent to
-    `address`, a gateway or trusted host.
+    """Return True if a request for a registered contact may go to the protected `address`.
 
-    That address is protected against toll fraud. It is allowed if the REGISTER came from there, or
-    if the policy has set the next hop.
+    `address` is a gateway or another trusted host. Toll fraud protection allows it if the REGISTER
+    came from there, or if the policy has set the next hop. If the binding has a Path, the later
+    Path entries and the Contact must not lead on to another protected host.
     """
     if binding.next_hop:  # set by the policy
         return True
@@ -180,9 +180,10 @@ def _is_allowed_for_binding(worker: WorkerContext, binding: Target, address: Add
 
 
 def verified_register_source_hosts(worker: WorkerContext, binding: Target) -> list[bytes]:
-    """Return the hosts that the REGISTER is known to have passed, the nearest first.
+    """Return the hosts that a binding's REGISTER is known to have passed, the nearest first.
 
-    The first is its source. A further Via counts only if a trusted proxy has recorded it.
+    The first host is the source address of the REGISTER. A further host comes from a Via header,
+    and counts only if a trusted proxy has recorded it there.
     """
     hosts: list[bytes] = []
     for text in binding.registered_from.split():
@@ -205,12 +206,14 @@ def _is_protected_host(worker: WorkerContext, address: Address) -> bool:
 def _is_protected_host_behind_edge_proxy(
     worker: WorkerContext, uri: bytes, edge: bytes, is_path: bool
 ) -> bool:
-    """Return True if a Path entry or Contact beyond the edge proxy `edge` points to a protected
-    host.
+    """Return True if `uri`, a hop beyond the edge proxy `edge`, points to a protected host.
 
     Protected hosts, such as gateways, are those that toll fraud protection guards. A host that is
     merely inside a trusted network does not count, because a phone's private Contact address may
     fall into that network.
+
+    `uri` is a Path entry if `is_path` is set, and otherwise the Contact. A Path entry may name a
+    second interface of the edge proxy, which does not count either.
     """
     address = address_in_uri(uri)
     if address is None:
@@ -285,8 +288,10 @@ def _is_allowed_for_dialog(relay: Relay, target: Target, address: Address) -> bo
 
 
 def _dials_unverified_number(relay: Relay, request_uri: bytes, address: Address) -> bool:
-    """Return True if an in-dialog Request-URI contains a phone number that is not proven to be the
-    callee's Contact. The proof is a signed parameter in this server's Route entry.
+    """Return True if an in-dialog Request-URI contains an unverified phone number.
+
+    The number is verified if the Request-URI is the callee's Contact. A signed parameter in this
+    server's Route entry proves that.
     """
     if not _dials_new_number(request_uri, b"", b""):
         return False
@@ -305,11 +310,10 @@ def _reinvite_dials_new_number(dialog: Dialog, request_uri: bytes) -> bool:
 
 
 def _has_trusted_party_route_param(relay: Relay) -> bool:
-    """Return True if an in-dialog request's Route proves that its recipient is a gateway or another
-    trusted host.
+    """Return True if an in-dialog request's Route proves that its recipient is a trusted host.
 
-    Such addresses are gateways and other trusted hosts. The proof is a signed parameter that this
-    server put into its Record-Route.
+    Gateways count as trusted hosts. The proof is a signed parameter that this server put into its
+    Record-Route.
     """
     name = TRUSTED_CALLEE_PARAM if relay.from_caller else TRUSTED_CALLER_PARAM
     message = relay.message
@@ -392,10 +396,11 @@ def _dials_new_number(request_uri: bytes, contact: bytes, number: bytes) -> bool
 
 
 def trusted_party_route_params(relay: Relay, caller: bool, callee: bool) -> bytes:
-    """Return the signed Record-Route parameters that mark a call's parties as gateways or trusted.
+    """Return the signed Record-Route parameters that mark a call's parties as trusted hosts.
 
-    `caller` and `callee` say which party is at such an address. Without dialog tracking, these
-    parameters permit in-dialog requests to go there.
+    The flags `caller` and `callee` are True if that party is at a gateway or another trusted
+    address. Without dialog tracking, the parameters are what permits later in-dialog requests to be
+    sent to that address.
     """
     message = relay.message
     if message.to_tag:

@@ -24,10 +24,11 @@ def user_for_aor(worker: WorkerContext, aor: bytes) -> User:
 def user_billed_for_parking_recall(
     worker: WorkerContext, record: DialogRecord, target: bytes
 ) -> User | None:
-    """Return the user to bill when a parked call is sent back to `target` after its timeout.
+    """Return the user to bill when a parked call times out and is sent back to `target`.
 
-    That is always the recalled user. The result is None if the target is only the From URI of a PBX
-    or a gateway. The policy then sees the recall as a call from that address.
+    The recalled user pays. The result is None if `target` is not known to be a local user, for
+    example if it is only the From URI of a PBX or a gateway. The policy then sees the recall as a
+    call from the address of that PBX or gateway.
     """
     aor = local_aor(worker, target)
     is_proven = (

@@ -37,11 +37,12 @@ REASON_OTHER_DOMAIN: Final = b"the recipient belongs to another domain"
 async def identify_refer_sender(
     policy: Callable[[Any], Coroutine[Any, Any, None]], request: ProxyRequest
 ) -> None:
-    """Store the user who sent an in-dialog REFER in `relay.authenticated_caller`, then run the
-    policy.
+    """Identify the user who sent an in-dialog REFER, then run the policy.
 
-    A party that knows both tags can pose as the other one, so the dialog identifies the sender
-    only if the REFER comes from that party's host. Otherwise a local From is challenged.
+    The user is stored in `relay.authenticated_caller`. The From and To tags say which party of the
+    dialog is the sender. However, each party knows both tags and could pose as the other. The tags
+    are therefore trusted only if the REFER comes from that party's host. Otherwise the REFER is
+    challenged if its From has a local domain.
     """
     relay: Relay = request.relay_state
     if not is_refer_sender_exempt(relay) and not _is_checked_by_peer_node(relay):

@@ -12,8 +12,8 @@ def report_denial(
 ) -> None:
     """Log a request that toll fraud protection has denied, and add it to the event history.
 
-    `owner` is the AoR if a registered contact was denied. The event is separate from that of the
-    call, which may still succeed on another branch.
+    If the denied target is a registered contact, `owner` is its AoR. The denial gets a history
+    event of its own, because the call may still succeed on another branch.
     """
     worker, message = relay.worker, relay.message
     worker.log.warning(

@@ -1,8 +1,8 @@
-"""Toll fraud checks for REFERs, and for re-INVITEs to a gateway, whose dialog record has not been
-replicated to this node yet.
+"""Toll fraud checks for requests whose dialog record has not been replicated here yet.
 
-Without the record, a Request-URI with a number cannot be told from an attempt to dial, and is
-denied (destinations.py). Such a request therefore first waits for the record (record_wait.py).
+This concerns REFERs, and re-INVITEs to a gateway. Their Request-URI may contain a phone number.
+Without the record, that looks like an attempt to dial a new call, and the request would be denied
+(destinations.py). The request therefore first waits for the record (record_wait.py).
 """
 
 from __future__ import annotations

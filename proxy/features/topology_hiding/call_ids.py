@@ -1,11 +1,13 @@
-"""Call-ID masking for topology hiding: the callee sees only an encrypted form of the caller's
-Call-ID.
+"""Call-ID masking for topology hiding: the callee sees an encrypted form of the Call-ID.
 
     th.x0Jc9kq…R7b      a prefix, the encrypted Call-ID, and three letters
 
-No table is needed. The letters make both Call-IDs hash to the same worker (R3). The caller's tag
-is included too, because some callees mistake a new call with the Call-ID of an ended one for that
-call.
+The original is recovered by decryption, so no table is needed. The three letters make both Call-IDs
+hash to the same worker (R3).
+
+A hash of the caller's tag is encrypted along with the Call-ID. A new call that reuses a Call-ID
+with another tag thus gets a new masked Call-ID. Some callees would otherwise mistake it for the
+call that has ended.
 """
 
 from __future__ import annotations

@@ -21,11 +21,11 @@ RETRY_AFTER_HEADER: Final = b"Retry-After: 5\r\n"  # §14.2 asks for up to ten s
 
 
 def reply_locally_if_needed(relay: Relay, dialog: Dialog) -> None:
-    """Stop an in-dialog request that the B2BUA responds to itself instead of forwarding it: a
-    re-INVITE in glare or with too short a session interval, or an UPDATE that only refreshes the
-    session.
+    """Raise `RequestRejected` if the B2BUA must respond to an in-dialog request itself.
 
-    If so, raise `RequestRejected` with the response to send.
+    The exception holds the response to send, and the request is not forwarded. This applies to a
+    re-INVITE in glare, to a re-INVITE whose session interval is too short, and to an UPDATE that
+    only refreshes the session.
     """
     if relay.is_invite:
         check_session_interval(relay.message)
@@ -41,9 +41,11 @@ def reply_locally_if_needed(relay: Relay, dialog: Dialog) -> None:
 def _reject_reinvite_on_glare(relay: Relay, dialog: Dialog) -> None:
     """Reject a re-INVITE with 491 or 500 if another INVITE is pending in the dialog.
 
-    The rejection is raised as `RequestRejected`. An admitted re-INVITE gets 100 Trying at once, as
-    from a UA. The dialog record stores the transaction key of the last INVITE. After a worker crash
-    that transaction is gone, and the parties resolve glare themselves.
+    The rejection is raised as `RequestRejected`. The status is 500 if the same party sent both
+    INVITEs. A re-INVITE that is not rejected gets 100 Trying at once, as a UA would send it.
+
+    The pending INVITE is found by its transaction key, which the dialog record stores. After a
+    worker crash that transaction is gone, and the parties resolve glare themselves.
     """
     worker = relay.worker
     layer = worker.transaction_layer

@@ -190,9 +190,11 @@ def find_invite_hiding_state(worker: WorkerContext, request: Message) -> Topolog
 
 
 def _route_set_to_callee(request: Message, source: Address) -> bytes:
-    """Derive the route set to the callee from its request, when none was stored.
+    """Derive the route set to the callee from a request that the callee has sent.
 
-    Record-Route is used if the proxies repeat it; otherwise the previous hop is the route.
+    This is needed if no route set was stored. The request's Record-Route headers are used if it has
+    any. Otherwise, if the request came through a proxy, the route set is that proxy's address,
+    `source`.
     """
     routes = request.values(RECORD_ROUTE)
     if not routes and request.via_count > 1:

@@ -101,11 +101,11 @@ def unhide_request(
 
 
 def _unhide_replaces(worker: WorkerContext, request: Message) -> tuple[Message, None] | None:
-    """Translate the Replaces header of a new INVITE to the Call-ID and tags that its receiver
-    knows.
+    """Translate a new INVITE's Replaces header to the Call-ID and tags that its receiver knows.
 
-    Return `(translated INVITE, None)`, the form that `unhide_request` returns for a request without
-    topology hiding state. Return None if the header needs no change.
+    Return None if the header needs no change. Otherwise return `(translated INVITE, None)`, which
+    `unhide_request` passes on as its own result. The second item is None because a new INVITE has
+    no topology hiding state.
     """
     message = translate_replaces(worker, request)
     return None if message is None else (message, None)
@@ -114,8 +114,8 @@ def _unhide_replaces(worker: WorkerContext, request: Message) -> tuple[Message, 
 def _is_b2bua_contact(uri: Uri, hiding_state: TopologyHidingState) -> bool:
     """Return True if a Request-URI may be the Contact that this server issues in B2BUA mode.
 
-    That Contact normally has no user part. The ACK for a non-2xx is addressed to the callee
-    instead.
+    That Contact has no user part, unless `hiding_state` says that user parts are kept. The check is
+    needed because the ACK for a non-2xx response is addressed to the callee, not to that Contact.
     """
     return not uri.user or contains_text(hiding_state.flags, FLAG_KEEP_CONTACT_USER)
 

@@ -1,7 +1,8 @@
 """Session timers (RFC 4028) in B2BUA mode, negotiated separately on each leg.
 
-A party that asks for a timer gets one; none is imposed on a party without. The negotiated refresher
-refreshes the session: a party with any re-INVITE or UPDATE, the server with its own requests.
+A leg has a session timer only if its party asks for one. If the party is the refresher, any
+re-INVITE or UPDATE that it sends refreshes the session. If this server is the refresher, it
+generates its own refresh requests.
 """
 
 from __future__ import annotations
@@ -88,10 +89,10 @@ def strip_timer_headers(message: Message) -> HeaderLineChanges:
 def session_timer_request_changes(
     request: Message, dialog: Dialog | None, receiver_hiding: TopologyHidingState, to_callee: bool
 ) -> tuple[HeaderLineChanges, bytes]:
-    """Return the header changes and the added header lines that adapt the session timer (RFC 4028)
-    of a re-INVITE or UPDATE for forwarding.
+    """Adapt the session timer headers (RFC 4028) of a re-INVITE or UPDATE for forwarding.
 
-    They replace the sender's session timer with that of the receiver's leg.
+    Return a pair: the changes to existing headers, and the header lines to add. Together they
+    replace the sender's session timer with the timer of the receiver's leg.
     """
     if not receiver_hiding.has_session_timers:  # that leg has no refresher
         return strip_timer_headers(request), b""

@@ -115,11 +115,13 @@ class InDialogSender:
         return None if calls is None else calls.bridge_manager
 
     def run_pending_dialog_actions(self, key: bytes, has_message: bool = False) -> None:
-        """Do what the record of the dialog `key` says is due, such as sending a BYE or a keepalive
-        ping.
+        """Carry out the actions that are due according to the record of the dialog `key`.
 
-        These may be sending BYEs or keepalive pings, releasing the media relay, or the next step of
-        a transfer. Other processes request this when the dialog's timer expires.
+        An action may be a BYE, a keepalive ping, the release of the media relay, or the next step
+        of a transfer. Other processes request this when the dialog's timer expires.
+
+        `has_message` is True if a SIP message of the call has just arrived here. A transfer then
+        continues on this node even if a cluster peer still seems to be handling it.
         """
         dialog = self._load_owned_dialog(key)
         if dialog is None:
@@ -171,11 +173,11 @@ class InDialogSender:
         return partner is None or not partner.is_live
 
     def _is_peer_still_handling_call(self, dialog: Dialog) -> bool:
-        """Return True if a cluster peer still updates this call's record although the call has
-        failed over to this node. That happens at the end of a split brain.
+        """Return True if a cluster peer still updates a call that has failed over to this node.
 
-        Both nodes then have the virtual IP, and the peer is the one that gets the call's messages.
-        It stops once it learns of this node's activation.
+        This happens at the end of a split brain. Both nodes then have the virtual IP, but the
+        call's messages arrive at the peer. The peer stops handling the call once it learns that
+        this node has become active.
         """
         store, payload = self.tracker.store, dialog.encoded_record
         changed_ms = version_milliseconds(dialog_record_version(payload))
@@ -302,9 +304,10 @@ class InDialogSender:
     ) -> None:
         """Send the session refreshes (RFC 4028) that fall due while a call is being transferred.
 
-        They are needed because the transfer target may ring for minutes. A refresh by re-INVITE
-        could collide with the transfer's own re-INVITEs or undo them. So the transfer itself sends
-        any re-INVITE to the transferee, and the transferor gets one only while no other is pending.
+        They are needed because the transfer target may ring for minutes. A refresh by UPDATE can go
+        to either party. A refresh by re-INVITE could collide with the transfer's own re-INVITEs or
+        undo them. This method therefore never re-INVITEs the transferee, and leaves that to the
+        transfer. It re-INVITEs the transferor only while no other re-INVITE is pending.
         """
         transfer_state = read_transfer_state(dialog.encoded_record)
         if transfer_state is None or not pings:
@@ -392,10 +395,11 @@ class InDialogSender:
     ) -> None:
         """Handle the result of an in-dialog keepalive ping: end the call on 408 or 481.
 
-        If the failed party is a transferor, the call continues without it.
+        If the pinged party is a transferor, the call continues without that party.
 
-        The result is ignored after another node has held the virtual IP, because the response went
-        there; `sent_epoch` is the sharing tag's epoch when the ping was sent.
+        `sent_epoch` is the epoch of the call's sharing tag when the ping was sent. If the epoch has
+        changed, another node has held the virtual IP since then and may have received the response.
+        The result is then ignored.
         """
         dialog = self._load_owned_dialog(key) if status in DIALOG_GONE_STATUSES else None
         if dialog is None or not dialog.is_live or not is_party_present(dialog.record(), to_caller):
@@ -419,12 +423,16 @@ class InDialogSender:
             self.end_call(dialog, reason)
 
     def _on_481_while_peer_unreachable(self, dialog: Dialog, to_caller: bool) -> bool:
-        """Handle a 481 to an in-dialog keepalive ping while a cluster peer is unreachable. Return
-        True if the call may be ended because of it.
+        """Handle a 481 to an in-dialog keepalive ping while a cluster peer is unreachable.
 
-        In a split brain, the peer may have seen the BYE and recorded the true end time, so the call
-        only stops counting against limits. If the policy transfers calls, the peer may have
-        replaced one party, so the other must have responded 481 too.
+        Return True if the call may be ended because of the 481.
+
+        In a split brain, the peer may have seen the BYE and recorded the true end time. The call is
+        therefore not ended here, and only stops counting against limits.
+
+        If the policy transfers calls, the peer may have replaced one party by a transfer. That
+        party responds 481 although the call continues. The call is then ended only once both
+        parties have responded 481.
         """
         store, payload = self.tracker.store, dialog.encoded_record
         if store.is_split_brain():
@@ -495,8 +503,9 @@ class InDialogSender:
     ) -> None:
         """Send an in-dialog request, unless the same request is already in flight.
 
-        `on_response` receives the final response, with the tags and CSeq of the dialog record,
-        before `on_status` receives its status.
+        `on_response` is called first, with the final response. That response has the tags and CSeq
+        of the dialog record, not those of topology hiding. `on_status` is then called with the
+        status code.
         """
         if not to_caller and is_leg_answered_by_server(record, leg):
             self._send_to_local_leg(record, leg, method, cseq, on_status, content, on_response)
@@ -552,10 +561,9 @@ class InDialogSender:
     def _with_next_sdp_version(
         self, party: CallEndpoint, method: str, content: RequestContent
     ) -> RequestContent:
-        """Return the `content` of a re-INVITE or UPDATE with its SDP o= line rewritten to continue
-        the SDP session that `party` has seen.
+        """Return the `content` of a re-INVITE or UPDATE with its SDP o= line rewritten for `party`.
 
-        The party then sees a new version of the same SDP session (RFC 3264 §8).
+        The party then sees a new version of the SDP session that it already knows (RFC 3264 §8).
         """
         if method not in SESSION_UPDATE_METHODS or not content.body:
             return content

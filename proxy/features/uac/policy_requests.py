@@ -113,8 +113,7 @@ class PolicyRequestSender(Pending):
 
     @property
     def message(self) -> PolicyRequestSender:
-        """This sender itself, as a substitute for the SIP message in code that needs only a Call-ID
-        and a From tag.
+        """This object itself, as a stand-in for the SIP message that it will send.
 
         Routing via another cluster node reads only `call_id` and `from_tag` from a message, and
         this object has both.

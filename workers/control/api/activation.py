@@ -39,7 +39,7 @@ class ProvisioningChangeActivator(CommandGroup):
 
     def activate(self, changes: Changes) -> None:
         """Apply committed provisioning changes and wait until every worker of this node uses them.
-        Raise ActivationFailed if that fails.
+        Raise ChangeNotAppliedError if that fails.
         """
         try:
             if changes.table:
@@ -91,7 +91,7 @@ class ProvisioningChangeActivator(CommandGroup):
         """Tell the other cluster nodes to drop a cached user or to reload `table`.
 
         If the inbox of the clusterer process is full, retry for a few seconds and then raise
-        ActivationFailed.
+        ChangeNotAppliedError.
         """
         send = partial(invalidate_peer_credentials, self._child, user, domain, is_removed, table)
         if not send() and not self._poll_until(lambda: send() or None, CLUSTERER_TIMEOUT_S):
