@@ -28,7 +28,8 @@ USED_ELSEWHERE = {
         "partition_name",
     },
     "dialog fields that are read in place, or only by tests": {
-        "end_reason_text", "ended_at_ms", "media_relay_state", "outgoing_called_number",
+        "end_reason_text", "ended_at_ms", "identity_headers",
+        "media_relay_state", "outgoing_called_number",
     },
     "fields of the CDR type": {
         "billed_to", "hung_up", "setup_time",
@@ -40,10 +41,10 @@ USED_ELSEWHERE = {
     "fields of a tuple that is unpacked or only built": {
         "all_processes_percent", "argparse_options", "expected_version", "is_preconfigured",
         "modparam_lines", "other_changed_records", "subscribe_cseq",
-        "workers_percent",
+        "priority_and_row_index", "rejected_calls", "workers_percent",
     },
     "only tests use them": {
-        "STIMULI_BY_MACHINE", "rejected_lookup_count",
+        "STIMULI_BY_MACHINE", "rejected_lookup_count", "ring_end_position",
         "COUNTER_COUNT", "check_table", "cluster_total", "corruption_count",
         "counter_totals", "fingerprints", "from_sockaddr", "get_usage", "highest_nonce_count",
         "json_text", "notify_status", "outstanding_query_count", "pipe_count", "read_aor",
@@ -55,7 +56,8 @@ USED_ELSEWHERE = {
 # fmt: on
 # Statistics that are addressed by index, and tables for the compiled modules.
 USED_BY_INDEX = re.compile(
-    r"(SL|TM)_\dXX_\w+|REFUSALS_\w+|HEADER_(ID_BY_(COMPACT|HASH)|NAME_(CASE_BITS|LENGTHS|TEXTS))"
+    r"(SL|TM)_\dXX_\w+|REFUSALS_\w+|HEADER_(ID_BY_(COMPACT_NAME|HASH)"
+    r"|NAME_(LOWERCASE_BITS|LENGTHS|TEXTS))"
 )
 
 

@@ -95,10 +95,13 @@ class Cluster:
         )
         # extra delay of the next heartbeat, to coincide with a peer's
         self._heartbeat_alignment_delay_ms = 0
-        self._next_counts_report_at = self._next_full_counts_report_at = (
-            self._next_housekeeping_at
-        ) = -1
-        self._frame_handlers: dict[int, FrameHandler] = {
+        self._next_counts_report_at = self._next_full_counts_report_at = -1
+        self._next_housekeeping_at = -1
+        self._frame_handlers = self._build_frame_handlers()
+
+    def _build_frame_handlers(self) -> dict[int, FrameHandler]:
+        """Return the handler of each kind of frame."""
+        return {
             FrameKind.HELLO: self.replication.on_hello,
             FrameKind.WELCOME: self.replication.on_welcome,
             FrameKind.DATA: self.replication.on_change_batch,
@@ -343,9 +346,7 @@ class Cluster:
             # align our heartbeats with the peer's to save a wake-up
             self._next_heartbeat_at = self._next_counts_report_at = now
             self._heartbeat_alignment_delay_ms = self.settings.timers.heartbeat_interval_ms // 8
-        self.membership.on_heartbeat(
-            link.peer_node_id, frame.sender_start_epoch, heartbeat, now, wall
-        )
+        self.membership.on_heartbeat(link.peer_node_id, heartbeat, now, wall)
         if self.enabled:
             self.anti_entropy.on_peer_root_checksum(link, heartbeat.root_checksum, now)
         if self.is_idle and self._next_link_check_at > now:

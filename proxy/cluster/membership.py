@@ -22,7 +22,6 @@ class Peer:
     """A peer's last heartbeat, with its receive time and clock offset."""
 
     node_id: int
-    start_epoch: int = 0
     last_seen_at: int = NEVER_SEEN_TIMESTAMP
     last_heartbeat: ClusterHeartbeat | None = None
     clock_offset_ms: int = 0  # its clock minus ours, including the network delay
@@ -54,12 +53,9 @@ class Membership:
         order = sorted(peers, key=lambda peer: (priorities.get(peer, DEFAULT_NODE_PRIORITY), peer))
         self.peers = {peer: known.get(peer) or Peer(peer) for peer in order}
 
-    def on_heartbeat(
-        self, node: int, epoch: int, heartbeat: ClusterHeartbeat, now: int, wall: int
-    ) -> None:
+    def on_heartbeat(self, node: int, heartbeat: ClusterHeartbeat, now: int, wall: int) -> None:
         """Record a heartbeat received directly from a peer."""
         peer = self.peers[node]
-        peer.start_epoch = epoch
         peer.last_seen_at = now
         peer.last_heartbeat = heartbeat
         peer.clock_offset_ms = heartbeat.wall_clock_ms - wall

@@ -63,7 +63,8 @@ cdef Py_ssize_t _find_reusable_leg(bytes payload) except -2
 @cython.locals(p="unsigned char *", until="long long", flags="unsigned int")
 cdef _mark_answered(bytearray draft, DialogStore store, int status, bint cancelled)
 @cython.locals(p="const unsigned char *", q="unsigned char *", offset=Py_ssize_t, ends=bint,
-               draft=bytearray, reason=int, rises=bint, over=bint, ended_ms="unsigned long long")
+               draft=bytearray, reason=int, rises=bint, over=bint, ended_ms="unsigned long long",
+               state=int, is_first_bye=bint)
 cpdef bytearray record_after_bye_response(bytes payload, DialogStore store, Py_ssize_t leg_offset,
     bint from_caller,
                           unsigned int cseq, int status, unsigned long long bye_received_ms,

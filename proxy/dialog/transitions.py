@@ -387,15 +387,10 @@ def record_after_bye_response(
     p = payload
     offset = leg_offset + (LEG_CALLER_CSEQ_OFFSET if from_caller else LEG_CALLEE_CSEQ_OFFSET)
     rises = cseq > get_u32(p, offset)
-    ends = (
-        over
-        and TRANSITION_TABLE[p[leg_offset + LEG_STATE_OFFSET] * DIALOG_EVENT_COUNT + EVENT_BYE] != 0
-    )
-    if (
-        not ends
-        and not rises
-        and (not over or p[leg_offset + LEG_FLAGS_OFFSET] & LEG_FLAG_BYE_SEEN)
-    ):
+    state = p[leg_offset + LEG_STATE_OFFSET]
+    ends = over and TRANSITION_TABLE[state * DIALOG_EVENT_COUNT + EVENT_BYE] != 0
+    is_first_bye = over and (p[leg_offset + LEG_FLAGS_OFFSET] & LEG_FLAG_BYE_SEEN) == 0
+    if not ends and not rises and not is_first_bye:
         return None
     draft = mutable_copy(payload)
     q = draft
@@ -404,7 +399,7 @@ def record_after_bye_response(
     if over:
         draft[leg_offset + LEG_FLAGS_OFFSET] |= LEG_FLAG_BYE_SEEN
         # needed when merging with a node that saw the 2xx (replica.py)
-        if p[leg_offset + LEG_STATE_OFFSET] == STATE_EARLY:
+        if state == STATE_EARLY:
             put_u64(q, leg_offset + LEG_ENDED_MS_OFFSET, bye_received_ms)
             put_u16(q, leg_offset + LEG_END_REASON_OFFSET, END_REASON_CALLER_BYE)
     if ends:
@@ -422,9 +417,8 @@ def record_after_bye_response(
             # a peer may have the response
             if status == STATUS_REQUEST_TIMEOUT and store.rules.replicated:
                 put_u32(q, FLAGS_OFFSET, get_u32(q, FLAGS_OFFSET) | FLAG_END_INFERRED)
-        elif (
-            get_u32(q, NEXT_CHECK_TIME_OFFSET) > store.wall + ACK_TIMEOUT_S
-        ):  # the remaining leg may lack its ACK
+        elif get_u32(q, NEXT_CHECK_TIME_OFFSET) > store.wall + ACK_TIMEOUT_S:
+            # the remaining leg may lack its ACK
             put_u32(q, NEXT_CHECK_TIME_OFFSET, store.wall + ACK_TIMEOUT_S)
     return draft
 

@@ -115,7 +115,7 @@ cpdef Message parse(bytes data)
 @cython.locals(i=int, uri_start=int)
 cdef int _read_request_line(Message message, Bytes data, int start, int end) except -2
 @cython.locals(
-    count=int, start=int, offset=int, number=int, value=int, length=int,
+    count=int, start=int, offset=int, number=int, value=int, length=int, previous=int,
     seen="unsigned long long", bit="unsigned long long", is_crlf=bint,
 )
 cdef int _read_headers(Message message, Bytes data, int pos, int end) except -2

@@ -338,8 +338,7 @@ def _read_headers(message: Message, data: bytes, pos: int, end: int) -> int:
 
     Return -1 if the message must first be rewritten by `normalize_message`.
     """
-    count = seen = 0
-    bit = 1  # a 64-bit 1 when compiled
+    count, seen, bit = 0, 0, 1  # `bit` has 64 bits when compiled
     while data[pos] != ord("\r"):
         start = pos
         length = name_length(data, pos, end)
@@ -382,9 +381,8 @@ def _read_headers(message: Message, data: bytes, pos: int, end: int) -> int:
             if message._first_line_by_header_id[number]:
                 if (SINGLE_VALUE_HEADER_BITS >> number) & 1:
                     return -1  # normalisation drops identical duplicates
-                message._next_line_of_same_header[message._last_line_by_header_id[number] - 1] = (
-                    count
-                )
+                previous = message._last_line_by_header_id[number] - 1
+                message._next_line_of_same_header[previous] = count
             else:
                 message._first_line_by_header_id[number] = count
                 seen |= bit << number

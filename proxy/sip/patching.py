@@ -55,9 +55,8 @@ def build_response(
 ) -> bytes:
     """Build a response to a request (RFC 3261 §8.2.6.2).
 
-    `via_params` is a replacement top Via from `top_via_with_received`. If `source` is given,
-    received and rport are filled in for it instead. `to_tag` is added if the request's To has no
-    tag. `headers` are complete header lines.
+    `via_params` replaces the top Via's parameters; with `source`, received and rport are filled in
+    instead. `to_tag` is added if the request's To has no tag. `headers` are complete header lines.
     """
     data, via_offsets = request.data, request.via_offsets
     has_empty_rport = 0 <= via_offsets[9] == via_offsets[10] == via_offsets[11]
@@ -72,9 +71,8 @@ def build_response(
     draft.add(reason)
     draft.add(b"\r\n")
     # §12.1.1 for Record-Route, §8.2.6.1 for Timestamp.
-    copied_bits = _HEADERS_COPIED_TO_RESPONSE_MASK | (
-        _RECORD_ROUTE_HEADER_BIT if record_route else 0
-    )
+    copied_bits = _HEADERS_COPIED_TO_RESPONSE_MASK
+    copied_bits |= _RECORD_ROUTE_HEADER_BIT if record_route else 0
     copied_bits |= _TIMESTAMP_HEADER_BIT if status == 100 else 0
     start, first_via = -1, True  # `start` is that of the pending range to copy
     for index in range(request.header_count):

@@ -171,7 +171,24 @@ class StorageProcess:
         self.provisioning_replicator = ProvisioningReplicator(
             process_context, RowCacheInvalidator(process_context, self.gateway_loader), self.wake_fd
         )
-        self.handler_by_query_kind: dict[int, Callable[[StorageQuery], None]] = {
+        self.sql_only_registrar: SqlOnlyRegistrar | None = None
+        if settings.mode == SQL_ONLY:
+            self.sql_only_registrar = SqlOnlyRegistrar(
+                process_context, self.database_set, self.query_handler
+            )
+        self.handler_by_query_kind = self._build_query_handlers()
+        poll_intervals = [table.poll_interval_s for table in self.database_set.mirrored_tables]
+        self.idle_sleep_s = min([MAX_IDLE_SLEEP_S, *poll_intervals])
+        self.next_active_db_selection_at = 0.0
+        self.next_status_publish_at = 0.0
+        self.skip_background_tasks_until = 0.0
+        self.flush_count = 0
+        self.last_flush_succeeded = True
+        self.publish_status()
+
+    def _build_query_handlers(self) -> dict[int, Callable[[StorageQuery], None]]:
+        """Return the handler of each kind of query that other processes may send."""
+        handlers: dict[int, Callable[[StorageQuery], None]] = {
             QueryKind.FLUSH: self._flush_now,
             QueryKind.SYNC: self._handle_ul_sync_command,
             QueryKind.SYNC_DIALOGS: self._handle_dlg_db_sync_command,
@@ -181,23 +198,10 @@ class StorageProcess:
             QueryKind.ROWS: self.provisioning_replicator.on_peer_message,
             **dict.fromkeys(BUILTIN_QUERIES, self.query_handler.handle_query),
         }
-        self.sql_only_registrar: SqlOnlyRegistrar | None = None
-        if settings.mode == SQL_ONLY:
-            self.sql_only_registrar = SqlOnlyRegistrar(
-                process_context, self.database_set, self.query_handler
-            )
-            self.handler_by_query_kind[QueryKind.REGISTER] = self.sql_only_registrar.handle_register
-            self.handler_by_query_kind[QueryKind.LOOKUP] = (
-                self.sql_only_registrar.handle_location_lookup
-            )
-        poll_intervals = [table.poll_interval_s for table in self.database_set.mirrored_tables]
-        self.idle_sleep_s = min([MAX_IDLE_SLEEP_S, *poll_intervals])
-        self.next_active_db_selection_at = 0.0
-        self.next_status_publish_at = 0.0
-        self.skip_background_tasks_until = 0.0
-        self.flush_count = 0
-        self.last_flush_succeeded = True
-        self.publish_status()
+        if self.sql_only_registrar is not None:
+            handlers[QueryKind.REGISTER] = self.sql_only_registrar.handle_register
+            handlers[QueryKind.LOOKUP] = self.sql_only_registrar.handle_location_lookup
+        return handlers
 
     def prepare_reload(self, child: ChildProcessContext) -> ReloadCommitCallback | None:
         """Prepare the storage process for a configuration reload.

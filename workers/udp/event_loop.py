@@ -93,22 +93,17 @@ class WorkerEventLoop:
         self.wake_fd = wake_fd
         self.change_ring_reader_waker = change_ring_reader_waker
         self.resolver = resolver
-        self.dns_lookups, self.dns_queries = (
-            resolver.active_lookups,
-            resolver.waiting_lookups_by_dns_query,
-        )
+        self.dns_lookups = resolver.active_lookups
+        self.dns_queries = resolver.waiting_lookups_by_dns_query
         # the next worker's sockets, read when epoll reports them
         self.next_worker_sockets: dict[int, DatagramSocket] = {}
-        # the next worker's sockets that were found readable
         self.readable_next_worker_sockets: list[DatagramSocket] = []
         # by descriptor: called in the iteration after epoll has found it readable
         self.read_handler_by_fd: dict[int, Callable[[], None]] = {}
         self.ready_read_handlers: list[Callable[[], None]] = []
         self.flood_guard: FloodGuard | None = None
-        # timeout checks, called with the current time
-        self.timeout_check_callbacks: list[Callable[[float], None]] = []
-        # time of the next timeout check; iterations may be much shorter
-        self.next_timeout_check_at = 0.0
+        self.timeout_check_callbacks: list[Callable[[float], None]] = []  # get the current time
+        self.next_timeout_check_at = 0.0  # iterations may be much more frequent
         self.once_per_second_tasks: list[Callable[[], None]] = []
         self.next_once_per_second_run_at = 0.0
         # start of the last iteration; 0 if no stale data can be queued

@@ -101,10 +101,9 @@ class UdpWorker:
         self.poller = select.epoll()
         self.resolver = create_resolver(process_context, self.watch_socket)
         self.watched_fds: set[int] = set()
-        timers = TimerConfig(timer_c=float(process_context.config.limits.timer_c_seconds))
-        self.transaction_layer = TransactionLayer(
-            timers, process_context.config.limits.transactions
-        )
+        limits = process_context.config.limits
+        timers = TimerConfig(timer_c=float(limits.timer_c_seconds))
+        self.transaction_layer = TransactionLayer(timers, limits.transactions)
         self.worker = create_worker_context(
             self.transaction_layer,
             Signer(process_context.secret),
@@ -146,10 +145,8 @@ class UdpWorker:
             _find_draining_workers(process_context),
             self._install_policy,
         )
-        neighbours = wrap_datagram_sockets(process_context.next_worker_sockets)
-        self.next_worker_socket_watcher = NextWorkerSocketWatcher(
-            neighbours, self.loop, self.poller
-        )
+        others = wrap_datagram_sockets(process_context.next_worker_sockets)
+        self.next_worker_socket_watcher = NextWorkerSocketWatcher(others, self.loop, self.poller)
         self._setup_features(revision)
         process_context.prepare_reload = self.prepare_reload
 

@@ -580,9 +580,8 @@ async def authorize(
         auth.challenge(request, as_registrar, realm, False)
         return None
     # A resumed request has passed the nonce checks before, possibly on another node.
-    if not request.is_resumed_after_takeover and not auth.nonce_issuer.is_fresh(
-        issued_ms, worker.wall_ms
-    ):
+    is_resumed = request.is_resumed_after_takeover
+    if not is_resumed and not auth.nonce_issuer.is_fresh(issued_ms, worker.wall_ms):
         worker.counters.add(AUTH_STALE, 1)
         auth.challenge(request, as_registrar, realm, True)
         return None
@@ -596,11 +595,7 @@ async def authorize(
             worker.counters.add(AUTH_WRONG, 1)
             auth.rechallenge(request, credentials, as_registrar, asked_in)
         return None
-    used = (
-        1
-        if request.is_resumed_after_takeover
-        else auth.record_nonce_use(request, credentials, issued_ms)
-    )
+    used = 1 if is_resumed else auth.record_nonce_use(request, credentials, issued_ms)
     if used < 0:
         _reply_auth_unavailable(request)
         return None

@@ -63,11 +63,8 @@ def bridge_dialog_records(
         _last_cseqs(transferee_call, transferee.callee_tag, transferee.is_caller),
         _last_cseqs(target_call, state.target_call_callee_tag, is_caller),
     )
-    flags = (
-        FLAG_USES_MEDIA_RELAY
-        if is_media_anchored(target_call) or is_media_anchored(transferee_call)
-        else 0
-    )
+    is_anchored = is_media_anchored(target_call) or is_media_anchored(transferee_call)
+    flags = FLAG_USES_MEDIA_RELAY if is_anchored else 0
     target_side = CallToBridge(vacant_end, target_call.record().unique_dialog_id.encode(), flags)
     transferee_side = CallToBridge(
         transferee.other_party_endpoint, transferee_call.record().unique_dialog_id.encode(), flags
@@ -79,13 +76,9 @@ def bridge_dialog_records(
     if state.is_attended:
         target_call.edit_record(partial(_finish_consultation_transfer, transfer_state=state))
     if transferee.dialog_key != transfer.key:
+        other_end = transferee.other_party_endpoint
         transferee_call.edit_record(
-            partial(
-                link,
-                call_end=transferee.other_party_endpoint,
-                partner=target_side,
-                cseq_pairs=cseqs,
-            )
+            partial(link, call_end=other_end, partner=target_side, cseq_pairs=cseqs)
         )
 
     def mark_bridged(record: DialogRecord, state: TransferState) -> bool:

@@ -26,7 +26,7 @@ cdef int VIA
 
 @cython.locals(hiding_state=TopologyHidingState, outgoing_state=TopologyHidingState,
                message=Message, received=Message, dialog=Dialog, signer=Signer, from_caller=bint,
-               to_callee=bint, party=bytes, kind=bytes, top=int, changes=dict, lower_vias=bytes,
+               to_callee=bint, has_timers=bint, kind=bytes, top=int, changes=dict, lower_vias=bytes,
                sender_target=bytes, encoded_timer=bytes, translation=bytes, token=bytes,
                lines=bytes, texts=list, back=bytes)
 cpdef bytes build_hidden_request(

@@ -77,8 +77,7 @@ def build_hidden_request(
         relay.topology_hiding = hiding_state
     signer, received, dialog = relay.worker.signer, relay.message, relay.dialog
     from_caller = relay.from_caller
-    party = TO_CALLER if from_caller else TO_CALLEE  # the direction of its responses
-    kind = party
+    kind = TO_CALLER if from_caller else TO_CALLEE  # the direction of its responses
     if not message.to_tag and message.method != "CANCEL":
         kind = VIA_TOKEN_KIND_INITIAL
         hiding_state = _hiding_state_from_request(message, hiding_state, relay)
@@ -94,10 +93,8 @@ def build_hidden_request(
     remove_header_lines(changes, message, message.first_header_index(RECORD_ROUTE))
     to_callee, outgoing_state = from_caller, hiding_state
     if message.to_tag and dialog is not None:
-        to_callee, outgoing_state = (
-            dialog.from_caller,
-            _outgoing_leg_hiding_state(dialog, hiding_state),
-        )
+        to_callee = dialog.from_caller
+        outgoing_state = _outgoing_leg_hiding_state(dialog, hiding_state)
     if message.method != "ACK":  # an ACK gets no response
         lower_vias = b", ".join(message.headers(VIA)[1:])
         sender_target = (
@@ -117,9 +114,8 @@ def build_hidden_request(
         signer, outgoing_state, TO_CALLER if to_callee else TO_CALLEE, message
     )
     lines = b""
-    if (
-        hiding_state.has_session_timers or outgoing_state.has_session_timers
-    ) and message.method in SESSION_REFRESH_METHODS:
+    has_timers = hiding_state.has_session_timers or outgoing_state.has_session_timers
+    if has_timers and message.method in SESSION_REFRESH_METHODS:
         timer_changes, lines = session_timer_request_changes(
             message, dialog, outgoing_state, to_callee
         )

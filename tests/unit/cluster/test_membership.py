@@ -56,7 +56,7 @@ def test_invalid_cluster_settings_are_reported(settings, said):
 
 def test_peer_times_out_without_heartbeats():
     known = members()
-    known.on_heartbeat(2, 1, beat((1, True)), 1000, 0)
+    known.on_heartbeat(2, beat((1, True)), 1000, 0)
     known.set_peers((2, 3), {3: 9})
     assert known.is_peer_alive(2, 2499)
     assert not known.is_peer_alive(2, 2500)
@@ -65,13 +65,13 @@ def test_peer_times_out_without_heartbeats():
 
 def test_next_hop_is_chosen_by_priority_then_lowest_node_id():
     known = members()
-    known.on_heartbeat(4, 1, beat((1, True), (2, True)), 0, 0)
-    known.on_heartbeat(3, 1, beat((1, True), (2, True)), 0, 0)
+    known.on_heartbeat(4, beat((1, True), (2, True)), 0, 0)
+    known.on_heartbeat(3, beat((1, True), (2, True)), 0, 0)
     assert known.next_hop_node_id(2, 0) == 3
     for priority, hop in ((49, 4), (51, 3)):  # the others have 50
         known.set_peers((2, 3, 4), {4: priority})
         assert known.next_hop_node_id(2, 0) == hop
-    known.on_heartbeat(3, 1, beat((1, True), (2, False)), 0, 0)
+    known.on_heartbeat(3, beat((1, True), (2, False)), 0, 0)
     assert known.next_hop_node_id(2, 0) == 4
     assert known.next_hop_node_id(2, 1500) == NO_NEXT_HOP
     assert known.next_hop_node_id(9, 0) == NO_NEXT_HOP
@@ -79,15 +79,15 @@ def test_next_hop_is_chosen_by_priority_then_lowest_node_id():
 
 def test_without_rerouting_only_direct_links_are_used():
     known = members(rerouting=False)
-    known.on_heartbeat(3, 1, beat((1, True), (2, True)), 0, 0)
+    known.on_heartbeat(3, beat((1, True), (2, True)), 0, 0)
     assert known.next_hop_node_id(2, 0) == NO_NEXT_HOP
     assert known.next_hop_node_id(3, 0) == 3
 
 
 def test_clock_offsets_of_peers_are_tracked():
     known = members()
-    known.on_heartbeat(2, 1, beat(wall=5_000), 0, 8_000)
-    known.on_heartbeat(3, 1, beat(wall=8_100), 0, 8_000)
+    known.on_heartbeat(2, beat(wall=5_000), 0, 8_000)
+    known.on_heartbeat(3, beat(wall=8_100), 0, 8_000)
     assert known.peers[2].clock_offset_ms == -3_000
     assert (known.worst_clock_offset_ms(3), known.worst_clock_offset_ms(77)) == (100, 3_000)
     assert [known.allowed_clock_lead_ms(node, 99) for node in (2, 3, 4)] == [3_600_000, 99, 99]

@@ -475,11 +475,8 @@ def test_write_blocked_by_busy_lock_is_retried(hands):
         )
     )
     record = dialog.record()
-    assert (record.end_reason_text, record.end_code, record.flags) == (
-        "MI Termination",
-        487,
-        at.BYE_PENDING_FLAGS,
-    )
+    assert (record.end_reason_text, record.end_code) == ("MI Termination", 487)
+    assert record.flags == at.BYE_PENDING_FLAGS
     assert hands.count("sipherd:lock_timeouts") == 12
 
 

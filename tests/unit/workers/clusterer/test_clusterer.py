@@ -132,7 +132,7 @@ def test_events_are_sent_in_one_frame_unless_the_peer_is_too_old(clusterer, chil
     bodies, cluster = [b"one", b"two"], clusterer.topology.clusters[1]
     beat = ClusterHeartbeat(WALL, 0, 0, 0, True, True, 0, True, (), (), steady_ms)
     for each in clusterer.topology.clusters.values():
-        each.membership.on_heartbeat(2, 5, beat, 0, WALL)
+        each.membership.on_heartbeat(2, beat, 0, WALL)
     clusterer.reach(2)
     assert clusterer.history_event_relay.send(
         bytes((InternalMessage.HISTORY_EVENTS,)) + join_events(bodies)

@@ -8,6 +8,7 @@ from collections import Counter, deque
 from collections.abc import Callable, Iterator
 from contextlib import suppress
 from dataclasses import replace
+from functools import partial
 from types import SimpleNamespace
 from typing import Any
 
@@ -289,7 +290,8 @@ def test_clusterer_follows_expected_timeline(world, child, lines):
     process = ClustererProcess(child)
     world.join(process.clusters[CLUSTER])
     editor = LocationEditor(child.tables.location, build_registrar_rules(child), HybridClock())
-    admit = child.tables.pipes.check_request
+    admit = partial(child.tables.pipes.check_request, b"p", 9, ALGORITHM_TAILDROP)
+    activate, changes = world.peer.activate_sharing_tag, child.tables.changes
 
     def here(*users: int) -> None:
         """Register phones at a local worker, which wakes the change ring's readers."""
@@ -301,9 +303,7 @@ def test_clusterer_follows_expected_timeline(world, child, lines):
 
     def there(*users: int) -> None:
         """Register phones at the peer while the local storage process sleeps."""
-        child.tables.changes.request_reader_wakeup(
-            STORAGE_CHANGE_READER, child.tables.changes.head_position
-        )
+        changes.request_reader_wakeup(STORAGE_CHANGE_READER, changes.head_position)
         for user in users:
             one = binding.Binding(b"sip:b@h", b"c", 1)
             one.version, one.origin = (WALL + world.now) << 16, 2
@@ -320,19 +320,11 @@ def test_clusterer_follows_expected_timeline(world, child, lines):
             (9_201, "one more", lambda: here(30)),
             (9_300, "many register there", lambda: there(*MANY)),
             (9_302, "one here", lambda: here(31)),
-            (
-                9_400,
-                "a pipe lets somebody pass",
-                lambda: admit(b"p", 9, ALGORITHM_TAILDROP, world.now),
-            ),
+            (9_400, "a pipe lets somebody pass", lambda: admit(world.now)),
             (10_050, "the tag is given to this node", lambda: child.clusterer_mailbox.put(order)),
             (10_500, "an address comes", lambda: world.addresses.change({VIP})),
             (10_600, "it leaves", lambda: world.addresses.change(set())),
-            (
-                10_700,
-                "the tag is given to node 2",
-                lambda: world.peer.activate_sharing_tag("vip", 0, WALL),
-            ),
+            (10_700, "the tag is given to node 2", lambda: activate("vip", 0, WALL)),
             (10_800, "rows go there", lambda: child.clusterer_mailbox.put(ROWS)),
             (10_900, "and come", lambda: world.inbox.append(ANSWER)),
             (11_000, "frames of another cluster come", lambda: world.inbox.extend([FOREIGN] * 2)),
@@ -346,9 +338,8 @@ def test_clusterer_follows_expected_timeline(world, child, lines):
     assert process.serve() == 0
     assert world.end_naps == [child.stop_fd, child.supervisor_liveness_fd]
     assert process.topology.last_tick_at == world.now, "manual resyncs are timed from this"
-    assert os.eventfd_read(child.change_reader_eventfds[STORAGE_CHANGE_READER]) == 2, (
-        "one wakeup per batch"
-    )
+    wakeups = os.eventfd_read(child.change_reader_eventfds[STORAGE_CHANGE_READER])
+    assert wakeups == 2, "one wakeup per batch"
     world.log_lines.append(", ".join(f"{name} {count}" for name, count in world.did.items()))
     assert "\n".join(world.log_lines) == COURSE.strip()
     ((*_, asked),) = child.tables.storage_queries.pop_batch(9)

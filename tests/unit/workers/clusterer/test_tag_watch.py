@@ -241,9 +241,7 @@ def test_peer_that_cannot_reach_this_node_is_not_chosen_as_successor():
     heir.membership.mark_down(1)
     assert not is_successor_node(heir, 1, now)
     known = heir.membership.peers[2]
-    heir.membership.on_heartbeat(
-        2, 1, known.last_heartbeat._replace(live_peers=()), now, trio.wall(3)
-    )
+    heir.membership.on_heartbeat(2, known.last_heartbeat._replace(live_peers=()), now, trio.wall(3))
     assert is_successor_node(heir, 1, now)
 
 

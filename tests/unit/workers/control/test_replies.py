@@ -319,12 +319,8 @@ def make_users(child: ChildProcessContext) -> None:
     )
     phone.extensions = {REGISTERED_SINCE_FIELD: b"%d" % (NOW - 7_200)}
     lost, asleep = Binding(b"sip:carol@10.0.0.2"), Binding(b"sip:dave@192.0.2.4")
-    lost.expires, asleep.expires, lost.is_unresponsive, asleep.is_unresponsive = (
-        NOW,
-        NOW + 60,
-        True,
-        True,
-    )
+    lost.expires, asleep.expires = NOW, NOW + 60
+    lost.is_unresponsive = asleep.is_unresponsive = True
     asleep.extensions = {PUSH_TOKEN_FIELD: b"apns x y"}
     gone = make_binding_tombstone(Binding(b"sip:carol@10.0.0.3"), NOW, 7)
     phones = ((b"carol", [lost, gone, phone]), (b"dave", [lost, asleep]), (b"erna", [gone]))
