@@ -34,7 +34,9 @@ def test_browser_and_udp_phone_call_each_other(tmp_path):
     port = free_port()
     path, key = certificate(tmp_path, "sip.test")
     settings = f'[tls]\ncertificate = "{path}"\nkey = "{key}"\n'
-    for server in run_server(tmp_path, streams={"wss": [f"127.0.0.1:{port}"]}, settings=settings):
+    for server in run_server(
+        tmp_path, stream_listen_addresses={"wss": [f"127.0.0.1:{port}"]}, settings=settings
+    ):
         browser = Browser(tmp_path, "browser", f"wss://127.0.0.1:{port}")
         try:
             with Phone("desk", (server.host, server.port)) as desk:

@@ -23,7 +23,7 @@ def server(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Sipherd]:
     streams = {"tcp": [f"127.0.0.1:{free_port()}"]}
     settings = f"[streams]\nudp_bytes = {LIMIT}\n"
     directory = tmp_path_factory.mktemp("large")
-    yield from run_server(directory, streams=streams, settings=settings)
+    yield from run_server(directory, stream_listen_addresses=streams, settings=settings)
 
 
 def first_bytes(listener: socket.socket) -> Packet:

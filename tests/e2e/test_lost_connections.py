@@ -22,7 +22,9 @@ def server(
     port = free_port()
     settings = "[dialog]\nenabled = true\n" if request.param else ""
     directory = tmp_path_factory.mktemp("lost")
-    for server in run_server(directory, streams={"tcp": [f"127.0.0.1:{port}"]}, settings=settings):
+    for server in run_server(
+        directory, stream_listen_addresses={"tcp": [f"127.0.0.1:{port}"]}, settings=settings
+    ):
         yield server, port
 
 

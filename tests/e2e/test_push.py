@@ -44,7 +44,9 @@ key = "{key}"
 [push]
 url = "{service.url}"
 """
-    yield from run_server(directory, streams={"tls": [f"127.0.0.1:{port}"]}, settings=settings)
+    yield from run_server(
+        directory, stream_listen_addresses={"tls": [f"127.0.0.1:{port}"]}, settings=settings
+    )
 
 
 def sleep(app: App, server: Sipherd) -> None:

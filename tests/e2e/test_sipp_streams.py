@@ -39,7 +39,7 @@ def server(directory: Path, ports: dict[str, int]) -> Iterator[Sipherd]:
     path, key = certificate(directory, "sip.test")
     streams = {name: [f"127.0.0.1:{port}"] for name, port in ports.items()}
     settings = f'[tls]\ncertificate = "{path}"\nkey = "{key}"\n'
-    yield from run_server(directory, streams=streams, settings=settings)
+    yield from run_server(directory, stream_listen_addresses=streams, settings=settings)
 
 
 @contextmanager

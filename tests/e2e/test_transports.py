@@ -36,7 +36,7 @@ def server(tmp_path_factory: pytest.TempPathFactory, ports: dict[str, int]) -> I
     path, key = certificate(directory, "sip.test")
     streams = {name.lower(): [f"127.0.0.1:{port}"] for name, port in ports.items()}
     settings = f'[tls]\ncertificate = "{path}"\nkey = "{key}"\n'
-    yield from run_server(directory, streams=streams, settings=settings)
+    yield from run_server(directory, stream_listen_addresses=streams, settings=settings)
 
 
 @pytest.mark.parametrize("scheme", ["sip", "sips"])

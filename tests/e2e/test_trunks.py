@@ -86,7 +86,9 @@ def server(tmp_path_factory: pytest.TempPathFactory, trunks: dict[str, Party]) -
         f'[tls]\ncertificate = "{path}"\nkey = "{key}"\nverify_servers = false\n'
     )
     streams = {name: [f"127.0.0.1:{free_port()}"] for name in ("tcp", "tls")}
-    yield from run_server(directory, streams=streams, settings=settings + "".join(sets))
+    yield from run_server(
+        directory, stream_listen_addresses=streams, settings=settings + "".join(sets)
+    )
 
 
 def is_up(server: Sipherd, name: str) -> bool:

@@ -17,7 +17,7 @@ class WorkerCrash:
         self.server = server
         self.method, _, self.text = what.partition(" ")
         self.killed: list[int] = []
-        setattr(party, f"{moment}_response", self.on_request)
+        setattr(party, f"{moment}_response_callback", self.on_request)
 
     def on_request(self, got: Packet) -> None:
         """Kill the workers at the first matching request."""

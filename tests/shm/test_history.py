@@ -30,7 +30,7 @@ def call(number: int, who: bytes = ALICE, other: bytes = BOB, **more: object) ->
 
 def test_event_round_trips_through_encoding():
     texts = {"phrase": b"x" * 300, "account": b"a" * 300, "transferred_by": b"t" * 300}
-    event = call(1, times=3, until_s=7, node=2, duration_ms=1 << 40, **texts)
+    event = call(1, occurrences=3, repeat_span_s=7, node=2, duration_ms=1 << 40, **texts)
     history_event = HistoryEvent.decode(event.encode() + b"of a later version")
     cut = {name: text[:120] for name, text in texts.items()}
     assert history_event == event._replace(duration_ms=0xFFFF_FFFF, **cut)
@@ -217,7 +217,7 @@ def test_events_are_merged_only_if_all_relevant_fields_match():
         {"phrase": b"not now"},
         {"rejected_by": b"limit x"},
         {"code": 404},
-        {"other": BOB},
+        {"callee_aor": BOB},
     ):
         assert history.add(wrong._replace(at_ms=NOON + 3_000, **other))
     assert history.add(wrong._replace(at_ms=NOON + 3_000, source=b"192.0.2.1:5060"))
@@ -251,7 +251,7 @@ def test_late_reported_repeat_does_not_move_the_last_time_back():
     for number in (0, 50, 20):
         history.add(call(number, code=487))
     assert history.search(ALICE, 9) == [newest._replace(occurrences=3, repeat_span_s=50)]
-    history.add(call(30, code=487, times=2, until_s=40))
+    history.add(call(30, code=487, occurrences=2, repeat_span_s=40))
     assert history.search(ALICE, 9) == [newest._replace(occurrences=5, repeat_span_s=70)]
 
 

@@ -142,7 +142,10 @@ def test_spoofed_flood_does_not_hide_a_real_flooder():
 
 
 def test_invalid_table_parameters_are_rejected():
-    for wrong in ({"unit": 0, "density": 1}, {"unit": 1, "density": 0}):
+    for wrong in (
+        {"sampling_interval_ms": 0, "max_datagrams_per_interval": 1},
+        {"sampling_interval_ms": 1, "max_datagrams_per_interval": 0},
+    ):
         with pytest.raises(ShmError):
             FloodSourceTable.create(None, 64, **wrong)
     with pytest.raises(ShmError):

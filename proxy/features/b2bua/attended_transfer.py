@@ -162,7 +162,7 @@ class TargetOfferReinvite(Reinvite):
                 "target_reinvite_cseq",
                 transfer_state.transferee_updated_sdp,
             )
-        self.connected_line_header, self.renegotiations = (
+        self.connected_line_header, self.sdp_renegotiation_count = (
             transfer_state.connected_identity_header,
             transfer_state.sdp_renegotiation_count,
         )
@@ -301,7 +301,7 @@ class TargetOfferReinvite(Reinvite):
             )
             if (
                 wanted.step != STEP_AWAITING_TARGET_OFFER
-                or wanted.sdp_renegotiation_count != self.renegotiations
+                or wanted.sdp_renegotiation_count != self.sdp_renegotiation_count
             ):
                 return False
             wanted.sdp_offered_to_target = self.offer

@@ -133,7 +133,7 @@ def _shrink_shared_files() -> dict[Any, dict[str, Any]]:
     small = [
         declare_transient_file("changes", "changes.ring", ChangeRing, 4_096),
         declare_transient_file("storage_queries", "questions.ring", Inbox, 1 << 18),
-        declare_transient_file("traced", "traced.ring", Inbox, 1 << 18),
+        declare_transient_file("traced_messages", "traced.ring", Inbox, 1 << 18),
         declare_transient_file("gateways", "gateways.table", GatewayTable, 16),
     ]
     files = {
@@ -143,7 +143,7 @@ def _shrink_shared_files() -> dict[Any, dict[str, Any]]:
     return {
         attach: {"_MIN_TABLE_BYTES": 0},
         dialog_files: {"MAX_GATEWAYS": 16},
-        shared_files: {"FILES": tuple(files.values())},
+        shared_files: {"SHARED_FILE_SPECS": tuple(files.values())},
         persistent: {
             "open_and_resize_table": lambda opening, name, kind, _capacity, units: open_table(
                 opening, name, kind, TABLE_CAPACITY, units

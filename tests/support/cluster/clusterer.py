@@ -54,7 +54,7 @@ class Clusterer:
         memory = saved_state.load_saved_state(child, WALL)
         self.topology = ClusterTopology(child, self.bus, memory, lambda: None)
         self.rows = message_relays.ProvisioningSyncRelay(self.topology)
-        self.events = message_relays.HistoryEventRelay(self.topology)
+        self.history_event_relay = message_relays.HistoryEventRelay(self.topology)
         self.activated: list[tuple[Any, str]] = []
         self.orders = ClusterCommandExecutor(
             self.topology, lambda *tag: self.activated.append(tag), lambda: None

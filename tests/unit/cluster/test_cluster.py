@@ -89,7 +89,7 @@ def test_short_peer_timeout_keeps_the_heartbeat_rate_when_idle():
     assert len(pair.sent(FrameKind.HEARTBEAT, 1)) >= 17
 
 
-@pytest.mark.parametrize("lie", ["record_count", "digest"])
+@pytest.mark.parametrize("lie", ["record_count", "records_checksum"])
 def test_snapshot_with_wrong_count_or_digest_is_incomplete(lie):
     pair = ManualCluster()
     del pair.clusters[2]

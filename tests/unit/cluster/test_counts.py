@@ -214,9 +214,9 @@ def test_counts_are_refreshed_and_expire_ten_seconds_after_node_loss(pair):
     assert {*counts.drain_peer_count_updates(9_999, pair.now)} == {
         (1, COUNT_KIND_DIALOG_PROFILE, name, 0) for name in names
     }
-    pair.boot(1).counts.set_local_count(COUNT_KIND_DIALOG_PROFILE, b"before", 1)
+    pair.boot(1).cluster_wide_counts.set_local_count(COUNT_KIND_DIALOG_PROFILE, b"before", 1)
     pair.run(1_000, 50)
-    pair.boot(1).counts.set_local_count(COUNT_KIND_DIALOG_PROFILE, b"after", 2)
+    pair.boot(1).cluster_wide_counts.set_local_count(COUNT_KIND_DIALOG_PROFILE, b"after", 2)
     pair.run(1_000, 50)
     assert [
         counts.cluster_total(COUNT_KIND_DIALOG_PROFILE, name, pair.now)

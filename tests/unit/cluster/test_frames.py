@@ -38,10 +38,10 @@ from tests.support.cluster.sample_messages import HEARTBEAT, MESSAGES
 RECORD_HEAD = 12  # bytes of a record before its key
 FIELDS = (
     "kind",
-    "cluster",
-    "sender",
-    "destination",
-    "epoch",
+    "cluster_id",
+    "sender_node_id",
+    "destination_node_id",
+    "sender_start_epoch",
     "sequence",
     "body",
     "relay_hop_count",

@@ -164,7 +164,7 @@ def test_non_unicast_address_is_neither_used_nor_resolved(host):
 def test_explicit_port_skips_naptr_and_srv():
     nobody = b"224.0.1.75"
     zone = {(b"7.example.com", "A"): a(nobody, b"192.0.2.1", b"192.0.2.2", b"192.0.2.1")}
-    located, dns_queries = search(NextHop(b"7.Example.COM.", 5070, b""), zone, families=(4,))
+    located, dns_queries = search(NextHop(b"7.Example.COM.", 5070, b""), zone, ip_versions=(4,))
     assert found(located) == [b"192.0.2.1:5070", b"192.0.2.2:5070"]
     assert dns_queries == [DnsQuery(b"7.example.com", "A")]
 
@@ -174,15 +174,15 @@ def test_without_naptr_and_srv_address_records_are_used_with_5060():
     located, dns_queries = search(NextHop(b"example.com", 0, b""), zone)
     assert found(located) == [b"192.0.2.1:5060", b"[2001:db8::1]:5060"]
     assert [query.record_type for query in dns_queries] == ["NAPTR", "SRV", "A", "AAAA"]
-    located, dns_queries = search(NextHop(b"example.com", 0, b""), zone, families=(6, 4))
+    located, dns_queries = search(NextHop(b"example.com", 0, b""), zone, ip_versions=(6, 4))
     assert found(located) == [b"[2001:db8::1]:5060", b"192.0.2.1:5060"]
 
 
 def test_a_transport_skips_naptr():
     zone = {(b"example.com", "A"): a(b"192.0.2.1")}
-    _, dns_queries = search(NextHop(b"example.com", 0, b"udp"), zone, families=(4,))
+    _, dns_queries = search(NextHop(b"example.com", 0, b"udp"), zone, ip_versions=(4,))
     assert dns_queries == [DnsQuery(b"_sip._udp.example.com", "SRV"), DnsQuery(b"example.com", "A")]
-    by_tls, _ = search(NextHop(b"example.com", 0, b"tls"), zone, families=(4,))
+    by_tls, _ = search(NextHop(b"example.com", 0, b"tls"), zone, ip_versions=(4,))
     assert found(by_tls) == [b"192.0.2.1:5061"]
 
 
@@ -203,7 +203,7 @@ def test_naptr_selects_srv_name():
         (b"first.example.com", "SRV"): DnsResult((Srv(0, 0, 5090, b"a.example.net"),), 60),
         (b"a.example.net", "A"): a(b"192.0.2.7"),
     }
-    located, dns_queries = search(NextHop(b"example.com", 0, b""), zone, families=(4,))
+    located, dns_queries = search(NextHop(b"example.com", 0, b""), zone, ip_versions=(4,))
     assert found(located) == [b"192.0.2.7:5090"]
     assert dns_queries[1] == DnsQuery(b"first.example.com", "SRV")
 
@@ -294,7 +294,7 @@ def test_huge_dns_results_are_truncated():
     zone: Zone = {(b"_sip._udp.example.com", "SRV"): DnsResult(records, 60)}
     for record in records:
         zone[(record.target, "A")] = a(*(b"10.0.%d.%d" % (record.priority, i) for i in range(200)))
-    located, dns_queries = search(NextHop(b"example.com", 0, b"udp"), zone, families=(4,))
+    located, dns_queries = search(NextHop(b"example.com", 0, b"udp"), zone, ip_versions=(4,))
     assert [target.port for target in located.targets] == [6000] * 8 + [6001] * 8
     assert [query.name for query in dns_queries[1:]] == [b"h%d.example.com" % i for i in range(8)]
 
@@ -379,11 +379,11 @@ def test_naptr_chooses_among_supported_transports():
         DnsQuery(b"a.test", "A"): a(b"192.0.2.1"),
     }
     hop = NextHop(b"example.com", 0, b"")
-    by_tls, _ = search(hop, zone, families=(4,), transports=(UDP, TCP, TLS))
+    by_tls, _ = search(hop, zone, ip_versions=(4,), transports=(UDP, TCP, TLS))
     assert [(target.transport, target.port, target.name) for target in by_tls.targets] == [
         (TLS, 5061, b"example.com")
     ]
-    by_tcp, _ = search(hop, zone, families=(4,), transports=(UDP, TCP))
+    by_tcp, _ = search(hop, zone, ip_versions=(4,), transports=(UDP, TCP))
     assert [(target.transport, target.port, target.name) for target in by_tcp.targets] == [
         (TCP, 5060, b"")
     ]

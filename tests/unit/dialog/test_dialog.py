@@ -1466,7 +1466,7 @@ def test_unacknowledged_call_is_due_at_ack_timeout():
 
 def test_dialog_timers_use_configured_intervals(tmp_path):
     hands = TrackerPair(
-        tmp_path, intervals=DialogTimerSettings(options_ping_interval_s=17, delete_delay=9)
+        tmp_path, timer_settings=DialogTimerSettings(options_ping_interval_s=17, delete_delay=9)
     )
     dialog = hands.one.create(invite(), b"s:1", at.FLAG_OPTIONS_PING_CALLER)
     dialog.on_answer(response(200), b"s:2", b"192.0.2.2:5060")

@@ -155,7 +155,7 @@ def test_ack_and_bye_follow_the_route_set(call):
     assert parsed(invite).get("content-type") == "application/sdp"
     call.acknowledge(answered(invite))
     for text, cseq in (
-        (call.ack, "1 ACK"),
+        (call.ack_text, "1 ACK"),
         (call.dialog.request(call.phone_socket, "BYE", 2), "2 BYE"),
     ):
         packet = parsed(text)

@@ -487,7 +487,7 @@ CHANGES: dict[str, tuple[Callable[[], Any], Act, Act]] = {
     ),
     "a process begins": (
         lambda: ProcessTable.create(None, 2, 3),
-        lambda table: table.find_or_allocate_row(1, 77, "udp worker", 9, "1.0"),
+        lambda table: table.claim_row(1, 77, "udp worker", 9, "1.0"),
         ProcessTable.occupied_rows,
     ),
     "a group takes the place of another": (lambda: members(TRUNK), give_away, size),

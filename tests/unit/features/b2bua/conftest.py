@@ -33,8 +33,8 @@ from workers.testing.fake_worker import WALL_MS
 RECORDINGS = Path(__file__).parent / "recordings"
 # fields that are not recorded, and the session-level part of SDP
 UNRECORDED_FIELDS_PATTERN = re.compile(
-    r" (node|epoch|owner|lifetime|from_uri|to_uri|source|socket|destination)=\S*|"
-    r" (?:sdp_origins|identity)=.*?(?= \w+=|$)|"
+    r" (node|dialog_id_epoch|owner|lifetime|from_uri|to_uri|source|socket|destination)=\S*|"
+    r" (?:sdp_origins|identity_headers)=.*?(?= \w+=|$)|"
     r"v=0\\d.*?(?=m=)"
 )
 

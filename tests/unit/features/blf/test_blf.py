@@ -612,7 +612,7 @@ def test_subscriptions_stored_by_older_release_still_work(harness):
 
 def test_subscription_records_the_notifying_node(harness):
     subscriptions = harness.world.worker.dialog_tracker.subscriptions
-    subscriptions.node, subscriptions.tag = 7, b"vip"
+    subscriptions.node, subscriptions.sharing_tag = 7, b"vip"
     harness.subscribe("101", "103")
     told = {
         (subscription.contact, subscription.origin, subscription.tag)

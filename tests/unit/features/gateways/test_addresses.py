@@ -236,7 +236,7 @@ def test_gateway_in_several_sets_is_shared_but_uses_options_of_each():
         ("south", "sip:192.0.2.60"),
     ]
     first, kept, again = (each.members[0] for each in build_gateways(source, table).sets.values())
-    assert (first is again, first.keeps_request_uri, kept.keeps_uri) == (True, False, True)
+    assert (first is again, first.keeps_request_uri, kept.keeps_request_uri) == (True, False, True)
     assert build_gateways(source, table, float).random_float is float
 
 

@@ -51,7 +51,7 @@ class Request:
 
 @dataclass
 class Table:
-    last_change_position: int = 0
+    last_change_ring_position: int = 0
     record: bytes | None = None
 
     def read_with_commit_stamp(self, key: bytes) -> tuple[bytes | None, int]:

@@ -943,7 +943,7 @@ def test_final_worker_changes_are_replicated_before_leaving(stay, monkeypatch):
     did: list[str] = []
     sending = SimpleNamespace(is_sending_changes=True, acked_backlog_position=4)
     cluster = SimpleNamespace(
-        announce_shutdown=lambda idle: did.append(f"leave, idle={idle}"),
+        announce_shutdown=lambda accepts_no_calls: did.append(f"leave, idle={accepts_no_calls}"),
         replication=SimpleNamespace(backlog=SimpleNamespace(next_change_position=5)),
         link_by_peer={
             2: SimpleNamespace(next_hop_node_id=2, sender=sending),

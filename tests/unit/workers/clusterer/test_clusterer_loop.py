@@ -115,7 +115,7 @@ class World:
         self.did = Counter[str]()
         for name in ("set_peers", "authenticate_peers", "reopen_failed_connections", "close"):
             setattr(self, name, lambda *_, name=name: self.did.update([name]))
-        self.drain_rejected_addresses = self.drain_rejecting_peers = list
+        self.drain_rejected_addresses = self.drain_peers_rejecting_our_auth = list
 
     def join(self, cluster: Cluster) -> None:
         """Create node 2 as a member of `cluster`."""
@@ -227,7 +227,7 @@ COURSE = """
 3 node 7: SNAPSHOT_END
 4 node 2: SNAPSHOT_ACK
 4 node 2: ACK 0 whole
-250 node 7: EVENT
+250 node 7: HISTORY_EVENT
 550 node 7: HELLO 0.0
 551 node 2: WELCOME 0
 551 node 7: SNAPSHOT_REQUEST
@@ -271,7 +271,7 @@ COURSE = """
 10700 the tag is given to node 2, after 226 turns
 10700 synced, {'5': ''}, bad frames 0, acts for [], node 2: [2, 0]
 10800 rows go there, after 229 turns
-10800 node 7: ROWS
+10800 node 7: PROVISIONED_ROWS
 10900 and come, after 230 turns
 11000 frames of another cluster come, after 234 turns
 12000 synced, {'5': ''}, bad frames 2, acts for [], node 2: [2, 0]

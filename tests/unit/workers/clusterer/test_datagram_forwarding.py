@@ -51,7 +51,7 @@ class Node:
         self.wire = ClusterOutbox(settings, 1)
         self.handlers: dict[int, Any] = {}
         cluster: Any = SimpleNamespace(
-            links={peer: self.link},
+            link_by_peer={peer: self.link},
             outbox=self.wire,
             register_frame_handler=self.handlers.__setitem__,
         )

@@ -260,7 +260,7 @@ def test_existing_calls_get_channels_and_departed_nodes_are_counted(node):
     )
     trunks = node.channel_counters.gateway_usage(frozenset({3}))
     assert trunks is not None
-    assert (trunks[b"north"].active_calls, trunks[b"north"].orphaned_call_count_by_gateway) == (
+    assert (trunks[b"north"].active_calls, trunks[b"north"].calls_of_departed_nodes) == (
         3,
         3,
     )

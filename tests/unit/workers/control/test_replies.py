@@ -96,7 +96,7 @@ SHORT = "  =>  "  # precedes a result that fits on its command's line
 TABLES = {
     number: name.lower()
     for name, number in vars(table_ids).items()
-    if name.isupper() and not name.startswith("READER_")
+    if name.isupper() and not name.endswith("_READER")
 }
 NOW = 1_700_000_000  # 2023-11-14 23:13:20 at UTC+1
 SETTINGS = """
