@@ -2,12 +2,14 @@
 
 from __future__ import annotations
 
+import itertools
 import os
 import sqlite3
 import time
 from collections.abc import Iterator, Sequence
 from contextlib import closing
 from pathlib import Path
+from types import SimpleNamespace
 from typing import Any
 
 import orjson
@@ -276,13 +278,16 @@ def says(states: str, *tables: int, loaded: bool = False) -> bytes:
         (says("down"), False),
     ],
 )
-def test_worker_waits_until_storage_can_answer_queries(child, text, waits):
+def test_worker_waits_until_storage_can_answer_queries(child, text, waits, monkeypatch):
     child.stop_fd, child.supervisor_liveness_fd = os.eventfd(0), os.eventfd(0)
     if text:
         child.tables.storage_status.write(text)
-    began = time.monotonic()
-    wait_for_storage_ready(child, 0.05)
-    assert (time.monotonic() - began >= 0.05) == waits
+    clock = itertools.count()  # one second passes with each reading
+    monkeypatch.setattr(
+        "workers.runtime.storage_client.time", SimpleNamespace(monotonic=clock.__next__)
+    )
+    wait_for_storage_ready(child, 3)
+    assert (next(clock) > 3) == waits
     if text:  # a worker that has bindings can serve while the rows are loaded
         contact = {"contact": "sip:a@192.0.2.7", "expires": 60}
         CommandRegistry(child).call("ul_add", {"table_name": "location", "aor": "alice", **contact})
