@@ -147,6 +147,7 @@ class UpgradeTestRun:
         self.traffic = BackgroundTraffic(server, load, random.Random(args.seed))
         self.pinger = OptionsPinger()
         self.problems: list[str] = []
+        self.expected_restarts = 0  # of the process that each failing version breaks on purpose
         self.upgrade_durations_s: list[float] = []
         self.longest_response_times_s: list[float] = []
         self.resource_samples: list[ResourceSample] = []
@@ -169,6 +170,7 @@ class UpgradeTestRun:
     async def run_failing_upgrade(self, upgrade_number: int) -> None:
         """Trigger a failing upgrade and wait until it has been rolled back."""
         before = set(self.server.versions_by_pid().values())
+        restarts_before = self.count_restarts()
         await self.install_and_upgrade(
             f"{upgrade_number + 2}-failing", BROKEN_VERSION_SOURCE_EDITS, "upgrade failed"
         )
@@ -178,6 +180,11 @@ class UpgradeTestRun:
                 self.problems.append(f"not undone: {self.server.versions_by_pid()}")
                 return
             await asyncio.sleep(POLL_INTERVAL_S)
+        self.expected_restarts += self.count_restarts() - restarts_before
+
+    def count_restarts(self) -> int:
+        """Return how many processes the supervisor has restarted so far."""
+        return read_statistics(self.server, "sipherd:restarts")["sipherd:restarts"]
 
     async def upgrade(self, upgrade_number: int) -> None:
         """Upgrade once and check that all serving processes run the new version."""
@@ -269,7 +276,8 @@ def run(args: argparse.Namespace, directory: Path) -> tuple[dict[str, Any], bool
         and not upgrades.traffic.counters.failures
         and not (bindings["missing"] or bindings["surplus"])
         and statistics["sipherd:upgrades"] == args.times
-        and not (statistics["sipherd:restarts"] or statistics["sipherd:receive_drops"])
+        and statistics["sipherd:restarts"] == upgrades.expected_restarts
+        and not statistics["sipherd:receive_drops"]
         and gaps[-1] < args.gap
         and grew.get(supervisor, 0) < MAX_MEMORY_GROWTH_BYTES
         and files.get(supervisor, 0) < max(args.times, MAX_OPEN_FILE_GROWTH)
