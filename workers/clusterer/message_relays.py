@@ -88,12 +88,11 @@ class HistoryEventRelay:
         self._queue_for_history(split_events(frame.body))
 
     def _queue_for_history(self, bodies: list[bytes]) -> None:
-        child = self._topology.child
-        events = child.tables.events
+        events = self._topology.child.tables.events
         if events is not None:
             for body in bodies:
                 if not events.push(0, b"", 0, body):
-                    child.tables.process_table.counters(child.process_row).add(EVENTS_LOST)
+                    self._counters.add(EVENTS_LOST)
 
     def send(self, message: bytes) -> bool:
         """Queue history events for all peers; return False if the message is of another kind."""

@@ -53,6 +53,7 @@ class EventHistoryWriter:
 
     def __init__(self, child: ChildProcessContext) -> None:
         self._process_context = child
+        self._counters = child.tables.process_table.counters(child.process_row)
         settings = child.config.control
         self._path = child.config.node.runtime_dir / EVENT_HISTORY_FILE
         self._node_id = child.config.node.id
@@ -66,9 +67,8 @@ class EventHistoryWriter:
         self._history: History | None = None
         self._next_file_open_attempt_at = self._last_tick_at = 0.0
         self._file_open_failure_count = 0
-        self._recorded_calls: OrderedDict[tuple[bytes, int], None] = (
-            OrderedDict()
-        )  # ended calls, the oldest first
+        # ended calls, the oldest first
+        self._recorded_calls: OrderedDict[tuple[bytes, int], None] = OrderedDict()
         self._call_events_to_replicate: list[bytes] = []
         # A flood of rejected requests with made-up user names must not displace useful events.
         self._rejected_request_quota_bytes = (
@@ -197,9 +197,7 @@ class EventHistoryWriter:
     def _replicate_event(self, body: bytes) -> None:
         mailbox = self._process_context.clusterer_mailbox
         if mailbox is not None and not mailbox.put(bytes((InternalMessage.HISTORY_EVENT,)) + body):
-            self._process_context.tables.process_table.counters(
-                self._process_context.process_row
-            ).add(EVENTS_LOST)
+            self._counters.add(EVENTS_LOST)
 
     def record_ended_call(self, key: bytes, payload: bytes) -> None:
         """Add an ended call to the event history, unless it is already there.
@@ -229,9 +227,7 @@ class EventHistoryWriter:
         for at in range(0, len(calls), CALL_EVENTS_PER_MESSAGE):
             batch = calls[at : at + CALL_EVENTS_PER_MESSAGE]
             if not mailbox.put(bytes((InternalMessage.HISTORY_EVENTS,)) + join_events(batch)):
-                self._process_context.tables.process_table.counters(
-                    self._process_context.process_row
-                ).add(EVENTS_LOST, len(batch))
+                self._counters.add(EVENTS_LOST, len(batch))
 
     def _mark_call_recorded_if_new(self, call: tuple[bytes, int]) -> bool:
         """Return True if an unanswered call is not in the event history yet, and mark it as
