@@ -1,4 +1,4 @@
-"""Replaces Unix times, bit masks and state numbers in a command's result, for a terminal."""
+"""Formats the Unix times, bit masks and state numbers in a command's result as readable text."""
 
 from __future__ import annotations
 

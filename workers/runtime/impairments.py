@@ -21,8 +21,9 @@ FAILOVER_TARGET_STATUS_KEY: Final = "hand_over_to"
 
 
 class NodeImpairmentSeverity(enum.IntEnum):
-    """How badly a fault impairs a node's service. Cluster nodes send each other these numbers to
-    decide on a failover.
+    """The severity of a fault that impairs a node's service.
+
+    Cluster nodes send each other these numbers to decide on a failover.
     """
 
     NONE = 0  # nothing that a failover would improve
