@@ -14,8 +14,8 @@ from annotated_types import Ge, Le, MaxLen, MinLen
 from pydantic.fields import FieldInfo
 from pydantic_core import PydanticUndefined
 
-from workers.convert.mappings import FUNCTION_MAP
-from workers.convert.setting_map import SETTING_MAP
+from workers.convert.tables.functions import FUNCTION_MAP
+from workers.convert.tables.settings import SETTING_MAP
 from workers.settings.declaration import RELOADABLE, SettingUnitAnnotation
 from workers.settings.gateways import GatewaySetSettings, GatewaySettings
 from workers.settings.script_tables import TableSettings

@@ -109,8 +109,10 @@ EXCEPTIONS = {
     ("proxy.storage.statements", "sqlalchemy"): "as proxy.storage.schema",
     ("proxy.storage.statements", "proxy.dialog.rows"): "where a row of a dialog has its version",
     ("proxy.storage.statements", "proxy.registrar.rows"): "as proxy.dialog.rows",
-    ("workers.convert.value_runtime", "sipherd"): "for annotations that are copied into policies",
-    ("workers.convert.policy_runtime", "sipherd"): "as workers.convert.value_runtime",
+    ("workers.convert.runtime.values", "sipherd"): "for annotations that are copied into policies",
+    ("workers.convert.runtime.access", "sipherd"): "as workers.convert.runtime.values",
+    ("workers.convert.runtime.messages", "sipherd"): "as workers.convert.runtime.values",
+    ("workers.convert.runtime.routing", "sipherd"): "as workers.convert.runtime.values",
 }
 # Fast paths that duplicate the general code; tests run both on the same messages.
 FAST_PATHS = {

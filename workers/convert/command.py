@@ -10,9 +10,9 @@ from typing import Final
 
 from proxy.errors import ConfigError, SipherdError
 from workers.convert.conversion import ConversionResult, convert_script
-from workers.convert.generated_tests import generate_policy_tests
-from workers.convert.reading import read_script_text
-from workers.convert.report import VERDICT_NEEDS_DECISION
+from workers.convert.output.generated_tests import generate_policy_tests
+from workers.convert.output.report import VERDICT_NEEDS_DECISION
+from workers.convert.script.reading import read_script_text
 
 _KEMI_SCRIPT_PATTERN: Final = re.compile(
     r"\s*(?:cfgengine|loadmodule\s+\"app_(?:lua|python|ruby|jsdt))"
@@ -25,7 +25,7 @@ def run(script: Path, directory: Path, names: list[str], program: str | None = N
         raise SipherdError(f"{script} is not a file: give the path of opensips.cfg or kamailio.cfg")
     defined = dict(_parse_define_option(item) for item in names)
     if program:
-        from workers.convert.comparison import compare_servers
+        from workers.convert.compare.comparison import compare_servers
 
         return 0 if compare_servers(script, defined, program) else 1
     result = convert_script(script, defined, read_interface_addresses())

@@ -10,13 +10,11 @@ from pathlib import Path
 from typing import Final, NamedTuple
 
 from proxy.errors import SipherdError
-from workers.convert.grammar import ParsedScript
-from workers.convert.idioms import severity_of_unconverted_route
-from workers.convert.mappings import SEVERITIES
-from workers.convert.passes import translate_routes
-from workers.convert.policy import PolicyBuilder
-from workers.convert.preprocessor import Preprocessor, unmet_ifdef_conditions
-from workers.convert.report import (
+from workers.convert.language.idioms import severity_of_unconverted_route
+from workers.convert.language.passes import translate_routes
+from workers.convert.language.timers import build_periodic_functions, find_periodic_routes
+from workers.convert.output.policy import PolicyBuilder
+from workers.convert.output.report import (
     VERDICT_CONTINUATION_LINE,
     VERDICT_CONVERTED,
     VERDICT_NEEDS_DECISION,
@@ -27,10 +25,12 @@ from workers.convert.report import (
     format_report,
     summarize_verdicts,
 )
-from workers.convert.required_settings import add_required_settings
-from workers.convert.settings import SettingsBuilder
-from workers.convert.timers import build_periodic_functions, find_periodic_routes
-from workers.convert.tokens import TokenizedSource
+from workers.convert.script.grammar import ParsedScript
+from workers.convert.script.preprocessor import Preprocessor, unmet_ifdef_conditions
+from workers.convert.script.tokens import TokenizedSource
+from workers.convert.settings.builder import SettingsBuilder
+from workers.convert.settings.required import add_required_settings
+from workers.convert.tables.mappings import SEVERITIES
 
 RECURSION_LIMIT: Final = 20_000  # each `else if` is one level deeper
 

@@ -9,8 +9,8 @@ from pathlib import Path
 from textwrap import wrap
 
 from tests.support.convert.conversion import REFUSAL, convert_text
-from workers.convert.destinations import NOTE_ACK_IGNORES_DESTINATION
-from workers.convert.runtime_source import SOURCE_BY_HELPER_FUNCTION
+from workers.convert.functions.destinations import NOTE_ACK_IGNORES_DESTINATION
+from workers.convert.runtime.source import SOURCE_BY_HELPER_FUNCTION
 
 BOILERPLATE = (  # boilerplate present in every conversion
     '[listen]\ntcp = ["127.0.0.1:5060"]\nudp = ["127.0.0.1:5060"]\n\n',

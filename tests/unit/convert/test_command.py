@@ -10,8 +10,10 @@ import pytest
 
 from proxy.errors import SipherdError
 from tests.support.convert.conversion import ROUTE, body, convert_text
-from workers.convert import command, generated_tests, preprocessor, reading
-from workers.convert.code import (
+from workers.convert import command
+from workers.convert.language.scope import RESERVED_PYTHON_NAMES
+from workers.convert.output import generated_tests
+from workers.convert.output.code import (
     BOOL_TYPE,
     COMPARISON_PRECEDENCE,
     PythonExpression,
@@ -22,11 +24,16 @@ from workers.convert.code import (
     regex_literal,
     split_outside_brackets,
 )
-from workers.convert.layout import IfNode, PythonFunctionWriter, SimpleStatementNode, wrap_statement
-from workers.convert.policy import IMPORT_LINE_BY_NAME, SOURCE_BY_HELPER_FUNCTION
-from workers.convert.reading import MAX_SCRIPT_BYTES
-from workers.convert.scope import RESERVED_PYTHON_NAMES
-from workers.convert.settings import format_toml
+from workers.convert.output.layout import (
+    IfNode,
+    PythonFunctionWriter,
+    SimpleStatementNode,
+    wrap_statement,
+)
+from workers.convert.output.policy import IMPORT_LINE_BY_NAME, SOURCE_BY_HELPER_FUNCTION
+from workers.convert.script import preprocessor, reading
+from workers.convert.script.reading import MAX_SCRIPT_BYTES
+from workers.convert.settings.builder import format_toml
 
 
 def test_summary_is_printed_and_file_modes_follow_the_script(tmp_path, capsys):

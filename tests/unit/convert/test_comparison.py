@@ -11,8 +11,8 @@ import pytest
 
 from proxy.errors import SipherdError
 from tests.support.convert.oracle.converted import KitNetwork
-from workers.convert import isolated_network
-from workers.convert.comparison import (
+from workers.convert.compare import isolated_network
+from workers.convert.compare.comparison import (
     ServerComparisonPlan,
     _example_number,
     build_comparison_plan,
@@ -20,16 +20,16 @@ from workers.convert.comparison import (
     prepare_original_script,
     write_loadable_script,
 )
-from workers.convert.conversion import convert_script
-from workers.convert.differences import find_differences
-from workers.convert.preprocessor import Preprocessor
-from workers.convert.scenarios import (
+from workers.convert.compare.message_diff import find_differences
+from workers.convert.compare.scenarios import (
     MAX_STEPS_PER_SCENARIO,
     CapturedMessage,
     Flow,
     Scenario,
     ScenarioPlayer,
 )
+from workers.convert.conversion import convert_script
+from workers.convert.script.preprocessor import Preprocessor
 from workers.testing.policy_kit import PolicyKit
 
 BOB = "sip:bob@192.0.2.50"

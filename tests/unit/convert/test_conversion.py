@@ -10,7 +10,7 @@ import pytest
 from proxy.errors import SipherdError
 from tests.support.convert.conversion import REFUSAL, ROUTE, body, convert_text, lint_errors, one
 from workers.convert import command
-from workers.convert.reading import decode_script_bytes, read_source_lines
+from workers.convert.script.reading import decode_script_bytes, read_source_lines
 from workers.policy_kit import PolicyKit
 
 OFFICE = Path(__file__).parent / "office.cfg"

@@ -9,10 +9,10 @@ from pathlib import Path
 import pytest
 
 from tests.support.convert.oracle.cases import load_cases, load_exemptions
-from workers.convert.mappings import FUNCTION_MAP
-from workers.convert.setting_converters import SETTING_CONVERTER_BY_MODE
-from workers.convert.setting_map import SETTING_MAP, SETTING_TABLE_TEXT
-from workers.convert.value_functions import VALUE_FUNCTIONS
+from workers.convert.functions.value_functions import VALUE_FUNCTIONS
+from workers.convert.settings.converters import SETTING_CONVERTER_BY_MODE
+from workers.convert.tables.functions import FUNCTION_MAP
+from workers.convert.tables.settings import SETTING_MAP, SETTING_TABLE_TEXT
 
 MANUALS = sorted(Path("/usr/share/doc/kamailio/modules").glob("README.*"))
 CORE_FUNCTIONS = """add_local_rport

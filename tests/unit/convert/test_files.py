@@ -29,8 +29,8 @@ from workers.convert.conversion import (
     NOTE_PRELOADED_ROUTE,
     NOTE_UNCONVERTED_STATEMENTS,
 )
-from workers.convert.report import GENERAL_DIFFERENCES_NOTE
-from workers.convert.runtime_source import SOURCE_BY_HELPER_FUNCTION
+from workers.convert.output.report import GENERAL_DIFFERENCES_NOTE
+from workers.convert.runtime.source import SOURCE_BY_HELPER_FUNCTION
 
 FILES = Path(__file__).parent / "files.txt"
 MAIN = re.compile(r"\b(?:request_)?route *\{")

@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from tests.support.convert.conversion import ROUTE, convert_text
-from workers.convert import generated_tests
+from workers.convert.output import generated_tests
 
 
 def test_each_gateway_set_in_the_policy_gets_a_gateway():

@@ -9,9 +9,9 @@ import pytest
 from sipherd.testing import PolicyKit
 from tests.support.convert.conversion import convert_text
 from tests.support.convert.oracle.converted import list_decisions
-from workers.convert.code import PythonExpression, is_side_effect_free
 from workers.convert.conversion import NOTE_DIALOGS_NOT_TRACKED, NOTE_NO_DATABASE
-from workers.convert.destinations import NOTE_ACK_IGNORES_DESTINATION
+from workers.convert.functions.destinations import NOTE_ACK_IGNORES_DESTINATION
+from workers.convert.output.code import PythonExpression, is_side_effect_free
 
 ALARM = 'route[ALARM] { if ($si == "a") xlog("a"); else raise_event("a"); }'
 

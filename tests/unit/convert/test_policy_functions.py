@@ -10,10 +10,10 @@ import pytest
 import sipherd
 from tests.support.convert.conversion import ROUTE, convert_text
 from tests.support.convert.converted_policy import GATEWAY, converted_kit
-from workers.convert.calls import HANDLERS
-from workers.convert.mappings import FUNCTION_MAP, FUNCTION_TABLE_TEXT
-from workers.convert.runtime_source import IMPORT_LINE_BY_NAME, SOURCE_BY_HELPER_FUNCTION
-from workers.convert.value_functions import VALUE_FUNCTIONS
+from workers.convert.functions.value_functions import VALUE_FUNCTIONS
+from workers.convert.language.calls import HANDLERS
+from workers.convert.runtime.source import IMPORT_LINE_BY_NAME, SOURCE_BY_HELPER_FUNCTION
+from workers.convert.tables.functions import FUNCTION_MAP, FUNCTION_TABLE_TEXT
 from workers.policy_kit import PolicyKit
 
 

@@ -11,7 +11,7 @@ from sipherd.testing import PolicyKit
 from tests.support.convert.conversion import convert_text, lint_errors
 from tests.support.convert.oracle.converted import list_decisions
 from workers.convert.conversion import convert_script
-from workers.convert.setting_map import SETTING_MAP
+from workers.convert.tables.settings import SETTING_MAP
 from workers.settings.file import load_config
 
 KAMAILIO, MAIN = "#!KAMAILIO\n", "\nroute { t_relay(); }\n"

@@ -11,16 +11,16 @@ from proxy.constants import TRANSPORT_NAMES
 from tests.support.convert.conversion import convert_text, lint_errors
 from tests.support.convert.oracle.cases import DATABASE_URL, DOMAIN, SERVER, Case
 from tests.support.convert.oracle.original import call_label, fill_database
-from workers.convert.conversion import ConversionResult
-from workers.convert.differences import describe_step, find_differences
-from workers.convert.report import VERDICT_NEEDS_DECISION
-from workers.convert.scenarios import (
+from workers.convert.compare.message_diff import describe_step, find_differences
+from workers.convert.compare.scenarios import (
     TEST_USER_PASSWORD,
     CapturedMessage,
     Flow,
     ScenarioPlayer,
     ScenarioStep,
 )
+from workers.convert.conversion import ConversionResult
+from workers.convert.output.report import VERDICT_NEEDS_DECISION
 from workers.testing.fake_gateways import FakeGateways
 from workers.testing.fake_worker import address
 from workers.testing.policy_kit import PolicyKit

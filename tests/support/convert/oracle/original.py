@@ -13,13 +13,18 @@ from pathlib import Path
 
 from proxy.errors import SipherdError
 from tests.support.convert.oracle.cases import DATABASE_URL, DOMAIN, MAIN_ROUTE, SERVER, Case
-from workers.convert.comparison import (
+from workers.convert.compare.comparison import (
     SERVER_COMMAND_ARGUMENTS,
     find_opensips_modules,
     find_peer_addresses,
 )
-from workers.convert.isolated_network import SocketNetwork, run_isolated, running_server
-from workers.convert.scenarios import PHONE_HOSTS, CapturedMessage, ScenarioPlayer, ScenarioStep
+from workers.convert.compare.isolated_network import SocketNetwork, run_isolated, running_server
+from workers.convert.compare.scenarios import (
+    PHONE_HOSTS,
+    CapturedMessage,
+    ScenarioPlayer,
+    ScenarioStep,
+)
 
 ROOTS = (Path("/"), Path(sys.prefix) / "debian")  # ./test unpacks the database modules
 SCHEMAS = "standard auth_db alias_db permissions dialplan dispatcher domain group usrloc acc"

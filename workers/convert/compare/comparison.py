@@ -1,0 +1,307 @@
+"""`sipherd convert --compare`: plays the same calls to the original server and to sipherd."""
+
+from __future__ import annotations
+
+import hashlib
+import ipaddress
+import re
+import shutil
+import subprocess
+import sys
+import tempfile
+import tomllib
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import closing
+from pathlib import Path
+from typing import Final, NamedTuple
+
+from proxy.errors import SipherdError
+from workers.convert.compare.isolated_network import SocketNetwork, run_isolated, running_server
+from workers.convert.compare.message_diff import describe_message, find_differences
+from workers.convert.compare.scenarios import (
+    SIP_PORT,
+    TEST_USER_PASSWORD,
+    Scenario,
+    ScenarioPlayer,
+    ScenarioStep,
+    standard_scenarios,
+)
+from workers.convert.conversion import ConversionResult, convert_script
+from workers.convert.script.preprocessor import Preprocessor
+from workers.convert.script.reading import SourceLine, read_script_text
+from workers.convert.settings.builder import format_toml
+
+SERVER_COMMAND_ARGUMENTS: Final = {
+    "kamailio": "-f {file} -DD -E -M 8 -m 64 -Y {folder} -P {folder}/pid -w {folder}",
+    "opensips": "-f {file} -F -M 8 -m 64 -P {folder}/pid -w {folder}",
+}
+DBTEXT_DIRECTORY_TEMPLATE: Final = "/usr/share/{0}/dbtext/{0}"
+TEST_USERS: Final = ("alice", "bob")
+TIMER_B_WAIT_S: Final = 35.0  # for a timeout; longer than timer B
+COMPARISON_TIMEOUT_S: Final = 900
+# Lines that the old server does not get: its own addresses, logs, TLS and control sockets.
+_SETTINGS_OMITTED_FOR_TEST_PATTERN: Final = re.compile(
+    r"\s*(?:listen|socket|port|children|udp_workers|workers|fork|log_\w+|debug|enable_tls|tls_\w+"
+    r"|mpath|stderror_enabled|syslog_enabled|advertised_\w+|user|group|mhomed|enable_sctp|disable_tcp|auto_bind_ipv6)\s*="
+    r"|\s*(?:loadmodule|modparam)\W[^,#]*\b(?:tls|\w+_tls|tls_\w+|ctl|mi_\w+|sipdump)\b"
+    r"|\s*modparam\W*jsonrpcs"
+)
+_DATABASE_URL_PATTERN: Final = re.compile(
+    r"(?:mysql|postgres|postgresql|sqlite|unixodbc|text|flatstore):/[^\"'\s]+"
+)
+_IPV4_ADDRESS_PATTERN: Final = re.compile(
+    r"(?<![\d.])(\d{1,3}(?:\.\d{1,3}){3})(?::(\d{4,5}))?(?![\d./])"
+)
+MAX_PEER_ADDRESSES: Final = 200
+MAX_MISSING_MODULE_RETRIES: Final = 20
+_DIALED_NUMBER_TEST_PATTERN: Final = re.compile(r"\$rU\s*(==|=~)\s*[\"']([^\"'$]+)[\"']")
+_PARSE_ERROR_REGEX_BY_SERVER: Final = {
+    "kamailio": r"\(\): (?P<reason>.*)\n.*parse error in config file .*, line (?P<line>\d+),",
+    "opensips": r"parse error in .*?:(?P<line>\d+):[\d-]+: (?P<reason>.*)",
+}
+
+
+class ServerComparisonPlan(NamedTuple):
+    """Test set-up for comparing the original server with sipherd.
+
+    It holds the address at which each server listens in turn, the SIP domain, the addresses of the
+    simulated peers and the call scenarios.
+    """
+
+    server: tuple[str, int]
+    domain: str
+    peers: list[tuple[str, int]]
+    scenarios: list[Scenario]
+
+
+def compare_servers(script: Path, defines: dict[str, str], program: str) -> bool:
+    """Run the same SIP scenarios against the original script and its sipherd conversion.
+
+    `program` is the original server, "opensips" or "kamailio". Print the results, and return True
+    if both servers behaved identically.
+    """
+    if program not in SERVER_COMMAND_ARGUMENTS:
+        raise SipherdError(f"{program} is not one of {', '.join(SERVER_COMMAND_ARGUMENTS)}")
+    if not shutil.which(program) or not shutil.which("unshare"):
+        raise SipherdError(f"{program} and unshare have to be installed: apt install {program}")
+    conversion, preprocessor = convert_script(script, defines), Preprocessor(script, defines)
+    if preprocessor.is_opensips if program == "kamailio" else preprocessor.is_kamailio:
+        raise SipherdError(f"{script} is not a script for {program}")
+    plan = build_comparison_plan(conversion, preprocessor.lines)
+    with (
+        tempfile.TemporaryDirectory(prefix="sipherd-compare-") as name,
+        ThreadPoolExecutor() as pool,
+    ):
+        directory = Path(name)
+        lines = prepare_original_script(directory, preprocessor, conversion, plan, program)
+        jobs = (_run_on_original_server, lines, program), (_run_on_sipherd, conversion.files)
+        old, new = pool.map(
+            lambda job: run_isolated(*job, directory, plan, timeout_s=COMPARISON_TIMEOUT_S), jobs
+        )
+    differing = 0
+    for scenario, theirs, ours in zip(plan.scenarios, old, new, strict=True):
+        if diff := find_differences(theirs, ours):
+            differing += 1
+            print(f"DIFFERS  {scenario.name}", *diff, sep="\n    ")
+        else:
+            sent = [describe_message(item)[0].partition("> ")[2] for _, got in ours for item in got]
+            print(f"same     {scenario.name}: {'; '.join(sent[:3]) or 'nothing is sent'}")
+    print(f"{len(old)} scenarios, {differing} differ (-{program}, +sipherd).")
+    return not differing
+
+
+def find_peer_addresses(text: str) -> list[tuple[str, int]]:
+    """Return the IPv4 addresses in a text, with the ports written after them and port 5060."""
+    found = {
+        (host, int(port or SIP_PORT)): None
+        for host, written_port in _IPV4_ADDRESS_PATTERN.findall(f"192.0.2.50 192.0.2.51 {text}")
+        for port in ("", written_port)
+        if _is_unicast_address(host) and int(port or SIP_PORT) < 65_536
+    }
+    return list(found)[:MAX_PEER_ADDRESSES]
+
+
+def build_comparison_plan(
+    conversion: ConversionResult, lines: list[SourceLine]
+) -> ServerComparisonPlan:
+    """Return the test set-up for `--compare`, with call scenarios for the phone numbers, methods
+    and addresses that the script and its referenced files mention.
+    """
+    listeners = " ".join(tomllib.loads(conversion.files["sipherd.toml"])["listen"]["udp"])
+    host, port = [*_IPV4_ADDRESS_PATTERN.findall(listeners), ("127.0.0.1", "")][0]
+    text = "\n".join(line.text for line in lines)
+    numbers = [
+        _example_number(n) if sign == "=~" else n
+        for sign, n in _DIALED_NUMBER_TEST_PATTERN.findall(text)
+    ]
+    numbers = [fromkey for fromkey in dict.fromkeys(numbers) if re.fullmatch(r"[\w+*-]+", fromkey)][
+        :20
+    ]
+    methods = sorted(set(re.findall(r"\b(PUBLISH|SUBSCRIBE|INFO|REFER|NOTIFY)\b", text)))
+    peers = find_peer_addresses(
+        " ".join([*map(read_script_text, conversion.referenced_files.values()), text])
+    )
+    scenarios = standard_scenarios(conversion.domain, numbers, methods, TIMER_B_WAIT_S)
+    return ServerComparisonPlan((host, int(port or SIP_PORT)), conversion.domain, peers, scenarios)
+
+
+def _is_unicast_address(host: str) -> bool:
+    try:
+        address = ipaddress.ip_address(host)
+    except ValueError:
+        return False
+    return not (address.is_multicast or address.is_unspecified or address.is_reserved)
+
+
+def _example_number(pattern: str) -> str:
+    """Return a sample phone number that matches a regular expression from the script.
+
+    Only simple patterns are understood. Return "" if no matching number can be built.
+    """
+    text = pattern.strip("^$").replace("\\+", "+")
+    text = re.sub(r"\(([^()|]*)\|[^()]*\)", r"\1", text)
+    text = re.sub(r"\[\^?(.)[^\]]*\]", r"\1", text).replace("\\d", "1").replace(".", "1")
+    text = re.sub(r"(.)\{(\d+)[^}]*\}", lambda match: match[1] * int(match[2]), text)
+    text = re.sub(r"[*?()]", "", text).replace("1+", "1")
+    try:
+        return text if re.fullmatch(r"[\w+#-]+", text) and re.search(pattern, text) else ""
+    except re.error:  # such as `^+49`
+        return ""
+
+
+def prepare_original_script(
+    directory: Path,
+    preprocessor: Preprocessor,
+    conversion: ConversionResult,
+    plan: ServerComparisonPlan,
+    program: str,
+) -> list[SourceLine]:
+    """Return the original script, changed to use the test's listeners, db_text tables and copies of
+    referenced files.
+    """
+    tables = directory / "tables"
+    if Path(DBTEXT_DIRECTORY_TEMPLATE.format(program)).is_dir():
+        shutil.copytree(DBTEXT_DIRECTORY_TEMPLATE.format(program), tables)
+        columns = re.findall(r"(\w+)\(", (tables / "subscriber").read_text())
+        with (tables / "subscriber").open("a") as file:
+            for number, user in enumerate(TEST_USERS):
+                ha1 = hashlib.md5(
+                    f"{user}:{plan.domain}:{TEST_USER_PASSWORD}".encode(), usedforsecurity=False
+                )
+                row = {
+                    "id": number,
+                    "username": user,
+                    "domain": plan.domain,
+                    "password": TEST_USER_PASSWORD,
+                }
+                print(*(row.get(column, ha1.hexdigest()) for column in columns), sep=":", file=file)
+    copies = {
+        name: directory / f"side-file-{n}" for n, name in enumerate(conversion.referenced_files)
+    }
+    for name, copy in copies.items():
+        copy.write_text(read_script_text(conversion.referenced_files[name]))
+    out = [
+        f"#!define {k} {v}".rstrip()
+        for k, v in preprocessor.defines.items()
+        if k not in preprocessor.substituted_names
+    ]
+    address = f"{plan.server[0]}:{plan.server[1]}"
+    if program == "kamailio":
+        out += [f"listen=udp:{address}", f"listen=tcp:{address}", "children=1", "log_stderror=yes"]
+    else:
+        out += [f"socket=udp:{address}", "udp_workers=1", f'mpath="{find_opensips_modules()}"']
+    lines = []
+    for line in [*(SourceLine(program, 0, text) for text in out), *preprocessor.lines]:
+        text = _DATABASE_URL_PATTERN.sub(f"text://{tables}", line.text)
+        text = re.sub(r"db_(?:mysql|postgres|sqlite|unixodbc)(?=\.so)", "db_text", text)
+        for name, copy in copies.items():
+            text = text.replace(f'"{name}"', f'"{copy}"')
+        lines.append(
+            line._replace(
+                text="" if line.number and _SETTINGS_OMITTED_FOR_TEST_PATTERN.match(text) else text
+            )
+        )
+    return lines
+
+
+def find_opensips_modules() -> Path:
+    """Return the module directory that belongs to the installed OpenSIPS."""
+    prefix = Path(shutil.which("opensips") or "").resolve().parent.parent
+    paths = [*prefix.glob("lib*/opensips/modules"), *prefix.glob("lib/*/opensips/modules"), prefix]
+    return paths[0]
+
+
+def write_loadable_script(lines: list[SourceLine], program: str, file: Path) -> None:
+    """Write a copy of the original script that omits the modules which are not installed.
+
+    Raise `SipherdError` if OpenSIPS or Kamailio still rejects the script.
+    """
+    text = "\n".join(line.text for line in lines) + "\n"
+    missing: list[str] = []
+    for _ in range(MAX_MISSING_MODULE_RETRIES):
+        file.write_text(text)
+        ran = subprocess.run([program, "-c", "-f", file], capture_output=True, check=False)
+        stderr = ran.stderr.decode("utf-8", "replace")
+        match = re.search(r"(?:not find module <|failed to load module )(?:\S*/)?(\w+)", stderr)
+        if not match:
+            break
+        missing.append(match[1])
+        pattern = rf"^[ \t]*(?:loadmodule[^\n]*\b{match[1]}\b|modparam\(\s*\"{match[1]}\")[^\n]*"
+        text = re.sub(pattern, "", text, flags=re.MULTILINE)
+    if wrong := re.search(_PARSE_ERROR_REGEX_BY_SERVER[program], stderr):
+        location = lines[int(wrong["line"]) - 1].location
+        missing_note = f"; missing modules: {', '.join(missing)}" if missing else ""
+        raise SipherdError(f"{program} rejects {location}: {wrong['reason']}{missing_note}")
+
+
+def _run_on_original_server(
+    lines: list[SourceLine], program: str, directory: Path, plan: ServerComparisonPlan
+) -> list[list[ScenarioStep]]:
+    file = directory / f"{program}.cfg"
+    write_loadable_script(lines, program, file)  # resolves host names, so it must be isolated too
+    words = SERVER_COMMAND_ARGUMENTS[program].format(file=file, folder=directory).split()
+    return _run_scenarios_on_server([program, *words], directory / f"{program}.log", plan)
+
+
+def _run_on_sipherd(
+    files: dict[str, str], directory: Path, plan: ServerComparisonPlan
+) -> list[list[ScenarioStep]]:
+    """Run the converted policy with the test's listeners and users, and without a media relay."""
+    settings = tomllib.loads(files["sipherd.toml"])
+    for section in ("media", "tls", "trace", "push", "log"):
+        settings.pop(section, None)
+    settings["listen"] = {kind: [f"{plan.server[0]}:{plan.server[1]}"] for kind in ("udp", "tcp")}
+    settings["workers"] = {"udp": 1}
+    settings.setdefault("node", {})["runtime_dir"] = str(directory / "var")
+    settings.setdefault("storage", {})["urls"] = [f"sqlite:///{directory / 'sipherd.db'}"]
+    (directory / "sipherd.toml").write_text(format_toml(settings))
+    (directory / "routing.py").write_text(files["routing.py"])
+    command, config = [sys.executable, "-m", "workers"], ["-c", str(directory / "sipherd.toml")]
+    for words in ("create", *(f"add-user {user}@{plan.domain}" for user in TEST_USERS)):
+        whole = [*command, "db", *words.split(), *config]
+        ran = subprocess.run(
+            whole, input=TEST_USER_PASSWORD, capture_output=True, text=True, check=False
+        )
+        if ran.returncode:
+            raise SipherdError(f"sipherd db {words} failed: {ran.stderr.strip()}")
+    return _run_scenarios_on_server([*command, "run", *config], directory / "sipherd.log", plan)
+
+
+def _run_scenarios_on_server(
+    command: list[str], log: Path, plan: ServerComparisonPlan
+) -> list[list[ScenarioStep]]:
+    """Start a server, wait until it reacts to an OPTIONS request, and play the scenarios."""
+    # The probes have their own source, because flood protection may ban it.
+    probe = Scenario("probe", "OPTIONS", f"sip:{plan.domain}", "probe")
+    with closing(SocketNetwork(plan.server, plan.peers)) as network:
+        prober, player = (
+            ScenarioPlayer(network, plan.domain, item) for item in ("probe", "scenario")
+        )
+        try:
+            with running_server(command, log, lambda: bool(prober.play(probe)[0][1])):
+                player.earlier_scenario_call_ids = {
+                    b"probe-%d" % (n + 1) for n in range(prober.scenario_number)
+                }
+                return [player.play(item) for item in plan.scenarios]
+        except SipherdError as error:
+            raise SipherdError(f"{log.stem} does not start with this script: {error}") from None

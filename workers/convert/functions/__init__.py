@@ -1,0 +1,1 @@
+"""Translates the functions of the old servers' modules, one topic per module."""

@@ -1,0 +1,311 @@
+"""Translation of authentication, and of the checks of domains, addresses and rates."""
+
+from __future__ import annotations
+
+import re
+from typing import Final
+
+from workers.convert.functions.passwords import password_argument
+from workers.convert.language.arguments import (
+    CallTranslator,
+    argument_text,
+    reject_call,
+    text_argument,
+    translate_argument,
+)
+from workers.convert.language.assignments import (
+    emit_conditional_assignments,
+    emit_lookup_with_outputs,
+)
+from workers.convert.language.flow_state import Fact
+from workers.convert.language.idioms import find_unconverted_actions, is_called_conditionally
+from workers.convert.language.matching import build_method_test
+from workers.convert.language.scope import (
+    REPLY_ROUTE_CONTEXT,
+    REQUEST_ROUTE_CONTEXT,
+    TranslationScope,
+)
+from workers.convert.language.variables import translate_variable
+from workers.convert.output.code import (
+    AND_PRECEDENCE,
+    ATOM_PRECEDENCE,
+    AUTH_FAILURE_RETURN_CODE,
+    BOOL_TYPE,
+    COMPARISON_PRECEDENCE,
+    INT_TYPE,
+    OR_PRECEDENCE,
+    STR_TYPE,
+    TRUE_LITERAL,
+    PythonExpression,
+    as_int,
+    as_str,
+    logical_and,
+    quote_python_string,
+)
+from workers.convert.script.grammar import Call, IfStatement, format_expression
+from workers.convert.tables.functions import FUNCTION_MAP
+from workers.convert.tables.mappings import SEVERITY_MINOR, SEVERITY_SECURITY
+
+IS_AUTHENTICATED_EXPRESSION: Final = PythonExpression(
+    "user is not None", BOOL_TYPE, COMPARISON_PRECEDENCE
+)
+MAX_BAN_SECONDS: Final = 86_400  # the limit of [flood] remove_latency
+_ALIAS_WITHOUT_PORT_PATTERN: Final = re.compile(r"(?m)^[ \t]*alias\s*=(?!.*:\d)|register_myself")
+_USE_REPLY_SOURCE_HINT: Final = "test reply.source for the source of a response"
+
+
+def _convert_authorize(scope: TranslationScope, call: Call) -> PythonExpression:
+    """Translate `auth_check()`, `www_authorize()` and similar into a call of `authorize()`.
+
+    Unlike the original functions, `authorize()` sends the challenge or rejection itself.
+    """
+    if scope.context != REQUEST_ROUTE_CONTEXT:
+        return reject_call(
+            scope, call, "only the request route can authenticate", SEVERITY_SECURITY
+        )
+    report_ignored_changes(scope, call)
+    arguments = _challenge_arguments(scope, call)
+    realm = argument_text(scope, call)
+    checks_at = {"auth_check": 2, "pv_auth_check": 3}.get(call.name)
+    if checks_at is None or argument_text(scope, call, checks_at) != "1":
+        arguments.append("check_user=False")
+    elif realm not in ("", "$fd", "$td", *re.findall(r"[\w.-]+", scope.modparam("alias"))):
+        text = f"the identity check gives 403 unless From is in the domain {realm}"
+        scope.add_report_note(f"{text}: add it to [node] domains, or use the default realm")
+    if password := password_argument(scope, call):
+        arguments.append(f"password={password}")
+    scope.emit_line(
+        f'user = request.values["user"] = await request.authorize({", ".join(arguments)})'
+    )
+    scope.return_code = AUTH_FAILURE_RETURN_CODE
+    return IS_AUTHENTICATED_EXPRESSION
+
+
+def report_ignored_changes(scope: TranslationScope, call: Call) -> None:
+    """Report that sipherd's replacement for this call ignores earlier `append_to_reply()` and
+    `msg_apply_changes()` calls.
+    """
+    if scope.may_have_fact(Fact.REPLY_HEADERS_ADDED):
+        text = f"{call.name}() responds without the headers from append_to_reply()"
+        scope.add_report_note(text)
+    if scope.may_have_fact(Fact.MSG_APPLY_CHANGES_CALLED):
+        text = f"{call.name}() reads the received request, even after msg_apply_changes()"
+        scope.add_report_note(text)
+
+
+def _challenge_arguments(scope: TranslationScope, call: Call) -> list[str]:
+    """Return the Python code of the realm and `www` arguments for a digest challenge, omitting
+    those that equal sipherd's defaults.
+    """
+    is_own_domain = argument_text(scope, call) in ("", "$fd", "$td")
+    arguments = [] if is_own_domain else [text_argument(scope, call).text]
+    if "www" in call.name and scope.flow_state.methods != {"REGISTER"}:
+        arguments.append("www=True")
+    if "proxy" in call.name and "REGISTER" in scope.flow_state.methods:
+        arguments.append("www=False")
+    return arguments
+
+
+def report_ignored_auth_failure(scope: TranslationScope) -> None:
+    """Report a script that continues after a failed authentication without sending a challenge."""
+    if scope.may_have_fact(Fact.AUTH_REJECTION_ALREADY_SENT):
+        text = "the original continues after a failed authentication; authorize() has rejected it"
+        scope.add_report_note(text, SEVERITY_SECURITY)
+        scope.add_facts(removed=[Fact.AUTH_REJECTION_ALREADY_SENT])
+
+
+def _convert_challenge(scope: TranslationScope, call: Call) -> PythonExpression:
+    report_ignored_changes(scope, call)
+    if scope.may_have_fact(Fact.NOT_YET_REPLIED_OR_RELAYED):
+        scope.emit_line(f"request.challenge({', '.join(_challenge_arguments(scope, call))})")
+    scope.add_facts(removed=[Fact.NOT_YET_REPLIED_OR_RELAYED, Fact.AUTH_REJECTION_ALREADY_SENT])
+    return scope.skip_statement("authorize() has sent the challenge")
+
+
+def _convert_consume_credentials(scope: TranslationScope, call: Call) -> PythonExpression:
+    """Translate `consume_credentials()`. Only a REGISTER needs code, because `authorize()` already
+    removes the credentials from other requests.
+    """
+    if (
+        scope.may_have_fact(Fact.NOT_YET_REPLIED_OR_RELAYED)
+        and "REGISTER" in scope.flow_state.methods
+    ):
+        is_verified = PythonExpression('request.values.get("user")', BOOL_TYPE)
+        test = logical_and(build_method_test(scope, {"REGISTER"}), is_verified)
+        scope.emit_guarded(test, 'del request.headers["Authorization"]')
+    return scope.skip_statement(FUNCTION_MAP[call.name].sipherd_equivalent)
+
+
+def _convert_has_credentials(scope: TranslationScope, call: Call) -> PythonExpression:
+    realm = text_argument(scope, call).as_parenthesized_operand(COMPARISON_PRECEDENCE + 1)
+    return PythonExpression(
+        f'credential(request, "realm") == {realm}', BOOL_TYPE, COMPARISON_PRECEDENCE
+    )
+
+
+def _convert_check_identity(scope: TranslationScope, call: Call) -> PythonExpression:
+    """Translate `db_check_to()`: the authenticated user must be the one in To or From."""
+    user = as_str(translate_variable(scope, "$tU" if call.name.endswith("to") else "$fU"))
+    verified = 'request.values.get("user")'
+    text = (
+        f"{verified} and {verified}.name.lower() == "
+        f"{user.as_parenthesized_operand(ATOM_PRECEDENCE)}.lower()"
+    )
+    return PythonExpression(text, BOOL_TYPE, AND_PRECEDENCE)
+
+
+def _convert_is_local(scope: TranslationScope, call: Call) -> PythonExpression:
+    """Translate `is_myself("$rd")`, and the domain module's `is_from_local()` and similar."""
+    text = {"is_uri_host_local": "$rd", "is_from_local": "$fd"}.get(call.name)
+    if text:
+        host = as_str(translate_variable(scope, text)).text
+        return PythonExpression(f"request.is_local_domain({host})", BOOL_TYPE)
+    if call.name != "is_myself":
+        return PythonExpression(
+            f"request.is_local_domain({text_argument(scope, call).text})", BOOL_TYPE
+        )
+    text = argument_text(scope, call)
+    uris = {
+        "$ru": "request.uri",
+        "$fu": "request.received.from_uri",
+        "$tu": "request.received.to_uri",
+    }
+    uri = uris.get({"uri": "$ru", "from_uri": "$fu", "to_uri": "$tu"}.get(text, text))
+    if uri and scope.context != REPLY_ROUTE_CONTEXT:
+        test = "request.is_for_us" if uri == "request.uri" else f"request.is_local({uri})"
+        if not _ALIAS_WITHOUT_PORT_PATTERN.search(scope.script_text):
+            return PythonExpression(test, BOOL_TYPE)
+        return PythonExpression(
+            f"{test} or request.is_local_domain({uri}.host)", BOOL_TYPE, OR_PRECEDENCE
+        )
+    return PythonExpression(f"is_myself(request, {text_argument(scope, call).text})", BOOL_TYPE)
+
+
+def _convert_check_address(scope: TranslationScope, call: Call) -> PythonExpression:
+    """Translate `check_source_address()`, `allow_source_address()` and similar."""
+    if scope.context == REPLY_ROUTE_CONTEXT:
+        return reject_call(scope, call, _USE_REPLY_SOURCE_HINT, SEVERITY_SECURITY)
+    text = argument_text(scope, call).removeprefix("default:") or "1"
+    if not re.fullmatch(r"\d+|\$.*", text):
+        return reject_call(scope, call, "sipherd has one table of addresses", SEVERITY_SECURITY)
+    argument_code = (
+        text if text.isdigit() else as_int(translate_argument(scope, call.arguments[0])).text
+    )
+    if scope.is_kamailio and not re.fullmatch(r"[1-9]\d*", argument_code):
+        argument_code = f"({argument_code}) or -1"  # group 0 would match every group
+    output = scope.modparam("permissions.peer_tag_avp")
+    if call.name.startswith("check_"):  # OpenSIPS' functions have an output and a pattern
+        at = 4 if call.name == "check_address" else 1
+        output = argument_text(scope, call, at)
+        if argument_text(scope, call, at + 1):
+            argument_code += f", {text_argument(scope, call, at + 1).text}"
+    code = f"request.check_source_address({argument_code})"
+    code = "await request.check_trusted()" if call.name == "allow_trusted" else code
+    if output:
+        tag = PythonExpression("found.context_info", STR_TYPE)
+        return emit_lookup_with_outputs(scope, code, {output: tag})
+    return PythonExpression(f"{code} is not None", BOOL_TYPE, COMPARISON_PRECEDENCE)
+
+
+def _convert_source_group(scope: TranslationScope, call: Call) -> PythonExpression:
+    """Translate `get_source_group()` or Kamailio's equivalent, which look up the group of the
+    source IP address in the `address` table.
+    """
+    if scope.context == REPLY_ROUTE_CONTEXT:
+        return reject_call(scope, call, _USE_REPLY_SOURCE_HINT, SEVERITY_SECURITY)
+    is_listed = PythonExpression(
+        "request.source_group is not None", BOOL_TYPE, COMPARISON_PRECEDENCE
+    )
+    if call.name == "get_source_group":
+        group = PythonExpression("request.source_group", INT_TYPE)
+        emit_conditional_assignments(scope, is_listed, {argument_text(scope, call): group})
+    else:
+        scope.return_code = PythonExpression("(request.source_group or -1)", INT_TYPE)
+    return is_listed
+
+
+def _convert_flood_check(scope: TranslationScope, call: Call) -> PythonExpression:
+    """Translate `pike_check_req()`, and the ban that the script stores in an htable."""
+    scope.constants["[flood] enabled"] = "true"
+    statement, actions = scope.statement, []
+    if isinstance(statement, IfStatement):
+        is_negated = "!pike_check_req" in format_expression(statement.test)
+        flooding = statement.then_body if is_negated else statement.else_body
+        actions = [*find_unconverted_actions(flooding, scope.route_blocks)]
+    bans = {action: _ban_seconds(scope, action) for action in actions}
+    for action, seconds in bans.items():
+        if seconds:
+            scope.constants["[flood] remove_latency"] = str(seconds)
+        else:
+            scope.add_report_note(f"{action} does not run for a flooding source")
+    if not any(bans.values()):
+        text = "sipherd drops a flooding source's requests for 120 s: see [flood] remove_latency"
+        scope.add_report_note(text, SEVERITY_MINOR)
+    if _is_statement_conditional(scope):
+        text = "[flood] counts every source: list those that skip this check in [flood] trusted"
+        scope.add_report_note(text)
+    return scope.skip_statement(
+        "[flood] drops the traffic of a flooding address before the policy runs"
+    )
+
+
+def _is_statement_conditional(scope: TranslationScope) -> bool:
+    """Return True if some requests may bypass the current script statement, through a condition, an
+    earlier `return` or a conditional route call.
+    """
+    tests = [format_expression(item) for item in scope.enclosing_conditions]
+    if scope.flow_state_at_returns or any(item != "src_ip != myself" for item in tests):
+        return True
+    return is_called_conditionally(
+        scope.current_function.name.partition("[")[2][:-1], scope.route_blocks
+    )
+
+
+def _ban_seconds(scope: TranslationScope, action: str) -> int:
+    """Return the ban duration in seconds if the script statement `action` bans the source address
+    with `$sht(table=>$si) = 1`; otherwise return 0.
+    """
+    ban = re.fullmatch(r"\$sht\((\w+)\s*=>\s*\$si\) = 1", action)
+    pattern = rf"(?m)^\s*{ban and ban[1]}\s*=>.*autoexpire\s*=\s*(\d+)"
+    found = ban and re.search(pattern, scope.modparam("htable.htable"))
+    return int(found[1]) if found and int(found[1]) <= MAX_BAN_SECONDS else 0
+
+
+def _convert_rate_limit(scope: TranslationScope, call: Call) -> PythonExpression:
+    """Translate `rl_check(name, limit, algorithm)` and `pl_check(name, algorithm, limit)`."""
+    limit_at, algorithm_at = (2, 1) if call.name == "pl_check" else (1, 2)
+    if len(call.arguments) <= limit_at or (call.name == "rl_check" and scope.is_kamailio):
+        return reject_call(scope, call, "pass the pipe's limit to request.rate_limit()")
+    given = [
+        text_argument(scope, call).text,
+        as_int(translate_argument(scope, call.arguments[limit_at])).text,
+    ]
+    if algorithm := argument_text(scope, call, algorithm_at):
+        given.append(quote_python_string(algorithm.upper()))
+    return PythonExpression(f"request.rate_limit({', '.join(given)})", BOOL_TYPE)
+
+
+def _convert_update_stat(scope: TranslationScope, call: Call) -> PythonExpression:
+    """Translate `update_stat("name", "+1")` into `request.count()`. Emit nothing for other
+    forms.
+    """
+    name = re.sub(r"\W", "_", argument_text(scope, call))
+    by = argument_text(scope, call, 1).lstrip("+")
+    if name[:1].isalpha() and by.isdigit():
+        scope.emit_line(f'request.count("{name}"{"" if by == "1" else f", {int(by)}"})')
+    return TRUE_LITERAL
+
+
+HANDLERS: Final[dict[str, CallTranslator]] = {
+    "authorize": _convert_authorize,
+    "challenge": _convert_challenge,
+    "consume_credentials": _convert_consume_credentials,
+    "has_credentials": _convert_has_credentials,
+    "check_identity": _convert_check_identity,
+    "is_local": _convert_is_local,
+    "check_address": _convert_check_address,
+    "source_group": _convert_source_group,
+    "flood_check": _convert_flood_check,
+    "rate_limit": _convert_rate_limit,
+    "count": _convert_update_stat,
+}

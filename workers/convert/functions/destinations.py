@@ -1,0 +1,449 @@
+"""Translation of everything that reads or changes the Request-URI and the next hop."""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Callable
+from typing import Final
+
+from workers.convert.language.arguments import (
+    CallTranslator,
+    argument_text,
+    reject_call,
+    text_argument,
+    translate_argument,
+)
+from workers.convert.language.assignments import emit_lookup_with_outputs
+from workers.convert.language.flow_state import Fact
+from workers.convert.language.scope import (
+    REPLY_ROUTE_CONTEXT,
+    REQUEST_ROUTE_CONTEXT,
+    TranslationScope,
+)
+from workers.convert.language.transformations import build_substitution
+from workers.convert.language.variable_reads import MSG_APPLY_CHANGES_CALLS_KEY
+from workers.convert.language.variables import (
+    ParsedVariable,
+    translate_format_string,
+    translate_variable,
+)
+from workers.convert.output.code import (
+    ADDITION_PRECEDENCE,
+    ATOM_PRECEDENCE,
+    BOOL_TYPE,
+    FALSE_LITERAL,
+    INT_TYPE,
+    LOOKUP_FAILURE_RETURN_CODE,
+    NONE_LITERAL,
+    NONE_TYPE,
+    NULLABLE_TYPES,
+    OPTIONAL_STR_TYPE,
+    OR_PRECEDENCE,
+    STR_TYPE,
+    TRUE_LITERAL,
+    PythonExpression,
+    as_int,
+    as_str,
+    constant_value,
+    negate_expression,
+    quote_python_string,
+)
+from workers.convert.output.layout import IfNode
+from workers.convert.runtime.values import number_of
+from workers.convert.script.grammar import Call, format_expression
+from workers.convert.tables.functions import FUNCTION_MAP
+from workers.convert.tables.mappings import SEVERITY_MINOR
+
+GATEWAY_SELECTION_FACTS: Final = (
+    Fact.GATEWAY_SELECTED,
+    Fact.GATEWAY_IN_REQUEST_URI,
+    Fact.GATEWAY_FROM_DR_RULES,
+)
+_DESTINATION_IS_GATEWAY_EXPRESSION: Final = PythonExpression(
+    'isinstance(request.values.get("destination"), sipherd.Gateway)', BOOL_TYPE
+)
+NOTE_ACK_IGNORES_DESTINATION: Final = (
+    "an ACK does not get this destination: it follows its dialog's Route"
+)
+SET_DESTINATION_TEMPLATE: Final = 'request.values["destination"] = {}'
+_CLEAR_DESTINATION_STATEMENT: Final = SET_DESTINATION_TEMPLATE.format("None")
+_RURI_USER_EXPRESSION: Final = "request.uri.user"
+
+
+# -- the Request-URI ------------------------------------------------------------------------------
+
+
+def _read_uri(scope: TranslationScope, variable: ParsedVariable) -> PythonExpression:
+    """Translate `$ru` and its parts, which are null in a reply route."""
+    if scope.context == REPLY_ROUTE_CONTEXT:
+        return NONE_LITERAL
+    _report_uri_rewrite_at_relay(scope)
+    is_kamailio = scope.is_kamailio
+    port = PythonExpression("request.uri.port or 5060", INT_TYPE, OR_PRECEDENCE)
+    transport = f'request.uri.params.get("transport", "{"UDP" if is_kamailio else "udp"}")'
+    return {
+        "rU": PythonExpression(
+            f"{_RURI_USER_EXPRESSION} or None", OPTIONAL_STR_TYPE, OR_PRECEDENCE
+        ),
+        "rd": PythonExpression("request.uri.host", STR_TYPE),
+        "rp": as_str(port) if is_kamailio else port,
+        "rP": PythonExpression(transport, STR_TYPE),
+    }.get(variable.variable_class, PythonExpression("str(request.uri)", STR_TYPE))
+
+
+def _report_uri_rewrite_at_relay(scope: TranslationScope) -> None:
+    if scope.may_have_fact(Fact.GATEWAY_FROM_DR_RULES):
+        text = (
+            "relay_to() puts the gateway's host, strip and prefix into the Request-URI only later"
+        )
+        scope.add_report_note(text)
+
+
+def report_ack_ignores_destination(scope: TranslationScope) -> None:
+    """Report a destination change that the original server would also apply to the ACK for a 2xx,
+    whereas sipherd does not.
+    """
+    if scope.context == REQUEST_ROUTE_CONTEXT and scope.may_have_fact(Fact.ACK_TAKES_SAME_PATH):
+        scope.add_report_note(NOTE_ACK_IGNORES_DESTINATION)
+
+
+def _emit_uri_change(scope: TranslationScope, text: str, changes_host: bool) -> PythonExpression:
+    """Emit a change of the Request-URI; `changes_host` is True if it changes the host or the
+    port.
+    """
+    if scope.context == REPLY_ROUTE_CONTEXT:
+        return scope.skip_statement("a response has no Request-URI")
+    scope.emit_line(text)
+    scope.add_facts(Fact.URI_OR_NEXT_HOP_CHANGED)
+    if not changes_host:
+        _report_uri_rewrite_at_relay(scope)
+        return TRUE_LITERAL
+    report_ack_ignores_destination(scope)
+    if scope.may_have_fact(Fact.GATEWAY_IN_REQUEST_URI):  # the new URI replaces that gateway
+        scope.emit_guarded(_DESTINATION_IS_GATEWAY_EXPRESSION, _CLEAR_DESTINATION_STATEMENT)
+        scope.add_facts(removed=GATEWAY_SELECTION_FACTS[1:])
+    return TRUE_LITERAL
+
+
+def _assign_uri(scope: TranslationScope, variable: ParsedVariable, code: PythonExpression) -> None:
+    if variable.variable_class == "rU":
+        _emit_uri_change(scope, f"request.change_uri(user={as_str(code).text})", False)
+    elif variable.variable_class == "rd":
+        _emit_host_change(scope, as_str(code), "request.uri.port")
+    elif variable.variable_class == "rp":
+        _emit_uri_change(scope, f"request.change_uri(port={as_int(code).text})", True)
+    else:
+        uri = code.text if code.kind == OPTIONAL_STR_TYPE else as_str(code).text
+        uri += " or request.uri" * (code.kind in NULLABLE_TYPES)  # null leaves the URI as it is
+        _emit_uri_change(scope, f"request.uri = {uri}", True)
+
+
+def _emit_host_change(scope: TranslationScope, host: PythonExpression, port: str) -> None:
+    """Emit code that changes the Request-URI's host. `port` is used if `host` includes no port."""
+    match = re.fullmatch(r"([\w.-]+)(?::([0-9]+))?", constant_value(host) or "")
+    if match:
+        port = str(int(match[2])) if match[2] else port
+        text = f'request.change_uri(host="{match[1]}"{port and f", port={port}"})'
+    else:
+        text = f"change_host(request, {host.text}{port and f', {port}'})"
+    _emit_uri_change(scope, text, True)
+
+
+def _convert_change_user(scope: TranslationScope, call: Call) -> PythonExpression:
+    """Translate `strip(2)`, `strip_tail(2)`, `prefix("+")` and `rewriteuser("100")`."""
+    value = translate_argument(scope, call.arguments[0])
+    if call.name == "strip":
+        user = f"{_RURI_USER_EXPRESSION}[{as_int(value).text}:]"
+    elif call.name == "strip_tail":
+        size = as_int(value).as_parenthesized_operand(ATOM_PRECEDENCE)
+        user = (
+            f"{_RURI_USER_EXPRESSION}[:-{size}]"
+            if re.match("[1-9]", size)
+            else f"{_RURI_USER_EXPRESSION}[: -{size} or None]"
+        )
+    elif call.name == "prefix":
+        user = (
+            f"{as_str(value).as_parenthesized_operand(ADDITION_PRECEDENCE)} "
+            f"+ {_RURI_USER_EXPRESSION}"
+        )
+    else:
+        user = as_str(value).text
+    return _emit_uri_change(scope, f"request.change_uri(user={user})", False)
+
+
+def _convert_change_host(scope: TranslationScope, call: Call) -> PythonExpression:
+    """Translate `rewritehostport("10.0.0.1:5060")`, `sethost()` and `setport()`."""
+    if "host" not in call.name:
+        port = as_int(translate_argument(scope, call.arguments[0])).text
+        return _emit_uri_change(scope, f"request.change_uri(port={port})", True)
+    port = "" if "port" in call.name else "request.uri.port"
+    _emit_host_change(scope, text_argument(scope, call), port)
+    return TRUE_LITERAL
+
+
+def _convert_set_uri(scope: TranslationScope, call: Call) -> PythonExpression:
+    """Translate `seturi("sip:...")` and `revert_uri()`."""
+    is_revert = call.name == "revert_uri"
+    if is_revert and scope.is_variable_assigned(MSG_APPLY_CHANGES_CALLS_KEY):
+        reason = "revert_uri() restores the received URI, even after msg_apply_changes()"
+        scope.add_report_note(reason)
+    uri = "request.original_uri" if is_revert else text_argument(scope, call).text
+    return _emit_uri_change(scope, f"request.uri = {uri}", True)
+
+
+def _convert_substitute_uri(scope: TranslationScope, call: Call) -> PythonExpression:
+    """Translate `subst_uri("/old/new/")` and `subst_user()`, if the script ignores the result."""
+    is_user = call.name == "subst_user"
+    old = PythonExpression(_RURI_USER_EXPRESSION if is_user else "str(request.uri)", STR_TYPE)
+    new = build_substitution(scope, old, argument_text(scope, call))
+    if new is None:
+        return reject_call(scope, call, "use re.sub() on request.uri")
+    if call is not scope.call_with_ignored_result:
+        return reject_call(scope, call, "use re.subn() on request.uri to see whether it matches")
+    text = f"{new.as_parenthesized_operand(OR_PRECEDENCE)} or {old.text}"
+    change = f"request.change_uri(user={text})" if is_user else f"request.uri = {text}"
+    return _emit_uri_change(scope, change, not is_user)
+
+
+def _convert_alias_lookup(scope: TranslationScope, call: Call) -> PythonExpression:
+    if (table := argument_text(scope, call)) not in ("", "dbaliases"):
+        text = (
+            f"alias_lookup() reads the table dbaliases, not {table}: create a view with that name"
+        )
+        scope.add_report_note(text)
+    scope.add_facts(Fact.URI_OR_NEXT_HOP_CHANGED)
+    return PythonExpression("await request.alias_lookup()", BOOL_TYPE)
+
+
+def _convert_speed_dial(scope: TranslationScope, call: Call) -> PythonExpression:
+    """Translate `sd_lookup("speed_dial")`, which looks up the caller's short numbers."""
+    keys = [("username", "$fU"), ("sd_username", "$rU"), ("domain", "$fd"), ("sd_domain", "$rd")]
+    del keys[2 + number_of(scope.modparam("speeddial.use_domain")) :]
+    tests = " AND ".join(f"{name} = :{name}" for name, _ in keys)
+    values = ", ".join(f"{name}={translate_variable(scope, each).text}" for name, each in keys)
+    statement = quote_python_string(
+        f"SELECT new_uri FROM {argument_text(scope, call)} WHERE {tests}"
+    )
+    scope.emit_line(f"found = cell(await request.sql_query({statement}, {values}), 0, 0)")
+    uri = 'found if re.match("sips?:", found, re.I) else "sip:" + found'
+    _emit_uri_change(scope, f"request.uri = {uri}", True)
+    scope.emitted_nodes.append(IfNode(PythonExpression("found"), [scope.emitted_nodes.pop()], []))
+    return PythonExpression("found", BOOL_TYPE)
+
+
+def _convert_dialplan(scope: TranslationScope, call: Call) -> PythonExpression:
+    """Translate `dp_translate(1, "$rU/$rU", $avp(attrs))`, or the same with separate arguments."""
+    plan = as_int(translate_argument(scope, call.arguments[0])).text
+    first, *outputs = [argument_text(scope, call, at) for at in range(1, 4)]
+    if match := re.fullmatch(r"(\$.*?)/(\$.*)", first or "$rU/$rU"):
+        first, outputs = match[1], [match[2], outputs[0]]
+    outputs[1] = outputs[1] or scope.modparam("dialplan.attrs_pvar")
+    values = (PythonExpression(f"found.{item}", STR_TYPE) for item in ("number", "attrs"))
+    assigned = {name: value for name, value in zip(outputs, values, strict=True) if name}
+    number = as_str(translate_format_string(scope, first)).text
+    plan_argument = "" if plan == "1" else f", plan={plan}"
+    return emit_lookup_with_outputs(scope, f"request.translate({number}{plan_argument})", assigned)
+
+
+# -- registered contacts --------------------------------------------------------------------------
+
+
+def _convert_lookup(scope: TranslationScope, call: Call) -> PythonExpression:
+    """Translate Kamailio's `lookup(table, uri)` and OpenSIPS' `lookup(table, flags, uri)`."""
+    if _uses_unsaved_location_table(scope, call):
+        return FALSE_LITERAL
+    at = 1 if scope.is_kamailio else 2
+    uri_argument = (
+        f", {text_argument(scope, call, at).text}" if argument_text(scope, call, at) else ""
+    )
+    _emit_clear_loose_route_next_hop(scope)
+    scope.return_code = (
+        PythonExpression("-1", INT_TYPE) if uri_argument else LOOKUP_FAILURE_RETURN_CODE
+    )
+    if scope.modparam("registrar.append_branches") == "0":
+        uri_argument += ", limit=1"
+    scope.add_facts(Fact.NEXT_HOP_SET, Fact.URI_OR_NEXT_HOP_CHANGED, Fact.MULTIPLE_BRANCHES)
+    return PythonExpression(f"lookup(request{uri_argument})", BOOL_TYPE)
+
+
+def _uses_unsaved_location_table(scope: TranslationScope, call: Call) -> bool:
+    """Return True, and add a report note, if a call reads a location table that the script never
+    fills.
+
+    An example is the table "aliases".
+    """
+    table = argument_text(scope, call)
+    if table in ("", "location") or re.search(rf"save\(\s*.?{re.escape(table)}", scope.script_text):
+        return False
+    text = f"{format_expression(call)}: nothing is saved there; sipherd has one location table"
+    scope.add_report_note(text)
+    return True
+
+
+def _convert_registered(scope: TranslationScope, call: Call) -> PythonExpression:
+    """Translate `registered()`, which does not change the destination."""
+    if _uses_unsaved_location_table(scope, call):
+        return FALSE_LITERAL
+    if call.name == "reg_fetch_contacts" and "ulc(" in scope.script_text:
+        return reject_call(scope, call, "read the contacts from request.lookup(uri)")
+    if argument_text(scope, call, 1):
+        uri = text_argument(scope, call, 1).text
+    elif scope.is_kamailio:
+        text = "bool(find_contacts(request, request.uri)) or request.is_method_unsupported"
+        return PythonExpression(text, BOOL_TYPE, OR_PRECEDENCE)
+    else:
+        uri = 'request.to_uri if request.method == "REGISTER" else request.from_uri'
+    return PythonExpression(f"bool(find_contacts(request, {uri}))", BOOL_TYPE)
+
+
+def _convert_append_branch(scope: TranslationScope, call: Call) -> PythonExpression:
+    uri = f", {text_argument(scope, call).text}" if argument_text(scope, call) else ""
+    if call.name == "append_msg_branch":  # it does not copy the next hop
+        scope.emit_line(
+            f'request.values.setdefault("branches", []).append(sipherd.Target({uri[2:]}))'
+        )
+    else:
+        scope.emit_line(f"append_branch(request{uri})")
+    scope.add_facts(Fact.NEXT_HOP_SET, Fact.MULTIPLE_BRANCHES)
+    return TRUE_LITERAL
+
+
+# -- the next hop ---------------------------------------------------------------------------------
+
+
+def emit_next_hop(
+    scope: TranslationScope, code: PythonExpression, template: str = SET_DESTINATION_TEMPLATE
+) -> None:
+    """Emit the code for the assignment `$du = code`. The value replaces any selected contact or
+    gateway, and null clears the next hop.
+    """
+    is_null = code.kind == NONE_TYPE or constant_value(code) == ""
+    if is_null:
+        _emit_clear_loose_route_next_hop(scope)
+    if is_null and not scope.may_have_fact(Fact.NEXT_HOP_SET):
+        scope.skip_statement("no next hop is set here")
+    elif is_null and scope.may_have_fact(Fact.GATEWAY_IN_REQUEST_URI):
+        scope.emit_guarded(
+            negate_expression(_DESTINATION_IS_GATEWAY_EXPRESSION), _CLEAR_DESTINATION_STATEMENT
+        )  # that gateway is not in $du
+    else:
+        value = (
+            "None"
+            if is_null
+            else code.text
+            if code.kind == OPTIONAL_STR_TYPE
+            else as_str(code).text
+        )
+        scope.emit_line(template.format(value))
+        report_ack_ignores_destination(scope)
+        if scope.may_have_fact(Fact.GATEWAY_FROM_DR_RULES):
+            scope.add_report_note("the next hop replaces the gateway and its Request-URI")
+        scope.add_facts(
+            Fact.NEXT_HOP_SET, Fact.URI_OR_NEXT_HOP_CHANGED, removed=GATEWAY_SELECTION_FACTS
+        )
+
+
+def _emit_clear_loose_route_next_hop(scope: TranslationScope) -> None:
+    """Emit code that removes the Route headers, if `loose_route()` may have made one the next
+    hop.
+    """
+    if scope.may_have_fact(Fact.NEXT_HOP_FROM_LOOSE_ROUTE) and scope.context != REPLY_ROUTE_CONTEXT:
+        scope.emit_line("request.remove_routes()")
+        scope.add_report_note("further Route headers are removed, not only ignored", SEVERITY_MINOR)
+        scope.add_facts(removed=[Fact.NEXT_HOP_FROM_LOOSE_ROUTE])
+
+
+def _read_next_hop(scope: TranslationScope, variable: ParsedVariable) -> PythonExpression:
+    """Translate `$du` and its parts."""
+    if scope.context == REPLY_ROUTE_CONTEXT:
+        return NONE_LITERAL
+    if scope.may_have_fact(Fact.GATEWAY_IN_REQUEST_URI):
+        scope.add_report_note(f"${variable.variable_class} is the gateway's here, but was null")
+    if variable.variable_class == "du":
+        return PythonExpression("destination_uri(request)", OPTIONAL_STR_TYPE)
+    part = {"dd": "host", "dp": "port", "dP": "transport"}[variable.variable_class]
+    code = translate_variable(scope, f"$(du{{uri.{part}}})")
+    default = {"dp": "5060", "dP": "UDP" if scope.is_kamailio else "udp"}.get(
+        variable.variable_class
+    )
+    text = (
+        f"destination_uri(request) and ({as_str(code).as_parenthesized_operand(OR_PRECEDENCE)} "
+        f'or "{default}")'
+    )
+    return PythonExpression(f"({text})", OPTIONAL_STR_TYPE) if default else code
+
+
+def _convert_set_next_hop(scope: TranslationScope, call: Call) -> PythonExpression:
+    """Translate `setdsturi("sip:10.0.0.1")` and `resetdsturi()`."""
+    emit_next_hop(scope, NONE_LITERAL if call.name == "resetdsturi" else text_argument(scope, call))
+    return TRUE_LITERAL
+
+
+def emit_relay_option(scope: TranslationScope, name: str, value: str) -> None:
+    """Emit policy code that sets an option, such as `timeout`, for later `relay()` calls."""
+    if scope.context == REPLY_ROUTE_CONTEXT:
+        scope.add_report_note(f"{name} cannot be changed once the request is relayed")
+        return
+    scope.emit_line(f'set_relay_option(request, "{name}", {value})')
+    scope.add_facts(Fact.NEXT_HOP_SET)
+
+
+def _emit_set_send_socket(scope: TranslationScope, socket: PythonExpression) -> None:
+    """Emit `$fs = socket`, where the socket is "udp:192.0.2.1:5060"."""
+    if scope.context == REPLY_ROUTE_CONTEXT:
+        scope.skip_statement("a response leaves by the socket on which its request arrived")
+        return
+    if re.search(r"(?:^|:)[^\W\d][\w.-]*(?::\d+)?$", constant_value(socket) or ""):
+        scope.add_report_note(f"{socket.text}: name the socket by its IP address")
+    if not scope.is_kamailio and re.search(r"(?i)\W(tcp|tls|wss?):", socket.text):
+        scope.add_report_note("the socket does not select the transport: put it in the URI")
+    scope.emit_line(f"set_send_socket(request, {as_str(socket).text})")
+    scope.add_facts(Fact.NEXT_HOP_SET, Fact.SEND_SOCKET_SET)
+
+
+def _convert_send_socket(scope: TranslationScope, call: Call) -> PythonExpression:
+    _emit_set_send_socket(scope, translate_format_string(scope, argument_text(scope, call)))
+    return TRUE_LITERAL
+
+
+def _convert_ruri_alias(scope: TranslationScope, call: Call) -> PythonExpression:
+    """Translate `handle_ruri_alias()`, which needs no code in sipherd. Add a report note if the
+    script writes an `;alias=` parameter itself.
+    """
+    if ";alias=" in re.sub(r'[=!]~\s*"[^"]*"', "", scope.script_text):
+        scope.add_report_note(
+            "sipherd does not decode the ;alias= that the script writes:"
+            " leave the Contact as it is, and call request.record_route()"
+        )
+    return scope.skip_statement(FUNCTION_MAP[call.name].sipherd_equivalent)
+
+
+HANDLERS: Final[dict[str, CallTranslator]] = {
+    "ruri_alias": _convert_ruri_alias,
+    "change_user": _convert_change_user,
+    "change_host": _convert_change_host,
+    "set_uri": _convert_set_uri,
+    "substitute_uri": _convert_substitute_uri,
+    "alias_lookup": _convert_alias_lookup,
+    "speed_dial": _convert_speed_dial,
+    "dialplan": _convert_dialplan,
+    "lookup": _convert_lookup,
+    "registered": _convert_registered,
+    "append_branch": _convert_append_branch,
+    "set_next_hop": _convert_set_next_hop,
+    "is_next_hop_set": lambda scope, call: PythonExpression(
+        "bool(destination_uri(request))", BOOL_TYPE
+    ),
+    "send_socket": _convert_send_socket,
+}
+VARIABLE_READERS: Final[dict[str, Callable[..., PythonExpression]]] = {
+    **dict.fromkeys(("ru", "ruri", "rU", "rd", "rp", "rP"), _read_uri),
+    **dict.fromkeys(("du", "dd", "dp", "dP"), _read_next_hop),
+}
+VARIABLE_ASSIGNERS: Final[dict[str, Callable[..., None]]] = {
+    **dict.fromkeys(("ru", "ruri", "rU", "rd", "rp"), _assign_uri),
+    "du": lambda scope, variable, code: emit_next_hop(scope, code),
+    **dict.fromkeys(
+        ("fs", "socket_out"), lambda scope, variable, code: _emit_set_send_socket(scope, code)
+    ),
+}

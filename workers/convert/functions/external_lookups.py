@@ -1,0 +1,422 @@
+"""Translation of a script's SQL queries and HTTP requests."""
+
+from __future__ import annotations
+
+import re
+from functools import cache
+from keyword import iskeyword
+from typing import Final
+
+from proxy.features.lookups.sql_query import encode_sql_query, encode_sql_write
+from proxy.limits.bounds import MAX_LOOKUP_SECONDS, SQL_TIMEOUT_SECONDS
+from workers.convert.language.arguments import argument_text, translate_argument
+from workers.convert.language.assignments import (
+    emit_conditional_assignments,
+    emit_variable_assignment,
+)
+from workers.convert.language.scope import TranslationScope
+from workers.convert.language.script_variables import avp_stack, sql_result_key
+from workers.convert.language.variables import (
+    NULL_AS_EMPTY_TRANSFORMATION,
+    SCRIPT_VARIABLE_CLASSES,
+    parse_variable,
+    resolved_variable_name,
+    script_constant_value,
+    script_variable_name,
+    split_format_string,
+    translate_format_string,
+    translate_text,
+    translate_variable,
+)
+from workers.convert.output.code import (
+    ANY_TYPE,
+    BOOL_TYPE,
+    FALSE_LITERAL,
+    INT_TYPE,
+    STR_OR_INT_TYPE,
+    STR_TYPE,
+    TRUE_LITERAL,
+    PythonExpression,
+    as_str,
+    quote_python_string,
+    split_outside_brackets,
+)
+from workers.convert.runtime.values import number_of
+from workers.convert.script.grammar import (
+    AssignStatement,
+    BinaryOperation,
+    Call,
+    Expression,
+    Variable,
+    format_expression,
+)
+from workers.convert.tables.mappings import SEVERITY_RECORDS, SEVERITY_SECURITY
+
+_SQL_READ_PATTERN: Final = re.compile(r"\s*(?:select|with)\b", re.I)
+_SQL_WRITE_PATTERN: Final = re.compile(r"\s*(?:insert|update|delete|replace)\b", re.I)
+# In a statement under analysis, each variable is its number between these two characters.
+_VARIABLE_PLACEHOLDER_PATTERN: Final = re.compile("\x01(\\d+)\x02")
+_SQL_VALUE_PATTERN: Final = re.compile(
+    r"""'((?:[^'\\]|''|\\.)*)'|"([^"]*\x01[^"]*)"|(\x01\d+\x02)""", re.S
+)
+_SQL_OPERATOR_REGEX: Final = r"[=<>|*/+-]|\b(?:[ri]?like|regexp|between|limit|offset)\b"
+_SQL_KEYWORD_REGEX: Final = r"[,(]|\b(?:select|where|having|on|and|or|not|when|then|else|escape)"
+_UNTYPED_SQL_PARAM_PATTERN: Final = re.compile(
+    r"(?i)\b(?:concat\w*|format|jsonb?_build_\w+) ?\([^()]*:\w"
+)
+_LOCATION_OR_DIALOG_SQL_PATTERN: Final = re.compile(
+    r"(?i)\b(?:from|join|update) `?(location|dialog)\b"
+)
+_SQL_ESCAPES: Final = {"n": "\n", "r": "\r", "t": "\t", "0": "\0", "%": "\\%", "_": "\\_"}
+_SQL_ESCAPE_TRANSFORMATION: Final = re.compile(
+    r"\{(?:s\.escape\.common|sql\.val(?:\.str|\.int)?)\}\)$"
+)
+
+
+class UnsafeStatementError(ValueError):
+    """Raised for an SQL statement whose variables cannot be turned into bound parameters."""
+
+
+# -- SQL ------------------------------------------------------------------------------------------
+
+
+def convert_sql_query(scope: TranslationScope, call: Call) -> PythonExpression:
+    """Translate an SQL call; the values in its statement become bound parameters."""
+    is_sqlops = scope.is_kamailio and call.name != "avp_db_query"  # with a connection name first
+    text, outputs = (argument_text(scope, call, is_sqlops + at) for at in (0, 1))
+    text = _resolve_sql_variable(scope, text)
+    text = re.sub(r"(?i)^\s*truncate(?:\s+table)?\s+", "DELETE FROM ", text)
+    is_read = bool(_SQL_READ_PATTERN.match(text))
+    try:
+        if len(call.arguments) > is_sqlops + 2:
+            raise UnsafeStatementError("sipherd runs all statements on the [storage] databases")
+        if not is_read and not _SQL_WRITE_PATTERN.match(text):
+            raise UnsafeStatementError("it is not a literal SELECT, INSERT, UPDATE or DELETE")
+        if is_sqlops and call.name != "sql_pvquery" and not re.fullmatch(r"\w*", outputs):
+            raise UnsafeStatementError("the name of the result must be a constant")
+        statement, values = _parameterize_sql(scope, text)
+        statement = statement if call.name == "sql_xquery" else _alias_ambiguous_columns(statement)
+        if "postgres" in scope.script_text and _UNTYPED_SQL_PARAM_PATTERN.search(statement):
+            raise UnsafeStatementError("PostgreSQL needs CAST(:name AS text) in this function")
+        (encode_sql_query if is_read else encode_sql_write)(statement, dict.fromkeys(values), 1)
+    except ValueError as error:
+        return scope.report_unsupported(format_expression(call), str(error), SEVERITY_SECURITY)
+    if scope.is_kamailio and (table := _LOCATION_OR_DIALOG_SQL_PATTERN.search(statement)):
+        scope.add_report_note(f"sipherd does not write the table {table[1]}")
+    arguments = "".join(f", {name}={value}" for name, value in values.items())
+    method = "sql_query" if is_read else "sql_execute"
+    code = (
+        f"request.{method}({quote_python_string(statement)}{arguments}, "
+        f"timeout={SQL_TIMEOUT_SECONDS})"
+    )
+    if call.name == "sql_query_async" or not (is_read or scope.can_await):
+        scope.emit_line(code)
+        return TRUE_LITERAL if is_sqlops else FALSE_LITERAL
+    if not scope.can_await:
+        return scope.report_unsupported(
+            format_expression(call), "this route cannot wait", SEVERITY_RECORDS
+        )
+    scope.emit_line(f"answer = await {code}")
+    if is_read:
+        _emit_outputs(scope, call, outputs)
+    # without rows, sqlops succeeds and the other modules fail
+    no_rows = f"({2 if is_sqlops else -2} if answer.ok else -1)"
+    found = 3 if is_sqlops and not outputs else 1
+    scope.return_code = PythonExpression(
+        f"({found} if answer.rows else {no_rows})" if is_read else no_rows, INT_TYPE
+    )
+    if is_sqlops or is_read:
+        return PythonExpression("answer.ok" if is_sqlops else "answer.rows", BOOL_TYPE)
+    return FALSE_LITERAL
+
+
+def _resolve_sql_variable(scope: TranslationScope, text: str) -> str:
+    """If `text` names the variable that the preceding script statement assigned, return the
+    assigned SQL. Otherwise return `text`.
+    """
+    last = scope.preceding_statements[-1] if scope.preceding_statements else None
+    if not isinstance(last, AssignStatement) or format_expression(last.target) != text:
+        return text
+    parts: list[Expression] = []
+    value = last.value
+    while isinstance(value, BinaryOperation) and value.operator == "+":
+        parts, value = [value.right, *parts], value.left
+    made = ""
+    for item in (value, *parts):
+        constant = script_constant_value(scope, item)
+        if isinstance(item, Variable) and item.text != text:
+            is_text = parse_variable(item.text).variable_class == "_s"
+            made += (
+                item.text[4:-1]
+                if is_text
+                else f"{_strip_sql_escaping(item.text)[:-1]}{{{NULL_AS_EMPTY_TRANSFORMATION}}})"
+            )
+        elif constant is None or last.operator != "=":
+            return text
+        else:
+            made += str(constant).replace("$", "$$")
+    return made
+
+
+def _emit_outputs(scope: TranslationScope, call: Call, outputs: str) -> None:
+    """Emit code that copies an SQL result into the output variables named by the script's call.
+
+    The generated policy holds the result in its variable `answer`.
+    """
+    targets = [item.text for item in split_format_string(outputs) if isinstance(item, Variable)]
+    if call.name == "sql_xquery":
+        stack = avp_stack(scope, parse_variable(f"$xavp({outputs})"), ANY_TYPE)
+        scope.emit_line(f"{stack}[:0] = xavp_rows(answer)")
+    elif call.name == "sql_query" and scope.is_kamailio:
+        if outputs:
+            scope.emit_line(f"request.values[{sql_result_key(outputs)}] = answer")
+    elif not targets:  # the AVPs are named by the number of their column
+        for number in re.findall(r"\$\(?avp\((?:i:)?([1-9]\d?)\)", scope.script_text):
+            targets += [
+                f"$avp({'i:' * scope.is_kamailio}{item})"
+                for item in range(len(targets) + 1, int(number) + 1)
+            ]
+    others = {}
+    for at, target in enumerate(targets):
+        if parse_variable(target).variable_class == "avp" and call.name != "sql_query_one":
+            emit_push_column(scope, target, at, keeps_empty=call.name == "sql_pvquery")
+        else:
+            others[target] = PythonExpression(f"cell(answer, 0, {at})", ANY_TYPE)
+    emit_conditional_assignments(scope, PythonExpression("answer.rows"), others)
+
+
+def emit_push_column(
+    scope: TranslationScope, avp: str, column_index: int, keeps_empty: bool = False
+) -> None:
+    """Emit code that pushes one column of an SQL result onto an AVP, with the first row on top."""
+    variable = parse_variable(avp)
+    if "$" in script_variable_name(variable):
+        scope.emit_side_effects(scope.report_unsupported(avp, "the name is computed at run time"))
+        return
+    values = f'if_null(each, "<null>") for each in column(answer, {column_index})'
+    if scope.is_kamailio:
+        test = "is not None" if keeps_empty else 'not in (None, "")'
+        values = f"each for each in column(answer, {column_index}) if each {test}"
+    scope.emit_line(f"{avp_stack(scope, variable, STR_OR_INT_TYPE)}[:0] = [{values}]")
+
+
+def _parameterize_sql(scope: TranslationScope, text: str) -> tuple[str, dict[str, str]]:
+    """Replace the string literals and script variables in an SQL statement with `:name` parameters.
+    Return the new statement and the Python code for each parameter.
+    """
+    parts = list(split_format_string(text))
+    masked = "".join(
+        item if isinstance(item, str) else f"\x01{at}\x02" for at, item in enumerate(parts)
+    )
+    variables = {str(at): item.text for at, item in enumerate(parts) if isinstance(item, Variable)}
+    values: dict[str, str] = {}
+
+    def bind(found: re.Match[str]) -> str:
+        before = masked[: found.start()].rstrip()
+        if not _can_bind_parameter(before, masked[found.end() :], is_quoted=not found[3]):
+            raise UnsafeStatementError(
+                "a variable or string is part of the SQL syntax, not a value"
+            )
+        if found[3]:
+            code = _translate_unquoted_variable(scope, variables[found[3][1:-1]])
+        else:
+            inner = re.sub(r"''|\\(.)", _resolve_sql_escape, found[1] or found[2] or "", flags=re.S)
+            inner = inner.replace("$", "$$")
+            inner = _VARIABLE_PLACEHOLDER_PATTERN.sub(
+                lambda at: _unescape_quoted_variable(scope, variables[at[1]]), inner
+            )
+            code = translate_text(scope, inner).text
+        column = re.search(r"([A-Za-z]\w*)\W*(?:\b(?i:like)\s*|[=<>]\s*)$", before)
+        name = column[1].lower() if column else "value"
+        while (
+            name in ("self", "timeout", "statement")
+            or iskeyword(name)
+            or values.get(name, code) != code
+        ):
+            name = f"{name}_{len(values) + 1}"
+        values[name] = code
+        return f":{name}"
+
+    return re.sub(r"\s+", " ", _SQL_VALUE_PATTERN.sub(bind, masked)).strip(" ;"), values
+
+
+def _can_bind_parameter(before: str, after: str, is_quoted: bool) -> bool:
+    """Return True if SQL allows a bound parameter between the texts `before` and `after`."""
+    if re.match("[\\w.'\x01]", after):
+        return False
+    if re.search(rf"(?i)(?:{_SQL_OPERATOR_REGEX}|\bbetween \S+ and)$", before):
+        return True
+    is_list = (
+        re.search(r"(?i)\b(?:in|values|where|and|or) ?\($", before) and after.strip()[:1] == ")"
+    )
+    is_argument = before[-1] in ",(" and before.count("(") > before.count(")") and not is_list
+    is_operand = is_quoted or re.match(rf"(?i)\s*(?:{_SQL_OPERATOR_REGEX})", after)
+    return bool(
+        is_argument or (is_operand and re.search(rf"(?i)(?:{_SQL_KEYWORD_REGEX})$", before))
+    )
+
+
+def _resolve_sql_escape(match: re.Match[str]) -> str:
+    return _SQL_ESCAPES.get(match[1], match[1]) if match[1] else "'"
+
+
+def _strip_sql_escaping(variable: str) -> str:
+    """Return a variable as `$(name)`, without the escaping that a bound value does not need."""
+    return (
+        _SQL_ESCAPE_TRANSFORMATION.sub(")", variable)
+        if variable[1] == "("
+        else f"$({variable[1:]})"
+    )
+
+
+def _unescape_quoted_variable(scope: TranslationScope, variable: str) -> str:
+    """Rewrite a script variable that occurs inside an SQL string literal so that its value is not
+    SQL-escaped, because it becomes a bound parameter.
+    """
+    plain = _strip_sql_escaping(variable)
+    is_own = parse_variable(variable).variable_class in SCRIPT_VARIABLE_CLASSES
+    is_undone = (
+        is_own
+        and not _SQL_ESCAPE_TRANSFORMATION.search(variable)
+        and _assigns_sql_escaped_value(scope.script_text)
+    )
+    if is_undone:
+        return re.sub(
+            rf"(\{{{NULL_AS_EMPTY_TRANSFORMATION}\}})?\)$",
+            r"{s.unescape.common}\1)",
+            plain,
+            count=1,
+        )
+    return plain
+
+
+@cache
+def _assigns_sql_escaped_value(script: str) -> bool:
+    """Return True if a script assigns a value escaped with `{s.escape.common}` to a variable."""
+    return bool(re.search(r"(?m)(?:^|[;{])\s*\$[^=;\"]*=[^;]*\{s\.escape\.common\}", script))
+
+
+def _translate_unquoted_variable(scope: TranslationScope, variable: str) -> str:
+    """Return the Python code for a script variable that occurs unquoted in SQL. The value must be a
+    number, unless `{sql.val}` quotes it.
+    """
+    code = translate_variable(scope, _strip_sql_escaping(variable))
+    last = variable.rpartition("{")[2]
+    if last.startswith("sql.val"):
+        default = {"sql.val.str})": '""', "sql.val.int})": "0"}.get(last)
+        return f"if_null({code.text}, {default})" if default else code.text
+    return code.text if code.kind == INT_TYPE else f"sql_number({code.text})"
+
+
+def _alias_ambiguous_columns(statement: str) -> str:
+    """Add aliases to the columns of a SELECT that might have the same name, because result rows are
+    dicts.
+    """
+    if not re.match(r"(?i)select\b", statement):
+        return statement
+    head, *rest = split_outside_brackets(statement, (" FROM ", " from ", " From "))
+    columns = split_outside_brackets(head, (",",))
+    if any(item.endswith("*") for item in columns) and re.search(r"(?i)\bjoin\b", statement):
+        raise UnsafeStatementError("list the columns: those of joined tables may share a name")
+    names = [re.split(r"[\s.,]", item)[-1].lower() for item in columns]
+    for at, item in enumerate(columns if columns[1:] else ()):
+        if item.endswith(")") or names[at] in names[:at]:
+            columns[at] = re.sub(r"(?i) as \w+$", "", item) + f" AS column_{at}"
+    return "".join([*columns, *rest])
+
+
+def convert_subscriber_query(scope: TranslationScope, call: Call) -> PythonExpression:
+    """Translate `does_uri_exist()` and `is_user_in()` into a query."""
+    which, second = argument_text(scope, call), argument_text(scope, call, 1)
+    is_group = call.name.endswith("user_in")
+    module = "group" if is_group else "auth_db" if len(call.arguments) > 1 else "uri_db"
+    table = (scope.modparam("group.table") or "grp") if is_group else second or "subscriber"
+    if not scope.can_await or not re.fullmatch(r"\w+", table) or len(call.arguments) > 2:
+        return scope.report_unsupported(format_expression(call), "use request.sql_query()")
+    uri = {"from": "$fu", "to": "$tu", "request-uri": "$ru", "": "$ru"}.get(which.lower(), which)
+    if which.lower() == "credentials":
+        user, domain = (translate_variable(scope, item).text for item in ("$au", "$ar"))
+    else:
+        text = as_str(translate_format_string(scope, uri)).text
+        user, domain = (f'uri_part({text}, "{item}")' for item in ("user", "host"))
+    values = {"username": user}
+    uses_domain = ((scope.modparam(f"{item}.use_domain") or "0") for item in (module, module[:-3]))
+    if any(item.lower() not in ("0", "no") for item in uses_domain):
+        values["domain"] = domain
+    if is_group:
+        values["grp"] = as_str(translate_argument(scope, call.arguments[1])).text
+    columns = {
+        name: scope.modparam(f"{module}.{name.removesuffix('name')}_column") or name
+        for name in values
+    }
+    tests = " AND ".join(f"{column} = :{name}" for name, column in columns.items())
+    statement = quote_python_string(f"SELECT {columns['username']} FROM {table} WHERE {tests}")
+    arguments = ", ".join(f"{name}={value}" for name, value in values.items())
+    query = f"await request.sql_query({statement}, {arguments})"
+    return PythonExpression(f"({query}).rows", BOOL_TYPE)
+
+
+# -- HTTP -----------------------------------------------------------------------------------------
+
+
+def _emit_http_request(
+    scope: TranslationScope, call: Call, body: str, content_type: str, timeout: str
+) -> None:
+    """Emit an HTTP GET, or a POST if `body` is not empty.
+
+    The generated policy stores the response in its variable `answer`.
+    """
+    url = as_str(translate_argument(scope, call.arguments[0])).text
+    timeout = str(min(number_of(timeout) or MAX_LOOKUP_SECONDS, MAX_LOOKUP_SECONDS))  # 0: no limit
+    if not body:
+        scope.emit_line(f"answer = await request.http_get({url}, timeout={timeout})")
+        return
+    kind = translate_text(scope, content_type or "application/x-www-form-urlencoded").text
+    sent = as_str(translate_format_string(scope, body)).text
+    options = f"timeout={timeout}, content_type={kind}"
+    scope.emit_line(f"answer = await request.http_post({url}, {sent}, {options})")
+
+
+def convert_http_client_query(scope: TranslationScope, call: Call) -> PythonExpression:
+    """Translate Kamailio's `http_client_query(url, [body, [headers,]] result)`."""
+    _, *options, result = (
+        argument_text(scope, call, at) for at in range(max(len(call.arguments), 2))
+    )
+    body, headers = [*options, "", ""][:2]
+    content_type = re.fullmatch(r"(?i)(?:content-type:\s*([^\r\n]+?))?\s*", headers)
+    if not content_type or not scope.can_await or (body and call.name == "http_client_get"):
+        reason = "a policy cannot send custom HTTP headers, nor wait in this route"
+        return scope.report_unsupported(format_expression(call), reason)
+    timeout = scope.modparam("http_client.connection_timeout") or "4"
+    _emit_http_request(scope, call, body, content_type[1], timeout)
+    text = 'decode(answer.body if answer.status < 500 else b"")'
+    if (scope.modparam("http_client.query_result") or "1") != "0":
+        text += '.partition("\\n")[0]'
+    emit_variable_assignment(scope, result, PythonExpression(text, STR_TYPE))
+    # without a response, http_client returns curl's error code, which is true in a condition
+    is_legacy = call.name == "http_query"
+    scope.return_code = PythonExpression(f"(answer.status or {-1 if is_legacy else 7})", INT_TYPE)
+    return PythonExpression("answer.status", BOOL_TYPE) if is_legacy else TRUE_LITERAL
+
+
+def convert_rest_request(scope: TranslationScope, call: Call) -> PythonExpression:
+    """Translate OpenSIPS' `rest_get(url, body, type, status)` and `rest_post()`."""
+    arguments = [argument_text(scope, call, at) for at in range(1, 6)]
+    body, content_type, result, result_type, status = (
+        arguments if call.name == "rest_post" else ["", "", *arguments[:3]]
+    )
+    if not result:
+        return scope.report_unsupported(format_expression(call), "it has no result variable")
+    if not scope.can_await or (call.name == "rest_post" and not body):
+        return scope.report_unsupported(format_expression(call), "use request.http_post()")
+    timeout = scope.modparam("rest_client.curl_timeout") or "20"
+    _emit_http_request(scope, call, body, content_type, timeout)
+    if status:
+        emit_variable_assignment(scope, status, PythonExpression("answer.status", INT_TYPE))
+    outputs = {result: PythonExpression("decode(answer.body).strip()", STR_TYPE)}
+    if result_type and scope.is_variable_read(
+        resolved_variable_name(scope, parse_variable(result_type))
+    ):
+        outputs[result_type] = scope.report_unsupported(result_type, "a result has no content type")
+    emit_conditional_assignments(scope, PythonExpression("answer.status"), outputs)
+    return PythonExpression("answer.status", BOOL_TYPE)

@@ -1,0 +1,108 @@
+"""Generates the password argument of `authorize()` for scripts that do not use the standard
+`subscriber` table.
+"""
+
+from __future__ import annotations
+
+import re
+
+from workers.convert.functions.external_lookups import emit_push_column
+from workers.convert.language.arguments import argument_text
+from workers.convert.language.scope import TranslationScope
+from workers.convert.language.variables import (
+    parse_variable,
+    resolved_variable_name,
+    translate_format_string,
+    translate_variable,
+)
+from workers.convert.output.code import ANY_TYPE, PythonExpression, as_str, constant_value
+from workers.convert.script.grammar import Call, format_expression
+from workers.convert.script.tokens import parse_script_number
+from workers.convert.tables.mappings import SEVERITY_SECURITY
+
+
+def password_argument(scope: TranslationScope, call: Call) -> str | None:
+    """Return Python code for the `password` argument of `authorize()`, or None if the standard
+    subscriber lookup is sufficient.
+
+    This may emit an SQL query, which also sets the AVPs of `load_credentials`.
+    """
+    if not call.name.startswith("pv_"):
+        return _query_subscriber(scope, call)
+    if call.name.endswith("authorize"):
+        return _password_from_modparams(scope, call)
+    flags = argument_text(scope, call, 2)
+    if not re.fullmatch(r"\d+|0x[\da-fA-F]+", flags):
+        return scope.report_unsupported(
+            format_expression(call), "unknown flags", SEVERITY_SECURITY
+        ).text
+    password = translate_format_string(scope, argument_text(scope, call, 1))
+    return _build_password_code(password, is_hash=bool(parse_script_number(flags) & 1))
+
+
+def _build_password_code(value: PythonExpression, is_hash: bool) -> str:
+    return f"ha1_password({value.text})" if is_hash else as_str(value).text
+
+
+def _password_from_modparams(scope: TranslationScope, call: Call) -> str:
+    """Return Python code for the password that `pv_www_authorize()` takes from the `password_spec`
+    modparam. It applies only to the user named by `username_spec`.
+    """
+    specs = [scope.modparam(f"auth.{item}_spec") for item in ("username", "password")]
+    if not all(specs):
+        reason = "username_spec or password_spec is not set"
+        return scope.report_unsupported(format_expression(call), reason, SEVERITY_SECURITY).text
+    user, password = (translate_variable(scope, item) for item in specs)
+    is_user = f'compare(credential(request, "username"), "==", {user.text})'
+    return (
+        f"{_build_password_code(password, not scope.is_modparam_enabled('auth.calculate_ha1'))} "
+        f'if {is_user} else ""'
+    )
+
+
+def _load_credentials_columns(scope: TranslationScope) -> dict[str, str]:
+    """Return the database column of each AVP that auth_db's `load_credentials` sets and the script
+    reads.
+    """
+    found = {}
+    for item in scope.modparam("auth_db.load_credentials").split(";"):
+        avp, _, column = (part.strip() for part in item.rpartition("="))
+        avp = avp if avp.startswith("$") else f"$avp({avp or column})"
+        if column and scope.is_variable_read(resolved_variable_name(scope, parse_variable(avp))):
+            found[avp] = column
+    return found
+
+
+def _query_subscriber(scope: TranslationScope, call: Call) -> str | None:
+    """Emit the SQL query that the auth_db module would run, unless `authorize()` already runs the
+    same query.
+    """
+    is_plain = scope.is_modparam_enabled("auth_db.calculate_ha1")
+    loaded = _load_credentials_columns(scope)
+    secret, user, domain = (
+        (scope.modparam(f"auth_db.{name}_column") or default)
+        for name, default in (("password", "ha1"), ("user", "username"), ("domain", "domain"))
+    )
+    names = argument_text(scope, call, 1) or "subscriber", secret, user, domain
+    if (
+        names == ("subscriber", "password" if is_plain else "ha1", "username", "domain")
+        and not loaded
+    ):
+        return None
+    if not all(re.fullmatch(r"[\w.]+", item) for item in (*names, *loaded.values())):
+        reason = "the table and its columns must be plain names"
+        return scope.report_unsupported(format_expression(call), reason, SEVERITY_SECURITY).text
+    columns = ", ".join(f"{item} AS c{at}" for at, item in enumerate([secret, *loaded.values()]))
+    statement = f"SELECT {columns} FROM {names[0]} WHERE {user} = :user"
+    values = 'user=credential(request, "user")'
+    if scope.is_modparam_enabled("auth_db.use_domain"):
+        realm = translate_format_string(scope, argument_text(scope, call))
+        if constant_value(realm) == "":
+            realm = translate_variable(
+                scope, "$td" if scope.flow_state.methods == {"REGISTER"} else "$fd"
+            )
+        statement, values = f"{statement} AND {domain} = :realm", f"{values}, realm={realm.text}"
+    scope.emit_line(f'answer = await request.sql_query("{statement}", {values})')
+    for at, avp in enumerate(loaded, 1):
+        emit_push_column(scope, avp, at)
+    return _build_password_code(PythonExpression("cell(answer, 0, 0)", ANY_TYPE), not is_plain)

@@ -1,0 +1,561 @@
+"""Translation of t_relay(), the routes that it runs, its timers and its result."""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Callable
+from typing import Final
+
+from workers.convert.functions.access import report_ignored_auth_failure
+from workers.convert.functions.destinations import (
+    GATEWAY_SELECTION_FACTS,
+    SET_DESTINATION_TEMPLATE,
+    emit_next_hop,
+    emit_relay_option,
+)
+from workers.convert.functions.dialogs import emit_cdr_fields
+from workers.convert.functions.messages import build_initial_request_test
+from workers.convert.language.arguments import (
+    CallTranslator,
+    argument_text,
+    reject_call,
+    translate_argument,
+)
+from workers.convert.language.flow_state import Fact
+from workers.convert.language.matching import build_status_test
+from workers.convert.language.scope import (
+    BRANCH_ROUTE_CONTEXT,
+    DEFAULT_ONREPLY_ROUTE_KEY,
+    FAILURE_ROUTE_CONTEXT,
+    REPLY_ROUTE_CONTEXT,
+    REQUEST_ROUTE_CONTEXT,
+    ROUTE_HAS_OTHER_EFFECT,
+    ROUTE_ONLY_SETS_FLAGS,
+    SCRIPT_CHECKS_PRELOADED_ROUTE_KEY,
+    TranslationScope,
+)
+from workers.convert.language.variables import (
+    ParsedVariable,
+    parse_variable,
+    resolved_variable_name,
+    translate_format_string,
+    translate_variable,
+)
+from workers.convert.output.code import (
+    AND_PRECEDENCE,
+    BOOL_TYPE,
+    COMPARISON_PRECEDENCE,
+    FALSE_LITERAL,
+    INT_TYPE,
+    NONE_LITERAL,
+    NOT_PRECEDENCE,
+    OPTIONAL_STR_TYPE,
+    STR_TYPE,
+    TRUE_LITERAL,
+    PythonExpression,
+    as_int,
+    as_str,
+    constant_number,
+    logical_and,
+    negate_expression,
+)
+from workers.convert.script.grammar import Call, IfStatement, format_expression
+from workers.convert.tables.mappings import SEVERITY_MINOR, SEVERITY_ROUTING
+
+_DIALOG_CREATING_METHODS: Final = {"INVITE", "SUBSCRIBE"}
+_FAILURE_RESULT_EXPR: Final = 'request.values["failure"]'
+_FAILURE_STATUS_EXPR: Final = "failure(request).status"
+# The key in `request.values` that holds the armed route of each type.
+_REQUEST_VALUES_KEY_BY_ROUTE_TYPE: Final = {
+    "failure_route": "on_failure",
+    "branch_route": "on_branch",
+    "onreply_route": "on_reply",
+}
+_ROUTE_TYPE_BY_T_ON_FUNCTION: Final = {
+    f"t_{name}": kind for kind, name in _REQUEST_VALUES_KEY_BY_ROUTE_TYPE.items()
+}
+_RELAY_FLAGS_PATTERN: Final = re.compile(r"0x[0-9a-fA-F]+|[0-9]|(?:(?:no|pass|allow)-[\w-]+,? ?)*")
+# flags that only suppress the original's own 100 and 477 responses, or pass on a Reason header
+_IGNORABLE_RELAY_FLAGS_PATTERN: Final = re.compile(
+    r"(?:0x)?0*[0-3]|(?:(?:no-auto-477|pass-reason-hdr),? ?)*"
+)
+_NEXT_HOP_ADDRESS_PATTERN: Final = re.compile(
+    r"(?:sip:)?(?:(udp|tcp|tls|ws|wss):)?(\[[^\]]+\]|[^:;\[\]]+)(?::(\d+|\$[^:;]+))?"
+)
+# AVPs that module parameters name, and that t_relay() reads; their values are seconds
+RELAY_OPTION_BY_TIMEOUT_MODPARAM: Final = {
+    "tm.fr_inv_timer_avp": "timeout",
+    "tm.fr_timer_avp": "response_timeout",
+    "dialog.timeout_avp": "",
+}
+
+
+def convert_relay(scope: TranslationScope, call: Call) -> PythonExpression:
+    """Translate `t_relay()`, using the destination that the preceding statements have set."""
+    if scope.context in (REPLY_ROUTE_CONTEXT, BRANCH_ROUTE_CONTEXT):
+        return reject_call(scope, call, f"a {scope.context} route cannot relay")
+    if call.name == "forward" and scope.may_have_fact(Fact.MULTIPLE_BRANCHES):
+        scope.emit_line('request.values.pop("branches", None)', "forward() does not fork")
+    if not _emit_address_argument(scope, call):
+        return reject_call(scope, call, "pass the address as relay(next_hop=)")
+    is_allowed = _build_relays_again_condition(scope)
+    if is_allowed == FALSE_LITERAL:
+        scope.skip_statement("Kamailio does not relay again to an unchanged destination")
+        return FALSE_LITERAL
+    report_ignored_auth_failure(scope)
+    _emit_preloaded_route_removal(scope)
+    _emit_timeout_avps(scope)
+    emit_cdr_fields(scope)
+    armed = {
+        kind: _record_armed_route_states(scope, kind) for kind in _REQUEST_VALUES_KEY_BY_ROUTE_TYPE
+    }
+    _report_t_relay_differences(scope, armed["failure_route"])
+    _report_missing_route_headers(scope)
+    has_routes = armed["failure_route"] or armed["branch_route"]
+    if any(armed.values()) and call.name == "forward":
+        scope.add_report_note("forward() was stateless, but here the armed routes run")
+    if has_routes or scope.may_have_fact(Fact.GATEWAY_SELECTED):
+        text = "await relay_with_routes(request)" if has_routes else "await relay(request)"
+    else:
+        is_plain = not scope.may_have_fact(Fact.NEXT_HOP_SET) and not default_relay_options(scope)
+        is_plain &= scope.context == REQUEST_ROUTE_CONTEXT  # a branch route may have set options
+        text = "request.relay()" if is_plain else "relay(request)"
+    if is_allowed != TRUE_LITERAL:  # the relay changes what the test reads
+        scope.emit_line(f"result = {is_allowed.text}")
+        is_allowed = PythonExpression("result", BOOL_TYPE)
+    scope.emit_guarded(is_allowed, text)
+    if scope.context == REQUEST_ROUTE_CONTEXT:
+        scope.write_variable("relayed", TRUE_LITERAL)
+    waits = (
+        [Fact.RELAY_RESULT_AWAITED]
+        if armed["failure_route"] or scope.may_have_fact(Fact.GATEWAY_SELECTED)
+        else []
+    )
+    scope.add_facts(
+        Fact.REQUEST_RELAYED,
+        *waits,
+        removed=[
+            Fact.NOT_YET_REPLIED_OR_RELAYED,
+            Fact.URI_OR_NEXT_HOP_CHANGED,
+            Fact.MULTIPLE_BRANCHES,
+            *_routes_disarmed_by_relay(scope),
+        ],
+    )
+    return is_allowed
+
+
+def _emit_preloaded_route_removal(scope: TranslationScope) -> None:
+    """Emit code that removes preloaded Route headers before relaying, if the script has not handled
+    them on this code path.
+
+    If no path of the script looks at it, the main route rejects such requests instead.
+    """
+    if SCRIPT_CHECKS_PRELOADED_ROUTE_KEY in scope.constants and scope.may_have_fact(
+        Fact.PRELOADED_ROUTE_UNCHECKED
+    ):
+        test = build_initial_request_test(scope)
+        if scope.is_variable_assigned("follows_route"):
+            test = logical_and(test, negate_expression(scope.read_variable("follows_route")))
+        scope.emit_guarded(test, "request.remove_routes()")
+        scope.add_facts(removed=[Fact.PRELOADED_ROUTE_UNCHECKED])
+
+
+def _build_relays_again_condition(scope: TranslationScope) -> PythonExpression:
+    """Return the condition under which the original server would accept another `t_relay()` of a
+    request.
+
+    Kamailio needs a new destination, and OpenSIPS must not have received a 6xx.
+    """
+    path = scope.flow_state
+    if not scope.is_kamailio:
+        is_blocked = (
+            scope.context == FAILURE_ROUTE_CONTEXT and scope.modparam("tm.disable_6xx_block") != "1"
+        )
+        return (
+            PythonExpression(
+                f"{_FAILURE_RESULT_EXPR}.status < 600", BOOL_TYPE, COMPARISON_PRECEDENCE
+            )
+            if is_blocked
+            else TRUE_LITERAL
+        )
+    if not path.request_types_with_fact(Fact.REQUEST_RELAYED) or "uac_auth" in scope.script_text:
+        return TRUE_LITERAL
+    # this is the first relay on some paths
+    if path.request_types_with_fact(Fact.NOT_YET_REPLIED_OR_RELAYED):
+        if path.request_types_with_fact(
+            Fact.URI_OR_NEXT_HOP_CHANGED
+        ) & path.request_types_with_fact(Fact.REQUEST_RELAYED):
+            scope.add_report_note("a request that is already relayed gets no further branch")
+        return negate_expression(scope.read_variable("relayed"))
+    if not path.request_types_with_fact(
+        Fact.URI_OR_NEXT_HOP_CHANGED
+    ) and path.request_types_with_fact(Fact.MULTIPLE_BRANCHES):
+        scope.emit_line('request.uri = request.values["branches"].pop(0).uri', "only the branches")
+        emit_next_hop(scope, NONE_LITERAL)
+    return (
+        TRUE_LITERAL
+        if path.request_types_with_fact(Fact.URI_OR_NEXT_HOP_CHANGED)
+        or path.request_types_with_fact(Fact.MULTIPLE_BRANCHES)
+        else FALSE_LITERAL
+    )
+
+
+def _report_t_relay_differences(scope: TranslationScope, has_failure_route: bool) -> None:
+    """Add report notes where this `t_relay()` behaves differently in sipherd.
+
+    The differences depend on what the script has done to the request before the relay.
+    """
+    path = scope.flow_state
+    if path.request_types_with_fact(Fact.GATEWAY_FROM_DR_RULES) and path.request_types_with_fact(
+        Fact.SEND_SOCKET_SET
+    ):
+        scope.add_report_note("set the socket on the gateway, or dr_rules does not apply")
+    if scope.context == REQUEST_ROUTE_CONTEXT and path.reachable_request_types_mask & ~(
+        path.request_types_with_fact(Fact.NOT_YET_REPLIED_OR_RELAYED)
+        | path.request_types_with_fact(Fact.REQUEST_RELAYED)
+    ):
+        scope.add_report_note("sipherd does not relay a request that it has responded to")
+    for key in (
+        (*path.facts_with_prefix("onreply_route["), DEFAULT_ONREPLY_ROUTE_KEY)
+        if has_failure_route
+        else ()
+    ):
+        known = scope.previous_pass_route_summaries.get(key)
+        if known and known.side_effect_kinds & {ROUTE_ONLY_SETS_FLAGS, ROUTE_HAS_OTHER_EFFECT}:
+            text = f"{key} runs only for forwarded responses, so not before the failure_route"
+            scope.add_report_note(text)
+
+
+def _report_missing_route_headers(scope: TranslationScope) -> None:
+    """Report features that need Record-Route or Path in sipherd, if the request may lack it."""
+    path = scope.flow_state
+    unrouted = path.request_types_with_fact(Fact.NOT_RECORD_ROUTED)
+    later_facts: set[str] = set()
+    armed = [*path.facts_with_prefix("branch_route["), *path.facts_with_prefix("onreply_route[")]
+    for key in (*armed, DEFAULT_ONREPLY_ROUTE_KEY):
+        if known := scope.previous_pass_route_summaries.get(key):
+            later_facts |= known.added_request_facts
+            if key.startswith("branch") and known.flow_state_after_return:
+                left = known.flow_state_after_return.request_types_with_fact(Fact.NOT_RECORD_ROUTED)
+                unrouted &= left | ~path.request_types_with_fact(key)
+
+    def unrouted_methods(fact: Fact) -> set[str]:
+        kinds = -1 if fact in later_facts else path.request_types_with_fact(fact)
+        return path.restricted_to(unrouted & kinds).methods
+
+    fixed = path.request_types_with_fact(Fact.NAT_CONTACT_FIXED) & path.request_types_with_fact(
+        Fact.PATH_HEADER_NOT_ADDED
+    )
+    if "REGISTER" in path.restricted_to(fixed).methods:
+        scope.add_report_note("a relayed REGISTER keeps its Contact: call request.add_path()")
+    if methods := " and ".join(
+        sorted(unrouted_methods(Fact.NAT_CONTACT_FIXED) & _DIALOG_CREATING_METHODS)
+    ):
+        scope.add_report_note(f"Contact stays as it is: call request.record_route() for {methods}")
+    if "INVITE" in unrouted_methods(Fact.DIALOG_TRACKED):
+        text = "sipherd adds Record-Route to every call that it tracks or anchors"
+        scope.add_report_note(text, SEVERITY_MINOR)
+    # topoh and topos leave REGISTER and PUBLISH as they are
+    if path.restricted_to(unrouted).methods - {"REGISTER", "PUBLISH"} and scope.hides_topology:
+        scope.add_report_note(
+            "the original also hides the topology of requests that it does not record-route:"
+            " call request.hide_topology() for them"
+        )
+
+
+def default_relay_options(scope: TranslationScope) -> dict[str, float]:
+    """Return the default `relay()` options that tm's `fr_timer` and `disable_6xx_block` translate
+    to.
+    """
+    text = scope.modparam("tm.fr_timer") or scope.modparam("tm.fr_timeout")
+    seconds = float(text) if text.isdigit() else 0
+    seconds /= 1000 if seconds > 120 else 1  # Kamailio takes small values for seconds
+    options = {"response_timeout": seconds} if 0 < seconds < 30 else {}
+    return options | (
+        {"continue_on_6xx": True} if scope.is_modparam_enabled("tm.disable_6xx_block") else {}
+    )
+
+
+def _emit_address_argument(scope: TranslationScope, call: Call) -> bool:
+    """Emit code that sets the next hop from a call's arguments, as in `forward("10.0.0.1", 5060)`.
+    Return False if the arguments are not understood.
+    """
+    arguments = [argument_text(scope, call, at) for at in range(len(call.arguments))]
+    if (
+        len(arguments) == 2
+        and re.fullmatch(r"[1-9]\d+|\$.+", arguments[1])
+        and not _RELAY_FLAGS_PATTERN.fullmatch(arguments[0])
+    ):
+        arguments = [":".join(arguments)]
+    for flags in filter(_RELAY_FLAGS_PATTERN.fullmatch, arguments):
+        if not _IGNORABLE_RELAY_FLAGS_PATTERN.fullmatch(flags):
+            scope.add_report_note(f"the relay flags {flags} are not converted")
+    arguments = [item for item in arguments if not _RELAY_FLAGS_PATTERN.fullmatch(item)]
+    transport = call.name.partition("t_relay_to_")[2]
+    if not arguments or arguments == ["uri:host", "uri:port"]:
+        return not transport
+    match = _NEXT_HOP_ADDRESS_PATTERN.fullmatch(arguments[0])
+    if not match or len(arguments) > 1 or arguments[0].isdigit():
+        return False
+    port, transport = match[3] or "", match[1] or transport
+    hop = f"sip:{match[2]}{port and f':{port}'}{transport and f';transport={transport}'}"
+    has_more_targets = scope.may_have_fact(
+        Fact.MULTIPLE_BRANCHES
+    ) or scope.flow_state.facts_with_prefix("failure_route[")
+    template = "set_outbound_proxy(request, {})" if has_more_targets else SET_DESTINATION_TEMPLATE
+    emit_next_hop(scope, translate_format_string(scope, hop), template)
+    return True
+
+
+def _emit_timeout_avps(scope: TranslationScope) -> None:
+    for parameter, option in RELAY_OPTION_BY_TIMEOUT_MODPARAM.items():
+        avp = scope.modparam(parameter)
+        avp = avp if avp.startswith("$") else avp and f"$avp({avp})"
+        if not avp or not (option or scope.flow_state.is_reachable_by_initial_invite):
+            continue
+        if not scope.is_variable_assigned(resolved_variable_name(scope, parse_variable(avp))):
+            continue
+        seconds = as_int(translate_variable(scope, avp)).text
+        if option:
+            emit_relay_option(scope, option, seconds)
+        else:
+            scope.emit_line(f"set_dialog_timeout(request, {seconds})")
+
+
+def _routes_disarmed_by_relay(scope: TranslationScope) -> list[str]:
+    """Return the failure and branch routes whose `t_on_*()` setting is cleared by `t_relay()`.
+
+    OpenSIPS keeps its branch route.
+    """
+    kinds = ["failure_route[", *["branch_route["] * (scope.is_kamailio)]
+    return [key for kind in kinds for key in scope.flow_state.facts_with_prefix(kind)]
+
+
+def _record_armed_route_states(scope: TranslationScope, kind: str) -> bool:
+    """Record what is known about the request on entry to the routes set by a `t_on_*()` function.
+
+    `kind` is the route type, such as "failure_route". Return True if any of the routes has an
+    effect.
+    """
+    removed = [
+        Fact.NOT_YET_REPLIED_OR_RELAYED,
+        Fact.RELAY_RESULT_AWAITED,
+        Fact.URI_OR_NEXT_HOP_CHANGED,
+        *_routes_disarmed_by_relay(scope),
+        *[Fact.MULTIPLE_BRANCHES] * (kind != "branch_route"),
+    ]
+    if kind == "failure_route" and not scope.is_kamailio:
+        removed += GATEWAY_SELECTION_FACTS[1:]
+    has_effect = False
+    state = scope.flow_state.with_facts([Fact.REQUEST_RELAYED] * (kind == "failure_route"), removed)
+    for key in scope.flow_state.facts_with_prefix(f"{kind}["):
+        scope.record_route_entry(
+            key, state.restricted_to(scope.flow_state.request_types_with_fact(key))
+        )
+        has_effect |= scope.route_has_effect(kind, key[len(kind) + 1 : -1])
+    return has_effect
+
+
+def _convert_t_on_route(scope: TranslationScope, call: Call) -> PythonExpression:
+    """Translate `t_on_failure("X")`, `t_on_branch("X")` and `t_on_reply("X")`."""
+    kind, name = _ROUTE_TYPE_BY_T_ON_FUNCTION[call.name], argument_text(scope, call)
+    if "$" in name or scope.context == REPLY_ROUTE_CONTEXT:
+        return reject_call(
+            scope,
+            call,
+            f'assign the function to request.values["{_REQUEST_VALUES_KEY_BY_ROUTE_TYPE[kind]}"]',
+        )
+    is_defined = bool(name) and (kind, name) in scope.route_blocks
+    scope.add_facts(
+        *[f"{kind}[{name}]"] * is_defined, removed=scope.flow_state.facts_with_prefix(f"{kind}[")
+    )
+    if is_defined and scope.route_has_effect(kind, name):
+        scope.get_variable_usage(_REQUEST_VALUES_KEY_BY_ROUTE_TYPE[kind]).value_types.add(kind)
+        value = scope.function_name_by_route[kind, name]
+    elif scope.is_variable_assigned(
+        _REQUEST_VALUES_KEY_BY_ROUTE_TYPE[kind]
+    ):  # it replaces a route that does something
+        value = "None"
+    else:
+        return scope.skip_statement(f"{kind}[{name}] does nothing that sipherd needs")
+    scope.emit_line(f'request.values["{_REQUEST_VALUES_KEY_BY_ROUTE_TYPE[kind]}"] = {value}')
+    return TRUE_LITERAL
+
+
+def _convert_t_is_set(scope: TranslationScope, call: Call) -> PythonExpression:
+    name = _REQUEST_VALUES_KEY_BY_ROUTE_TYPE.get(argument_text(scope, call))
+    statement = scope.statement
+    if name is None:
+        return reject_call(scope, call, "unknown type of route")
+    body = (
+        [*statement.then_body, *statement.else_body]
+        if isinstance(statement, IfStatement)
+        else [None]
+    )
+    if any(getattr(getattr(item, "value", None), "name", "") != f"t_{name}" for item in body):
+        # even an empty route must be stored
+        scope.get_variable_usage(name).value_types.add(BOOL_TYPE)
+    return PythonExpression(f'"{name}" in request.values', BOOL_TYPE, COMPARISON_PRECEDENCE)
+
+
+def _convert_route_type_test(scope: TranslationScope, call: Call) -> PythonExpression:
+    """Translate `is_reply()`, `t_is_failure_route()` and similar into a constant."""
+    scope.skip_statement("the type of the route decides this test")
+    if call.name == "is_request":
+        return FALSE_LITERAL if scope.context == REPLY_ROUTE_CONTEXT else TRUE_LITERAL
+    return TRUE_LITERAL if scope.context in call.name else FALSE_LITERAL
+
+
+def _convert_check_transaction(scope: TranslationScope, call: Call) -> PythonExpression:
+    scope.skip_statement("sipherd handles retransmissions, CANCEL and ACK before the policy runs")
+    return FALSE_LITERAL if scope.context == REQUEST_ROUTE_CONTEXT else TRUE_LITERAL
+
+
+def _convert_response_status_test(scope: TranslationScope, call: Call) -> PythonExpression:
+    """Translate `t_check_status("486|408")` and the tests for a timeout."""
+    context, name = scope.context, call.name
+    if context not in (REPLY_ROUTE_CONTEXT, FAILURE_ROUTE_CONTEXT):
+        return reject_call(scope, call, "there is no response at this point")
+    if name == "t_check_status":
+        status = "reply.status" if context == REPLY_ROUTE_CONTEXT else _FAILURE_STATUS_EXPR
+        return build_status_test(scope, status, argument_text(scope, call))
+    if context == REPLY_ROUTE_CONTEXT:
+        return TRUE_LITERAL if name in ("t_any_replied", "t_branch_replied") else FALSE_LITERAL
+    if name.endswith("timeout"):
+        text = f"{_FAILURE_RESULT_EXPR}.status == 408 and {_FAILURE_RESULT_EXPR}.response is None"
+        return PythonExpression(text, BOOL_TYPE, AND_PRECEDENCE)
+    if name != "t_local_replied":
+        return PythonExpression(f"{_FAILURE_RESULT_EXPR}.had_response", BOOL_TYPE)
+    if argument_text(scope, call) == "last":
+        return PythonExpression(
+            f"{_FAILURE_RESULT_EXPR}.response is None", BOOL_TYPE, COMPARISON_PRECEDENCE
+        )
+    return PythonExpression(f"not {_FAILURE_RESULT_EXPR}.had_response", BOOL_TYPE, NOT_PRECEDENCE)
+
+
+def _read_response(scope: TranslationScope, variable: ParsedVariable) -> PythonExpression:
+    """Translate `$rs` and `$rr` of a response, or `$T_reply_code` and `$T_reply_reason`."""
+    is_status = variable.variable_class in ("rs", "T_reply_code")
+    if scope.context == REPLY_ROUTE_CONTEXT:
+        return PythonExpression(
+            *(("reply.status", INT_TYPE) if is_status else ("reply.reason", STR_TYPE))
+        )
+    if variable.variable_class in ("rs", "rr"):
+        return NONE_LITERAL
+    if scope.context != FAILURE_ROUTE_CONTEXT:
+        return scope.report_unsupported(
+            f"${variable.variable_class}", "there is no response at this point"
+        )
+    if is_status:
+        return PythonExpression(_FAILURE_STATUS_EXPR, INT_TYPE)
+    return PythonExpression(
+        f'getattr({_FAILURE_RESULT_EXPR}.response, "reason", None)', OPTIONAL_STR_TYPE
+    )
+
+
+def _convert_t_set_fr(scope: TranslationScope, call: Call) -> PythonExpression:
+    """Translate `t_set_fr(30000, 2000)`, where 0 keeps the timer, and `t_reset_fr()`."""
+    for at, option in enumerate(("timeout", "response_timeout")):
+        if call.name == "t_reset_fr":
+            emit_relay_option(scope, option, "None")
+        elif argument_text(scope, call, at) not in ("", "0"):
+            time = as_int(translate_argument(scope, call.arguments[at]))
+            number = constant_number(time)
+            seconds = (
+                f"{number / 1000:g}" if number else f"{time.as_parenthesized_operand(7)} / 1000"
+            )
+            emit_relay_option(scope, option, seconds)
+    return TRUE_LITERAL
+
+
+def _assign_timeout(
+    scope: TranslationScope, variable: ParsedVariable, code: PythonExpression
+) -> None:
+    """Translate OpenSIPS' `$T_fr_inv_timeout = seconds` and `$T_fr_timeout = seconds`."""
+    option = "timeout" if "inv" in variable.variable_class else "response_timeout"
+    emit_relay_option(scope, option, as_int(code).text)
+
+
+def _convert_disable_6xx(scope: TranslationScope, call: Call) -> PythonExpression:
+    emit_relay_option(scope, "continue_on_6xx", str(argument_text(scope, call) != "0"))
+    return TRUE_LITERAL
+
+
+def _convert_serial_forking(scope: TranslationScope, call: Call) -> PythonExpression:
+    scope.emit_line('request.values["is_serial"] = True')
+    scope.add_report_note(
+        "one relay() tries all contacts in the order of their q values, whatever they respond;"
+        " the failure_route runs only afterwards, and finds no further contact"
+    )
+    return TRUE_LITERAL
+
+
+def _convert_next_contacts(scope: TranslationScope, call: Call) -> PythonExpression:
+    scope.skip_statement("relay() tries all contacts in the order of their q values")
+    return FALSE_LITERAL if scope.context == FAILURE_ROUTE_CONTEXT else TRUE_LITERAL
+
+
+def _convert_uac_auth(scope: TranslationScope, call: Call) -> PythonExpression:
+    scope.add_report_note("set the gateway's username and password in sipherd.toml")
+    return FALSE_LITERAL
+
+
+def _convert_b2bua(scope: TranslationScope, call: Call) -> PythonExpression:
+    """Translate `b2b_init_request("top hiding")` into B2BUA mode and a relay."""
+    if argument_text(scope, call) != "top hiding":
+        return reject_call(scope, call, "only the B2B scenario 'top hiding' is supported")
+    scope.emit_line("request.b2bua()")
+    scope.add_facts(removed=[Fact.NOT_RECORD_ROUTED])
+    return convert_relay(scope, Call(call.name, []))
+
+
+def _convert_send_request(scope: TranslationScope, call: Call) -> PythonExpression:
+    """Translate `uac_req_send()`, which sends what the script has put into `$uac_req(...)`."""
+    fields = set(re.findall(r"\$uac_req\((\w+)\)\s*=[^=]", scope.script_text)) - {"all"}
+    if not {"method", "ruri"} <= fields or fields & {"auser", "apasswd", "evroute"}:
+        return reject_call(scope, call, "use request.send_request(), or a gateway with a password")
+    if "hdrs" in fields and re.search(r'(?i)(?:"|\\n)\s*(?:Contact|Route)\s*:', scope.script_text):
+        scope.add_report_note("send_request() gives 500 if $uac_req(hdrs) has Contact or Route")
+    for name in sorted(fields - {"method", "ruri", *_UAC_REQ_FIELDS}):
+        text = f"{format_expression(call)}: $uac_req({name}) is not converted"
+        scope.add_report_note(text, SEVERITY_MINOR if name == "callid" else SEVERITY_ROUTING)
+    values = {name: f"$uac_req({name})" for name in ("method", "ruri", *_UAC_REQ_FIELDS)}
+    given = [
+        _UAC_REQ_FIELDS.get(name, "{}").format(as_str(translate_variable(scope, variable)).text)
+        for name, variable in values.items()
+        if name in fields
+    ]
+    scope.emit_line(f"request.send_request({', '.join(given)})")
+    return TRUE_LITERAL
+
+
+_UAC_REQ_FIELDS: Final = {
+    "hdrs": "headers=header_pairs({})",
+    "body": "body={}",
+    "furi": "from_uri={} or None",
+}
+HANDLERS: Final[dict[str, CallTranslator]] = {
+    "relay": convert_relay,
+    "arm": _convert_t_on_route,
+    "t_is_set": _convert_t_is_set,
+    "route_type": _convert_route_type_test,
+    "check_transaction": _convert_check_transaction,
+    "response_test": _convert_response_status_test,
+    "t_set_fr": _convert_t_set_fr,
+    "disable_6xx": _convert_disable_6xx,
+    "serial_forking": _convert_serial_forking,
+    "next_contacts": _convert_next_contacts,
+    "uac_auth": _convert_uac_auth,
+    "b2bua": _convert_b2bua,
+    "send_request": _convert_send_request,
+}
+VARIABLE_READERS: Final[dict[str, Callable[..., PythonExpression]]] = dict.fromkeys(
+    ("rs", "rr", "T_reply_code", "T_reply_reason"), _read_response
+)
+VARIABLE_ASSIGNERS: Final[dict[str, Callable[..., None]]] = {
+    **dict.fromkeys(("T_fr_inv_timeout", "T_fr_timeout"), _assign_timeout),
+    # the relay reads these AVPs
+    **dict.fromkeys(
+        (f"modparam {each}" for each in RELAY_OPTION_BY_TIMEOUT_MODPARAM), lambda *_: None
+    ),
+}

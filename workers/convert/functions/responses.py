@@ -1,0 +1,173 @@
+"""Translation of the functions that send or change a response."""
+
+from __future__ import annotations
+
+import re
+from typing import Final
+
+from proxy.constants import reason_phrase
+from workers.convert.functions.access import report_ignored_auth_failure, report_ignored_changes
+from workers.convert.functions.messages import translate_header_lines
+from workers.convert.language.arguments import (
+    CallTranslator,
+    argument_text,
+    reject_call,
+    text_argument,
+    translate_argument,
+)
+from workers.convert.language.flow_state import Fact
+from workers.convert.language.matching import build_method_test
+from workers.convert.language.scope import (
+    BRANCH_ROUTE_CONTEXT,
+    REPLY_ROUTE_CONTEXT,
+    REQUEST_ROUTE_CONTEXT,
+    TranslationScope,
+)
+from workers.convert.language.variables import translate_format_string
+from workers.convert.output.code import (
+    BOOL_TYPE,
+    NOT_PRECEDENCE,
+    TRUE_LITERAL,
+    PythonExpression,
+    as_int,
+    as_str,
+    constant_number,
+    constant_value,
+    logical_and,
+    str_literal,
+)
+from workers.convert.output.layout import IfNode, SimpleStatementNode
+from workers.convert.script.grammar import Call, format_expression
+from workers.convert.tables.mappings import SEVERITY_MINOR
+
+_REPLY_HEADERS_EXPRESSION: Final = 'request.values.get("reply_headers", [])'
+
+
+def _convert_reply(scope: TranslationScope, call: Call) -> PythonExpression:
+    """Translate `sl_send_reply(404, "Not here")` and similar."""
+    if scope.context in (REPLY_ROUTE_CONTEXT, BRANCH_ROUTE_CONTEXT):
+        return reject_call(scope, call, f"a {scope.context} route cannot respond here")
+    status = as_int(translate_argument(scope, call.arguments[0]))
+    number = constant_number(status)
+    if number is not None and not 100 <= number <= 699:
+        return reject_call(scope, call, "this is not a status code")
+    if number == 100:
+        return scope.skip_statement("sipherd sends 100 Trying by itself")
+    if scope.may_have_fact(Fact.AUTH_REJECTION_ALREADY_SENT):
+        text = f"{format_expression(call)}: authorize() has already sent 401, 407 or 403"
+        scope.add_report_note(text, SEVERITY_MINOR)
+        scope.add_facts(removed=[Fact.AUTH_REJECTION_ALREADY_SENT])
+        if not scope.may_have_fact(Fact.NOT_YET_REPLIED_OR_RELAYED):
+            return TRUE_LITERAL
+    if scope.context == REQUEST_ROUTE_CONTEXT and scope.may_have_fact(Fact.REQUEST_RELAYED):
+        text = "a response after the relay cancels it; the original let it continue"
+        scope.add_report_note(text)
+    arguments = [status.text]
+    text = argument_text(scope, call, 1)
+    reason = as_str(translate_format_string(scope, text))
+    if call.name == "t_reply" and scope.is_kamailio and not text.startswith("$"):
+        reason = str_literal(text)  # it takes a variable or a constant, but no mixture
+    if text and not (number and constant_value(reason) == reason_phrase(number).decode()):
+        arguments.append(reason.text)
+    headers = [_REPLY_HEADERS_EXPRESSION] if scope.may_have_fact(Fact.REPLY_HEADERS_ADDED) else []
+    if number is None or 300 <= number < 400:
+        headers.append(f"redirect_contacts(request, {status.text})")
+    arguments += [f"headers={' + '.join(headers)}"] if headers else []
+    arguments += (
+        [f"body={text_argument(scope, call, 2).text}"] if call.name.endswith("body") else []
+    )
+    scope.emit_line(f"request.reply({', '.join(arguments)})")
+    if number and number >= 200:
+        scope.add_facts(removed=[Fact.NOT_YET_REPLIED_OR_RELAYED])
+    return TRUE_LITERAL
+
+
+def _convert_options_reply(scope: TranslationScope, call: Call) -> PythonExpression:
+    """Translate `options_reply()`, which sends 200 to an OPTIONS whose Request-URI has no user
+    part.
+    """
+    report_ignored_changes(scope, call)
+    has_no_user = PythonExpression("not request.uri.user", BOOL_TYPE, NOT_PRECEDENCE)
+    test = logical_and(build_method_test(scope, {"OPTIONS"}), has_no_user)
+    headers = '{"Accept": "*/*", "Accept-Encoding": "", "Accept-Language": "en"}'
+    scope.emit_guarded(test, f"request.reply(200, headers={headers})")
+    return test
+
+
+def _convert_reply_error(scope: TranslationScope, call: Call) -> PythonExpression:
+    if scope.context != REQUEST_ROUTE_CONTEXT or not scope.may_have_fact(
+        Fact.NOT_YET_REPLIED_OR_RELAYED
+    ):
+        return scope.skip_statement("relay() and save() send their own error responses")
+    scope.emit_line("request.reply(500)")
+    scope.add_facts(removed=[Fact.NOT_YET_REPLIED_OR_RELAYED])
+    return TRUE_LITERAL
+
+
+def _convert_append_to_reply(scope: TranslationScope, call: Call) -> PythonExpression:
+    """Translate `append_to_reply()`, which adds headers to all later local responses."""
+    lines = translate_header_lines(scope, call)
+    if isinstance(lines, PythonExpression):
+        return lines
+    pairs = lines if isinstance(lines, str) else f"[{', '.join(f'({line})' for line in lines)}]"
+    scope.emit_line(f'request.values.setdefault("reply_headers", []).extend({pairs})')
+    scope.add_facts(Fact.REPLY_HEADERS_ADDED)
+    return TRUE_LITERAL
+
+
+def _convert_change_status(scope: TranslationScope, call: Call) -> PythonExpression:
+    if scope.context != REPLY_ROUTE_CONTEXT:
+        return reject_call(scope, call, "only an on_reply handler can change a response")
+    if "503" in " ".join(map(format_expression, scope.enclosing_conditions)):
+        scope.add_report_note("a 503 becomes 500 without running a reply route")
+    status = as_int(translate_argument(scope, call.arguments[0])).text
+    scope.emit_line(f"reply.change_status({status}, {text_argument(scope, call, 1).text})")
+    return TRUE_LITERAL
+
+
+def _convert_save(scope: TranslationScope, call: Call) -> PythonExpression:
+    """Translate `save("location")`, which also sends the response."""
+    flags = argument_text(scope, call, 1)
+    is_silent = (
+        "no-reply" in flags or ("r" in flags and "-" not in flags) or flags.endswith(tuple("2367"))
+    )
+    if scope.context != REQUEST_ROUTE_CONTEXT or is_silent:
+        return reject_call(scope, call, "this mid-registrar feature is not supported")
+    saves = set(re.findall(r"\bsave\s*\(\s*([^;)]*?)\s*\)", scope.script_text))
+    if len(saves) > 1:
+        text = "sipherd has one location table, and one set of [registrar] options for all calls"
+        scope.add_report_note(text)
+    if is_single := flags.endswith(("4", "5")):
+        scope.constants["[registrar] max_contacts"] = "1"
+    if is_single or re.search("force-|^[^-]*f[^-]*$", flags):
+        scope.constants["[registrar] when_full"] = '"replace"'
+    if not scope.is_kamailio:
+        modes = enumerate(("off", "lazy", "strict"))
+        mode = next((each for at, each in modes if re.search(f"p{at}|path-{each}", flags)), "none")
+        scope.constants["[registrar] path_mode"] = f'"{mode}"'
+    report_ignored_changes(scope, call)
+    report_ignored_auth_failure(scope)
+    scope.add_facts(removed=[Fact.NOT_YET_REPLIED_OR_RELAYED])
+    return PythonExpression("request.save()", BOOL_TYPE)
+
+
+def _convert_handle_subscribe(scope: TranslationScope, call: Call) -> PythonExpression:
+    text = "handle_subscribe(): sipherd serves BLF only, and rejects other events with 489"
+    scope.add_report_note(text, SEVERITY_MINOR)
+    is_other = PythonExpression(
+        "not await request.accept_subscription()", BOOL_TYPE, NOT_PRECEDENCE
+    )
+    scope.emitted_nodes.append(IfNode(is_other, [SimpleStatementNode("request.reply(489)")], []))
+    scope.add_facts(removed=[Fact.NOT_YET_REPLIED_OR_RELAYED])
+    return TRUE_LITERAL
+
+
+HANDLERS: Final[dict[str, CallTranslator]] = {
+    "reply": _convert_reply,
+    "options_reply": _convert_options_reply,
+    "reply_error": _convert_reply_error,
+    "append_to_reply": _convert_append_to_reply,
+    "change_status": _convert_change_status,
+    "save": _convert_save,
+    "handle_subscribe": _convert_handle_subscribe,
+}

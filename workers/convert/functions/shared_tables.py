@@ -1,0 +1,123 @@
+"""Translates `$sht(name=>key)`, `$shv(name)` and `cache_store()` into shared tables."""
+
+from __future__ import annotations
+
+import re
+from typing import NamedTuple
+
+from workers.convert.language.scope import TranslationScope
+from workers.convert.language.script_variables import initial_parameter_value
+from workers.convert.language.variables import ParsedVariable, translate_text
+from workers.convert.output.code import (
+    ANY_TYPE,
+    BOOL_TYPE,
+    INT_TYPE,
+    NONE_TYPE,
+    NULLABLE_TYPES,
+    STR_OR_INT_TYPE,
+    PythonExpression,
+    as_int,
+    is_unsupported,
+    quote_python_string,
+)
+
+
+class _TableEntryExpressions(NamedTuple):
+    """The generated Python expressions for a `$sht()` entry: its table, key and default value."""
+
+    table: str
+    key: str
+    default_value_code: str  # the value of a missing key; "" for null
+    expiry_s: int
+    write_restarts_expiry: bool
+
+
+def policy_table_name(name: str) -> str:
+    """Return the name of the `[tables.NAME]` section for a table of the script."""
+    return re.sub(r"[^\w-]+", "_", name.strip(), flags=re.ASCII)[:32]
+
+
+def build_table(scope: TranslationScope, name: str, seconds: int) -> str:
+    """Declare a shared table in the generated settings and return the Python code that accesses it.
+    Its entries expire after `seconds`, or never if that is 0.
+    """
+    name = policy_table_name(name)
+    scope.constants[f"[tables.{name}] seconds"] = str(seconds)
+    return f"request.table({quote_python_string(name)})"
+
+
+def _translate_table_entry(
+    scope: TranslationScope, variable: ParsedVariable
+) -> _TableEntryExpressions | None:
+    """Translate the table and key of a `$sht(table=>key)` or `$shv(name)` variable into Python
+    code. Return None if the script does not define the table.
+    """
+    if variable.variable_class == "shv":
+        module = "pv" if scope.is_kamailio else "cfgutils"
+        initial = initial_parameter_value(scope, f"{module}.shvset", variable.argument).text
+        key = quote_python_string(variable.argument)
+        return _TableEntryExpressions(
+            build_table(scope, "shared_variables", 0), key, initial, 0, False
+        )
+    name, arrow, key = variable.argument.partition("=>")
+    definitions = scope.modparam("htable.htable")
+    match = re.search(rf"(?m)^\s*{re.escape(name.strip())}\s*=>(.*)", definitions)
+    if not match or not arrow:
+        return None
+    options = {
+        key: int(value) for key, value in re.findall(r"(\w+)\s*=\s*(-?\d+)", match[1].lower())
+    }
+    seconds = options.get("autoexpire", 0)
+    return _TableEntryExpressions(
+        build_table(scope, name, seconds),
+        translate_text(scope, key.lstrip()).text,
+        str(options.get("initval", "")),
+        seconds,
+        bool(seconds and options.get("updateexpire", 1)),
+    )
+
+
+def _report_undefined_table(scope: TranslationScope, variable: ParsedVariable) -> PythonExpression:
+    return scope.report_unsupported(
+        f"${variable.variable_class}({variable.argument})", "no modparam defines it"
+    )
+
+
+def read_table_entry(scope: TranslationScope, variable: ParsedVariable) -> PythonExpression:
+    """Translate a read of `$sht()`, `$shv()`, `$shtinc()` or `$shtdec()`."""
+    entry = _translate_table_entry(scope, variable)
+    if entry is None:
+        return _report_undefined_table(scope, variable)
+    if variable.variable_class in ("sht", "shv"):
+        default = entry.default_value_code and f", {entry.default_value_code}"
+        return PythonExpression(
+            f"{entry.table}.get({entry.key}{default})", STR_OR_INT_TYPE if default else ANY_TYPE
+        )
+    by = 1 if variable.variable_class == "shtinc" else -1
+    expiry = f", seconds={entry.expiry_s}" if entry.write_restarts_expiry else ""
+    if entry.default_value_code == "0":
+        return PythonExpression(f"{entry.table}.increment({entry.key}, {by}{expiry})", INT_TYPE)
+    arguments = f"{entry.table}, {entry.key}, {by}, {entry.default_value_code or None}{expiry}"
+    return PythonExpression(f"add_to_entry({arguments})", ANY_TYPE)
+
+
+def write_table_entry(
+    scope: TranslationScope, variable: ParsedVariable, code: PythonExpression
+) -> None:
+    """Translate an assignment to `$sht()`, `$shv()` or `$shtex()`; null removes the entry."""
+    entry = _translate_table_entry(scope, variable)
+    if entry is None or is_unsupported(code):
+        scope.emit_side_effects(code if entry else _report_undefined_table(scope, variable))
+        return
+    code = as_int(code) if code.kind == BOOL_TYPE else code
+    if variable.variable_class == "shtex":
+        value, seconds = f"{entry.table}.get({entry.key})", as_int(code).text
+        scope.emit_line(f"set_entry({entry.table}, {entry.key}, {value}, {seconds})")
+    elif code.kind == NONE_TYPE:
+        scope.emit_line(f"{entry.table}.remove({entry.key})")
+    elif code.kind in NULLABLE_TYPES:
+        scope.emit_line(f"set_entry({entry.table}, {entry.key}, {code.text})")
+    else:
+        scope.emit_line(f"{entry.table}.set({entry.key}, {code.text})")
+    if entry.expiry_s and not entry.write_restarts_expiry and code.kind != NONE_TYPE:
+        scope.add_report_note("updateexpire=0: here, an assignment restarts the expiry")

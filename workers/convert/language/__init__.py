@@ -1,0 +1,1 @@
+"""Translates the script language: statements, expressions, variables and routes."""

@@ -1,0 +1,118 @@
+"""Helpers for reading the arguments of a function call in the source script."""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Callable, Sequence
+from typing import Final
+
+from workers.convert.language.scope import REPLY_ROUTE_CONTEXT, TranslationScope
+from workers.convert.language.variables import translate_format_string
+from workers.convert.output.code import PythonExpression, as_str
+from workers.convert.script.grammar import (
+    BinaryOperation,
+    Call,
+    Expression,
+    Literal,
+    Variable,
+    format_expression,
+)
+from workers.convert.script.tokens import NUMBER_TOKEN, unquote_string_literal
+from workers.convert.script.tokens import STRING_TOKEN as QUOTED
+from workers.convert.tables.mappings import SEVERITY_ROUTING, SEVERITY_SECURITY
+
+CallTranslator = Callable[[TranslationScope, Call], PythonExpression]
+ANY_ARGUMENT_PATTERN: Final = "*"
+
+
+def check_arguments(
+    scope: TranslationScope,
+    call: Call,
+    supported_patterns: Sequence[str],
+    severity: str = SEVERITY_ROUTING,
+) -> PythonExpression | None:
+    """Report each argument that does not match its regular expression in `supported_patterns`.
+
+    Return the code that rejects the request if the function is a security check; else None.
+    """
+    for at in range(len(call.arguments)):
+        pattern = supported_patterns[at] if at < len(supported_patterns) else ""
+        text = argument_text(scope, call, at)
+        if "..." in supported_patterns[: at + 1] or pattern == ANY_ARGUMENT_PATTERN or not text:
+            continue
+        if not re.fullmatch(pattern, text, re.I):
+            reason = f"argument {at + 1} is not converted"
+            if severity == SEVERITY_SECURITY:
+                return scope.report_unsupported(format_expression(call), reason, SEVERITY_SECURITY)
+            scope.add_report_note(f"{format_expression(call)}: {reason}", severity)
+    return None
+
+
+def reject_call(
+    scope: TranslationScope, call: Call, reason: str, severity: str = SEVERITY_ROUTING
+) -> PythonExpression:
+    """Report a script function call as unsupported, and return code that fails the request with
+    500.
+    """
+    return scope.report_unsupported(format_expression(call), reason, severity)
+
+
+def text_argument(scope: TranslationScope, call: Call, index: int = 0) -> PythonExpression:
+    """Translate argument number `index` of a call into a str expression."""
+    return as_str(translate_argument(scope, call.arguments[index]))
+
+
+def translate_argument(scope: TranslationScope, value: Expression) -> PythonExpression:
+    """Translate an argument of a script function call into a Python expression.
+
+    Script variables inside a quoted string, as in "sip:$rU@host", are translated too.
+    """
+    if isinstance(value, Literal) and value.kind == QUOTED:
+        return translate_format_string(scope, literal_text(scope, value))
+    return scope.translate_as_value(value)
+
+
+def literal_text(scope: TranslationScope, value: Expression) -> str:
+    """Return the text of a literal argument of a script function, without its quotes.
+
+    A name defined by the preprocessor (`#!define`) is replaced by its value.
+    """
+    if (
+        isinstance(value, BinaryOperation)
+        and (text := _flatten_concatenation(scope, value)) is not None
+    ):
+        return text
+    if not isinstance(value, Literal):
+        return value.text if isinstance(value, Variable) else format_expression(value)
+    text = scope.defines.get(value.text, value.text) if value.kind != QUOTED else value.text
+    return unquote_string_literal(text.strip())
+
+
+def _flatten_concatenation(scope: TranslationScope, value: Expression) -> str | None:
+    """Rewrite a string concatenation in the script as one string with embedded variables.
+
+    For example, `"a" + $rU + "b"` becomes `a$(rU)b`. Return None if the expression contains
+    anything but strings, variables and `+`.
+    """
+    if isinstance(value, Variable):
+        return re.sub(r"^\$([\w.]+)$", r"$(\1)", value.text)
+    if isinstance(value, Literal):
+        return None if value.kind == NUMBER_TOKEN else literal_text(scope, value)
+    if not isinstance(value, BinaryOperation) or value.operator != "+":
+        return None
+    left = _flatten_concatenation(scope, value.left)
+    right = _flatten_concatenation(scope, value.right)
+    return None if left is None or right is None else left + right
+
+
+def argument_text(scope: TranslationScope, call: Call, index: int = 0) -> str:
+    """Return argument number `index` of a script function call as text, or "" if omitted."""
+    return literal_text(scope, call.arguments[index]) if len(call.arguments) > index else ""
+
+
+def message_object_name(scope: TranslationScope) -> str:
+    """Return the variable that holds the SIP message in the code generated for the current route.
+
+    It is "reply" in a route that handles responses and "request" in any other.
+    """
+    return "reply" if scope.context == REPLY_ROUTE_CONTEXT else "request"

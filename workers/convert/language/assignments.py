@@ -1,0 +1,154 @@
+"""Translation of a script's assignment statements.
+
+Assignments to routing variables, such as `$ru` and `$du`, use the handlers in
+`scope.variable_assigners`.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from typing import Final
+
+from workers.convert.functions.shared_tables import write_table_entry
+from workers.convert.language.comparisons import FUNCTION_LIKE_OPERATORS, build_null_test
+from workers.convert.language.scope import TranslationScope
+from workers.convert.language.script_variables import modparam_using_variable, write_script_variable
+from workers.convert.language.variables import (
+    SCRIPT_VARIABLE_CLASSES,
+    ParsedVariable,
+    parse_variable,
+    script_constant_value,
+    translate_format_string,
+)
+from workers.convert.output.code import (
+    BOOL_TYPE,
+    NULLABLE_TYPES,
+    TRUE_LITERAL,
+    PythonExpression,
+    as_int,
+    as_str,
+    negate_expression,
+)
+from workers.convert.output.layout import IfNode
+from workers.convert.script.grammar import (
+    AssignStatement,
+    BinaryOperation,
+    Call,
+    Expression,
+    Variable,
+    format_expression,
+)
+
+
+def translate_assignment(scope: TranslationScope, statement: AssignStatement) -> None:
+    """Translate the assignment `$x = value`."""
+    target, value = format_expression(statement.target), statement.value
+    target = scope.defines.get(target, target).strip()
+    variable = parse_variable(target)
+    if statement.operator == ":=" and variable.variable_class == "avp":
+        target = f"$(avp({variable.argument})[*])"
+    elif statement.operator not in ("=", ":="):
+        value = BinaryOperation(statement.operator[0], statement.target, value)
+    if isinstance(value, Call) and value.name not in FUNCTION_LIKE_OPERATORS:
+        code = scope.translate_return_code(value)
+    else:
+        code = scope.translate_as_value(value)
+    if scope.is_kamailio and isinstance(value, Variable) and value.text.endswith("{uri.port})"):
+        code = as_int(code)  # a missing port prints as nothing, but is assigned as 0
+    setting = (
+        modparam_using_variable(scope, variable)
+        if variable.variable_class in SCRIPT_VARIABLE_CLASSES
+        else ""
+    )
+    if setting in scope.variable_assigners:
+        scope.variable_assigners[setting](scope, variable, code)
+    elif setting:
+        scope.add_report_note(f"{target}: its effect through {setting} is not converted")
+    if (is_valid := _build_operand_not_null_test(scope, value)) == TRUE_LITERAL:
+        emit_variable_assignment(scope, target, code)
+    else:
+        emit_conditional_assignments(scope, is_valid, {target: code})
+
+
+def _build_operand_not_null_test(scope: TranslationScope, value: Expression) -> PythonExpression:
+    """Return the condition that an assignment's arithmetic operand is not null.
+
+    OpenSIPS skips an assignment that calculates with null.
+    """
+    while isinstance(value, BinaryOperation) and isinstance(value.left, BinaryOperation):
+        value = value.left
+    if scope.is_kamailio or not isinstance(value, BinaryOperation):
+        return TRUE_LITERAL
+    is_sum = value.operator == "+" and isinstance(script_constant_value(scope, value.right), int)
+    if not isinstance(value.left, Variable) or not (is_sum or value.operator in "-*/%&|^"):
+        return TRUE_LITERAL
+    left = scope.translate_as_value(value.left)
+    return negate_expression(build_null_test(left)) if left.kind in NULLABLE_TYPES else TRUE_LITERAL
+
+
+def emit_variable_assignment(scope: TranslationScope, target: str, code: PythonExpression) -> None:
+    """Emit an assignment of `code` to the script variable named by `target`."""
+    variable = parse_variable(target)
+    assigner = (
+        None
+        if variable.subscript
+        else scope.variable_assigners.get(variable.variable_class)
+        or _ASSIGNER_BY_VARIABLE_CLASS.get(variable.variable_class)
+    )
+    is_variable = target.startswith("$") and not variable.transformations
+    if is_variable and variable.variable_class in SCRIPT_VARIABLE_CLASSES:
+        write_script_variable(scope, target, variable, code)
+    elif is_variable and assigner:
+        assigner(scope, variable, code)
+    else:
+        scope.emit_side_effects(
+            scope.report_unsupported(target, "it cannot be assigned in sipherd")
+        )
+
+
+def emit_lookup_with_outputs(
+    scope: TranslationScope, lookup_code: str, outputs: dict[str, PythonExpression]
+) -> PythonExpression:
+    """Emit code for a script function that looks something up and fills output variables.
+
+    The code is `found = <lookup_code>`, followed by the assignments in `outputs` (script variable
+    to value), which run only if the lookup succeeds. Return the expression `found`.
+    """
+    scope.emit_line(f"found = {lookup_code}")
+    emit_conditional_assignments(scope, PythonExpression("found"), outputs)
+    return PythonExpression("found", BOOL_TYPE)
+
+
+def emit_conditional_assignments(
+    scope: TranslationScope, test: PythonExpression, outputs: dict[str, PythonExpression]
+) -> None:
+    """Emit assignments that run only if `test` is true."""
+    outer, scope.emitted_nodes = scope.emitted_nodes, []
+    assigned = set(scope.current_function.assigned_variables)
+    try:
+        for target, code in outputs.items():
+            emit_variable_assignment(scope, target, code)
+    finally:
+        code_nodes = scope.emitted_nodes
+        scope.emitted_nodes = outer
+        scope.current_function.assigned_variables = assigned
+    if code_nodes:
+        scope.emitted_nodes.append(IfNode(test, code_nodes, []))
+
+
+def _assign_dialog_variable(
+    scope: TranslationScope, variable: ParsedVariable, code: PythonExpression
+) -> None:
+    if scope.is_kamailio and code.text.lstrip("-").isdigit():
+        scope.add_report_note("Kamailio rejects a number for $dlg_var(); here it is stored")
+    name = as_str(translate_format_string(scope, variable.argument.strip('"')))
+    # Kamailio scripts may set it long before dlg_manage(), even for requests that they reject.
+    option = ", creates=False" if scope.is_kamailio else ""
+    scope.emit_line(f"set_dialog_variable(request, {name.text}, {code.text}{option})")
+
+
+_VariableAssigner = Callable[[TranslationScope, ParsedVariable, PythonExpression], None]
+_ASSIGNER_BY_VARIABLE_CLASS: Final[dict[str, _VariableAssigner]] = {
+    **dict.fromkeys(("sht", "shtex", "shv"), write_table_entry),
+    **dict.fromkeys(("dlg_var", "dlg_val"), _assign_dialog_variable),
+}

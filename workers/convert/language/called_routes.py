@@ -1,0 +1,180 @@
+"""Translation of `route(X)` and of the other ways in which a script calls a route."""
+
+from __future__ import annotations
+
+import re
+from itertools import product
+from typing import Final
+
+from workers.convert.language.arguments import (
+    CallTranslator,
+    argument_text,
+    reject_call,
+    translate_argument,
+)
+from workers.convert.language.flow_state import FlowState
+from workers.convert.language.scope import (
+    REPLY_ROUTE_CONTEXT,
+    SUBROUTE_TYPES,
+    TranslatedRouteSummary,
+    TranslationScope,
+)
+from workers.convert.language.variables import ParsedVariable
+from workers.convert.output.code import (
+    ADDITION_PRECEDENCE,
+    ANY_TYPE,
+    BOOL_TYPE,
+    COMPARISON_PRECEDENCE,
+    FALSE_LITERAL,
+    INT_TYPE,
+    TRUE_LITERAL,
+    PythonExpression,
+    as_int,
+)
+from workers.convert.output.layout import IfNode, JumpNode
+from workers.convert.script.grammar import Call, format_expression
+
+
+def translate_route_call(
+    scope: TranslationScope, call: Call, result_type: str = ""
+) -> PythonExpression:
+    """Translate a `route(X)` call. `result_type` is the type as which the script uses the route's
+    return code, or "" if it is ignored.
+    """
+    name = re.sub(r"[\"'\s]", "", format_expression(call.arguments[0])) if call.arguments else ""
+    kind = SUBROUTE_TYPES[scope.context]
+    if not name or (kind, name) not in scope.route_blocks:
+        code = scope.report_unsupported(f"route({name})", "there is no such route")
+        if not result_type:
+            scope.emit_side_effects(code)
+        return code
+    for at, item in enumerate(call.arguments[1:], 1):
+        scope.write_variable(
+            f"{scope.function_name_by_route['route', name]}_param_{at}",
+            translate_argument(scope, item),
+        )
+    key = scope.mark_route_reachable(kind, name)
+    scope.record_route_entry(key, scope.flow_state)
+    summary = scope.previous_pass_route_summaries.get(key) or TranslatedRouteSummary()
+    function = scope.function_name_by_route[kind, name]
+    text = f"{function}(request{', reply' * (scope.context == REPLY_ROUTE_CONTEXT)})"
+    scope.return_code, scope.function_with_unknown_error_code, code = None, "", TRUE_LITERAL
+    if result_type:
+        kinds = scope.current_function.return_type_by_route
+        kinds[key] = INT_TYPE if INT_TYPE in (result_type, kinds.get(key)) else result_type
+        code = _emit_call_with_result(scope, PythonExpression(text, result_type), summary)
+    else:
+        _emit_route_call(scope, text, summary)
+    _update_facts_after_call(scope, summary)
+    return code
+
+
+def read_route_parameter(scope: TranslationScope, variable: ParsedVariable) -> PythonExpression:
+    """Translate `$param(1)`, an argument of the current route."""
+    route = scope.function_name_by_route.get(
+        ("route", scope.current_function.name.partition("[")[2][:-1]), "route"
+    )
+    return scope.read_variable(f"{route}_param_{variable.argument}", ANY_TYPE)
+
+
+def _emit_route_call(scope: TranslationScope, text: str, summary: TranslatedRouteSummary) -> None:
+    """Emit a call of a route whose return code is ignored. If that route executes `exit`, the
+    generated caller exits too.
+    """
+    if "exit" not in summary.jump_keywords:
+        scope.skip_statement("the route does nothing that sipherd needs")
+        if summary.has_side_effect:
+            scope.emit_line(text)
+    elif "return" not in summary.jump_keywords:
+        scope.emit_line(text)
+        scope.emitted_nodes.append(JumpNode("exit"))
+    else:
+        has_exited = PythonExpression(text, BOOL_TYPE)
+        if summary.return_type:
+            has_exited = PythonExpression(f"{text} is None", BOOL_TYPE, COMPARISON_PRECEDENCE)
+        scope.emitted_nodes.append(IfNode(has_exited, [JumpNode("exit")], []))
+
+
+def _emit_call_with_result(
+    scope: TranslationScope, code: PythonExpression, summary: TranslatedRouteSummary
+) -> PythonExpression:
+    """Emit a call of a route, and return the Python expression for its return code. At run time,
+    None means that the route has executed `exit`.
+    """
+    if "exit" in summary.jump_keywords:
+        scope.emit_line(f"result = {code.text}")
+        has_exited = PythonExpression("result is None", BOOL_TYPE, COMPARISON_PRECEDENCE)
+        scope.emitted_nodes.append(IfNode(has_exited, [JumpNode("exit")], []))
+        code = code._replace(text="result")
+    if code.kind == BOOL_TYPE and summary.return_type == INT_TYPE:
+        return PythonExpression(f"{code.text} > 0", BOOL_TYPE, COMPARISON_PRECEDENCE)
+    return code
+
+
+def _update_facts_after_call(scope: TranslationScope, summary: TranslatedRouteSummary) -> None:
+    """Update the flow analysis state after a `route(X)` call.
+
+    The called route's effects are applied, and the kinds of request for which it exits are removed.
+    """
+    entered, left = summary.flow_state_at_entry, summary.flow_state_after_return
+    if entered is None or left is None:
+        return
+    scope.current_function.added_request_facts |= summary.added_request_facts
+    groups = [
+        *scope.flow_state.restricted_to(
+            ~entered.reachable_request_types_mask
+        ).request_type_mask_by_facts.items()
+    ]
+    for (before, ours), (given, theirs), (after, returning) in product(
+        scope.flow_state.request_type_mask_by_facts.items(),
+        entered.request_type_mask_by_facts.items(),
+        left.request_type_mask_by_facts.items(),
+    ):
+        if kinds := ours & theirs & returning:  # facts from the route's other callers do not count
+            groups.append(
+                (after & (before | summary.added_request_facts) | (before - given), kinds)
+            )
+    scope.flow_state = FlowState(groups)
+
+
+def _convert_route_exists(scope: TranslationScope, call: Call) -> PythonExpression:
+    """Evaluate `route_exists("X")` and `route_if_exists("X")` at conversion time."""
+    if "$" in argument_text(scope, call):
+        return reject_call(scope, call, "the route name must be a constant")
+    if ("route", argument_text(scope, call)) not in scope.route_blocks:
+        scope.skip_statement("there is no such route")
+        return FALSE_LITERAL
+    if call.name != "route_if_exists":
+        return TRUE_LITERAL
+    return translate_route_call(
+        scope, call, "" if call is scope.call_with_ignored_result else BOOL_TYPE
+    )
+
+
+def _convert_async(scope: TranslationScope, call: Call) -> PythonExpression:
+    """Translate `async(rest_get(...), resume)` into an `await`, followed by the resume route."""
+    if not isinstance(call.arguments[0], Call):
+        return reject_call(scope, call, "the first argument must be a function call")
+    scope.emit_side_effects(scope.translate_as_condition(call.arguments[0]))
+    if len(call.arguments) > 1:
+        translate_route_call(scope, Call("route", call.arguments[1:2]))
+        scope.translate_exit()
+    return TRUE_LITERAL
+
+
+def _convert_sleep(scope: TranslationScope, call: Call) -> PythonExpression:
+    time = as_int(translate_argument(scope, call.arguments[0]))
+    seconds = (
+        f"{time.as_parenthesized_operand(ADDITION_PRECEDENCE + 1)} / 1_000_000"
+        if call.name == "usleep"
+        else time.text
+    )
+    scope.emit_line(f"await request.sleep({seconds})")
+    return TRUE_LITERAL
+
+
+HANDLERS: Final[dict[str, CallTranslator]] = {
+    "route_exists": _convert_route_exists,
+    "async": _convert_async,
+    "sleep": _convert_sleep,
+}

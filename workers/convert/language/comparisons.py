@@ -1,0 +1,354 @@
+"""Translation of comparisons, by the typing rules of the original server.
+
+In Kamailio the left operand's type decides, and null is "" or 0. OpenSIPS compares integers if both
+operands are integers and otherwise strings, ignoring case; there, null equals only null.
+"""
+
+from __future__ import annotations
+
+import ipaddress
+import operator
+import re
+from typing import Final
+
+from workers.convert.language.flow_state import methods_tested_by_condition
+from workers.convert.language.matching import (
+    build_method_test,
+    translate_pattern,
+    translate_regex_match,
+)
+from workers.convert.language.scope import TranslationScope
+from workers.convert.language.switches import CaseLabelComparison
+from workers.convert.language.variables import script_constant_value, translate_variable
+from workers.convert.output.code import (
+    ADDITION_PRECEDENCE,
+    ATOM_PRECEDENCE,
+    BOOL_TYPE,
+    COMPARISON_PRECEDENCE,
+    FALSE_LITERAL,
+    INT_TYPE,
+    NONE_TYPE,
+    NULLABLE_TYPES,
+    OPTIONAL_INT_TYPE,
+    OPTIONAL_STR_TYPE,
+    RETURN_CODE_PATTERN,
+    STR_TYPE,
+    TRUE_LITERAL,
+    PythonExpression,
+    as_int,
+    as_str,
+    constant_number,
+    constant_value,
+    is_side_effect_free,
+    logical_and,
+    logical_or,
+    negate_expression,
+    str_literal,
+    strip_or_none_suffix,
+)
+from workers.convert.script.grammar import (
+    BinaryOperation,
+    Call,
+    Expression,
+    Literal,
+    Variable,
+    format_expression,
+)
+from workers.convert.script.tokens import ADDRESS_TOKEN, WORD_TOKEN
+from workers.convert.tables.mappings import SEVERITY_SECURITY
+
+_NEGATED_OPERATORS: Final = {"!=": "==", "!~": "=~", "ne": "eq", "ine": "ieq"}
+_OPERATOR_FUNCTIONS: Final = {
+    "==": operator.eq,
+    "<": operator.lt,
+    ">": operator.gt,
+    "<=": operator.le,
+    ">=": operator.ge,
+}
+COMPARISON_OPERATORS: Final = frozenset(
+    [*_OPERATOR_FUNCTIONS, *_NEGATED_OPERATORS, *_NEGATED_OPERATORS.values()]
+)
+VARIABLE_BY_KEYWORD: Final = {
+    "uri": "$ru",
+    "from_uri": "$fu",
+    "to_uri": "$tu",
+    "method": "$rm",
+    "proto": "$proto",
+    "src_ip": "$si",
+    "src_port": "$sp",
+    "dst_ip": "$Ri",
+    "dst_port": "$Rp",
+    "status": "$rs",
+    "retcode": "$rc",
+}
+FUNCTION_LIKE_OPERATORS: Final = ("strlen", "selval")  # they look like calls, but yield a value
+
+
+def translate_comparison(scope: TranslationScope, value: BinaryOperation) -> PythonExpression:
+    """Translate a comparison such as `a == b`, `a =~ "pattern"` or `a < 5`."""
+    comparator = _NEGATED_OPERATORS.get(value.operator, value.operator)
+    code = _translate_keyword_test(scope, BinaryOperation(comparator, value.left, value.right))
+    code = code or _compare_operands(scope, value, comparator)
+    return code if comparator == value.operator else negate_expression(code)
+
+
+def _keyword_name(scope: TranslationScope, value: Expression) -> str:
+    is_word = (
+        isinstance(value, Literal) and value.kind == WORD_TOKEN and value.text not in scope.defines
+    )
+    return format_expression(value).lower() if is_word else ""
+
+
+def _translate_keyword_test(
+    scope: TranslationScope, value: BinaryOperation
+) -> PythonExpression | None:
+    """Translate a test of the method, of an address or of `myself`; None for any other."""
+    if (methods := methods_tested_by_condition(value, scope.defines)) is not None:
+        return build_method_test(scope, methods)
+    if value.operator != "==":
+        return None
+    left, right = _keyword_name(scope, value.left), _keyword_name(scope, value.right)
+    if "myself" in (left, right):
+        tested = value.left if right == "myself" else value.right
+        word = VARIABLE_BY_KEYWORD.get(_keyword_name(scope, tested))
+        return scope.translate_as_condition(Call("is_myself", [Variable(word) if word else tested]))
+    if left == "af" and right in ("inet", "inet6"):
+        among = "in" if right == "inet6" else "not in"
+        return PythonExpression(
+            f'":" {among} {translate_variable(scope, "$si").text}', BOOL_TYPE, COMPARISON_PRECEDENCE
+        )
+    if not isinstance(value.right, Literal):
+        return None
+    text = scope.defines.get(value.right.text, value.right.text).strip()
+    if (
+        left in ("src_ip", "dst_ip")
+        or value.right.kind == ADDRESS_TOKEN
+        or re.match(r"\d+\.\d", text)
+    ):
+        return _translate_address_test(scope, value, re.sub(r"[][\"']", "", text))
+    return None
+
+
+def _translate_address_test(
+    scope: TranslationScope, value: BinaryOperation, text: str
+) -> PythonExpression:
+    """Translate a test such as `src_ip == 10.0.0.0/8`."""
+    try:
+        network = ipaddress.ip_network(text, strict=False)
+    except ValueError:
+        reason = f"{text} is not an IP address or network"
+        return scope.report_unsupported(format_expression(value), reason, SEVERITY_SECURITY)
+    address = as_str(scope.translate_as_value(value.left))
+    if network.num_addresses == 1:
+        return _build_python_comparison("==", address, str_literal(str(network.network_address)))
+    return PythonExpression(f'is_within({address.text}, "{network}")', BOOL_TYPE)
+
+
+def _compare_operands(
+    scope: TranslationScope, value: BinaryOperation, comparator: str
+) -> PythonExpression:
+    """Translate a comparison of two ordinary expressions with the operator `comparator`."""
+    constant = script_constant_value(scope, value.right)
+    # unlike the operator, it observes case
+    if isinstance(value, CaseLabelComparison) and comparator == "=~":
+        pattern = translate_pattern(scope, scope.translate_as_value(value.right))
+        text = as_str(scope.translate_as_value(value.left))
+        return PythonExpression(f"re.search({pattern.text}, {text.text})", BOOL_TYPE)
+    if isinstance(value, CaseLabelComparison) and scope.is_kamailio:  # the label's type decides
+        comparator = "ieq" if isinstance(constant, int) else "eq"
+    if isinstance(value.left, Call) and value.left.name not in FUNCTION_LIKE_OPERATORS:
+        return _compare_call_result(scope, value, comparator)
+    is_numeric = scope.is_kamailio and comparator not in ("==", "=~", "eq")
+    left = (translate_number if is_numeric else _translate_operand)(scope, value.left)
+    if comparator == "=~":
+        return translate_regex_match(scope, left, value.right)
+    is_null = format_expression(value.right).lower() in ("$null", "null")
+    if scope.is_kamailio and constant == "" and value.operator == "==":  # but `!= ""` is numeric
+        comparator = "eq"
+    is_numeric |= scope.is_kamailio and (comparator, left.kind) == ("==", INT_TYPE)
+    right = (translate_number if is_numeric and not is_null else _translate_operand)(
+        scope, value.right
+    )
+    if is_null and comparator in ("==", "eq", "ieq"):
+        return build_null_test(left)
+    if not scope.is_kamailio or _keyword_name(scope, value.left):
+        comparator = comparator if comparator in _OPERATOR_FUNCTIONS else "=="
+        if isinstance(constant, int) and left.kind in (STR_TYPE, OPTIONAL_STR_TYPE):
+            report_mixed_operand_types(scope, value)  # the test is then false, also for `!=`
+            return (
+                negate_expression(build_null_test(left))
+                if value.operator == "!="
+                else FALSE_LITERAL
+            )
+        return _compare_as_opensips(comparator, left, right)
+    if comparator == "eq":
+        return _build_python_comparison("==", as_str(left), as_str(right))
+    return (
+        build_integer_comparison(comparator, left, right)
+        if is_numeric
+        else _build_kamailio_equality(left, right)
+    )
+
+
+def _translate_operand(scope: TranslationScope, value: Expression) -> PythonExpression:
+    code = scope.translate_as_value(value)
+    return as_int(code) if code.kind in (BOOL_TYPE, "list") else code
+
+
+def translate_number(scope: TranslationScope, value: Expression) -> PythonExpression:
+    """Translate an expression in a place where Kamailio needs an integer. There, `+` is numeric
+    addition even for strings.
+    """
+    if not scope.is_kamailio:
+        code = scope.translate_as_value(value)
+        if code.kind in (STR_TYPE, OPTIONAL_STR_TYPE):
+            report_mixed_operand_types(scope, value)
+        return as_int(code)
+    if not isinstance(value, BinaryOperation) or value.operator != "+":
+        return as_int(scope.translate_as_value(value))
+    first: Expression = value
+    while isinstance(first, BinaryOperation) and first.operator == "+":
+        first = first.left
+    if isinstance(script_constant_value(scope, first), str):
+        return as_int(scope.translate_as_value(value))
+    left, right = translate_number(scope, value.left), translate_number(scope, value.right)
+    return PythonExpression(
+        f"{left.as_parenthesized_operand(ADDITION_PRECEDENCE)} + "
+        f"{right.as_parenthesized_operand(ADDITION_PRECEDENCE)}",
+        INT_TYPE,
+        ADDITION_PRECEDENCE,
+    )
+
+
+def report_mixed_operand_types(scope: TranslationScope, value: Expression) -> None:
+    """Report an expression that mixes strings and numbers, which fails at run time in OpenSIPS and
+    so never had an effect.
+    """
+    reason = "OpenSIPS logs an error here, because it does not convert a string to a number"
+    scope.add_report_note(f"{format_expression(value)}: {reason}", SEVERITY_SECURITY)
+
+
+def build_null_test(code: PythonExpression) -> PythonExpression:
+    """Return the condition `code == $null`."""
+    if code.kind == NONE_TYPE or (code.kind not in NULLABLE_TYPES and is_side_effect_free(code)):
+        return TRUE_LITERAL if code.kind == NONE_TYPE else FALSE_LITERAL
+    if (plain := strip_or_none_suffix(code)) != code:
+        return negate_expression(plain)
+    return PythonExpression(
+        f"{code.as_parenthesized_operand(ADDITION_PRECEDENCE)} is None",
+        BOOL_TYPE,
+        COMPARISON_PRECEDENCE,
+    )
+
+
+def _build_kamailio_equality(left: PythonExpression, right: PythonExpression) -> PythonExpression:
+    """Return the Python code for Kamailio's `left == right`. The run-time helper `equals()` is used
+    only if the operand types are unknown.
+    """
+    if left.kind in (OPTIONAL_INT_TYPE, NONE_TYPE) and right.kind in (INT_TYPE, OPTIONAL_INT_TYPE):
+        return build_integer_comparison("==", as_int(left), as_int(right))
+    if left.kind == OPTIONAL_STR_TYPE and (constant_value(right) or constant_number(right)):
+        return _build_python_comparison("==", strip_or_none_suffix(left), as_str(right))
+    if left.kind == STR_TYPE or (
+        left.kind in (OPTIONAL_STR_TYPE, NONE_TYPE) and right.kind in (STR_TYPE, OPTIONAL_STR_TYPE)
+    ):
+        return _build_python_comparison("==", as_str(left), as_str(right))
+    return PythonExpression(f"equals({left.text}, {right.text})", BOOL_TYPE)
+
+
+def _compare_as_opensips(
+    comparator: str, left: PythonExpression, right: PythonExpression
+) -> PythonExpression:
+    """Return the Python code for a comparison by OpenSIPS' rules. The run-time helper `compare()`
+    is used only if the operand types are unknown.
+    """
+    text = constant_value(right)
+    if left.kind == right.kind == INT_TYPE:
+        return build_integer_comparison(comparator, left, right)
+    if constant_number(right) is not None and left.kind == NONE_TYPE:
+        return FALSE_LITERAL
+    if constant_number(right) is not None and comparator != "==":
+        is_number = PythonExpression(f"isinstance({left.text}, int)", BOOL_TYPE)
+        return logical_and(is_number, _build_python_comparison(comparator, left, right))
+    if comparator == "==" and (constant_number(right) is not None or text == ""):
+        return _build_python_comparison(comparator, left, right)
+    if comparator == "==" and text:
+        left = (
+            strip_or_none_suffix(left)
+            if left.kind == OPTIONAL_STR_TYPE and text.isdigit()
+            else as_str(left)
+        )
+        if text.lower() != text.upper() and not left.text.endswith((".host", ".transport")):
+            left = PythonExpression(
+                f"{left.as_parenthesized_operand(ATOM_PRECEDENCE)}.lower()", STR_TYPE
+            )
+        return _build_python_comparison(comparator, left, str_literal(text.lower()))
+    return PythonExpression(f'compare({left.text}, "{comparator}", {right.text})', BOOL_TYPE)
+
+
+def _build_python_comparison(
+    comparator: str, left: PythonExpression, right: PythonExpression
+) -> PythonExpression:
+    """Return the Python comparison of two expressions of the same type."""
+    left_constant, other = constant_value(left), constant_value(right)
+    if left_constant is not None and other is not None:
+        return (
+            TRUE_LITERAL if _OPERATOR_FUNCTIONS[comparator](left_constant, other) else FALSE_LITERAL
+        )
+    if left.text.endswith("uri.host") and other and re.fullmatch(r"[a-zA-Z0-9.-]+", other):
+        right = str_literal(other.lower())  # the policy API gives hosts in lower case
+    text = (
+        f"{left.as_parenthesized_operand(ADDITION_PRECEDENCE)} {comparator} "
+        f"{right.as_parenthesized_operand(ADDITION_PRECEDENCE)}"
+    )
+    return PythonExpression(text, BOOL_TYPE, COMPARISON_PRECEDENCE)
+
+
+def build_integer_comparison(
+    comparator: str, left: PythonExpression, right: PythonExpression
+) -> PythonExpression:
+    """Compare two int expressions, folding constants and return codes."""
+    comparator = comparator.replace("ieq", "==")
+    left_number = constant_number(left)
+    other = constant_number(right)
+    if left_number is not None and other is not None:
+        return (
+            TRUE_LITERAL if _OPERATOR_FUNCTIONS[comparator](left_number, other) else FALSE_LITERAL
+        )
+    match = RETURN_CODE_PATTERN.fullmatch(left.text)
+    if not match or other is None:
+        return _build_python_comparison(comparator, left, right)
+    yes, no = (
+        build_integer_comparison(comparator, PythonExpression(match[at], INT_TYPE), right)
+        for at in (1, 3)
+    )
+    expression = PythonExpression(match[2])
+    if yes == no:
+        return yes
+    return (
+        logical_or(expression, no)
+        if yes == TRUE_LITERAL
+        else logical_and(negate_expression(expression), no)
+    )
+
+
+def _compare_call_result(
+    scope: TranslationScope, value: BinaryOperation, comparator: str
+) -> PythonExpression:
+    """Translate a comparison of a function call with a number, such as `f() == 1`. As in the
+    original server, the call counts as 1 for success and 0 for failure.
+    """
+    expression = scope.translate_as_condition(value.left)
+    right = translate_number(scope, value.right)
+    if comparator not in _OPERATOR_FUNCTIONS or constant_number(right) is None:
+        return scope.report_unsupported(format_expression(value), "compare a call with a number")
+    yes, no = (
+        build_integer_comparison(comparator, PythonExpression(item, INT_TYPE), right)
+        for item in "10"
+    )
+    if yes != no:
+        return expression if yes == TRUE_LITERAL else negate_expression(expression)
+    reason = "its result never changed, because a function yields only 1 or 0 here"
+    scope.add_report_note(f"{format_expression(value)}: {reason}", SEVERITY_SECURITY)
+    scope.emit_side_effects(expression)
+    return yes

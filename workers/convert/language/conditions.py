@@ -1,0 +1,371 @@
+"""Translation of `if` and `while` statements, and of the return code `$rc` around them."""
+
+from __future__ import annotations
+
+import re
+from dataclasses import replace
+from functools import reduce
+from operator import or_
+from typing import Final
+
+from workers.convert.functions.access import IS_AUTHENTICATED_EXPRESSION
+from workers.convert.language.expressions import USE_SEPARATE_CONDITION_HINT
+from workers.convert.language.flow_state import UNREACHABLE_STATE, Fact, FlowState
+from workers.convert.language.idioms import (
+    called_functions,
+    conversion_modes,
+    find_unconverted_actions,
+    selects_ack_or_cancel,
+    walk_statements,
+)
+from workers.convert.language.matching import build_method_test
+from workers.convert.language.scope import LOG_FUNCTIONS, REQUEST_ROUTE_CONTEXT, TranslationScope
+from workers.convert.language.variables import ParsedVariable
+from workers.convert.output.code import (
+    AUTH_FAILURE_RETURN_CODE,
+    FALSE_LITERAL,
+    INT_TYPE,
+    LOOKUP_FAILURE_RETURN_CODE,
+    TRUE_LITERAL,
+    PythonExpression,
+    is_side_effect_free,
+    logical_and,
+    negate_expression,
+    simplify_return_code,
+)
+from workers.convert.output.layout import (
+    CodeNodes,
+    IfNode,
+    JumpNode,
+    LoopNode,
+    has_only_log_statements,
+    simplify_nodes,
+)
+from workers.convert.output.report import VERDICT_NOTHING_TO_DO
+from workers.convert.runtime.values import number_of
+from workers.convert.script.grammar import (
+    BinaryOperation,
+    Call,
+    Expression,
+    IfStatement,
+    JumpStatement,
+    Statement,
+    UnaryOperation,
+    WhileStatement,
+    format_expression,
+    has_call,
+)
+from workers.convert.tables.mappings import SEVERITY_MINOR, SEVERITY_ROUTING, split_words
+
+SUCCESS_RETURN_CODE: Final = PythonExpression("1", INT_TYPE)
+FAILURE_RETURN_CODE: Final = PythonExpression("-1", INT_TYPE)
+# values of `scope.return_code` that only apply if the call has failed; it returns 1 on success
+FAILURE_RETURN_CODES: Final = (
+    FAILURE_RETURN_CODE,
+    LOOKUP_FAILURE_RETURN_CODE,
+    AUTH_FAILURE_RETURN_CODE,
+)
+RETURN_CODE_READ_PATTERN: Final = re.compile(r"\$\(?(?:rc|retcode)\b\)?|\$\?|\bretcode\b")
+UNREACHABLE_REASON: Final = "no request gets here"
+# Tests that are only constant where they are constant in the original too, or that have own notes.
+_MODES_WITHOUT_CONSTANT_TEST_NOTE: Final = frozenset(
+    split_words(
+        "is_method has_totag route_type route_exists check_transaction flood_check flag is_local"
+        " loose_route bool has_body nat_test find_gateway check_address response_test uac_auth"
+        " next_contacts route_parameter"
+    )
+)
+# Functions whose failure is a general difference in docs/migrate.md, if the script only responds.
+_DOCUMENTED_FAILURE_CALL_PATTERN: Final = re.compile(
+    r"\b(?:t_relay\w*|forward|sanity_check|sipmsg_validate)\("
+)
+_FLAG_ASSIGNMENT_PATTERN: Final = re.compile(r'(?:request\.values\[")?(\w+)(?:"\])? = True')
+_UNSUPPORTED_CALL_PATTERN: Final = re.compile(r"missing\(['\"]\S+ !?\w+\(")
+
+
+def read_return_code(scope: TranslationScope, variable: ParsedVariable) -> PythonExpression:
+    """Translate `$rc`, the return code of the last function or route."""
+    rc = scope.return_code or scope.return_code_before_call
+    if rc is None:
+        return scope.report_unsupported("$rc", "the last function's return code is not available")
+    statement = scope.statement
+    text = format_expression(getattr(statement, "test", None) or statement.value)  # type: ignore[union-attr]
+    uses = RETURN_CODE_READ_PATTERN.split(text)[1:]
+    if rc == AUTH_FAILURE_RETURN_CODE and not scope.is_in_log_statement:
+        known = "258" if scope.is_kamailio else "24"
+        is_known = all(re.match(f" (?:[<>]=? 0|[=!]= -[{known}]\\b)", use) for use in uses)
+        why = "an unknown user gives -2, and a stale nonce the code for missing credentials"
+        scope.add_report_note(why, SEVERITY_MINOR if is_known else SEVERITY_ROUTING)
+    elif (
+        scope.function_with_unknown_error_code
+        and not scope.is_in_log_statement
+        and not all(re.match(" [<>]=? 0", use) for use in uses)
+    ):
+        report_inexact_return_code(scope)
+    return rc
+
+
+def report_inexact_return_code(scope: TranslationScope) -> None:
+    """Report that the script distinguishes between a function's error return codes, which sipherd
+    does not provide.
+    """
+    scope.add_report_note(
+        f"{scope.function_with_unknown_error_code}() returns 1 or -1 here, and no other codes"
+    )
+
+
+def translate_if(scope: TranslationScope, statement: IfStatement) -> None:
+    """Translate an `if` statement."""
+    test = statement.test
+    rc = scope.return_code
+    verdict_count = len(scope.report.verdicts_with_line_ranges)
+    nodes, before, read = len(scope.emitted_nodes), scope.flow_state, _variables_read(scope)
+    assigned = set(scope.current_function.assigned_variables)
+    code = scope.translate_as_condition(test)
+    needs_lines = any(
+        USE_SEPARATE_CONDITION_HINT in report_entry.explanation
+        for *_, report_entry in scope.report.verdicts_with_line_ranges[verdict_count:]
+    )
+    needs_lines |= "authorize" in conversion_modes(test)
+    if needs_lines and (nested := _split_condition(statement)):
+        del scope.emitted_nodes[nodes:], scope.report.verdicts_with_line_ranges[verdict_count:]
+        scope.flow_state = before
+        scope.return_code = rc
+        scope.current_function.assigned_variables = assigned
+        translate_if(scope, nested)
+        return
+    if selects_ack_or_cancel(test):
+        _report_ack_and_cancel(scope, statement.then_body)
+    notes = slice(verdict_count, len(scope.report.verdicts_with_line_ranges))
+    read_by_test = _variables_read(scope)
+    scope.enclosing_conditions.append(test)
+    then, other = _translate_branches(scope, statement, code)
+    scope.enclosing_conditions.pop()
+    _report_lost_branches(scope, statement, code, before)
+    may_act = bool(_UNSUPPORTED_CALL_PATTERN.search(code.text)) or not is_side_effect_free(
+        PythonExpression(code.text.replace("missing(", "str("))
+    )
+    scope.skip_reasons = scope.skip_reasons or ["no converted statement depends on this condition"]
+    if code in (TRUE_LITERAL, FALSE_LITERAL) or (
+        then and then == other and is_side_effect_free(code)
+    ):
+        scope.emitted_nodes += other if code == FALSE_LITERAL else then
+    elif "missing(" in code.text and not may_act and has_only_log_statements([*then, *other]):
+        return  # an unsupported value that only guards logging must not fail the request
+    elif then or other:
+        after, scope.flow_state = scope.flow_state, before
+        scope.emitted_nodes.append(
+            IfNode(code if other else _skip_unused_nat_test(scope, code, then), then, other)
+        )
+        scope.flow_state = after
+    elif may_act:
+        scope.emit_side_effects(code)
+    else:
+        del scope.report.verdicts_with_line_ranges[notes]
+        for name in read_by_test:
+            usage = scope.current_function.variable_usage[name]
+            usage.read_for_request_types_mask = read.get(name, 0)
+            if name not in read:
+                usage.reading_routes.clear()
+
+
+def _report_lost_branches(
+    scope: TranslationScope, statement: IfStatement, code: PythonExpression, before: FlowState
+) -> None:
+    """Report a branch that only ACK and CANCEL take, or only a result that sipherd never has."""
+    test, is_true = statement.test, code == TRUE_LITERAL
+    if selects_ack_or_cancel(test, False) and not scope.narrow_flow_state(before, test, False):
+        _report_ack_and_cancel(scope, _unreachable_statements(scope, statement.else_body))
+    if not is_true and code != FALSE_LITERAL:
+        return
+    modes = conversion_modes(test) - _MODES_WITHOUT_CONSTANT_TEST_NOTE
+    if (modes or _reads_return_code(test)) and scope.narrow_flow_state(before, test, not is_true):
+        _report_unreachable_branch(scope, statement, is_true)
+
+
+def _variables_read(scope: TranslationScope) -> dict[str, int]:
+    """Return the script variables read so far in the current route. Each maps to a bit mask of the
+    request types (SIP method, initial or in-dialog) for which it is read.
+    """
+    usages = scope.current_function.variable_usage.items()
+    return {
+        name: usage.read_for_request_types_mask for name, usage in usages if usage.reading_routes
+    }
+
+
+def _skip_unused_nat_test(
+    scope: TranslationScope, code: PythonExpression, body: CodeNodes
+) -> PythonExpression:
+    """Restrict a NAT test whose only effect is to set flags, so that it runs only for the SIP
+    methods for which the script reads those flags.
+    """
+    flags = [_FLAG_ASSIGNMENT_PATTERN.fullmatch(getattr(each, "text", "")) for each in body]
+    if "nat_test(" not in code.text or not all(flags) or not is_side_effect_free(code):
+        return code
+    kinds = reduce(or_, (scope.request_types_reading_flag(each[1]) for each in flags if each))
+    return logical_and(
+        build_method_test(scope, scope.flow_state.restricted_to(kinds).methods), code
+    )
+
+
+def _split_condition(statement: IfStatement) -> IfStatement | None:
+    """Rewrite `if (a && b)` or `if (a || b)` as nested statements; None for any other condition."""
+    test = statement.test
+    if isinstance(test, UnaryOperation) and test.operator == "!":
+        if_statement = replace(
+            statement,
+            test=test.operand,
+            then_body=statement.else_body,
+            else_body=statement.then_body,
+        )
+        return _split_condition(if_statement)
+    if not isinstance(test, BinaryOperation) or test.operator not in ("&&", "||"):
+        return None
+    inner: list[Statement] = [replace(statement, test=test.right, comments=[])]
+    if test.operator == "&&":
+        return replace(statement, test=test.left, then_body=inner)
+    return replace(statement, test=test.left, else_body=inner)
+
+
+def _report_ack_and_cancel(scope: TranslationScope, statements: list[Statement]) -> None:
+    """Report what a script does specially for ACK or CANCEL, which never reach a policy."""
+    if scope.context == REQUEST_ROUTE_CONTEXT:
+        scope.skip_statement("sipherd handles ACK and CANCEL before the policy runs")
+        if action := next(find_unconverted_actions(statements, scope.route_blocks, True), ""):
+            scope.add_report_note(f"{action} does not run for ACK or CANCEL")
+
+
+def _unreachable_statements(scope: TranslationScope, branch: list[Statement]) -> list[Statement]:
+    """Return the script statements that can never run because the `if` branch `branch` is never
+    taken.
+    """
+    if scope.flow_state or (branch and isinstance(branch[-1], JumpStatement)):
+        return branch
+    return [*branch, *scope.following_statements()]
+
+
+def _reads_return_code(test: Expression) -> bool:
+    return bool(RETURN_CODE_READ_PATTERN.search(format_expression(test)))
+
+
+def _report_unreachable_branch(
+    scope: TranslationScope, statement: IfStatement, constant_result: bool
+) -> None:
+    """Report script actions that can never run because their `if` condition is constant in sipherd.
+
+    An example is the failover in `if (!t_relay()) { ... }`, or in `if (t_relay()) exit; ...`.
+    """
+    lost = _unreachable_statements(
+        scope, statement.else_body if constant_result else statement.then_body
+    )
+    why = f"this condition is always {str(constant_result).lower()} in sipherd"
+    if action := next(find_unconverted_actions(lost, scope.route_blocks), ""):
+        scope.add_report_note(f"{action} never runs: {why}")
+    elif not _DOCUMENTED_FAILURE_CALL_PATTERN.search(format_expression(statement.test)) and not all(
+        (calls := called_functions(each)) and all(call.name in LOG_FUNCTIONS for call in calls)
+        for each in walk_statements(lost, scope.route_blocks)
+    ):
+        scope.add_report_note(why, SEVERITY_MINOR)
+
+
+def explain_unreachable(cause: Statement | None) -> str:
+    """Return the report's reason for dropping code that is unreachable because of `cause`."""
+    if isinstance(cause, IfStatement) and "relay" in conversion_modes(cause.test):
+        return "sipherd itself responds with 500 if a relay fails, for example on a DNS error"
+    return UNREACHABLE_REASON
+
+
+def _translate_branches(
+    scope: TranslationScope, statement: IfStatement, code: PythonExpression
+) -> list[CodeNodes]:
+    """Translate both branches of an `if`, and merge the flow analysis states at their ends."""
+    start, assigned = scope.flow_state, scope.current_function.assigned_variables
+    rc, inexact_rc = scope.return_code, scope.function_with_unknown_error_code
+    reason = "".join(scope.skip_reasons[-1:]) or explain_unreachable(statement)
+    made, ends, assigned_at_ends, codes = list[CodeNodes](), UNREACHABLE_STATE, [], set()
+    for test_result, body in ((True, statement.then_body), (False, statement.else_body)):
+        condition = code if test_result else negate_expression(code)
+        scope.flow_state = scope.narrow_flow_state(start, statement.test, test_result)
+        scope.return_code = _return_code_in_branch(statement.test, test_result, rc, condition)
+        scope.function_with_unknown_error_code = inexact_rc
+        scope.current_function.assigned_variables = set(assigned)
+        if condition == FALSE_LITERAL or not scope.flow_state:
+            if body:
+                scope.report.record_verdict(
+                    body[0].first_line, body[-1].last_line, VERDICT_NOTHING_TO_DO, reason
+                )
+            made.append([])
+            continue
+        if scope.return_code in FAILURE_RETURN_CODES and "relay" in conversion_modes(
+            statement.test
+        ):
+            scope.add_facts(removed=[Fact.RELAY_RESULT_AWAITED])  # nothing was relayed
+        is_rejected = condition.text == negate_expression(IS_AUTHENTICATED_EXPRESSION).text
+        if is_rejected:
+            scope.add_facts(
+                Fact.AUTH_REJECTION_ALREADY_SENT, removed=[Fact.NOT_YET_REPLIED_OR_RELAYED]
+            )
+        made.append(simplify_nodes(scope.translate_block(body)))
+        if (
+            is_rejected
+            and scope.flow_state
+            and not scope.may_have_fact(Fact.AUTH_REJECTION_ALREADY_SENT)
+        ):
+            made[-1].append(JumpNode("exit"))  # the script has omitted it after its challenge
+        elif scope.flow_state:
+            ends = ends.merged_with(scope.flow_state)
+            assigned_at_ends.append(scope.current_function.assigned_variables)
+            codes.add(scope.return_code)
+    scope.flow_state, scope.return_code = ends, codes.pop() if len(codes) == 1 else None
+    scope.current_function.assigned_variables = set.intersection(*assigned_at_ends or [assigned])
+    return made
+
+
+def _return_code_in_branch(
+    test: Expression, test_result: bool, rc: PythonExpression | None, condition: PythonExpression
+) -> PythonExpression | None:
+    """Return the value of `$rc` inside one branch of an `if` statement.
+
+    The branch is the one where `test` evaluates to `test_result`. `rc` is the return code left by
+    the function calls in `test`.
+    """
+    if not has_call(test) or (rc is not None and rc not in FAILURE_RETURN_CODES):
+        return rc and simplify_return_code(rc, condition)
+    if isinstance(test, UnaryOperation) and test.operator == "!":
+        return _return_code_in_branch(test.operand, not test_result, rc, condition)
+    if isinstance(test, BinaryOperation) and test.operator == ("&&" if test_result else "||"):
+        return (
+            _return_code_in_branch(test.right, test_result, rc, condition)
+            if has_call(test.right)
+            else None
+        )
+    if not isinstance(test, Call) or test.name == "route":
+        return None
+    return SUCCESS_RETURN_CODE if test_result else rc or FAILURE_RETURN_CODE
+
+
+def translate_while(scope: TranslationScope, statement: WhileStatement) -> None:
+    """Translate a `while` loop, which both servers leave after `max_while_loops` iterations."""
+    outer, assigned = scope.flow_states_at_loop_breaks, scope.current_function.assigned_variables
+    verdict_count = len(scope.report.verdicts_with_line_ranges)
+    rows = (statement.first_line, statement.first_line)
+    check = IfStatement(
+        *rows, UnaryOperation("!", statement.test), [JumpStatement(*rows, "break", None)], []
+    )
+    while True:  # until the facts at the head of the loop are stable
+        before, scope.flow_states_at_loop_breaks, scope.return_code = scope.flow_state, [], None
+        del scope.report.verdicts_with_line_ranges[verdict_count:]
+        scope.current_function.assigned_variables = set(assigned)
+        head = scope.translate_block([check])
+        body = simplify_nodes(scope.translate_block(statement.body))
+        scope.flow_state = before.merged_with(scope.flow_state)
+        if scope.flow_state == before:
+            break
+    scope.return_code = None
+    for state in scope.flow_states_at_loop_breaks or ():
+        scope.flow_state = scope.flow_state.merged_with(state)
+    scope.flow_states_at_loop_breaks, scope.current_function.assigned_variables = outer, assigned
+    default = 100 if scope.is_kamailio else 10_000
+    limit = number_of(scope.modparam("max_while_loops") or default) or 2**31  # 0 is no limit
+    if head != [JumpNode("break")]:
+        scope.emitted_nodes.append(LoopNode(PythonExpression(f"range({limit})"), [*head, *body]))

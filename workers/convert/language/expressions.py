@@ -1,0 +1,253 @@
+"""Translation of conditions and values, folding whatever is known at conversion time."""
+
+from __future__ import annotations
+
+from typing import Final
+
+from workers.convert.language.called_routes import translate_route_call
+from workers.convert.language.calls import translate_call
+from workers.convert.language.comparisons import (
+    COMPARISON_OPERATORS,
+    FUNCTION_LIKE_OPERATORS,
+    VARIABLE_BY_KEYWORD,
+    build_integer_comparison,
+    build_null_test,
+    report_mixed_operand_types,
+    translate_comparison,
+    translate_number,
+)
+from workers.convert.language.scope import OperandNeedsStatementError, TranslationScope
+from workers.convert.language.script_variables import ZERO_LITERAL
+from workers.convert.language.variable_reads import read_variable
+from workers.convert.language.variables import preserve_original_digits, script_constant_value
+from workers.convert.output.code import (
+    ADDITION_PRECEDENCE,
+    ANY_TYPE,
+    ATOM_PRECEDENCE,
+    BOOL_TYPE,
+    FALSE_LITERAL,
+    INT_TYPE,
+    NONE_LITERAL,
+    NONE_TYPE,
+    OPTIONAL_STR_TYPE,
+    STR_OR_INT_TYPE,
+    STR_TYPE,
+    TRUE_LITERAL,
+    PythonExpression,
+    as_bool,
+    as_int,
+    as_str,
+    concatenate,
+    constant_number,
+    constant_value,
+    is_unsupported,
+    logical_and,
+    logical_or,
+    negate_expression,
+    str_literal,
+    strip_or_none_suffix,
+)
+from workers.convert.script.grammar import (
+    BinaryOperation,
+    Call,
+    Expression,
+    Literal,
+    UnaryOperation,
+    Variable,
+    format_expression,
+)
+from workers.convert.script.tokens import ADDRESS_TOKEN
+from workers.convert.tables.mappings import SEVERITY_SECURITY
+
+USE_SEPARATE_CONDITION_HINT: Final = "move it into a separate condition"
+_BOOLEAN_OPERATORS: Final = frozenset(["!", "defined", "&&", "||", *COMPARISON_OPERATORS])
+# Both servers round towards 0 and survive division by zero; Python rounds down and raises.
+_DIVISION_HELPERS: Final = {"/": "quotient", "%": "remainder"}
+_KEYWORD_VALUES: Final = {
+    "null": NONE_LITERAL,
+    "max_len": PythonExpression("65535", INT_TYPE),
+    **dict.fromkeys(("yes", "true", "on", "enable"), PythonExpression("1", INT_TYPE)),
+    **dict.fromkeys(("no", "false", "off", "disable"), ZERO_LITERAL),
+    **{name: str_literal(name) for name in ("udp", "tcp", "tls", "sctp", "ws", "wss")},
+}
+
+
+# -- conditions -----------------------------------------------------------------------------------
+
+
+def translate_condition(scope: TranslationScope, value: Expression) -> PythonExpression:
+    """Translate a script condition into Python, folding the parts whose result is known."""
+    if isinstance(value, UnaryOperation) and value.operator == "!":
+        return negate_expression(_translate_operand(scope, value.operand))
+    if isinstance(value, UnaryOperation) and value.operator == "defined":
+        return negate_expression(build_null_test(translate_value(scope, value.operand)))
+    if isinstance(value, BinaryOperation) and value.operator in ("&&", "||"):
+        return _translate_logical(scope, value)
+    if isinstance(value, BinaryOperation) and value.operator in COMPARISON_OPERATORS:
+        return translate_comparison(scope, value)
+    if isinstance(value, Call) and value.name == "route":
+        return _fold_constant_condition(translate_route_call(scope, value, BOOL_TYPE))
+    if _is_condition(value):
+        return _fold_constant_condition(translate_value(scope, value))
+    if not scope.is_kamailio:
+        return _fold_constant_condition(strip_or_none_suffix(translate_value(scope, value)))
+    number = translate_number(scope, value)  # so a non-numeric string is false
+    return build_integer_comparison(">", number, ZERO_LITERAL)
+
+
+def _is_condition(value: Expression) -> bool:
+    """Return True for an expression that yields true or false, rather than a value."""
+    if isinstance(value, Call):
+        return value.name not in FUNCTION_LIKE_OPERATORS
+    return (
+        isinstance(value, UnaryOperation | BinaryOperation) and value.operator in _BOOLEAN_OPERATORS
+    )
+
+
+def _translate_operand(scope: TranslationScope, value: Expression) -> PythonExpression:
+    """Translate an operand of `!`, `&&` or `||`. Kamailio treats -1 as true there, although it is
+    false directly in an `if`.
+    """
+    if _is_condition(value) or not scope.is_kamailio:
+        return translate_condition(scope, value)
+    return negate_expression(
+        build_integer_comparison("==", translate_number(scope, value), ZERO_LITERAL)
+    )
+
+
+def _translate_logical(scope: TranslationScope, value: BinaryOperation) -> PythonExpression:
+    """Translate the script condition `a && b` or `a || b` into Python.
+
+    `b` is only evaluated for one outcome of `a`, so it is translated and simplified assuming that
+    outcome.
+    """
+    is_and = value.operator == "&&"
+    left = _translate_operand(scope, value.left)
+    if left == (TRUE_LITERAL if is_and else FALSE_LITERAL):  # such as `!record_route() || ...`
+        return _translate_operand(scope, value.right)
+    start = after = scope.flow_state
+    scope.flow_state = scope.narrow_flow_state(start, value.left, is_and)
+    flow_state = scope.flow_state
+    nodes = scope.emitted_nodes[:]
+    assigned = set(scope.current_function.assigned_variables)
+    scope.short_circuit_operand_depth += 1
+    try:
+        right = (
+            _translate_operand(scope, value.right)
+            if scope.flow_state
+            else (TRUE_LITERAL if is_and else FALSE_LITERAL)
+        )
+        if scope.flow_state != flow_state:  # lookup() or a route was called for some request kinds
+            after = start.merged_with(scope.flow_state)
+    except OperandNeedsStatementError:
+        scope.emitted_nodes[:] = nodes  # undo any change that `b` made to earlier lines
+        right = scope.report_unsupported(
+            format_expression(value.right), USE_SEPARATE_CONDITION_HINT
+        )
+    finally:
+        scope.short_circuit_operand_depth -= 1
+        scope.flow_state, scope.current_function.assigned_variables = after, assigned
+    return logical_and(left, right) if is_and else logical_or(left, right)
+
+
+def _fold_constant_condition(code: PythonExpression) -> PythonExpression:
+    """Fold a constant expression into `TRUE_LITERAL` or `FALSE_LITERAL`; return any other
+    unchanged.
+    """
+    constant = constant_number(code) if code.kind == INT_TYPE else constant_value(code)
+    if code.kind == NONE_TYPE or constant is not None:
+        return TRUE_LITERAL if constant else FALSE_LITERAL
+    return code
+
+
+# -- values ---------------------------------------------------------------------------------------
+
+
+def translate_value(scope: TranslationScope, value: Expression) -> PythonExpression:
+    """Translate a script expression into the Python code for its value."""
+    if isinstance(value, Variable):
+        return read_variable(scope, value.text)
+    if isinstance(value, Literal):
+        return _translate_literal(scope, value)
+    if isinstance(value, Call):
+        is_route = value.name == "route"
+        return (
+            translate_route_call(scope, value, INT_TYPE)
+            if is_route
+            else translate_call(scope, value)
+        )
+    if _is_condition(value):
+        return as_bool(translate_condition(scope, value))
+    if isinstance(value, BinaryOperation):
+        return (
+            _translate_sum(scope, value)
+            if value.operator == "+"
+            else _translate_arithmetic(scope, value)
+        )
+    if value.operator == "(str)":
+        return as_str(translate_value(scope, value.operand))
+    number = translate_number(scope, value.operand)
+    if value.operator not in ("-", "~"):
+        return number
+    text = (
+        f"({number.text})"
+        if number.text.startswith("-")
+        else number.as_parenthesized_operand(ATOM_PRECEDENCE)
+    )
+    return PythonExpression(f"{value.operator}{text}", INT_TYPE)
+
+
+def _translate_sum(scope: TranslationScope, value: BinaryOperation) -> PythonExpression:
+    """Translate `+`, which adds if its left operand is an integer and concatenates otherwise."""
+    left = translate_value(scope, value.left)
+    if left.kind in (INT_TYPE, BOOL_TYPE):
+        right = translate_number(scope, value.right)
+        text = (
+            f"{as_int(left).as_parenthesized_operand(ADDITION_PRECEDENCE)} + "
+            f"{right.as_parenthesized_operand(ADDITION_PRECEDENCE)}"
+        )
+        return PythonExpression(text, INT_TYPE, ADDITION_PRECEDENCE)
+    right = translate_value(scope, preserve_original_digits(value.right))
+    right = as_int(right) if right.kind == BOOL_TYPE else right
+    if left.kind in (STR_TYPE, OPTIONAL_STR_TYPE, NONE_TYPE):
+        if constant_number(right) is not None and not scope.is_kamailio and left.kind != NONE_TYPE:
+            report_mixed_operand_types(scope, value)
+        return concatenate([left, right])
+    kind = ANY_TYPE if is_unsupported(left) else STR_OR_INT_TYPE
+    return PythonExpression(f"plus({left.text}, {right.text})", kind)
+
+
+def _translate_arithmetic(scope: TranslationScope, value: BinaryOperation) -> PythonExpression:
+    """Translate an integer operation other than `+`."""
+    sign = value.operator
+    if sign not in (*_DIVISION_HELPERS, "-", "*", "&", "|", "^", "<<", ">>"):
+        return scope.report_unsupported(format_expression(value), "unknown operator")
+    left, right = translate_number(scope, value.left), translate_number(scope, value.right)
+    if sign in _DIVISION_HELPERS:
+        return PythonExpression(f"{_DIVISION_HELPERS[sign]}({left.text}, {right.text})", INT_TYPE)
+    text = (
+        f"{left.as_parenthesized_operand(ADDITION_PRECEDENCE + 1)} {sign} "
+        f"{right.as_parenthesized_operand(ADDITION_PRECEDENCE + 1)}"
+    )
+    # bit operators bind less tightly than +
+    return (
+        PythonExpression(text, INT_TYPE, ADDITION_PRECEDENCE)
+        if sign in "-*"
+        else PythonExpression(f"({text})", INT_TYPE)
+    )
+
+
+def _translate_literal(scope: TranslationScope, value: Literal) -> PythonExpression:
+    """Translate a string, number, defined name or keyword into Python code."""
+    constant = script_constant_value(scope, value)
+    if constant is not None:
+        is_text = isinstance(constant, str)
+        return str_literal(str(constant)) if is_text else PythonExpression(str(constant), INT_TYPE)
+    text = scope.defines.get(value.text, value.text).strip()
+    if text.lower() in _KEYWORD_VALUES:
+        return _KEYWORD_VALUES[text.lower()]
+    if text.startswith("$") or text in VARIABLE_BY_KEYWORD:
+        return read_variable(scope, VARIABLE_BY_KEYWORD.get(text, text))
+    if value.kind == ADDRESS_TOKEN or value.text in scope.defines:
+        return str_literal(text)
+    return scope.report_unsupported(text, "unknown keyword", SEVERITY_SECURITY)

@@ -1,0 +1,279 @@
+"""Flow analysis: what is known about a request at one point of the script.
+
+Facts are kept per method and per in-dialog or out-of-dialog. So `is_method("INVITE")` after `if
+(!is_method("INVITE")) return;` folds to True.
+"""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Iterable, Mapping
+from enum import StrEnum
+from itertools import chain
+from typing import Final
+
+from workers.convert.script.grammar import (
+    BinaryOperation,
+    Call,
+    Expression,
+    Literal,
+    UnaryOperation,
+    Variable,
+)
+from workers.convert.tables.mappings import split_words
+
+TRACKED_SIP_METHODS: Final = split_words(
+    "INVITE REGISTER OPTIONS MESSAGE SUBSCRIBE NOTIFY PUBLISH BYE UPDATE INFO REFER PRACK other"
+)
+# Each method has two kinds of request, initial and in-dialog, with a bit for each.
+_METHOD_MASKS: Final = {method: 3 << 2 * at for at, method in enumerate(TRACKED_SIP_METHODS)}
+IN_DIALOG_REQUESTS_MASK: Final = sum(2 << 2 * at for at in range(len(TRACKED_SIP_METHODS)))
+
+
+class Fact(StrEnum):
+    """A condition, such as "the request has been relayed", that the converter's flow analysis
+    tracks through a script.
+
+    Facts are strings. Besides these, the flow analysis stores the key of each route that
+    `t_on_failure()` or a similar function has set, such as "failure_route[X]".
+    """
+
+    NOT_YET_REPLIED_OR_RELAYED = (
+        "no final response has been sent, and the request has not been relayed"
+    )
+    REQUEST_RELAYED = "the request has been relayed"
+    RELAY_RESULT_AWAITED = "the policy has waited for the result of a relay"
+    AUTH_REJECTION_ALREADY_SENT = "authorize() has responded, but the script has not yet done so"
+    REPLY_HEADERS_ADDED = "append_to_reply() has added headers"
+    NEXT_HOP_SET = "there is a next hop, a contact or an option for the relay"
+    URI_OR_NEXT_HOP_CHANGED = "the Request-URI or the next hop has changed since the last relay"
+    MULTIPLE_BRANCHES = "there is more than one target"
+    GATEWAY_SELECTED = "a gateway is selected"
+    GATEWAY_IN_REQUEST_URI = "the original has put the selected gateway into the Request-URI"
+    GATEWAY_FROM_DR_RULES = "the gateway is from dr_rules, so relay_to() changes the Request-URI"
+    SEND_SOCKET_SET = "the send socket is set"
+    NAT_CONTACT_FIXED = "the original has put the source address into the Contact"
+    PRELOADED_ROUTE_UNCHECKED = "the script has neither followed nor removed a preloaded Route"
+    NOT_RECORD_ROUTED = "the script has neither record-routed the request nor hidden its topology"
+    PATH_HEADER_NOT_ADDED = "the script has not added a Path header"
+    DIALOG_TRACKED = "the policy tracks the call, and so record-routes it"
+    NEXT_HOP_FROM_LOOSE_ROUTE = "loose_route() has made a further Route the next hop"
+    MSG_APPLY_CHANGES_CALLED = "msg_apply_changes() has run"
+    ACK_TAKES_SAME_PATH = "the original routes the ACK for a 2xx along this path too"
+
+
+RequestFacts = frozenset[str]
+
+
+class FlowState:
+    """Flow analysis result: what may have happened to a request by one point of the script.
+
+    It holds facts, such as "the request has been relayed", for each kind of request (SIP method,
+    initial or in-dialog) that can reach the point. It is immutable. An empty state is false, and
+    means that the point is unreachable.
+    """
+
+    __slots__ = ("reachable_request_types_mask", "request_type_mask_by_facts")
+
+    def __init__(self, groups: Iterable[tuple[RequestFacts, int]] = ()) -> None:
+        self.request_type_mask_by_facts: dict[
+            RequestFacts, int
+        ] = {}  # the kinds of request, as a bit mask, by their facts
+        self.reachable_request_types_mask = 0
+        for facts, kinds in groups:
+            if kinds:
+                self.request_type_mask_by_facts[facts] = (
+                    self.request_type_mask_by_facts.get(facts, 0) | kinds
+                )
+                self.reachable_request_types_mask |= kinds
+
+    def __bool__(self) -> bool:
+        return bool(self.reachable_request_types_mask)
+
+    def __eq__(self, other: object) -> bool:
+        return (
+            isinstance(other, FlowState)
+            and self.request_type_mask_by_facts == other.request_type_mask_by_facts
+        )
+
+    __hash__ = None  # type: ignore[assignment]
+
+    def merged_with(self, other: FlowState) -> FlowState:
+        """Return the state where two paths join, as after the branches of an `if`."""
+        if not self or not other or self == other:
+            return self or other
+        both = [
+            (facts | other_facts, kinds & others)
+            for facts, kinds in self.request_type_mask_by_facts.items()
+            for other_facts, others in other.request_type_mask_by_facts.items()
+            if kinds & others
+        ]
+        apart = (
+            self.restricted_to(
+                ~other.reachable_request_types_mask
+            ).request_type_mask_by_facts.items(),
+            other.restricted_to(
+                ~self.reachable_request_types_mask
+            ).request_type_mask_by_facts.items(),
+        )
+        return FlowState(chain(both, *apart))
+
+    def restricted_to(self, mask: int) -> FlowState:
+        """Return a copy restricted to the kinds of request (method, initial or in-dialog) in
+        `mask`.
+        """
+        return FlowState(
+            (facts, kinds & mask) for facts, kinds in self.request_type_mask_by_facts.items()
+        )
+
+    def with_facts(self, added: Iterable[str] = (), removed: Iterable[str] = ()) -> FlowState:
+        """Return a copy of this state with the facts `added` included and `removed` left out."""
+        new, old = frozenset(added), frozenset(removed)
+        return FlowState(
+            (facts - old | new, kinds) for facts, kinds in self.request_type_mask_by_facts.items()
+        )
+
+    def request_types_with_fact(self, fact: str) -> int:
+        """Return a bit mask of the request types (SIP method, initial or in-dialog) for which
+        `fact` may be true at this point of the script.
+        """
+        return sum(
+            kinds for facts, kinds in self.request_type_mask_by_facts.items() if fact in facts
+        )
+
+    def facts_with_prefix(self, prefix: str) -> list[str]:
+        """Return the facts that may be true at this point of the script and start with `prefix`,
+        such as "failure_route[".
+        """
+        return sorted(
+            {
+                fact
+                for facts in self.request_type_mask_by_facts
+                for fact in facts
+                if fact.startswith(prefix)
+            }
+        )
+
+    @property
+    def methods(self) -> set[str]:
+        """The request methods that can reach this point."""
+        return {
+            method
+            for method, mask in _METHOD_MASKS.items()
+            if mask & self.reachable_request_types_mask
+        }
+
+    @property
+    def in_dialog(self) -> bool | None:
+        """True if only in-dialog requests get here, False if only initial ones do, else None."""
+        is_in_dialog = bool(self.reachable_request_types_mask & IN_DIALOG_REQUESTS_MASK)
+        is_initial = bool(self.reachable_request_types_mask & ~IN_DIALOG_REQUESTS_MASK)
+        return None if is_in_dialog == is_initial else is_in_dialog
+
+    @property
+    def is_reachable_by_initial_invite(self) -> bool:
+        """True if an initial INVITE can reach this point."""
+        return bool(
+            self.reachable_request_types_mask & _METHOD_MASKS["INVITE"] & ~IN_DIALOG_REQUESTS_MASK
+        )
+
+
+UNREACHABLE_STATE: Final = FlowState()
+REQUEST_ARRIVAL_STATE: Final = FlowState(
+    [
+        (
+            frozenset(
+                {
+                    Fact.NOT_YET_REPLIED_OR_RELAYED,
+                    Fact.PRELOADED_ROUTE_UNCHECKED,
+                    Fact.NOT_RECORD_ROUTED,
+                    Fact.PATH_HEADER_NOT_ADDED,
+                }
+            ),
+            IN_DIALOG_REQUESTS_MASK >> 1,
+        ),
+        (
+            frozenset({Fact.NOT_YET_REPLIED_OR_RELAYED, Fact.ACK_TAKES_SAME_PATH}),
+            IN_DIALOG_REQUESTS_MASK,
+        ),
+    ]
+)
+
+
+def methods_tested_by_condition(value: Expression, defines: Mapping[str, str]) -> set[str] | None:
+    """Return the methods that a condition tests for, or None if it is not a plain method test."""
+    if isinstance(value, Call) and value.name == "is_method" and value.arguments:
+        words = _constant_text(value.arguments[0], defines).upper().split("|")
+        return (
+            {item.strip() for item in words}
+            if all(map(_METHOD_NAME_PATTERN.fullmatch, words))
+            else None
+        )
+    if not isinstance(value, BinaryOperation) or value.operator not in ("==", "=~"):
+        return None
+    if not isinstance(value.left, Literal | Variable) or value.left.text not in ("method", "$rm"):
+        return None
+    text = _constant_text(value.right, defines)
+    if value.operator == "==":  # only the keyword `method` ignores case
+        is_plain = text.isupper() or value.left.text == "method"
+        return {text.upper()} if text.isalpha() and is_plain else None
+    known = {*TRACKED_SIP_METHODS[:-1], "ACK", "CANCEL"}
+    names = {item.strip("^$()") for item in text.upper().split("|")}
+    if not names <= known or text.count("(") != text.count(")"):
+        return None
+    return {item for item in known if re.search(text, item, re.I)}
+
+
+_LOOSE_ROUTE_FUNCTIONS: Final = ("loose_route", "loose_route_mode", "topology_hiding_match")
+_METHOD_NAME_PATTERN: Final = re.compile(r" *[A-Z][A-Z_-]* *")
+
+
+def _constant_text(value: Expression, defines: Mapping[str, str]) -> str:
+    return defines.get(value.text, value.text).strip("\"'") if isinstance(value, Literal) else ""
+
+
+def narrow_state_by_condition(
+    state_before: FlowState, test: Expression, test_result: bool, defines: Mapping[str, str]
+) -> FlowState:
+    """Return what is known about the request inside one branch of an `if` statement.
+
+    The result keeps only the kinds of request for which the condition `test` can have the truth
+    value `test_result`.
+    """
+    methods = methods_tested_by_condition(test, defines)
+    if methods is not None:
+        mask = sum(_METHOD_MASKS.get(item, 0) for item in methods)
+        is_uncommon = bool(methods - {*TRACKED_SIP_METHODS, "ACK", "CANCEL"})
+        if ("ACK" in methods) != test_result:
+            state_before = state_before.with_facts(removed=[Fact.ACK_TAKES_SAME_PATH])
+        return state_before.restricted_to(
+            mask | _METHOD_MASKS["other"] * is_uncommon if test_result else ~mask
+        )
+    if isinstance(test, Call) and test.name == "has_totag":
+        return state_before.restricted_to(
+            IN_DIALOG_REQUESTS_MASK if test_result else ~IN_DIALOG_REQUESTS_MASK
+        )
+    if isinstance(test, Call) and test.name in _LOOSE_ROUTE_FUNCTIONS and not test_result:
+        return state_before.with_facts(
+            removed=[Fact.NEXT_HOP_FROM_LOOSE_ROUTE, Fact.ACK_TAKES_SAME_PATH]
+        )  # an ACK has a Route
+    if isinstance(test, UnaryOperation) and test.operator == "!":
+        return narrow_state_by_condition(state_before, test.operand, not test_result, defines)
+    if isinstance(test, BinaryOperation) and test.operator == "!=":
+        return narrow_state_by_condition(
+            state_before, BinaryOperation("==", test.left, test.right), not test_result, defines
+        )
+    if isinstance(test, BinaryOperation) and test.operator in ("&&", "||"):
+        if test_result == (test.operator == "&&"):
+            return narrow_state_by_condition(
+                narrow_state_by_condition(state_before, test.left, test_result, defines),
+                test.right,
+                test_result,
+                defines,
+            )
+        flow_state = narrow_state_by_condition(state_before, test.left, test_result, defines)
+        left = narrow_state_by_condition(state_before, test.left, not test_result, defines)
+        return flow_state.merged_with(
+            narrow_state_by_condition(left, test.right, test_result, defines)
+        )
+    return state_before

@@ -1,0 +1,184 @@
+"""Finds actions that would be lost in the parts of a script that are not converted to code.
+
+An example is the handling of ACK and CANCEL, which sipherd's core does itself.
+"""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Iterator, Mapping
+from typing import Final
+
+from workers.convert.language.flow_state import methods_tested_by_condition
+from workers.convert.language.scope import LOG_FUNCTIONS
+from workers.convert.script.grammar import (
+    AssignStatement,
+    BinaryOperation,
+    Call,
+    Expression,
+    ExpressionStatement,
+    IfStatement,
+    RouteBlock,
+    Statement,
+    UnaryOperation,
+    format_expression,
+    walk_expression,
+)
+from workers.convert.tables.functions import FUNCTION_MAP
+from workers.convert.tables.mappings import (
+    SEVERITY_MINOR,
+    SEVERITY_ROUTING,
+    SEVERITY_SECURITY,
+    split_words,
+)
+
+# The modes of the functions that only test something, respond, or do what the core does anyway.
+_CONVERSION_MODES_WITHOUT_ACTION: Final = frozenset(
+    split_words(
+        "done bool is_method has_totag loose_route is_direction route_type is_first_hop"
+        " check_transaction is_local is_next_hop_set nat_test has_body max_forwards t_is_set"
+        " arm reply reply_error challenge record_route route_parameter anchor_media"
+        " accounting fix_contact find_gateway check_address registered response_test"
+        " consume_credentials ruri_alias"
+    )
+)
+_ACK_OR_CANCEL: Final = {"ACK", "CANCEL"}
+_VAR_OR_AVP_PATTERN: Final = re.compile(r"\$\(?(?:var|x?avp)\(")
+# Routes whose usual work sipherd does in its own way, with the further actions that this covers.
+_BUILT_IN_FUNCTION_REGEX_BY_ROUTE: Final = {
+    "xhttp:request": r"jsonrpc_dispatch|xhttp_reply",  # see [control] http
+    "local_route": r"acc_(?:db|log)_request|script_trace",  # a call that times out has a CDR
+    "error_route": r"script_trace",  # a malformed request gets 400
+}
+_WS_UPGRADE_VARIABLE_PATTERN: Final = re.compile(
+    r"(?i)\$(?:Rp|rm|null|hdr\((?:Upgrade|Connection|Host)\))"
+)
+RouteBlocksByTypeAndName = Mapping[tuple[str, str], RouteBlock]
+
+
+def conversion_modes(value: Expression) -> set[str]:
+    """Return the names of the conversion rules that apply to the function calls in an
+    expression.
+    """
+    calls = (each.name for each in walk_expression(value) if isinstance(each, Call))
+    return {FUNCTION_MAP[name].conversion_mode for name in calls if name in FUNCTION_MAP}
+
+
+def _tested_methods(test: Expression) -> set[str] | None:
+    """Return the SIP methods for which a condition can be true; None if it can be true for any
+    method.
+    """
+    if isinstance(test, BinaryOperation) and test.operator in ("&&", "||"):
+        left, right = _tested_methods(test.left), _tested_methods(test.right)
+        return left | right if left and right else left or right
+    return methods_tested_by_condition(test, {})
+
+
+def selects_ack_or_cancel(test: Expression, result: bool = True) -> bool:
+    """Return True if a script condition tests for ACK or CANCEL and may evaluate to `result` for
+    them.
+    """
+    if isinstance(test, UnaryOperation) and test.operator == "!":
+        return selects_ack_or_cancel(test.operand, not result)
+    if isinstance(test, BinaryOperation) and test.operator == "!=":
+        return selects_ack_or_cancel(BinaryOperation("==", test.left, test.right), not result)
+    if isinstance(test, BinaryOperation) and test.operator in ("&&", "||"):
+        return selects_ack_or_cancel(test.left, result) or selects_ack_or_cancel(test.right, result)
+    return result and bool((methods_tested_by_condition(test, {}) or set()) & _ACK_OR_CANCEL)
+
+
+def called_functions(statement: Statement) -> list[Call]:
+    """Return the calls in a statement's own condition or value, without those in its blocks."""
+    value = getattr(statement, "test", None) or getattr(statement, "value", None)
+    return [each for each in walk_expression(value) if isinstance(each, Call)] if value else []
+
+
+def walk_statements(
+    statements: list[Statement], routes: RouteBlocksByTypeAndName, for_ack_or_cancel: bool = False
+) -> Iterator[Statement]:
+    """Yield the statements, those in their blocks, and those in the routes that they call."""
+    waiting, seen = statements[::-1], set()
+    while waiting:
+        each = waiting.pop()
+        if for_ack_or_cancel and isinstance(each, IfStatement) and _tested_methods(each.test):
+            waiting += (each.then_body if selects_ack_or_cancel(each.test) else each.else_body)[
+                ::-1
+            ]
+            continue
+        yield each
+        blocks = [getattr(each, name, []) for name in ("then_body", "else_body", "body")]
+        blocks += [body for _, body in getattr(each, "cases", ())]
+        for call in called_functions(each):
+            if (key := (call.name, _first_argument(call))) in routes and key not in seen:
+                seen.add(key)
+                blocks.append(routes[key].body)
+        waiting += [inner for block in blocks for inner in block][::-1]
+
+
+def find_unconverted_actions(
+    statements: list[Statement], routes: RouteBlocksByTypeAndName, for_ack_or_cancel: bool = False
+) -> Iterator[str]:
+    """Yield the script text of each call or assignment in `statements` whose effect would be lost
+    by not converting them.
+    """
+    for statement in walk_statements(statements, routes, for_ack_or_cancel):
+        if isinstance(statement, AssignStatement):
+            target = format_expression(statement.target)
+            if not _VAR_OR_AVP_PATTERN.match(target):
+                yield f"{target} = {format_expression(statement.value)}"
+        for call in called_functions(statement):
+            is_route = (call.name, _first_argument(call)) in routes
+            if not is_route and not _is_safe_to_omit(call, for_ack_or_cancel):
+                yield format_expression(call)
+
+
+def severity_of_unconverted_route(block: RouteBlock, routes: RouteBlocksByTypeAndName) -> str:
+    """Return the report severity for a route block that is not converted, such as an event
+    route.
+    """
+    statements = [*walk_statements(block.body, routes)]
+    names = {call.name for each in statements for call in called_functions(each)}
+    tests = " ".join(format_expression(each.test) for each in statements if hasattr(each, "test"))
+    if "ws_handle_handshake" in names and re.search(
+        r"[$@]|_ip\b", _WS_UPGRADE_VARIABLE_PATTERN.sub("", tests)
+    ):
+        return SEVERITY_SECURITY  # the script restricts who may connect
+    if replaced := _BUILT_IN_FUNCTION_REGEX_BY_ROUTE.get(block.name or block.route_type):
+        actions = find_unconverted_actions(block.body, routes)
+        is_minor = all(re.match(replaced, each) for each in actions)
+    else:
+        is_minor = names <= {*LOG_FUNCTIONS} and all(
+            isinstance(each, IfStatement | ExpressionStatement) for each in statements
+        )
+    return SEVERITY_MINOR if is_minor and not block.syntax_error else SEVERITY_ROUTING
+
+
+def _first_argument(call: Call) -> str:
+    return format_expression(call.arguments[0]).strip("\"'") if call.arguments else ""
+
+
+def is_called_conditionally(name: str, routes: RouteBlocksByTypeAndName) -> bool:
+    """Return True if some requests may not reach `route[name]`, because the main route does not
+    call it unconditionally, either directly or through other routes.
+    """
+    reached = [""]
+    for caller in reached:  # the list grows by the routes that are called
+        for statement in routes["route", caller].body if ("route", caller) in routes else ():
+            call = getattr(statement, "value", None)
+            if isinstance(call, Call) and call.name == "route":
+                reached += {_first_argument(call)}.difference(reached)
+    return name not in reached
+
+
+def _is_safe_to_omit(call: Call, for_ack_or_cancel: bool) -> bool:
+    row = FUNCTION_MAP.get(call.name)
+    if row is None:
+        return call.name in (*LOG_FUNCTIONS, "is_present_hf", "is_avp_set", "pv_isset", "strempty")
+    if row.conversion_mode == "flag":
+        return for_ack_or_cancel or call.name.startswith("is")
+    if row.conversion_mode == "relay":  # the core relays them, but not to an address of the script
+        return for_ack_or_cancel and not re.search(r"[.:$]|_to", format_expression(call))
+    is_limited = row.conversion_mode == "done" and row.arguments[:1] not in ((), ("*",), ("...",))
+    if is_limited and _first_argument(call):
+        return bool(re.fullmatch(row.arguments[0], _first_argument(call)))
+    return row.conversion_mode in _CONVERSION_MODES_WITHOUT_ACTION

@@ -1,0 +1,153 @@
+"""Translation of method tests, regular expression matches and status code patterns."""
+
+from __future__ import annotations
+
+import re
+import warnings
+from functools import cache
+
+from workers.convert.language.flow_state import TRACKED_SIP_METHODS
+from workers.convert.language.scope import REPLY_ROUTE_CONTEXT, TranslationScope
+from workers.convert.language.variables import script_constant_value
+from workers.convert.output.code import (
+    ATOM_PRECEDENCE,
+    BOOL_TYPE,
+    COMPARISON_PRECEDENCE,
+    FALSE_LITERAL,
+    NULLABLE_TYPES,
+    OPTIONAL_STR_TYPE,
+    STR_TYPE,
+    TRUE_LITERAL,
+    PythonExpression,
+    as_str,
+    constant_value,
+    logical_or,
+    quote_python_string,
+    regex_literal,
+    str_literal,
+)
+from workers.convert.runtime.values import python_regex
+from workers.convert.script.grammar import Expression
+
+
+def build_method_test(scope: TranslationScope, methods: set[str]) -> PythonExpression:
+    """Build the simplest Python condition that tests for the SIP methods in `methods`.
+
+    Methods that cannot occur at this point of the script need not be tested.
+    """
+    possible = scope.flow_state.methods
+    odd = (
+        sorted(methods - set(TRACKED_SIP_METHODS) - {"ACK", "CANCEL"})
+        if "other" in possible
+        else []
+    )
+    tested = [method for method in TRACKED_SIP_METHODS if method in methods & possible]
+    others = [method for method in TRACKED_SIP_METHODS if method in possible - methods]
+    if not tested and not odd:
+        return FALSE_LITERAL
+    if not odd and not others:
+        return TRUE_LITERAL
+    owner = "reply" if scope.context == REPLY_ROUTE_CONTEXT else "request"
+    if "other" in tested or (len(others) == 1 and others != ["other"] and not odd):
+        return _build_membership_test(f"{owner}.method", others, "!=", "not in")
+    return _build_membership_test(f"{owner}.method", [*tested, *odd], "==", "in")
+
+
+def _build_membership_test(
+    name: str, values: list[str], equality_operator: str, membership_operator: str
+) -> PythonExpression:
+    if len(values) == 1:
+        return PythonExpression(
+            f'{name} {equality_operator} "{values[0]}"', BOOL_TYPE, COMPARISON_PRECEDENCE
+        )
+    texts = ", ".join(f'"{value}"' for value in values)
+    return PythonExpression(
+        f"{name} {membership_operator} ({texts})", BOOL_TYPE, COMPARISON_PRECEDENCE
+    )
+
+
+def translate_regex_match(
+    scope: TranslationScope, left: PythonExpression, right: Expression
+) -> PythonExpression:
+    """Translate `left =~ right`: a POSIX extended regular expression that ignores case."""
+    pattern = translate_pattern(scope, scope.translate_as_value(right))
+    source = script_constant_value(scope, right)
+    if left.text.endswith(".status") and isinstance(source, str):
+        return build_status_test(scope, left.text, source)
+    if prefix := re.fullmatch(r"\^((?:[0-9#_-]|\\[+*.])+)", constant_value(pattern) or ""):
+        head = quote_python_string(prefix[1].replace("\\", ""))
+        return PythonExpression(
+            f"{as_str(left).as_parenthesized_operand(ATOM_PRECEDENCE)}.startswith({head})",
+            BOOL_TYPE,
+        )
+    text = as_str(left).text
+    if not scope.is_kamailio and left.kind in NULLABLE_TYPES:  # there, null matches no pattern
+        text = left.text if left.kind == OPTIONAL_STR_TYPE else f"transform({left.text}, str)"
+    return PythonExpression(f"matches({text}, {pattern.text})", BOOL_TYPE)
+
+
+def translate_pattern(scope: TranslationScope, pattern: PythonExpression) -> PythonExpression:
+    """Convert a POSIX extended regular expression, if possible now and otherwise at run time."""
+    source = constant_value(as_str(pattern))
+    if source is None:
+        return PythonExpression(f"python_regex({as_str(pattern).text})", STR_TYPE)
+    if re.search(r"(?<!\\)(?:\\\\)*\\d", source):
+        scope.add_report_note(f"{source}: \\d is the letter d, as in the original, not a digit")
+    return validated_regex_literal(scope, python_regex(source))
+
+
+def validated_regex_literal(scope: TranslationScope, pattern: str) -> PythonExpression:
+    """Return a Python regular expression as a literal, or report it if it is invalid."""
+    try:
+        with warnings.catch_warnings(action="error"):
+            re.compile(pattern)
+    except (re.error, Warning):
+        return scope.report_unsupported(pattern, "Python's `re` cannot compile this pattern")
+    return PythonExpression(regex_literal(pattern), STR_TYPE)
+
+
+def build_status_test(scope: TranslationScope, name: str, pattern: str) -> PythonExpression:
+    """Translate a regular expression for SIP status codes into numeric comparisons.
+
+    For example, "5[0-9][0-9]" becomes `500 <= status <= 599`.
+    """
+    source = constant_value(checked := translate_pattern(scope, str_literal(pattern)))
+    if source is None:
+        return checked
+    if re.search(r"\$\(?[A-Za-z]", pattern):
+        return scope.report_unsupported(pattern, "the pattern contains a variable")
+    return _build_status_set_test(name, source)
+
+
+@cache
+def _build_status_set_test(name: str, pattern: str) -> PythonExpression:
+    runs: list[list[int]] = []
+    for each in map(int, filter(re.compile(pattern).search, map(str, range(100, 700)))):
+        if runs and runs[-1][-1] == each - 1:
+            runs[-1].append(each)
+        else:
+            runs.append([each])
+    singles = [run[0] for run in runs if len(run) == 1]
+    made = FALSE_LITERAL
+    if len(singles) > 1:
+        runs = [run for run in runs if len(run) > 1]
+        made = PythonExpression(
+            f"{name} in ({', '.join(map(str, singles))})", BOOL_TYPE, COMPARISON_PRECEDENCE
+        )
+    for run in runs:
+        made = logical_or(made, _build_status_range_test(name, run[0], run[-1]))
+    return made
+
+
+def _build_status_range_test(name: str, first: int, last: int) -> PythonExpression:
+    if first == last:
+        return PythonExpression(f"{name} == {first}", BOOL_TYPE, COMPARISON_PRECEDENCE)
+    if last == 699:
+        return (
+            TRUE_LITERAL
+            if first == 100
+            else PythonExpression(f"{name} >= {first}", BOOL_TYPE, COMPARISON_PRECEDENCE)
+        )
+    if first == 100:
+        return PythonExpression(f"{name} < {last + 1}", BOOL_TYPE, COMPARISON_PRECEDENCE)
+    return PythonExpression(f"{first} <= {name} <= {last}", BOOL_TYPE, COMPARISON_PRECEDENCE)

@@ -1,0 +1,261 @@
+"""Repeats the translation of a script's routes until it reaches a fixed point."""
+
+from __future__ import annotations
+
+import re
+from collections import Counter
+from functools import reduce
+from typing import Final
+
+from workers.convert.language.conditions import UNREACHABLE_REASON
+from workers.convert.language.flow_state import REQUEST_ARRIVAL_STATE, FlowState
+from workers.convert.language.scope import (
+    CONTEXT_BY_ROUTE_TYPE,
+    DEFAULT_ONREPLY_ROUTE_KEY,
+    MAIN_ROUTE,
+    SUBROUTE_TYPES,
+    RouteTranslation,
+    TranslationScope,
+    VariableUsage,
+)
+from workers.convert.language.translator import RouteTranslator
+from workers.convert.language.variables import resolve_name_collisions
+from workers.convert.output.code import INT_TYPE
+from workers.convert.output.report import (
+    VERDICT_CONVERTED,
+    VERDICT_NEEDS_DECISION,
+    VERDICT_NOTHING_TO_DO,
+    ReportCollector,
+    ReportEntry,
+)
+from workers.convert.script.grammar import RouteBlock
+from workers.convert.script.reading import SourceLine
+
+MAX_PASSES: Final = 30
+PASSES_BEFORE_FACTS_ONLY_GROW: Final = 6  # passes after which a route's entry facts can only grow
+FULL_RETRANSLATION_PASS_COUNT: Final = 1  # initial passes in which every route is retranslated
+
+
+def translate_routes(
+    blocks: list[RouteBlock],
+    lines: list[SourceLine],
+    defines: dict[str, str],
+    constants: dict[str, str],
+) -> tuple[RouteTranslator, ReportCollector]:
+    """Translate all routes of a script, repeating until a pass changes nothing.
+
+    Return the translator of the last pass and its conversion report.
+    """
+    by_name = {(block.route_type, block.name): block for block in reversed(blocks)}
+    plain = [(name, block) for (kind, name), block in by_name.items() if kind == "route" and name]
+    by_name |= {(kind, name): block for kind in SUBROUTE_TYPES.values() for name, block in plain}
+    locations = [line.location for line in lines]
+    last: TranslationPass | None = None
+    for _ in range(MAX_PASSES):
+        now = TranslationPass(by_name, defines, locations, ReportCollector(lines), last)
+        if last is None:
+            text = "\n".join(line.text for line in lines if not line.text.lstrip().startswith("#"))
+            now.script_text, now.constants = text, dict(constants)
+            now.python_name_by_script_name = resolve_name_collisions(
+                text, _route_function_names(now)
+            )
+            now.repeatable_routes = _routes_that_may_run_repeatedly(blocks, lines)
+        if now.run(last):
+            break
+        last = now
+    else:
+        now.report.record_verdict(
+            0, 0, VERDICT_NEEDS_DECISION, "the analysis did not settle: review routing.py"
+        )
+    # A line that needs code in any context is carried over, and one that runs in any is reachable.
+    now.report.verdicts_with_line_ranges.sort(
+        key=lambda mark: (
+            mark[0] == mark[1] and mark[2].verdict == VERDICT_CONVERTED,
+            mark[2].explanation != UNREACHABLE_REASON,
+        )
+    )
+    return now, now.report
+
+
+def _route_function_names(scope: TranslationScope) -> list[str]:
+    """Return the function names of all routes except the main one."""
+    return [
+        name
+        for (kind, route), name in scope.function_name_by_route.items()
+        if kind in CONTEXT_BY_ROUTE_TYPE and (kind, route) != ("route", "")
+    ]
+
+
+def _routes_that_may_run_repeatedly(blocks: list[RouteBlock], lines: list[SourceLine]) -> set[str]:
+    """Return the routes that may run more than once for a request."""
+    calls = []
+    for block in blocks:
+        text = " ".join(
+            item.text.partition("#")[0] for item in lines[block.first_line : block.last_line + 1]
+        )
+        called = [f"route[{name}]" for name in _ROUTE_CALL_PATTERN.findall(text)] * (
+            1 + ("while" in text)
+        )
+        calls += [(f"{block.route_type}[{block.name}]", item) for item in called]
+    found = {key for key, times in Counter(key for _, key in calls).items() if times > 1}
+    callees: dict[str, set[str]] = {}
+    for caller, key in calls:
+        callees.setdefault(caller, set()).add(key)
+    waiting = [*found]
+    for caller in waiting:
+        waiting += callees.get(caller, set()) - found
+        found.update(callees.get(caller, ()))
+    return found
+
+
+_ROUTE_CALL_PATTERN: Final = re.compile(r"""\broute\s*\(\s*["']?([\w-]+)""")
+
+
+class TranslationPass(RouteTranslator):
+    """One pass of the converter over all routes that are reachable from the main route.
+
+    A route's translation depends on its callers and on the routes it calls. Each pass therefore
+    builds on the results of the previous one, until nothing changes any more.
+    """
+
+    route_entry_states: dict[
+        str, dict[str, FlowState]
+    ]  # each route's entry facts, by calling route
+
+    def run(self, previous_pass: TranslationPass | None) -> bool:
+        """Translate all reachable routes; return True if nothing has changed since
+        `previous_pass`.
+        """
+        self.route_entry_states = previous_pass.route_entry_states if previous_pass else {}
+        order = _callees_first(previous_pass.translations) if previous_pass else []
+        # Alternate the order, so that facts flow from callers to callees and back.
+        waiting = [
+            *(order if self.pass_number % 2 else reversed(order)),
+            MAIN_ROUTE,
+            DEFAULT_ONREPLY_ROUTE_KEY,
+        ]
+        for key in waiting:
+            kind, _, name = key[:-1].partition("[")
+            if key not in self.translations and (kind, name) in self.route_blocks:
+                translation = self._translate_if_changed(
+                    key, self.route_blocks[kind, name], previous_pass
+                )
+                self.translations[key] = translation
+                dict.__setitem__(self.previous_pass_route_summaries, key, translation.summary)
+                waiting += translation.function.reachable_route_keys
+        for key in _callees_first(self.translations):
+            self._merge_result(key, self.translations[key])
+        self.translations = {key: self.translations[key] for key in self.route_summaries}
+        for callers in self.route_entry_states.values():
+            for key in callers.keys() - self.translations.keys():
+                del callers[key]
+        return (
+            previous_pass is not None
+            and self.route_summaries == previous_pass.route_summaries
+            and self.variable_usage == previous_pass.variable_usage
+            and self.next_pass_return_types == previous_pass.next_pass_return_types
+        )
+
+    def _entry_state(self, key: str) -> FlowState | None:
+        """Return what is known about the request on entry to a route; None if no caller is known
+        yet.
+        """
+        states = [*self.route_entry_states.get(key, {}).values()]
+        known = dict.get(self.previous_pass_route_summaries, key)
+        if (
+            self.pass_number >= PASSES_BEFORE_FACTS_ONLY_GROW
+            and known
+            and known.flow_state_at_entry
+        ):
+            states.append(known.flow_state_at_entry)  # so that the passes end
+        return reduce(FlowState.merged_with, states) if states else None
+
+    def _translate_if_changed(
+        self, key: str, block: RouteBlock, previous_pass: TranslationPass | None
+    ) -> RouteTranslation:
+        """Translate a route, or reuse the previous result if its inputs are unchanged."""
+        state = self._entry_state(key)
+        old = previous_pass.translations.get(key) if previous_pass else None
+        if (
+            old
+            and self.pass_number > FULL_RETRANSLATION_PASS_COUNT
+            and self._is_translation_current(key, old, state)
+        ):
+            return old
+        routes, variables = self.previous_pass_route_summaries, self.previous_pass_variable_usage
+        routes.dependencies = {}
+        variables.dependencies = {}
+        self.report.verdicts_with_line_ranges = []
+        summary = self.translate_route(key, block, state)
+        for called in old.function.flow_state_by_called_route if old else ():
+            self.route_entry_states[called].pop(key, None)
+        for called, entered in self.current_function.flow_state_by_called_route.items():
+            self.route_entry_states.setdefault(called, {})[key] = entered
+        verdicts, self.report.verdicts_with_line_ranges = self.report.verdicts_with_line_ranges, []
+        return RouteTranslation(
+            self.current_function, summary, routes.dependencies, variables.dependencies, verdicts
+        )
+
+    def _is_translation_current(
+        self, key: str, translation: RouteTranslation, state: FlowState | None
+    ) -> bool:
+        """Return True if nothing that a route's previous translation depended on has changed."""
+        return not (
+            translation.summary.flow_state_at_entry != (state or REQUEST_ARRIVAL_STATE)
+            or translation.summary.return_type != self.return_type_by_route.get(key, "")
+            or self.previous_pass_route_summaries.have_dependencies_changed(
+                translation.route_summaries_used
+            )
+            or self.previous_pass_variable_usage.have_dependencies_changed(
+                translation.variable_usages_used
+            )
+        )
+
+    def _merge_result(self, key: str, translation: RouteTranslation) -> None:
+        """Add one route's translation (its code, variable usage and report entries) to this
+        pass.
+        """
+        self.route_summaries[key] = translation.summary
+        for name, usage in translation.function.variable_usage.items():
+            total = self.variable_usage.setdefault(name, VariableUsage())
+            total.reading_routes |= usage.reading_routes
+            total.writing_routes |= usage.writing_routes
+            total.read_for_request_types_mask |= usage.read_for_request_types_mask
+            total.value_types |= usage.value_types
+            total.may_read_previous_run_value |= usage.may_read_previous_run_value
+        for route, kind in translation.function.return_type_by_route.items():
+            self.next_pass_return_types[route] = (
+                INT_TYPE if INT_TYPE in (kind, self.next_pass_return_types.get(route)) else kind
+            )
+        is_omitted = not translation.summary.has_side_effect and not key.startswith("route")
+        for first, last, entry in translation.report_verdicts:
+            if is_omitted and entry.verdict == VERDICT_CONVERTED:
+                entry = ReportEntry(
+                    VERDICT_NOTHING_TO_DO, f"{key} at most writes to the debug log or sets flags"
+                )
+            self.report.verdicts_with_line_ranges.append((first, last, entry))
+
+
+def _callees_first(translations: dict[str, RouteTranslation]) -> list[str]:
+    """Return the reachable routes, callees before callers except in cycles."""
+    found: dict[str, None] = {}
+    visited: set[str] = set()
+    for first in sorted(translations.keys() & {MAIN_ROUTE, DEFAULT_ONREPLY_ROUTE_KEY}):
+        way = (
+            [(first, iter(translations[first].function.reachable_route_keys))]
+            if first not in visited
+            else []
+        )
+        visited.add(first)
+        while way:
+            key, rest = way[-1]
+            following = next(
+                (item for item in rest if item not in visited and item in translations), None
+            )
+            if following is None:
+                found[key] = None
+                way.pop()
+            else:
+                visited.add(following)
+                way.append((following, iter(translations[following].function.reachable_route_keys)))
+    return list(found)

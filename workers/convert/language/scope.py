@@ -1,0 +1,619 @@
+"""The converter's state while translating a script: current route, flow analysis and variables."""
+
+from __future__ import annotations
+
+import builtins
+import re
+from abc import abstractmethod
+from collections.abc import Callable, Iterable, Mapping
+from dataclasses import dataclass, field
+from keyword import kwlist
+from typing import Any, Final, TypeVar
+
+from workers.convert.language.flow_state import (
+    REQUEST_ARRIVAL_STATE,
+    UNREACHABLE_STATE,
+    FlowState,
+    narrow_state_by_condition,
+)
+from workers.convert.output.code import (
+    AND_PRECEDENCE,
+    ANY_TYPE,
+    ATOM_PRECEDENCE,
+    BOOL_TYPE,
+    COMPARISON_PRECEDENCE,
+    FALSE_LITERAL,
+    NOT_PRECEDENCE,
+    TRUE_LITERAL,
+    PythonExpression,
+    is_side_effect_free,
+    is_unsupported,
+    logical_and,
+    negate_expression,
+    quote_python_string,
+    split_outside_brackets,
+)
+from workers.convert.output.layout import CodeNodes, IfNode, SimpleStatementNode
+from workers.convert.output.report import VERDICT_NEEDS_DECISION, ReportCollector, ReportEntry
+from workers.convert.runtime.source import IMPORT_LINE_BY_NAME, SOURCE_BY_HELPER_FUNCTION
+from workers.convert.script.grammar import (
+    AssignStatement,
+    Call,
+    Expression,
+    Literal,
+    RouteBlock,
+    Statement,
+    format_expression,
+    walk_expression,
+)
+from workers.convert.script.tokens import STRING_TOKEN as QUOTED
+from workers.convert.script.tokens import unquote_string_literal
+from workers.convert.tables.mappings import SEVERITY_ROUTING, split_words
+
+REQUEST_ROUTE_CONTEXT = "request"
+REPLY_ROUTE_CONTEXT = "reply"
+FAILURE_ROUTE_CONTEXT = "failure"
+BRANCH_ROUTE_CONTEXT = "branch"
+# A plain route is translated once for each context that calls it, under a route type of its own.
+SUBROUTE_TYPES: Final = {
+    REQUEST_ROUTE_CONTEXT: "route",
+    **{
+        each: f"route on {each}"
+        for each in (REPLY_ROUTE_CONTEXT, FAILURE_ROUTE_CONTEXT, BRANCH_ROUTE_CONTEXT)
+    },
+}
+CONTEXT_BY_ROUTE_TYPE: Final = {
+    "onreply_route": REPLY_ROUTE_CONTEXT,
+    "failure_route": FAILURE_ROUTE_CONTEXT,
+    "branch_route": BRANCH_ROUTE_CONTEXT,
+    **{kind: context for context, kind in SUBROUTE_TYPES.items()},
+}
+LOG_FUNCTIONS: Final = split_words(
+    "xlog xdbg xinfo xnotice xwarn xerr xcrit xalert xbug log xlogl xlogm xlogml"
+)
+# What a route does: it only sets flags, only logs or changes the response, or anything else.
+ROUTE_ONLY_SETS_FLAGS = "flag"
+ROUTE_LOGS_OR_EDITS_REPLY = "message"
+ROUTE_HAS_OTHER_EFFECT = "other"
+MAIN_ROUTE: Final = "route[]"
+DEFAULT_ONREPLY_ROUTE_KEY: Final = "onreply_route[]"  # it needs no arming
+# Keys in `TranslationScope.constants` for facts about the script as a whole.
+SCRIPT_IS_KAMAILIO_KEY = "the script is Kamailio's"
+SCRIPT_DISPATCHES_BY_PRIORITY_KEY = "ds_select_dst() takes the gateway with the highest priority"
+SCRIPT_DISPATCHES_BY_WEIGHT_KEY = "ds_select_dst() shares calls by the weights of the gateways"
+SCRIPT_USES_DISPATCHER_FILE_KEY = "the sets of dispatcher come from a file, not from a table"
+SCRIPT_CDR_FIELDS_KEY = "the extra CDR fields, as name=variable"
+SCRIPT_CHECKS_PRELOADED_ROUTE_KEY = "the script looks at the Route of new requests"
+
+
+class OperandNeedsStatementError(Exception):
+    """Raised when translating an operand would need a separate statement before the expression.
+
+    That is not possible if the operand is only evaluated conditionally, like the right side of
+    `&&`.
+    """
+
+
+@dataclass(slots=True)
+class TranslatedRouteSummary:
+    """The result of translating one script route: its Python code and what a call of it does.
+
+    It records, for example, whether the route can `exit`. The routes that
+    call it and the next translation pass use this information.
+    """
+
+    nodes: CodeNodes = field(default_factory=list)
+    jump_keywords: set[str] = field(default_factory=lambda: {"exit", "return"})
+    flow_state_at_entry: FlowState | None = None
+    flow_state_after_return: FlowState | None = None
+    added_request_facts: frozenset[str] = frozenset()
+    return_type: str = ""  # BOOL_TYPE or INT_TYPE if a caller uses its return value
+    has_side_effect: bool = True
+    side_effect_kinds: frozenset[str] = frozenset()  # also those of the routes that it calls
+    initial_value_by_variable: dict[str, str] = field(default_factory=dict)
+
+
+@dataclass(slots=True)
+class VariableUsage:
+    """Usage of a script variable: the routes that read and write it, and its value types."""
+
+    reading_routes: set[str] = field(default_factory=set)
+    writing_routes: set[str] = field(default_factory=set)
+    value_types: set[str] = field(default_factory=set)
+    # of a flag: the kinds of request for which it is read, as a bit mask
+    read_for_request_types_mask: int = 0
+    # a route may read the value from its own previous run
+    may_read_previous_run_value: bool = False
+
+
+ResultT = TypeVar("ResultT")
+
+
+class PreviousPassResults(dict[str, ResultT]):
+    """A dict of the results that the converter's previous pass over the script produced.
+
+    Every lookup is recorded, so that a route is only translated again if a result it depends on has
+    changed.
+    """
+
+    def __init__(self, results: dict[str, ResultT]) -> None:
+        super().__init__(results)
+        self.dependencies: dict[str, ResultT | None] = {}
+
+    def get(self, key: str, default: Any = None) -> Any:
+        """Return the previous pass's result for `key`, and record that the current route depends on
+        it.
+        """
+        found = super().get(key)
+        self.dependencies[key] = found
+        return default if found is None else found
+
+    def have_dependencies_changed(self, dependencies: dict[str, ResultT | None]) -> bool:
+        """Return True if any of the results that a route's translation used has changed since.
+
+        `dependencies` maps each key that was looked up to the value that was found at the time.
+        """
+        return any(
+            super(PreviousPassResults, self).get(key) != found
+            for key, found in dependencies.items()
+        )
+
+
+@dataclass(slots=True)
+class RouteTranslationState:
+    """The converter's state for the script route that it is translating into a Python function."""
+
+    name: str
+    context: str
+    initial_value_by_variable: dict[str, str] = field(default_factory=dict)
+    assigned_variables: set[str] = field(default_factory=set)
+    added_request_facts: set[str] = field(default_factory=set)
+    # Results for the next pass.
+    variable_usage: dict[str, VariableUsage] = field(default_factory=dict)
+    reachable_route_keys: dict[str, None] = field(default_factory=dict)
+    flow_state_by_called_route: dict[str, FlowState] = field(default_factory=dict)
+    return_type_by_route: dict[str, str] = field(default_factory=dict)
+
+
+@dataclass(slots=True)
+class RouteTranslation:
+    """The cached translation of one script route, with the inputs from which it was produced.
+
+    The next translation pass reuses it if none of those inputs has changed.
+    """
+
+    function: RouteTranslationState
+    summary: TranslatedRouteSummary
+    route_summaries_used: dict[str, TranslatedRouteSummary | None]
+    variable_usages_used: dict[str, VariableUsage | None]
+    report_verdicts: list[tuple[int, int, ReportEntry]]
+
+
+class TranslationScope:
+    """The converter's working state during one pass over a script's routes.
+
+    The translation functions use it to emit Python code, to add notes to the conversion report, and
+    to look up what is known about the request and the script's variables at the current statement.
+    """
+
+    # the translations of the variables that describe routing, by the variable's class
+    variable_readers: Mapping[str, Callable[..., PythonExpression]]
+    variable_assigners: Mapping[str, Callable[..., None]]
+
+    def __init__(
+        self,
+        route_blocks: Mapping[tuple[str, str], RouteBlock],
+        defines: Mapping[str, str],
+        line_locations: list[str],
+        report: ReportCollector,
+        last: TranslationScope | None = None,
+    ) -> None:
+        self.route_blocks = route_blocks
+        self.defines = defines
+        self.line_locations = line_locations
+        self.report = report
+        self.function_name_by_route: dict[tuple[str, str], str] = (
+            last.function_name_by_route if last else _function_names(route_blocks)
+        )
+        self.script_text: str = last.script_text if last else ""  # without comment lines
+        self.constants: dict[str, str] = last.constants if last else {}
+        self.python_name_by_script_name: dict[tuple[str, str], str] = (
+            last.python_name_by_script_name if last else {}
+        )
+        self.repeatable_routes: set[str] = (
+            last.repeatable_routes if last else set()
+        )  # routes that may run again
+        self.pass_number: int = last.pass_number + 1 if last else 0
+        self.previous_pass_route_summaries = PreviousPassResults[TranslatedRouteSummary](
+            last.route_summaries if last else {}
+        )
+        self.previous_pass_variable_usage = PreviousPassResults[VariableUsage](
+            last.variable_usage if last else {}
+        )
+        self.return_type_by_route: dict[str, str] = last.next_pass_return_types if last else {}
+        self.next_pass_return_types: dict[str, str] = {}
+        self.route_summaries: dict[str, TranslatedRouteSummary] = {}
+        self.variable_usage: dict[str, VariableUsage] = {}
+        self.translations: dict[str, RouteTranslation] = {}
+        # The present position in the script.
+        self.current_function = RouteTranslationState("", REQUEST_ROUTE_CONTEXT)
+        self.flow_state = REQUEST_ARRIVAL_STATE
+        # the facts at the current route's returns so far
+        self.flow_state_at_returns = UNREACHABLE_STATE
+        self.emitted_nodes: CodeNodes = []
+        self.statement: Statement | None = None
+        self.current_block: tuple[list[Statement], int] = [], 0  # with the statement's index
+        self.statement_first_line = self.statement_last_line = 0
+        self.enclosing_conditions: list[Expression] = []
+        # the facts at each `break` of a loop
+        self.flow_states_at_loop_breaks: list[FlowState] | None = None
+        self.return_code: PythonExpression | None = None
+        # `$rc` before the present call
+        self.return_code_before_call: PythonExpression | None = None
+        self.function_with_unknown_error_code = (
+            ""  # the last function, if sipherd cannot tell its error codes apart
+        )
+        self.call_with_ignored_result: Expression | None = (
+            None  # a call whose result the script ignores
+        )
+        self.skip_reasons: list[str] = []
+        self.short_circuit_operand_depth = (
+            0  # depth in right operands of `and` and `or`, which cannot emit lines
+        )
+
+    @property
+    def preceding_statements(self) -> list[Statement]:
+        """The last few statements before the current one in its block."""
+        statements, at = self.current_block
+        return statements[max(at - 8, 0) : at]
+
+    def following_statements(self, limit: int | None = None) -> list[Statement]:
+        """Return the statements after the current one in its block, at most `limit` of them."""
+        statements, at = self.current_block
+        return statements[at + 1 : limit and at + 1 + limit]
+
+    def may_have_fact(self, *facts: str) -> bool:
+        """Return True if any of the flow analysis facts, such as "relayed", may be true for a
+        request at the current script statement.
+        """
+        return any(map(self.flow_state.request_types_with_fact, facts))
+
+    @property
+    def is_kamailio(self) -> bool:
+        """True for a Kamailio script, and False for an OpenSIPS script."""
+        return SCRIPT_IS_KAMAILIO_KEY in self.constants
+
+    @property
+    def hides_topology(self) -> bool:
+        """True if the script loads Kamailio's topoh or topos module, which hides the topology of
+        every call automatically.
+        """
+        return any(f"modparam {each}.so" in self.constants for each in ("topoh", "topos"))
+
+    @property
+    def context(self) -> str:
+        """The kind of route that is being translated, such as `REPLY_ROUTE_CONTEXT`."""
+        return self.current_function.context
+
+    @property
+    def can_await(self) -> bool:
+        """True if the generated code may use `await` here. False in a reply route, because on_reply
+        handlers are synchronous.
+        """
+        return self.current_function.context != REPLY_ROUTE_CONTEXT
+
+    @property
+    def is_in_log_statement(self) -> bool:
+        """True if the script statement that is being translated is a logging call, such as
+        `xlog()`.
+        """
+        return (
+            isinstance(self.call_with_ignored_result, Call)
+            and self.call_with_ignored_result.name in LOG_FUNCTIONS
+        )
+
+    def modparam(self, name: str) -> str:
+        """Return the value of a core setting or of the parameter MODULE.NAME; "" if not set."""
+        return self.constants.get(f"modparam {name}", "")
+
+    def is_modparam_enabled(self, name: str) -> bool:
+        """Return True if the script turns on the module parameter MODULE.NAME."""
+        return (self.modparam(name) or "0").lower() not in ("0", "no", "false", "off")
+
+    def add_facts(self, *added: str, removed: Iterable[str] = ()) -> None:
+        """Update the flow analysis: add facts about the request, such as "relayed", and drop
+        `removed`.
+        """
+        self.current_function.added_request_facts.update(added)
+        self.flow_state = self.flow_state.with_facts(added, removed)
+
+    def skip_statement(self, reason: str) -> PythonExpression:
+        """Record for the report why a script statement needs no Python code, and return the code
+        `True`.
+        """
+        self.skip_reasons.append(reason)
+        return TRUE_LITERAL
+
+    # -- implemented by the translator ----------------------------------------------------------
+
+    @abstractmethod
+    def translate_block(self, statements: list[Statement]) -> CodeNodes:
+        """Translate a list of statements, up to the first unreachable one."""
+
+    @abstractmethod
+    def translate_as_condition(self, value: Expression) -> PythonExpression:
+        """Translate an expression used as a condition."""
+
+    @abstractmethod
+    def translate_as_value(self, value: Expression) -> PythonExpression:
+        """Translate an expression used as a value."""
+
+    @abstractmethod
+    def translate_return_code(self, call: Call) -> PythonExpression:
+        """Translate a call of a function or route into its return code."""
+
+    @abstractmethod
+    def translate_exit(self, is_drop: bool = False) -> None:
+        """Translate `exit`, or `drop` if `is_drop` is set."""
+
+    def route_has_effect(self, kind: str, name: str) -> bool:
+        """Return True if a route exists and does something, and mark it for translation."""
+        if (kind, name) not in self.route_blocks:
+            return False
+        known = self.previous_pass_route_summaries.get(self.mark_route_reachable(kind, name))
+        return known is None or known.has_side_effect
+
+    def is_variable_assigned(self, name: str) -> bool:
+        """Return True if the script assigns a value to this variable anywhere."""
+        usage = self.previous_pass_variable_usage.get(
+            name
+        ) or self.current_function.variable_usage.get(name)
+        return usage is not None and bool(usage.value_types)
+
+    def mark_route_reachable(self, kind: str, name: str) -> str:
+        """Record that the script uses a route, so that the route will be translated too.
+
+        Return the route's key, such as "failure_route[X]".
+        """
+        key = f"{kind}[{name}]"
+        self.current_function.reachable_route_keys.setdefault(key)
+        return key
+
+    def function_name(self, key: str) -> str:
+        """Return the name of the function for a route, such as "route[RELAY]"."""
+        kind, _, name = key[:-1].partition("[")
+        return self.function_name_by_route[kind, name]
+
+    def record_route_entry(self, key: str, state: FlowState) -> None:
+        """Record the flow analysis state with which the current route calls the route `key`."""
+        calls = self.current_function.flow_state_by_called_route
+        calls[key] = calls[key].merged_with(state) if key in calls else state
+
+    def emit_side_effects(self, code: PythonExpression) -> None:
+        """Emit a Python expression whose value is unused as a statement of the generated policy.
+
+        Nothing is emitted if the expression has no side effects.
+        """
+        text = code.text if code.precedence < NOT_PRECEDENCE else code.text.removeprefix("not ")
+        if is_unsupported(PythonExpression(text)):
+            self.emit_line(f"raise NotImplementedError{text.removeprefix('missing')}")
+        elif not is_side_effect_free(code):
+            *before, last = split_outside_brackets(text, (" or ",))
+            line = SimpleStatementNode(
+                re.sub(r"^\((\w+) := (.*)\)$", r"\1 = \2", last.removeprefix(" or "))
+            )
+            if not before:
+                self.emit_line(line.text)
+                return
+            test = TRUE_LITERAL
+            for item in before:
+                test = logical_and(
+                    test, negate_expression(_parse_or_operand(item.removeprefix(" or ")))
+                )
+            self.emitted_nodes.append(IfNode(test, [line], []))
+
+    def emit_line(self, text: str, note: str = "") -> None:
+        """Append a line of Python to the block that is being generated.
+
+        Raise `OperandNeedsStatementError` while translating an operand that is only evaluated
+        conditionally, such as the right side of `&&`, because no statement can be placed there.
+        """
+        if self.short_circuit_operand_depth:
+            raise OperandNeedsStatementError
+        self.emitted_nodes.append(SimpleStatementNode(text, note))
+
+    def emit_guarded(self, test: PythonExpression, text: str) -> None:
+        """Emit a line that runs only if `test` is true."""
+        if test == FALSE_LITERAL:
+            return
+        self.emit_line(text)
+        if test != TRUE_LITERAL:
+            self.emitted_nodes.append(IfNode(test, [self.emitted_nodes.pop()], []))
+
+    def narrow_flow_state(
+        self, state_before: FlowState, test: Expression, test_result: bool
+    ) -> FlowState:
+        """Return what is known about the request inside one branch of an `if` statement.
+
+        `state_before` is the state before the `if`. The result keeps only the kinds of request for
+        which the condition `test` can have the truth value `test_result`.
+        """
+        if self.current_function.context == REPLY_ROUTE_CONTEXT and any(
+            isinstance(item, Call) and item.name == "has_totag" for item in walk_expression(test)
+        ):
+            return state_before  # here it tests the response's To tag
+        return narrow_state_by_condition(state_before, test, test_result, self.defines)
+
+    # -- unsupported constructs -------------------------------------------------------------------
+
+    def build_not_implemented_raise(self, construct: str) -> str:
+        """Return a `raise NotImplementedError` statement, which results in a 500 response."""
+        return f"raise NotImplementedError({self._quote_with_location(construct)})"
+
+    def _quote_with_location(self, construct: str) -> str:
+        """Return a Python string literal with the current script file and line, followed by
+        `construct`.
+        """
+        return quote_python_string(f"{self.line_locations[self.statement_first_line]} {construct}")
+
+    def report_unsupported(
+        self, construct: str, reason: str, severity: str = SEVERITY_ROUTING
+    ) -> PythonExpression:
+        """Report an unsupported construct and return code that fails the request with 500."""
+        short = construct if len(construct) < 58 else construct[:54] + "..."
+        self.report.record_verdict(
+            self.statement_first_line,
+            self.statement_last_line,
+            VERDICT_NEEDS_DECISION,
+            f"{short}: {reason}",
+            severity,
+        )
+        return PythonExpression(f"missing({self._quote_with_location(short)})", ANY_TYPE)
+
+    def add_report_note(self, text: str, severity: str = SEVERITY_ROUTING) -> None:
+        """Add a note on the current script statement to the conversion report.
+
+        The note describes a difference in behaviour that the operator must review.
+        """
+        self.report.record_verdict(
+            self.statement_first_line,
+            self.statement_last_line,
+            VERDICT_NEEDS_DECISION,
+            text,
+            severity,
+        )
+
+    def last_assigned_literal(self, variable: str) -> str | None:
+        """Return the string constant that the script has just assigned to a variable, or None.
+
+        Only the assignments directly before the current statement are searched.
+        """
+        for statement in reversed(self.preceding_statements):
+            if not isinstance(statement, AssignStatement):
+                return None
+            value = statement.value
+            if format_expression(statement.target) == variable:
+                is_text = isinstance(value, Literal) and value.kind == QUOTED
+                return unquote_string_literal(format_expression(value)) if is_text else None
+        return None
+
+    # -- variables --------------------------------------------------------------------------------
+
+    def get_variable_usage(self, name: str) -> VariableUsage:
+        """Return the current route's usage record for a variable, creating it if needed."""
+        return self.current_function.variable_usage.setdefault(name, VariableUsage())
+
+    def is_variable_read(self, name: str) -> bool:
+        """Return True if any route read this script variable in the previous translation pass.
+
+        Also return True if that is not known yet.
+        """
+        usage = self.previous_pass_variable_usage.get(name)
+        return not self.previous_pass_variable_usage or (
+            usage is not None and bool(usage.reading_routes)
+        )
+
+    def request_types_reading_flag(self, flag: str) -> int:
+        """Return the bit mask of the request kinds (method, initial or in-dialog) for which the
+        script reads a flag; -1 if not known yet.
+        """
+        usage = self.previous_pass_variable_usage.get(flag)
+        return (
+            usage.read_for_request_types_mask
+            if usage
+            else 0
+            if self.previous_pass_variable_usage
+            else -1
+        )
+
+    def is_variable_in_request_values(self, name: str) -> bool:
+        """Return True if a script variable must be stored in `request.values`.
+
+        That is needed when its value must outlive one call of the generated function.
+        """
+        usage = self.previous_pass_variable_usage.get(name)
+        if usage is None:
+            return False
+        readers, writers = usage.reading_routes, usage.writing_routes
+        is_in_several = max(len(readers), len(writers)) > 1 or len(readers | writers) > 1
+        return is_in_several or (usage.may_read_previous_run_value and bool(writers))
+
+    def read_variable(self, name: str, kind: str = BOOL_TYPE) -> PythonExpression:
+        """Return the Python code that reads a script flag or a route's argument, and record the
+        read.
+        """
+        self.get_variable_usage(name).reading_routes.add(self.current_function.name)
+        self.get_variable_usage(
+            name
+        ).read_for_request_types_mask |= self.flow_state.reachable_request_types_mask
+        is_assigned = name in self.current_function.assigned_variables
+        if not is_assigned and self.current_function.name in self.repeatable_routes:
+            self.get_variable_usage(name).may_read_previous_run_value = True
+        if self.is_variable_in_request_values(name):
+            return PythonExpression(f'request.values.get("{name}")', kind)
+        if not is_assigned:
+            self.current_function.initial_value_by_variable.setdefault(
+                name, "False" if kind == BOOL_TYPE else "None"
+            )
+        return PythonExpression(name, kind)
+
+    def write_variable(self, name: str, value: PythonExpression) -> None:
+        """Emit an assignment to a script variable. If the variable is never read, emit only the
+        side effects of evaluating the value.
+        """
+        usage = self.get_variable_usage(name)
+        usage.value_types.add(value.kind)
+        if not self.request_types_reading_flag(name) & self.flow_state.reachable_request_types_mask:
+            self.emit_side_effects(value)
+            return
+        usage.writing_routes.add(self.current_function.name)
+        target = f'request.values["{name}"]' if self.is_variable_in_request_values(name) else name
+        self.emit_line(f"{target} = {value.text}")
+        self.current_function.assigned_variables.add(name)
+
+
+def _parse_or_operand(text: str) -> PythonExpression:
+    """Convert the source text of one operand of an `or` into a `PythonExpression`.
+
+    The operator precedence is inferred from the text, so that parentheses can be added correctly
+    later.
+    """
+    if len(split_outside_brackets(text, (" and ",))) > 1:
+        return PythonExpression(text, BOOL_TYPE, AND_PRECEDENCE)
+    return PythonExpression(
+        text,
+        BOOL_TYPE,
+        NOT_PRECEDENCE
+        if text.startswith("not ")
+        else COMPARISON_PRECEDENCE
+        if "=" in text
+        else ATOM_PRECEDENCE,
+    )
+
+
+def _function_names(blocks: Mapping[tuple[str, str], RouteBlock]) -> dict[tuple[str, str], str]:
+    """Return a unique Python function name for each route."""
+    found = {("route", ""): "on_request", ("onreply_route", ""): "every_reply"}
+    taken = {*RESERVED_PYTHON_NAMES}
+    for kind, route in sorted(blocks.keys() - found.keys(), key=lambda k: (k[0] != "route", k)):
+        name = re.sub(r"\W+", "_", route).strip("_").lower()
+        if kind.startswith("route "):
+            name += kind.removeprefix("route").replace(" ", "_")
+        if not name[:1].isalpha() or name in taken:
+            name = f"{re.split('[_ ]', kind.removeprefix('on'))[0]}_{name}".rstrip("_")
+        while name in taken:
+            name += "_"
+        found[kind, route] = name
+        taken.add(name)
+    return found
+
+
+# Names that the generated policy uses itself, so no route or variable may have them.
+RESERVED_PYTHON_NAMES: Final = frozenset(
+    split_words(
+        "request reply server sipherd on_request every_reply answer result found text user"
+        " on_failure on_reply on_branch destination branches gateway gateways resource"
+        " relay_options"
+        " first_attempt is_serial drop_branch relayed follows_route reply_headers media"
+    )
+).union(SOURCE_BY_HELPER_FUNCTION, IMPORT_LINE_BY_NAME, kwlist, dir(builtins))

@@ -1,0 +1,331 @@
+"""Translation of transformations such as `{s.len}` and `{uri.user}`."""
+
+from __future__ import annotations
+
+import re
+from itertools import combinations
+from typing import Final, NamedTuple
+
+from workers.convert.language.scope import TranslationScope
+from workers.convert.language.variables import (
+    NULL_AS_EMPTY_TRANSFORMATION,
+    split_format_string,
+    translate_format_part,
+    translate_variable,
+)
+from workers.convert.output.code import (
+    ANY_TYPE,
+    ATOM_PRECEDENCE,
+    INT_TYPE,
+    NULLABLE_TYPES,
+    OPTIONAL_INT_TYPE,
+    OPTIONAL_STR_TYPE,
+    OR_PRECEDENCE,
+    STR_TYPE,
+    PythonExpression,
+    as_int,
+    as_str,
+    is_unsupported,
+    quote_python_string,
+    regex_literal,
+    split_outside_brackets,
+    strip_or_none_suffix,
+)
+from workers.convert.runtime.values import python_regex
+from workers.convert.tables.mappings import SEVERITY_MINOR, SEVERITY_ROUTING
+
+# How a transformation treats null.
+NULL_STAYS_NULL = "passes"  # the code needs a str, and null stays null
+EMPTY_STAYS_EMPTY = "keeps"  # the same, and the result is "" or 0 exactly for ""
+EMPTY_BECOMES_NULL = "rejects"  # the code yields null for "", so null can be passed as ""
+NULL_INPUT_ACCEPTED = "takes"  # the code accepts any value
+
+
+class Transformation(NamedTuple):
+    """Python code for a transformation, with {0} for the value and {1}, {2} for its arguments."""
+
+    template: str
+    kind: str = STR_TYPE
+    null_handling: str = NULL_STAYS_NULL
+    # one letter for each: i for an integer, s for a string, c for a character
+    argument_types: str = ""
+
+
+def _substring_transformation(
+    template: str, arguments: str = "", kind: str = OPTIONAL_STR_TYPE
+) -> Transformation:
+    return Transformation(template, kind, EMPTY_BECOMES_NULL, arguments)
+
+
+def _hash_transformation(name: str) -> Transformation:
+    return Transformation(f"hashlib.{name}(encode({{0}})).hexdigest()")
+
+
+_BASE64_ENCODE_TRANSFORMATION: Final = Transformation(
+    "base64.b64encode(encode({0})).decode()", STR_TYPE, EMPTY_STAYS_EMPTY
+)
+_PERCENT_DECODE_TRANSFORMATION: Final = Transformation(
+    "decode(urllib.parse.unquote_to_bytes(encode({0})))"
+)
+_URI_PARTS: Final = {
+    **{f"uri.{name}": name for name in ("user", "host", "passwd", "params", "headers")},
+    "uri.domain": "host",
+    "uri.scheme": "scheme",
+    "uri.schema": "scheme",
+}
+_COMMON_TRANSFORMATIONS: Final = {
+    "s.len": Transformation("len({0})", INT_TYPE, EMPTY_STAYS_EMPTY),
+    "s.tolower": Transformation("{0}.lower()", STR_TYPE, EMPTY_STAYS_EMPTY),
+    "s.toupper": Transformation("{0}.upper()", STR_TYPE, EMPTY_STAYS_EMPTY),
+    "s.trim": Transformation("{0}.strip()"),
+    **{
+        f"s.{name}": _hash_transformation(name)
+        for name in ("md5", "sha1", "sha256", "sha384", "sha512")
+    },
+    "s.encode.hexa": Transformation("encode({0}).hex()", STR_TYPE, EMPTY_STAYS_EMPTY),
+    "s.escape.common": Transformation(
+        r"""re.sub(r"['\"\\]", r"\\\g<0>", {0})""", STR_TYPE, EMPTY_STAYS_EMPTY
+    ),
+    "s.unescape.common": Transformation(
+        r"""re.sub(r"\\(['\"\\])", r"\1", {0})""", STR_TYPE, EMPTY_STAYS_EMPTY
+    ),
+    "s.escape.user": Transformation("""escape({0}, "!*'()&=+$,;?")""", STR_TYPE, EMPTY_STAYS_EMPTY),
+    "s.escape.param": Transformation(
+        """escape({0}, "!*'()[]/:&+$")""", STR_TYPE, EMPTY_STAYS_EMPTY
+    ),
+    "s.unescape.user": _PERCENT_DECODE_TRANSFORMATION,
+    "s.unescape.param": _PERCENT_DECODE_TRANSFORMATION,
+    "uri.port": _substring_transformation('to_int(uri_part({0}, "port"))', kind=OPTIONAL_INT_TYPE),
+    "param.count": _substring_transformation("len(params_of({0})) or None", kind=OPTIONAL_INT_TYPE),
+}
+_KAMAILIO_TRANSFORMATIONS: Final = _COMMON_TRANSFORMATIONS | {
+    "s.int": _substring_transformation("to_int({0})", kind=OPTIONAL_INT_TYPE),
+    "s.int.text": _substring_transformation(
+        '"".join(re.findall(r"^[+-]?[0-9]+$", {0}))', kind=STR_TYPE
+    ),
+    "s.substr": _substring_transformation("substring({0}, {1}, {2})", "ii"),
+    "s.select": Transformation(
+        'field_at({0}, {1}, {2}, "")', OPTIONAL_STR_TYPE, NULL_INPUT_ACCEPTED, "ic"
+    ),
+    "s.strip": Transformation("{0}[{1}:]", argument_types="i"),
+    "s.striptail": Transformation("{0}[: -{1} or None]", argument_types="i"),
+    "s.stripto": Transformation('"".join({0}.partition({1})[1:])', argument_types="c"),
+    "s.before": Transformation("{0}.partition({1})[0]", argument_types="c"),
+    "s.after": Transformation("{0}.partition({1})[2]", argument_types="c"),
+    "s.count": Transformation("{0}.count({1})", INT_TYPE, argument_types="c"),
+    "s.replace": Transformation("{0}.replace({1}, {2})", argument_types="ss"),
+    "s.rm": Transformation('{0}.replace({1}, "")', argument_types="s"),
+    "s.rmws": Transformation('"".join({0}.split())'),
+    "s.ltrim": Transformation("{0}.lstrip()"),
+    "s.rtrim": Transformation("{0}.rstrip()"),
+    "s.numeric": Transformation('re.sub("[^0-9]", "", {0})'),
+    "s.unquote": Transformation(r"""re.sub(r"(?s)\A(['\"])(.*)\1\Z", r"\2", {0})"""),
+    "s.unbracket": Transformation(
+        r're.sub(r"(?s)\A(?:<(.*)>|\((.*)\)|\[(.*)]|\{{(.*)}})\Z", r"\1\2\3\4", {0})'
+    ),
+    "s.encode.base64": _BASE64_ENCODE_TRANSFORMATION,
+    "s.decode.base64": Transformation("from_base64({0})", OPTIONAL_STR_TYPE),
+    "s.urlencode.param": Transformation('escape({0}, "")', STR_TYPE, EMPTY_STAYS_EMPTY),
+    **{
+        key: _substring_transformation(f'uri_part({{0}}, "{name}")')
+        for key, name in _URI_PARTS.items()
+    },
+    "uri.param": _substring_transformation('uri_param({0}, {1}, "")', "s"),
+    "uri.transport": _substring_transformation('uri_param({0}, "transport", "")'),
+    "param.value": _substring_transformation('param_value({0}, {1}, default="")', "s"),
+    "param.value,": _substring_transformation('param_value({0}, {1}, {2}, "")', "sc"),
+    "nameaddr.uri": _substring_transformation('name_addr({0}, "uri", bare=True)'),
+    "nameaddr.name": _substring_transformation('name_addr({0}, "name", bare=True)'),
+    "tobody.uri": _substring_transformation('name_addr({0}, "uri")'),
+    "tobody.display": _substring_transformation('name_addr({0}, "name")'),
+    "tobody.user": _substring_transformation('uri_part(name_addr({0}, "uri") or "", "user")'),
+    "tobody.host": _substring_transformation('uri_part(name_addr({0}, "uri") or "", "host")'),
+}
+_OPENSIPS_TRANSFORMATIONS: Final = _COMMON_TRANSFORMATIONS | {
+    "s.int": Transformation(r'number_of(re.sub(r"(?<=.)\D.*", "", {0}))', INT_TYPE),
+    "s.substr": _substring_transformation("substring({0}, {1}, {2})", "ii"),
+    "s.select": Transformation(
+        "field_at({0}, {1}, {2})", OPTIONAL_STR_TYPE, NULL_INPUT_ACCEPTED, "ic"
+    ),
+    "s.int.text": Transformation("{0}", STR_TYPE, EMPTY_STAYS_EMPTY),
+    "s.index": Transformation("index_of({0}.find({1}))", OPTIONAL_INT_TYPE, argument_types="s"),
+    "s.rindex": Transformation("index_of({0}.rfind({1}))", OPTIONAL_INT_TYPE, argument_types="s"),
+    "s.triml": Transformation("{0}.lstrip()"),
+    "s.trimr": Transformation("{0}.rstrip()"),
+    "s.reverse": Transformation("{0}[::-1]", STR_TYPE, EMPTY_STAYS_EMPTY),
+    "s.b64encode": _BASE64_ENCODE_TRANSFORMATION,
+    "s.b64decode": Transformation("from_base64({0}, needs_padding=False)", OPTIONAL_STR_TYPE),
+    "rest.escape": Transformation(
+        'urllib.parse.quote(encode({0}), "")', STR_TYPE, EMPTY_STAYS_EMPTY
+    ),
+    "rest.unescape": _PERCENT_DECODE_TRANSFORMATION,
+    **{
+        key: _substring_transformation(f'uri_part({{0}}, "{name}") or None')
+        for key, name in _URI_PARTS.items()
+    },
+    "uri.param": _substring_transformation("uri_param({0}, {1})", "s"),
+    "uri.transport": _substring_transformation('uri_param({0}, "transport") or None'),
+    "param.value": _substring_transformation("param_value({0}, {1})", "s"),
+    **{
+        f"nameaddr.{name}": _substring_transformation(f'name_addr({{0}}, "{name}") or None')
+        for name in ("uri", "name", "params")
+    },
+    "nameaddr.param": _substring_transformation(
+        'param_value(name_addr({0}, "params") or "", {1}) or None', "s"
+    ),
+}
+_REGEX_ALTERNATION_PATTERN: Final = re.compile(r"[^()]*\|[^()]*")
+_REGEX_MATCHING_TO_END_PATTERN: Final = re.compile(r"(?:\$|\.[*+]\)*)$")
+_CONTACT_PATTERN: Final = re.compile(r"(?i)\$\((?:ct|hdr\((?:Contact|m)\)(?:\[[^]]*\])?)\{tobody")
+_BACKSLASH_ESCAPES: Final = {"n": "\n", "r": "\r", "t": "\t"}
+
+
+def translate_transformation(
+    scope: TranslationScope, text: str, code: PythonExpression, transformation: str
+) -> PythonExpression:
+    """Apply one transformation, such as `s.substr,0,2`, to the value of the variable `text`."""
+    if is_unsupported(code) or transformation == NULL_AS_EMPTY_TRANSFORMATION:
+        return code
+    name, _, rest = transformation.partition(",")
+    name = name.strip().lower()
+    if name == "re.subst":
+        rule = scope.last_assigned_literal(rest) if rest.startswith("$") else rest.strip()
+        is_cut = "," in rest and not scope.is_kamailio  # OpenSIPS ends the argument at a comma
+        substitution = None if is_cut else build_substitution(scope, code, rule or "")
+        return substitution or scope.report_unsupported(
+            text, f"the rule of {{{transformation}}} is not understood"
+        )
+    table = _KAMAILIO_TRANSFORMATIONS if scope.is_kamailio else _OPENSIPS_TRANSFORMATIONS
+    row = table.get(f"{name}," if "," in rest else name) or table.get(name)
+    arguments = _translate_arguments(scope, name, rest, row.argument_types) if row else None
+    if row is None or arguments is None:
+        return scope.report_unsupported(text, f"unsupported transformation {{{transformation}}}")
+    if name.startswith("tobody.") and _CONTACT_PATTERN.match(text):
+        why = "with several contacts, Kamailio returns null and sipherd reads the first"
+        is_likely = "REGISTER" in scope.flow_state.methods and not scope.is_in_log_statement
+        scope.add_report_note(f"{text}: {why}", SEVERITY_ROUTING if is_likely else SEVERITY_MINOR)
+    return _apply_transformation(row, code, arguments)
+
+
+def _translate_arguments(
+    scope: TranslationScope, name: str, text: str, argument_types: str
+) -> list[str] | None:
+    """Return the Python code for a transformation's arguments, or None if they do not fit."""
+    raw_arguments = text.split(",", len(argument_types) - 1) if text else []
+    if len(raw_arguments) != len(argument_types):
+        return None
+    arguments = []
+    for letter, item in zip(argument_types, raw_arguments, strict=True):
+        plain = item.lstrip() or item
+        if name in ("s.select", "s.rm"):
+            plain = re.sub(
+                r"\\(.)", lambda match: _BACKSLASH_ESCAPES.get(match[1], match[1]), plain
+            )
+        if re.match(r"\$[\w(]", plain):
+            value = translate_variable(scope, plain.strip())
+            text = (as_int if letter == "i" else as_str)(value).as_parenthesized_operand(
+                ATOM_PRECEDENCE
+            )
+            arguments.append(f"{text}[:1]" if letter == "c" else text)
+        elif letter != "i" and (plain[1:] == "" or "," not in plain):
+            arguments.append(quote_python_string(plain[:1] if letter == "c" else plain))
+        elif re.fullmatch(r"\d+ *" if "strip" in name else r"[+-]?\d+ *", plain):
+            arguments.append(str(int(plain)))
+        else:
+            return None
+    # a negative length counts from the end in OpenSIPS, but Kamailio rejects it
+    return (
+        None if name == "s.substr" and arguments[1][0] == "-" and scope.is_kamailio else arguments
+    )
+
+
+def _apply_transformation(
+    transformation: Transformation, code: PythonExpression, arguments: list[str]
+) -> PythonExpression:
+    """Fill a transformation's template, so that a null value gives a null result."""
+
+    def filled(value: PythonExpression) -> PythonExpression:
+        is_argument = re.search(r"[( ]\{0\}[,)]", transformation.template)
+        text = transformation.template.format(
+            value.text if is_argument else value.as_parenthesized_operand(ATOM_PRECEDENCE),
+            *arguments,
+        )
+        is_atom = len(split_outside_brackets(text, (" or ",))) == 1
+        return PythonExpression(
+            text, transformation.kind, ATOM_PRECEDENCE if is_atom else OR_PRECEDENCE
+        )
+
+    if transformation.null_handling == NULL_INPUT_ACCEPTED:
+        return filled(code)
+    if transformation.null_handling == EMPTY_BECOMES_NULL or code.kind not in NULLABLE_TYPES:
+        return filled(as_str(code))
+    kind = {STR_TYPE: OPTIONAL_STR_TYPE, INT_TYPE: OPTIONAL_INT_TYPE}.get(
+        transformation.kind, transformation.kind or ANY_TYPE
+    )
+    if (
+        transformation.null_handling == EMPTY_STAYS_EMPTY
+        and (plain := strip_or_none_suffix(code)).kind == STR_TYPE
+    ):
+        return PythonExpression(f"{filled(plain).text} or None", kind, OR_PRECEDENCE)
+    function = f"lambda text: {filled(PythonExpression('text', STR_TYPE)).text}"
+    function = re.sub(
+        r"^lambda text: (?:(len)\(text\)|text(\.\w+)\(\))$", _lambda_to_function_name, function
+    )
+    return PythonExpression(f"transform({code.text}, {function})", kind)
+
+
+def _lambda_to_function_name(match: re.Match[str]) -> str:
+    return match[1] or f"str{match[2]}"
+
+
+def build_substitution(
+    scope: TranslationScope, code: PythonExpression, rule: str
+) -> PythonExpression | None:
+    """Translate a sed-style `/pattern/replacement/flags` rule; None if it is not understood."""
+    if not scope.is_kamailio:
+        rule = re.sub(r"\\([{}])", r"\1", rule)
+    match = re.fullmatch(r"(?s)(.)((?:\\.|(?!\1).)*)\1((?:\\[^u]|(?!\1)[^\\])*)\1([gis]*)", rule)
+    if not match:
+        return None
+    pattern = python_regex(match[2])
+    for group in (
+        _REGEX_ALTERNATION_PATTERN.findall(pattern)
+        if not _REGEX_MATCHING_TO_END_PATTERN.search(pattern)
+        else ()
+    ):
+        if any(b.startswith(a) for a, b in combinations(group.split("|"), 2)):
+            reason = "POSIX takes the longest match, Python the first alternative: reorder them"
+            scope.add_report_note(f"{group}: {reason}")
+    flags = "i" * ("i" in match[4]) + ("s" if "s" in match[4] else "m")
+    parts, template = [], ""
+    for part in split_format_string(re.sub(r"\\(.)", _keep_escaped_dollar_literal, match[3])):
+        if isinstance(part, str):
+            template += (text := re.sub(r"\\(.)", _convert_replacement_escape, part))
+            parts.append(regex_literal(text))
+        else:
+            value = as_str(translate_format_part(scope, part)).as_parenthesized_operand(
+                ATOM_PRECEDENCE
+            )
+            parts.append(rf'{value}.replace("\\", r"\\")')
+    try:
+        re.compile(pattern).sub(template, "")
+    except re.error:
+        return None
+    count = ", count=0" if "g" in match[4] else ""
+    arguments = (
+        f"{regex_literal(f'(?{flags}){pattern}')}, {' + '.join(parts) or chr(34) * 2}{count}"
+    )
+    return PythonExpression(f"substitute({as_str(code).text}, {arguments})", OPTIONAL_STR_TYPE)
+
+
+def _keep_escaped_dollar_literal(escape: re.Match[str]) -> str:
+    return "$$" if escape[1] == "$" else escape[0]
+
+
+def _convert_replacement_escape(escape: re.Match[str]) -> str:
+    """Convert a backslash escape in a sed-style replacement to Python's syntax. Group references
+    have only one digit.
+    """
+    if escape[1].isdigit():
+        return rf"\g<{escape[1]}>"
+    return escape[0] if escape[1] in "\\nrt" else escape[1]

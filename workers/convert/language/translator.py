@@ -1,0 +1,457 @@
+"""Translation of a script's route blocks into Python functions, statement by statement."""
+
+from __future__ import annotations
+
+import re
+from dataclasses import replace
+from typing import Final
+
+from workers.convert.functions import destinations, dialogs, messages, relays
+from workers.convert.functions.access import IS_AUTHENTICATED_EXPRESSION
+from workers.convert.language.assignments import translate_assignment
+from workers.convert.language.called_routes import read_route_parameter, translate_route_call
+from workers.convert.language.conditions import (
+    FAILURE_RETURN_CODE,
+    FAILURE_RETURN_CODES,
+    RETURN_CODE_READ_PATTERN,
+    SUCCESS_RETURN_CODE,
+    explain_unreachable,
+    read_return_code,
+    report_inexact_return_code,
+    translate_if,
+    translate_while,
+)
+from workers.convert.language.expressions import translate_condition, translate_value
+from workers.convert.language.flow_state import (
+    REQUEST_ARRIVAL_STATE,
+    UNREACHABLE_STATE,
+    Fact,
+    FlowState,
+)
+from workers.convert.language.idioms import find_unconverted_actions
+from workers.convert.language.scope import (
+    BRANCH_ROUTE_CONTEXT,
+    CONTEXT_BY_ROUTE_TYPE,
+    DEFAULT_ONREPLY_ROUTE_KEY,
+    LOG_FUNCTIONS,
+    MAIN_ROUTE,
+    REPLY_ROUTE_CONTEXT,
+    REQUEST_ROUTE_CONTEXT,
+    ROUTE_HAS_OTHER_EFFECT,
+    ROUTE_LOGS_OR_EDITS_REPLY,
+    ROUTE_ONLY_SETS_FLAGS,
+    SUBROUTE_TYPES,
+    RouteTranslationState,
+    TranslatedRouteSummary,
+    TranslationScope,
+)
+from workers.convert.language.switches import may_change_between_evaluations, switch_to_if_chain
+from workers.convert.output.code import (
+    ADDITION_PRECEDENCE,
+    BOOL_TYPE,
+    COMPARISON_PRECEDENCE,
+    FALSE_LITERAL,
+    INT_TYPE,
+    TRUE_LITERAL,
+    PythonExpression,
+    as_bool,
+    as_int,
+    constant_number,
+    is_side_effect_free,
+    is_unsupported,
+    negate_expression,
+)
+from workers.convert.output.layout import (
+    CodeNodes,
+    IfNode,
+    JumpNode,
+    LoopNode,
+    SimpleStatementNode,
+    always_ends_in_jump,
+    collect_jump_kinds,
+    drop_trailing_returns,
+    simplify_nodes,
+    walk_nodes,
+)
+from workers.convert.output.report import (
+    VERDICT_CONVERTED,
+    VERDICT_NEEDS_DECISION,
+    VERDICT_NOTHING_TO_DO,
+)
+from workers.convert.script.grammar import (
+    AssignStatement,
+    Call,
+    Expression,
+    ExpressionStatement,
+    IfStatement,
+    JumpStatement,
+    RouteBlock,
+    Statement,
+    SwitchStatement,
+    Variable,
+    WhileStatement,
+    format_expression,
+)
+from workers.convert.tables.mappings import SEVERITY_MINOR, SEVERITY_SECURITY
+
+_READER_BY_VARIABLE_CLASS: Final = {
+    **destinations.VARIABLE_READERS,
+    **relays.VARIABLE_READERS,
+    **dict.fromkeys(("rc", "retcode", "?"), read_return_code),
+    "param": read_route_parameter,
+}
+_ASSIGNER_BY_VARIABLE_CLASS: Final = (
+    destinations.VARIABLE_ASSIGNERS
+    | dialogs.VARIABLE_ASSIGNERS
+    | messages.VARIABLE_ASSIGNERS
+    | relays.VARIABLE_ASSIGNERS
+)
+
+
+class RouteTranslator(TranslationScope):
+    """Translates a route block into the node tree of a Python function."""
+
+    variable_readers, variable_assigners = _READER_BY_VARIABLE_CLASS, _ASSIGNER_BY_VARIABLE_CLASS
+    # the report's explanation for the converted statements of the current route
+    explanation_for_converted_lines = ""
+
+    def translate_route(
+        self, key: str, block: RouteBlock, entry_state: FlowState | None
+    ) -> TranslatedRouteSummary:
+        """Translate a route, given what is known of the request on entry."""
+        kind = key.partition("[")[0]
+        context = CONTEXT_BY_ROUTE_TYPE[kind]
+        is_called = kind in SUBROUTE_TYPES.values() and key != MAIN_ROUTE
+        self.flow_state = entry_state = entry_state or REQUEST_ARRIVAL_STATE
+        self.current_function = RouteTranslationState(key, context)
+        self.flow_state_at_returns = UNREACHABLE_STATE
+        self.return_code = None
+        self.explanation_for_converted_lines = (
+            f"routing.py, {'route' if is_called else kind}[{block.name}]"
+        )
+        if context != REQUEST_ROUTE_CONTEXT:
+            self.repeatable_routes.add(key)
+        self.report.record_verdict(
+            block.first_line,
+            block.last_line,
+            VERDICT_CONVERTED,
+            self.explanation_for_converted_lines,
+        )
+        if block.syntax_error:
+            self.statement_first_line = block.syntax_error.line_index
+            reason = f"syntax error: {block.syntax_error.reason}"
+            self.report.record_verdict(
+                self.statement_first_line, self.statement_first_line, VERDICT_NEEDS_DECISION, reason
+            )
+            return TranslatedRouteSummary(
+                [SimpleStatementNode(self.build_not_implemented_raise(reason))], {"return"}
+            )
+        self.emitted_nodes = self.translate_block(self._with_implicit_return(block.body))
+        if key == MAIN_ROUTE and self.flow_state:
+            self.translate_exit()
+        nodes = simplify_nodes(self.emitted_nodes)
+        if key not in self.return_type_by_route:
+            while nodes[-1:] == [JumpNode("return")] or (
+                not is_called and nodes[-1:] == [JumpNode("exit")]
+            ):
+                nodes.pop()
+            nodes = drop_trailing_returns(nodes, not is_called)
+        jumps = collect_jump_kinds(nodes) | (set() if always_ends_in_jump(nodes) else {"return"})
+        effects = self._collect_effect_kinds(nodes)
+        return TranslatedRouteSummary(
+            nodes=nodes,
+            jump_keywords=jumps,
+            flow_state_at_entry=entry_state,
+            flow_state_after_return=self.flow_state_at_returns.merged_with(self.flow_state),
+            added_request_facts=frozenset(self.current_function.added_request_facts),
+            return_type=self.return_type_by_route.get(key, ""),
+            # nothing reads the flags after a failure route that does not relay
+            has_side_effect=bool(
+                effects - {ROUTE_ONLY_SETS_FLAGS} if kind == "failure_route" else effects
+            ),
+            side_effect_kinds=effects,
+            initial_value_by_variable=self.current_function.initial_value_by_variable,
+        )
+
+    def _collect_effect_kinds(self, nodes: CodeNodes) -> frozenset[str]:
+        """Return the kinds of side effect, such as setting flags, that a route's generated code
+        has. Debug logging is ignored.
+        """
+        called = {
+            self.function_name(key): key for key in self.current_function.reachable_route_keys
+        }
+        found = set()
+        for node in walk_nodes(nodes):
+            is_test = isinstance(node, IfNode | LoopNode)
+            text = node.test.text if is_test else getattr(node, "text", "")  # type: ignore[attr-defined]
+            call = re.fullmatch(r"(?:not )?(\w+)\(request(?:, reply)?\)", text)
+            if call and (known := self.previous_pass_route_summaries.get(called.get(call[1], ""))):
+                found |= known.side_effect_kinds
+            elif text and not (is_test and is_side_effect_free(PythonExpression(text))):
+                found.add(
+                    next(
+                        effect
+                        for effect, line in _LINE_REGEX_BY_SIDE_EFFECT
+                        if re.match(line, text)
+                    )
+                )
+        return frozenset(found - {""})
+
+    def _with_implicit_return(self, body: list[Statement]) -> list[Statement]:
+        """Rewrite a final `f();` as `return f();` if a caller uses the route's return code."""
+        last = (
+            body[-1] if body and self.current_function.name in self.return_type_by_route else None
+        )
+        if isinstance(last, IfStatement):
+            then, other = map(self._with_implicit_return, (last.then_body, last.else_body))
+            return [*body[:-1], replace(last, then_body=then, else_body=other)]
+        if not isinstance(last, ExpressionStatement) or not isinstance(last.value, Call):
+            return body
+        rows = last.first_line, last.last_line
+        return [*body[:-1], JumpStatement(*rows, "return", last.value, comments=last.comments)]
+
+    # -- statements ---------------------------------------------------------------------------
+
+    def translate_block(self, statements: list[Statement]) -> CodeNodes:
+        """Translate a list of statements, up to the first unreachable one."""
+        outer, self.emitted_nodes = (self.emitted_nodes, self.current_block), []
+        for at, statement in enumerate(statements):
+            if not self.flow_state:
+                rows = statement.first_line, statements[-1].last_line
+                reason = explain_unreachable(statements[at - 1] if at else None)
+                self.report.record_verdict(*rows, VERDICT_NOTHING_TO_DO, reason)
+                break
+            self.current_block = statements, at
+            self._translate_statement(statement)
+        code_nodes, (self.emitted_nodes, self.current_block) = self.emitted_nodes, outer
+        return code_nodes
+
+    def _translate_statement(self, statement: Statement) -> None:
+        """Translate one statement, and record in the report whether it needed code."""
+        outer = (
+            self.statement,
+            self.statement_first_line,
+            self.statement_last_line,
+            self.skip_reasons,
+        )
+        self.statement = statement
+        self.statement_first_line = statement.first_line
+        self.statement_last_line = statement.last_line
+        self.skip_reasons = []
+        size = len(self.emitted_nodes)
+        is_late = self.may_have_fact(Fact.RELAY_RESULT_AWAITED)
+        verdict_count = len(self.report.verdicts_with_line_ranges)
+        _STATEMENT_TRANSLATORS[type(statement)](self, statement)  # type: ignore[operator]
+        code_nodes = self.emitted_nodes[size:]
+        if code_nodes:
+            code_nodes[0].comments = statement.comments + code_nodes[0].comments
+            self.report.record_verdict(
+                self.statement_first_line,
+                self.statement_first_line,
+                VERDICT_CONVERTED,
+                self.explanation_for_converted_lines,
+            )
+        elif all(
+            first != self.statement_first_line
+            for first, _, _ in self.report.verdicts_with_line_ranges[verdict_count:]
+        ):
+            reason = self.skip_reasons[-1] if self.skip_reasons else "the result is never used"
+            self.report.record_verdict(
+                self.statement_first_line, self.statement_last_line, VERDICT_NOTHING_TO_DO, reason
+            )
+        is_simple = isinstance(statement, ExpressionStatement | AssignStatement)
+        if (
+            is_late
+            and is_simple
+            and code_nodes
+            and not self.may_have_fact(Fact.NOT_YET_REPLIED_OR_RELAYED)
+            and not self.is_in_log_statement
+        ):
+            self.add_report_note("this runs only after the relay has its final response")
+        self.statement, self.statement_first_line, self.statement_last_line, self.skip_reasons = (
+            outer
+        )
+        self.call_with_ignored_result = None
+
+    def _translate_call_statement(self, statement: ExpressionStatement) -> None:
+        call, following = statement.value, next(iter(self.following_statements(1)), None)
+        next_expression = getattr(following, "test", None) or getattr(following, "value", None)
+        if (
+            isinstance(call, Call)
+            and next_expression
+            and RETURN_CODE_READ_PATTERN.search(format_expression(next_expression))
+        ):
+            self.call_with_ignored_result = call if call.name in LOG_FUNCTIONS else None
+            self.return_code = self.translate_return_code(call)
+            return
+        self.call_with_ignored_result = call
+        if isinstance(call, Call) and call.name == "route":
+            translate_route_call(self, call)
+            return
+        code = self.translate_as_condition(call)
+        self.emit_side_effects(code)
+        self.return_code = (
+            (self.return_code or SUCCESS_RETURN_CODE)
+            if code == TRUE_LITERAL and self.return_code not in FAILURE_RETURN_CODES
+            else None
+        )
+        if code == IS_AUTHENTICATED_EXPRESSION:
+            self.add_report_note(
+                "the original ignores the result; authorize() rejects", SEVERITY_SECURITY
+            )
+
+    def translate_return_code(self, call: Call) -> PythonExpression:
+        """Translate a call of a function or route into its return code."""
+        if call.name == "route":
+            code = translate_route_call(self, call, INT_TYPE)
+            return code if self.short_circuit_operand_depth else self._emit_result_assignment(code)
+        code = self.translate_as_condition(call)
+        if code == IS_AUTHENTICATED_EXPRESSION:
+            return self._exit_unless_authenticated()
+        if self.function_with_unknown_error_code and isinstance(self.statement, AssignStatement):
+            target = re.escape(format_expression(self.statement.target))
+            if re.search(rf"{target}\s*[=!]=\W*[2-9]|switch\s*\(\s*{target}", self.script_text):
+                report_inexact_return_code(self)
+        if code == TRUE_LITERAL and self.return_code in (None, *FAILURE_RETURN_CODES):
+            return SUCCESS_RETURN_CODE
+        if is_unsupported(code) or self.return_code not in (None, *FAILURE_RETURN_CODES):
+            self.emit_side_effects(code)
+            return self.return_code or code._replace(kind=INT_TYPE)
+        failure = self.return_code or FAILURE_RETURN_CODE
+        if code == FALSE_LITERAL:
+            return failure
+        code = code if self.short_circuit_operand_depth else self._emit_result_assignment(code)
+        return PythonExpression(f"(1 if {code.text} else {failure.text})", INT_TYPE)
+
+    def _emit_result_assignment(self, code: PythonExpression) -> PythonExpression:
+        if code.text != "result":
+            self.emit_line(f"result = {code.text}")
+        return PythonExpression("result", code.kind)
+
+    def _exit_unless_authenticated(self) -> PythonExpression:
+        """Emit code that ends the script if `authorize()` has sent a challenge or rejection.
+
+        The code after it can then assume that authentication succeeded (return code 1).
+        """
+        self.emitted_nodes.append(
+            IfNode(negate_expression(IS_AUTHENTICATED_EXPRESSION), [JumpNode("exit")], [])
+        )
+        loses_actions = any(
+            find_unconverted_actions(self.following_statements(1), self.route_blocks)
+        )
+        text = (
+            "authorize() responds to a failure by itself, so the script's own handling never runs"
+        )
+        self.add_report_note(text, SEVERITY_SECURITY if loses_actions else SEVERITY_MINOR)
+        self.function_with_unknown_error_code = ""
+        return SUCCESS_RETURN_CODE
+
+    def _translate_switch(self, statement: SwitchStatement) -> None:
+        """Translate a `switch` into a chain of conditions."""
+        value, rc = statement.value, self.return_code
+        if may_change_between_evaluations(value):  # evaluate it only once for all cases
+            value, row = Variable("$var(switched)"), statement.first_line
+            self._translate_statement(AssignStatement(row, row, value, "=", statement.value))
+        for item in switch_to_if_chain(statement, value):
+            self.return_code = rc
+            self._translate_statement(item)
+
+    def _translate_jump(self, statement: JumpStatement) -> None:
+        if statement.kind == "break" and self.flow_states_at_loop_breaks is not None:
+            self.flow_states_at_loop_breaks.append(self.flow_state)
+            self._emit_jump(JumpNode("break"))
+            return
+        value, kind = statement.value, self.return_type_by_route.get(self.current_function.name)
+        if isinstance(value, Call) and kind == BOOL_TYPE and value.name != "route":
+            code = as_bool(self.translate_as_condition(value))
+        elif isinstance(value, Call):
+            code = self.translate_return_code(value)
+        else:
+            code = as_int(self.translate_as_value(value)) if value else SUCCESS_RETURN_CODE
+        number, is_top = constant_number(code), not self.current_function.name.startswith("route")
+        is_last = self.current_function.name == MAIN_ROUTE or is_top
+        if not self.flow_state:
+            return
+        if statement.kind in ("drop", "exit") or number == 0 or is_last:
+            self.emit_side_effects(code)
+            is_core_reply = self.current_function.name == DEFAULT_ONREPLY_ROUTE_KEY
+            self.translate_exit(statement.kind == "drop" or (is_core_reply and number == 0))
+            return
+        if number is None and not isinstance(value, Call):  # 0 ends the script
+            self._emit_exit_if_zero(self._emit_result_assignment(code))
+            code = PythonExpression("result", INT_TYPE)
+        if kind == BOOL_TYPE and code.kind != BOOL_TYPE:
+            code = PythonExpression(
+                str(number > 0)
+                if number
+                else f"{code.as_parenthesized_operand(ADDITION_PRECEDENCE)} > 0"
+            )
+        self.flow_state_at_returns = self.flow_state_at_returns.merged_with(self.flow_state)
+        self._emit_jump(JumpNode("return", code.text if kind else ""))
+
+    def _emit_exit_if_zero(self, code: PythonExpression) -> None:
+        outer, path, self.emitted_nodes = self.emitted_nodes, self.flow_state, []
+        self.translate_exit()
+        outer.append(
+            IfNode(
+                PythonExpression(f"{code.text} == 0", BOOL_TYPE, COMPARISON_PRECEDENCE),
+                self.emitted_nodes,
+                [],
+            )
+        )
+        self.emitted_nodes, self.flow_state = outer, path
+
+    def _emit_jump(self, jump: JumpNode) -> None:
+        self.emitted_nodes.append(jump)
+        self.flow_state = UNREACHABLE_STATE
+
+    def translate_exit(self, is_drop: bool = False) -> None:
+        """Translate `exit` or `drop`; a request without a response or relay is dropped silently."""
+        context = self.context
+        if context == REQUEST_ROUTE_CONTEXT and self.may_have_fact(Fact.NOT_YET_REPLIED_OR_RELAYED):
+            is_relayed = (
+                self.read_variable("relayed")
+                if self.may_have_fact(Fact.REQUEST_RELAYED)
+                else FALSE_LITERAL
+            )
+            self.emit_guarded(negate_expression(is_relayed), "request.drop()")
+        elif is_drop and context == BRANCH_ROUTE_CONTEXT:
+            self.emit_line('request.values["drop_branch"] = True')
+        elif is_drop and context == REPLY_ROUTE_CONTEXT:
+            self.emit_guarded(
+                PythonExpression("reply.status < 200", BOOL_TYPE, COMPARISON_PRECEDENCE),
+                "reply.drop()",
+            )
+            if self.current_function.name == DEFAULT_ONREPLY_ROUTE_KEY or self.may_have_fact(
+                Fact.NOT_YET_REPLIED_OR_RELAYED
+            ):
+                self.add_report_note("only provisional responses can be dropped")
+        self._emit_jump(JumpNode("exit"))
+
+    # -- expressions ----------------------------------------------------------------------------
+
+    def translate_as_condition(self, value: Expression) -> PythonExpression:
+        """Translate an expression used as a condition."""
+        return translate_condition(self, value)
+
+    def translate_as_value(self, value: Expression) -> PythonExpression:
+        """Translate an expression used as a value."""
+        return translate_value(self, value)
+
+
+_LINE_REGEX_BY_SIDE_EFFECT: Final = (
+    ("", r'request\.log\(.*, level="debug"'),
+    (ROUTE_ONLY_SETS_FLAGS, r'(?:\w+|request\.values\["\w+"\]) = (?:True|False)$'),
+    # a failure route would see it
+    (ROUTE_HAS_OTHER_EFFECT, r"reply\.change_status\((?![12]\d\d,)"),
+    (ROUTE_LOGS_OR_EDITS_REPLY, r"request\.log\(|(?:del )?reply\.|\w+\(reply\b|\w+ = (?!await)"),
+    (ROUTE_HAS_OTHER_EFFECT, ""),
+)
+_STATEMENT_TRANSLATORS: Final = {
+    ExpressionStatement: RouteTranslator._translate_call_statement,
+    AssignStatement: translate_assignment,
+    IfStatement: translate_if,
+    JumpStatement: RouteTranslator._translate_jump,
+    SwitchStatement: RouteTranslator._translate_switch,
+    WhileStatement: translate_while,
+}

@@ -1,0 +1,350 @@
+"""Translation of the places where a script reads a pseudo-variable.
+
+Routing variables, such as `$ru` and `$du`, use the handlers in `scope.variable_readers`.
+"""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Callable
+from functools import cache
+from typing import Final
+
+from proxy.sip.uri import escape_user
+from workers.convert.functions.shared_tables import read_table_entry
+from workers.convert.language.scope import REPLY_ROUTE_CONTEXT, TranslationScope
+from workers.convert.language.script_variables import (
+    avp_stack,
+    read_script_variable,
+    sql_result_key,
+    translate_index,
+)
+from workers.convert.language.transformations import translate_transformation
+from workers.convert.language.variables import (
+    SCRIPT_VARIABLE_CLASSES,
+    ParsedVariable,
+    parse_variable,
+    translate_format_string,
+    translate_text,
+)
+from workers.convert.output.code import (
+    ADDITION_PRECEDENCE,
+    AND_PRECEDENCE,
+    ANY_TYPE,
+    ATOM_PRECEDENCE,
+    INT_TYPE,
+    NONE_LITERAL,
+    OPTIONAL_INT_TYPE,
+    OPTIONAL_STR_TYPE,
+    OR_PRECEDENCE,
+    STR_TYPE,
+    TERNARY_PRECEDENCE,
+    PythonExpression,
+    as_str,
+    constant_value,
+    quote_python_string,
+    split_outside_brackets,
+    str_literal,
+    strip_or_none_suffix,
+)
+from workers.convert.script.grammar import Literal
+from workers.convert.script.tokens import WORD_TOKEN
+
+MSG_APPLY_CHANGES_CALLS_KEY: Final = "calls of msg_apply_changes()"
+_URI_USER_EXPRESSION_PATTERN: Final = re.compile(r"(\S+uri)\.user or None")
+_URI_HOST_EXPRESSION_PATTERN: Final = re.compile(r"(\S+uri)\.host")
+_CONTACT: Final = 'MESSAGE.headers.get("Contact", "")'
+_CONTACT_PARAMS_EXPR: Final = f'name_addr({_CONTACT}, "params") or ""'
+_MESSAGE_VARIABLE_TABLE: Final = f"""
+str(MESSAGE.from_uri) | {STR_TYPE} | fu from from.uri
+MESSAGE.from_uri.user or None | {OPTIONAL_STR_TYPE} | fU from.user
+MESSAGE.from_uri.host | {STR_TYPE} | fd from.domain
+name_addr(MESSAGE.headers["From"], "name") or None | {OPTIONAL_STR_TYPE} | fn from.display
+MESSAGE.from_tag or None | {OPTIONAL_STR_TYPE} | ft from.tag
+str(MESSAGE.to_uri) | {STR_TYPE} | tu to to.uri
+MESSAGE.to_uri.user or None | {OPTIONAL_STR_TYPE} | tU to.user
+MESSAGE.to_uri.host | {STR_TYPE} | td to.domain
+name_addr(MESSAGE.headers["To"], "name") or None | {OPTIONAL_STR_TYPE} | tn to.display
+MESSAGE.to_tag or None | {OPTIONAL_STR_TYPE} | tt to.tag
+MESSAGE.call_id | {STR_TYPE} | ci
+str(MESSAGE.cseq) | {STR_TYPE} | cs
+decode(MESSAGE.body) or None | {OPTIONAL_STR_TYPE} | rb
+len(MESSAGE.body) | {INT_TYPE} | bs
+to_int(MESSAGE.headers.get("Content-Length")) | {OPTIONAL_INT_TYPE} | cl
+MESSAGE.text | {STR_TYPE} | mb
+len(encode(MESSAGE.text)) | {INT_TYPE} | ml msg:len msg(len)
+MESSAGE.headers.get("User-Agent") | {OPTIONAL_STR_TYPE} | ua
+MESSAGE.headers.get("Contact") | {OPTIONAL_STR_TYPE} | ct
+MESSAGE.headers.get("Content-Type") | {OPTIONAL_STR_TYPE} | cT
+name_addr({_CONTACT}, "uri") | {OPTIONAL_STR_TYPE} | ct.fields(uri) sel(contact.uri)
+uri_part(name_addr({_CONTACT}, "uri") or "", "host") | {OPTIONAL_STR_TYPE} | sel(contact.uri.host)
+param_value({_CONTACT_PARAMS_EXPR}, "expires") | {OPTIONAL_STR_TYPE} | sel(contact.expires)
+param_value(MESSAGE.headers["Via"], "branch") | {OPTIONAL_STR_TYPE} | sel(via[1].branch)
+item(MESSAGE.headers.get_all("Via", split=True), 1) | {OPTIONAL_STR_TYPE} | sel(via[2])
+name_addr(MESSAGE.headers.get("P-Asserted-Identity", ""), "uri") | {OPTIONAL_STR_TYPE} | ai
+name_addr(MESSAGE.headers.get("P-Preferred-Identity", ""), "uri") | {OPTIONAL_STR_TYPE} | pu
+name_addr(MESSAGE.headers.get("Remote-Party-ID", ""), "uri") | {OPTIONAL_STR_TYPE} | re
+name_addr(MESSAGE.headers.get("Diversion", ""), "uri") | {OPTIONAL_STR_TYPE} | di
+name_addr(MESSAGE.headers.get("Refer-To", ""), "uri") | {OPTIONAL_STR_TYPE} | rt
+int(time.time()) | {INT_TYPE} | Ts TS TV(s) TV(sn)
+time.time_ns() // 1000 % 1_000_000 | {INT_TYPE} | Tsm TV(u) TV(un)
+format(time.time(), ".6f") | {STR_TYPE} | TV(Sn)
+time.ctime() | {STR_TYPE} | Tf TF
+time.localtime().tm_sec | {INT_TYPE} | time(sec)
+time.localtime().tm_min | {INT_TYPE} | time(min)
+time.localtime().tm_hour | {INT_TYPE} | time(hour)
+time.localtime().tm_mday | {INT_TYPE} | time(mday)
+time.localtime().tm_mon | {INT_TYPE} | time(mon)
+time.localtime().tm_year | {INT_TYPE} | time(year)
+time.localtime().tm_yday | {INT_TYPE} | time(yday)
+int(time.strftime("%w")) + 1 | {INT_TYPE} | time(wday)
+os.getpid() | {INT_TYPE} | pp
+random.getrandbits(31) | {INT_TYPE} | RANDOM
+str(uuid.uuid4()) | {STR_TYPE} | uuid uuid(g) uuid(r)
+dialog_state(request) | {OPTIONAL_INT_TYPE} | DLG_status
+request.dialog.id if request.dialog else None | {OPTIONAL_STR_TYPE} | DLG_did
+"""
+_REQUEST_VARIABLE_TABLE: Final = f"""
+request.method | {STR_TYPE} | rm
+1 | {INT_TYPE} | mt
+str(request.original_uri) | {STR_TYPE} | ou ouri
+request.original_uri.user or None | {OPTIONAL_STR_TYPE} | oU
+request.original_uri.host | {STR_TYPE} | od
+request.source.host | {STR_TYPE} | si src_ip
+request.source.port | {INT_TYPE} | sp
+"sip:" + str(request.source) + transport_suffix(request.source) | {STR_TYPE} | su
+"sip:" + str(request.source) + ";transport=" + request.transport | {STR_TYPE} | sut
+request.transport | {STR_TYPE} | pr proto socket_in(proto)
+request.socket.rpartition(":")[0].strip("[]") | {STR_TYPE} | Ri socket_in(ip)
+int(request.socket.rpartition(":")[2]) | {INT_TYPE} | Rp socket_in(port)
+request.transport + ":" + request.socket | {STR_TYPE} | socket_in
+credential(request, "user") | {OPTIONAL_STR_TYPE} | au auth.user
+credential(request, "username") | {OPTIONAL_STR_TYPE} | aU
+credential(request, "domain") | {OPTIONAL_STR_TYPE} | ad auth.domain
+credential(request, "realm") | {OPTIONAL_STR_TYPE} | ar auth.realm
+credential(request, "uri") | {OPTIONAL_STR_TYPE} | adu
+accounting_user(request) | {STR_TYPE} | Au
+accounting_user(request).rpartition("@")[0] | {STR_TYPE} | AU
+request.dialog and ("downstream" if request.from_caller else "upstream") | str | None | DLG_dir
+"""
+_REPLY_VARIABLE_TABLE: Final = f"""
+reply.method | {STR_TYPE} | rm
+2 | {INT_TYPE} | mt
+getattr(reply.source, "host", "") | {STR_TYPE} | si src_ip
+getattr(reply.source, "port", 0) | {INT_TYPE} | sp
+getattr(reply.source, "transport", "") | {STR_TYPE} | pr proto socket_in(proto)
+"""
+
+
+def _parse_rows(table: str) -> dict[str, PythonExpression]:
+    """Parse rows of the form `Python code | type | variable names`."""
+    found: dict[str, PythonExpression] = {}
+    for line in table.strip().splitlines():
+        text, _, rest = line.partition(" | ")
+        kind, _, names = rest.rpartition(" | ")
+        signs = {
+            " if ": TERNARY_PRECEDENCE,
+            " or ": OR_PRECEDENCE,
+            " and ": AND_PRECEDENCE,
+            " ": ADDITION_PRECEDENCE,
+        }
+        levels = (signs[sign] for sign in signs if split_outside_brackets(text, (sign,))[1:])
+        found |= dict.fromkeys(
+            names.split(), PythonExpression(text, kind, next(levels, ATOM_PRECEDENCE))
+        )
+    return found
+
+
+_REQUEST_ROUTE_VARIABLES: Final = _parse_rows(_MESSAGE_VARIABLE_TABLE) | _parse_rows(
+    _REQUEST_VARIABLE_TABLE
+)
+_REPLY_ROUTE_VARIABLES: Final = _parse_rows(_MESSAGE_VARIABLE_TABLE) | _parse_rows(
+    _REPLY_VARIABLE_TABLE
+)
+
+
+def received_message_code(scope: TranslationScope) -> str:
+    """Return the Python expression for the SIP message from which script variables are read.
+
+    As in the original server, this is the received message without the script's own changes.
+    """
+    if scope.context == REPLY_ROUTE_CONTEXT:
+        return "reply.received"
+    return (
+        "applied(request)"
+        if scope.is_variable_assigned(MSG_APPLY_CHANGES_CALLS_KEY)
+        else "request.received"
+    )
+
+
+def read_variable(scope: TranslationScope, text: str) -> PythonExpression:
+    """Translate a read of a variable, including its transformations."""
+    variable = parse_variable(text)
+    code = _read_untransformed(scope, text, variable)
+    # Uri.user normalises escapes, which would defeat a script that looks for them itself.
+    if (match := _URI_USER_EXPRESSION_PATTERN.fullmatch(code.text)) and _has_percent_escapes(
+        scope.script_text
+    ):
+        code = code._replace(text=f'uri_part(str({match[1]}), "user") or None')
+    if (match := _URI_HOST_EXPRESSION_PATTERN.fullmatch(code.text)) and _has_ipv6_listener(
+        scope.script_text
+    ):
+        code = code._replace(text=f'text_of(uri_part(str({match[1]}), "host"))')  # with brackets
+    for change in variable.transformations:
+        code = translate_transformation(scope, text, code, change)
+    return code
+
+
+@cache
+def _has_ipv6_listener(script: str) -> bool:
+    """Return True if a script has an IPv6 listener."""
+    return bool(re.search(r"(?m)^\s*(?:listen|socket)\s*=.*\[", script))
+
+
+@cache
+def _has_percent_escapes(script: str) -> bool:
+    """Return True if a script contains a percent-escape that `Uri.user` would normalize to a
+    different form.
+    """
+    escapes = re.findall(r"%[2-7][0-9a-fA-F]", script)
+    return any(escape_user(bytes.fromhex(escape[1:])) != escape.encode() for escape in escapes)
+
+
+def _read_untransformed(
+    scope: TranslationScope, text: str, variable: ParsedVariable
+) -> PythonExpression:
+    if variable.variable_class in SCRIPT_VARIABLE_CLASSES:
+        return read_script_variable(scope, text, variable)
+    if variable.variable_class == "hdr":
+        return _read_header(scope, variable)
+    if variable.variable_class.startswith("@"):  # the other spelling of a select
+        variable = ParsedVariable("sel", text[1:], "", ())
+    if variable.subscript:
+        return scope.report_unsupported(text, "an index is not supported here")
+    key = (
+        f"{variable.variable_class}({variable.argument})"
+        if variable.argument
+        else variable.variable_class
+    )
+    code = (
+        _REPLY_ROUTE_VARIABLES if scope.context == REPLY_ROUTE_CONTEXT else _REQUEST_ROUTE_VARIABLES
+    ).get(key)
+    if code is not None:
+        code = strip_or_none_suffix(code) if key == "rb" and scope.is_kamailio else code
+        if "original_uri" in code.text and scope.is_variable_assigned(MSG_APPLY_CHANGES_CALLS_KEY):
+            scope.add_report_note(f"{text} does not change with msg_apply_changes()")
+        return code._replace(text=code.text.replace("MESSAGE", received_message_code(scope)))
+    reader = scope.variable_readers.get(variable.variable_class) or _READER_BY_VARIABLE_CLASS.get(
+        variable.variable_class
+    )
+    code = reader(scope, variable) if reader else None
+    reason = (
+        "it is not available for a response"
+        if key in _REQUEST_ROUTE_VARIABLES
+        else "unknown variable"
+    )
+    return code or scope.report_unsupported(text, reason)
+
+
+def _read_header(scope: TranslationScope, variable: ParsedVariable) -> PythonExpression:
+    """Translate `$hdr(name)`, `$(hdr(name)[index])` and `$hdrc(name)`."""
+    name = translate_text(scope, variable.argument)
+    headers = f"{received_message_code(scope)}.headers"
+    if (
+        not re.fullmatch(r"[\w.!%+~-]+", constant_value(name) or "variable")
+        or not variable.argument
+    ):
+        return scope.report_unsupported(f"$hdr({variable.argument})", "this is not a header name")
+    lines = f"{headers}.get_all({name.text})"
+    if variable.variable_class != "hdr":
+        return PythonExpression(f"len({lines})", INT_TYPE)
+    if variable.subscript in ("", "0"):
+        return PythonExpression(f"{headers}.get({name.text})", OPTIONAL_STR_TYPE)
+    if variable.subscript == "*":
+        separator = ', ","' if scope.is_kamailio else ""
+        return PythonExpression(f"joined({lines}{separator})", OPTIONAL_STR_TYPE)
+    return PythonExpression(
+        f"item({lines}, {translate_index(scope, variable.subscript)})", OPTIONAL_STR_TYPE
+    )
+
+
+def _read_formatted_time(
+    scope: TranslationScope, variable: ParsedVariable
+) -> PythonExpression | None:
+    """Translate Kamailio's `$timef(%H)` and OpenSIPS' `$time(%H)`."""
+    code = PythonExpression(f"time.strftime({quote_python_string(variable.argument)})", STR_TYPE)
+    return code if "%" in variable.argument else None
+
+
+def _read_environment_variable(
+    scope: TranslationScope, variable: ParsedVariable
+) -> PythonExpression:
+    name = as_str(translate_format_string(scope, variable.argument))
+    return PythonExpression(f"os.environ.get({name.text})", OPTIONAL_STR_TYPE)
+
+
+def _translate_custom_parameter(
+    scope: TranslationScope, variable: ParsedVariable
+) -> PythonExpression | None:
+    """Translate `$sel(cfg_get.pstn.gw_ip)`, a custom parameter, into a policy constant."""
+    match = re.fullmatch(r"cfg_get\.(\w+)\.(\w+)", variable.argument)
+    name = f"{match[1]}_{match[2]}".upper() if match else ""
+    if name not in scope.constants:
+        return None
+    is_number = scope.constants[name].lstrip("-").isdigit()
+    return PythonExpression(f"str({name})" if is_number else name, STR_TYPE)  # a select is a string
+
+
+def _read_defined_name(
+    scope: TranslationScope, variable: ParsedVariable
+) -> PythonExpression | None:
+    if variable.argument not in scope.defines:
+        return NONE_LITERAL
+    if variable.variable_class == "defn":
+        return scope.translate_as_value(Literal(WORD_TOKEN, variable.argument))
+    text = scope.defines[variable.argument].strip()  # only $defv() removes the quotes of a string
+    return str_literal(
+        re.sub(r"""^(["'])(.*)\1$""", r"\2", text) if variable.variable_class == "defv" else text
+    )
+
+
+def _read_dialog_variable(scope: TranslationScope, variable: ParsedVariable) -> PythonExpression:
+    name = as_str(translate_format_string(scope, variable.argument.strip('"')))
+    return PythonExpression(f"dialog_variable(request, {name.text})", OPTIONAL_STR_TYPE)
+
+
+def _read_sql_result(scope: TranslationScope, variable: ParsedVariable) -> PythonExpression | None:
+    """Translate `$dbr(name=>rows)` and `$dbr(name=>[row,column])`."""
+    name, _, selector = variable.argument.replace(" ", "").partition("=>")
+    result = f"request.values.get({sql_result_key(name)})"
+    if selector == "rows":
+        return PythonExpression(f"len(column({result}, 0))", INT_TYPE)
+    if not (match := re.fullmatch(r"\[([^,]+),([^,]+)\]", selector)):
+        return None
+    row, column = (translate_index(scope, group) for group in match.groups())
+    return PythonExpression(f"cell({result}, {row}, {column})", ANY_TYPE)
+
+
+def _read_avp_count(scope: TranslationScope, variable: ParsedVariable) -> PythonExpression | None:
+    """Translate `$cnt($avp(name))`."""
+    counted = parse_variable(variable.argument)
+    is_stack = counted.variable_class == "avp" and re.fullmatch(r"[\w:-]+", counted.argument)
+    return PythonExpression(f"len({avp_stack(scope, counted)})", INT_TYPE) if is_stack else None
+
+
+# A reader returns None for an argument that it does not know.
+_READER_BY_VARIABLE_CLASS: Final[
+    dict[str, Callable[[TranslationScope, ParsedVariable], PythonExpression | None]]
+] = {
+    "dbr": _read_sql_result,
+    "env": _read_environment_variable,
+    "cnt": _read_avp_count,
+    "sel": _translate_custom_parameter,
+    "_s": lambda scope, named: translate_text(scope, named.argument),
+    **dict.fromkeys(("time", "timef"), _read_formatted_time),
+    **dict.fromkeys(("def", "defn", "defv"), _read_defined_name),
+    **dict.fromkeys(("sht", "shtinc", "shtdec", "shv"), read_table_entry),
+    **dict.fromkeys(("hdrc", "hdrcnt"), _read_header),
+    **dict.fromkeys(("dlg_var", "dlg_val"), _read_dialog_variable),
+    **dict.fromkeys(("null", "NULL"), lambda scope, named: NONE_LITERAL),
+}

@@ -1,0 +1,248 @@
+"""The syntax of script `$variables`, their Python names, and strings that contain them."""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Iterable, Iterator
+from functools import cache
+from typing import Final, NamedTuple
+
+from workers.convert.language.scope import RESERVED_PYTHON_NAMES, TranslationScope
+from workers.convert.output.code import (
+    NONE_TYPE,
+    NULLABLE_TYPES,
+    OPTIONAL_STR_TYPE,
+    STR_TYPE,
+    PythonExpression,
+    as_str,
+    concatenate,
+    constant_value,
+    quote_python_string,
+    str_literal,
+    with_default,
+)
+from workers.convert.script.grammar import (
+    Expression,
+    Literal,
+    UnaryOperation,
+    Variable,
+    format_expression,
+)
+from workers.convert.script.tokens import (
+    NUMBER_TOKEN,
+    STRING_TOKEN,
+    _offset_after_closing_bracket,
+    parse_script_number,
+    unquote_string_literal,
+)
+
+PER_PROCESS_VARIABLE_CLASSES: Final = ("var", "vz", "vn")
+SCRIPT_VARIABLE_CLASSES: Final = frozenset(
+    [*PER_PROCESS_VARIABLE_CLASSES, "avp", "xavp", "xavu", "json", "uac_req"]
+)
+NULL_AS_EMPTY_TRANSFORMATION: Final = (
+    "joined"  # a transformation of our own: null prints as nothing, as with `+`
+)
+# a regular expression may contain braces itself
+_TRANSFORMATION_PATTERN: Final = re.compile(r"\{((?:\\.|[^{}\\]|\{[^{}]*\})*)\}")
+# Only these names contain a dot; after any other, a dot is text.
+_VARIABLE_NAME_PATTERN: Final = re.compile(
+    r"\$(?:(?:ct|err|from|to|ruri|ouri|auth|src|msg)\.\w+|\w+|[?$(])"
+)
+_FLAG_CALL_PATTERN: Final = re.compile(r"(?:set|is)([bs]?)flag(?:set)?\(\s*[\"']?(\w+)")
+
+
+class ParsedVariable(NamedTuple):
+    """A parsed variable such as `$(avp(s:x)[1]{s.len})`: class, name, index, transformations."""
+
+    variable_class: str
+    argument: str
+    subscript: str
+    transformations: tuple[str, ...]
+
+
+@cache
+def parse_variable(text: str) -> ParsedVariable:
+    """Split a script variable into class, name, subscript and transformations. Text that cannot be
+    parsed is left in the subscript.
+    """
+    inner = text.lstrip("$")
+    if inner.startswith("(") and inner.endswith(")"):
+        inner = inner[1:-1].lstrip("$")
+    at = 0
+    while at < len(inner) and inner[at] != "{":
+        at = _offset_after_closing_bracket(inner, at) if inner[at] in "([" else at + 1
+    match = re.match(r"@?[\w.:?]+", inner)
+    base = match[0] if match else inner[:at]
+    argument, rest = "", inner[len(base) : at]
+    if rest.startswith("("):
+        end = _offset_after_closing_bracket(rest, 0)
+        argument, rest = rest[1 : end - 1], rest[end:]
+    subscript = rest[1:-1].strip() if rest[:1] + rest[-1:] == "[]" else rest
+    subscript += _TRANSFORMATION_PATTERN.sub("", inner[at:])
+    return ParsedVariable(
+        base, argument, subscript, tuple(_TRANSFORMATION_PATTERN.findall(inner[at:]))
+    )
+
+
+def script_constant_value(scope: TranslationScope, value: Expression) -> str | int | None:
+    """Return the value of a string or number constant, or None for any other expression."""
+    if isinstance(value, UnaryOperation) and value.operator == "-":
+        number = script_constant_value(scope, value.operand)
+        return -number if isinstance(number, int) else None
+    if not isinstance(value, Literal):
+        return None
+    text = scope.defines.get(value.text, value.text).strip()
+    if value.kind == NUMBER_TOKEN or (
+        value.kind != STRING_TOKEN and re.fullmatch(r"\d+|0x[\da-fA-F]+", text)
+    ):
+        return parse_script_number(text)
+    return unquote_string_literal(text) if text[:1] in ("'", '"') else None
+
+
+# -- names ----------------------------------------------------------------------------------------
+
+
+def _to_python_identifier(text: str, prefix: str) -> str:
+    name = re.sub(r"\W+", "_", text, flags=re.ASCII).strip("_").lower()
+    return (
+        f"{prefix}_{name}"
+        if not name or name[0].isdigit() or name in RESERVED_PYTHON_NAMES
+        else name
+    )
+
+
+def _allocate_python_name(
+    names: dict[tuple[str, str], str], identity: tuple[str, str], name: str
+) -> None:
+    """Assign a unique Python name to a script variable, adding a suffix if the name is in use.
+
+    `identity` is the variable's class and name in the script.
+    """
+    name = f"{name}_{identity[0]}" if ("taken", name) in names else name
+    while ("taken", name) in names:
+        name += "_"
+    names[identity] = names["taken", name] = name
+
+
+def python_flag_name(text: str) -> str:
+    """Return the Python identifier for a script flag."""
+    return _to_python_identifier(text, "flag")
+
+
+def resolve_name_collisions(text: str, routes: Iterable[str]) -> dict[tuple[str, str], str]:
+    """Give each flag of a script a Python name that no route and no other flag has."""
+    names = {("taken", route): route for route in routes}
+    for kind, flag in sorted(
+        {(kind, python_flag_name(flag)) for kind, flag in _FLAG_CALL_PATTERN.findall(text)}
+    ):
+        _allocate_python_name(names, (f"{kind}flag", flag), flag)
+    return names
+
+
+@cache
+def script_variable_name(variable: ParsedVariable) -> str:
+    """Return a variable's name in the script, without type prefix; for an XAVP, its root."""
+    ends = {"xavp": r"\[|=>", "json": r"[/\[]"}.get(variable.variable_class, "$")
+    return re.split(ends, re.sub(r"^[si]:", "", variable.argument.strip()))[0]
+
+
+def resolved_variable_name(scope: TranslationScope, variable: ParsedVariable) -> str:
+    """Return a variable's Python name, which no route, flag or other variable has."""
+    base = "var" if variable.variable_class == "vz" else variable.variable_class
+    name = script_variable_name(variable)
+    identity = (
+        base,
+        variable.argument.strip() if base == "avp" else name,
+    )  # $avp(i:1) is not $avp(1)
+    if base == "avp" and scope.is_kamailio:
+        # Kamailio ignores case only if the XOR of both names' characters is equal too.
+        text = identity[1].removeprefix("s:")
+        identity = base, text.lower() + "^" * (sum(map(str.isupper, text)) % 2)
+    if identity not in scope.python_name_by_script_name:
+        identifier = _to_python_identifier(f"uac_{name}" if base == "uac_req" else name, base)
+        _allocate_python_name(scope.python_name_by_script_name, identity, identifier)
+    return scope.python_name_by_script_name[identity]
+
+
+# -- reading --------------------------------------------------------------------------------------
+
+
+def translate_variable(scope: TranslationScope, text: str) -> PythonExpression:
+    """Translate a read of a variable, including its transformations."""
+    return scope.translate_as_value(Variable(text))
+
+
+def split_format_string(text: str) -> Iterator[str | Variable]:
+    """Yield the literal texts and the variables of a string such as "sip:$rU@$(rd{s.trim})"."""
+    start = 0
+    while match := _VARIABLE_NAME_PATTERN.search(text, start):
+        end = match.end() - match[0].endswith("(")
+        if match[0] != "$$" and text[end : end + 1] == "(":
+            end = _offset_after_closing_bracket(text, end)
+        if match.start() > start:
+            yield text[start : match.start()]
+        yield "$" if match[0] == "$$" else Variable(text[match.start() : end])
+        start = end
+    if text[start:]:
+        yield text[start:]
+
+
+def preserve_original_digits(value: Expression) -> Expression:
+    """Rewrite a script variable that ends in `{s.int}` so that it is inserted into a string with
+    its original digits, rather than as a reformatted number.
+
+    Any other expression is returned unchanged.
+    """
+    is_number = isinstance(value, Variable) and value.text.endswith("{s.int})")
+    return Variable(format_expression(value)[:-2] + ".text})") if is_number else value
+
+
+def translate_format_part(scope: TranslationScope, part: str | Variable) -> PythonExpression:
+    """Translate one literal or variable of a format string. The result has a nullable type if the
+    original could print it as "<null>".
+    """
+    if isinstance(part, str):
+        return str_literal(part)
+    code = scope.translate_as_value(preserve_original_digits(part))
+    # Kamailio's transformations never yield null: they fail, and then nothing is printed.
+    changes = parse_variable(part.text).transformations
+    return (
+        as_str(code)
+        if (scope.is_kamailio and changes) or NULL_AS_EMPTY_TRANSFORMATION in changes
+        else code
+    )
+
+
+def join_format_parts(parts: list[PythonExpression]) -> PythonExpression:
+    """Join the translated parts of a format string into one str expression."""
+    values = [item for item in parts if constant_value(item) is None]
+    if all(item.kind == STR_TYPE for item in values) and len(values) < 3:
+        return concatenate(parts)
+    if len(parts) == 1:
+        is_text = parts[0].kind in (OPTIONAL_STR_TYPE, NONE_TYPE)
+        if is_text or parts[0].kind not in NULLABLE_TYPES:
+            return as_str(with_default(parts[0], str_literal("<null>")))
+    texts = map(constant_value, parts)
+    template = "".join(
+        "{}" if item is None else re.sub("[{}]", r"\g<0>\g<0>", item) for item in texts
+    )
+    arguments = ", ".join(item.text for item in values)
+    return PythonExpression(f"fill({quote_python_string(template)}, {arguments})", STR_TYPE)
+
+
+def translate_text(scope: TranslationScope, text: str) -> PythonExpression:
+    """Translate a string with embedded variables into a str expression; null is "<null>"."""
+    return join_format_parts(
+        [translate_format_part(scope, item) for item in split_format_string(text)]
+    )
+
+
+def translate_format_string(scope: TranslationScope, text: str) -> PythonExpression:
+    """Translate a string argument of a script function. If it is a single variable, the result
+    keeps that variable's type and may be null.
+    """
+    parts = list(split_format_string(text))
+    if len(parts) == 1 and isinstance(parts[0], Variable):
+        return scope.translate_as_value(parts[0])
+    return translate_text(scope, text)

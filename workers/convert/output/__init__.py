@@ -1,0 +1,1 @@
+"""Builds the generated files: the policy, its tests and the report."""

@@ -1,0 +1,264 @@
+"""Assembles routing.py: the functions in script order, with their helpers and imports."""
+
+from __future__ import annotations
+
+import re
+import textwrap
+from collections.abc import Iterable
+from typing import Final
+
+from workers.convert.functions.relays import default_relay_options
+from workers.convert.language.scope import (
+    CONTEXT_BY_ROUTE_TYPE,
+    DEFAULT_ONREPLY_ROUTE_KEY,
+    MAIN_ROUTE,
+    REPLY_ROUTE_CONTEXT,
+    SCRIPT_CHECKS_PRELOADED_ROUTE_KEY,
+    SCRIPT_IS_KAMAILIO_KEY,
+    SCRIPT_USES_DISPATCHER_FILE_KEY,
+    TranslatedRouteSummary,
+)
+from workers.convert.language.translator import RouteTranslator
+from workers.convert.output.code import BOOL_TYPE, INT_TYPE, STRING_LITERAL_REGEX, PythonExpression
+from workers.convert.output.layout import (
+    MAX_LINE_LENGTH,
+    CodeNodes,
+    IfNode,
+    JumpNode,
+    PythonFunctionWriter,
+    SimpleStatementNode,
+    always_ends_in_jump,
+    clean_comments,
+    flatten_code,
+)
+from workers.convert.runtime.source import IMPORT_LINE_BY_NAME, SOURCE_BY_HELPER_FUNCTION
+from workers.convert.script.grammar import RouteBlock
+
+_STRING_OR_COMMENT_REGEX: Final = f"{STRING_LITERAL_REGEX}|#.*"
+_IDENTIFIER_PATTERN: Final = re.compile(
+    rf"{_STRING_OR_COMMENT_REGEX}|(?<![.\w])([A-Za-z_]\w*)(?!\w|=[^=])"
+)
+_IF_RETURN_BOOL_PATTERN: Final = re.compile(  # a final condition that can be returned directly
+    r"^(    )if ((?:await )?\w+\([^()]*\)):\n        return True\n    return False$", re.MULTILINE
+)
+# Core settings that OpenSIPS 3.1 no longer has; it renamed `listen` to `socket`.
+_PRE_OPENSIPS_3_1_SETTING_PATTERN: Final = re.compile(
+    r"(?m)^[ \t]*(?:listen|children|debug|fork|disable_tcp)\s*="
+)
+# Without these functions, a gateway from dispatcher.list is only a next hop that is pinged.
+_NEEDS_RELAY_TO_PATTERN: Final = re.compile("ds_mark_dst|uac_auth|load_balance|drouting|lcr")
+_ON_REPLY_TEMPLATE: Final = '''
+@sipherd.on_reply
+def on_reply(request: sipherd.Request, reply: sipherd.Reply) -> None:
+    """Pass each response to the onreply_route that t_on_reply() has armed."""
+    if route := request.values.get("on_reply"):
+        route(request, reply)
+'''
+
+
+class PolicyBuilder:
+    """Assembles the translated routes into the source text of the policy module."""
+
+    def __init__(
+        self, translator: RouteTranslator, title: str, periodic_function_sources: Iterable[str] = ()
+    ) -> None:
+        self.translator = translator
+        # source of the periodic task functions
+        self.periodic_function_sources = periodic_function_sources
+        self.title = title
+        self.routes = translator.route_summaries
+        self._function_name_for_route = translator.function_name
+        self.async_function_names: set[str] = set()
+        self.rejects_preloaded_route = False
+
+    def build_source_text(self) -> str:
+        """Return the complete source text of routing.py."""
+        self._add_route_checks()
+        functions = self._build_functions()
+        if any(key.startswith("onreply_route") for key in functions):
+            first = "    every_reply(request, reply)\n" * (DEFAULT_ONREPLY_ROUTE_KEY in functions)
+            functions["on_reply"] = _ON_REPLY_TEMPLATE.replace(
+                "    if route", f"{first}    if route", 1
+            )
+        body = "\n\n".join([*functions.values(), *self.periodic_function_sources])
+        used = [*_identifiers_in_code(body)]
+        for name in used:  # the list grows by the names that the helpers use
+            if name in SOURCE_BY_HELPER_FUNCTION:
+                used += _identifiers_in_code(
+                    re.sub(r'(?s)""".*?"""', "", SOURCE_BY_HELPER_FUNCTION[name])
+                ).difference(used)
+        body += "".join(
+            f"\n\n{text}" for name, text in SOURCE_BY_HELPER_FUNCTION.items() if name in used
+        )
+        constants = self.translator.constants | {
+            "IS_KAMAILIO": str(is_kamailio := SCRIPT_IS_KAMAILIO_KEY in self.translator.constants),
+            "IS_OLD_OPENSIPS": str(
+                bool(
+                    not is_kamailio
+                    and _PRE_OPENSIPS_3_1_SETTING_PATTERN.search(self.translator.script_text)
+                )
+            ),
+            "IS_DOMAIN_IN_AOR": str(self.translator.is_modparam_enabled("usrloc.use_domain")),
+            "HAS_FAILURE_ROUTES": str(any(key.startswith("failure_") for key in functions)),
+            "USES_RELAY_TO": str(
+                SCRIPT_USES_DISPATCHER_FILE_KEY not in self.translator.constants
+                or bool(_NEEDS_RELAY_TO_PATTERN.search(self.translator.script_text))
+            ),
+            "RELAY_OPTIONS": repr(default_relay_options(self.translator)).replace("'", '"'),
+        }
+        head = [
+            "\n".join(
+                sorted(
+                    {IMPORT_LINE_BY_NAME[name] for name in used if name in IMPORT_LINE_BY_NAME},
+                    key=_import_sort_key,
+                )
+            ),
+            "import sipherd",
+            "\n".join(
+                f"{name} = {value}" for name, value in constants.items() if value and name in used
+            ),
+        ]
+        body = re.sub(r"\n{4,}", "\n\n\n", body.strip())
+        return "\n\n".join([f'"""{self.title}\n"""', *filter(None, head)]) + f"\n\n\n{body}\n"
+
+    def _add_route_checks(self) -> None:
+        """Insert the checks that only sipherd needs at the start of the generated main route.
+
+        It rejects initial requests with a preloaded Route, which the original t_relay() ignores but
+        sipherd would follow. For B2BUA calls, it also relays in-dialog requests.
+        """
+        text = "".join(flatten_code(route.nodes) for route in self.routes.values())
+        main = self.routes.get(MAIN_ROUTE) or TranslatedRouteSummary()
+        if SCRIPT_CHECKS_PRELOADED_ROUTE_KEY not in self.translator.constants and re.search(
+            r"relay\w*\(", text
+        ):
+            self.rejects_preloaded_route = True
+            test = "not request.in_dialog and request.has_route"
+            main.nodes.insert(
+                0, _build_conditional_exit(test, 'request.reply(403, "Preload Route denied")')
+            )
+        if "request.b2bua()" in text:
+            main.nodes.insert(
+                0, _build_conditional_exit("request.came_by_our_route", "request.relay()")
+            )
+
+    def main_function_body(self) -> str | None:
+        """Return the body of the main route's function, or None if it calls other routes."""
+        functions = self._build_functions()
+        functions.pop(DEFAULT_ONREPLY_ROUTE_KEY, None)
+        return functions[MAIN_ROUTE].partition(":\n")[2] if [*functions] == [MAIN_ROUTE] else None
+
+    def _build_functions(self) -> dict[str, str]:
+        """Return the source of each route that is used: the main route, then in script order."""
+        keys = {self._function_name_for_route(key): key for key in self.routes}
+        has_default = (
+            DEFAULT_ONREPLY_ROUTE_KEY in self.routes
+            and self.routes[DEFAULT_ONREPLY_ROUTE_KEY].has_side_effect
+        )
+        used = [
+            key
+            for key in (MAIN_ROUTE, *[DEFAULT_ONREPLY_ROUTE_KEY] * has_default)
+            if key in self.routes
+        ]
+        callers: dict[str, set[str]] = {key: set() for key in used}
+        waiting = []
+        for key in used:
+            text = flatten_code(self.routes[key].nodes)
+            names = _identifiers_in_code(text)
+            if "await" in names or key == MAIN_ROUTE or key.startswith(("failure_", "branch_")):
+                waiting.append(key)
+            for called in (keys[name] for name in names & keys.keys()):
+                used += [] if called in callers else [called]
+                callers.setdefault(called, set()).update([key] * called.startswith("route"))
+        for key in waiting:
+            if self._function_name_for_route(key) not in self.async_function_names:
+                self.async_function_names.add(self._function_name_for_route(key))
+                waiting += callers[key]
+        used.sort(key=lambda key: (key != MAIN_ROUTE, self._route_block(key).first_line, key))
+        return {key: self._build_function_source(key, self.routes[key]) for key in used}
+
+    def _build_function_source(self, key: str, summary: TranslatedRouteSummary) -> str:
+        kind, name = key.partition("[")[0], self._function_name_for_route(key)
+        exits = "exit" in summary.jump_keywords
+        is_called = kind.startswith("route") and key != MAIN_ROUTE
+        return_type, words = "None", {"exit": "", "return": ""}
+        if summary.return_type:
+            return_type = f"{summary.return_type}{' | None' * exits}"
+            words = {"exit": "None", "return": "1" if summary.return_type == INT_TYPE else "True"}
+        elif exits and "return" in summary.jump_keywords and is_called:
+            return_type, words = "bool", {"exit": "True", "return": "False"}
+        nodes, writer = list(summary.nodes), PythonFunctionWriter({**words, "break": ""})
+        while return_type == "None" and nodes and isinstance(nodes[-1], JumpNode):
+            nodes.pop()  # the function ends here anyway
+        writer.write_body(nodes, 1, is_tail=return_type == "None")
+        if return_type != "None" and not always_ends_in_jump(nodes):
+            writer.lines.append(f"    return {words['return']}")
+        body = _ROUTE_CALL_PATTERN.sub(
+            self._add_await_if_async, "\n".join(writer.lines or ["    return"])
+        )
+        body = _IF_RETURN_BOOL_PATTERN.sub(r"\1return \2", body)
+        parameters = "request: sipherd.Request" + ", reply: sipherd.Reply" * (
+            CONTEXT_BY_ROUTE_TYPE[kind] == REPLY_ROUTE_CONTEXT
+        )
+        head = (
+            f"{'async ' * (name in self.async_function_names)}def "
+            f"{name}({parameters}) -> {return_type}:"
+        )
+        if len(head) > MAX_LINE_LENGTH:
+            head = head.replace(parameters, f"\n    {parameters}\n")
+        names = _identifiers_in_code(body)
+        initial = [
+            f"    {item} = {value}"
+            for item, value in summary.initial_value_by_variable.items()
+            if item in names
+        ]
+        decorator = ["@sipherd.on_every_request"] * (key == MAIN_ROUTE)
+        lines = [
+            *decorator,
+            head,
+            f'    """{_route_docstring(self._route_block(key), key)}"""',
+            *initial,
+            body,
+        ]
+        return "\n" + "\n".join(lines) + "\n"
+
+    def _add_await_if_async(self, call: re.Match[str]) -> str:
+        return f"await {call[0]}" if call[1] in self.async_function_names else call[0]
+
+    def _route_block(self, key: str) -> RouteBlock:
+        kind, _, name = key[:-1].partition("[")
+        return self.translator.route_blocks[kind, name]
+
+
+_ROUTE_CALL_PATTERN: Final = re.compile(
+    rf"{_STRING_OR_COMMENT_REGEX}|(?<![.\w])(\w+)(?=\(\s*request)"
+)
+
+
+def _identifiers_in_code(code: str) -> set[str]:
+    """Return the names that code uses, but not attributes, keyword arguments or text."""
+    return set(_IDENTIFIER_PATTERN.findall(code))
+
+
+def _import_sort_key(line: str) -> tuple[bool, str]:
+    return line.startswith("from"), line
+
+
+def _build_conditional_exit(test: str, line: str) -> IfNode:
+    then: CodeNodes = [SimpleStatementNode(line), JumpNode("exit")]
+    return IfNode(PythonExpression(test, BOOL_TYPE), then, [])
+
+
+def _route_docstring(block: RouteBlock, key: str) -> str:
+    """Return a route function's docstring: the script's comment on the route, or its name."""
+    text = ""
+    for comment in block.comments[-3:]:
+        lines = [line for line in clean_comments([comment]) if line[0] not in "-["]
+        text = " ".join([text, *lines]) if comment[:1] == "#" else " ".join(lines[:1])
+    text = textwrap.shorten(
+        text.replace("\\", "/").replace('"', "'"), MAX_LINE_LENGTH - 12, placeholder=""
+    )
+    text = text[:1].upper() + text[1:].rstrip(" ,-")
+    if len(text) < 5:
+        return "The main route." if key == MAIN_ROUTE else f"{key}."
+    return text if text[-1] in ".!?" else f"{text}."

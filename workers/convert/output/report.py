@@ -1,0 +1,156 @@
+"""The conversion report, convert.txt, which gives a verdict for each script line."""
+
+from __future__ import annotations
+
+import re
+from itertools import groupby
+from typing import Final, NamedTuple
+
+from workers.convert.script.reading import SourceLine
+from workers.convert.tables.mappings import SEVERITIES, SEVERITY_MINOR, SEVERITY_ROUTING
+
+VERDICT_CONVERTED = "carried over"
+VERDICT_NOTHING_TO_DO = "nothing to do"
+VERDICT_NEEDS_DECISION = "to decide"
+# a later line of a block that is reported on its first line
+VERDICT_CONTINUATION_LINE: Final = "continued"
+GENERAL_DIFFERENCES_NOTE: Final = (
+    "This report omits the differences in docs/migrate.md#differences-in-every-converted-script."
+)
+
+
+class ReportEntry(NamedTuple):
+    """The conversion report's result for some script lines, with an explanation and a severity.
+
+    The verdict is "carried over", "nothing to do" or "to decide" (the operator must review the
+    lines).
+    """
+
+    verdict: str
+    explanation: str
+    severity: str = SEVERITY_ROUTING
+
+
+class ReportCollector:
+    """Collects what happened to each range of script lines, to build the conversion report.
+
+    The result for a range is called a verdict. If ranges overlap, the verdict of the narrowest one
+    applies, but a verdict that asks the operator for a decision always takes precedence.
+    """
+
+    def __init__(self, lines: list[SourceLine]) -> None:
+        self.lines = lines
+        self.verdicts_with_line_ranges: list[tuple[int, int, ReportEntry]] = []
+        self.overriding_verdicts: list[tuple[int, int, ReportEntry]] = []
+
+    def record_verdict(
+        self,
+        first_line: int,
+        last_line: int,
+        verdict: str,
+        text: str,
+        severity: str = SEVERITY_ROUTING,
+    ) -> None:
+        """Record for the report how the script lines with indexes `first_line` to `last_line` were
+        converted.
+
+        `text` explains the verdict, and `severity` is its severity.
+        """
+        self.verdicts_with_line_ranges.append(
+            (first_line, last_line, ReportEntry(verdict, text, severity))
+        )
+
+    def override_verdict(
+        self, first_line: int, last_line: int, text: str, verdict: str = VERDICT_NOTHING_TO_DO
+    ) -> None:
+        """Record a verdict for a line range that overrides all other verdicts on it."""
+        self.overriding_verdicts.append((first_line, last_line, ReportEntry(verdict, text)))
+
+    def verdicts_per_line(self) -> list[list[ReportEntry]]:
+        """Return the conversion report entries that apply to each script line.
+
+        A line gets all entries that ask the operator for a decision. If there are none, it gets the
+        entry with the narrowest line range.
+        """
+        found: list[list[ReportEntry]] = [[] for _ in self.lines]
+        for first_line, last_line, entry in sorted(
+            self.verdicts_with_line_ranges, key=lambda mark: mark[0] - mark[1]
+        ):
+            for row in range(first_line, last_line + 1):
+                has_decision = found[row] and found[row][0].verdict == VERDICT_NEEDS_DECISION
+                if entry.verdict == VERDICT_NEEDS_DECISION:
+                    if row == first_line:  # report a multi-line statement only once
+                        found[row] = [*(found[row] if has_decision else []), entry]
+                elif not has_decision:
+                    found[row] = [entry]
+        for first_line, last_line, entry in self.overriding_verdicts:
+            found[first_line : last_line + 1] = [[entry] for _ in range(first_line, last_line + 1)]
+        return found
+
+
+SEVERITY_HEADINGS: Final = {
+    "safety": "security checks",
+    "calls": "routing and message content",
+    "records": "accounting, storage and events",
+    "comfort": "minor differences",
+}
+
+
+class SourceLineVerdict(NamedTuple):
+    """A source line and its verdict in the conversion report."""
+
+    line: SourceLine
+    entry: ReportEntry
+
+
+def summarize_verdicts(line_reports: list[SourceLineVerdict], has_general_problems: bool) -> str:
+    """Return the report's summary sentence, which says whether the conversion is complete.
+
+    It is incomplete if important lines need a decision, or if `has_general_problems` is True.
+    """
+    severities = [
+        item.entry.severity for item in line_reports if item.entry.verdict == VERDICT_NEEDS_DECISION
+    ]
+    lines = f"{len(severities)} line{'s' * (len(severities) != 1)}"
+    if has_general_problems or any(item != SEVERITY_MINOR for item in severities):
+        return "The conversion is NOT complete" + (f": {lines} to decide" if severities else "")
+    if severities:
+        return f"The conversion is complete, except for minor differences on {lines}"
+    return "The conversion is complete: no line needs a decision"
+
+
+# A password in a URL, or the value of a parameter that holds one.
+_PASSWORD_PATTERN: Final = re.compile(
+    r"((?::[\w.-]+|//[\w.-]*):)[^@\s\"',)]+(?=@)"
+    r"|(?i:((?:passw(?:or)?d|secret|credential|_key|_pw)\"?\s*[, ]\s*\"))[^\"\n]+"
+)
+
+
+def format_report(line_reports: list[SourceLineVerdict], summary: str, remarks: list[str]) -> str:
+    """Return the text of the conversion report, convert.txt.
+
+    The lines that need a decision by the operator come first, the most severe at the top.
+    """
+    out = [f"{summary}.", *remarks, GENERAL_DIFFERENCES_NOTE]
+    for severity in SEVERITIES:
+        found = [
+            item for item in line_reports if item.entry[::2] == (VERDICT_NEEDS_DECISION, severity)
+        ]
+        out += ["", f"For you to decide: {SEVERITY_HEADINGS[severity]}", ""] if found else []
+        for line, entry in found:
+            out += [f"  {line.location}  {entry.explanation}", f"      {line.text.strip()}"]
+    by_reason: dict[str, list[str]] = {}
+    for line, entry in line_reports:
+        if entry.verdict == VERDICT_NOTHING_TO_DO and line.text.strip():
+            quoted = f"      {line.location}  {line.text.strip()}"
+            by_reason.setdefault(entry.explanation, []).append(quoted)
+    out += ["", "Nothing to do:", ""] if by_reason else []
+    for reason, quotes in by_reason.items():
+        out += [f"  {reason}", *quotes]
+    out += ["", "Carried over:", ""]
+    for (entry, _), rows in groupby(line_reports, key=lambda item: (item.entry, item.line.file)):
+        first_line, *source_lines = (item.line for item in rows)
+        if entry.verdict == VERDICT_CONVERTED:
+            upto = f"-{source_lines[-1].number}" if source_lines else ""
+            out.append(f"  {first_line.location}{upto}  {entry.explanation}")
+    return _PASSWORD_PATTERN.sub(r"\1\2***", "\n".join([*out, ""]))

@@ -1,0 +1,30 @@
+"""The source text and the imports of all helpers that a converted policy may need."""
+
+from __future__ import annotations
+
+import inspect
+import re
+from collections.abc import Callable
+from types import ModuleType
+from typing import Final
+
+from workers.convert.runtime import access, messages, routing, values
+
+
+def helpers_in(module: ModuleType) -> dict[str, Callable[..., object]]:
+    """Return the functions that a module of this package defines, by name."""
+    members = inspect.getmembers(module, callable)
+    return {name: member for name, member in members if member.__module__ == module.__name__}
+
+
+SOURCE_BY_HELPER_FUNCTION: Final = {
+    name: "\n" + re.sub(r"  # type: .*", "", inspect.getsource(function))
+    for module in (routing, messages, access, values)
+    for name, function in helpers_in(module).items()
+}
+_IMPORTABLE_STDLIB_MODULES: Final = (
+    "base64 functools hashlib ipaddress json os random re time urllib.parse uuid"
+)
+IMPORT_LINE_BY_NAME: Final = {
+    name.partition(".")[0]: f"import {name}" for name in _IMPORTABLE_STDLIB_MODULES.split()
+} | {"Any": "from typing import Any"}

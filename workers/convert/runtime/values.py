@@ -1,0 +1,486 @@
+"""Run-time helpers for script variables and operators. None stands for `$null`."""
+
+from __future__ import annotations
+
+import base64
+import functools
+import ipaddress
+import json
+import re
+import urllib.parse
+from typing import TYPE_CHECKING, Any
+
+if TYPE_CHECKING:
+    import sipherd
+
+
+def text_of(value: Any) -> str:
+    """Convert a value to a string; null becomes ""."""
+    return "" if value is None else str(value)
+
+
+def number_of(value: Any) -> int:
+    """Convert a value to an integer; null and non-numeric text become 0."""
+    if isinstance(value, int):
+        return value
+    is_hex = re.fullmatch(r"0[xX][0-9a-fA-F]+", str(value))
+    return int(value, 16) if is_hex else to_int(value) or 0
+
+
+def to_int(value: Any) -> int | None:
+    """Implement `{s.int}`: convert a decimal number to an int; return None for anything else."""
+    return int(value) if re.fullmatch(r"[+-]?[0-9]{1,20}", str(value)) else None
+
+
+def if_null(value: Any, default: Any) -> Any:
+    """Return `value`, or `default` if it is null."""
+    return default if value is None else value
+
+
+def fill(template: str, *values: Any) -> str:
+    """Format `values` into a template, printing None as "<null>" as the original server does."""
+    return template.format(*(if_null(each, "<null>") for each in values))
+
+
+def encode(text: str) -> bytes:
+    """Encode a string as UTF-8, restoring any invalid bytes that it was decoded from."""
+    return text.encode(errors="surrogateescape")
+
+
+def decode(data: bytes) -> str:
+    """Decode bytes as UTF-8, preserving invalid bytes so that encoding restores them."""
+    return data.decode(errors="surrogateescape")
+
+
+def equals(left: Any, right: Any) -> bool:
+    """Implement Kamailio's `==`: compare as integers if the first non-null operand is one, and
+    otherwise as strings. Null counts as 0 or "".
+    """
+    if isinstance(right if left is None else left, int):
+        return number_of(left) == number_of(right)
+    return text_of(left) == text_of(right)
+
+
+def compare(left: Any, sign: str, right: Any) -> bool:
+    """Compare two values by OpenSIPS' rules: strings ignore case, and null equals only null."""
+    if left is None or right is None:
+        return sign == "==" and left is right
+    if not (isinstance(left, int) and isinstance(right, int)):
+        left, right = str(left).lower(), str(right).lower()
+    return ("<" if left < right else ">" if left > right else "=") in sign
+
+
+def plus(left: Any, right: Any) -> str | int:
+    """Implement the script operator `+`: add if `left` is an integer, otherwise concatenate."""
+    return left + number_of(right) if isinstance(left, int) else text_of(left) + text_of(right)
+
+
+def quotient(number: int, by: int) -> int:
+    """Divide, rounding towards 0: -7 / 2 is -3. Division by 0 returns 0."""
+    found = abs(number) // abs(by) if by else 0
+    return found if (number < 0) == (by < 0) else -found
+
+
+def remainder(number: int, by: int) -> int:
+    """Return the remainder with the sign of the dividend: -7 % 3 is -1."""
+    return number - by * quotient(number, by) if by else 0
+
+
+def non_null(value: Any) -> list[Any]:
+    """Return `[value]`, or an empty list if the value is None (the script's null)."""
+    return [] if value is None else [value]
+
+
+def joined(values: list[Any], separator: str = ", ") -> str | None:
+    """Implement the script index `[*]`: join all values into one string; None if there are none."""
+    return separator.join(map(str, values)) if values else None
+
+
+def item(values: list[Any], index: int = 0) -> Any:
+    """Return the item of a list at an index, or None if the index is out of range."""
+    return values[index] if -len(values) <= index < len(values) else None
+
+
+# -- variables ------------------------------------------------------------------------------------
+
+
+@functools.cache
+def worker_variables() -> dict[str, Any]:
+    """Return the dict in which this worker process keeps `$var()` values between requests."""
+    return {}
+
+
+def var(request: sipherd.Request, name: str, initial: Any = None) -> Any:
+    """Read `$var(name)`. Until the current request sets it, it keeps an earlier request's value."""
+    return request.values.get(name, worker_variables().get(name, initial))
+
+
+def set_var(request: sipherd.Request, name: str, value: Any) -> None:
+    """Implement `$var(name) = value`. The value also persists for this worker's later requests."""
+    request.values[name] = worker_variables()[name] = value
+
+
+def avps(request: sipherd.Request, name: str) -> list[Any]:
+    """Return the stack of an AVP's or XAVP's values, the newest first."""
+    stack: list[Any] = request.values.setdefault(name, [])
+    return stack
+
+
+def avp(request: sipherd.Request, name: str, index: int = 0) -> Any:
+    """Read `$(avp(name)[index])`; return None if the AVP has no value at that index."""
+    return item(avps(request, name), index)
+
+
+def push_avp(request: sipherd.Request, name: str, value: Any) -> None:
+    """Implement `$avp(name) = value`: push a value, or remove the newest one if `value` is None."""
+    if value is None:
+        del avps(request, name)[:1]
+    else:
+        avps(request, name).insert(0, value)
+
+
+def delete_avp(stack: list[Any], every: bool) -> bool:
+    """Implement `avp_delete()`: remove an AVP's newest value, or all; False if it had none."""
+    had_value = bool(stack)
+    del stack[: None if every else 1]
+    return had_value
+
+
+def xavp(request: sipherd.Request, name: str, field: str, index: int = 0) -> Any:
+    """Read `$xavp(name[index]=>field)`; return None if it is not set."""
+    return item((avp(request, name, index) or {}).get(field, []))
+
+
+def set_xavp(
+    request: sipherd.Request, name: str, field: str, value: Any, index: int | None = None
+) -> None:
+    """Implement `$xavp(name[index]=>field) = value`. Without an index, push a new XAVP first."""
+    if index is None and value is not None:
+        push_avp(request, name, {})
+    stack = if_null(avp(request, name, index or 0), {}).setdefault(field, [])
+    stack[:] = stack[1:] if value is None else [value, *stack]
+
+
+def gateway_field(request: sipherd.Request, name: str) -> str | None:
+    """Return the "uri", "name" or "attrs" of the selected gateway; null if it has none."""
+    return str(getattr(request.values.get("gateway"), name, "")) or None
+
+
+def dialog_variable(request: sipherd.Request, name: str) -> str | None:
+    """Read `$dlg_var(name)` from the dialog, or from the request if there is no dialog yet."""
+    stored = request.dialog.variable(name) if request.dialog else None
+    return request.values.get(f"dlg {name}") if stored is None else stored
+
+
+def set_dialog_variable(
+    request: sipherd.Request, name: str, value: Any, creates: bool = True
+) -> None:
+    """Implement `$dlg_var(name) = value`. With `creates`, an initial INVITE gets a dialog if it has
+    none. Without a dialog, the value is kept in the request until one is created.
+    """
+    if creates and request.dialog is None and request.method == "INVITE" and not request.in_dialog:
+        request.create_dialog()
+    request.values[f"dlg {name}"] = text = None if value is None else str(value)
+    if request.dialog:
+        request.dialog.set_variable(name, text)
+
+
+def create_dialog(request: sipherd.Request, flags: str = "") -> bool:
+    """Implement `dlg_manage()`: create the dialog and copy earlier `$dlg_var()` values into it."""
+    is_created = request.create_dialog(flags)
+    for key, value in request.values.items():
+        if key.startswith("dlg ") and request.dialog:
+            request.dialog.set_variable(key[len("dlg ") :], value)
+    return is_created
+
+
+def dialog_state(request: sipherd.Request) -> int | None:
+    """Return `$DLG_status`: the dialog's state as a number from 1 to 5, or None without a
+    dialog.
+    """
+    states = ["trying", "early", "answered", "confirmed", "terminated"]
+    if request.dialog is None:
+        return None
+    return states.index("terminated" if request.method == "BYE" else request.dialog.state) + 1
+
+
+def set_entry(table: sipherd.Table, key: str, value: Any, seconds: int | None = None) -> None:
+    """Implement `$sht(table=>key) = value`; a value of None removes the entry."""
+    if value is None:
+        table.remove(key)
+    else:
+        table.set(key, value, seconds)
+
+
+def cache_value(text: str) -> str | int:
+    """Convert a numeric string to an int before `cache_store()`, so that it can be incremented."""
+    return int(text) if re.fullmatch(r"0|-?[1-9][0-9]{0,8}", text) else text
+
+
+def add_to_entry(
+    table: sipherd.Table, key: str, by: int, initial: int | None, **expiry: Any
+) -> int | None:
+    """Implement `$shtinc()` and `$shtdec()`: add `by` to a table entry and return the new value.
+    Return None if the entry is a string, or is missing and `initial` is None.
+    """
+    value = table.get(key) if initial is None else table.setdefault(key, initial)
+    return table.increment(key, by, **expiry) if isinstance(value, int) else None
+
+
+# -- the message ----------------------------------------------------------------------------------
+
+
+def applied(request: sipherd.Request) -> Any:
+    """Return the request as it was received, or as of the last msg_apply_changes()."""
+    return request.values.get("applied changes") or request.received
+
+
+def credential(request: sipherd.Request, name: str) -> str | None:
+    """Return one parameter, such as "username", of the request's digest credentials.
+
+    If they name several users, only the verified ones count. Before authentication, the result is
+    then their whole text, which equals no user, and in which a filter still finds its pattern.
+    """
+    headers, user = request.received.headers, request.values.get("user")
+    lines = headers.get_all("Proxy-Authorization") + headers.get_all("Authorization")
+    if user and name in ("user", "realm"):
+        return str(user.name if name == "user" else user.realm)
+    pairs = [pair for line in lines for pair in params_of(line[len("Digest") :], ",")]
+    names = [value for key, value in pairs if key.lower() == "username"]
+    if len(set(names)) != 1 or len(names) != len(re.findall(r"(?i)username\W*=", " ".join(lines))):
+        return ", ".join(lines) or None
+    found = {key.lower(): value for key, value in reversed(pairs)}
+    found["user"], _, found["domain"] = found["username"].partition("@")
+    return found.get(name)
+
+
+def ha1_password(value: Any) -> str:
+    """Return an HA1 hash in the form that `authorize()` accepts as a password. Without a hash
+    return "", which never authenticates.
+    """
+    return f"0x{value}" if re.fullmatch("[0-9a-fA-F]{32,}", text_of(value)) else ""
+
+
+def transport_suffix(address: sipherd.Address) -> str:
+    """Return the URI parameter for an address's transport; "" for UDP."""
+    return "" if address.transport == "udp" else f";transport={address.transport}"
+
+
+def accounting_user(request: sipherd.Request) -> str:
+    """Return `$Au`: the authenticated user@realm, or the From URI's user@host if
+    unauthenticated.
+    """
+    user, caller = request.values.get("user"), request.received.from_uri
+    return f"{user.name}@{user.realm}" if user else f"{caller.user}@{caller.host}"
+
+
+# -- transformations ------------------------------------------------------------------------------
+
+
+def transform(value: Any, function: Any) -> Any:
+    """Return `function(str(value))`, or None if the value is None (the script's null)."""
+    return None if value is None else function(str(value))
+
+
+def substring(text: str, start: int, length: int) -> str | None:
+    """Implement `{s.substr,start,length}`: return a substring, to the end if `length` is 0. Return
+    None if `start` is outside the text.
+    """
+    return text[start:][: length or None] if -len(text) <= start < len(text) else None
+
+
+def field_at(value: Any, index: int, separator: str, default: str | None = None) -> str | None:
+    """Implement `{s.select,index,separator}`: split a value and return one field, or `default`."""
+    fields = str(value).split(separator)
+    return None if value is None else if_null(item(fields, index), default)
+
+
+def index_of(position: int) -> int | None:
+    """Convert a `str.find()` result for `{s.index}` and `{s.rindex}`: -1 becomes None."""
+    return None if position < 0 else position
+
+
+def escape(text: str, safe: str) -> str:
+    """Percent-encode a string, with hex digits in lower case."""
+    return re.sub("%..", lambda found: found[0].lower(), urllib.parse.quote(encode(text), safe))
+
+
+def from_base64(text: str, needs_padding: bool = True) -> str | None:
+    """Decode Base64; null if it is invalid."""
+    try:
+        return decode(
+            base64.b64decode(text if needs_padding else text + "==", validate=needs_padding)
+        )
+    except ValueError:
+        return None
+
+
+def uri_part(uri: str, name: str) -> str | None:
+    """Implement `{uri.user}` and similar: return a URI part, "" if absent, None if the URI is
+    invalid.
+    """
+    found = re.fullmatch(
+        r"(?P<scheme>sips?):(?:(?P<user>[^:@]+)(?::(?P<passwd>[^@]*))?@)?"
+        r"(?P<host>\[[0-9a-f:.]+\]|[\w.-]+)(?::(?P<port>[0-9]*))?"
+        r"(?:;(?P<params>[^?]*))?(?:\?(?P<headers>.*))?",
+        uri,
+        re.I,
+    ) or re.fullmatch(r"(?P<scheme>tel):(?P<user>[^;]+)(?:;(?P<params>.*))?", uri, re.I)
+    return (found.groupdict().get(name) or "") if found else None
+
+
+def uri_param(uri: str, name: str, default: str | None = None) -> str | None:
+    """Implement `{uri.param,name}`: return a URI parameter's value. Return `default` if the
+    parameter is absent, and None if the URI is invalid.
+    """
+    params = uri_part(uri, "params")
+    return None if params is None else param_value(params + ";", name, default=default)
+
+
+def name_addr(text: str, part: str, bare: bool = False) -> str | None:
+    """Return one part ("name", "uri" or "params") of a name-addr such as `"Bob" <sip:bob@x>;tag=1`.
+
+    `bare` is for Kamailio's {nameaddr}: without angle brackets, all of the text is the URI, and a
+    name keeps the blanks behind it.
+    """
+    if bare and "<" not in text:
+        return (text if part == "uri" else "") if text else None
+    found = re.match(
+        r'(?P<name>(?:"(?:\\.|[^"\\])*"|[^"<])*)<(?P<uri>[^>]*)>\s*;?(?P<params>(?:".*?"|[^,])*)',
+        text,
+    ) or re.match(r"(?P<uri>[^;,<]+)(?:;(?P<params>[^,]*))?(?:,|$)", text)
+    return (found.groupdict().get(part) or "").strip("" if bare else None) if found else None
+
+
+def params_of(text: str, separator: str = ";") -> list[tuple[str, str]]:
+    """Parse a parameter list such as `a=1;b="x"` into (name, unquoted value) pairs."""
+    mark = re.escape(separator)
+    if separator != ",":  # a comma starts the next value of a header
+        text = re.sub(r'(?s)^((?:"(?:\\.|[^"\\])*"|[^,"])*),.*', r"\1", text)
+    pairs = re.findall(rf'([^={mark}]+)(?:=\s*(?:"((?:\\.|[^"\\])*)"|([^{mark}]*)))?', text)
+    return [(name.strip(), quoted or token.strip()) for name, quoted, token in pairs]
+
+
+def param_value(
+    text: str, name: str, separator: str = ";", default: str | None = None
+) -> str | None:
+    """Implement `{param.value,name}`: return a parameter's value from a parameter list. Return
+    `default` if the parameter is absent, and None if the list is empty.
+
+    Of repeated parameters, OpenSIPS (no `default`) takes the first, and Kamailio the last.
+    """
+    values = [value for key, value in params_of(text, separator) if key.lower() == name.lower()]
+    return values[0 if default is None else -1] if values else default if text else None
+
+
+# -- regular expressions --------------------------------------------------------------------------
+
+
+def python_regex(pattern: str) -> str:
+    """Convert a POSIX extended regular expression, as glibc reads it, to Python's syntax."""
+    classes = {"digit": "0-9", "alpha": "A-Za-z", "alnum": "A-Za-z0-9", "upper": "A-Z"}
+    classes |= {"lower": "a-z", "xdigit": "0-9A-Fa-f", "space": r"\s", "blank": r" \t"}
+    classes |= {"print": " -~", "graph": "!-~", "punct": r"!-/:-@\[-`{-~", "cntrl": r"\0-\x1f\x7f"}
+    made = ""
+    for token in re.findall(r"(?s)\[\^?\]?(?:\[:\w+:\]|[^\]])*\]|\\.|[*+?]{2,}|.", pattern):
+        if token[0] == "[" and token[1:]:  # a backslash is an ordinary character here
+            parts = re.findall(r"\[:(\w+):\]|([\\\[&|~])|(.)", token[1:], re.S)
+            made += "[" + "".join(classes.get(a, a) + re.escape(b) + c for a, b, c in parts)
+        elif token in (r"\<", r"\>"):
+            made += r"\b"
+        elif re.fullmatch(r"\\[^\WwWsSbB1-9]", token):  # \d is the letter d
+            made += token[1]
+        elif token[0] in "*+?":  # there are no lazy or possessive quantifiers
+            made += token[0] if len(set(token)) == 1 else "*"
+        else:
+            made += token
+    return made
+
+
+@functools.lru_cache(256)
+def matches(text: str | None, pattern: str) -> bool:
+    """Implement the script operator `=~`: a case-insensitive regular expression search. Return
+    False if the text is null or the pattern is invalid.
+    """
+    if text and text.endswith("\n"):  # Python's $ would also match before it
+        pattern = re.sub(r"(?<!\\)\$(?=$|[|)])", r"\\Z", pattern)
+    try:
+        return text is not None and re.search("(?is)" + pattern, text) is not None
+    except re.error:
+        return False
+
+
+def substitute(text: str, pattern: str, replacement: str, count: int = 1) -> str | None:
+    """Implement `{re.subst}`: replace regular expression matches in `text`. Return None if the text
+    or the first match is empty.
+    """
+    first = re.search(pattern, text)
+    is_valid = text and (first is None or first[0])
+    replace = re.compile(pattern).sub
+    return replace(lambda at: at[0] and at.expand(replacement), text, count) if is_valid else None
+
+
+@functools.lru_cache(1024)
+def is_within(address: str, *networks: str) -> bool:
+    """Return True if the text is an IP address in one of the networks."""
+    try:
+        found = ipaddress.ip_address(address.strip("[]"))
+        return any(found in parse_network(each) for each in networks)
+    except ValueError:
+        return False
+
+
+@functools.lru_cache(256)
+def parse_network(text: str) -> ipaddress.IPv4Network | ipaddress.IPv6Network:
+    """Return the network in a text such as "10.0.0.0/8"; raise ValueError if there is none."""
+    return ipaddress.ip_network(text.strip(), strict=False)
+
+
+# -- SQL and JSON ---------------------------------------------------------------------------------
+
+
+def sql_number(value: Any) -> int | float | None:
+    """Convert a value to a number for use as an SQL parameter; raise ValueError if it is not
+    one.
+    """
+    if value is not None and not re.fullmatch(r"[+-]?[0-9]+(\.[0-9]+)?", str(value)):
+        raise ValueError(f"{value!r} is not a number, and must not become part of an SQL statement")
+    return float(value) if "." in str(value) else to_int(value)
+
+
+def column(result: sipherd.SqlResult | None, index: int) -> list[Any]:
+    """Return the values of a result's column, as integers, strings and nulls."""
+    values = [item([*row.values()], index) for row in (result.rows if result else [])]
+    texts = [decode(each) if isinstance(each, bytes) else each for each in values]
+    return [int(each) if isinstance(each, int) else transform(each, str) for each in texts]
+
+
+def cell(result: sipherd.SqlResult | None, row: int, index: int) -> Any:
+    """Implement `$dbr(result=>[row,index])`: return one cell of an SQL result, or None."""
+    return item(column(result, index), row)
+
+
+def xavp_rows(result: sipherd.SqlResult) -> list[dict[str, list[Any]]]:
+    """Convert the rows of an SQL result to XAVP values: one dict per row, keyed by column name."""
+    columns = {name: column(result, at) for at, name in enumerate(result.first)}
+    return [{name: [columns[name][at]] for name in row} for at, row in enumerate(result.rows)]
+
+
+def json_field(text: str, *path: str | int, quoted: bool | None = None) -> list[Any]:
+    """Parse JSON text and return the value at `path` as a one-item list, or [] if it is absent.
+
+    With `quoted`, the value is JSON text, as the json module gives it; if False, except a string.
+    """
+    try:
+        found = json.loads(text)
+        for step in path:
+            found = (found if isinstance(found, dict | list) else {})[step]  # type: ignore[index]
+    except (ValueError, LookupError, TypeError):
+        return []
+    if quoted is not None and found is not None and (quoted or not isinstance(found, str)):
+        return [json.dumps(found, ensure_ascii=False).replace("/", "\\/")]
+    if isinstance(found, dict | list):
+        return [json.dumps(found, separators=(",", ":"), ensure_ascii=False)]
+    if isinstance(found, float):
+        return [f"{found:.15g}"]
+    return [int(found) if isinstance(found, bool) else found]

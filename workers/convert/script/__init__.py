@@ -1,0 +1,1 @@
+"""Reads, preprocesses and parses an OpenSIPS or Kamailio script."""

@@ -1,0 +1,336 @@
+"""Script preprocessor: includes, `#!ifdef`, `#!define` and `#!substdef`."""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Callable
+from functools import partial
+from operator import eq, ge, gt, le, lt, ne
+from pathlib import Path
+from typing import Final, NamedTuple
+
+from workers.convert.output.code import split_outside_brackets
+from workers.convert.script.reading import SourceLine, read_source_lines, uses_m4
+
+MAX_INCLUDE_DEPTH: Final = 16  # maximum include depth
+MAX_LINES: Final = 200_000
+_COMPARISON_PATTERN: Final = re.compile(r"(\w+)\s*([=!<>]=|[<>])\s*(\w+|\"[^\"]*\"|'[^']*')")
+_IFEXP_COMPARISON_OPERATORS: Final[dict[str, Callable[[int, int], bool]]] = {
+    "==": eq,
+    "!=": ne,
+    "<": lt,
+    "<=": le,
+    ">": gt,
+    ">=": ge,
+}
+_PREDEFINED_VERSIONS: Final = {"KAMAILIO_VERSION": "5008000"}
+
+_DIRECTIVE_PATTERN: Final = re.compile(r"\s*(?:#!|!!)\s*(\w+)\s*(.*?)\s*$")
+_INCLUDE_PATTERN: Final = re.compile(
+    r"""\s*(?:\#!|!!)?\s*(include_file|import_file)\s+["']?([^"'\s;]+)["']?\s*;?\s*(?:\#.*)?$"""
+)
+_DEFINE_PATTERN: Final = re.compile(r"(\w+)\s*=?\s*(.*)", re.DOTALL)
+_STRING_OR_COMMENT_PATTERN: Final = re.compile(
+    r"""("(?:\\.|[^"\\])*"?|'[^']*')|/\*.*?\*/|(?P<open>/\*).*|(?:#|(?<!:)//).*"""
+)
+_STRING_OR_VARIABLE_PATTERN: Final = re.compile(r"""("(?:\\.|[^"\\])*"|'[^']*'|\$\w*\([^()]*\))""")
+_IDENTIFIER_PATTERN: Final = re.compile(r"\w+")
+_TEMPLATE_TAG_PATTERN: Final = re.compile(r"\{%.*?%\}|<%.*?%>")
+_TEMPLATE_PLACEHOLDER_PATTERN: Final = re.compile(
+    r"\{\{\{?([^{}]*)\}?\}\}|\$\{(\w+)[^}]*\}|@@(\w+)@@"
+)
+
+
+# Modules that identify each server. In OpenSIPS, `#!ifdef` is only a comment.
+_OPENSIPS_SCRIPT_PATTERN: Final = re.compile(
+    r"^[ \t]*loadmodule\s+[\"'][^\"']*(?:proto_|signaling|sipmsgops)", re.M
+)
+_KAMAILIO_SCRIPT_PATTERN: Final = re.compile(
+    r"""^[ \t]*(?:#!(?:KAMAILIO|SER)\b|request_route|reply_route|loadmodule\s*["'](?:\S*/)?"""
+    r"""(?:kex|pv|tmx|siputils|corex|ctl|jsonrpcs|htable|sanity)(?:\.so)?["'])""",
+    re.M,
+)
+
+
+class SubstdefRule(NamedTuple):
+    """A `#!subst` or `#!substdef` replacement rule. `max_replacements` is 0 (unlimited) with the
+    flag `g`, and otherwise 1.
+    """
+
+    pattern: re.Pattern[str]
+    replacement: str
+    max_replacements: int
+    definition: str | None  # what replaces the pattern as a whole word outside strings
+
+    def apply(self, line: str) -> str:
+        """Return `line` with the substitution applied to its strings, variables and names."""
+        pieces = _STRING_OR_VARIABLE_PATTERN.split(line)
+        for at, piece in enumerate(pieces):
+            if at % 2:
+                pieces[at] = self.pattern.sub(
+                    self._expand_backreferences, piece, self.max_replacements
+                )
+            elif self.definition is not None and self.pattern.pattern in piece:
+                pieces[at] = re.sub(
+                    rf"\b{self.pattern.pattern}\b", lambda _: self.definition, piece
+                )
+        return "".join(pieces)
+
+    def _expand_backreferences(self, match: re.Match[str]) -> str:
+        groups = dict(enumerate([match[0], *match.groups("")]))
+        return re.sub(r"\\(\d)", lambda number: groups.get(int(number[1]), ""), self.replacement)
+
+
+class PreprocessorNote(NamedTuple):
+    """A note for the conversion report about a line that the preprocessor handled or skipped.
+
+    Examples are a directive, an include and a line excluded by `#!ifdef`. `needs_manual_review` is
+    True if the operator must review the line.
+    """
+
+    line: SourceLine
+    needs_manual_review: bool
+    text: str
+
+
+class Preprocessor:
+    """Reads a script and its includes; `lines` holds the active lines after preprocessing."""
+
+    def __init__(self, script: Path, defines: dict[str, str]) -> None:
+        self.script_dir = script.parent
+        self.defines = dict(defines)
+        self.lines: list[SourceLine] = []
+        self.notes: list[PreprocessorNote] = []
+        self.all_lines: list[SourceLine] = []
+        self.ifdef_stack: list[tuple[str, bool]] = []
+        self.substitutions: list[tuple[str, SubstdefRule]] = []  # with text that any match has
+        self.defined_names = set(defines)
+        self.is_opensips = False
+        self.substituted_names: set[str] = set()  # names already substituted in all lines
+        self._in_comment = False  # inside a /* comment opened on an earlier line
+        self.file_permissions = 0o666  # intersection of all source files' permissions
+        self._command_line_defines = frozenset(defines)
+        self.is_m4_expanded = uses_m4(script)
+        self._read_file(script, 0)
+        self.is_kamailio = any(_KAMAILIO_SCRIPT_PATTERN.match(line.text) for line in self.all_lines)
+        if self.ifdef_stack:
+            reason = (
+                f"an #!endif is missing: the lines after `{self.ifdef_stack[-1][0]}` may be skipped"
+            )
+            self.notes.append(PreprocessorNote(self.all_lines[-1], True, reason))
+
+    def _read_file(self, path: Path, depth: int) -> None:
+        lines = read_source_lines(path, self.script_dir)
+        self.file_permissions &= path.stat().st_mode
+        if not depth:
+            text = "\n".join(line.text for line in lines)
+            self.is_opensips = bool(
+                _OPENSIPS_SCRIPT_PATTERN.search(text)
+            ) and not _KAMAILIO_SCRIPT_PATTERN.search(text)
+        if lines and not lines[-1].text:
+            lines.pop()
+        pending = ""
+        for line in lines:
+            self.all_lines.append(line)
+            if self._in_comment:
+                self._add_line(line)
+                continue
+            text = pending + line.text
+            directive = None if self.is_opensips else _DIRECTIVE_PATTERN.match(text)
+            if directive and text.endswith("\\"):
+                pending = text[:-1]
+                self.notes.append(PreprocessorNote(line, False, "continues on the next line"))
+                continue
+            pending = ""
+            include = _INCLUDE_PATTERN.match(text)
+            if include:
+                if self._is_excluded_by_ifdef(line):
+                    continue
+                self._include(line, include, path.parent, depth)
+            elif directive:
+                self._on_directive(line, directive[1].lower(), directive[2])
+            elif not self._is_excluded_by_ifdef(line):
+                self._add_line(line)
+
+    def _is_excluded_by_ifdef(self, line: SourceLine) -> bool:
+        for name, is_active in self.ifdef_stack:
+            if not is_active:
+                self.notes.append(PreprocessorNote(line, False, f"skipped: {name}"))
+                return True
+        return False
+
+    def _apply_substitutions(self, text: str) -> str:
+        for needle, rule in self.substitutions:
+            if needle in text:
+                text = rule.apply(text)
+        return text
+
+    def _add_line(self, line: SourceLine) -> None:
+        text, was_in_comment = self._apply_substitutions(line.text), self._in_comment
+        pieces = _STRING_OR_COMMENT_PATTERN.finditer(f"/* {text}" if self._in_comment else text)
+        self._in_comment = any(piece["open"] for piece in pieces)
+        if _TEMPLATE_TAG_PATTERN.search(text):
+            self.notes.append(
+                PreprocessorNote(
+                    line, True, "template syntax: render it first; both branches were kept"
+                )
+            )
+            text = _TEMPLATE_TAG_PATTERN.sub("", text)
+        if "{{" in text or "${" in text or "@@" in text:
+            is_code = not was_in_comment and _TEMPLATE_PLACEHOLDER_PATTERN.search(
+                _without_comments(text)
+            )
+            text = _TEMPLATE_PLACEHOLDER_PATTERN.sub(
+                partial(self._fill_placeholder, line, bool(is_code)), text
+            )
+        self.lines.append(line._replace(text=text))
+
+    def _fill_placeholder(self, line: SourceLine, is_code: bool, match: re.Match[str]) -> str:
+        """Return the value given with `-A` for a template placeholder such as `{{ NAME }}`. Without
+        a value, report the placeholder and return its name.
+        """
+        name = (
+            "_".join(_IDENTIFIER_PATTERN.findall(next(filter(None, match.groups()), ""))) or "PLACE"
+        )
+        if is_code and name not in self._command_line_defines:
+            self.notes.append(PreprocessorNote(line, True, f"give the value with -A {name}=..."))
+        return self.defines[name] if name in self._command_line_defines else name
+
+    def _include(
+        self, line: SourceLine, include: re.Match[str], directory: Path, depth: int
+    ) -> None:
+        kind, name = include[1], include[2]
+        candidates = directory / name, self.script_dir / Path(name).name
+        sources = *candidates, *(item.parent / f"{item.name}.m4" for item in candidates)
+        paths = [item for item in sources if item.is_file()]
+        if not paths:
+            is_needed = kind == "include_file"
+            reason = (
+                "was not found: add it and convert again"
+                if is_needed
+                else "was not found (optional)"
+            )
+            self.notes.append(PreprocessorNote(line, is_needed, f"{name} {reason}"))
+            return
+        if depth == MAX_INCLUDE_DEPTH or len(self.all_lines) > MAX_LINES:
+            self.notes.append(
+                PreprocessorNote(line, True, f"{name} includes itself, or too many files")
+            )
+            return
+        self.notes.append(PreprocessorNote(line, False, f"included {name}"))
+        self._read_file(paths[0], depth + 1)
+
+    # -- directives ---------------------------------------------------------------------------
+
+    def _on_directive(self, line: SourceLine, directive: str, arguments: str) -> None:
+        if directive in ("ifdef", "ifndef", "ifexp"):
+            self._begin_conditional(directive, arguments)
+        elif directive == "else" and self.ifdef_stack:
+            name, is_active = self.ifdef_stack[-1]
+            self.ifdef_stack[-1] = (_negate_condition_text(name), not is_active)
+        elif directive == "endif" and self.ifdef_stack:
+            self.ifdef_stack.pop()
+        elif self._is_excluded_by_ifdef(line):
+            return
+        elif re.fullmatch(r"(?:try|re)?def(?:ine|(?:exp|env)s?)?", directive):
+            self._on_define(line, directive, arguments)
+        elif directive in ("substdef", "substdefs", "subst"):
+            self._on_subst_directive(directive, arguments)
+        elif directive not in ("kamailio", "opensips", "ser", "all", "maxcompat"):
+            self.notes.append(PreprocessorNote(line, True, f"unknown directive {directive}"))
+            return
+        self.notes.append(PreprocessorNote(line, False, "applied by the preprocessor"))
+
+    def _begin_conditional(self, directive: str, arguments: str) -> None:
+        if directive == "ifexp":
+            self.ifdef_stack.append(
+                (f"#!ifexp {arguments}", self._evaluate_ifexp(_without_comments(arguments)))
+            )
+            return
+        match = _IDENTIFIER_PATTERN.search(arguments)
+        name = match[0] if match else ""
+        is_active = (name in self.defined_names) == (directive == "ifdef")
+        self.ifdef_stack.append(
+            (f"{name} is {'not ' if directive == 'ifdef' else ''}defined", is_active)
+        )
+
+    def _evaluate_ifexp(self, text: str) -> bool:
+        """Evaluate an `#!ifexp` expression: names, comparisons, `!`, `||`, `&&` and parentheses."""
+        plain = text.strip()
+        for sign, joined in (("||", any), ("&&", all)):
+            if len(operands := split_outside_brackets(plain, (sign,))) > 1:
+                return joined(
+                    self._evaluate_ifexp(operand.removeprefix(sign)) for operand in operands
+                )
+        if plain.startswith("("):
+            return self._evaluate_ifexp(plain[1:].removesuffix(")"))
+        if plain.startswith("!"):
+            return not self._evaluate_ifexp(plain[1:])
+        if compared := _COMPARISON_PATTERN.fullmatch(plain):
+            left, other = (self._defined_value(item) for item in compared.group(1, 3))
+            if left.isdigit() and other.isdigit():
+                return _IFEXP_COMPARISON_OPERATORS[compared[2]](int(left), int(other))
+            return (left == other) == (compared[2] != "!=")
+        return (plain in self.defined_names or plain.isdigit()) and self._defined_value(
+            plain
+        ) != "0"
+
+    def _defined_value(self, name: str) -> str:
+        return self.defines.get(name, _PREDEFINED_VERSIONS.get(name, name)).strip().strip("\"'")
+
+    def _on_define(self, line: SourceLine, directive: str, arguments: str) -> None:
+        match = _DEFINE_PATTERN.match(arguments)
+        if not match:
+            return
+        name, value = match[1], match[2]
+        if name in self._command_line_defines or (
+            name in self.defined_names and directive.startswith("try")
+        ):
+            return
+        if "env" in directive:
+            self.notes.append(PreprocessorNote(line, True, f"give the value with -A {name}=..."))
+            return
+        if "exp" in directive and not re.fullmatch(r'\d+|"[^"]*"', _without_comments(value)):
+            reason = f"the expression is not evaluated: give its result with -A {name}=..."
+            self.notes.append(PreprocessorNote(line, True, reason))
+        self.defined_names.add(name)
+        self.defines[name] = self._apply_substitutions(_without_comments(value))
+
+    def _on_subst_directive(self, directive: str, arguments: str) -> None:
+        text = arguments.strip().strip("\"'")
+        parts = text[1:].split(text[0]) if text else []
+        if len(parts) < 2:
+            return
+        old, flags, definition = parts[0], "".join(parts[2:]), None
+        new = self._apply_substitutions(f'"{parts[1]}"')[1:-1]
+        if directive != "subst" and _IDENTIFIER_PATTERN.fullmatch(old):
+            self.defined_names.add(old)
+            self.substituted_names.add(old)
+            new = self.defines[old] if old in self._command_line_defines else new
+            definition = self.defines[old] = f'"{new}"' if directive == "substdefs" else new
+        try:
+            pattern = re.compile(old, re.IGNORECASE if "i" in flags else 0)
+        except re.error:
+            pattern = re.compile(re.escape(old))
+        needle = old if _IDENTIFIER_PATTERN.fullmatch(old) and "i" not in flags else ""
+        rule = SubstdefRule(pattern, new, int("g" not in flags), definition)
+        self.substitutions.append((needle, rule))
+
+
+def _without_comments(text: str) -> str:
+    return _STRING_OR_COMMENT_PATTERN.sub(lambda match: match[1] or "", text).strip()
+
+
+def _negate_condition_text(name: str) -> str:
+    return name.replace("is not", "is") if "is not" in name else name.replace(" is ", " is not ")
+
+
+def unmet_ifdef_conditions(remarks: list[PreprocessorNote]) -> dict[str, None]:
+    """Return the distinct preprocessor conditions, such as `#!ifdef`, that excluded script lines.
+
+    Only conditions that could be met by defining a name are included.
+    """
+    texts = (
+        remark.text.removeprefix("skipped: ") for remark in remarks if "skipped: " in remark.text
+    )
+    return dict.fromkeys(text for text in texts if not text.endswith(" is defined"))

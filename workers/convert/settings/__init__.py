@@ -1,0 +1,1 @@
+"""Translates core settings and module parameters into sipherd.toml."""

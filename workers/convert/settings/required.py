@@ -1,0 +1,240 @@
+"""Adds the settings that the generated policy needs in order to pass `sipherd check`."""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Mapping
+from typing import Final
+
+from proxy.storage.modes import DIALOG_MODE_NONE, NO_DB
+from workers.convert.language.scope import (
+    SCRIPT_DISPATCHES_BY_PRIORITY_KEY,
+    SCRIPT_DISPATCHES_BY_WEIGHT_KEY,
+)
+from workers.convert.settings.builder import SettingsBuilder, TomlValue
+from workers.convert.settings.converters import LOOPBACK_ADDRESS, TRANSPORTS, DispatcherEntry
+
+# flags of a gateway in dispatcher.list
+_DISPATCHER_FLAG_INACTIVE, _DISPATCHER_FLAG_DISABLED, _DISPATCHER_FLAG_PROBING = 1, 4, 8
+# Where sipherd's defaults differ from both servers, with the setting that makes each one matter.
+_COMPATIBILITY_SETTINGS: Final = {
+    '[registrar] short_expires = "raise"': ("listen", "udp"),
+    "[registrar] expires_jitter = 0.0": ("listen", "udp"),
+    "[auth] cache_ttl = 1": ("auth", "enabled"),
+    '[dialog] late_requests = "relay"': ("dialog", "enabled"),
+    "[streams] udp_bytes = 0": ("listen", "tcp"),
+}
+
+
+def add_required_settings(
+    builder: SettingsBuilder, policy: str, notes: Mapping[str, str]
+) -> list[str]:
+    """Add the settings without which the policy cannot run. Return remarks for the report."""
+    if (
+        builder.is_kamailio
+        and "listen" not in builder.script_setting_values
+        and builder.script_setting_values.get("disable_tcp") != "1"
+    ):
+        builder.append_to_list_setting(
+            "listen", "tcp", f"{LOOPBACK_ADDRESS}:{builder.default_port('tcp')}"
+        )
+    if not builder.get_setting("listen", "udp"):  # sipherd needs one, but must not expose it
+        address = f"{LOOPBACK_ADDRESS}:{builder.default_port('udp')}"
+        builder.append_to_list_setting("listen", "udp", address)
+    _apply_advertised_address(builder)
+    _comment_out_tls_without_certificate(builder)
+    builder.set_setting("[routing] script", "routing.py")
+    _make_expires_consistent(builder)
+    for name, value in notes.items():
+        if re.fullmatch(r"\[[\w.-]+\] \w+", name):  # a setting that a function needs
+            builder.set_from_toml(f"{name} = {value}")
+    _add_database_gateway_sets(builder, policy)
+    if SCRIPT_DISPATCHES_BY_PRIORITY_KEY in notes and "dispatcher" in builder.gateway_sets:
+        builder.gateway_sets["dispatcher"]["order"] = "listed"  # the rows are sorted by priority
+    _add_dispatcher_list_sets(builder, policy, notes)
+    _add_sqlite_if_only_redis(builder)
+    uses = {
+        "auth": r"\.(?:authorize|challenge)\(",
+        "lookups": r"\.http_(?:get|post)\(",
+        "flood": r"\.ban\(",
+        "dialog": r"anchor_media|_dialog\(|b2bua\(|_profile\(|request\.dialog\b|profile_size",
+    }
+    for section, pattern in uses.items():
+        if re.search(pattern, policy):
+            builder.set_setting(f"[{section}] enabled", True)
+    for name in dict.fromkeys(re.findall(r'\.count\("([^"]+)"', policy)):
+        builder.append_to_list_setting("metrics", "counters", name)
+    if builder.get_setting("dialog", "cdr_tables"):
+        builder.set_setting("[dialog] cdr_file", "calls.jsonl", "the tables are filled from it")
+    if builder.get_setting("dialog", "cdr_file"):
+        builder.set_setting("[dialog] enabled", True)
+    _track_only_created_dialogs(builder, policy)
+    for line, needed in _COMPATIBILITY_SETTINGS.items():
+        section, key = line[1:].partition(" =")[0].split("] ")
+        if builder.get_setting(*needed) and builder.get_setting(section, key) is None:
+            builder.set_from_toml(line, "same as the original server")
+    for name, value in re.findall(r"\.(?:join|leave)_profile\(\"([\w.-]+)\"(, )?", policy):
+        key = "profiles" if value else "profiles_no_value"
+        known = [
+            *builder.get_list_setting("dialog", "profiles"),
+            *builder.get_list_setting("dialog", "profiles_no_value"),
+        ]
+        if name not in known:
+            builder.append_to_list_setting("dialog", key, name)
+    return _disable_storage_in_kamailio_tables(builder) if builder.is_kamailio else []
+
+
+def _track_only_created_dialogs(builder: SettingsBuilder, policy: str) -> None:
+    """Set `[dialog] automatic = false` if the script checks whether a dialog is known, unless a
+    feature such as CDRs or media relay needs every call to be tracked.
+    """
+    needs_dialog = r'anchor_media|b2bua\(|hide_topology|_profile\(|"load_balancer|"route_params"'
+    is_needed = builder.get_setting("dialog", "cdr_file") or re.search(needs_dialog, policy)
+    if (
+        re.search("is_known_dlg|match_dialog|validate_dialog", builder.route_blocks_source)
+        and not is_needed
+    ):
+        builder.set_setting(
+            "[dialog] automatic", False, "the script decides which calls are tracked"
+        )
+
+
+def _make_expires_consistent(builder: SettingsBuilder) -> None:
+    """Adjust the registrar's expiry settings so that min <= default <= max."""
+    expiries = {
+        name: builder.get_setting("registrar", f"{name}_expires")
+        for name in ("min", "default", "max")
+    }
+    least = 60 if expiries["min"] is None else int(str(expiries["min"]))
+    max_expires = max(int(str(expiries["max"] or 7200)), least)
+    default_expires = min(max(int(str(expiries["default"] or 3600)), least), max_expires)
+    for name, value, default in (("default", default_expires, 3600), ("max", max_expires, 7200)):
+        if value != (expiries[name] or default):
+            builder.set_setting(f"[registrar] {name}_expires", value)
+
+
+def _apply_advertised_address(builder: SettingsBuilder) -> None:
+    """Apply the script's global `advertised_address` to the converted listeners.
+
+    It is added to each listener of the same IP version that has no advertised address of its own.
+    Only one listener can advertise each address and port.
+    """
+    for host in builder.advertised_hosts:
+        for kind in TRANSPORTS:
+            listed = builder.get_list_setting("listen", kind)
+            for at, item in enumerate(listed):
+                port = builder.script_setting_values.get("advertised_port", item.rpartition(":")[2])
+                is_taken = any(other.endswith(f"={host}:{port}") for other in listed)
+                if "=" not in item and ("[" in item) == ("[" in host) and not is_taken:
+                    listed[at] = f"{item}={host}:{port}"
+
+
+def _comment_out_tls_without_certificate(builder: SettingsBuilder) -> None:
+    """Comment out the TLS and WSS listeners if no certificate was found."""
+    if builder.get_setting("tls", "certificate"):
+        return
+    builder.sections.pop("tls", None)
+    for kind in ("tls", "wss"):
+        if (
+            setting_value := builder.sections.get("listen", {}).pop(kind, None)
+        ) and setting_value.value:
+            builder.pending_tls_listeners[kind] = setting_value.value
+
+
+def _gateway_set_options(builder: SettingsBuilder, probe_parameter: str) -> dict[str, TomlValue]:
+    """Return the ping interval and the response timeout that apply to a module's gateways."""
+    options: dict[str, TomlValue] = {}
+    if (probe := builder.script_setting_values.get(probe_parameter, "")).isdecimal():
+        options["probe"] = min(int(probe), 86_400)
+    if timeout := builder.get_setting("resolver", "failover_seconds"):
+        options["silence"] = timeout
+    return options
+
+
+def _add_database_gateway_sets(builder: SettingsBuilder, policy: str) -> None:
+    """Add a `[gateways]` section for each gateway database table that the generated policy uses."""
+    for mark, table, probe in (
+        ('"dispatcher:', "dispatcher", "dispatcher.ds_ping_interval"),
+        ('"load_balancer:', "load_balancer", "load_balancer.probing_interval"),
+        ("request.routes(", "dr_gateways", "drouting.probing_interval"),
+    ):
+        if mark in policy or (f'"{table}"' in policy and not builder.dispatcher_list_gateways):
+            builder.gateway_sets[table] = {"table": table, **_gateway_set_options(builder, probe)}
+            builder.gateway_sets[table] |= {} if table == "dr_gateways" else {"keep_uri": True}
+    if "load_balancer" in builder.gateway_sets:
+        builder.gateway_sets["load_balancer"]["order"] = "free"
+        builder.set_setting("[dialog] enabled", True)
+    if builder.gateway_sets and not builder.get_setting("storage", "urls"):
+        note = "create its tables with `sipherd db create`"
+        builder.append_to_list_setting("storage", "urls", "sqlite:///sipherd.db", note)
+
+
+def _add_dispatcher_list_sets(
+    builder: SettingsBuilder, policy: str, notes: Mapping[str, str]
+) -> None:
+    """Add the sets from dispatcher.list, with priorities or weights if the algorithm uses them."""
+    used: dict[str, list[DispatcherEntry]] = {
+        number: [] for number in re.findall(r'"dispatcher-([\w-]+)"', policy)
+    }
+    for number, rows in (used | builder.dispatcher_list_gateways).items():
+        name = f"dispatcher-{number}"
+        builder.gateway_sets[name] = {
+            "keep_uri": True,
+            **_gateway_set_options(builder, "dispatcher.ds_ping_interval"),
+        }
+        members = [*enumerate(rows, 1)]
+        if (
+            SCRIPT_DISPATCHES_BY_PRIORITY_KEY in notes
+        ):  # of equal priorities, Kamailio takes the last line first
+            builder.gateway_sets[name]["order"] = "listed"
+            members.sort(key=lambda each: (each[1].priority, each[0]), reverse=builder.is_kamailio)
+        pings_all = builder.script_setting_values.get("dispatcher.ds_probing_mode") in ("1", "2")
+        for at, row in members:
+            member: dict[str, TomlValue] = {"uri": row.uri}
+            is_pinged = builder.gateway_sets[name].get("probe") and (
+                pings_all or row.flags & _DISPATCHER_FLAG_PROBING
+            )
+            if row.flags & _DISPATCHER_FLAG_DISABLED or (
+                row.flags & _DISPATCHER_FLAG_INACTIVE and not is_pinged
+            ):
+                member["enabled"] = False
+            weight = re.search(r"\br?weight=(\d+)", row.attributes)
+            if SCRIPT_DISPATCHES_BY_WEIGHT_KEY in notes and weight:
+                member["weight"] = int(weight[1])
+            member |= {"attrs": row.attributes} if row.attributes else {}
+            builder.members_by_gateway_set.setdefault(name, {})[f"gateway-{number}-{at}"] = member
+
+
+def _disable_storage_in_kamailio_tables(builder: SettingsBuilder) -> list[str]:
+    """Turn off database storage of registrations and dialogs for a converted Kamailio script.
+
+    sipherd would otherwise write to Kamailio's `location` and `dialog` tables. Return a remark for
+    the report for each setting changed.
+    """
+    uses_redis = any(url.startswith("redis") for url in builder.get_list_setting("storage", "urls"))
+    remarks = []
+    for section, key, off, table in (
+        ("storage", "mode", NO_DB, "location"),
+        ("dialog", "db_mode", DIALOG_MODE_NONE, "dialog"),
+    ):
+        if builder.get_setting(section, key) not in (None, off) and not (
+            uses_redis and key == "mode"
+        ):
+            builder.set_setting(
+                f"[{section}] {key}", off, f"Kamailio's table {table} is not written"
+            )
+            remarks.append(
+                f"Kamailio's table {table} is not written, so [{section}] {key} is {off}: "
+                "see docs/migrate.md#kamailios-database."
+            )
+    return remarks
+
+
+def _add_sqlite_if_only_redis(builder: SettingsBuilder) -> None:
+    """Add an SQLite database to the settings if the only configured storage is Redis.
+
+    Redis only stores registrations, so everything else needs an SQL database.
+    """
+    urls = builder.get_list_setting("storage", "urls")
+    if urls and all(url.startswith("redis") for url in urls):
+        builder.append_to_list_setting("storage", "urls", "sqlite:///sipherd.db")

@@ -1,0 +1,1 @@
+"""What the converter knows about each function and setting of the old servers."""

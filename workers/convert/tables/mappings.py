@@ -1,0 +1,50 @@
+"""The entries of the tables of functions and settings, and the parser of those tables."""
+
+from __future__ import annotations
+
+from typing import Final, NamedTuple
+
+SEVERITY_SECURITY = "safety"
+SEVERITY_ROUTING = "calls"
+SEVERITY_RECORDS = "records"
+SEVERITY_MINOR = "comfort"
+SEVERITIES: Final = (
+    SEVERITY_SECURITY,
+    SEVERITY_ROUTING,
+    SEVERITY_RECORDS,
+    SEVERITY_MINOR,
+)  # most severe first
+
+
+def split_words(text: str) -> tuple[str, ...]:
+    """Split a whitespace-separated string into a tuple of words."""
+    return tuple(text.split())
+
+
+class NameMapping(NamedTuple):
+    """Table entry that maps an OpenSIPS or Kamailio name to its sipherd equivalent."""
+
+    name: str
+    sipherd_equivalent: str
+    conversion_mode: str
+    severity: str = SEVERITY_ROUTING
+    arguments: tuple[str, ...] = ()
+    has_multiple_error_codes: bool = False
+
+
+def parse_table(table: str) -> dict[str, NameMapping]:
+    """Parse a table in the format that functions.py describes into its entries by name."""
+    found = {}
+    equivalent = mode = severity = ""
+    for line in table.strip().splitlines():
+        if not line.startswith(" "):
+            equivalent, mode = line.rsplit(" | ", 1)
+            mode, _, severity = mode.partition(" ")
+            continue
+        names, _, signature = line.removesuffix(" $rc").partition(" (")
+        details = tuple(signature[:-1].split(", ")) if signature else (), line.endswith(" $rc")
+        for name in names.split():
+            found[name] = NameMapping(
+                name, equivalent, mode, severity or SEVERITY_ROUTING, *details
+            )
+    return found

@@ -1,0 +1,362 @@
+"""Table of the core settings, modules and module parameters of OpenSIPS and Kamailio.
+
+An entry is `TEXT | MODE`, followed by the original names: `NAME` for a core setting, `MODULE.NAME`
+for a parameter and `MODULE.so` for loading a module. `NAME=VALUE` matches only that value, with 1
+and 0 for yes and no. Names with wildcards apply, in their order, if no other name matches. Whatever
+the table lacks is reported.
+
+`nothing`: the setting has no effect on SIP traffic or stored data, and TEXT says why.
+
+`missing SEVERITY`: the setting is reported with TEXT.
+
+`policy`: the translation of the routes reads the value.
+
+`set`: TEXT is the line for sipherd.toml.
+
+Any other mode names a function in settings/converters.py.
+"""
+
+from __future__ import annotations
+
+from fnmatch import fnmatchcase
+from typing import Final
+
+from workers.convert.tables.mappings import NameMapping, parse_table
+
+SETTING_TABLE_TEXT: Final = """
+[listen] udp, tcp, tls, ws, wss | listener
+    listen socket
+[listen] | port
+    port tls_port_no proto_udp.udp_port proto_tcp.tcp_port proto_tls.tls_port proto_ws.ws_port
+    proto_wss.wss_port
+[listen] | listener_option
+    disable_tcp disable_tls enable_tls
+[listen] udp = ["a=b"] | advertised
+    advertised_address advertised_port
+[node] domains | domain
+    alias
+[workers] udp | number
+    children udp_workers workers
+[storage] urls | database
+    acc.db_url alias_db.db_url auth_db.db_url avpops.db_url dialog.db_url dialplan.db_url
+    dispatcher.db_url domain.db_url drouting.db_url group.db_url lcr.db_url load_balancer.db_url
+    permissions.db_url sqlops.db_url sqlops.sqlcon uri.db_url uri_db.db_url usrloc.db_url
+    usrloc.cachedb_url db_default_url speeddial.db_url
+[gateways.registrant] table | registrant
+    uac_registrant.db_url uac.reg_db_url
+[storage] mode = "single-instance-no-db" | set
+    usrloc.db_mode=0 usrloc.working_mode_preset=single-instance-no-db
+[storage] mode = "single-instance-sql-write-through" | set
+    usrloc.db_mode=1 usrloc.working_mode_preset=single-instance-sql-write-through
+[storage] mode = "single-instance-sql-write-back" | set
+    usrloc.db_mode=2 usrloc.working_mode_preset=single-instance-sql-write-back
+[storage] mode = "sql-only" | set
+    usrloc.db_mode=3 usrloc.working_mode_preset=sql-only
+[storage] mode = "full-sharing-cachedb-cluster" | set
+    usrloc.working_mode_preset=full-sharing-cachedb-cluster
+[storage] interval_seconds | number
+    usrloc.timer_interval
+[auth] use_domain | use_domain
+    usrloc.use_domain auth_db.use_domain
+[registrar] match_call_id = true | set
+    usrloc.matching_mode=1
+[registrar] cseq_delay | number
+    usrloc.cseq_delay
+[registrar] max_expires | limit
+    registrar.max_expires
+[registrar] max_contacts | limit
+    registrar.max_contacts
+[registrar] min_expires | number
+    registrar.min_expires
+[registrar] default_expires | number
+    registrar.default_expires
+[registrar] retry_after | number
+    registrar.retry_after
+[registrar] short_expires = "refuse" | set
+    registrar.min_expires_mode=1
+[registrar] path_mode | path_mode
+    registrar.use_path registrar.path_mode
+[auth] calculate_ha1 | boolean
+    auth_db.calculate_ha1
+[auth] nonce_lifetime | number
+    auth.nonce_expire
+[auth] algorithms = ["MD5"] | set
+    auth.algorithm=MD5
+[auth] algorithms = ["SHA-256"] | set
+    auth.algorithm=SHA-256
+[routing] answer_seconds | timeout
+    tm.fr_inv_timeout tm.fr_inv_timer
+[resolver] failover_seconds | timeout
+    tm.fr_timeout tm.fr_timer
+[dialog] default_timeout | number
+    dialog.default_timeout
+[dialog] db_mode | dialog_mode
+    dialog.db_mode
+[dialog] hash_size | number
+    dialog.hash_size
+[dialog] profiles | profiles
+    dialog.profiles_with_value
+[dialog] profiles_no_value | profiles
+    dialog.profiles_no_value
+[dialog] options_ping_interval | number
+    dialog.options_ping_interval dialog.ka_interval
+[dialog] reinvite_ping_interval | number
+    dialog.reinvite_ping_interval
+[dialog] delete_delay | number
+    dialog.delete_delay
+[dialog] db_update_period | number
+    dialog.db_update_period
+[dialog] cdr_file = "calls.jsonl" | set
+    acc.log_flag acc.log_missed_flag acc.cdr_flag acc.cdr_enable=1 acc.cdr_log_enable=1
+[dialog] cdr_tables = true | set
+    acc.db_flag acc.db_missed_flag
+[dialog] cdr_variables | record_fields
+    acc.db_extra acc.log_extra acc.cdr_extra acc.extra_fields acc.leg_fields
+[nat] ping | number
+    nathelper.natping_interval nat_traversal.keepalive_interval
+[media] rtpengine | engines
+    rtpengine.rtpengine_sock
+[gateways.NAME.members] | gateway_list
+    dispatcher.list_file
+[gateways.NAME] probe | probe
+    dispatcher.ds_ping_interval load_balancer.probing_interval drouting.probing_interval
+[flood] sampling_time_unit | number
+    pike.sampling_time_unit
+[flood] reqs_density_per_unit | number
+    pike.reqs_density_per_unit
+[streams] connections | number
+    tcp_max_connections
+[streams] idle_seconds | number
+    tcp_connection_lifetime
+[trace] hep | tracing
+    siptrace.duplicate_uri proto_hep.hep_id
+[tls] certificate | certificate
+    tls.certificate tls.server_certificate tls_mgm.certificate tls_certificate
+[tls] key | certificate
+    tls.private_key tls.server_private_key tls_mgm.private_key tls_private_key
+[tls] minimum_version = "1.2" | set
+    tls.server_method=TLSv1.2+ tls.server_method=TLSv1.2 tls.tls_method=TLSv1.2+
+    tls.tls_method=TLSv1.2 tls_mgm.tls_method=TLSv1_2
+[tls] verify_servers = false | set
+    tls.client_verify_certificate=0 tls.verify_certificate=0
+[tls] verify_servers = true | set
+    tls.client_verify_certificate=1 tls.client_require_certificate=1
+[tls] | tls_file
+    tls.config
+[tables.NAME] | tables
+    htable.htable
+routing.py | policy
+    usrloc.nat_bflag dialog.dlg_flag dialog.timeout_avp tm.fr_inv_timer_avp tm.fr_timer_avp
+    dispatcher.hash_pvar dispatcher.flags dispatcher.use_default dispatcher.force_dst
+    registrar.append_branches topoh.mask_callid topoh.so topos.so
+    topology_hiding.th_callid_prefix mid_registrar.mode mid_registrar.insertion_mode
+    permissions.peer_tag_avp pv.varset pv.shvset regex.pcre_caseless regex.pcre_multiline
+    regex.pcre_dotall regex.pcre_extended http_client.connection_timeout http_client.query_result
+    rest_client.curl_timeout auth.password_spec auth.calculate_ha1 auth_db.password_column
+    auth_db.user_column auth_db.domain_column auth_db.load_credentials dialog.send_bye
+    dialplan.attrs_pvar dispatcher.attrs_avp tm.disable_6xx_block
+    drouting.gw_attrs_avp drouting.gw_id_avp uri.use_domain uri_db.use_domain speeddial.use_domain
+    dispatcher.xavp_dst=_dsdst_ max_while_loops
+    cfgutils.shvset auth.username_spec tm.onreply_avp_mode=0 group.table group.use_domain
+sipherd does the same | nothing
+    auto_aliases=0 dns_use_search_list=1 check_via=0 enable_sctp=0 sip_warning=0 server_signature=0
+    dialog.ka_interval=0 usrloc.cluster_mode=none tcp_accept_no_cl=0
+    mhomed=1 auto_bind_ipv6=0 disable_dns_failover=0 use_dns_failover=1 dns_try_naptr=1 dns_srv_lb=1
+    dns_srv_loadbalancing=1 disable_503_translation=0 tcp_accept_aliases=0 tls_verify_server=1
+    tm.failure_reply_mode=3 tm.onreply_avp_mode=1 tm.auto_100trying=1
+    tm.auto_inv_100=1 tm.remap_503_500=1 tm.ruri_matching=1 tm.via1_matching=1 tm.T1_timer=500
+    tm.T2_timer=4000 tm.retr_timer1=500 tm.retr_timer2=4000
+    rr.enable_double_rr=1 rr.add_username=0 registrar.case_sensitive=1
+    registrar.gruu_enabled=0 registrar.method_filtering=1
+    registrar.min_expires_mode=0 usrloc.matching_mode=0 usrloc.desc_time_order=0
+    acc.early_media=0 acc.report_ack=0 acc.report_cancels=0 acc.detect_direction=0 acc.cdr_enable=0
+    acc.cdr_log_enable=0 nathelper.ping_nated_only=1 nathelper.sipping_method=OPTIONS
+    nat_traversal.keepalive_method=OPTIONS dispatcher.ds_ping_method=OPTIONS dialog.send_bye=0
+    dispatcher.ds_probing_mode=1 drouting.probing_method=OPTIONS uac.restore_mode=auto
+    load_balancer.probing_method=OPTIONS domain.register_myself=1 dialog.track_cseq_updates=1
+    auth.qop=auth auth.disable_nonce_check=0 uri.use_uri_table=0 tls.require_certificate=0
+    tls_mgm.require_cert=0 tls_require_client_certificate=0 sanity.autodrop=0 registrar.pn_enable=0
+    alias_db.use_domain=1 websocket.sub_protocols=1 uri_db.use_uri_table=0 topos.mask_callid=0
+    tls.server_verify_certificate=0 tls.server_require_certificate=0
+    tls.client_require_certificate=0
+    siptrace.hep_mode_on=1 siptrace.trace_to_database=0 acc.cdr_expired_dlg_enable=1
+tunes the old server's processes, memory, caches or database access | nothing
+    fork mpath loadpath rundir run_dir workdir wdir disable_core_dump maxbuffer
+    open_files_limit tcp_children tcp_workers timer_workers async_workers auto_scaling_profile
+    tcp_async tcp_poll_method tcp_rd_buf_size tls_max_connections use_dns_cache dns_cache_init
+    dns_retr_no dns_retr_time pv_buffer_size shm_force_alloc mlock_pages
+    tm.wt_timer tm.delete_timer tm.timer_partitions usrloc.preload domain.db_mode=1 sqlops.sqlres
+    permissions.db_mode permissions.load_backends dialog.dlg_match_mode
+    *.*hash_size *.fetch_rows *.*_procs htable.timer_interval *.enable_stats *.reload_delta mem*
+    *.version_table *.skip_version_check db_*.*_interval db_*.*_queries db_*.*_threshold
+    cachedb_local.cache_table_size cachedb_local.cache_clean_period uac_registrant.timer_interval
+    tm.reparse_on_dns_failover dns rev_dns proto_*.*_max_msg_chunks dialog.db_fetch_rows
+    tls_threads_mode dialog.ka_timer db_max_async_connections exit_timeout async.workers
+    dispatcher.ds_timer_mode uac.reg_timer_interval dispatcher.ds_hash_* auto_scaling_cycle
+    rest_client.max_async_transfers rest_client.connect_poll_interval http_client.keep_connections
+    dialog.wait_ack auth.force_stateless_reply tls.tls_force_run tls.ssl_*_buffers tls.session_cache
+concerns only the old server's log; see [log] | nothing
+    debug debug_mode corelog log_* xlog_* stderror_* syslog_* latency_* xlog.* debugger.* acc.log_*
+    rr.enable_socket_mismatch_warning
+concerns only the old server's control interface; see sipherd ctl and [control] | nothing
+    tm.pass_provisional_replies mi_*.* ctl.* jsonrpcs.* httpd.* xmlrpc.* xhttp.* cfg_rpc.*
+sipherd responds to the source address of a party behind NAT: see docs/migrate.md | nothing
+    force_rport=1
+sipherd runs as the user that starts it, such as the one in its systemd unit | missing comfort
+    user group uid gid
+sipherd adds no Server or User-Agent header | missing comfort
+    server_header user_agent_header server_signature
+changes only text that peers treat as opaque, or an internal key | nothing
+    rr.enable_full_lr dialog.rr_param auth.secret tm.auto_inv_100_reason nat*.*_from uac.rr_*_param
+    rr.append_fromtag uac.restore_passwd topoh.mask_key topoh.mask_ip topoh.?param_* topoh.*_prefix
+    topoh.*_checks topos.sanity_checks topology_hiding.th_*_passwd topology_hiding.th_*_encode_*
+a phone's connection stays open while it is registered | nothing
+    registrar.tcp_persistent_flag mid_registrar.tcp_persistent_flag
+sipherd has its own TCP keepalives and WebSocket pings | nothing
+    tcp_keep* websocket.keepalive_*
+a SIP message over TCP without Content-Length gets 400, and its connection closes | missing comfort
+    tcp_accept_no_cl
+sipherd pings each contact behind NAT with OPTIONS | nothing
+    nathelper.sipping_bflag
+it limits how long pike remembers an idle address, not how long it blocks one | nothing
+    pike.remove_latency
+no provisional response restarts the ring timeout: see docs/migrate.md | nothing
+    tm.restart_fr_on_each_reply=0
+wherever calls get a CDR, failed calls get one too | nothing
+    acc.failed_transaction_flag
+only affects functions that are reported wherever a route calls them | nothing
+    avpops.avp_table exec.* cfgutils.initial_probability ndb_redis.server geoip2.path mmgeoip.*
+    carrierroute.* pdt.* secsipid.* http_async_client.* http_client.httpcon cachedb_redis.*
+dispatcher | table_name
+    dispatcher.table_name
+load_balancer | table_name
+    load_balancer.db_table
+dr_rules | table_name
+    drouting.drr_table
+dr_gateways | table_name
+    drouting.drd_table
+address | table_name
+    permissions.address_table
+registrant uacreg | table_name
+    uac_registrant.table_name uac.reg_db_table
+domain | table_name
+    domain.domain_table
+dialplan | table_name
+    dialplan.table_name
+subscriber | table_name
+    uri.db_table uri_db.db_table
+dialog | table_name
+    dialog.table_name
+acc missed_calls | table_name
+    acc.db_table_acc acc.db_table_missed_calls
+the standard column | column_name
+    *.*_col *.*_column
+[listen] udp | address_family
+    dns_try_ipv6=0
+do_routing() | only_affects
+    drouting.use_domain drouting.default_group
+the variable | variable
+    *.*_avp *.*_pvar *.*_pvname *.*_pv *.xavp_* xavp_*
+sipherd always skips contacts whose Allow header lacks the method | missing comfort
+    registrar.method_filtering
+sipherd has its own rules for this | missing comfort
+    dns_* *_dns_* mhomed auto_aliases tcp_*_timeout sip_warning tm.restart_fr_on_each_reply
+    tm.T?_timer tm.retr_timer? rr.enable_double_rr maxfwd.max_limit nathelper.*ping* *.*probing_*
+    nathelper.remove_on_timeout_bflag dispatcher.ds_ping_* dispatcher.ds_inactive_threshold
+    dispatcher.options_reply_codes auth.disable_nonce_check rtpengine.rtpengine_*tout
+    rtpengine.rtpengine_retr rest_client.connection_timeout tm.auto_inv_100 tm.auto_100trying
+    tm.cancel_b_method tm.ruri_matching tm.via1_matching websocket.cors_mode dialog.detect_spirals
+    topology_hiding.force_dialog uac.force_dialog uac.reg_retry_interval drouting.persistent_state
+    dispatcher.ds_latency_estimator_alpha nathelper.nortpproxy_str acc.cdr_start_on_confirmed
+`received` in an old Path is ignored, so phones behind NAT must register again | missing comfort
+    path.use_received
+sipherd caches the table: run `sipherd ctl domain_reload` after a change | missing comfort
+    domain.db_mode
+sipherd always compares the alias's domain | missing comfort
+    alias_db.use_domain
+sipherd writes one CDR per call: see docs/billing.md | missing records
+    acc.*
+sipherd traces all messages, and only to [trace] hep | missing records
+    siptrace.* tracer.* proto_hep.* sipdump.*
+check request.certificate_names in the policy, and set [tls] client_ca | missing safety
+    tls.require_certificate tls_mgm.require_cert tls_require_client_certificate
+    tls_require_certificate tls.server_require_certificate
+compare with the options in [tls] | missing safety
+    tls.* tls_mgm.* tls_*
+[listen] ws, wss | websocket
+    websocket.so
+rtpproxy is not supported: install rtpengine and set [media] rtpengine | missing calls
+    rtpproxy.rtpproxy_sock rtpproxy.db_url
+set username and password on the gateway | missing calls
+    uac_auth.credential uac.credential
+sipherd forwards a 503 from downstream as 500 (RFC 3261 §16.7) | missing calls
+    disable_503_translation tm.remap_503_500
+sipherd always treats the domains in the table domain as its own | missing calls
+    domain.register_myself
+configure [cluster] | missing calls
+    clusterer.* dmq.* dmq_usrloc.* *.*_cluster usrloc.cluster_mode *.enable_dmq
+use @sipherd.every(seconds) if the route needs no SIP message | missing records
+    rtimer.*
+configure [push] | missing calls
+    registrar.pn_*
+only BLF is supported: see request.accept_subscription() | missing calls
+    presence*.* xcap*.* pua*.* rls.*
+"""
+
+# Loading one of these only makes functions, variables, transports or parameters available.
+MODULES_WITHOUT_OWN_BEHAVIOR: Final = """
+acc alias_db async auth auth_db avp avpops benchmark cachedb_local cachedb_redis carrierroute
+cfgutils corex counters db_mysql db_postgres db_sqlite db_text debugger dialog dialplan dispatcher
+db_flatstore db_http db_mongodb db_redis uuid xml
+diversion domain drouting enum event_route event_routing exec fraud_detection geoip2 gflags group
+htable http_async_client http_client ipops jansson json kemix kex lcr load_balancer math mathops
+maxfwd mid_registrar mmgeoip mqueue mtree nat_traversal nathelper ndb_redis options path stun
+pdt permissions pike pipelimit proto_bin proto_hep proto_tcp proto_tls proto_udp proto_ws proto_wss
+pv ratelimit regex registrar rest_client rr rtimer rtp_relay rtpengine rtpproxy sanity sdpops
+secfilter secsipid signaling sipmsgops siptrace siputils sl speeddial sqlops statistics tcpops
+textops textopsx tls tls_mgm tls_openssl tls_wolfssl tm tmx topology_hiding tracer tsilo uac
+uac_auth uac_redirect uac_registrant uri uri_db userblacklist userblocklist usrloc utils xlog
+"""
+
+# What applies if a script loads a module without setting a parameter, where sipherd's default is
+# different. The first value is Kamailio's and the second OpenSIPS'; None means no such parameter.
+ORIGINAL_MODPARAM_DEFAULTS: Final = {
+    "tm.fr_timer": ("30000", None),
+    "tm.fr_inv_timer": ("120000", None),
+    "tm.fr_timeout": (None, "30"),
+    "tm.fr_inv_timeout": (None, "120"),
+    "registrar.max_expires": ("0", "0"),
+    "registrar.max_contacts": ("0", "0"),
+    "registrar.use_path": ("0", None),
+    "usrloc.use_domain": ("0", "0"),
+    "auth_db.use_domain": ("0", "0"),
+    "auth.algorithm": ("MD5", "MD5"),
+    "pike.reqs_density_per_unit": ("30", "30"),
+    "dispatcher.ds_ping_interval": ("0", "0"),
+    "domain.register_myself": ("0", None),
+    "domain.db_mode": (None, "0"),
+    "tls.verify_certificate": ("0", None),
+    "tls_mgm.require_cert": (None, "1"),
+}
+
+_MODULE_WITHOUT_BEHAVIOR_NOTE: Final = (
+    "only provides functions and parameters, which are listed where they are used"
+)
+SETTING_MAP: Final = parse_table(
+    f"{SETTING_TABLE_TEXT}{_MODULE_WITHOUT_BEHAVIOR_NOTE} | nothing\n"
+    f" {' '.join(f'{name}.so' for name in MODULES_WITHOUT_OWN_BEHAVIOR.split())}"
+)
+_WILDCARD_SETTING_NAMES: Final = [name for name in SETTING_MAP if "*" in name or "?" in name]
+
+
+def find_setting(name: str, value: str) -> NameMapping:
+    """Return the conversion rule for a script setting; a rule that only reports it if it is
+    unknown.
+    """
+    for key in (f"{name}={value}", name):
+        if key in SETTING_MAP:
+            return SETTING_MAP[key]
+    for pattern in _WILDCARD_SETTING_NAMES:
+        if ("." in pattern) == ("." in name) and fnmatchcase(name, pattern):
+            return SETTING_MAP[pattern]
+    return NameMapping(name, "not converted: check what it does in the old server", "missing")
