@@ -89,6 +89,7 @@ nav:
       - Control commands: reference/commands.md
       - Statistics and metrics: reference/metrics.md
       - REST API: reference/rest-api.md
+      - Known differences after a conversion: converter-differences.md
       - The first policy API: policy-first-api.md
       - Supported RFCs and interoperability: interop.md
       - Performance: performance.md

@@ -25,6 +25,7 @@ ROOT = Path(__file__).resolve().parent.parent
 # Generators of the text between `<!-- NAME: written by docs/generate.py -->` and `<!-- end -->`.
 SECTION_GENERATORS: dict[str, Callable[[], str]] = {
     "cdr_fields": render_cdr_fields,
+    "differences": tables.render_differences,
     "events": render_webhook_events,
     "words": tables.render_equivalents,
 }

@@ -14,6 +14,7 @@ from annotated_types import Ge, Le, MaxLen, MinLen
 from pydantic.fields import FieldInfo
 from pydantic_core import PydanticUndefined
 
+from workers.convert.tables.differences import load_differences
 from workers.convert.tables.functions import FUNCTION_MAP
 from workers.convert.tables.settings import SETTING_MAP
 from workers.settings.declaration import RELOADABLE, SettingUnitAnnotation
@@ -251,6 +252,23 @@ def render_equivalents() -> str:
         out += [f"| {' '.join(names)} | {_as_cell(ours)} |" for ours, names in rows.items()]
         out.append("")
     return "\n".join(out).rstrip("\n")
+
+
+def render_differences() -> str:
+    """Render the known differences of converted policies, with one table per topic."""
+    lines = []
+    for title, differences in load_differences().items():
+        lines += [
+            f"## {title}",
+            "",
+            "| Concerns | In the old server | In sipherd |",
+            "|---|---|---|",
+        ]
+        for names, old, new in differences:
+            concerns = " ".join(f"`{name}`" for name in names.split()) or "Every script"
+            lines.append(f"| {concerns} | {old} | {new} |")
+        lines.append("")
+    return "\n".join(lines).rstrip("\n")
 
 
 def _as_cell(text: str) -> str:

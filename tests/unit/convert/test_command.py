@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 import symtable
 import tomllib
 from pathlib import Path
@@ -184,6 +185,7 @@ route {
 }
 """
     report = convert_text(tmp_path, text, "x.cfg").files["convert.txt"]
+    report = re.sub(r"(?s)Known differences:.*?(?=Nothing to do:)", "", report)
     assert (
         report[report.index("For you") :]
         == """\

@@ -53,6 +53,7 @@ def shown(directory: Path, title: str, files: str) -> str:
     report, settings = made.files["convert.txt"], made.files["sipherd.toml"] + "\n"
     # these certificates are empty files
     assert "\n[tls]" in settings or lint_errors(directory) == []
+    report = re.sub(r"(?s)Known differences:.*?(?=Nothing to do:|Carried over:)", "", report)
     if "report" not in title:
         report = re.split("Carried over:|Nothing to do:", report)[0]
         report = re.sub("For you to decide.*|The conversion is.*|\n      .*", "", report)

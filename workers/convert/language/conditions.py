@@ -75,7 +75,7 @@ _MODES_WITHOUT_CONSTANT_TEST_NOTE: Final = frozenset(
         " next_contacts route_parameter"
     )
 )
-# Functions whose failure is a general difference in docs/migrate.md, if the script only responds.
+# Functions whose failure is in tables/differences, if the script only responds.
 _DOCUMENTED_FAILURE_CALL_PATTERN: Final = re.compile(
     r"\b(?:t_relay\w*|forward|sanity_check|sipmsg_validate)\("
 )

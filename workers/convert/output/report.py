@@ -2,11 +2,13 @@
 
 from __future__ import annotations
 
+import fnmatch
 import re
-from itertools import groupby
+from itertools import chain, groupby
 from typing import Final, NamedTuple
 
 from workers.convert.script.reading import SourceLine
+from workers.convert.tables.differences import load_differences
 from workers.convert.tables.mappings import SEVERITIES, SEVERITY_MINOR, SEVERITY_ROUTING
 
 VERDICT_CONVERTED = "carried over"
@@ -15,7 +17,7 @@ VERDICT_NEEDS_DECISION = "to decide"
 # a later line of a block that is reported on its first line
 VERDICT_CONTINUATION_LINE: Final = "continued"
 GENERAL_DIFFERENCES_NOTE: Final = (
-    "This report omits the differences in docs/migrate.md#differences-in-every-converted-script."
+    "The differences that concern every script are in docs/converter-differences.md."
 )
 
 
@@ -124,6 +126,34 @@ _PASSWORD_PATTERN: Final = re.compile(
     r"((?::[\w.-]+|//[\w.-]*):)[^@\s\"',)]+(?=@)"
     r"|(?i:((?:passw(?:or)?d|secret|credential|_key|_pw)\"?\s*[, ]\s*\"))[^\"\n]+"
 )
+_COMMENT_PATTERN: Final = re.compile(r"""("(?:\\.|[^"\\])*")|#(?!!).*|//.*""")
+_MARKDOWN_LINK_PATTERN: Final = re.compile(r"\[([^\[\]]+)\]\(([^()]+)\)")
+MAX_LOCATIONS_PER_DIFFERENCE: Final = 8
+
+
+def _format_known_differences(lines: list[SourceLine]) -> list[str]:
+    """Return the report's section on the known differences that concern the given script lines."""
+    rows_by_name: dict[str, list[int]] = {}
+    for row, line in enumerate(lines):
+        code = _COMMENT_PATTERN.sub(r"\1", line.text).replace("$(", "$")
+        for name in re.findall(r"\$?\w[\w.]*", code):
+            rows_by_name.setdefault(name, []).append(row)
+    out = []
+    for names, old, new in chain(*load_differences().values()):
+        rows = {
+            row
+            for pattern in names.split()
+            for name in fnmatch.filter(rows_by_name, pattern)
+            for row in rows_by_name[name]
+        }
+        if rows:
+            locations = [lines[row].location for row in sorted(rows)]
+            more = len(locations) - MAX_LOCATIONS_PER_DIFFERENCE
+            shown = ", ".join(locations[:MAX_LOCATIONS_PER_DIFFERENCE])
+            out += [f"  {shown} and {more} more" if more > 0 else f"  {shown}"]
+            out += [f"      Old server: {old}.", f"      sipherd: {new}."]
+    out = [_MARKDOWN_LINK_PATTERN.sub(r"\1 (docs/\2)", text).replace("`", "") for text in out]
+    return ["", "Known differences:", "", *out] if out else []
 
 
 def format_report(line_reports: list[SourceLineVerdict], summary: str, remarks: list[str]) -> str:
@@ -139,6 +169,7 @@ def format_report(line_reports: list[SourceLineVerdict], summary: str, remarks: 
         out += ["", f"For you to decide: {SEVERITY_HEADINGS[severity]}", ""] if found else []
         for line, entry in found:
             out += [f"  {line.location}  {entry.explanation}", f"      {line.text.strip()}"]
+    out += _format_known_differences([item.line for item in line_reports])
     by_reason: dict[str, list[str]] = {}
     for line, entry in line_reports:
         if entry.verdict == VERDICT_NOTHING_TO_DO and line.text.strip():

@@ -39,7 +39,7 @@ request.replace_body(body, content_type) | set_body
     remove_body strip_body
 request.dialog.set_variable(name, value) | route_parameter
     add_rr_param check_route_param (*)
-sipherd responds to the source address of a party behind NAT: see docs/migrate.md | done
+sipherd responds to the source address of a party behind NAT | done
     force_rport add_local_rport
 sipherd remembers the source address of a party behind NAT, and sends requests there | done
     fix_nated_register
@@ -62,7 +62,7 @@ request.anchor_media(relay_set=1) | media_set
     set_rtpengine_set rtpengine_use_set set_rtp_proxy_set (*)
 request.max_forwards | max_forwards
     mf_process_maxfwd_header maxfwd_process is_maxfwd_lt (*)
-sipherd has its own checks for malformed messages: see docs/migrate.md | done
+sipherd has its own checks for malformed messages | done
     sanity_check sipmsg_validate (...)
 a Python variable | flag
     setflag resetflag isflagset setbflag resetbflag isbflagset setsflag issflagset resetsflag (*)

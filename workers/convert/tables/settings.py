@@ -200,7 +200,7 @@ concerns only the old server's log; see [log] | nothing
     rr.enable_socket_mismatch_warning
 concerns only the old server's control interface; see sipherd ctl and [control] | nothing
     tm.pass_provisional_replies mi_*.* ctl.* jsonrpcs.* httpd.* xmlrpc.* xhttp.* cfg_rpc.*
-sipherd responds to the source address of a party behind NAT: see docs/migrate.md | nothing
+sipherd responds to the source address of a party behind NAT | nothing
     force_rport=1
 sipherd runs as the user that starts it, such as the one in its systemd unit | missing comfort
     user group uid gid
@@ -220,7 +220,7 @@ sipherd pings each contact behind NAT with OPTIONS | nothing
     nathelper.sipping_bflag
 it limits how long pike remembers an idle address, not how long it blocks one | nothing
     pike.remove_latency
-no provisional response restarts the ring timeout: see docs/migrate.md | nothing
+no provisional response restarts the ring timeout | nothing
     tm.restart_fr_on_each_reply=0
 wherever calls get a CDR, failed calls get one too | nothing
     acc.failed_transaction_flag
