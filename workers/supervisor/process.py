@@ -200,6 +200,7 @@ class Supervisor:
         self._unhandled_child_exits: deque[ProcessExit] = deque()
         self._ready_pids: set[int] = set()
         self._failed_iterations = 0  # consecutive failed iterations
+        self._unreported_dropped_log_lines = 0
 
     def run(self) -> int:
         """Run until stopped and return the exit status."""
@@ -249,7 +250,22 @@ class Supervisor:
         self._advance_lifecycle_stage(now)
         if self.lifecycle.stage is SupervisorStage.RUNNING:
             self.reload_scheduler.tick(now)
-        self.resources.log_output.sink.flush()
+        self._flush_log()
+
+    def _flush_log(self) -> None:
+        """Write buffered log lines. Count those that were dropped, and report them once the
+        destination accepts lines again.
+        """
+        sink = self.resources.log_output.sink
+        sink.flush()
+        if sink.dropped_lines:
+            own_counters = self.resources.tables.process_table.counters(0)
+            own_counters.add(counters.LOG_LINES_DROPPED, sink.dropped_lines)
+            self._unreported_dropped_log_lines += sink.dropped_lines
+        if self._unreported_dropped_log_lines and not sink.has_backlog:
+            self.log.warning("log lines dropped", lines=self._unreported_dropped_log_lines)
+            self._unreported_dropped_log_lines = 0
+        sink.dropped_lines = 0  # also if the warning was dropped, which would otherwise repeat it
 
     def _on_iteration_error(self, error: Exception) -> None:
         """Log an exception in the supervisor's main loop, which then continues.

@@ -149,7 +149,7 @@ class FakeResources:
         self.child_nice_value = 0
         self.systemd_notifier = SystemdNotifier()
         self.live_upgrade_history = LiveUpgradeHistory()
-        sink = SimpleNamespace(has_backlog=False, flush=lambda: None)
+        sink = SimpleNamespace(has_backlog=False, dropped_lines=0, flush=lambda: None)
         self.log_output = SimpleNamespace(
             sink=sink, forward_child_lines=lambda: self.done.update(["passed on"])
         )

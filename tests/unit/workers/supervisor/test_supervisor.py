@@ -9,6 +9,7 @@ from typing import Any
 
 import pytest
 
+from proxy.limits.counters import LOG_LINES_DROPPED
 from tests.unit.workers.supervisor.simulated_system import System, World
 from workers.runtime.child import ChildSpec, ExitCode
 from workers.runtime.log_levels import FIRST_WORKER_PROCESS_TABLE_ROW as FIRST_ROW
@@ -356,6 +357,19 @@ def test_pending_log_lines_are_flushed_soon(world):
     sink.has_backlog, sink.flush = True, lambda: setattr(sink, "has_backlog", False)
     assert 0.0 < world.supervisor._seconds_to_next_deadline() <= LOG_FLUSH_INTERVAL_S
     assert (world.run(), sink.has_backlog) == (0, False)
+
+
+def test_dropped_log_lines_are_counted_at_once_and_reported_after_the_backlog(world):
+    sink, logged = world.property.log_output.sink, world.property.count_logged
+    for dropped in (3, 4):
+        sink.has_backlog, sink.dropped_lines = True, dropped
+        world.supervisor._flush_log()
+    assert world.property.tables.process_table.counters(0).get(LOG_LINES_DROPPED) == 7
+    assert logged == []
+    sink.has_backlog = False
+    world.supervisor._flush_log()
+    world.supervisor._flush_log()
+    assert logged == ["log lines dropped {'lines': 7}"]
 
 
 def test_failed_iteration_is_followed_by_a_pause(world):
