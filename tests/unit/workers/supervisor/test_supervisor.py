@@ -364,7 +364,7 @@ def test_dropped_log_lines_are_counted_at_once_and_reported_after_the_backlog(wo
     for dropped in (3, 4):
         sink.has_backlog, sink.dropped_lines = True, dropped
         world.supervisor._flush_log()
-    assert world.property.tables.process_table.counters(0).get(LOG_LINES_DROPPED) == 7
+    assert world.property.rows.counted[LOG_LINES_DROPPED] == 7
     assert logged == []
     sink.has_backlog = False
     world.supervisor._flush_log()
