@@ -41,7 +41,7 @@ GroupId = int
 ListenEndpointsByTransport = Mapping[str, Sequence[Endpoint]]  # by transport
 
 OPENSIPS_GATEWAY_STATE_INACTIVE: Final = 1  # an OpenSIPS `state` value
-KAMAILIO_DISABLED_FLAGS: Final = 1 | 4  # Kamailio `flags` bits: inactive or disabled
+KAMAILIO_INACTIVE, KAMAILIO_DISABLED, KAMAILIO_PROBING = 1, 4, 8  # bits of Kamailio's `flags`
 DEFAULT_REGISTER_EXPIRY_S: Final = 3_600  # the OpenSIPS default
 FREESWITCH_SCHEME: Final = "fs://"
 PROBE_MODE_BY_COLUMN_VALUE: Final = {0: PROBE_NEVER, 1: PROBE_WHILE_DOWN, 2: PROBE_ALWAYS}
@@ -263,7 +263,10 @@ def _parse_dispatcher_row(row: Row) -> tuple[GroupId, GatewayEntry]:
     parts = [part.partition("=") for part in attrs.split(";")]
     attributes: dict[str, Any] = {name.strip(): value.strip() for name, _, value in parts}
     if "flags" in row:  # Kamailio keeps in attrs what OpenSIPS has columns for
-        enabled = not _int_column(row, "flags") & KAMAILIO_DISABLED_FLAGS
+        flags = _int_column(row, "flags")
+        if flags & KAMAILIO_PROBING:  # Kamailio activates it at the first successful ping
+            flags &= ~KAMAILIO_INACTIVE
+        enabled = not flags & (KAMAILIO_INACTIVE | KAMAILIO_DISABLED)
         name = attributes.get("duid") or f"ds{row['id']}"
     else:
         enabled = _int_column(row, "state") != OPENSIPS_GATEWAY_STATE_INACTIVE

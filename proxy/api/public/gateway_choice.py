@@ -2,11 +2,22 @@
 
 from __future__ import annotations
 
+from bisect import bisect
+from functools import partial
+from itertools import accumulate
+from typing import Final
+
 from proxy.core.context import WorkerContext
 from proxy.core.proxy_request import ProxyRequest
+from proxy.features.gateways.channels import is_below_call_limit
 from proxy.features.gateways.failover import Gateways, has_free_channel
-from proxy.gateways.gateway import Gateway, GatewaySet
+from proxy.features.gateways.results import log_gateway_state
+from proxy.gateways.gateway import PROBE_NEVER, Gateway, GatewaySet
+from proxy.gateways.health import set_gateway_health
 from proxy.gateways.routes import Routes
+from proxy.shm.gateway_table import IS_DOWN_FIELD, GatewayTable
+
+SKIP_MODES: Final = ("unavailable", "unresponsive", "none")
 
 
 def has_free_gateway(request: ProxyRequest, gateways: str | Routes, resource: str) -> bool:
@@ -16,20 +27,65 @@ def has_free_gateway(request: ProxyRequest, gateways: str | Routes, resource: st
 
 
 def select_gateways(
-    request: ProxyRequest, gateways: str | Routes, key: bytes | None, resource: str
+    request: ProxyRequest,
+    gateways: str | Routes,
+    key: bytes | None,
+    resource: str,
+    turn: int | None,
+    skip: str,
 ) -> list[Routes]:
     """Return the usable gateways of a set in failover order, each in its own `Routes` object."""
+    if skip not in SKIP_MODES:
+        raise ValueError(f"skip must be one of {', '.join(SKIP_MODES)}, not {skip!r}")
     worker = request.worker
-    installed = worker.features[Gateways]
-    members = _resolve_gateway_set(installed, gateways, resource)
-    selector = installed.create_gateway_selector(members, worker, key, resource)
-    chosen = []
-    while (gateway := selector.next_gateway(worker.wall_ms)) is not None:
-        if has_free_channel(request, gateway, resource):
-            routes = Routes([gateway])
-            routes.set_name = "" if isinstance(gateways, Routes) else gateways
-            chosen.append(routes)
-    return chosen
+    feature = worker.features[Gateways]
+    table, gateway_set = feature.table, _resolve_gateway_set(feature, gateways, resource)
+    usable = [
+        gateway
+        for gateway in gateway_set.members
+        if not table.is_disabled(gateway.row)
+        and not (skip == "unresponsive" and _is_unresponsive(table, gateway))
+        and is_below_call_limit(request, table, gateway, resource)
+    ]
+    available = [each for each in usable if table.is_gateway_available(each.row, worker.wall_ms)]
+    if turn is None:
+        selector = feature.create_gateway_selector(gateway_set, worker, key, resource)
+        in_order = iter(partial(selector.next_gateway, worker.wall_ms), None)
+        chosen = [gateway for gateway in in_order if gateway in available]
+    else:
+        chosen = _round_robin_order(available, turn)
+    if skip != "unavailable":
+        chosen += [gateway for gateway in usable if gateway not in available]
+    selections = [Routes([gateway]) for gateway in chosen]
+    for routes in selections:
+        routes.set_name = "" if isinstance(gateways, Routes) else gateways
+    return selections
+
+
+def _is_unresponsive(table: GatewayTable, gateway: Gateway) -> bool:
+    """Return True if a gateway is down for another reason than 503 responses to calls, and pings
+    can bring it up again.
+    """
+    return (
+        bool(table.read_u32(gateway.row, IS_DOWN_FIELD))
+        and not table.down_reason(gateway.row).startswith(b"503 ")
+        and gateway.entry.probing != PROBE_NEVER
+    )
+
+
+def _round_robin_order(gateways: list[Gateway], turn: int) -> list[Gateway]:
+    """Rotate a list to the gateway whose turn it is. Each has as many turns as its weight."""
+    last_turns = list(accumulate(gateway.weight for gateway in gateways))
+    first = bisect(last_turns, turn % last_turns[-1]) if any(last_turns) else 0
+    return gateways[first:] + gateways[:first]
+
+
+def mark_gateway_down(worker: WorkerContext, name: str) -> None:
+    """Mark a gateway as down, unless a reload has removed it."""
+    feature = worker.features[Gateways]
+    gateway = feature.gateway(name)
+    if gateway and set_gateway_health(feature.table, gateway.row, True, b"policy", worker.wall_ms):
+        log_gateway_state(worker, gateway)
 
 
 def find_gateway(worker: WorkerContext, host: bytes, port: int, set_name: str) -> Gateway | None:

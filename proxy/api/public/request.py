@@ -224,7 +224,13 @@ class Request(RequestEditor):
         return has_free_gateway(self._request, gateways, resource)
 
     def select_gateways(
-        self, gateways: str | Routes, *, key: str | None = None, resource: str = ""
+        self,
+        gateways: str | Routes,
+        *,
+        key: str | None = None,
+        resource: str = "",
+        turn: int | None = None,
+        skip: Literal["unavailable", "unresponsive", "none"] = "unavailable",
     ) -> list[Gateway]:
         """Return the usable members of a set, in the order in which `relay_to` would try them.
 
@@ -234,9 +240,14 @@ class Request(RequestEditor):
             gateways: The name of a `[gateways.NAME]` section, or the result of `routes()`.
             key: Requests with the same key get the same first gateway while it is up.
             resource: Count only this load_balancer resource.
+            turn: A counter for round robin, which replaces `key` and the set's order and
+                priorities. Each gateway is first for as many counts as its weight.
+            skip: Which gateways that are down or suspended to leave out: all that are
+                "unavailable", only "unresponsive" ones until pings succeed, or "none". The others
+                come last, such as one that has responded to calls with 503.
 
         Raises:
-            ValueError: There is no such set.
+            ValueError: There is no such set, or `skip` is unknown.
 
         Example:
             for gateway in request.select_gateways("carriers"):
@@ -245,7 +256,7 @@ class Request(RequestEditor):
                     break
         """
         encoded_key = None if key is None else encode_text(key)
-        chosen = select_gateways(self._request, gateways, encoded_key, resource)
+        chosen = select_gateways(self._request, gateways, encoded_key, resource, turn, skip)
         return [wrap_selected_gateway(routes) for routes in chosen]
 
     # -- responding and forwarding ----------------------------------------------------------------

@@ -8,7 +8,7 @@ from typing import Any, Literal
 
 import cython
 
-from proxy.api.public.gateway_choice import find_gateway
+from proxy.api.public.gateway_choice import find_gateway, mark_gateway_down
 from proxy.api.public.headers import NewHeaders, header_lines
 from proxy.api.public.records import SqlResult, Table, Translation
 from proxy.api.public.reply import RelayResult, wrap_result
@@ -174,6 +174,16 @@ class Server:
         """
         gateway = find_gateway(self._runner.worker, encode_text(host), port or 0, gateways)
         return None if gateway is None else wrap_gateway(gateway)
+
+    def mark_down(self, gateway: Gateway) -> None:
+        """Mark a gateway as down, until pings or trial calls succeed again.
+
+        Example:
+            gateway = request.select_gateways("carriers")[0]
+            if (await request.relay_to(gateway)).status == 500:
+                request.mark_down(gateway)
+        """
+        mark_gateway_down(self._runner.worker, gateway.name)
 
     def http_get(self, url: str, timeout: float = 1.0) -> Awaitable[HttpResult]:
         """Send an HTTP GET request. This needs `[lookups]`.

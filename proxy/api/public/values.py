@@ -278,6 +278,16 @@ class Gateway:
         """The free text of the gateway's `attrs` setting or column."""
         return str(self._gateway.attrs)
 
+    @property
+    def strip(self) -> int:
+        """The number of leading digits that `relay_to` removes, unless the set has `keep_uri`."""
+        return int(self._gateway.entry.strip)
+
+    @property
+    def prefix(self) -> str:
+        """The digits that `relay_to` then prepends, unless the set has `keep_uri`."""
+        return str(self._gateway.entry.prefix)
+
     def __str__(self) -> str:
         return self.name
 

@@ -59,10 +59,17 @@ def is_channel_free(
     worker, row = request.worker, gateway.row
     if table.is_disabled(row) or not table.is_gateway_available(row, worker.wall_ms):
         return False
+    return is_below_call_limit(request, table, gateway, resource)
+
+
+def is_below_call_limit(
+    request: ProxyRequest, table: GatewayTable, gateway: Gateway, resource: str
+) -> bool:
+    """Return True if a gateway's call limit probably admits the request."""
     limit = _call_limit(table, gateway, resource)
     if limit == UNLIMITED_CALLS or request.is_emergency:
         return True
-    return active_call_count(worker, gateway, resource) < limit
+    return active_call_count(request.worker, gateway, resource) < limit
 
 
 def is_node_quota_exhausted(

@@ -85,11 +85,8 @@ def test_kamailio_dispatcher_row() -> None:
     for attrs, weight in (("duid=", 1), ("weight=0", 0)):
         entry = one("dispatcher", {**KAMAILIO, "id": 18, "attrs": attrs})
         assert (entry.name, entry.weight) == ("ds18", weight)
-    assert [one("dispatcher", {**KAMAILIO, "flags": flags}).enabled for flags in (1, 4, 8)] == [
-        False,
-        False,
-        True,
-    ]
+    for flags, is_enabled in {1: False, 4: False, 8: True, 9: True, 12: False}.items():
+        assert one("dispatcher", {**KAMAILIO, "flags": flags}).enabled == is_enabled
 
 
 # For each table, all columns that OpenSIPS reads, each with two values of different meaning.
