@@ -179,8 +179,8 @@ NOTE_PRELOADED_ROUTE: Final = (
 )
 
 NOTE_SQL_LIMITS: Final = (
-    "Changed: an SQL query that takes over 2 to 3 s or has over 200 rows fails, and so finds"
-    " nothing. Test `answer.ok` in routing.py where that would let a request pass."
+    "Changed: an SQL query that takes over 2 to 3 s or has over 200 rows fails, and its request"
+    " gets 500. Check that the script's queries stay within these limits."
 )
 
 NOTE_UNCONVERTED_STATEMENTS: Final = (

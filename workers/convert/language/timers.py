@@ -119,7 +119,7 @@ NOTE_ON_START_RUNS_AT_RELOAD: Final = (
 _REQUEST_IDENTIFIER_PATTERN: Final = re.compile(
     r"""(b?"(?:\\.|[^"\\\n])*"|b?'(?:\\.|[^'\\\n])*'|\#.*)|\brequest\b"""
 )
-_SERVER_METHOD_PATTERN: Final = re.compile(r"\bserver\b(?:\.(\w+))?")
+_SERVER_METHOD_PATTERN: Final = re.compile(r"\bserver\b(?!,\s*await )(?:\.(\w+))?")
 METHODS_USABLE_WITHOUT_REQUEST: Final = frozenset(
     split_words(
         "log sql_query sql_execute http_get http_post table ban send_request translate count"
