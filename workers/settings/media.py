@@ -52,6 +52,11 @@ class MediaSettings(Section):
     The suffix `=2` sets weight 2; the prefix `1 ==` puts an instance into set 1.
     """
 
+    when_unavailable: Annotated[Literal["reject", "bypass"], RELOADABLE] = "reject"
+    """What happens to a new call that no rtpengine accepts: `reject` responds with 500, and
+    `bypass` forwards it with its SDP unchanged, so that the media flows directly.
+    """
+
     music: Annotated[StrictStr, Field(examples=["/var/lib/rtpengine/waiting.wav"]), RELOADABLE] = ""
     """Music on hold for parked calls: a file on each rtpengine host, in any format that ffmpeg
     reads.

@@ -15,6 +15,7 @@ from proxy.features.dialog_tracking.call_tracker import CallTracker
 from proxy.features.lookups.http_lookup import PUSH_SERVICE_PSEUDO_URL
 from proxy.features.media.anchoring import MediaAnchor
 from proxy.features.media.bencode import BencodeValue, bencode_dumps, bencode_loads
+from proxy.features.media.bypass import configure_media_bypass
 from proxy.features.media.hooks import install_media
 from proxy.features.media.relays import MediaRelayClient
 from proxy.features.policy_tools.ratelimit import Ratelimit
@@ -180,6 +181,7 @@ class FakeMediaRelays:
         self._relay_client.set_relays(build_relay_gateways(sets, table))
         install_media(worker, MediaAnchor(worker, self._relay_client))
         worker.features[MediaAnchor].music_file = settings.music
+        configure_media_bypass(worker, settings.when_unavailable)
 
     def _respond_to_ng_command(self, relay_address: str, datagram: bytes) -> None:
         """Respond immediately to an ng protocol command, as rtpengine would."""

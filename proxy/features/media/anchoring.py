@@ -23,6 +23,7 @@ from proxy.dialog.layout import (
     FLAGS_OFFSET,
 )
 from proxy.features.media.bencode import BencodeValue
+from proxy.features.media.bypass import MediaBypass
 from proxy.features.media.profiles import (
     ENDPOINT_LEARNING_OFF_OPTION,
     callee_codec_options,
@@ -376,6 +377,9 @@ class SdpRewrite:
         """Handle the media relay's response or timeout: deliver the SDP, retry or fail."""
         current = self.media_anchor.reload_dialog(self.dialog)
         sent = None if ng_response is None else ng_response.get(b"sdp")
+        if current is not None and current.is_live and not is_media_anchored(current):
+            self.callback(self.message)  # a parallel branch has made the call bypass the relays
+            return
         if current is not None:
             self.dialog = current
             session, stored = (
@@ -439,9 +443,20 @@ class SdpRewrite:
             )
 
     def _fail(self) -> None:
-        """Report that no media relay accepted the SDP."""
-        self.media_anchor.worker.counters.add(MEDIA_FAILURES, 1)
-        self.callback(None)
+        """Report that no media relay accepted the SDP, or let a new call bypass the relays."""
+        worker = self.media_anchor.worker
+        worker.counters.add(MEDIA_FAILURES, 1)
+        session = load_media_session(self.dialog)
+        if MediaBypass not in worker.features or session.offerer or session.sdp_by_tag:
+            self.callback(None)
+            return
+        if session.relay_name:  # it may have received the offer, and only its response was lost
+            name = relay_call_id(self.dialog, session.session_number)
+            self.media_anchor.relay_client.deferred_session_deletes.append(
+                (session.relay_name, name)
+            )
+        self.dialog.edit_encoded_record(partial(_copy_without_media_session, {}))
+        self.callback(self.message)
 
 
 # -- ng commands ----------------------------------------------------------------------------------
