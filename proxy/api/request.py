@@ -475,7 +475,13 @@ class Request(ProxyRequest, Server):
         """Change the Request-URI's user, host or port for later `lookup` and `relay` calls."""
         user = None if user is None else as_bytes(user)
         host = None if host is None else as_bytes(host)
-        self.set_request_uri(uri_with(self.uri, user, host, port))
+        uri = self._parsed_uri()
+        if uri.scheme == b"tel" and (host or (user and port is None)):
+            as_sip = parse_uri(b"sip:%b@invalid;user=phone" % uri.user)  # RFC 3261 §19.1.6
+            changed = uri_with(as_sip, user, host, port)
+            self.set_request_uri(changed if host else b"tel:" + parse_uri(changed).user)
+        else:
+            self.set_request_uri(uri_with(uri, user, host, port))
 
     def change_from(
         self,

@@ -197,6 +197,8 @@ class Server(_Runner):
         headers: StrOrBytes = b"",
         body: StrOrBytes = b"",
         caller: StrOrBytes | None = None,
+        to_uri: bytes = b"",
+        next_hop: bytes = b"",
         timeout: float = 32.0,
     ) -> Awaitable[SendResult]:
         """Send an out-of-dialog request; await it for the `SendResult`.
@@ -205,7 +207,9 @@ class Server(_Runner):
         including CRLF.
         """
         sender = b"sip:" + self.worker.identity.default_host if caller is None else as_bytes(caller)
-        spec = PolicyRequestSpec(method, as_bytes(uri), sender, as_bytes(headers), as_bytes(body))
+        spec = PolicyRequestSpec(
+            method, as_bytes(uri), sender, as_bytes(headers), as_bytes(body), to_uri, next_hop
+        )
         validate_request_spec(spec)
         self.ensure_worker_owns_request()
         sending = PolicyRequestSender(

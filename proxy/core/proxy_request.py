@@ -171,6 +171,12 @@ class ProxyRequest(ServerRequest):
             self.rejected_by = REJECTED_NO_REGISTERED_PHONE
         return reachable_targets(worker, self, uri or self.relay_state.request_uri, found)
 
+    def lookup_any_method(self, uri: bytes | None) -> list[Target]:
+        """Return the reachable contacts of `uri` or the Request-URI, whatever they allow."""
+        worker, aor = self.worker, uri or self.relay_state.request_uri
+        contacts = worker.registrar.lookup_targets(parse_uri(aor), "", worker.wall)
+        return reachable_targets(worker, self, aor, contacts) if contacts else self.lookup(uri)
+
     @property
     def dialog(self) -> Dialog | None:
         """The tracked dialog that this request belongs to or creates; None if there is none."""

@@ -160,11 +160,12 @@ class Request(RequestEditor):
 
     # -- finding targets ---------------------------------------------------------------------------
 
-    def lookup(self, uri: str | Uri | None = None) -> list[Target]:
+    def lookup(self, uri: str | Uri | None = None, *, any_method: bool = False) -> list[Target]:
         """Return the reachable registered contacts that support this method, highest q first.
 
         Args:
             uri: The user's address of record; by default the Request-URI.
+            any_method: Include the contacts whose Allow header lacks this method.
 
         Raises:
             ValueError: The URI is invalid.
@@ -172,7 +173,8 @@ class Request(RequestEditor):
         Example:
             await request.relay(request.lookup() + request.lookup("sip:reception@example.com"))
         """
-        targets = self._request.lookup(None if uri is None else checked_uri(uri).raw)
+        aor = None if uri is None else checked_uri(uri).raw
+        targets = self._request.lookup_any_method(aor) if any_method else self._request.lookup(aor)
         return [wrap_target(target) for target in targets]
 
     def alias_lookup(self) -> Awaitable[bool]:

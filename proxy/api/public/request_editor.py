@@ -33,13 +33,15 @@ class RequestEditor(RequestFields):
     ) -> None:
         """Change parts of the Request-URI, for `lookup` and for forwarding.
 
+        A tel URI becomes a SIP URI with `user=phone` when it gets a host.
+
         Args:
             user: The new user part.
             host: The new host. The old port is dropped with the old host.
             port: The new port; 0 removes it.
 
         Raises:
-            ValueError: The Request-URI is no SIP or SIPS URI, or a new part is invalid.
+            ValueError: The Request-URI cannot have such a part, or a new part is invalid.
 
         Example:
             request.change_uri(user="+49" + request.uri.user.removeprefix("0"))

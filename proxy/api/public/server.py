@@ -286,6 +286,8 @@ class Server:
         headers: NewHeaders | None = None,
         body: bytes | str = b"",
         from_uri: str | Uri | None = None,
+        to_uri: str | Uri | None = None,
+        next_hop: str | Uri | None = None,
         timeout: float = 32.0,
     ) -> Awaitable[RelayResult]:
         """Send an out-of-dialog request, even if the result is not awaited.
@@ -293,9 +295,11 @@ class Server:
         Args:
             method: The method, such as "MESSAGE" or "NOTIFY"; not one that belongs to calls.
             uri: The Request-URI. For a local user, all registered contacts get the request.
-            headers: Further headers by name.
+            headers: Further headers by name. A Contact replaces the server's own.
             body: The body, which needs a Content-Type header.
             from_uri: The From URI; by default this server.
+            to_uri: The To URI; by default `uri`.
+            next_hop: The SIP URI of the server to send the request to, whatever `uri` is.
             timeout: The time limit in seconds.
 
         Returns:
@@ -313,6 +317,8 @@ class Server:
             headers=header_lines(headers),
             body=body,
             caller=None if from_uri is None else checked_uri(from_uri).raw,
+            to_uri=b"" if to_uri is None else checked_uri(to_uri).raw,
+            next_hop=b"" if next_hop is None else checked_uri(next_hop).raw,
             timeout=timeout,
         )
         return ResultConvertingAwaitable(sending, self._wrap_result)

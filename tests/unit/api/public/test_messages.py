@@ -356,3 +356,39 @@ def test_view_returns_the_value_of_its_feature(tmp_path, expression, expected):
     kit.web.answers["http://192.0.2.80/"] = (204, b"")
     kit.request("INVITE", BOB)
     assert logged(kit) == [{"value": expected}]
+
+
+def test_sent_request_has_its_own_to_contact_and_next_hop(tmp_path):
+    options = 'to_uri="sip:7@example.com", next_hop="sip:192.0.2.20"'
+    options += ', headers={"Contact": "<sip:7@192.0.2.100>"}'
+    body = f'request.send_request("REGISTER", "sip:example.com", {options})\nrequest.drop()'
+    *_, sent = kit_for(tmp_path, invite_handler(body)).request("INVITE", BOB)
+    assert str(sent) == "192.0.2.20:5060 REGISTER sip:example.com"
+    assert sent.header("To") == "<sip:7@example.com>"
+    assert sent.message.named(b"Contact") == [b"<sip:7@192.0.2.100>"]
+
+
+def test_lookup_can_include_contacts_that_do_not_allow_the_method(tmp_path):
+    body = "request.reply(404, f'{len(request.lookup())} {len(request.lookup(any_method=True))}')"
+    register = '@sipherd.on_request("REGISTER")\nasync def save(request):\n    request.save()\n'
+    kit, carol = kit_for(tmp_path, register, invite_handler(body)), "sip:carol@example.com"
+    headers = {"Contact": "<sip:carol@192.0.2.1>", "Allow": "MESSAGE"}
+    kit.request("REGISTER", "sip:example.com", to=carol, headers=headers)
+    assert [sent.line for sent in kit.request("INVITE", carol)] == ["404 0 1"]
+
+
+@pytest.mark.parametrize(
+    ("change", "expected"),
+    [
+        ("user='030'", "404 tel:030"),
+        ("host='192.0.2.20', port=5070", "404 sip:+4930@192.0.2.20:5070;user=phone"),
+        ("user='030', host='pbx'", "404 sip:030@pbx;user=phone"),
+        ("user='0 30'", "500 Server Internal Error"),
+        ("user='0\\r\\nX: 1'", "500 Server Internal Error"),
+        ("port=5070", "500 Server Internal Error"),
+    ],
+)
+def test_parts_of_a_tel_uri_can_be_changed(tmp_path, change, expected):
+    body = f"request.change_uri({change})\nrequest.reply(404, str(request.uri))"
+    kit = kit_for(tmp_path, invite_handler(body))
+    assert [sent.line for sent in kit.request("INVITE", "tel:+4930")] == [expected]

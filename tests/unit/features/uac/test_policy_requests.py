@@ -287,7 +287,7 @@ def test_dialog_methods_and_core_headers_are_rejected():
     for method in ("INVITE", "ACK", "CANCEL", "BYE", "PRACK", "UPDATE", "message", "INFO x"):
         with pytest.raises(ValueError, match=f"a policy cannot originate {method} requests"):
             validate_request_spec(PolicyRequestSpec(method, b"sip:a@b", b"sip:c@d", b"", b""))
-    names = "Via v From f To t Call-ID i CSeq Max-Forwards Contact m Route Record-Route l"
+    names = "Via v From f To t Call-ID i CSeq Max-Forwards Route Record-Route l"
     for name in (*names.split(), "content-length"):
         lines = f"X: 1\r\n{name}: x\r\n".encode()
         with pytest.raises(
