@@ -4,9 +4,14 @@ from __future__ import annotations
 
 import re
 from collections.abc import Callable
+from functools import reduce
 from typing import Final
 
-from workers.convert.functions.messages import build_initial_request_test
+from workers.convert.functions.messages import (
+    build_initial_request_test,
+    build_new_call_test,
+    mark_script,
+)
 from workers.convert.language.arguments import (
     CallTranslator,
     argument_text,
@@ -27,7 +32,12 @@ from workers.convert.language.scope import (
     OperandNeedsStatementError,
     TranslationScope,
 )
-from workers.convert.language.variables import ParsedVariable, python_flag_name, translate_variable
+from workers.convert.language.variables import (
+    ParsedVariable,
+    python_flag_name,
+    translate_text,
+    translate_variable,
+)
 from workers.convert.output.code import (
     BOOL_TYPE,
     COMPARISON_PRECEDENCE,
@@ -54,9 +64,21 @@ from workers.convert.script.grammar import (
     Variable,
     format_expression,
 )
-from workers.convert.tables.mappings import SEVERITY_MINOR, SEVERITY_RECORDS
+from workers.convert.tables.mappings import SEVERITY_MINOR, SEVERITY_RECORDS, SEVERITY_ROUTING
 
 _ROUTE_PARAMS_VARIABLE: Final = "$dlg_var(route_params)"
+_BRANCH_FLAG_FACT_PREFIX: Final = "branch flag "
+_HIDES_SUBSCRIPTIONS_KEY: Final = "the script hides the topology of subscriptions"
+_ROUTES_UNTRACKED_CALLS_KEY: Final = "the script record-routes calls without a dialog"
+_HAS_DIALOG: Final = PythonExpression(
+    "request.dialog is not None", BOOL_TYPE, COMPARISON_PRECEDENCE
+)
+_ACCOUNTED_FACT: Final = "the script accounts for the request"
+_DIALOG_CREATED_FACT: Final = "dlg_manage() has created the dialog"
+_PROFILE_PENDING_FACT: Final = "set_dlg_profile() has run before the dialog exists"
+_BYE_ON_TIMEOUT_PATTERN: Final = re.compile(r"timeout_bye|create_dialog\s*\(\s*.\w*B")
+_TIMEOUT_NOTE: Final = "sipherd hangs up at this timeout, where the original only forgot the dialog"
+_LONGEST_USUAL_CALL_S: Final = 6 * 3600
 
 
 # -- Route and Record-Route -----------------------------------------------------------------------
@@ -89,8 +111,11 @@ def _convert_loose_route(scope: TranslationScope, call: Call) -> PythonExpressio
 def _convert_record_route(scope: TranslationScope, call: Call) -> PythonExpression:
     """Translate `record_route()`; with Kamailio's topoh or topos, it hides the topology."""
     if call.name != "record_route":
-        text = f'{format_expression(call)}: set the advertised address with [listen] udp = ["a=b"]'
-        scope.add_report_note(text)
+        _convert_advertised_address(scope, call)
+    if parameters := re.sub(r"^[^;]*|;(?:lr|r2|transport)\b[^;]*", "", argument_text(scope, call)):
+        _add_route_parameters(scope, parameters)
+    if scope.flow_state.is_reachable_by_initial_invite and "create_dialog" not in scope.script_text:
+        mark_script(scope, _ROUTES_UNTRACKED_CALLS_KEY)
     if not scope.hides_topology:
         scope.emit_line("request.record_route()")
     else:
@@ -100,6 +125,20 @@ def _convert_record_route(scope: TranslationScope, call: Call) -> PythonExpressi
     return TRUE_LITERAL
 
 
+def _convert_advertised_address(scope: TranslationScope, call: Call) -> PythonExpression:
+    """Report an address for Via or Record-Route, unless all listeners advertise it anyway."""
+    texts = (argument_text(scope, call, at) for at in range(len(call.arguments)))
+    given = {text.partition(";")[0].removesuffix(":$Rp") for text in texts}
+    listeners = scope.constants.get("advertised addresses", "").split()
+    forms = [{item, *item.rsplit(":", 1)} for item in listeners if not item.startswith("127.")]
+    if not given <= set().union(*forms) or not all(given & item for item in forms):
+        text = (
+            'set the advertised address in [listen], as in udp = ["10.0.0.1:5060=192.0.2.1:5060"]'
+        )
+        scope.add_report_note(f"{format_expression(call)}: {text}")
+    return scope.skip_statement("the listeners advertise this address")
+
+
 def _convert_hide_topology(scope: TranslationScope, call: Call) -> PythonExpression:
     prefix = scope.modparam("topology_hiding.th_callid_prefix")
     call_id = quote_python_string(prefix) if prefix else "True"
@@ -107,7 +146,24 @@ def _convert_hide_topology(scope: TranslationScope, call: Call) -> PythonExpress
     arguments = [text for flag, text in options.items() if flag in argument_text(scope, call)]
     scope.emit_line(f"request.hide_topology({', '.join(arguments)})")
     scope.add_facts(removed=[Fact.NOT_RECORD_ROUTED])
+    if scope.flow_state.methods & {"SUBSCRIBE", "REFER"}:
+        mark_script(scope, _HIDES_SUBSCRIPTIONS_KEY)
     return TRUE_LITERAL
+
+
+def _convert_hiding_match(scope: TranslationScope, call: Call) -> PythonExpression:
+    """Translate `topology_hiding_match()`, which finds hidden dialogs and all tracked calls.
+
+    A policy cannot tell a hidden dialog from a record-routed one, but only calls are tracked.
+    """
+    is_ours = PythonExpression("request.came_by_our_route", BOOL_TYPE)
+    if "record_route" not in scope.script_text:
+        return is_ours
+    hides_subscriptions = scope.is_variable_assigned(_HIDES_SUBSCRIPTIONS_KEY)
+    if hides_subscriptions or scope.is_variable_assigned(_ROUTES_UNTRACKED_CALLS_KEY):
+        severity = SEVERITY_MINOR if "loose_route" in scope.script_text else SEVERITY_ROUTING
+        scope.add_report_note("this is also true for record-routed dialogs", severity)
+    return is_ours if hides_subscriptions else logical_and(is_ours, _HAS_DIALOG)
 
 
 def _convert_add_path(scope: TranslationScope, call: Call) -> PythonExpression:
@@ -134,14 +190,18 @@ def _convert_route_parameter(scope: TranslationScope, call: Call) -> PythonExpre
         test = BinaryOperation("=~", Variable(_ROUTE_PARAMS_VARIABLE), call.arguments[0])
         is_in_dialog = negate_expression(build_initial_request_test(scope))
         return logical_and(is_in_dialog, scope.translate_as_condition(test))
-    if "check_route_param" not in scope.script_text:
-        scope.add_report_note(
-            f"{format_expression(call)}: Record-Route stays unchanged", SEVERITY_MINOR
-        )
-    elif scope.flow_state.is_reachable_by_initial_invite:
-        parts = [translate_variable(scope, _ROUTE_PARAMS_VARIABLE), text_argument(scope, call)]
-        scope.emit_line(f'set_dialog_variable(request, "route_params", {concatenate(parts).text})')
+    _add_route_parameters(scope, argument_text(scope, call))
     return scope.skip_statement("only the initial INVITE's Record-Route counts")
+
+
+def _add_route_parameters(scope: TranslationScope, text: str) -> None:
+    if re.search(r"\b(?:transport|maddr)=", text):
+        scope.add_report_note("Record-Route names the listener and transport that the request uses")
+    elif "check_route_param" not in scope.script_text:
+        scope.add_report_note("Record-Route does not get these parameters", SEVERITY_MINOR)
+    elif scope.flow_state.is_reachable_by_initial_invite:
+        parts = [translate_variable(scope, _ROUTE_PARAMS_VARIABLE), translate_text(scope, text)]
+        scope.emit_line(f'set_dialog_variable(request, "route_params", {concatenate(parts).text})')
 
 
 def _convert_is_direction(scope: TranslationScope, call: Call) -> PythonExpression:
@@ -155,11 +215,11 @@ def _convert_is_direction(scope: TranslationScope, call: Call) -> PythonExpressi
 
 def _convert_flag(scope: TranslationScope, call: Call) -> PythonExpression:
     """Translate `setflag(X)`, `isflagset(X)` and similar into a boolean variable."""
-    profile, value = call.arguments[0], argument_text(scope, call)
+    argument, value = call.arguments[0], argument_text(scope, call)
     if not re.fullmatch(r"[\w.-]+", value):
         return reject_call(scope, call, "the flag must be a constant")
     kind = re.sub(r"^(?:reset|set|is)|set$", "", call.name)
-    name = python_flag_name(profile.text if isinstance(profile, Literal) else value)
+    name = python_flag_name(argument.text if isinstance(argument, Literal) else value)
     # `#!define` can give one flag several names
     name = scope.python_name_by_script_name.setdefault(
         (kind, f"={value}"), scope.python_name_by_script_name.get((kind, name), name)
@@ -169,37 +229,50 @@ def _convert_flag(scope: TranslationScope, call: Call) -> PythonExpression:
         return _read_flag(scope, call, name, is_nat)
     if call.name == "setflag" and value == scope.modparam("dialog.dlg_flag"):
         scope.emit_side_effects(_build_create_dialog_code(scope, ""))
-    if call.name == "setbflag" and not is_nat and "REGISTER" in scope.flow_state.methods:
-        scope.get_variable_usage(f"registered {name}").value_types.add(BOOL_TYPE)
-    if (
-        kind == "bflag"
-        and scope.context == BRANCH_ROUTE_CONTEXT
-        and scope.may_have_fact(Fact.MULTIPLE_BRANCHES)
-    ):
-        scope.get_variable_usage(f"per branch {name}").value_types.add(BOOL_TYPE)
+    if call.name == "setflag" and value in map(scope.modparam, ("acc.log_flag", "acc.db_flag")):
+        _record_accounting(scope, call)
+    if kind == "bflag" and scope.context == BRANCH_ROUTE_CONTEXT:
+        if scope.may_have_fact(Fact.MULTIPLE_BRANCHES):
+            mark_script(scope, f"per branch {name}")
+    elif call.name == "setbflag" and "REGISTER" in scope.flow_state.methods:
+        scope.add_facts(_BRANCH_FLAG_FACT_PREFIX + name)
+    if call.name == "resetbflag" and scope.may_have_fact(Fact.NEXT_HOP_SET):
+        mark_script(scope, f"reset {name}")
     scope.write_variable(name, TRUE_LITERAL if call.name.startswith("set") else FALSE_LITERAL)
-    if is_nat:
-        return scope.skip_statement("sipherd's own NAT detection marks the contacts that it stores")
     return scope.skip_statement("no converted statement tests this flag")
 
 
 def _read_flag(scope: TranslationScope, call: Call, name: str, is_nat: bool) -> PythonExpression:
-    flag, has_contact = scope.read_variable(name), scope.may_have_fact(Fact.NEXT_HOP_SET)
-    if has_contact and scope.is_variable_assigned(f"registered {name}"):
-        scope.add_report_note(f"{format_expression(call)}: a binding stores no such flag")
+    """Return the code that tests a flag. `lookup()` adds the flags of the registered contact."""
+    flag, function = scope.read_variable(name), scope.current_function
     if scope.is_variable_assigned(f"per branch {name}"):
         scope.add_report_note(f"{format_expression(call)}: parallel branches share the flag")
-    if (
-        scope.current_function.name == DEFAULT_ONREPLY_ROUTE_KEY
-        and name not in scope.current_function.assigned_variables
-    ):
+    if function.name == DEFAULT_ONREPLY_ROUTE_KEY and name not in function.assigned_variables:
         scope.add_report_note(f"{name}: the original hides the request's flags here")
-    if is_nat and has_contact:
-        text = "for a registered contact, sipherd's NAT detection replaces the stored flag"
-        text += ", and does not count a private address that is also the source address"
-        scope.add_report_note(f"{format_expression(call)}: {text}", SEVERITY_MINOR)
-        return logical_or(flag, PythonExpression("is_nat_contact(request)", BOOL_TYPE))
-    return flag
+    if not scope.may_have_fact(Fact.NEXT_HOP_SET):
+        return flag
+    is_reply = scope.context == REPLY_ROUTE_CONTEXT
+    contact = "reply.target" if is_reply else 'request.values.get("destination")'
+    tests = [f"is_nat_contact({contact})"] * is_nat  # also for bindings from the old server
+    if scope.is_variable_assigned(f"saved {name}"):
+        mark_script(scope, f"looked up {name}")
+        scope.constants["[tables.branch_flags] capacity"] = "100_000"
+        tests.append(f'has_stored_flag(request, {contact}, "{name}")')
+    if tests and scope.is_variable_assigned(f"reset {name}"):
+        scope.add_report_note(f"{format_expression(call)}: a binding's flag cannot be reset")
+    return reduce(logical_or, (PythonExpression(test, BOOL_TYPE) for test in tests), flag)
+
+
+def build_save_call(scope: TranslationScope) -> PythonExpression:
+    """Return the code for `save()`, which also stores the branch flags that the script tests."""
+    arguments = ""
+    for fact in scope.flow_state.facts_with_prefix(_BRANCH_FLAG_FACT_PREFIX):
+        name = fact.removeprefix(_BRANCH_FLAG_FACT_PREFIX)
+        mark_script(scope, f"saved {name}")
+        if scope.is_variable_assigned(f"looked up {name}"):
+            arguments += f", {name}={scope.read_variable(name).text}"
+    text = f"save_with_flags(request{arguments})" if arguments else "request.save()"
+    return PythonExpression(text, BOOL_TYPE)
 
 
 # -- dialogs --------------------------------------------------------------------------------------
@@ -210,28 +283,38 @@ def _build_create_dialog_code(scope: TranslationScope, flags: str) -> PythonExpr
     if not scope.flow_state.is_reachable_by_initial_invite:
         return scope.skip_statement("only an initial INVITE creates a dialog")
     scope.add_facts(Fact.DIALOG_TRACKED)
-    if scope.modparam("dialog.send_bye") == "1":
-        flags += "B"
+    flags += "B" * scope.is_modparam_enabled("dialog.send_bye")
+    seconds, avp = scope.modparam("dialog.default_timeout"), scope.modparam("dialog.timeout_avp")
+    is_short = seconds.isdecimal() and int(seconds) < _LONGEST_USUAL_CALL_S
+    _report_timeout(scope, is_short or (bool(avp) and scope.script_text.count(avp) > 1))
+    text = f"create_dialog(request{flags and ', ' + quote_python_string(flags)})"
     is_other = logical_or(
         negate_expression(build_method_test(scope, {"INVITE"})),
         negate_expression(build_initial_request_test(scope)),
     )
-    text = f"create_dialog(request{flags and ', ' + quote_python_string(flags)})"
     return logical_or(is_other, PythonExpression(text, BOOL_TYPE))
+
+
+def _report_timeout(scope: TranslationScope, is_chosen: bool) -> None:
+    """Report a dialog timeout that the script has chosen, unless it too sends BYEs then."""
+    if scope.is_modparam_enabled("dialog.send_bye") or _BYE_ON_TIMEOUT_PATTERN.search(
+        scope.script_text
+    ):
+        scope.constants["the script ends calls at their timeout"] = ""
+    elif is_chosen:
+        scope.add_report_note(_TIMEOUT_NOTE)
 
 
 def _convert_create_dialog(scope: TranslationScope, call: Call) -> PythonExpression:
     flags = argument_text(scope, call)
-    if flags.startswith("ka-") and not all(
-        scope.is_modparam_enabled(f"dialog.ka_{each}") for each in ("timer", "interval")
-    ):
-        return scope.skip_statement(
-            "without ka_timer and ka_interval, Kamailio sends no keepalives"
-        )
-    flags = {"ka-src": "P", "ka-dst": "p"}.get(flags) or re.sub("[^BPpRrE]", "", flags)
-    return _build_create_dialog_code(
-        scope, "" if "-" in argument_text(scope, call) and len(flags) > 1 else flags
-    )
+    if call.name == "dlg_set_property":
+        if not all(scope.is_modparam_enabled(f"dialog.ka_{end}") for end in ("timer", "interval")):
+            return scope.skip_statement(
+                "Kamailio sends keepalives only with ka_timer and ka_interval"
+            )
+        flags = {"ka-src": "P", "ka-dst": "p"}.get(flags, "")
+    scope.add_facts(_DIALOG_CREATED_FACT)
+    return _build_create_dialog_code(scope, flags if re.fullmatch("[BPpRrE]+", flags) else "")
 
 
 def _convert_dialog_timeout(scope: TranslationScope, call: Call) -> PythonExpression:
@@ -240,6 +323,7 @@ def _convert_dialog_timeout(scope: TranslationScope, call: Call) -> PythonExpres
 
 
 def _assign_dialog_timeout(scope: TranslationScope, _: object, code: PythonExpression) -> None:
+    _report_timeout(scope, True)
     scope.emit_line(f"set_dialog_timeout(request, {as_int(code).text})")
 
 
@@ -259,8 +343,13 @@ def _convert_profile(scope: TranslationScope, call: Call) -> PythonExpression:
     name = quote_python_string(argument_text(scope, call).partition("/")[0])
     is_size = call.name == "get_profile_size"
     has_value = len(call.arguments) > 1 + is_size and argument_text(scope, call, 1)
-    arguments = f"{name}, {text_argument(scope, call, 1).text}" if has_value else name
+    arguments = name
+    if has_value:  # an empty value would stand for all values
+        value = text_argument(scope, call, 1).text
+        arguments += f", {value}" + ' or "<null>"' * has_value.startswith("$")
     if is_size:
+        if scope.is_kamailio and scope.may_have_fact(_PROFILE_PENDING_FACT):
+            scope.add_report_note("the size includes this call; Kamailio counted it only later")
         size = PythonExpression(f"request.profile_size({arguments})", INT_TYPE)
         emit_variable_assignment(scope, argument_text(scope, call, len(call.arguments) - 1), size)
         return TRUE_LITERAL
@@ -268,9 +357,19 @@ def _convert_profile(scope: TranslationScope, call: Call) -> PythonExpression:
         profiles = 'getattr(request.dialog, "profiles", ())'
         text = f"({arguments}) in {profiles}" if has_value else f"{name} in dict({profiles})"
         return PythonExpression(text, BOOL_TYPE, COMPARISON_PRECEDENCE)
-    verb = "join" if call.name == "set_dlg_profile" else "leave"
-    scope.add_facts(Fact.DIALOG_TRACKED)
-    return PythonExpression(f"request.{verb}_profile({arguments})", BOOL_TYPE)
+    if call.name == "unset_dlg_profile":
+        if scope.is_kamailio and scope.context == REQUEST_ROUTE_CONTEXT:
+            scope.skip_statement("Kamailio ignores this function in a request route")
+            return FALSE_LITERAL
+        return PythonExpression(f"request.leave_profile({arguments})", BOOL_TYPE)
+    is_pending = not scope.may_have_fact(_DIALOG_CREATED_FACT)
+    scope.add_facts(Fact.DIALOG_TRACKED, *[_PROFILE_PENDING_FACT] * is_pending)
+    is_call = logical_or(build_new_call_test(scope), _HAS_DIALOG)
+    join = PythonExpression(f"request.join_profile({arguments})", BOOL_TYPE)
+    if call is not scope.call_with_ignored_result:
+        return logical_and(is_call, join)
+    scope.emit_guarded(is_call, join.text)
+    return TRUE_LITERAL
 
 
 # -- accounting -----------------------------------------------------------------------------------
@@ -287,9 +386,14 @@ def _convert_accounting(scope: TranslationScope, call: Call) -> PythonExpression
         VERDICT_CONVERTED,
         "[dialog]: every call gets a CDR",
     )
+    _record_accounting(scope, call)
+    return TRUE_LITERAL
+
+
+def _record_accounting(scope: TranslationScope, call: Call) -> None:
+    scope.add_facts(_ACCOUNTED_FACT)
     if scope.flow_state.methods.isdisjoint(("INVITE", "BYE")):
         scope.add_report_note(f"{format_expression(call)}: only calls get CDRs", SEVERITY_RECORDS)
-    return TRUE_LITERAL
 
 
 def _assign_cdr_field(
@@ -302,8 +406,16 @@ def _assign_cdr_field(
 
 def emit_cdr_fields(scope: TranslationScope) -> None:
     """Emit code that stores the acc module's extra CDR fields in the dialog before the INVITE is
-    relayed.
+    relayed. Report a call that the script accounts for, but that sipherd does not track.
     """
+    state = scope.flow_state
+    untracked = state.request_types_with_fact(_ACCOUNTED_FACT)
+    untracked &= state.request_types_with_fact(Fact.NOT_RECORD_ROUTED)
+    untracked &= ~state.request_types_with_fact(Fact.DIALOG_TRACKED)
+    if state.restricted_to(untracked).is_reachable_by_initial_invite and not (
+        "record_route" in scope.script_text and state.facts_with_prefix("branch_route[")
+    ):
+        scope.add_report_note("a call gets a CDR only with record_route()", SEVERITY_RECORDS)
     if (
         SCRIPT_CDR_FIELDS_KEY not in scope.constants
         or not scope.flow_state.is_reachable_by_initial_invite
@@ -315,7 +427,7 @@ def emit_cdr_fields(scope: TranslationScope) -> None:
     ).items():
         value = translate_variable(scope, variable)
         lines.append(SimpleStatementNode(f'set_dialog_variable(request, "{name}", {value.text})'))
-    is_call = logical_and(build_method_test(scope, {"INVITE"}), build_initial_request_test(scope))
+    is_call = build_new_call_test(scope)
     if scope.short_circuit_operand_depth:
         raise OperandNeedsStatementError
     scope.emitted_nodes += [IfNode(is_call, lines, [])] if is_call != TRUE_LITERAL else lines
@@ -324,7 +436,9 @@ def emit_cdr_fields(scope: TranslationScope) -> None:
 HANDLERS: Final[dict[str, CallTranslator]] = {
     "loose_route": _convert_loose_route,
     "record_route": _convert_record_route,
+    "advertised_address": _convert_advertised_address,
     "hide_topology": _convert_hide_topology,
+    "hiding_match": _convert_hiding_match,
     "add_path": _convert_add_path,
     "route_parameter": _convert_route_parameter,
     "is_direction": _convert_is_direction,

@@ -5,6 +5,12 @@ from __future__ import annotations
 import re
 from typing import Final
 
+from workers.convert.functions.messages import (
+    BODY_TESTED_FACT,
+    build_new_call_test,
+    mark_script,
+    report_change_to_all_branches,
+)
 from workers.convert.language.arguments import (
     CallTranslator,
     argument_text,
@@ -14,11 +20,11 @@ from workers.convert.language.arguments import (
     translate_argument,
 )
 from workers.convert.language.flow_state import Fact
-from workers.convert.language.idioms import conversion_modes
 from workers.convert.language.scope import (
     BRANCH_ROUTE_CONTEXT,
     FAILURE_ROUTE_CONTEXT,
     REPLY_ROUTE_CONTEXT,
+    REQUEST_ROUTE_CONTEXT,
     TranslationScope,
 )
 from workers.convert.language.variables import (
@@ -33,6 +39,8 @@ from workers.convert.output.code import (
     PythonExpression,
     as_int,
     as_str,
+    logical_and,
+    negate_expression,
 )
 from workers.convert.runtime.messages import rtpengine_options
 from workers.convert.script.grammar import Call
@@ -40,7 +48,15 @@ from workers.convert.script.tokens import parse_script_number
 from workers.convert.tables.functions import FUNCTION_MAP
 from workers.convert.tables.mappings import SEVERITY_MINOR, SEVERITY_RECORDS
 
-_ANCHOR_MEDIA_CALLS_KEY: Final = "calls of anchor_media()"
+_ANCHORS_KEY: Final = "the policy calls anchor_media()"
+_ANCHORS_ONLY_WITH_SDP_KEY: Final = "a test of the body precedes anchor_media()"
+_ANCHORS_LATE_OFFERS_KEY: Final = "a reply route anchors late offers"
+_REJECTS_WITHOUT_RELAY_PATTERN: Final = re.compile(r"![\s(]*rtp\w+_(?:offer|manage|engage)\b")
+# Options that a branch's transport cannot replace, as it does the choice between RTP and WebRTC.
+_EXPLICIT_OPTIONS_PATTERN: Final = re.compile(
+    r"(?<!TLS/)RTP/SAVP\b|\bSRTP\b|direction=|-iface=|ternal (?:in|ex)ternal|transcode|record-call"
+)
+_SEPARATE_OPTIONS_PATTERN: Final = re.compile(r"start_recording|set_rtp\w+_set|_use_set")
 # The tests of `nat_test` in runtime/messages.py, by the bits of each module's own flags.
 _NAT_TEST_BITS: Final = {
     "kamailio": (1, 2, 4, 8, 16, 32, 64, 128),
@@ -65,11 +81,11 @@ _RTPENGINE_FLAGS_BY_PROFILE: Final = {
     "": "ice=remove",
     "rtp": "ice=remove|dtls=off|sdes-off|rtcp-mux[-=]demux",
     "srtp": "ice=remove|dtls=off|rtcp-mux[-=]demux",
-    "webrtc": "ice=force|dtls=passive|sdes-off|rtcp-mux[-=](?:offer|require|accept)",
+    "webrtc": "ice=force(?:-relay)?|dtls=passive|sdes-off|rtcp-mux[-=](?:offer|require|accept)",
 }
 # Flags that `rtpengine_options()` understands, by the argument that they must give.
 _FLAG_REGEX_BY_OPTION: Final = {
-    "callee": r"(?:rtp/)?avp|s?rtp|rtp/savp|.*/savpf",
+    "callee": r"(?:rtp/)?avp|s?rtp|.*rtp/savpf?",
     "networks": r"(?:direction|in-iface|out-iface)=.+|(?:in|ex)ternal",
     "codecs": r"(?:codec-)?transcode[=-]\w+|codec-(?:mask|strip)[=-]all",
     "record": r"record-call(?:=on|=yes)?",
@@ -84,10 +100,9 @@ def _convert_nat_test(scope: TranslationScope, call: Call) -> PythonExpression:
         _NAT_TEST_BITS.get(call.name)
         or _NAT_TEST_BITS["kamailio" if scope.is_kamailio else "opensips"]
     )
-    if re.fullmatch(r"\d+|0x[0-9a-f]+", text) and not (flags := parse_script_number(text)) >> len(
-        bits
-    ):
-        tests = sum(item for at, item in enumerate(bits) if flags >> at & 1)
+    flags = parse_script_number(text) if re.fullmatch(r"\d+|0x[0-9a-f]+", text) else -1
+    if not flags >> len(bits):
+        tests = sum(test for at, test in enumerate(bits) if flags >> at & 1)
     elif set(names) <= _NAT_TEST_NAMES.keys():
         tests = sum(map(_NAT_TEST_NAMES.__getitem__, set(names)))
     else:
@@ -110,6 +125,7 @@ def _convert_fix_nated_sdp(scope: TranslationScope, call: Call) -> PythonExpress
         text_argument(scope, call, 1) if is_given else as_str(translate_variable(scope, "$si"))
     )
     if lines:
+        report_change_to_all_branches(scope, "body")
         scope.emit_line(
             f'fix_nated_sdp({message_object_name(scope)}.sdp, "{lines}", {address.text})'
         )
@@ -120,55 +136,84 @@ def _convert_anchor_media(scope: TranslationScope, call: Call) -> PythonExpressi
     """Translate `rtpengine_manage()` and similar into `anchor_media()`, which is needed only for a
     call's first SDP offer.
     """
-    context, is_recording = scope.context, "recording" in call.name
-    is_end = context == FAILURE_ROUTE_CONTEXT and call.name.endswith("manage")
-    is_offer = (
+    is_end = scope.context == FAILURE_ROUTE_CONTEXT and call.name.endswith("manage")
+    is_first_offer = (
         scope.flow_state.is_reachable_by_initial_invite
-        and context != REPLY_ROUTE_CONTEXT
+        and scope.context != REPLY_ROUTE_CONTEXT
         and "answer" not in call.name
     )
-    arguments = _media_arguments(
-        scope, argument_text(scope, call) if "engine_" in call.name else ""
-    )
-    arguments += ["record=True"] if is_recording else []
-    if not is_offer and (is_recording or ("record=True" in arguments and "answer" in call.name)):
-        scope.add_report_note(
-            "recording must start with the call: anchor_media(record=True)", SEVERITY_RECORDS
-        )
-    if is_end or not is_offer:
-        if scope.pass_number and not scope.is_variable_assigned(_ANCHOR_MEDIA_CALLS_KEY):
-            scope.add_report_note("call anchor_media() for the initial INVITE")
-        elif context == REPLY_ROUTE_CONTEXT and "offer" in call.name:
-            scope.add_report_note("for a late offer, call anchor_media() for an INVITE without SDP")
-        elif arguments:
-            text = "these flags are not applied: only those for the initial INVITE count"
-            scope.add_report_note(text, SEVERITY_MINOR)
-        return scope.skip_statement(
-            "only the initial INVITE decides whether all SDP of a call is anchored"
-        )
-    if any("has_body" in conversion_modes(test) for test in scope.enclosing_conditions):
-        scope.add_report_note("a call with a late offer is not anchored", SEVERITY_MINOR)
-    if scope.may_have_fact(Fact.REQUEST_RELAYED):
-        scope.add_report_note(
-            "a later attempt keeps the media options of the first one", SEVERITY_MINOR
-        )
-    if (
-        arguments
-        and context == BRANCH_ROUTE_CONTEXT
-        and scope.may_have_fact(Fact.MULTIPLE_BRANCHES)
-    ):
-        scope.add_report_note("parallel branches all get the media options of the last one")
-    scope.get_variable_usage(_ANCHOR_MEDIA_CALLS_KEY).value_types.add(BOOL_TYPE)
-    text = ", ".join(arguments)
-    if re.search(r"start_recording|set_rtp\w+_set|_use_set", scope.script_text):
-        # several calls give options
-        text = f"**media_options({', '.join(['request', *arguments])})"
-    scope.emit_line(f"request.anchor_media({text})")
-    scope.add_facts(Fact.DIALOG_TRACKED)
+    flags = argument_text(scope, call) if "engine_" in call.name else ""
+    arguments = _media_arguments(scope, flags, is_first_offer and not is_end)
+    arguments += ["record=True"] * ("recording" in call.name)
+    if is_end or not is_first_offer:
+        return _skip_later_sdp(scope, call, ", ".join(arguments))
+    mark_script(scope, _ANCHORS_KEY)
+    if scope.may_have_fact(BODY_TESTED_FACT):
+        mark_script(scope, _ANCHORS_ONLY_WITH_SDP_KEY)
+    if not _REJECTS_WITHOUT_RELAY_PATTERN.search(scope.script_text):
+        scope.constants["[media] when_unavailable"] = '"bypass"'
+    elif call is scope.call_with_ignored_result:
+        scope.add_report_note("if no relay accepts the call, see [media] when_unavailable")
+    if _SEPARATE_OPTIONS_PATTERN.search(scope.script_text):
+        arguments = [f"**media_options({', '.join(['request', *arguments])})"]
+    if _report_shared_session(scope, ", ".join(arguments)):
+        scope.emit_line(f"anchor_branch_media({', '.join(['request', *arguments])})")
+    else:
+        scope.emit_line(f"request.anchor_media({', '.join(arguments)})")
+    scope.add_facts(Fact.DIALOG_TRACKED, _ANCHORS_KEY)
     return TRUE_LITERAL
 
 
-def _media_arguments(scope: TranslationScope, flags: str) -> list[str]:
+def _report_shared_session(scope: TranslationScope, arguments: str) -> bool:
+    """Report that the branches of a call share one media session. Return True if an earlier or a
+    parallel branch may have other options than this one.
+    """
+    is_later = scope.may_have_fact(Fact.REQUEST_RELAYED)
+    is_branch = scope.context == BRANCH_ROUTE_CONTEXT
+    if is_later and (arguments or not (is_branch or scope.may_have_fact(_ANCHORS_KEY))):
+        scope.add_report_note("a later attempt keeps the first one's media relay and its options")
+    elif is_later:
+        scope.add_report_note("this is anchored only if the first attempt was", SEVERITY_MINOR)
+    is_parallel = bool(arguments) and is_branch and scope.may_have_fact(Fact.MULTIPLE_BRANCHES)
+    if is_parallel and _EXPLICIT_OPTIONS_PATTERN.search(scope.script_text):
+        scope.add_report_note("parallel branches all get the media options of the last one")
+    return is_later or is_parallel
+
+
+def _skip_later_sdp(scope: TranslationScope, call: Call, arguments: str) -> PythonExpression:
+    """Translate a media relay function for an answer, an in-dialog offer or a late offer."""
+    if scope.context == REPLY_ROUTE_CONTEXT and scope.flow_state.is_reachable_by_initial_invite:
+        is_skipped = scope.is_variable_assigned(_ANCHORS_ONLY_WITH_SDP_KEY)
+        if "offer" in call.name or ("manage" in call.name and is_skipped):
+            patterns = (_EXPLICIT_OPTIONS_PATTERN, _SEPARATE_OPTIONS_PATTERN)
+            if any(pattern.search(scope.script_text) for pattern in patterns):
+                text = "for a late offer, call anchor_media() for an INVITE without SDP"
+                scope.add_report_note(text)
+            else:
+                mark_script(scope, _ANCHORS_LATE_OFFERS_KEY)
+    if scope.pass_number and not scope.is_variable_assigned(_ANCHORS_KEY):
+        scope.add_report_note("call anchor_media() for the initial INVITE")
+    elif "recording" in call.name or ("record=" in arguments and "answer" in call.name):
+        text = "recording must start with the call: anchor_media(record=True)"
+        scope.add_report_note(text, SEVERITY_RECORDS)
+    elif "codecs=" in arguments:
+        scope.add_report_note("only the codecs for the initial INVITE count", SEVERITY_MINOR)
+    return scope.skip_statement("the initial INVITE decides how all SDP of a call is anchored")
+
+
+def emit_late_offer_anchoring(scope: TranslationScope) -> None:
+    """Emit code that anchors an INVITE without SDP, if a reply route anchors the late offer."""
+    if (
+        scope.context == REQUEST_ROUTE_CONTEXT
+        and scope.flow_state.is_reachable_by_initial_invite
+        and scope.is_variable_assigned(_ANCHORS_LATE_OFFERS_KEY)
+    ):
+        has_no_offer = negate_expression(PythonExpression("request.sdp", BOOL_TYPE))
+        test = logical_and(build_new_call_test(scope), has_no_offer)
+        scope.emit_guarded(test, "request.anchor_media()")
+
+
+def _media_arguments(scope: TranslationScope, flags: str, is_first_offer: bool) -> list[str]:
     """Return the arguments of `anchor_media()` for rtpengine's flags, and report the others."""
     variables = [item.text for item in split_format_string(flags) if not isinstance(item, str)]
     words = flags
@@ -178,13 +223,18 @@ def _media_arguments(scope: TranslationScope, flags: str) -> list[str]:
         words = f"{words} {text}".replace(variable, "")
     options = rtpengine_options(words)
     known = [pattern for name, pattern in _FLAG_REGEX_BY_OPTION.items() if name in options]
-    profiles = {rtpengine_options(item).get("callee", "") for item in words.split()}
-    known += [_RTPENGINE_FLAGS_BY_PROFILE[item] for item in profiles - {""} or [""]]
+    profiles = {rtpengine_options(flag).get("callee", "") for flag in words.split()} - {""} or {""}
+    # A receiver on WebSocket gets WebRTC, whatever the flags are.
+    has_browsers = re.search("websocket|proto_ws", scope.script_text)
+    profiles |= {"webrtc", "rtp"} if has_browsers and (variables or "" in profiles) else set()
+    if has_browsers and is_first_offer and not re.search("AVP|RTP\\b.*ICE=", scope.script_text):
+        scope.add_report_note('only WebSocket peers get WebRTC, unless you pass callee="webrtc"')
+    known += [_RTPENGINE_FLAGS_BY_PROFILE[profile] for profile in profiles]
     understood = re.compile("|".join([_IMPLIED_RTPENGINE_FLAGS, *known]), re.I)
-    if unknown := [item for item in dict.fromkeys(words.split()) if not understood.fullmatch(item)]:
+    if unknown := [flag for flag in dict.fromkeys(words.split()) if not understood.fullmatch(flag)]:
         text = f"rtpengine flags {' '.join(unknown)} are not converted: see anchor_media()"
         scope.add_report_note(text)
-    if variables and options:
+    if variables and options and is_first_offer:
         return [f"**rtpengine_options({translate_text(scope, flags).text})"]
     return [f"{name}={value!r}".replace("'", '"') for name, value in options.items()]
 
@@ -198,13 +248,16 @@ def _convert_media_set(scope: TranslationScope, call: Call) -> PythonExpression:
 def _convert_sdp(scope: TranslationScope, call: Call) -> PythonExpression:
     """Translate the tests of the SDP, and the functions that filter its codecs."""
     sdp = f"{message_object_name(scope)}.sdp"
+    scope.add_facts(BODY_TESTED_FACT)
     if call.name == "is_audio_on_hold":
         return PythonExpression(f"{sdp}.is_hold", BOOL_TYPE)
     value = text_argument(scope, call).as_parenthesized_operand(ATOM_PRECEDENCE)
     if call.name == "sdp_with_media":
-        return PythonExpression(f"any(each.kind == {value} for each in {sdp}.streams)", BOOL_TYPE)
+        test = f"any(stream.kind == {value} for stream in {sdp}.streams)"
+        return PythonExpression(test, BOOL_TYPE)
+    report_change_to_all_branches(scope, "body")
     method = "keep_codecs" if "keep" in call.name else "remove_codecs"
-    return PythonExpression(f'{sdp}.{method}(*{value}.split(","))', BOOL_TYPE)
+    return PythonExpression(f'{sdp}.{method}(*{value}.replace(",", " ").split())', BOOL_TYPE)
 
 
 HANDLERS: Final[dict[str, CallTranslator]] = {

@@ -21,28 +21,33 @@ from workers.convert.language.matching import build_method_test
 from workers.convert.language.scope import (
     BRANCH_ROUTE_CONTEXT,
     REPLY_ROUTE_CONTEXT,
+    REQUEST_ROUTE_CONTEXT,
     SCRIPT_CHECKS_PRELOADED_ROUTE_KEY,
     TranslationScope,
 )
+from workers.convert.language.transformations import build_substitution
+from workers.convert.language.variable_reads import received_message_code
 from workers.convert.language.variables import ParsedVariable, translate_text
 from workers.convert.output.code import (
-    ATOM_PRECEDENCE,
     BOOL_TYPE,
     COMPARISON_PRECEDENCE,
     FALSE_LITERAL,
     INT_TYPE,
     NOT_PRECEDENCE,
     OR_PRECEDENCE,
+    STR_TYPE,
     TRUE_LITERAL,
     PythonExpression,
     as_int,
     as_str,
     constant_value,
     logical_and,
+    negate_expression,
     quote_python_string,
     regex_literal,
     str_literal,
 )
+from workers.convert.runtime.messages import display_name
 from workers.convert.runtime.values import python_regex
 from workers.convert.script.grammar import OMITTED_ARGUMENT, Call
 from workers.convert.tables.mappings import (
@@ -52,9 +57,12 @@ from workers.convert.tables.mappings import (
 )
 
 ADDED_HEADER_FACT_PREFIX: Final = "added header "  # the prefix of a fact; "*" stands for any name
+BODY_TESTED_FACT: Final = "the script has tested for a body"
 _HEADERS_MANAGED_BY_SIPHERD: Final = split_words(
     "via route record-route from to call-id cseq max-forwards content-length max-breadth v f t i l"
 )
+# A rule for the lines of one header, such as `/^(Contact|m):.../`, without a further alternative.
+_HEADER_NAMES_IN_RULE_PATTERN: Final = re.compile(r".\^\(?([\w-]{2,}(?:\|\w)?)\)?:[^|]*$")
 _EMPTY_LITERAL: Final = '""'
 _HEADER_MANAGED_BY_SIPHERD_NOTE: Final = "sipherd manages this header itself"
 
@@ -64,6 +72,16 @@ def build_initial_request_test(scope: TranslationScope) -> PythonExpression:
     if scope.flow_state.in_dialog is None:
         return PythonExpression("not request.in_dialog", BOOL_TYPE, NOT_PRECEDENCE)
     return FALSE_LITERAL if scope.flow_state.in_dialog else TRUE_LITERAL
+
+
+def build_new_call_test(scope: TranslationScope) -> PythonExpression:
+    """Return the condition that the request is an initial INVITE."""
+    return logical_and(build_method_test(scope, {"INVITE"}), build_initial_request_test(scope))
+
+
+def mark_script(scope: TranslationScope, key: str) -> None:
+    """Record a property of the whole script, which `scope.is_variable_assigned(key)` tests."""
+    scope.get_variable_usage(key).value_types.add(BOOL_TYPE)
 
 
 def _convert_is_method(scope: TranslationScope, call: Call) -> PythonExpression:
@@ -76,14 +94,7 @@ def _convert_is_method(scope: TranslationScope, call: Call) -> PythonExpression:
 def _convert_has_totag(scope: TranslationScope, call: Call) -> PythonExpression:
     if scope.context == REPLY_ROUTE_CONTEXT:
         return PythonExpression("bool(reply.received.to_tag)", BOOL_TYPE)
-    known = scope.flow_state.in_dialog
-    return (
-        PythonExpression("request.in_dialog", BOOL_TYPE)
-        if known is None
-        else TRUE_LITERAL
-        if known
-        else FALSE_LITERAL
-    )
+    return negate_expression(build_initial_request_test(scope))
 
 
 def _convert_is_first_hop(scope: TranslationScope, call: Call) -> PythonExpression:
@@ -123,13 +134,15 @@ def translate_header_lines(
     """
     text = re.sub(r"\r?\n[ \t]+", " ", argument_text(scope, call)).strip()
     lines = [part.partition(":") for part in re.split(r"\r?\n", text)]
-    if not all(colon and re.fullmatch(r"[\w.-]+ *", name) for name, colon, _ in lines):
-        if "$" not in text:
-            return reject_call(scope, call, "this is not a header line")
-        return f"header_pairs({text_argument(scope, call).text})"
     if any(_is_header_managed_by_sipherd(name.strip()) for name, _, _ in lines):
         return reject_call(scope, call, _HEADER_MANAGED_BY_SIPHERD_NOTE)
-    if not argument_text(scope, call).endswith("\n") and "$" not in text.split()[-1]:
+    has_names = all(colon and re.fullmatch(r"[\w.-]+ *", name) for name, colon, _ in lines)
+    has_line_end = argument_text(scope, call).endswith("\n")
+    if "$" in text and not (has_names and (has_line_end or "$" not in text.split()[-1])):
+        return f"header_pairs({text_argument(scope, call).text})"  # a variable may hold lines
+    if not has_names:
+        return reject_call(scope, call, "this is not a header line")
+    if not has_line_end:
         reason = "this header has no CRLF, so the original joined it with the next line"
         scope.add_report_note(reason, SEVERITY_MINOR)
     return [
@@ -209,15 +222,17 @@ def _convert_remove_header(scope: TranslationScope, call: Call) -> PythonExpress
     not those that the script has added.
     """
     name, message = argument_text(scope, call), message_object_name(scope)
-    if call.name != "remove_hf":
-        pattern = "^" + fnmatch.translate(name) if "glob" in call.name else python_regex(name)
+    received = received_message_code(scope)
+    kind = argument_text(scope, call, 1) or call.name.removeprefix("remove_hf").lstrip("_")
+    if kind:  # "re" or "glob", or the flag "r" or "g" of OpenSIPS 2
+        pattern = "^" + fnmatch.translate(name) if kind[0] == "g" else python_regex(name)
         if re.search(r"\$[\w(]", name) or any(
-            re.search(pattern, item, re.I) for item in _HEADERS_MANAGED_BY_SIPHERD[:9]
+            re.search(pattern, header, re.I) for header in _HEADERS_MANAGED_BY_SIPHERD[:9]
         ):
             return reject_call(scope, call, "remove each header by its name", SEVERITY_SECURITY)
-        test = f"re.search({regex_literal(pattern)}, each, re.I)"
-        names = f"[each for each in {message}.received.headers if {test}]"
-        return PythonExpression(f"remove_received({message}, {names})", BOOL_TYPE)
+        test = f"re.search({regex_literal(pattern)}, name, re.I)"
+        names = f"[name for name in {received}.headers if {test}]"
+        return PythonExpression(f"remove_received({message}, {received}, {names})", BOOL_TYPE)
     if name.lower() == "route" and message == "request":
         scope.constants[SCRIPT_CHECKS_PRELOADED_ROUTE_KEY] = ""
         scope.emit_line("request.remove_routes()")
@@ -235,7 +250,7 @@ def _convert_remove_header(scope: TranslationScope, call: Call) -> PythonExpress
         scope.may_have_fact(ADDED_HEADER_FACT_PREFIX + item) for item in ("*", name.lower())
     )
     if is_added or call is not scope.call_with_ignored_result:
-        return PythonExpression(f"remove_received({message}, [{code}])", BOOL_TYPE)
+        return PythonExpression(f"remove_received({message}, {received}, [{code}])", BOOL_TYPE)
     scope.emit_line(f"del {message}.headers[{code}]")
     return TRUE_LITERAL
 
@@ -253,43 +268,50 @@ def _convert_add_diversion(scope: TranslationScope, call: Call) -> PythonExpress
 # -- From and To ----------------------------------------------------------------------------------
 
 
-def _emit_from_to_change(scope: TranslationScope, header: str, arguments: list[str]) -> None:
-    """Emit a `change_from()` or `change_to()` call that runs only for initial requests."""
-    test = (
-        FALSE_LITERAL if scope.context == REPLY_ROUTE_CONTEXT else build_initial_request_test(scope)
-    )
-    if test == FALSE_LITERAL:
+def _emit_from_to_change(
+    scope: TranslationScope, header: str, arguments: list[str], test: PythonExpression
+) -> None:
+    """Emit a `change_from()` or `change_to()` call for initial requests that pass `test`."""
+    if scope.context == REPLY_ROUTE_CONTEXT or scope.flow_state.in_dialog:
         text = f"{header.title()} is not changed here; sipherd keeps the initial request's change"
         scope.add_report_note(text, SEVERITY_MINOR)
-    _report_change_to_all_branches(scope, header.title())
+        return
+    report_change_to_all_branches(scope, header.title())
+    test = logical_and(build_initial_request_test(scope), test)
     scope.emit_guarded(test, f"request.change_{header}({', '.join(arguments)})")
 
 
-def _report_change_to_all_branches(scope: TranslationScope, part: str) -> None:
+def report_change_to_all_branches(scope: TranslationScope, part: str) -> None:
+    """Report that a branch route changes a part of the request that parallel branches share."""
     if scope.context == BRANCH_ROUTE_CONTEXT and scope.may_have_fact(Fact.MULTIPLE_BRANCHES):
         scope.add_report_note(f"parallel branches all get the {part} of the last one")
 
 
-def _unquote_display_name(code: PythonExpression) -> str:
-    """Return Python code that yields a display name with its surrounding quotes removed."""
+def _display_name_code(code: PythonExpression) -> str:
     constant = constant_value(as_str(code))
     if constant is None:
-        return f"""{as_str(code).as_parenthesized_operand(ATOM_PRECEDENCE)}.strip('" ')"""
-    return str_literal(constant.strip('" ')).text
+        return f"display_name({as_str(code).text})"
+    return str_literal(display_name(constant)).text
 
 
 def _convert_replace_address(scope: TranslationScope, call: Call) -> PythonExpression:
     """Translate `uac_replace_from(name, uri)`. An empty name removes the display name; an empty URI
-    leaves the URI unchanged.
+    leaves the URI unchanged. Once the request route has changed the URI, it ignores further calls.
     """
-    arguments, last = [], len(call.arguments) - 1
+    arguments, last, header = [], len(call.arguments) - 1, call.name.rpartition("_")[2]
     if last and call.arguments[0] is not OMITTED_ARGUMENT:
+        arguments.append(f"name={_display_name_code(translate_argument(scope, call.arguments[0]))}")
+    if uri := argument_text(scope, call, last):
         arguments.append(
-            f"name={_unquote_display_name(translate_argument(scope, call.arguments[0]))}"
+            f"uri={text_argument(scope, call, last).text}{' or None' * (uri[0] == '$')}"
         )
-    if argument_text(scope, call, last):
-        arguments.append(f"uri={text_argument(scope, call, last).text}")
-    _emit_from_to_change(scope, call.name.rpartition("_")[2], arguments)
+    is_first, is_once_only = TRUE_LITERAL, scope.context == REQUEST_ROUTE_CONTEXT
+    if is_once_only and scope.may_have_fact(call.name):
+        is_first = negate_expression(scope.read_variable(call.name))
+    _emit_from_to_change(scope, header, arguments, is_first)
+    if is_once_only and uri:
+        scope.write_variable(call.name, TRUE_LITERAL)
+        scope.add_facts(call.name)
     return TRUE_LITERAL
 
 
@@ -297,12 +319,11 @@ def _assign_from_to_variable(
     scope: TranslationScope, variable: ParsedVariable, code: PythonExpression
 ) -> None:
     part = {"n": "name", "u": "uri", "U": "user", "d": "host"}[variable.variable_class[1]]
-    value = _unquote_display_name(code) if part == "name" else as_str(code).text
+    value = _display_name_code(code) if part == "name" else as_str(code).text
     header = "from" if variable.variable_class[0] == "f" else "to"
-    if part == "host":  # `host=` would drop the port
-        uri = f"request.{header}_uri"
-        part, value = "uri", f"{uri}.replace(host={value}, port={uri}.port)"
-    _emit_from_to_change(scope, header, [f"{part}={value}"])
+    if part in ("user", "host"):
+        part, value = "uri", f"with_uri_part(request.{header}_uri, {part}={value})"
+    _emit_from_to_change(scope, header, [f"{part}={value}"], TRUE_LITERAL)
 
 
 # -- the body -------------------------------------------------------------------------------------
@@ -311,21 +332,23 @@ def _assign_from_to_variable(
 def _convert_has_body(scope: TranslationScope, call: Call) -> PythonExpression:
     """Translate `has_body("application/sdp")`. Only Kamailio's does not search multipart bodies."""
     message, content_type = message_object_name(scope), argument_text(scope, call).lower()
+    received = received_message_code(scope)
+    scope.add_facts(BODY_TESTED_FACT)
     searches_parts = call.name != "has_body" or not scope.is_kamailio
     if call.name == "sdp_content" or (content_type == "application/sdp" and searches_parts):
         return PythonExpression(f"bool({message}.sdp)", BOOL_TYPE)
-    has_body = PythonExpression(f"bool({message}.received.body)", BOOL_TYPE)
+    has_body = PythonExpression(f"bool({received}.body)", BOOL_TYPE)
     if not content_type:
         return has_body
     if not re.fullmatch(r"[\w/+.-]+", content_type):
         return reject_call(scope, call, "the content type must be a constant")
     default = "" if searches_parts else "application/sdp"  # as Kamailio assumes
-    header = f'{message}.received.headers.get("Content-Type", "{default}")'
+    header = f'{received}.headers.get("Content-Type", "{default}")'
     text = f'{header}.lower().startswith("{content_type}")'
     if searches_parts:
         part = quote_python_string(f"content-type: {content_type}")
         return PythonExpression(
-            f"{text} or b{part} in {message}.received.body.lower()", BOOL_TYPE, OR_PRECEDENCE
+            f"{text} or b{part} in {received}.body.lower()", BOOL_TYPE, OR_PRECEDENCE
         )
     return logical_and(has_body, PythonExpression(text, BOOL_TYPE))
 
@@ -333,11 +356,39 @@ def _convert_has_body(scope: TranslationScope, call: Call) -> PythonExpression:
 def _convert_set_body(scope: TranslationScope, call: Call) -> PythonExpression:
     """Translate `set_body("text", "text/plain")` and `remove_body()`."""
     arguments = [text_argument(scope, call, at).text for at in range(2 * (call.name == "set_body"))]
-    _report_change_to_all_branches(scope, "body")
+    report_change_to_all_branches(scope, "body")
     scope.emit_line(
         f"{message_object_name(scope)}.replace_body({', '.join(arguments or [_EMPTY_LITERAL])})"
     )
     return TRUE_LITERAL
+
+
+def _convert_substitute(scope: TranslationScope, call: Call) -> PythonExpression:
+    """Translate `subst()`, `replace()` and similar, if they change only the body, or only headers
+    that a policy can change.
+    """
+    texts = [argument_text(scope, call, at) for at in range(max(len(call.arguments), 2))]
+    rule = texts[call.name == "subst_hf"]
+    if call.name.startswith("replace"):  # the replacement is plain text
+        text = re.sub(r"[\\$]" if scope.is_kamailio else r"\\", r"\\\g<0>", texts[1])
+        rule = f"\0{texts[0]}\0{text}\0i{'g' * call.name.endswith('all')}"
+    target, names = message_object_name(scope), _HEADER_NAMES_IN_RULE_PATTERN.match(rule)
+    if call.name == "subst_hf":
+        function, headers = "substitute_header", texts[:1]
+        target += f", {quote_python_string(texts[0])}, {quote_python_string([*texts, 'a'][2])}"
+    elif "body" in call.name or re.match(r".\^[a-z]=[^|]*$", rule):
+        function, headers = "substitute_body", []
+        report_change_to_all_branches(scope, "body")
+    else:
+        function, headers = "substitute_lines", names[1].split("|") if names else ["Via"]
+        target += f", {quote_python_string(headers[0])}"
+    is_limited = not any(map(_is_header_managed_by_sipherd, headers)) and "$" not in f"{headers}"
+    is_limited &= not re.search(r"(?<!\\)\$[a-z(]", rule[1:].partition(rule[:1] or "/")[0])
+    if not is_limited or not (
+        code := build_substitution(scope, PythonExpression(target, STR_TYPE), rule)
+    ):
+        return reject_call(scope, call, "edit the message in Python: request.headers, request.sdp")
+    return PythonExpression(function + code.text.removeprefix("substitute"), BOOL_TYPE)
 
 
 HANDLERS: Final[dict[str, CallTranslator]] = {
@@ -351,6 +402,7 @@ HANDLERS: Final[dict[str, CallTranslator]] = {
     "replace_address": _convert_replace_address,
     "has_body": _convert_has_body,
     "set_body": _convert_set_body,
+    "substitute": _convert_substitute,
 }
 VARIABLE_ASSIGNERS: Final[dict[str, Callable[..., None]]] = dict.fromkeys(
     ("fu", "fn", "fU", "fd", "tu", "tn", "tU", "td"), _assign_from_to_variable

@@ -6,7 +6,7 @@ import re
 from typing import TYPE_CHECKING, Any
 
 from workers.convert.runtime.access import is_myself
-from workers.convert.runtime.values import is_within, name_addr
+from workers.convert.runtime.values import decode, encode, is_within, name_addr, substitute
 
 if TYPE_CHECKING:
     import sipherd
@@ -25,7 +25,7 @@ def set_dialog_timeout(request: sipherd.Request, seconds: int) -> None:
 
 def header_pairs(text: str) -> list[tuple[str, str]]:
     """Split header lines into their names and values."""
-    lines = (each.partition(":") for each in re.sub(r"\r?\n[ \t]+", " ", text).split("\n"))
+    lines = (line.partition(":") for line in re.sub(r"\r?\n[ \t]+", " ", text).split("\n"))
     return [(name.strip(), value.strip()) for name, colon, value in lines if colon]
 
 
@@ -33,15 +33,15 @@ def insert_header(message: sipherd.Request | sipherd.Reply, name: str, value: st
     """Implement `insert_hf()`: add a header line above all existing lines with that name."""
     existing = message.headers.get_all(name)
     message.headers[name] = value
-    for each in existing:
-        message.headers.append(name, each)
+    for line in existing:
+        message.headers.append(name, line)
 
 
-def remove_received(message: sipherd.Request | sipherd.Reply, names: list[str]) -> bool:
-    """Implement `remove_hf()`: remove received header lines, but keep those that the policy
-    added.
+def remove_received(message: Any, original: sipherd.Snapshot, names: list[str]) -> bool:
+    """Implement `remove_hf()`: remove the header lines of `original`, but keep those that the
+    policy added.
     """
-    headers, received = message.headers, message.received.headers
+    headers, received = message.headers, original.headers
     for name in names:
         added = headers.get_all(name)
         for value in received.get_all(name):
@@ -53,15 +53,86 @@ def remove_received(message: sipherd.Request | sipherd.Reply, names: list[str]) 
     return any(name in received for name in names)
 
 
+def substitute_header(
+    message: Any, name: str, which: str, pattern: str, replacement: str, count: int = 1
+) -> bool:
+    """Implement `subst_hf()` for the first ("f"), the last ("l") or all lines of a header."""
+    old = message.headers.get_all(name)
+    chosen = range(len(old))[{"f": slice(1), "l": slice(-1, None)}.get(which, slice(None))]
+    matching = [at for at in chosen if re.search(pattern, old[at])]
+    if matching:
+        del message.headers[name]
+        for at, value in enumerate(old):
+            new = substitute(value, pattern, replacement, count) if at in matching else None
+            message.headers.append(name, value if new is None else new.strip())
+    return bool(matching)
+
+
+def substitute_lines(
+    message: Any, name: str, pattern: str, replacement: str, count: int = 1
+) -> bool:
+    """Implement `subst()` for the lines of one header, including its name."""
+    old = "".join(f"{name}: {value}\r\n" for value in message.headers.get_all(name))
+    new = substitute(old, pattern, replacement, count) if re.search(pattern, old) else None
+    if new is not None:
+        del message.headers[name]
+        for line in header_pairs(new):
+            message.headers.append(*line)
+    return new is not None
+
+
+def substitute_body(message: Any, pattern: str, replacement: str, count: int = 1) -> bool:
+    """Implement `subst_body()`. Return False if nothing matches."""
+    old = decode(message.body)
+    new = substitute(old, pattern, replacement, count) if re.search(pattern, old) else None
+    if new is not None:
+        message.replace_body(encode(new))
+    return new is not None
+
+
+def display_name(text: str) -> str:
+    """Return a display name without its quotes and escapes."""
+    return re.sub(r'\\(.)|"', r"\1", text).strip()
+
+
+def with_uri_part(uri: sipherd.Uri, **part: str) -> str:
+    """Return a URI with another user or host. A tel URI has its number as the user, and no host."""
+    if uri.scheme == "tel":
+        return re.sub(r":[^;]*", lambda _: f":{part.get('user', uri.user)}", str(uri), count=1)
+    return str(uri.replace(user=part.get("user"), host=part.get("host"), port=uri.port))
+
+
 def is_first_hop(request: sipherd.Request, reply: sipherd.Reply) -> bool:
     """Implement `is_first_hop()` for a response: True if the top Record-Route is ours or absent."""
     route = reply.received.headers.get("Record-Route")
     return route is None or is_myself(request, name_addr(route, "uri") or "")
 
 
-def is_nat_contact(request: sipherd.Request) -> bool:
-    """Return True if lookup() has found a contact behind NAT."""
-    return bool(getattr(request.values.get("destination"), "behind_nat", False))
+def save_with_flags(request: sipherd.Request, **flags: Any) -> bool:
+    """Implement `save()` with branch flags, which the table `branch_flags` keeps for a contact."""
+    contact = request.received.contact_uri
+    if not request.save():
+        return False
+    if contact:
+        key = f"{request.received.to_uri.user.lower()} {contact.host} {contact.port}"
+        if names := " ".join(name for name, is_set in flags.items() if is_set):
+            request.table("branch_flags").set(key, names, seconds=7 * 86_400)
+        else:
+            request.table("branch_flags").remove(key)
+    return True
+
+
+def has_stored_flag(request: sipherd.Request, contact: Any, name: str) -> bool:
+    """Return True if `contact` is a registered one, and `save_with_flags()` stored the flag."""
+    if not getattr(contact, "aor", None):
+        return False
+    key = f"{contact.aor.partition('@')[0].lower()} {contact.uri.host} {contact.uri.port}"
+    return name in str(request.table("branch_flags").get(key, "")).split()
+
+
+def is_nat_contact(contact: Any) -> bool:
+    """Return True if `contact` is a registered one, and sipherd has detected NAT."""
+    return bool(getattr(contact, "behind_nat", False))
 
 
 def nat_test(message: sipherd.Snapshot, source: sipherd.Address | None, tests: int) -> bool:
@@ -79,7 +150,7 @@ def nat_test(message: sipherd.Snapshot, source: sipherd.Address | None, tests: i
     return bool(
         (tests & 1 and is_within(host, *private))
         or (tests & 4 and is_within(message.via_host, *private))
-        or (media and any(is_within(each, *private) for each in media))
+        or any(is_within(address, *private) for address in media)
         or (tests & 32 and is_within(source.host, *private))
         or (tests & 64 and source.transport in ("ws", "wss"))
         or (tests & 128 and host and (port or 5060) != source.port)
@@ -93,9 +164,11 @@ def rtpengine_options(flags: str) -> dict[str, Any]:
     for profile, pattern in (
         ("rtp", "(RTP/)?AVP|RTP"),
         ("srtp", "RTP/SAVP|SRTP"),
-        ("webrtc", ".*/SAVPF"),
+        ("webrtc", ".*/SAVPF|UDP/TLS/RTP/SAVP"),
     ):
-        if any(re.fullmatch(pattern, each, re.I) for each in flags.split()):
+        if any(
+            re.fullmatch(f"(transport-protocol=)?({pattern})", flag, re.I) for flag in flags.split()
+        ):
             options["callee"] = profile
     ends = r"(?<!\S)(?:direction=|in-iface=|out-iface=|(?=(?:in|ex)ternal\b))(\S+)"
     if len(networks := re.findall(ends, flags)) == 2:
@@ -116,6 +189,20 @@ def media_options(request: sipherd.Request, **options: Any) -> dict[str, Any]:
     """
     request.values["media"] = request.values.get("media", {}) | options
     return dict(request.values["media"])
+
+
+def anchor_branch_media(request: sipherd.Request, **options: Any) -> None:
+    """Anchor the media for one of several branches. If they ask for different media profiles,
+    each one's transport decides between WebRTC and RTP.
+    """
+    profiles = request.values.setdefault("media profiles", set())
+    profiles.add(options.get("callee"))
+    if len(profiles) > 1:
+        options["callee"] = ""
+    try:
+        request.anchor_media(**options)
+    except RuntimeError:
+        request.log("media is not anchored, because the first attempt was not", level="warning")
 
 
 def fix_nated_sdp(sdp: sipherd.Sdp, lines: str, address: str) -> None:

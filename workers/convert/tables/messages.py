@@ -13,19 +13,22 @@ request.in_dialog | has_totag
 request.came_by_our_route, request.has_route | loose_route
     loose_route $rc
     loose_route_mode (0|1) $rc
-request.came_by_our_route | bool
+request.came_by_our_route | hiding_match
     topology_hiding_match
 request.from_caller | is_direction
     is_direction (upstream|downstream)
 the number of Via headers | is_first_hop
     is_first_hop
 request.record_route() | record_route
-    record_route
+    record_route (;.*)
     record_route_preset record_route_advertised_address (...)
+[listen] udp = ["10.0.0.1:5060=192.0.2.1:5060"] | advertised_address
+    set_advertised_address set_advertised_port (*)
 request.headers.append("X-Name", value) | add_header
     append_hf insert_hf (*, *)
 del request.headers["X-Name"] | remove_header
-    remove_hf remove_hf_re remove_hf_glob (*)
+    remove_hf (*, r|g)
+    remove_hf_re remove_hf_glob (*)
 request.headers.add("Diversion", uri) | add_diversion
     add_diversion (*, *)
 request.body, request.sdp | has_body
@@ -37,6 +40,10 @@ request.sdp | sdp
 request.replace_body(body, content_type) | set_body
     set_body (*, *)
     remove_body strip_body
+request.headers, request.replace_body() | substitute
+    subst subst_body (*)
+    subst_hf (*, *, [fla])
+    replace replace_all replace_body replace_body_all (*, *)
 request.dialog.set_variable(name, value) | route_parameter
     add_rr_param check_route_param (*)
 sipherd responds to the source address of a party behind NAT | done
@@ -109,9 +116,9 @@ this mid-registrar feature is not supported | missing calls
     mid_registrar_lookup contact_param_encode contact_param_decode contact_param_decode_ruri
     contact_param_rm pcscf_save
 edit the message in Python: request.headers, request.sdp.text | missing calls
-    subst subst_body subst_hf replace_body replace_body_all add_body
+    add_body search_append search_append_body
     codec_delete_except_re sdp_remove_codecs_by_id sdp_keep_codecs_by_id sdp_remove_media
-    sdp_remove_line_by_prefix stream_delete remove_body_part replace replace_all sdp_transport
+    sdp_remove_line_by_prefix stream_delete remove_body_part sdp_transport
     codec_move_up codec_move_down append_hf_value insert_hf_value
 a policy cannot send in-dialog requests of its own | missing calls
     t_uac_send dlg_bye dlg_terminate dlg_end_dlg dlg_req_within dlg_send_sequential
