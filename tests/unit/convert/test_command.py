@@ -88,7 +88,7 @@ def test_command_line_defines_may_have_values(tmp_path):
 
 def test_a_value_from_the_command_line_keeps_its_bytes(tmp_path):
     made = convert_text(tmp_path, ROUTE.format("$rU = NAME + $fU;\nt_relay();"), NAME='"\udcf6"')
-    assert 'user="\\udcf6" +' in body(made)
+    assert '"\\udcf6" +' in body(made)
 
 
 @pytest.mark.parametrize(

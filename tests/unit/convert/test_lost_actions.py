@@ -120,7 +120,7 @@ def test_wrong_passwords_are_counted_but_first_challenges_are_not(tmp_path):
         ('if ($moon =~ "a") exit;', '$moon"), "a"):'),
         ('if (is_method("INFO")) { $avp(s:wait) = 3; t_relay(); }', '"response_timeout"'),
         ("if (loose_route()) $du = $null; t_relay();", "request.remove_routes()"),
-        ('$ru = "sip:" + $fd;', 'uri_part(str(request.received.from_uri), "host")'),
+        ('$ru = "sip:" + $fd;', "uri_host(request.received.from_uri)"),
     ],
 )
 def test_policy_keeps_the_effect(tmp_path, main, code):

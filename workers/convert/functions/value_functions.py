@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import ipaddress
 import re
-from collections.abc import Callable
 from typing import Final
 
 from workers.convert.functions.external_lookups import (
@@ -15,7 +14,12 @@ from workers.convert.functions.external_lookups import (
 )
 from workers.convert.functions.log_lines import LEVEL_BY_FUNCTION, convert_log
 from workers.convert.functions.shared_tables import build_table
-from workers.convert.language.arguments import argument_text, literal_text, translate_argument
+from workers.convert.language.arguments import (
+    CallTranslator,
+    argument_text,
+    literal_text,
+    translate_argument,
+)
 from workers.convert.language.assignments import emit_lookup_with_outputs, emit_variable_assignment
 from workers.convert.language.comparisons import build_null_test
 from workers.convert.language.matching import translate_pattern, validated_regex_literal
@@ -44,10 +48,9 @@ from workers.convert.output.code import (
     is_unsupported,
     negate_expression,
 )
-from workers.convert.script.grammar import Call, format_expression
+from workers.convert.script.grammar import Call, Literal, format_expression
 from workers.convert.tables.mappings import SEVERITY_SECURITY
 
-CallTranslator = Callable[[TranslationScope, Call], PythonExpression]
 # Functions whose arguments are all strings; {0} and {1} stand for them.
 _STRING_TEST_TEMPLATES: Final = {
     "starts_with": "{0}.startswith({1})",
@@ -69,8 +72,13 @@ _STRING_TEST_TEMPLATES: Final = {
 
 
 def _translate_string_arguments(scope: TranslationScope, call: Call) -> list[PythonExpression]:
-    """Translate a call's arguments as strings, in which a variable that is null is "<null>"."""
-    return [translate_text(scope, literal_text(scope, argument)) for argument in call.arguments]
+    """Translate a call's arguments as strings. Null is "<null>" within quotes, and else ""."""
+    return [
+        translate_text(scope, literal_text(scope, argument))
+        if isinstance(argument, Literal)
+        else as_str(translate_argument(scope, argument))
+        for argument in call.arguments
+    ]
 
 
 def _report_unsupported_arguments(scope: TranslationScope, call: Call) -> PythonExpression:
@@ -116,10 +124,10 @@ def _convert_operator(scope: TranslationScope, call: Call) -> PythonExpression:
 
 def _convert_search(scope: TranslationScope, call: Call) -> PythonExpression:
     """Translate `search()` and `search_body()`, whose anchors match at each line."""
-    pattern = translate_pattern(scope, scope.translate_as_value(call.arguments[0]))
+    pattern = translate_pattern(scope, scope.translate_as_value(call.arguments[0]), by_line=True)
     message = received_message_code(scope)
     text = f"{message}.text" if call.name == "search" else f"decode({message}.body)"
-    code = PythonExpression(f"re.search({pattern.text}, {text}, re.I | re.M)", BOOL_TYPE)
+    code = PythonExpression(f"matches({text}, {pattern.text}, re.I | re.M)", BOOL_TYPE)
     return pattern if is_unsupported(pattern) else code
 
 
@@ -135,8 +143,9 @@ def _convert_pcre_match(scope: TranslationScope, call: Call) -> PythonExpression
         for option in options
         if (scope.modparam(f"regex.pcre_{option}") or "0") != "0"
     ]
-    arguments = ", ".join([pattern.text, text.text, *([" | ".join(flags)] if flags else [])])
-    return PythonExpression(f"re.search({arguments})", BOOL_TYPE)
+    return PythonExpression(
+        f"matches({text.text}, {pattern.text}, {' | '.join(flags) or 're.NOFLAG'})", BOOL_TYPE
+    )
 
 
 def _convert_is_present_hf(scope: TranslationScope, call: Call) -> PythonExpression:

@@ -8,7 +8,7 @@ from typing import Final
 
 from workers.convert.language.scope import REPLY_ROUTE_CONTEXT, TranslationScope
 from workers.convert.language.variables import translate_format_string
-from workers.convert.output.code import PythonExpression, as_str
+from workers.convert.output.code import PythonExpression, as_str, constant_value
 from workers.convert.script.grammar import (
     BinaryOperation,
     Call,
@@ -69,7 +69,9 @@ def translate_argument(scope: TranslationScope, value: Expression) -> PythonExpr
     """
     if isinstance(value, Literal) and value.kind == QUOTED:
         return translate_format_string(scope, literal_text(scope, value))
-    return scope.translate_as_value(value)
+    code = scope.translate_as_value(value)
+    text = None if isinstance(value, Variable) else constant_value(code)  # such as NAME + ": $rU"
+    return code if text is None else translate_format_string(scope, text)
 
 
 def literal_text(scope: TranslationScope, value: Expression) -> str:
@@ -102,6 +104,8 @@ def _flatten_concatenation(scope: TranslationScope, value: Expression) -> str | 
         return None
     left = _flatten_concatenation(scope, value.left)
     right = _flatten_concatenation(scope, value.right)
+    if isinstance(value.right, Literal) and not isinstance(value.left, Variable):
+        right = literal_text(scope, value.right)  # a number is appended to a string
     return None if left is None or right is None else left + right
 
 

@@ -22,6 +22,7 @@ from workers.convert.language.variables import (
 )
 from workers.convert.output.code import (
     BOOL_TYPE,
+    INT_TYPE,
     NULLABLE_TYPES,
     TRUE_LITERAL,
     PythonExpression,
@@ -64,13 +65,19 @@ def translate_assignment(scope: TranslationScope, statement: AssignStatement) ->
         scope.variable_assigners[setting](scope, variable, code)
     elif setting:
         scope.add_report_note(f"{target}: its effect through {setting} is not converted")
-    if (is_valid := _build_operand_not_null_test(scope, value)) == TRUE_LITERAL:
+    is_valid = _build_operand_not_null_test(scope, value, statement.operator == "+=")
+    if is_valid == TRUE_LITERAL:
         emit_variable_assignment(scope, target, code)
     else:
         emit_conditional_assignments(scope, is_valid, {target: code})
+    if not scope.is_kamailio:  # there, an assignment has a return code too
+        scope.return_code = PythonExpression("1", INT_TYPE)
+        scope.function_with_unknown_error_code = ""
 
 
-def _build_operand_not_null_test(scope: TranslationScope, value: Expression) -> PythonExpression:
+def _build_operand_not_null_test(
+    scope: TranslationScope, value: Expression, is_compound: bool
+) -> PythonExpression:
     """Return the condition that an assignment's arithmetic operand is not null.
 
     OpenSIPS skips an assignment that calculates with null.
@@ -80,7 +87,9 @@ def _build_operand_not_null_test(scope: TranslationScope, value: Expression) -> 
     if scope.is_kamailio or not isinstance(value, BinaryOperation):
         return TRUE_LITERAL
     is_sum = value.operator == "+" and isinstance(script_constant_value(scope, value.right), int)
-    if not isinstance(value.left, Variable) or not (is_sum or value.operator in "-*/%&|^"):
+    if not isinstance(value.left, Variable) or not (
+        is_sum or is_compound or value.operator in "-*/%&|^"
+    ):
         return TRUE_LITERAL
     left = scope.translate_as_value(value.left)
     return negate_expression(build_null_test(left)) if left.kind in NULLABLE_TYPES else TRUE_LITERAL

@@ -22,6 +22,7 @@ from workers.convert.language.switches import CaseLabelComparison
 from workers.convert.language.variables import script_constant_value, translate_variable
 from workers.convert.output.code import (
     ADDITION_PRECEDENCE,
+    ANY_TYPE,
     ATOM_PRECEDENCE,
     BOOL_TYPE,
     COMPARISON_PRECEDENCE,
@@ -32,6 +33,7 @@ from workers.convert.output.code import (
     OPTIONAL_INT_TYPE,
     OPTIONAL_STR_TYPE,
     RETURN_CODE_PATTERN,
+    STR_OR_INT_TYPE,
     STR_TYPE,
     TRUE_LITERAL,
     PythonExpression,
@@ -65,6 +67,7 @@ _OPERATOR_FUNCTIONS: Final = {
     "<=": operator.le,
     ">=": operator.ge,
 }
+_MIXED_TYPES: Final = (ANY_TYPE, STR_OR_INT_TYPE)
 COMPARISON_OPERATORS: Final = frozenset(
     [*_OPERATOR_FUNCTIONS, *_NEGATED_OPERATORS, *_NEGATED_OPERATORS.values()]
 )
@@ -117,14 +120,17 @@ def _translate_keyword_test(
         return PythonExpression(
             f'":" {among} {translate_variable(scope, "$si").text}', BOOL_TYPE, COMPARISON_PRECEDENCE
         )
+    is_address = left in ("src_ip", "dst_ip")
     if not isinstance(value.right, Literal):
-        return None
+        if not is_address:
+            return None
+        network = as_str(scope.translate_as_value(value.right)).text  # an address or a network
+        if re.search(r"^[^:]*[a-z][^:]*$", scope.constants.get(network, ""), re.I):
+            scope.add_report_note(f"{network}: a host name is not resolved", SEVERITY_SECURITY)
+        address = scope.translate_as_value(value.left).text
+        return PythonExpression(f"is_within({address}, {network})", BOOL_TYPE)
     text = scope.defines.get(value.right.text, value.right.text).strip()
-    if (
-        left in ("src_ip", "dst_ip")
-        or value.right.kind == ADDRESS_TOKEN
-        or re.match(r"\d+\.\d", text)
-    ):
+    if is_address or value.right.kind == ADDRESS_TOKEN or re.match(r"\d+\.\d", text):
         return _translate_address_test(scope, value, re.sub(r"[][\"']", "", text))
     return None
 
@@ -180,7 +186,10 @@ def _compare_operands(
                 if value.operator == "!="
                 else FALSE_LITERAL
             )
-        return _compare_as_opensips(comparator, left, right)
+        code = _compare_as_opensips(comparator, left, right)
+        if isinstance(constant, int) and value.operator == "!=" and left.kind in _MIXED_TYPES:
+            return logical_or(PythonExpression(f"isinstance({left.text}, str)", BOOL_TYPE), code)
+        return code
     if comparator == "eq":
         return _build_python_comparison("==", as_str(left), as_str(right))
     return (
@@ -278,7 +287,7 @@ def _compare_as_opensips(
             if left.kind == OPTIONAL_STR_TYPE and text.isdigit()
             else as_str(left)
         )
-        if text.lower() != text.upper() and not left.text.endswith((".host", ".transport")):
+        if text.lower() != text.upper() and not left.text.endswith(".transport"):
             left = PythonExpression(
                 f"{left.as_parenthesized_operand(ATOM_PRECEDENCE)}.lower()", STR_TYPE
             )
@@ -295,8 +304,6 @@ def _build_python_comparison(
         return (
             TRUE_LITERAL if _OPERATOR_FUNCTIONS[comparator](left_constant, other) else FALSE_LITERAL
         )
-    if left.text.endswith("uri.host") and other and re.fullmatch(r"[a-zA-Z0-9.-]+", other):
-        right = str_literal(other.lower())  # the policy API gives hosts in lower case
     text = (
         f"{left.as_parenthesized_operand(ADDITION_PRECEDENCE)} {comparator} "
         f"{right.as_parenthesized_operand(ADDITION_PRECEDENCE)}"

@@ -31,6 +31,7 @@ from workers.convert.output.code import (
     is_side_effect_free,
     logical_and,
     negate_expression,
+    parse_expression,
     simplify_return_code,
 )
 from workers.convert.output.layout import (
@@ -282,7 +283,7 @@ def _translate_branches(
     start, assigned = scope.flow_state, scope.current_function.assigned_variables
     rc, inexact_rc = scope.return_code, scope.function_with_unknown_error_code
     reason = "".join(scope.skip_reasons[-1:]) or explain_unreachable(statement)
-    made, ends, assigned_at_ends, codes = list[CodeNodes](), UNREACHABLE_STATE, [], set()
+    branches, ends, assigned_at_ends, codes = list[CodeNodes](), UNREACHABLE_STATE, [], set()
     for test_result, body in ((True, statement.then_body), (False, statement.else_body)):
         condition = code if test_result else negate_expression(code)
         scope.flow_state = scope.narrow_flow_state(start, statement.test, test_result)
@@ -294,7 +295,7 @@ def _translate_branches(
                 scope.report.record_verdict(
                     body[0].first_line, body[-1].last_line, VERDICT_NOTHING_TO_DO, reason
                 )
-            made.append([])
+            branches.append([])
             continue
         if scope.return_code in FAILURE_RETURN_CODES and "relay" in conversion_modes(
             statement.test
@@ -305,20 +306,24 @@ def _translate_branches(
             scope.add_facts(
                 Fact.AUTH_REJECTION_ALREADY_SENT, removed=[Fact.NOT_YET_REPLIED_OR_RELAYED]
             )
-        made.append(simplify_nodes(scope.translate_block(body)))
+        branches.append(simplify_nodes(scope.translate_block(body)))
         if (
             is_rejected
             and scope.flow_state
             and not scope.may_have_fact(Fact.AUTH_REJECTION_ALREADY_SENT)
         ):
-            made[-1].append(JumpNode("exit"))  # the script has omitted it after its challenge
+            branches[-1].append(JumpNode("exit"))  # the script has omitted it after its challenge
         elif scope.flow_state:
             ends = ends.merged_with(scope.flow_state)
             assigned_at_ends.append(scope.current_function.assigned_variables)
-            codes.add(scope.return_code)
+            # OpenSIPS overwrites `$rc` with the condition's value if it has no branch to run.
+            is_kept = body or scope.is_kamailio
+            codes.add(
+                scope.return_code if is_kept else parse_expression(f"{test_result:d}", INT_TYPE)
+            )
     scope.flow_state, scope.return_code = ends, codes.pop() if len(codes) == 1 else None
     scope.current_function.assigned_variables = set.intersection(*assigned_at_ends or [assigned])
-    return made
+    return branches
 
 
 def _return_code_in_branch(

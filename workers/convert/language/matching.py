@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import re
 import warnings
-from functools import cache
+from functools import cache, reduce
 
 from workers.convert.language.flow_state import TRACKED_SIP_METHODS
 from workers.convert.language.scope import REPLY_ROUTE_CONTEXT, TranslationScope
@@ -22,6 +22,7 @@ from workers.convert.output.code import (
     as_str,
     constant_value,
     logical_or,
+    parse_expression,
     quote_python_string,
     regex_literal,
     str_literal,
@@ -86,14 +87,19 @@ def translate_regex_match(
     return PythonExpression(f"matches({text}, {pattern.text})", BOOL_TYPE)
 
 
-def translate_pattern(scope: TranslationScope, pattern: PythonExpression) -> PythonExpression:
+def translate_pattern(
+    scope: TranslationScope, pattern: PythonExpression, by_line: bool = False
+) -> PythonExpression:
     """Convert a POSIX extended regular expression, if possible now and otherwise at run time."""
     source = constant_value(as_str(pattern))
     if source is None:
-        return PythonExpression(f"python_regex({as_str(pattern).text})", STR_TYPE)
+        option = ", by_line=True" * by_line
+        return PythonExpression(f"python_regex({as_str(pattern).text}{option})", STR_TYPE)
     if re.search(r"(?<!\\)(?:\\\\)*\\d", source):
         scope.add_report_note(f"{source}: \\d is the letter d, as in the original, not a digit")
-    return validated_regex_literal(scope, python_regex(source))
+    if re.search(r"\{[\d,]+\}[+?]", source):
+        scope.add_report_note(f"{source}: Python reads + or ? after {{}} differently: add a group")
+    return validated_regex_literal(scope, python_regex(source, by_line))
 
 
 def validated_regex_literal(scope: TranslationScope, pattern: str) -> PythonExpression:
@@ -122,32 +128,22 @@ def build_status_test(scope: TranslationScope, name: str, pattern: str) -> Pytho
 @cache
 def _build_status_set_test(name: str, pattern: str) -> PythonExpression:
     runs: list[list[int]] = []
-    for each in map(int, filter(re.compile(pattern).search, map(str, range(100, 700)))):
-        if runs and runs[-1][-1] == each - 1:
-            runs[-1].append(each)
+    for status in map(int, filter(re.compile(pattern).search, map(str, range(100, 700)))):
+        if runs and runs[-1][-1] == status - 1:
+            runs[-1].append(status)
         else:
-            runs.append([each])
-    singles = [run[0] for run in runs if len(run) == 1]
-    made = FALSE_LITERAL
-    if len(singles) > 1:
-        runs = [run for run in runs if len(run) > 1]
-        made = PythonExpression(
-            f"{name} in ({', '.join(map(str, singles))})", BOOL_TYPE, COMPARISON_PRECEDENCE
-        )
-    for run in runs:
-        made = logical_or(made, _build_status_range_test(name, run[0], run[-1]))
-    return made
+            runs.append([status])
+    runs.sort(key=lambda run: len(run) > 1)  # so that single codes merge into one test
+    tests = (_build_status_range_test(name, run[0], run[-1]) for run in runs)
+    return reduce(logical_or, tests, FALSE_LITERAL)
 
 
 def _build_status_range_test(name: str, first: int, last: int) -> PythonExpression:
+    if (first, last) == (100, 699):
+        return TRUE_LITERAL
     if first == last:
-        return PythonExpression(f"{name} == {first}", BOOL_TYPE, COMPARISON_PRECEDENCE)
-    if last == 699:
-        return (
-            TRUE_LITERAL
-            if first == 100
-            else PythonExpression(f"{name} >= {first}", BOOL_TYPE, COMPARISON_PRECEDENCE)
-        )
-    if first == 100:
-        return PythonExpression(f"{name} < {last + 1}", BOOL_TYPE, COMPARISON_PRECEDENCE)
+        return parse_expression(f"{name} == {first}", BOOL_TYPE)
+    if first == 100 or last == 699:
+        limit = f">= {first}" if last == 699 else f"< {last + 1}"
+        return parse_expression(f"{name} {limit}", BOOL_TYPE)
     return PythonExpression(f"{first} <= {name} <= {last}", BOOL_TYPE, COMPARISON_PRECEDENCE)

@@ -17,11 +17,8 @@ from workers.convert.language.flow_state import (
     narrow_state_by_condition,
 )
 from workers.convert.output.code import (
-    AND_PRECEDENCE,
     ANY_TYPE,
-    ATOM_PRECEDENCE,
     BOOL_TYPE,
-    COMPARISON_PRECEDENCE,
     FALSE_LITERAL,
     NOT_PRECEDENCE,
     TRUE_LITERAL,
@@ -30,6 +27,7 @@ from workers.convert.output.code import (
     is_unsupported,
     logical_and,
     negate_expression,
+    parse_expression,
     quote_python_string,
     split_outside_brackets,
 )
@@ -407,9 +405,8 @@ class TranslationScope:
                 return
             test = TRUE_LITERAL
             for item in before:
-                test = logical_and(
-                    test, negate_expression(_parse_or_operand(item.removeprefix(" or ")))
-                )
+                operand = parse_expression(item.removeprefix(" or "), BOOL_TYPE)
+                test = logical_and(test, negate_expression(operand))
             self.emitted_nodes.append(IfNode(test, [line], []))
 
     def emit_line(self, text: str, note: str = "") -> None:
@@ -572,25 +569,6 @@ class TranslationScope:
         self.current_function.assigned_variables.add(name)
 
 
-def _parse_or_operand(text: str) -> PythonExpression:
-    """Convert the source text of one operand of an `or` into a `PythonExpression`.
-
-    The operator precedence is inferred from the text, so that parentheses can be added correctly
-    later.
-    """
-    if len(split_outside_brackets(text, (" and ",))) > 1:
-        return PythonExpression(text, BOOL_TYPE, AND_PRECEDENCE)
-    return PythonExpression(
-        text,
-        BOOL_TYPE,
-        NOT_PRECEDENCE
-        if text.startswith("not ")
-        else COMPARISON_PRECEDENCE
-        if "=" in text
-        else ATOM_PRECEDENCE,
-    )
-
-
 def _function_names(blocks: Mapping[tuple[str, str], RouteBlock]) -> dict[tuple[str, str], str]:
     """Return a unique Python function name for each route."""
     found = {("route", ""): "on_request", ("onreply_route", ""): "every_reply"}
@@ -613,7 +591,7 @@ RESERVED_PYTHON_NAMES: Final = frozenset(
     split_words(
         "request reply server sipherd on_request every_reply answer result found text user"
         " on_failure on_reply on_branch destination branches gateway gateways resource"
-        " relay_options"
+        " relay_options lookup_result socket failure attempts first_target last_target"
         " first_attempt is_serial drop_branch relayed follows_route reply_headers media"
     )
 ).union(SOURCE_BY_HELPER_FUNCTION, IMPORT_LINE_BY_NAME, kwlist, dir(builtins))

@@ -13,8 +13,10 @@ from functools import cache
 from typing import Final
 
 from workers.convert.language.scope import (
+    CONTEXT_BY_ROUTE_TYPE,
     DEFAULT_ONREPLY_ROUTE_KEY,
     REPLY_ROUTE_CONTEXT,
+    REQUEST_ROUTE_CONTEXT,
     TranslationScope,
 )
 from workers.convert.language.variables import (
@@ -64,6 +66,7 @@ _MODPARAM_VARIABLE_KEY_PREFIX: Final = "the modparam that names"
 # What the variable that a module parameter names says about the selected gateway.
 _GATEWAY_FIELD_BY_MODPARAM: Final = {
     "modparam dispatcher.attrs_avp": "attrs",
+    "modparam dispatcher.dst_avp": "uri",
     "modparam drouting.gw_attrs_avp": "attrs",
     "modparam drouting.gw_id_avp": "name",
     "_dsdst_=>attrs": "attrs",
@@ -109,10 +112,10 @@ def modparam_using_variable(scope: TranslationScope, variable: ParsedVariable) -
         for setting, value in list(scope.constants.items()):
             if not setting.startswith("modparam ") or setting.endswith(_SUPPORTED_AVP_MODPARAMS):
                 continue
-            found = re.findall(r"\$\(?(\w+)\((?:[si]:)?([\w.-]+)", value)
-            found += [(item, value) for item in re.findall("x?avp", setting.partition(".")[2])]
+            named = re.findall(r"\$\(?(\w+)\((?:[si]:)?([\w.-]+)", value)
+            named += [(item, value) for item in re.findall("x?avp", setting.partition(".")[2])]
             scope.constants |= {
-                f"{_MODPARAM_VARIABLE_KEY_PREFIX} {base} {name}": setting for base, name in found
+                f"{_MODPARAM_VARIABLE_KEY_PREFIX} {base} {name}": setting for base, name in named
             }
     return scope.constants.get(
         f"{_MODPARAM_VARIABLE_KEY_PREFIX} {variable.variable_class} "
@@ -157,9 +160,7 @@ def _record_write(scope: TranslationScope, name: str, kind: str) -> None:
 def _avp_needs_stack(scope: TranslationScope, name: str) -> bool:
     """Return True if an AVP must be stored as a list, because the script reads its older values."""
     facts = _known_types(scope, f"stack {name}")
-    writes = len(
-        facts - {_AVP_USAGE_READ_BY_INDEX, _AVP_USAGE_POPPED, _AVP_USAGE_WRITTEN_REPEATEDLY}
-    )
+    writes = sum(fact.startswith("write") for fact in facts)
     return _AVP_USAGE_READ_BY_INDEX in facts or (
         _AVP_USAGE_POPPED in facts and (_AVP_USAGE_WRITTEN_REPEATEDLY in facts or writes > 2)
     )
@@ -207,8 +208,8 @@ def read_script_variable(
             return scope.report_unsupported(text, f"only {setting} sets it")
         if _may_be_set_outside_converted_code(scope, variable):
             scope.add_report_note(f"{text}: no converted statement sets it")
-    if variable.variable_class in ("avp", "xavp") and _is_avp_hidden_in_reply(scope, name):
-        scope.add_report_note(f"{text}: the original hides the request's AVPs in this route")
+    if variable.variable_class in ("avp", "xavp") and _is_avp_hidden(scope, name):
+        scope.add_report_note(f"{text}: the original hides the request's AVPs from the reply route")
     if variable.variable_class == "avp" and (
         variable.subscript not in ("", "0") or _avp_needs_stack(scope, name)
     ):
@@ -243,22 +244,24 @@ def _may_be_set_outside_converted_code(scope: TranslationScope, variable: Parsed
 @cache
 def _assigned_variables(script: str) -> set[tuple[str, str]]:
     """Return the class and lower-case name of each variable that any line of a script assigns."""
-    found = re.findall(r"(\w+)\((?:[si]:)?([^()]*)\)(?:\[[^\]]*\]\))?\s*[:+]?=(?![=~])", script)
-    return {(base, name.lower()) for base, name in found}
+    pairs = re.findall(r"(\w+)\((?:[si]:)?([^()]*)\)(?:\[[^\]]*\]\))?\s*[:+]?=(?![=~])", script)
+    return {(base, name.lower()) for base, name in pairs}
 
 
-def _is_avp_hidden_in_reply(scope: TranslationScope, name: str) -> bool:
-    """Return True if an AVP is read in a reply route to which its value from the request is not
-    visible.
+def _is_avp_hidden(scope: TranslationScope, name: str) -> bool:
+    """Return True if an AVP is read here and set on the other side of a reply route's boundary,
+    where the original gives the reply route its own AVPs.
     """
-    if scope.context != REPLY_ROUTE_CONTEXT or name in scope.current_function.assigned_variables:
-        return False
-    is_off = not scope.is_kamailio and (scope.modparam("tm.onreply_avp_mode") or "0") == "0"
-    previous = scope.previous_pass_variable_usage.get(name)
-    is_foreign = previous and any(
-        "reply" not in writing_route for writing_route in previous.writing_routes
+    is_separate = scope.current_function.name == DEFAULT_ONREPLY_ROUTE_KEY or not (
+        scope.is_kamailio or scope.is_modparam_enabled("tm.onreply_avp_mode")
     )
-    return bool(is_foreign and (is_off or scope.current_function.name == DEFAULT_ONREPLY_ROUTE_KEY))
+    previous = scope.previous_pass_variable_usage.get(name)
+    if not is_separate or not previous or name in scope.current_function.assigned_variables:
+        return False
+    contexts = {CONTEXT_BY_ROUTE_TYPE[key.partition("[")[0]] for key in previous.writing_routes}
+    if scope.context == REPLY_ROUTE_CONTEXT:
+        return bool(contexts - {REPLY_ROUTE_CONTEXT})
+    return REPLY_ROUTE_CONTEXT in contexts and scope.context != REQUEST_ROUTE_CONTEXT
 
 
 def _read_single_value(
@@ -267,7 +270,8 @@ def _read_single_value(
     members, key = _known_types(scope, name), quote_python_string(name)
     is_set = name in scope.current_function.assigned_variables
     usage, previous = scope.get_variable_usage(name), scope.previous_pass_variable_usage.get(name)
-    usage.may_read_previous_run_value |= not is_set
+    is_recursive = scope.current_function.name in scope.current_function.reachable_route_keys
+    usage.may_read_previous_run_value |= is_recursive or not is_set
     kind = _union_type(members if is_set else members | {initial.kind})
     may_be_stale = usage.may_read_previous_run_value or (
         previous and previous.may_read_previous_run_value
@@ -357,17 +361,10 @@ def write_script_variable(
     _record_write(scope, name, NONE_TYPE if is_unsupported(code) else code.kind)
     if variable.variable_class == "avp":
         facts = scope.get_variable_usage(f"stack {name}").value_types
-        writes = facts - {
-            _AVP_USAGE_READ_BY_INDEX,
-            _AVP_USAGE_POPPED,
-            _AVP_USAGE_WRITTEN_REPEATEDLY,
-        }
-        facts.add(f"write {len(writes)} in {scope.current_function.name}")
-        facts |= (
-            {_AVP_USAGE_POPPED}
-            if code.kind in NULLABLE_TYPES and variable.subscript != "*"
-            else set()
-        )
+        writes = sum(fact.startswith("write") for fact in facts)
+        facts.add(f"write {writes} in {scope.current_function.name}")
+        if code.kind in NULLABLE_TYPES and variable.subscript != "*":
+            facts.add(_AVP_USAGE_POPPED)
         facts |= {_AVP_USAGE_WRITTEN_REPEATEDLY} if _may_statement_run_repeatedly(scope) else set()
     if is_unsupported(code):
         scope.emit_side_effects(code)

@@ -26,9 +26,9 @@ from workers.convert.output.code import (
     as_int,
     as_str,
     is_unsupported,
+    parse_expression,
     quote_python_string,
     regex_literal,
-    split_outside_brackets,
     strip_or_none_suffix,
 )
 from workers.convert.runtime.values import python_regex
@@ -250,10 +250,7 @@ def _apply_transformation(
             value.text if is_argument else value.as_parenthesized_operand(ATOM_PRECEDENCE),
             *arguments,
         )
-        is_atom = len(split_outside_brackets(text, (" or ",))) == 1
-        return PythonExpression(
-            text, transformation.kind, ATOM_PRECEDENCE if is_atom else OR_PRECEDENCE
-        )
+        return parse_expression(text, transformation.kind)
 
     if transformation.null_handling == NULL_INPUT_ACCEPTED:
         return filled(code)
@@ -268,14 +265,7 @@ def _apply_transformation(
     ):
         return PythonExpression(f"{filled(plain).text} or None", kind, OR_PRECEDENCE)
     function = f"lambda text: {filled(PythonExpression('text', STR_TYPE)).text}"
-    function = re.sub(
-        r"^lambda text: (?:(len)\(text\)|text(\.\w+)\(\))$", _lambda_to_function_name, function
-    )
     return PythonExpression(f"transform({code.text}, {function})", kind)
-
-
-def _lambda_to_function_name(match: re.Match[str]) -> str:
-    return match[1] or f"str{match[2]}"
 
 
 def build_substitution(
@@ -287,7 +277,7 @@ def build_substitution(
     match = re.fullmatch(r"(?s)(.)((?:\\.|(?!\1).)*)\1((?:\\[^u]|(?!\1)[^\\])*)\1([gis]*)", rule)
     if not match:
         return None
-    pattern = python_regex(match[2])
+    pattern = python_regex(match[2], by_line="s" not in match[4])
     for group in (
         _REGEX_ALTERNATION_PATTERN.findall(pattern)
         if not _REGEX_MATCHING_TO_END_PATTERN.search(pattern)

@@ -205,6 +205,8 @@ class RouteTranslator(TranslationScope):
         if isinstance(last, IfStatement):
             then, other = map(self._with_implicit_return, (last.then_body, last.else_body))
             return [*body[:-1], replace(last, then_body=then, else_body=other)]
+        if isinstance(last, SwitchStatement | WhileStatement):  # reported, unless it always jumps
+            return [*body, JumpStatement(last.last_line, last.last_line, "return", Variable("$rc"))]
         if not isinstance(last, ExpressionStatement) or not isinstance(last.value, Call):
             return body
         rows = last.first_line, last.last_line
@@ -355,6 +357,7 @@ class RouteTranslator(TranslationScope):
         for item in switch_to_if_chain(statement, value):
             self.return_code = rc
             self._translate_statement(item)
+        self.return_code = None
 
     def _translate_jump(self, statement: JumpStatement) -> None:
         if statement.kind == "break" and self.flow_states_at_loop_breaks is not None:
@@ -366,8 +369,12 @@ class RouteTranslator(TranslationScope):
             code = as_bool(self.translate_as_condition(value))
         elif isinstance(value, Call):
             code = self.translate_return_code(value)
+        elif value is None:
+            code = FAILURE_RETURN_CODE if statement.kind == "break" else SUCCESS_RETURN_CODE
+        elif (code := self.translate_as_value(value)).kind == INT_TYPE or self.is_kamailio:
+            code = as_int(code)
         else:
-            code = as_int(self.translate_as_value(value)) if value else SUCCESS_RETURN_CODE
+            code = PythonExpression(f"return_code({code.text})", INT_TYPE)
         number, is_top = constant_number(code), not self.current_function.name.startswith("route")
         is_last = self.current_function.name == MAIN_ROUTE or is_top
         if not self.flow_state:

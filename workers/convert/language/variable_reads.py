@@ -10,7 +10,6 @@ from collections.abc import Callable
 from functools import cache
 from typing import Final
 
-from proxy.sip.uri import escape_user
 from workers.convert.functions.shared_tables import read_table_entry
 from workers.convert.language.scope import REPLY_ROUTE_CONTEXT, TranslationScope
 from workers.convert.language.script_variables import (
@@ -28,47 +27,40 @@ from workers.convert.language.variables import (
     translate_text,
 )
 from workers.convert.output.code import (
-    ADDITION_PRECEDENCE,
-    AND_PRECEDENCE,
     ANY_TYPE,
-    ATOM_PRECEDENCE,
     INT_TYPE,
     NONE_LITERAL,
     OPTIONAL_INT_TYPE,
     OPTIONAL_STR_TYPE,
-    OR_PRECEDENCE,
     STR_TYPE,
-    TERNARY_PRECEDENCE,
     PythonExpression,
     as_str,
     constant_value,
+    parse_expression,
     quote_python_string,
-    split_outside_brackets,
     str_literal,
-    strip_or_none_suffix,
 )
 from workers.convert.script.grammar import Literal
 from workers.convert.script.tokens import WORD_TOKEN
 
 MSG_APPLY_CHANGES_CALLS_KEY: Final = "calls of msg_apply_changes()"
-_URI_USER_EXPRESSION_PATTERN: Final = re.compile(r"(\S+uri)\.user or None")
-_URI_HOST_EXPRESSION_PATTERN: Final = re.compile(r"(\S+uri)\.host")
 _CONTACT: Final = 'MESSAGE.headers.get("Contact", "")'
 _CONTACT_PARAMS_EXPR: Final = f'name_addr({_CONTACT}, "params") or ""'
+_SECOND_VIA: Final = 'item(MESSAGE.headers.get_all("Via", split=True), 1)'
 _MESSAGE_VARIABLE_TABLE: Final = f"""
 str(MESSAGE.from_uri) | {STR_TYPE} | fu from from.uri
-MESSAGE.from_uri.user or None | {OPTIONAL_STR_TYPE} | fU from.user
-MESSAGE.from_uri.host | {STR_TYPE} | fd from.domain
+uri_user(MESSAGE.from_uri) or None | {OPTIONAL_STR_TYPE} | fU from.user
+uri_host(MESSAGE.from_uri) | {STR_TYPE} | fd from.domain
 name_addr(MESSAGE.headers["From"], "name") or None | {OPTIONAL_STR_TYPE} | fn from.display
 MESSAGE.from_tag or None | {OPTIONAL_STR_TYPE} | ft from.tag
 str(MESSAGE.to_uri) | {STR_TYPE} | tu to to.uri
-MESSAGE.to_uri.user or None | {OPTIONAL_STR_TYPE} | tU to.user
-MESSAGE.to_uri.host | {STR_TYPE} | td to.domain
+uri_user(MESSAGE.to_uri) or None | {OPTIONAL_STR_TYPE} | tU to.user
+uri_host(MESSAGE.to_uri) | {STR_TYPE} | td to.domain
 name_addr(MESSAGE.headers["To"], "name") or None | {OPTIONAL_STR_TYPE} | tn to.display
 MESSAGE.to_tag or None | {OPTIONAL_STR_TYPE} | tt to.tag
 MESSAGE.call_id | {STR_TYPE} | ci
 str(MESSAGE.cseq) | {STR_TYPE} | cs
-decode(MESSAGE.body) or None | {OPTIONAL_STR_TYPE} | rb
+decode(MESSAGE.body) | {STR_TYPE} | rb
 len(MESSAGE.body) | {INT_TYPE} | bs
 to_int(MESSAGE.headers.get("Content-Length")) | {OPTIONAL_INT_TYPE} | cl
 MESSAGE.text | {STR_TYPE} | mb
@@ -80,7 +72,8 @@ name_addr({_CONTACT}, "uri") | {OPTIONAL_STR_TYPE} | ct.fields(uri) sel(contact.
 uri_part(name_addr({_CONTACT}, "uri") or "", "host") | {OPTIONAL_STR_TYPE} | sel(contact.uri.host)
 param_value({_CONTACT_PARAMS_EXPR}, "expires") | {OPTIONAL_STR_TYPE} | sel(contact.expires)
 param_value(MESSAGE.headers["Via"], "branch") | {OPTIONAL_STR_TYPE} | sel(via[1].branch)
-item(MESSAGE.headers.get_all("Via", split=True), 1) | {OPTIONAL_STR_TYPE} | sel(via[2])
+{_SECOND_VIA} | {OPTIONAL_STR_TYPE} | sel(via[2])
+param_value({_SECOND_VIA} or "", "branch") | {OPTIONAL_STR_TYPE} | sel(via[2].branch)
 name_addr(MESSAGE.headers.get("P-Asserted-Identity", ""), "uri") | {OPTIONAL_STR_TYPE} | ai
 name_addr(MESSAGE.headers.get("P-Preferred-Identity", ""), "uri") | {OPTIONAL_STR_TYPE} | pu
 name_addr(MESSAGE.headers.get("Remote-Party-ID", ""), "uri") | {OPTIONAL_STR_TYPE} | re
@@ -108,12 +101,12 @@ _REQUEST_VARIABLE_TABLE: Final = f"""
 request.method | {STR_TYPE} | rm
 1 | {INT_TYPE} | mt
 str(request.original_uri) | {STR_TYPE} | ou ouri
-request.original_uri.user or None | {OPTIONAL_STR_TYPE} | oU
-request.original_uri.host | {STR_TYPE} | od
+uri_user(request.original_uri) or None | {OPTIONAL_STR_TYPE} | oU
+uri_host(request.original_uri) | {STR_TYPE} | od
 request.source.host | {STR_TYPE} | si src_ip
 request.source.port | {INT_TYPE} | sp
-"sip:" + str(request.source) + transport_suffix(request.source) | {STR_TYPE} | su
-"sip:" + str(request.source) + ";transport=" + request.transport | {STR_TYPE} | sut
+source_uri(request.source, omits_udp=True) | {STR_TYPE} | su
+source_uri(request.source, omits_udp=False) | {STR_TYPE} | sut
 request.transport | {STR_TYPE} | pr proto socket_in(proto)
 request.socket.rpartition(":")[0].strip("[]") | {STR_TYPE} | Ri socket_in(ip)
 int(request.socket.rpartition(":")[2]) | {INT_TYPE} | Rp socket_in(port)
@@ -134,33 +127,22 @@ getattr(reply.source, "host", "") | {STR_TYPE} | si src_ip
 getattr(reply.source, "port", 0) | {INT_TYPE} | sp
 getattr(reply.source, "transport", "") | {STR_TYPE} | pr proto socket_in(proto)
 """
+_OPENSIPS_VARIABLE_TABLE: Final = f"""
+decode(MESSAGE.body) or None | {OPTIONAL_STR_TYPE} | rb
+item(MESSAGE.headers.get_all("Contact", split=True)) | {OPTIONAL_STR_TYPE} | ct
+"""
 
 
-def _parse_rows(table: str) -> dict[str, PythonExpression]:
-    """Parse rows of the form `Python code | type | variable names`."""
-    found: dict[str, PythonExpression] = {}
-    for line in table.strip().splitlines():
-        text, _, rest = line.partition(" | ")
-        kind, _, names = rest.rpartition(" | ")
-        signs = {
-            " if ": TERNARY_PRECEDENCE,
-            " or ": OR_PRECEDENCE,
-            " and ": AND_PRECEDENCE,
-            " ": ADDITION_PRECEDENCE,
-        }
-        levels = (signs[sign] for sign in signs if split_outside_brackets(text, (sign,))[1:])
-        found |= dict.fromkeys(
-            names.split(), PythonExpression(text, kind, next(levels, ATOM_PRECEDENCE))
-        )
-    return found
-
-
-_REQUEST_ROUTE_VARIABLES: Final = _parse_rows(_MESSAGE_VARIABLE_TABLE) | _parse_rows(
-    _REQUEST_VARIABLE_TABLE
-)
-_REPLY_ROUTE_VARIABLES: Final = _parse_rows(_MESSAGE_VARIABLE_TABLE) | _parse_rows(
-    _REPLY_VARIABLE_TABLE
-)
+@cache
+def _message_variables(is_reply: bool, is_kamailio: bool) -> dict[str, PythonExpression]:
+    """Return the code for each variable in the tables, whose rows are `code | type | names`."""
+    table = _MESSAGE_VARIABLE_TABLE + _OPENSIPS_VARIABLE_TABLE * (not is_kamailio)
+    table += _REPLY_VARIABLE_TABLE if is_reply else _REQUEST_VARIABLE_TABLE
+    return {
+        name: parse_expression(text, kind)
+        for text, kind, names in re.findall(r"(.+?) \| (.+) \| (.+)", table)
+        for name in names.split()
+    }
 
 
 def received_message_code(scope: TranslationScope) -> str:
@@ -181,33 +163,9 @@ def read_variable(scope: TranslationScope, text: str) -> PythonExpression:
     """Translate a read of a variable, including its transformations."""
     variable = parse_variable(text)
     code = _read_untransformed(scope, text, variable)
-    # Uri.user normalises escapes, which would defeat a script that looks for them itself.
-    if (match := _URI_USER_EXPRESSION_PATTERN.fullmatch(code.text)) and _has_percent_escapes(
-        scope.script_text
-    ):
-        code = code._replace(text=f'uri_part(str({match[1]}), "user") or None')
-    if (match := _URI_HOST_EXPRESSION_PATTERN.fullmatch(code.text)) and _has_ipv6_listener(
-        scope.script_text
-    ):
-        code = code._replace(text=f'text_of(uri_part(str({match[1]}), "host"))')  # with brackets
     for change in variable.transformations:
         code = translate_transformation(scope, text, code, change)
     return code
-
-
-@cache
-def _has_ipv6_listener(script: str) -> bool:
-    """Return True if a script has an IPv6 listener."""
-    return bool(re.search(r"(?m)^\s*(?:listen|socket)\s*=.*\[", script))
-
-
-@cache
-def _has_percent_escapes(script: str) -> bool:
-    """Return True if a script contains a percent-escape that `Uri.user` would normalize to a
-    different form.
-    """
-    escapes = re.findall(r"%[2-7][0-9a-fA-F]", script)
-    return any(escape_user(bytes.fromhex(escape[1:])) != escape.encode() for escape in escapes)
 
 
 def _read_untransformed(
@@ -226,11 +184,8 @@ def _read_untransformed(
         if variable.argument
         else variable.variable_class
     )
-    code = (
-        _REPLY_ROUTE_VARIABLES if scope.context == REPLY_ROUTE_CONTEXT else _REQUEST_ROUTE_VARIABLES
-    ).get(key)
+    code = _message_variables(scope.context == REPLY_ROUTE_CONTEXT, scope.is_kamailio).get(key)
     if code is not None:
-        code = strip_or_none_suffix(code) if key == "rb" and scope.is_kamailio else code
         if "original_uri" in code.text and scope.is_variable_assigned(MSG_APPLY_CHANGES_CALLS_KEY):
             scope.add_report_note(f"{text} does not change with msg_apply_changes()")
         return code._replace(text=code.text.replace("MESSAGE", received_message_code(scope)))
@@ -238,11 +193,8 @@ def _read_untransformed(
         variable.variable_class
     )
     code = reader(scope, variable) if reader else None
-    reason = (
-        "it is not available for a response"
-        if key in _REQUEST_ROUTE_VARIABLES
-        else "unknown variable"
-    )
+    is_known = key in _message_variables(False, scope.is_kamailio)
+    reason = "it is not available for a response" if is_known else "unknown variable"
     return code or scope.report_unsupported(text, reason)
 
 

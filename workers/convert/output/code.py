@@ -76,12 +76,12 @@ _SIDE_EFFECT_FREE_CALLS: Final = frozenset(
         *(
             each
             for each in helpers_in(values)
-            if not re.match("set_|push_|add_|delete_|create_", each)
+            if not re.match("set_|push_|add_|delete_|create_|change_", each)
         ),
         *split_words(
             "any bool dict filter format getattr int isinstance len map range str destination_uri"
-            " auth_error failure find_contacts is_first_hop is_gateway"
-            " is_myself is_nat_contact nat_test .get .get_all .table"
+            " auth_error failure failure_status is_timeout port_of find_contacts is_first_hop"
+            " is_gateway is_myself is_nat_contact nat_test .get .get_all .table"
             " .is_local .is_local_domain .find_gateway .check_source_address .profile_size .lower"
             " .upper .startswith .endswith .strip .lstrip .rstrip .split .join .partition .find"
             " .rpartition .rfind .replace .search .match .fullmatch .findall .sub .hex .time"
@@ -92,18 +92,26 @@ _SIDE_EFFECT_FREE_CALLS: Final = frozenset(
 _COMPARISON_PATTERN: Final = re.compile(r" not in | in | is not None$| is None$|==|!=| [<>]=? ")
 
 
+@cache
+def parse_expression(text: str, kind: str = ANY_TYPE) -> PythonExpression:
+    """Return Python source as an expression with the precedence of its outermost operator."""
+    operators_by_precedence = {
+        TERNARY_PRECEDENCE: (" if ",),
+        OR_PRECEDENCE: (" or ",),
+        AND_PRECEDENCE: (" and ",),
+        COMPARISON_PRECEDENCE: (" == ", " != ", " <", " >", " in ", " is "),
+        ADDITION_PRECEDENCE: (" ",),
+    }
+    levels = [NOT_PRECEDENCE if text.startswith("not ") else ATOM_PRECEDENCE]
+    for level, operators in operators_by_precedence.items():
+        levels += [level] * (len(split_outside_brackets(text, operators)) > 1)
+    return PythonExpression(text, kind, min(levels))
+
+
 def logical_and(left: PythonExpression, right: PythonExpression) -> PythonExpression:
     """Build `left and right`, simplifying constants and repeated terms."""
-    if FALSE_LITERAL in (left, right):
-        return (
-            FALSE_LITERAL
-            if is_side_effect_free(left)
-            else PythonExpression(
-                f"{left.as_parenthesized_operand(AND_PRECEDENCE)} and False",
-                BOOL_TYPE,
-                AND_PRECEDENCE,
-            )
-        )
+    if FALSE_LITERAL in (left, right) and is_side_effect_free(left):
+        return FALSE_LITERAL
     if left == TRUE_LITERAL:
         return right
     if right == TRUE_LITERAL or (left.text == right.text and is_side_effect_free(left)):
@@ -189,7 +197,7 @@ def negate_expression(value: PythonExpression) -> PythonExpression:
     if value in (TRUE_LITERAL, FALSE_LITERAL):
         return FALSE_LITERAL if value == TRUE_LITERAL else TRUE_LITERAL
     if value.text.startswith("not ") and value.precedence == NOT_PRECEDENCE:
-        return PythonExpression(value.text[4:], ANY_TYPE)
+        return parse_expression(value.text[4:])
     if value.precedence == COMPARISON_PRECEDENCE:
         operators = _COMPARISON_PATTERN.findall(value.text)
         is_last = len(operators) == 1 and operators[0].endswith("None")
@@ -271,10 +279,9 @@ def strip_or_none_suffix(value: PythonExpression) -> PythonExpression:
     plain = value.text.removesuffix(" or None")
     if plain == value.text or value.kind not in (OPTIONAL_STR_TYPE, OPTIONAL_INT_TYPE):
         return value
-    if plain.startswith(("name_addr(", "param_value(", "uri_p")):  # None for malformed text
+    if plain.startswith(("name_addr(", "param_value(", "uri_par")):  # None for malformed text
         return PythonExpression(f'{plain} or ""', STR_TYPE, OR_PRECEDENCE)
-    level = ATOM_PRECEDENCE if len(split_outside_brackets(plain, (" ",))) == 1 else OR_PRECEDENCE
-    return PythonExpression(plain, STR_TYPE if value.kind == OPTIONAL_STR_TYPE else INT_TYPE, level)
+    return parse_expression(plain, STR_TYPE if value.kind == OPTIONAL_STR_TYPE else INT_TYPE)
 
 
 def with_default(value: PythonExpression, default: PythonExpression) -> PythonExpression:
@@ -348,8 +355,8 @@ def as_int(value: PythonExpression) -> PythonExpression:
         return PythonExpression(f"int({as_bool(value).text})", INT_TYPE)
     if value.kind in (OPTIONAL_INT_TYPE, NONE_TYPE):
         return with_default(value, PythonExpression("0", INT_TYPE))
-    if (found := constant_value(value)) is not None:
-        return PythonExpression(str(number_of(found)), INT_TYPE)
+    if (text := constant_value(value)) is not None:
+        return PythonExpression(str(number_of(text)), INT_TYPE)
     return PythonExpression(f"number_of({strip_or_none_suffix(value).text})", INT_TYPE)
 
 

@@ -2,11 +2,13 @@
 
 from __future__ import annotations
 
+import ast
 import re
 import textwrap
 from collections.abc import Iterable
 from typing import Final
 
+from proxy.sip.uri import escape_user
 from workers.convert.functions.relays import default_relay_options
 from workers.convert.language.scope import (
     CONTEXT_BY_ROUTE_TYPE,
@@ -37,9 +39,6 @@ from workers.convert.script.grammar import RouteBlock
 _STRING_OR_COMMENT_REGEX: Final = f"{STRING_LITERAL_REGEX}|#.*"
 _IDENTIFIER_PATTERN: Final = re.compile(
     rf"{_STRING_OR_COMMENT_REGEX}|(?<![.\w])([A-Za-z_]\w*)(?!\w|=[^=])"
-)
-_IF_RETURN_BOOL_PATTERN: Final = re.compile(  # a final condition that can be returned directly
-    r"^(    )if ((?:await )?\w+\([^()]*\)):\n        return True\n    return False$", re.MULTILINE
 )
 # Core settings that OpenSIPS 3.1 no longer has; it renamed `listen` to `socket`.
 _PRE_OPENSIPS_3_1_SETTING_PATTERN: Final = re.compile(
@@ -84,9 +83,8 @@ class PolicyBuilder:
         used = [*_identifiers_in_code(body)]
         for name in used:  # the list grows by the names that the helpers use
             if name in SOURCE_BY_HELPER_FUNCTION:
-                used += _identifiers_in_code(
-                    re.sub(r'(?s)""".*?"""', "", SOURCE_BY_HELPER_FUNCTION[name])
-                ).difference(used)
+                nodes = ast.walk(ast.parse(SOURCE_BY_HELPER_FUNCTION[name]))
+                used += {node.id for node in nodes if isinstance(node, ast.Name)}.difference(used)
         body += "".join(
             f"\n\n{text}" for name, text in SOURCE_BY_HELPER_FUNCTION.items() if name in used
         )
@@ -98,6 +96,7 @@ class PolicyBuilder:
                     and _PRE_OPENSIPS_3_1_SETTING_PATTERN.search(self.translator.script_text)
                 )
             ),
+            "KEEPS_ESCAPES": str(_has_needless_escapes(self.translator.script_text)),
             "IS_DOMAIN_IN_AOR": str(self.translator.is_modparam_enabled("usrloc.use_domain")),
             "HAS_FAILURE_ROUTES": str(any(key.startswith("failure_") for key in functions)),
             "USES_RELAY_TO": str(
@@ -196,7 +195,6 @@ class PolicyBuilder:
         body = _ROUTE_CALL_PATTERN.sub(
             self._add_await_if_async, "\n".join(writer.lines or ["    return"])
         )
-        body = _IF_RETURN_BOOL_PATTERN.sub(r"\1return \2", body)
         parameters = "request: sipherd.Request" + ", reply: sipherd.Reply" * (
             CONTEXT_BY_ROUTE_TYPE[kind] == REPLY_ROUTE_CONTEXT
         )
@@ -233,6 +231,12 @@ class PolicyBuilder:
 _ROUTE_CALL_PATTERN: Final = re.compile(
     rf"{_STRING_OR_COMMENT_REGEX}|(?<![.\w])(\w+)(?=\(\s*request)"
 )
+
+
+def _has_needless_escapes(script: str) -> bool:
+    """Return True if a script contains a percent-escape that `Uri.user` would normalize."""
+    escapes = re.findall(r"%[2-7][0-9a-fA-F]", script)
+    return any(escape_user(bytes.fromhex(escape[1:])) != escape.encode() for escape in escapes)
 
 
 def _identifiers_in_code(code: str) -> set[str]:

@@ -13,6 +13,9 @@ from typing import TYPE_CHECKING, Any
 if TYPE_CHECKING:
     import sipherd
 
+    # defined by the converted policy
+    IS_KAMAILIO = KEEPS_ESCAPES = True
+
 
 def text_of(value: Any) -> str:
     """Convert a value to a string; null becomes ""."""
@@ -39,7 +42,7 @@ def if_null(value: Any, default: Any) -> Any:
 
 def fill(template: str, *values: Any) -> str:
     """Format `values` into a template, printing None as "<null>" as the original server does."""
-    return template.format(*(if_null(each, "<null>") for each in values))
+    return template.format(*(if_null(value, "<null>") for value in values))
 
 
 def encode(text: str) -> bytes:
@@ -77,13 +80,18 @@ def plus(left: Any, right: Any) -> str | int:
 
 def quotient(number: int, by: int) -> int:
     """Divide, rounding towards 0: -7 / 2 is -3. Division by 0 returns 0."""
-    found = abs(number) // abs(by) if by else 0
-    return found if (number < 0) == (by < 0) else -found
+    magnitude = abs(number) // abs(by) if by else 0
+    return magnitude if (number < 0) == (by < 0) else -magnitude
 
 
 def remainder(number: int, by: int) -> int:
     """Return the remainder with the sign of the dividend: -7 % 3 is -1."""
     return number - by * quotient(number, by) if by else 0
+
+
+def return_code(value: Any) -> int:
+    """Return the code of OpenSIPS' `return($var(x))`: 1 for a string, and -1 for null."""
+    return 1 if isinstance(value, str) else if_null(value, -1)
 
 
 def non_null(value: Any) -> list[Any]:
@@ -249,9 +257,9 @@ def credential(request: sipherd.Request, name: str) -> str | None:
     names = [value for key, value in pairs if key.lower() == "username"]
     if len(set(names)) != 1 or len(names) != len(re.findall(r"(?i)username\W*=", " ".join(lines))):
         return ", ".join(lines) or None
-    found = {key.lower(): value for key, value in reversed(pairs)}
-    found["user"], _, found["domain"] = found["username"].partition("@")
-    return found.get(name)
+    fields = {key.lower(): value for key, value in reversed(pairs)}
+    fields["user"], _, fields["domain"] = fields["username"].partition("@")
+    return fields.get(name) if IS_KAMAILIO else fields.get(name) or None
 
 
 def ha1_password(value: Any) -> str:
@@ -261,9 +269,37 @@ def ha1_password(value: Any) -> str:
     return f"0x{value}" if re.fullmatch("[0-9a-fA-F]{32,}", text_of(value)) else ""
 
 
-def transport_suffix(address: sipherd.Address) -> str:
-    """Return the URI parameter for an address's transport; "" for UDP."""
-    return "" if address.transport == "udp" else f";transport={address.transport}"
+def uri_user(uri: sipherd.Uri) -> str:
+    """Return `$rU`, `$fU` or `$tU`: a URI's user, without the parameters of a telephone number."""
+    user = uri.user
+    if KEEPS_ESCAPES or uri.scheme == "urn":
+        return if_null(uri_part(str(uri), "user"), user)
+    if ";" in user and (uri.scheme == "tel" or (IS_KAMAILIO and uri.params.get("user") == "phone")):
+        return user.partition(";")[0]
+    return user
+
+
+def uri_host(uri: sipherd.Uri) -> str:
+    """Return `$rd`, `$fd` or `$td`: a URI's host with its case and brackets."""
+    text = str(uri)
+    is_plain = uri.host and text.islower() and "[" not in text
+    return uri.host if is_plain else uri_part(text, "host") or uri.host
+
+
+def change_user(request: sipherd.Request, user: str) -> None:
+    """Implement `$rU = user`, which keeps the parameters of a telephone number, such as ";npdi"."""
+    if ";" in request.uri.user and ";" not in uri_user(request.uri):
+        user += ";" + request.uri.user.partition(";")[2]
+    if request.uri.scheme == "tel":
+        request.uri = f"tel:{user}"
+    else:
+        request.change_uri(user=user)
+
+
+def source_uri(address: sipherd.Address, omits_udp: bool) -> str:
+    """Return `$su` or `$sut`: a SIP URI for a request's source address."""
+    uri = f"sip:{address};transport={address.transport.replace('wss', 'ws')}"
+    return uri.removesuffix(";transport=udp") if omits_udp else uri
 
 
 def accounting_user(request: sipherd.Request) -> str:
@@ -271,7 +307,7 @@ def accounting_user(request: sipherd.Request) -> str:
     unauthenticated.
     """
     user, caller = request.values.get("user"), request.received.from_uri
-    return f"{user.name}@{user.realm}" if user else f"{caller.user}@{caller.host}"
+    return f"{user.name}@{user.realm}" if user else f"{uri_user(caller)}@{uri_host(caller)}"
 
 
 # -- transformations ------------------------------------------------------------------------------
@@ -302,7 +338,7 @@ def index_of(position: int) -> int | None:
 
 def escape(text: str, safe: str) -> str:
     """Percent-encode a string, with hex digits in lower case."""
-    return re.sub("%..", lambda found: found[0].lower(), urllib.parse.quote(encode(text), safe))
+    return re.sub("%..", lambda match: match[0].lower(), urllib.parse.quote(encode(text), safe))
 
 
 def from_base64(text: str, needs_padding: bool = True) -> str | None:
@@ -319,14 +355,24 @@ def uri_part(uri: str, name: str) -> str | None:
     """Implement `{uri.user}` and similar: return a URI part, "" if absent, None if the URI is
     invalid.
     """
-    found = re.fullmatch(
+    sip = (
         r"(?P<scheme>sips?):(?:(?P<user>[^:@]+)(?::(?P<passwd>[^@]*))?@)?"
         r"(?P<host>\[[0-9a-f:.]+\]|[\w.-]+)(?::(?P<port>[0-9]*))?"
-        r"(?:;(?P<params>[^?]*))?(?:\?(?P<headers>.*))?",
-        uri,
-        re.I,
-    ) or re.fullmatch(r"(?P<scheme>tel):(?P<user>[^;]+)(?:;(?P<params>.*))?", uri, re.I)
-    return (found.groupdict().get(name) or "") if found else None
+        r"(?:;(?P<params>[^?]*))?(?:\?(?P<headers>.*))?"
+    )
+    match = (
+        re.fullmatch(sip, uri, re.I)
+        or re.fullmatch(r"(?P<scheme>tel):(?P<user>[^;]+)(?:;(?P<params>.*))?", uri, re.I)
+        or re.fullmatch(r"(?P<scheme>urn):(?P<user>[^:]+):(?P<host>[^;]+).*", uri, re.I)
+    )
+    if match is None:
+        return None
+    parts = match.groupdict("")
+    if IS_KAMAILIO and "user=phone" in parts.get("params", "").split(";"):
+        parts["user"] = parts["user"].partition(";")[0]
+    elif not IS_KAMAILIO and parts["scheme"].lower() == "urn":
+        parts["user"] = ""
+    return parts.get(name, "")
 
 
 def uri_param(uri: str, name: str, default: str | None = None) -> str | None:
@@ -345,11 +391,11 @@ def name_addr(text: str, part: str, bare: bool = False) -> str | None:
     """
     if bare and "<" not in text:
         return (text if part == "uri" else "") if text else None
-    found = re.match(
+    match = re.match(
         r'(?P<name>(?:"(?:\\.|[^"\\])*"|[^"<])*)<(?P<uri>[^>]*)>\s*;?(?P<params>(?:".*?"|[^,])*)',
         text,
     ) or re.match(r"(?P<uri>[^;,<]+)(?:;(?P<params>[^,]*))?(?:,|$)", text)
-    return (found.groupdict().get(part) or "").strip("" if bare else None) if found else None
+    return (match.groupdict().get(part) or "").strip("" if bare else None) if match else None
 
 
 def params_of(text: str, separator: str = ";") -> list[tuple[str, str]]:
@@ -376,56 +422,60 @@ def param_value(
 # -- regular expressions --------------------------------------------------------------------------
 
 
-def python_regex(pattern: str) -> str:
-    """Convert a POSIX extended regular expression, as glibc reads it, to Python's syntax."""
+@functools.lru_cache(256)
+def python_regex(pattern: str, by_line: bool = False) -> str:
+    """Convert a POSIX extended regular expression, as glibc reads it, to Python's syntax.
+
+    `by_line` is for REG_NEWLINE, with which a class such as `[^>]` does not match a line break.
+    """
     classes = {"digit": "0-9", "alpha": "A-Za-z", "alnum": "A-Za-z0-9", "upper": "A-Z"}
     classes |= {"lower": "a-z", "xdigit": "0-9A-Fa-f", "space": r"\s", "blank": r" \t"}
     classes |= {"print": " -~", "graph": "!-~", "punct": r"!-/:-@\[-`{-~", "cntrl": r"\0-\x1f\x7f"}
-    made = ""
+    converted = ""
     for token in re.findall(r"(?s)\[\^?\]?(?:\[:\w+:\]|[^\]])*\]|\\.|[*+?]{2,}|.", pattern):
         if token[0] == "[" and token[1:]:  # a backslash is an ordinary character here
             parts = re.findall(r"\[:(\w+):\]|([\\\[&|~])|(.)", token[1:], re.S)
-            made += "[" + "".join(classes.get(a, a) + re.escape(b) + c for a, b, c in parts)
+            members = "".join(classes.get(a, a) + re.escape(b) + c for a, b, c in parts)
+            if by_line and members[0] == "^":
+                members = r"^\n" + "\\" * (members[1] in "]-") + members[1:]
+            converted += "[" + members
         elif token in (r"\<", r"\>"):
-            made += r"\b"
+            converted += r"\b"
         elif re.fullmatch(r"\\[^\WwWsSbB1-9]", token):  # \d is the letter d
-            made += token[1]
+            converted += token[1]
         elif token[0] in "*+?":  # there are no lazy or possessive quantifiers
-            made += token[0] if len(set(token)) == 1 else "*"
+            converted += token[0] if len(set(token)) == 1 else "*"
         else:
-            made += token
-    return made
+            converted += token
+    return converted
 
 
-@functools.lru_cache(256)
-def matches(text: str | None, pattern: str) -> bool:
-    """Implement the script operator `=~`: a case-insensitive regular expression search. Return
-    False if the text is null or the pattern is invalid.
+def matches(text: str | None, pattern: str, flags: int | None = None) -> bool:
+    """Search for a regular expression; without `flags` as the script operator `=~` does, which
+    ignores case. Return False if the text is null or the pattern is invalid.
     """
-    if text and text.endswith("\n"):  # Python's $ would also match before it
+    if flags is None and text and text.endswith("\n"):  # Python's $ would also match before it
         pattern = re.sub(r"(?<!\\)\$(?=$|[|)])", r"\\Z", pattern)
     try:
-        return text is not None and re.search("(?is)" + pattern, text) is not None
+        return text is not None and bool(re.search(pattern, text, if_null(flags, re.I | re.S)))
     except re.error:
         return False
 
 
 def substitute(text: str, pattern: str, replacement: str, count: int = 1) -> str | None:
-    """Implement `{re.subst}`: replace regular expression matches in `text`. Return None if the text
-    or the first match is empty.
+    """Implement `{re.subst}`: replace `count` matches in `text`, or all if it is 0. Return None if
+    the text or one of these matches is empty.
     """
-    first = re.search(pattern, text)
-    is_valid = text and (first is None or first[0])
-    replace = re.compile(pattern).sub
-    return replace(lambda at: at[0] and at.expand(replacement), text, count) if is_valid else None
+    is_valid = text and all(match[0] for match in [*re.finditer(pattern, text)][: count or None])
+    return re.sub(pattern, replacement, text, count=count) if is_valid else None
 
 
 @functools.lru_cache(1024)
 def is_within(address: str, *networks: str) -> bool:
     """Return True if the text is an IP address in one of the networks."""
     try:
-        found = ipaddress.ip_address(address.strip("[]"))
-        return any(found in parse_network(each) for each in networks)
+        parsed = ipaddress.ip_address(address.strip("[]"))
+        return any(parsed in parse_network(network) for network in networks)
     except ValueError:
         return False
 
@@ -451,8 +501,8 @@ def sql_number(value: Any) -> int | float | None:
 def column(result: sipherd.SqlResult | None, index: int) -> list[Any]:
     """Return the values of a result's column, as integers, strings and nulls."""
     values = [item([*row.values()], index) for row in (result.rows if result else [])]
-    texts = [decode(each) if isinstance(each, bytes) else each for each in values]
-    return [int(each) if isinstance(each, int) else transform(each, str) for each in texts]
+    values = [decode(value) if isinstance(value, bytes) else value for value in values]
+    return [int(value) if isinstance(value, int) else transform(value, str) for value in values]
 
 
 def cell(result: sipherd.SqlResult | None, row: int, index: int) -> Any:
@@ -472,15 +522,15 @@ def json_field(text: str, *path: str | int, quoted: bool | None = None) -> list[
     With `quoted`, the value is JSON text, as the json module gives it; if False, except a string.
     """
     try:
-        found = json.loads(text)
+        value = json.loads(text)
         for step in path:
-            found = (found if isinstance(found, dict | list) else {})[step]  # type: ignore[index]
+            value = (value if isinstance(value, dict | list) else {})[step]  # type: ignore[index]
     except (ValueError, LookupError, TypeError):
         return []
-    if quoted is not None and found is not None and (quoted or not isinstance(found, str)):
-        return [json.dumps(found, ensure_ascii=False).replace("/", "\\/")]
-    if isinstance(found, dict | list):
-        return [json.dumps(found, separators=(",", ":"), ensure_ascii=False)]
-    if isinstance(found, float):
-        return [f"{found:.15g}"]
-    return [int(found) if isinstance(found, bool) else found]
+    if quoted is not None and value is not None and (quoted or not isinstance(value, str)):
+        return [json.dumps(value, ensure_ascii=False).replace("/", "\\/")]
+    if isinstance(value, dict | list):
+        return [json.dumps(value, separators=(",", ":"), ensure_ascii=False)]
+    if isinstance(value, int):  # a number that needs more than 32 bits becomes a string
+        return [int(value) if -(2**31) <= value < 2**31 else str(value)]
+    return [f"{value:.15g}" if isinstance(value, float) else value]

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import re
+from collections import deque
 from collections.abc import Iterator
 from dataclasses import dataclass, field
 from typing import Final
@@ -166,11 +167,10 @@ class ScriptParser:
             sign: n for n, signs in enumerate(levels) for sign in signs.split()
         }
         self.token_index = 0
-        self.comments = [comment for comment in source.comments if comment.is_on_own_line]
+        self.comments = deque(comment for comment in source.comments if comment.is_on_own_line)
         self.trailing_comments = {
             comment.first_line: comment for comment in source.comments if not comment.is_on_own_line
         }
-        self._next_comment_index = 0
 
     # -- tokens -------------------------------------------------------------------------------
 
@@ -201,34 +201,22 @@ class ScriptParser:
         self.token_index += 1
         return token
 
-    def consume_comments_before(self, line_index: int) -> list[str]:
+    def consume_comments_before(self, line_index: int) -> list[ScriptComment]:
         """Consume and return the whole-line comments before line `line_index`."""
-        script_comments: list[ScriptComment] = []
-        while (
-            self._next_comment_index < len(self.comments)
-            and self.comments[self._next_comment_index].first_line < line_index
-        ):
-            script_comments.append(self.comments[self._next_comment_index])
-            self._next_comment_index += 1
-        return [script_comment.text for script_comment in script_comments]
+        consumed = []
+        while self.comments and self.comments[0].first_line < line_index:
+            consumed.append(self.comments.popleft())
+        return consumed
 
     def _comments_above(self, line_index: int) -> list[str]:
         """Consume the comments before line `line_index`; return those directly above it."""
-        found: list[ScriptComment] = []
-        while (
-            self._next_comment_index < len(self.comments)
-            and self.comments[self._next_comment_index].first_line < line_index
-        ):
-            comment = self.comments[self._next_comment_index]
-            if found and comment.first_line > found[-1].last_line + 1:
-                found = []
-            found.append(comment)
-            self._next_comment_index += 1
-        return (
-            [script_comment.text for script_comment in found]
-            if found and found[-1].last_line >= line_index - 2
-            else []
-        )
+        texts, nearest = list[str](), line_index - 2
+        for comment in reversed(self.consume_comments_before(line_index)):
+            if comment.last_line < nearest:
+                break
+            texts.insert(0, comment.text)
+            nearest = comment.first_line - 1
+        return texts
 
     # -- blocks -------------------------------------------------------------------------------
 
@@ -302,7 +290,7 @@ class ScriptParser:
         if self.current_token_is("{"):
             return self._parse_body()
         token = self.current_token
-        comments = self.consume_comments_before(token.first_line)
+        comments = [comment.text for comment in self.consume_comments_before(token.first_line)]
         if token.kind == WORD_TOKEN and token.text in _STATEMENT_PARSERS:
             statement = _STATEMENT_PARSERS[token.text](self)
         elif token.kind in (WORD_TOKEN, VARIABLE_TOKEN) or (
@@ -542,6 +530,7 @@ class ScriptParser:
 
 
 _TOP_LEVEL_KEYWORDS: Final = frozenset({"loadmodule", "modparam"})
+_SETTINGS_WITHOUT_SIGN: Final = ("loadpath", "mpath", "cfgengine")
 _OPERATOR_ALIASES: Final = {"or": "||", "and": "&&", "mod": "%"}
 _STATEMENT_PARSERS: Final = {
     "if": ScriptParser._parse_if,
@@ -620,7 +609,7 @@ class ParsedScript:
             parser.consume_comments_before(token.first_line)
             if token.kind in (WORD_TOKEN, NUMBER_TOKEN) and parser.peek().text in ("(", "="):
                 self._parse_setting()
-            elif token.text.startswith("loadmodule") or token.text in ("loadpath", "mpath"):
+            elif token.text.startswith("loadmodule") or token.text in _SETTINGS_WITHOUT_SIGN:
                 parser.consume_token()
                 value = (
                     parser.consume_token()
@@ -632,10 +621,12 @@ class ParsedScript:
                         token.text, [value.text.strip("\"'")], token.first_line, value.last_line
                     )
                 )
-            else:
+            elif token.text == "scale" and self.settings:  # it continues auto_scaling_profile
+                self.settings[-1].last_line = self._skip_line()
+            elif token.text == ";":
                 parser.token_index += 1
-                if token.text != ";":
-                    self._skip_unparsed_line(token)
+            else:
+                self.unparsed_lines.append((token.first_line, self._skip_line()))
 
     def _parse_setting(self) -> None:
         """Parse a setting: `name = value` up to the end of the line, or `name(a, b, c)`."""
@@ -674,16 +665,14 @@ class ParsedScript:
             parts = [text[values[0].start_offset : last.end_offset]] if values else [""]
         self.settings.append(GlobalSetting(token.text, parts, token.first_line, last.last_line))
 
-    def _skip_unparsed_line(self, token: Token) -> None:
-        """Skip the rest of an unrecognized line and record it in `unparsed_lines`."""
-        last = token
-        while (
-            self.parser.current_token.kind != END_TOKEN
-            and self.parser.current_token.first_line == token.first_line
-        ):
-            last = self.parser.current_token
-            self.parser.token_index += 1
-        self.unparsed_lines.append((token.first_line, last.last_line))
+    def _skip_line(self) -> int:
+        """Skip the tokens that start in the current line; return the line in which they end."""
+        parser = self.parser
+        last = parser.consume_token()
+        row = last.first_line
+        while parser.current_token.kind != END_TOKEN and parser.current_token.first_line == row:
+            last = parser.consume_token()
+        return last.last_line
 
 
 def _split_arguments(tokens: list[Token]) -> list[str]:
