@@ -14,6 +14,7 @@ from workers.convert.functions.destinations import (
     emit_relay_option,
 )
 from workers.convert.functions.dialogs import emit_cdr_fields
+from workers.convert.functions.media import emit_late_offer_anchoring
 from workers.convert.functions.messages import build_initial_request_test
 from workers.convert.language.arguments import (
     CallTranslator,
@@ -106,6 +107,7 @@ def convert_relay(scope: TranslationScope, call: Call) -> PythonExpression:
     _emit_preloaded_route_removal(scope)
     _emit_timeout_avps(scope)
     emit_cdr_fields(scope)
+    emit_late_offer_anchoring(scope)
     armed = {
         kind: _record_armed_route_states(scope, kind) for kind in _REQUEST_VALUES_KEY_BY_ROUTE_TYPE
     }

@@ -7,6 +7,7 @@ from typing import Final
 
 from proxy.constants import reason_phrase
 from workers.convert.functions.access import report_ignored_auth_failure, report_ignored_changes
+from workers.convert.functions.dialogs import build_save_call
 from workers.convert.functions.messages import translate_header_lines
 from workers.convert.language.arguments import (
     CallTranslator,
@@ -148,7 +149,7 @@ def _convert_save(scope: TranslationScope, call: Call) -> PythonExpression:
     report_ignored_changes(scope, call)
     report_ignored_auth_failure(scope)
     scope.add_facts(removed=[Fact.NOT_YET_REPLIED_OR_RELAYED])
-    return PythonExpression("request.save()", BOOL_TYPE)
+    return build_save_call(scope)
 
 
 def _convert_handle_subscribe(scope: TranslationScope, call: Call) -> PythonExpression:

@@ -91,8 +91,6 @@ request.uri = uri | set_uri
 request.relay(next_hop=) | set_next_hop
     setdsturi set_dsturi (*)
     resetdsturi
-set the advertised address in [listen], as in udp = ["10.0.0.1:5060=192.0.2.1:5060"] | remark calls
-    set_advertised_address set_advertised_port
 request.relay(socket=) | send_socket
     force_send_socket set_send_socket (*)
 await request.alias_lookup() | alias_lookup

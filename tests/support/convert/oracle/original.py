@@ -187,7 +187,8 @@ def _play_or_split(cases: list[Case], directory: Path) -> Results:
         return _play_or_split(cases[:half], directory) | _play_or_split(cases[half:], directory)
 
 
-def _play_all(cases: list[Case], directory: Path) -> Results:
+def play_all(cases: list[Case], directory: Path) -> Results:
+    """Play cases to the original server. The caller provides the network namespace."""
     groups: dict[str, list[Case]] = {}
     for case in cases:
         is_alone = _NEEDS_OWN_SERVER.search(case.body)
@@ -201,4 +202,4 @@ def _play_all(cases: list[Case], directory: Path) -> Results:
 
 def play_to_original(cases: list[Case], directory: Path) -> Results:
     """Play cases to the original server in a private network namespace."""
-    return run_isolated(_play_all, cases, directory, timeout_s=600)
+    return run_isolated(play_all, cases, directory, timeout_s=600)
