@@ -26,11 +26,12 @@ from workers.convert.output.report import (
     summarize_verdicts,
 )
 from workers.convert.script.grammar import ParsedScript
-from workers.convert.script.preprocessor import Preprocessor, unmet_ifdef_conditions
+from workers.convert.script.preprocessor import Preprocessor, strip_comments, unmet_ifdef_conditions
 from workers.convert.script.tokens import TokenizedSource
 from workers.convert.settings.builder import SettingsBuilder
 from workers.convert.settings.required import add_required_settings
 from workers.convert.tables.mappings import SEVERITIES
+from workers.convert.tables.settings import find_setting
 
 RECURSION_LIMIT: Final = 20_000  # each `else if` is one level deeper
 
@@ -77,15 +78,16 @@ def _list_general_problems(settings: SettingsBuilder, policy: str) -> list[str]:
         gaps.append(f"Uncomment {kinds} in [listen] once [tls] has a certificate.")
     if "anchor_media(" in policy and not settings.get_setting("media", "rtpengine"):
         gaps.append(NOTE_NO_MEDIA_RELAY)
-    names_database = any(
-        re.search("db_.*url|sqlcon", name) for name in settings.script_setting_values
-    )
-    if _DATABASE_USE_PATTERN.search(policy) and not names_database:
+    values = settings.script_setting_values
+    names_database = any(find_setting(name, "").conversion_mode == "database" for name in values)
+    if (_DATABASE_USE_PATTERN.search(policy) or "domain.so" in values) and not names_database:
         gaps.append(NOTE_NO_DATABASE)
-    if (
-        settings.script_setting_values.keys() & {"topoh.so", "topos.so"}
-        and "hide_topology(" not in policy
-    ):
+    if settings.is_kamailio and re.search(r"(?i)sql_query\(\s*.*\b(?:location|dialog)\b", policy):
+        gaps.append("Change the SQL queries of location or dialog: sipherd writes neither table.")
+    calls_over_tls = re.search(r"(?i)transport=tls|sips:", policy + settings.render_toml(""))
+    if calls_over_tls and settings.is_kamailio and settings.get_setting("tls", "verify_servers"):
+        gaps.append("Check the TLS destinations: their certificates must now name their hosts.")
+    if values.keys() & {"topoh.so", "topos.so"} and "hide_topology(" not in policy:
         gaps.append("Call request.hide_topology() in routing.py: the original hides every call.")
     if settings.get_setting("dialog", "cdr_file") and not _DIALOG_TRACKING_CALL_PATTERN.search(
         policy
@@ -129,7 +131,7 @@ def _convert(
         preprocessor.lines[route_block.first_line : route_block.last_line + 1]
         for route_block in parsed.blocks
     )
-    routes_text = "\n".join(line.text.partition("#")[0] for lines in routes for line in lines)
+    routes_text = "\n".join(strip_comments(line.text) for lines in routes for line in lines)
     settings.convert_global_settings(parsed.settings, routes_text)
     translator, route_report = translate_routes(
         parsed.blocks, preprocessor.lines, preprocessor.defines, settings.constants
@@ -148,9 +150,14 @@ def _convert(
     remarks += [NOTE_SQL_LIMITS] * (".sql_query(" in policy)
     if ".save(" in policy and not {"alias", "domain.so"} & settings.script_setting_values.keys():
         remarks.append("Put the domains that phones register with into [node] domains.")
-    if "listen" not in settings.sections:
+    if not settings.listeners:
         remarks.append(NOTE_NO_LISTEN_ADDRESS)
     remarks += add_required_settings(settings, policy, translator.constants)
+    if (
+        settings.get_setting("dialog", "enabled")
+        and _BYE_AT_TIMEOUT_KEY not in translator.constants
+    ):
+        remarks.append(NOTE_MAXIMUM_CALL_DURATION)
     line_reports = _collect_line_reports(preprocessor, report, source)
     gaps = _list_general_problems(settings, policy)
     remarks += gaps
@@ -177,6 +184,12 @@ def _convert(
 NOTE_PRELOADED_ROUTE: Final = (
     "Changed: initial requests with a preloaded Route are rejected. The original did not check."
 )
+
+NOTE_MAXIMUM_CALL_DURATION: Final = (
+    "Changed: a call ends with BYEs after [dialog] default_timeout, by default 12 hours. The"
+    " original left it up."
+)
+_BYE_AT_TIMEOUT_KEY: Final = "the script ends calls at their timeout"
 
 NOTE_SQL_LIMITS: Final = (
     "Changed: an SQL query that takes over 2 to 3 s or has over 200 rows fails, and its request"

@@ -13,7 +13,7 @@ GATEWAY = {"members": {"a": {"uri": "sip:192.0.2.7"}}}
 
 def converted_kit(directory: Path, text: str, **given: object) -> PolicyKit:
     """Return a `PolicyKit` that runs the converted script."""
-    convert_text(directory, text, "kamailio.cfg")
+    convert_text(directory, text, "script.cfg")
     assert lint_errors(directory) == []
     return PolicyKit(settings=directory / "sipherd.toml", users=USERS, **given)  # type: ignore[arg-type]
 

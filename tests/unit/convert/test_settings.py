@@ -22,6 +22,15 @@ def modparam(name: str, value: object) -> str:
     return 'modparam("{}", "{}", {})\n'.format(*name.split("."), f'"{value}"')
 
 
+def convert_settings(directory, text):
+    """Return the converted settings of a script, and its lines to decide as one text."""
+    result = convert_text(directory, text)
+    return tomllib.loads(result.files["sipherd.toml"]), "\n".join(list_decisions(result))
+
+
+HEP = modparam("siptrace.duplicate_uri", "sip:10.0.0.9:9060") + modparam("siptrace.hep_mode_on", 1)
+
+
 @pytest.mark.parametrize(
     ("head", "setting", "value"),
     [
@@ -47,6 +56,29 @@ def modparam(name: str, value: object) -> str:
             "gateways.registrant.table",
             "registrant",
         ),
+        (modparam("tm.fr_inv_timeout", 500), "limits.timer_c_seconds", 501),
+        (
+            "mpath=/usr/lib/kamailio\n" + modparam("tm.fr_timer", 500),
+            "resolver.failover_seconds",
+            0.5,
+        ),
+        (
+            "listen=udp:10.0.0.1\nadvertised_port=5070",
+            "listen.udp",
+            ["10.0.0.1:5060=10.0.0.1:5070"],
+        ),
+        (
+            "listen=udp:10.0.0.1\nadvertised_address=192.0.2.7\nadvertised_address=192.0.2.8",
+            "listen.udp",
+            ["10.0.0.1:5060=192.0.2.8:5060"],
+        ),
+        ('loadmodule "tm.so"\n#!ifdef MOD_tm\nchildren=0x10\n#!endif', "workers.udp", 16),
+        ("listen=tcp:10.0.0.1", "streams.per_source", 131_072),
+        ('loadmodule "auth.so"', "auth.nonce_lifetime", 30),
+        ('loadmodule "registrar.so"', "registrar.path_mode", "none"),
+        (modparam("usrloc.db_url", "sqlite:///a"), "storage.urls", ["sqlite:////a"]),
+        (modparam("acc.db_url", "mysql://a:5%41@db/c"), "storage.urls", ["mysql://a:5%2541@db/c"]),
+        (HEP + modparam("siptrace.trace_on", 1), "trace.hep", "udp:10.0.0.9:9060"),
         (
             modparam("rtpengine.rtpengine_sock", "2 == udp:10.0.0.1:2223=3"),
             "media.rtpengine",
@@ -95,6 +127,12 @@ def test_setting_is_converted(tmp_path, head, setting, value):
             "#!define T 7\n" + modparam("lcr.tag_avp", "$avp(7)") + "route[A] { $avp(T) = 1; }",
             "(7)",
         ),
+        (KAMAILIO + modparam("usrloc.db_mode", 3), "share the table location"),
+        (KAMAILIO + 'loadmodule "acc.so"\n' + modparam("acc.cdr_enable", 1), "from the answer"),
+        (modparam("dispatcher.table_name", "mine"), "create a view"),
+        (modparam("uac.reg_contact_addr", "10.0.0.9:5060"), "registers 127.0.0.1:5060"),
+        ('#!substdef "!HOST!$env(HOST)!g"', "-A HOST="),
+        ("#!define A 1\nchildren=A\n#!redefine A 2", "also applies to the lines above"),
         ("#!defenv HOST", "-A HOST="),
         ('alias="{{ host }}"', "-A host="),
         ("event_route[core:worker-one-init] { exit; }", "is not converted"),
@@ -209,3 +247,77 @@ def test_subscriber_query_uses_the_columns_of_auth_db(tmp_path):
 
 def test_converted_startup_route_is_not_reported(tmp_path):
     assert list_decisions(convert_text(tmp_path, 'startup_route { xlog("up"); }' + MAIN)) == []
+
+
+@pytest.mark.parametrize(
+    "head",
+    [
+        HEP,
+        'loadmodule "presence.so"\n' + modparam("presence.db_url", "mysql://a:b@db/c"),
+        modparam("rtpproxy.rtpproxy_sock", "udp:127.0.0.1:7722"),
+        modparam("htable.db_url", "mysql://a:b@db/c"),
+        modparam("uac.restore_mode", "none"),
+        modparam("uac.reg_contact_addr", "127.0.0.1:5060"),
+        modparam("permissions.trusted_table", "trusted"),
+    ],
+)
+def test_setting_without_effect_changes_nothing(tmp_path, head):
+    assert convert_settings(tmp_path, head + MAIN) == convert_settings(tmp_path, MAIN)
+
+
+def test_local_rtpproxy_becomes_rtpengine_and_stays_a_decision(tmp_path):
+    head = modparam("rtpproxy.rtpproxy_sock", "udp:localhost:7722")
+    settings, decisions = convert_settings(
+        tmp_path, head + "route { rtpproxy_offer(); t_relay(); }"
+    )
+    assert settings["media"]["rtpengine"] == ["127.0.0.1:2223"]
+    assert "install rtpengine" in decisions
+
+
+def test_listener_without_a_transport_has_tls_on_the_next_port(tmp_path):
+    head = f"{KAMAILIO}enable_tls=enable\nlisten=10.0.0.1:5070\n"
+    head += modparam("tls.certificate", "opensips.cfg")
+    assert convert_settings(tmp_path, head + MAIN)[0]["listen"]["tls"] == ["10.0.0.1:5071"]
+
+
+@pytest.mark.parametrize(
+    ("options", "verifies_servers", "decision"),
+    [
+        ("require_cert=[a]0 require_cert=[b]0", True, ""),
+        ("verify_cert=[a]0 require_cert=[b]0 verify_cert=[out]0", False, ""),
+        ("require_cert=[b]0", True, "[a] tls_mgm.require_cert"),
+        ("verify_cert=[a]0 verify_cert=[b]0 client_domain=c verify_cert=[c]0", True, "all servers"),
+    ],
+)
+def test_each_tls_domain_has_its_own_verification(tmp_path, options, verifies_servers, decision):
+    options += " server_domain=a server_domain=b client_domain=out certificate=[a]opensips.cfg"
+    head = "".join(modparam(*f"tls_mgm.{option}".split("=")) for option in options.split())
+    settings, decisions = convert_settings(tmp_path, f'loadmodule "tls_mgm.so"\n{head}{MAIN}')
+    assert settings["tls"]["verify_servers"] is verifies_servers
+    assert decision in decisions if decision else not decisions
+
+
+def test_tls_cfg_overrides_the_parameters(tmp_path):
+    sections = "[server:default]\ncertificate=tls.cfg\n[client:default]\nverify_certificate=yes"
+    (tmp_path / "tls.cfg").write_text(sections)
+    head = KAMAILIO + modparam("tls.config", "tls.cfg") + modparam("tls.verify_certificate", 0)
+    assert convert_settings(tmp_path, head + MAIN)[0]["tls"]["verify_servers"] is True
+
+
+@pytest.mark.parametrize(
+    ("given", "shares"),
+    [([10, 10], [90, 10]), ([60, 60, 60], [0, 40, 60]), ([0, 30], [70, 30]), ([30, 0], [0, 100])],
+)
+def test_weights_in_dispatcher_list_are_percentages(tmp_path, given, shares):
+    rows = (f"1 sip:192.0.2.{host} 0 0 weight={weight}\n" for host, weight in enumerate(given, 1))
+    (tmp_path / "dispatcher.list").write_text("".join(rows))
+    script = KAMAILIO + 'loadmodule "dispatcher.so"' + DISPATCH.replace('"4"', '"9"')
+    members = convert_settings(tmp_path, script)[0]["gateways"]["dispatcher-1"]["members"]
+    assert [member["weight"] for member in members.values()] == shares
+
+
+def test_included_file_with_an_absolute_path_is_found_below_the_script(tmp_path):
+    (tmp_path / "parts").mkdir()
+    (tmp_path / "parts/site.cfg").write_text("children=7")
+    head = '#!subst "/NAME/site/"\ninclude_file "/etc/sip/parts/NAME.cfg"'
+    assert convert_settings(tmp_path, head + MAIN)[0]["workers"] == {"udp": 7}

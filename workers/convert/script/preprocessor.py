@@ -11,6 +11,7 @@ from typing import Final, NamedTuple
 
 from workers.convert.output.code import split_outside_brackets
 from workers.convert.script.reading import SourceLine, read_source_lines, uses_m4
+from workers.convert.script.tokens import MAX_DEFINE_DEPTH
 
 MAX_INCLUDE_DEPTH: Final = 16  # maximum include depth
 MAX_LINES: Final = 200_000
@@ -25,9 +26,12 @@ _IFEXP_COMPARISON_OPERATORS: Final[dict[str, Callable[[int, int], bool]]] = {
 }
 _PREDEFINED_VERSIONS: Final = {"KAMAILIO_VERSION": "5008000"}
 
-_DIRECTIVE_PATTERN: Final = re.compile(r"\s*(?:#!|!!)\s*(\w+)\s*(.*?)\s*$")
+_DIALECTS: Final = "KAMAILIO|OPENSER|OPENSIPS|SER|ALL|MAXCOMPAT"
+# With a blank after `#!`, or in capitals, a directive is a comment.
+_DIRECTIVE_PATTERN: Final = re.compile(rf"\s*(?:#!|!!)([a-z]\w*|{_DIALECTS})\s*(.*?)\s*$")
+_LOADMODULE_PATTERN: Final = re.compile(r"""\s*loadmodule\W*?["'](?:\S*/)?(\w+)""")
 _INCLUDE_PATTERN: Final = re.compile(
-    r"""\s*(?:\#!|!!)?\s*(include_file|import_file)\s+["']?([^"'\s;]+)["']?\s*;?\s*(?:\#.*)?$"""
+    r"""\s*(?:\#!|!!)?(include_file|import_file)\s+["']?([^"'\s;]+)["']?\s*;?\s*(?:\#.*)?$"""
 )
 _DEFINE_PATTERN: Final = re.compile(r"(\w+)\s*=?\s*(.*)", re.DOTALL)
 _STRING_OR_COMMENT_PATTERN: Final = re.compile(
@@ -104,7 +108,7 @@ class Preprocessor:
         self.all_lines: list[SourceLine] = []
         self.ifdef_stack: list[tuple[str, bool]] = []
         self.substitutions: list[tuple[str, SubstdefRule]] = []  # with text that any match has
-        self.defined_names = set(defines)
+        self.defined_names = {*defines, "KAMAILIO_5"}
         self.is_opensips = False
         self.substituted_names: set[str] = set()  # names already substituted in all lines
         self._in_comment = False  # inside a /* comment opened on an earlier line
@@ -112,7 +116,16 @@ class Preprocessor:
         self._command_line_defines = frozenset(defines)
         self.is_m4_expanded = uses_m4(script)
         self._read_file(script, 0)
-        self.is_kamailio = any(_KAMAILIO_SCRIPT_PATTERN.match(line.text) for line in self.all_lines)
+        for _ in range(MAX_DEFINE_DEPTH):  # a name may stand for another name
+            self.defines = {
+                name: self.defines.get(value, value) for name, value in self.defines.items()
+            }
+        code = "\n".join(line.text for line in self.all_lines)
+        names_kamailio = "kamailio" in script.name or re.search(r"(?m)^mpath.*kamailio", code)
+        self.is_kamailio = bool(
+            _KAMAILIO_SCRIPT_PATTERN.search(code)
+            or (names_kamailio and not _OPENSIPS_SCRIPT_PATTERN.search(code))
+        )
         if self.ifdef_stack:
             reason = (
                 f"an #!endif is missing: the lines after `{self.ifdef_stack[-1][0]}` may be skipped"
@@ -148,7 +161,7 @@ class Preprocessor:
                     continue
                 self._include(line, include, path.parent, depth)
             elif directive:
-                self._on_directive(line, directive[1].lower(), directive[2])
+                self._on_directive(line, directive[1], directive[2])
             elif not self._is_excluded_by_ifdef(line):
                 self._add_line(line)
 
@@ -169,6 +182,8 @@ class Preprocessor:
         text, was_in_comment = self._apply_substitutions(line.text), self._in_comment
         pieces = _STRING_OR_COMMENT_PATTERN.finditer(f"/* {text}" if self._in_comment else text)
         self._in_comment = any(piece["open"] for piece in pieces)
+        if not was_in_comment and (module := _LOADMODULE_PATTERN.match(text)):
+            self.defined_names.add(f"MOD_{module[1]}")
         if _TEMPLATE_TAG_PATTERN.search(text):
             self.notes.append(
                 PreprocessorNote(
@@ -178,7 +193,7 @@ class Preprocessor:
             text = _TEMPLATE_TAG_PATTERN.sub("", text)
         if "{{" in text or "${" in text or "@@" in text:
             is_code = not was_in_comment and _TEMPLATE_PLACEHOLDER_PATTERN.search(
-                _without_comments(text)
+                strip_comments(text)
             )
             text = _TEMPLATE_PLACEHOLDER_PATTERN.sub(
                 partial(self._fill_placeholder, line, bool(is_code)), text
@@ -199,8 +214,12 @@ class Preprocessor:
     def _include(
         self, line: SourceLine, include: re.Match[str], directory: Path, depth: int
     ) -> None:
-        kind, name = include[1], include[2]
-        candidates = directory / name, self.script_dir / Path(name).name
+        kind, name = include[1], self._apply_substitutions(f'"{include[2]}"')[1:-1]
+        # An absolute path may be another server's, so a copy below the script's directory wins.
+        parts = Path(name).parts
+        copies = [self.script_dir.joinpath(*parts[start:]) for start in range(1, len(parts))]
+        candidates = [directory / name, self.script_dir / name, *copies]
+        candidates = [*copies, Path(name)] if Path(name).is_absolute() else candidates
         sources = *candidates, *(item.parent / f"{item.name}.m4" for item in candidates)
         paths = [item for item in sources if item.is_file()]
         if not paths:
@@ -235,8 +254,8 @@ class Preprocessor:
         elif re.fullmatch(r"(?:try|re)?def(?:ine|(?:exp|env)s?)?", directive):
             self._on_define(line, directive, arguments)
         elif directive in ("substdef", "substdefs", "subst"):
-            self._on_subst_directive(directive, arguments)
-        elif directive not in ("kamailio", "opensips", "ser", "all", "maxcompat"):
+            self._on_subst_directive(line, directive, arguments)
+        elif not re.fullmatch(_DIALECTS, directive, re.IGNORECASE):
             self.notes.append(PreprocessorNote(line, True, f"unknown directive {directive}"))
             return
         self.notes.append(PreprocessorNote(line, False, "applied by the preprocessor"))
@@ -244,7 +263,7 @@ class Preprocessor:
     def _begin_conditional(self, directive: str, arguments: str) -> None:
         if directive == "ifexp":
             self.ifdef_stack.append(
-                (f"#!ifexp {arguments}", self._evaluate_ifexp(_without_comments(arguments)))
+                (f"#!ifexp {arguments}", self._evaluate_ifexp(strip_comments(arguments)))
             )
             return
         match = _IDENTIFIER_PATTERN.search(arguments)
@@ -283,6 +302,8 @@ class Preprocessor:
         if not match:
             return
         name, value = match[1], match[2]
+        if name in self._command_line_defines and directive.endswith("envs"):
+            self.defines[name] = '"{}"'.format(self.defines[name].strip('"'))
         if name in self._command_line_defines or (
             name in self.defined_names and directive.startswith("try")
         ):
@@ -290,19 +311,26 @@ class Preprocessor:
         if "env" in directive:
             self.notes.append(PreprocessorNote(line, True, f"give the value with -A {name}=..."))
             return
-        if "exp" in directive and not re.fullmatch(r'\d+|"[^"]*"', _without_comments(value)):
+        if "exp" in directive and not re.fullmatch(r'\d+|"[^"]*"', strip_comments(value)):
             reason = f"the expression is not evaluated: give its result with -A {name}=..."
             self.notes.append(PreprocessorNote(line, True, reason))
+        if name in self.defines and any(name in earlier.text for earlier in self.lines):
+            reason = f"the new value of {name} also applies to the lines above"
+            self.notes.append(PreprocessorNote(line, True, reason))
         self.defined_names.add(name)
-        self.defines[name] = self._apply_substitutions(_without_comments(value))
+        self.defines[name] = self._apply_substitutions(strip_comments(value))
 
-    def _on_subst_directive(self, directive: str, arguments: str) -> None:
-        text = arguments.strip().strip("\"'")
-        parts = text[1:].split(text[0]) if text else []
+    def _on_subst_directive(self, line: SourceLine, directive: str, arguments: str) -> None:
+        text = strip_comments(arguments).strip("\"'")
+        separator = re.escape(text[:1])
+        parts = re.split(rf"(?<!\\){separator}", text[1:]) if text else []
         if len(parts) < 2:
             return
         old, flags, definition = parts[0], "".join(parts[2:]), None
-        new = self._apply_substitutions(f'"{parts[1]}"')[1:-1]
+        new = self._apply_substitutions(f'"{parts[1]}"')[1:-1].replace(f"\\{text[0]}", text[0])
+        if re.search(r"\$\(?\w", new) and old not in self._command_line_defines:
+            reason = f"Kamailio evaluates {new} at its start: give the value with -A {old}=..."
+            self.notes.append(PreprocessorNote(line, True, reason))
         if directive != "subst" and _IDENTIFIER_PATTERN.fullmatch(old):
             self.defined_names.add(old)
             self.substituted_names.add(old)
@@ -315,9 +343,13 @@ class Preprocessor:
         needle = old if _IDENTIFIER_PATTERN.fullmatch(old) and "i" not in flags else ""
         rule = SubstdefRule(pattern, new, int("g" not in flags), definition)
         self.substitutions.append((needle, rule))
+        for name in self.defines.keys() - {old}:  # a rule applies where a name is used
+            if needle in self.defines[name]:
+                self.defines[name] = rule.apply(self.defines[name])
 
 
-def _without_comments(text: str) -> str:
+def strip_comments(text: str) -> str:
+    """Return a script line without its comments and surrounding blanks."""
     return _STRING_OR_COMMENT_PATTERN.sub(lambda match: match[1] or "", text).strip()
 
 

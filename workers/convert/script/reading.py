@@ -17,6 +17,10 @@ _M4_LINE_MARKER_PATTERN: Final = re.compile(r'#line (\d+)(?: "(.*)")?')
 M4_TIMEOUT_S: Final = 20
 # disabled m4 builtins that have side effects
 UNSAFE_M4_BUILTINS: Final = ("syscmd", "esyscmd", "builtin", "debugfile", "maketemp", "mkstemp")
+_BOOLEAN_BY_WORD: Final = {
+    **dict.fromkeys(("yes", "on", "true", "enable"), "1"),
+    **dict.fromkeys(("no", "off", "false", "disable"), "0"),
+}
 
 
 class SourceLine(NamedTuple):
@@ -49,6 +53,13 @@ def read_script_text(path: Path) -> str:
     if path.stat().st_size > MAX_SCRIPT_BYTES:
         raise ConfigError([f"{path}: a script may not exceed {MAX_SCRIPT_BYTES >> 20} MiB."])
     return decode_script_bytes(path.read_bytes())
+
+
+def normalize_value(value: str) -> str:
+    """Return a setting's value with "1" or "0" for yes or no, and a hexadecimal one in decimal."""
+    if re.fullmatch(r"0x[\da-fA-F]{1,8}", value):
+        return str(int(value, 16))
+    return _BOOLEAN_BY_WORD.get(value.lower(), value)
 
 
 def read_source_lines(path: Path, root: Path) -> list[SourceLine]:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import fnmatch
 import json
 import os
 import re
@@ -19,14 +20,15 @@ from workers.convert.output.report import (
     ReportCollector,
 )
 from workers.convert.script.grammar import GlobalSetting
-from workers.convert.script.tokens import MAX_DEFINE_DEPTH
-from workers.convert.settings.converters import (
-    SETTING_CONVERTER_BY_MODE,
-    DispatcherEntry,
-    normalize_boolean_text,
-)
+from workers.convert.script.reading import normalize_value
+from workers.convert.settings.converters import SETTING_CONVERTER_BY_MODE, DispatcherEntry
+from workers.convert.settings.listeners import complete_listeners
 from workers.convert.tables.mappings import SEVERITY_ROUTING, NameMapping
-from workers.convert.tables.settings import ORIGINAL_MODPARAM_DEFAULTS, find_setting
+from workers.convert.tables.settings import (
+    ORIGINAL_MODPARAM_DEFAULTS,
+    PRECONDITIONS_BY_SETTINGS,
+    find_setting,
+)
 from workers.settings.sections import Config
 
 TomlValue = str | int | float | bool | list[str]
@@ -56,6 +58,8 @@ class SettingsBuilder:
         self.directory = directory
         self.is_kamailio = is_kamailio
         self.route_blocks_source = ""
+        self.used_words: set[str] = set()  # in the routes, also as `name()` without arguments
+        self.rows: list[tuple[GlobalSetting, str, str]] = []  # each setting's line, name and value
         # the last value of each of the script's settings
         self.script_setting_values: dict[str, str] = {}
         self.sections: dict[str, dict[str, SettingValue]] = {}
@@ -65,7 +69,6 @@ class SettingsBuilder:
         self.constants: dict[str, str] = {SCRIPT_IS_KAMAILIO_KEY: ""} if is_kamailio else {}
         self.current_setting = GlobalSetting("", [], 0, 0)
         self.listeners: list[str] = []  # as the script has them
-        self.advertised_hosts: list[str] = []
         self.referenced_files: dict[str, Path] = {}  # by their names in the script
         # listeners that need a TLS certificate first
         self.pending_tls_listeners: dict[str, TomlValue] = {}
@@ -79,41 +82,65 @@ class SettingsBuilder:
             lambda match: self.resolve_defines(match[0]),
             routes_text,
         )
-        rows = [(item, *pair) for item in settings for pair in self._names_and_values(item)]
-        self.script_setting_values = {
-            name: normalize_boolean_text(value) for _, name, value in rows
-        }
-        self.listeners = [value for _, name, value in rows if name in ("listen", "socket")]
-        for _, name, value in rows:
-            known = self.constants.get(f"modparam {name}")
-            is_list = known and name in ("alias", "htable.htable", "pv.varset", "pv.shvset")
+        self.rows = [
+            (setting, name, normalize_value(value))
+            for setting in settings
+            for name, value in self._names_and_values(setting)
+        ]
+        self.script_setting_values = {name: value for _, name, value in self.rows}
+        self.listeners = self.list_values("listen") + self.list_values("socket")
+        self.used_words = {*re.findall(r"\w+", routes_text)}
+        self.used_words.update(re.findall(r"\w+\(\)", routes_text.replace('""', "")))
+        for name, value in self.script_setting_values.items():
+            is_list = name in ("alias", "htable.htable") or name.endswith(("varset", "shvset"))
             self.constants[f"modparam {name}"] = (
-                f"{known}\n{value}" if is_list else normalize_boolean_text(value)
+                "\n".join(self.list_values(name)) if is_list else value
             )
-        defaults = {
-            name: values[not self.is_kamailio]
-            for name, values in ORIGINAL_MODPARAM_DEFAULTS.items()
-        }
-        if self.is_kamailio and "dispatcher.db_url" not in self.script_setting_values:
-            defaults["dispatcher.list_file"] = "dispatcher.list"
-        defaults["uac_registrant.db_url"] = self.script_setting_values.get("db_default_url")
-        if self.script_setting_values.get("tls_mgm.verify_cert", "").endswith("0"):
-            del defaults["tls_mgm.require_cert"]
-        if "myself" not in routes_text:
-            del defaults["domain.register_myself"]
-        loads = {name: item for item, name, _ in rows}
-        for name, default in defaults.items():
-            load = loads.get(f"{name.partition('.')[0]}.so")
-            if load and default and name not in self.script_setting_values:
-                self.script_setting_values[name] = default
-                rows.insert(0, (load, name, default))
+        self._add_default_values()
         if "dispatcher.list_file" in self.script_setting_values and not self.constants.get(
             "modparam dispatcher.db_url"
         ):
             self.constants[SCRIPT_USES_DISPATCHER_FILE_KEY] = ""
-        rows.sort(key=lambda row: row[1] == "websocket.so")  # it needs all listeners
-        for self.current_setting, name, value in rows:
-            self.convert_setting(name, normalize_boolean_text(value))
+        # Other settings depend on the listeners, and tls.cfg overrides the parameters of `tls`.
+        first = ("listen", "socket", "alias", "websocket.so")
+        rows = sorted(self.rows, key=lambda row: row[1] in ("websocket.so", "tls.config"))
+        for self.current_setting, name, value in (row for row in rows if row[1] in first):
+            self.convert_setting(name, value)
+        complete_listeners(self)
+        for self.current_setting, name, value in (row for row in rows if row[1] not in first):
+            self.convert_setting(name, value)
+
+    def _add_default_values(self) -> None:
+        """Add the parameters that loaded modules have by default, on their `loadmodule` lines."""
+        values = self.script_setting_values
+        defaults = {
+            name: pair[not self.is_kamailio] for name, pair in ORIGINAL_MODPARAM_DEFAULTS.items()
+        }
+        if self.is_kamailio and "dispatcher.db_url" not in values:
+            defaults["dispatcher.list_file"] = "dispatcher.list"
+        defaults["uac_registrant.db_url"] = values.get("db_default_url")
+        lines = {name: setting for setting, name, _ in self.rows}
+        for name, default in defaults.items():
+            line = lines.get(f"{name.partition('.')[0]}.so")
+            if line and default and name not in values and not self._unmet_precondition(name):
+                values[name] = default
+                self.rows.insert(0, (line, name, default))
+
+    def list_values(self, name: str) -> list[str]:
+        """Return the values of all lines that have a setting."""
+        return [value for _, row_name, value in self.rows if row_name == name]
+
+    def _unmet_precondition(self, name: str) -> str:
+        """Return what a script must use for a setting to have an effect; "" if it has one."""
+        for settings, words in PRECONDITIONS_BY_SETTINGS.items():
+            if any(fnmatch.fnmatchcase(name, pattern) for pattern in settings.split()):
+                values = [f"{key}={value}" for key, value in self.script_setting_values.items()]
+                is_met = any(
+                    fnmatch.filter(values if "=" in word else self.used_words, word)
+                    for word in words.split()
+                )
+                return "" if is_met else ", ".join(words.split())
+        return ""
 
     def _names_and_values(self, setting: GlobalSetting) -> list[tuple[str, str]]:
         """Return the names and values of the settings on one script line, with the names that
@@ -137,9 +164,7 @@ class SettingsBuilder:
 
     def resolve_defines(self, value: str) -> str:
         """Return a value with the script's defined names substituted and quotes removed."""
-        value = value.strip()
-        for _ in range(MAX_DEFINE_DEPTH):
-            value = self.defines.get(value, value).strip()
+        value = self.defines.get(value.strip(), value).strip()
         return re.sub(
             r"\b[A-Z][A-Z0-9_]+\b",
             lambda found: self.defines.get(found[0], found[0]).strip("\"'"),
@@ -149,19 +174,20 @@ class SettingsBuilder:
     def convert_setting(self, name: str, value: str) -> None:
         """Convert one script setting by its rule in tables/settings.py."""
         # tls_mgm has `[domain]value`
-        word = find_setting(name, normalize_boolean_text(value.rpartition("]")[2]))
-        text, mode = word.sipherd_equivalent, word.conversion_mode
-        if mode == "set" and name.endswith("_flag") and not self._is_flag_set(value):
-            self.record_verdict(VERDICT_NOTHING_TO_DO, "no route sets this flag")
-        elif mode == "nothing":
+        row = find_setting(name, normalize_value(value.rpartition("]")[2]))
+        text, mode = row.sipherd_equivalent, row.conversion_mode
+        if mode == "nothing":
             self.record_verdict(VERDICT_NOTHING_TO_DO, text)
+        elif words := self._unmet_precondition(name):
+            self.record_verdict(VERDICT_NOTHING_TO_DO, f"matters only to scripts with {words}")
+        elif mode == "set" and name.endswith("_flag") and not self._is_flag_set(value):
+            self.record_verdict(VERDICT_NOTHING_TO_DO, "no route sets this flag")
         elif mode == "missing":
-            self.report_decision(f"{name}: {text}", word.severity)
+            self.report_decision(f"{name}: {text}", row.severity)
         else:
-            self.record_verdict(
-                VERDICT_CONVERTED, text if mode == "policy" else f"sipherd.toml, {text}"
-            )
-            SETTING_CONVERTER_BY_MODE[mode](self, word, name, value)
+            place = text if mode == "policy" else f"sipherd.toml, {text}"
+            self.record_verdict(VERDICT_CONVERTED, place)
+            SETTING_CONVERTER_BY_MODE[mode](self, row, name, value)
 
     def _is_flag_set(self, flag: str) -> bool:
         return bool(
@@ -219,13 +245,6 @@ class SettingsBuilder:
             return self.referenced_files.setdefault(name, path.absolute())
         return None
 
-    def default_port(self, kind: str) -> str:
-        """Return the default port for listeners of a transport."""
-        port = {"tls": "5061", "ws": "80", "wss": "443"}.get(kind, "5060")
-        names = f"proto_{kind}.{kind}_port", "tls_port_no" if kind == "tls" else "port"
-        ports = (self.script_setting_values.get(name, "") for name in names)
-        return next((each for each in ports if each.isdecimal() and 0 < int(each) < 65_536), port)
-
     # -- writing ------------------------------------------------------------------------------
 
     def render_toml(self, title: str) -> str:
@@ -233,19 +252,12 @@ class SettingsBuilder:
         out = [f"# {_replace_forbidden_characters(title)}"]
         order = list(Config.model_fields)
         for section in sorted(self.sections, key=lambda name: order.index(name.split(".")[0])):
-            keys = self.sections[section]
             out += ["", f"[{section}]"]
-            for key, setting_value in (
-                (key, setting_value)
-                for key, setting_value in keys.items()
-                if setting_value.value != []
-            ):
-                line = f"{key} = {_format_toml_value(setting_value.value)}"
-                out.append(
-                    f"{line:<38} # {_replace_forbidden_characters(setting_value.trailing_comment)}"
-                    if setting_value.trailing_comment
-                    else line
-                )
+            for key, (value, comment) in self.sections[section].items():
+                line = f"{key} = {_format_toml_value(value)}"
+                if value != []:
+                    comment_text = _replace_forbidden_characters(comment)
+                    out.append(f"{line:<38} # {comment_text}" if comment else line)
             if section == "listen":
                 out += [
                     f"# {kind} = {_format_toml_value(value)}"

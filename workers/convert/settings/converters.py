@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import ipaddress
 import math
 import re
 from collections.abc import Callable
@@ -13,13 +12,14 @@ from urllib.parse import urlsplit
 from workers.convert.language.scope import SCRIPT_CDR_FIELDS_KEY
 from workers.convert.output.report import VERDICT_NOTHING_TO_DO
 from workers.convert.script.reading import read_script_text
+from workers.convert.settings import listeners, tls
+from workers.convert.settings.listeners import LOOPBACK_ADDRESS, is_unicast_ip
 from workers.convert.tables.mappings import (
     SEVERITY_MINOR,
     SEVERITY_RECORDS,
     NameMapping,
     split_words,
 )
-from workers.convert.tables.settings import find_setting
 from workers.settings.database_url import USERINFO_PATTERN
 from workers.settings.gateways import validate_sip_uri
 from workers.settings.sections import Config
@@ -27,22 +27,6 @@ from workers.settings.sections import Config
 if TYPE_CHECKING:
     from workers.convert.settings.builder import SettingsBuilder
 
-LOOPBACK_ADDRESS: Final = "127.0.0.1"
-TRANSPORTS: Final = split_words("udp tcp tls ws wss")
-_TRANSPORT_PREFIX_REGEX: Final = f"(?:{'|'.join(TRANSPORTS)}):"
-_ADVERTISED_ADDRESS_PATTERN: Final = re.compile(
-    rf"\s(?:as|advertise)\s+[\"']?(?:{_TRANSPORT_PREFIX_REGEX})?(\[[^\]]+\]|[\w.-]+)(?::(\w+))?",
-    re.IGNORECASE,
-)
-_LISTENER_PATTERN: Final = re.compile(
-    r"(?:([a-zA-Z_]+):+(?!\d+(?:\s|$)))?(\[[^\]]+\]|[^:\s\"']*)(?::(\w+))?"
-)
-_LISTENER_OPTION_PATTERN: Final = re.compile(
-    rf"{_ADVERTISED_ADDRESS_PATTERN.pattern}|\s(?:name|tag|use_(?:workers|children))\s+\S+", re.I
-)
-_LISTENER_SEPARATOR: Final = re.compile(
-    rf"(?i)(?<!\sas)(?<!\sadvertise)(?<!\s)\s+[\"']?(?={_TRANSPORT_PREFIX_REGEX})"
-)
 # Variables whose values are in the standard CDR fields `caller`, `callee`, `source` and `call_id`.
 _STANDARD_CDR_VARIABLES: Final = split_words("$fU $fd $fu $tU $td $tu $si $ci")
 # Variables that have the same value when a request is relayed as when it is accounted.
@@ -83,155 +67,12 @@ def _convert_number(builder: SettingsBuilder, mapping: NameMapping, name: str, v
         builder.report_decision(f"{name}: {value} is not a number")
         return
     number: float = int(match[1]) or (math.inf if mapping.conversion_mode == "limit" else 0)
-    if (
-        mapping.conversion_mode == "timeout"
-        and builder.is_kamailio
-        and number > MAX_TIMER_VALUE_MEANING_SECONDS
-    ):
-        number = (
-            number / 1000 if "failover" in mapping.sipherd_equivalent else math.ceil(number / 1000)
-        )
-    elif mapping.conversion_mode == "timeout" and builder.is_kamailio:
+    is_in_milliseconds = mapping.conversion_mode == "timeout" and builder.is_kamailio
+    if is_in_milliseconds and number > MAX_TIMER_VALUE_MEANING_SECONDS:
+        number = number / 1000 if name == "tm.fr_timer" else math.ceil(number / 1000)
+    elif is_in_milliseconds:
         builder.report_decision(f"{name}: taken for seconds, but Kamailio 5 reads milliseconds")
     _set_number(builder, mapping, name, number)
-
-
-def _convert_listeners(
-    builder: SettingsBuilder, mapping: NameMapping, name: str, value: str
-) -> None:
-    for part in _LISTENER_SEPARATOR.split(value):
-        match = _LISTENER_PATTERN.match(part)
-        assert match is not None
-        if rest := _LISTENER_OPTION_PATTERN.sub("", part[match.end() :]).strip(" \t\"';"):
-            builder.report_decision(f"{rest} is not converted")
-        # Since OpenSIPS 2.1, each transport is a module, and a listener has only one.
-        has_both = builder.is_kamailio or (
-            name == "listen" and "proto_udp.so" not in builder.script_setting_values
-        )
-        kinds = [match[1].lower()] if match[1] else ["udp", "tcp"][: 1 + has_both]
-        has_tls = (
-            builder.script_setting_values.get("enable_tls") == "1"
-            or builder.script_setting_values.get("disable_tls") == "0"
-        )
-        if has_tls and not match[1]:
-            builder.report_decision("this also listened for TLS: see [listen]")
-        for kind in kinds:
-            if kind not in TRANSPORTS:
-                builder.report_decision(f"{kind} is not a supported transport")
-            elif builder.script_setting_values.get(f"disable_{kind}") != "1":
-                for at, host in enumerate(_listener_hosts(builder, match[2])):
-                    _convert_listener(builder, kind, host, match[3] or "", "" if at else part)
-
-
-def _listener_hosts(builder: SettingsBuilder, host: str) -> list[str]:
-    """Return the addresses on which the original listens for a wildcard or an interface name."""
-    is_any = host in ("*", "0.0.0.0", "[::]")
-    names = sorted(builder.interfaces, key=lambda name: name == "lo") if is_any else [host]
-    found = [
-        f"[{each}]" if ":" in each else each
-        for name in names
-        for each in builder.interfaces.get(name, ())
-        if (":" in each) == (host == "[::]")
-    ]
-    if found:
-        text = f"{host} became this machine's {', '.join(found)}: change [listen] for another one"
-        builder.report_decision(text, SEVERITY_MINOR)
-    return found or [LOOPBACK_ADDRESS if host == "localhost" else host]
-
-
-def _valid_port_or_default(builder: SettingsBuilder, text: str, default: str) -> str:
-    """Return a port, or `default` if there is none; report one that is invalid."""
-    if text.isdecimal() and 0 < int(text) < 65_536:
-        return text
-    if text:
-        builder.report_decision(f"{text} is not a port")
-    return default
-
-
-def _check_port(builder: SettingsBuilder, mapping: NameMapping, name: str, value: str) -> None:
-    _valid_port_or_default(builder, value, "")  # `SettingsBuilder.default_port` reads it
-
-
-def _convert_listener(
-    builder: SettingsBuilder, kind: str, host: str, port: str, value: str
-) -> None:
-    """Convert one listener, such as `udp:10.0.0.5:5060 as 203.0.113.5`."""
-    if not _is_unicast_ip(host):
-        builder.report_decision(f"replace {host or '*'} with an IP address")
-        host = LOOPBACK_ADDRESS
-    port = _valid_port_or_default(builder, port, builder.default_port(kind))
-    address = f"{host}:{port}"
-    if any(item.partition("=")[0] == address for item in builder.get_list_setting("listen", kind)):
-        return
-    if match := re.search(r"\s(?:name|tag)\s+[\"']?([\w.-]+)", value):
-        builder.constants[f"listener {match[1]}"] = f"{kind}:{address}"
-    outside = _ADVERTISED_ADDRESS_PATTERN.search(value)
-    if outside and _is_unicast_ip(outside[1]) and (":" in host) == (":" in outside[1]):
-        address += f"={outside[1]}:{_valid_port_or_default(builder, outside[2] or '', port)}"
-    elif outside:
-        builder.report_decision(f"advertise an address of {host}'s family, not {outside[1]}")
-        if not _is_unicast_ip(outside[1]):
-            _convert_domain(builder, find_setting("alias", ""), "alias", outside[1])
-    builder.append_to_list_setting("listen", kind, address)
-
-
-def _convert_websocket_listeners(
-    builder: SettingsBuilder, mapping: NameMapping, name: str, value: str
-) -> None:
-    """Convert the Kamailio TCP and TLS listeners that accept WebSocket into WS and WSS listeners,
-    because sipherd cannot serve both protocols on one port.
-
-    They are those that the HTTP route requires by `$Rp != PORT`, or else the only one.
-    """
-    route = re.search(r"(?s)xhttp:request.*?ws_handle_handshake", builder.route_blocks_source)
-    tests = re.findall(r"\$Rp\s*!=\s*(\S+?)(?=[\s)&])", route[0] if route else "")
-    ports = {builder.resolve_defines(each) for each in tests}
-    streams = [
-        (kind, each) for kind in ("tcp", "tls") for each in builder.get_list_setting("listen", kind)
-    ]
-    port_by_address = {each: each.partition("=")[0].rpartition(":")[2] for _, each in streams}
-    if not ports and route and len({*port_by_address.values()}) == 1:
-        ports = {*port_by_address.values()}
-    moved = [(kind, each) for kind, each in streams if port_by_address[each] in ports]
-    for kind, address in moved:
-        builder.get_list_setting("listen", kind).remove(address)
-        builder.append_to_list_setting("listen", "ws" if kind == "tcp" else "wss", address)
-    if moved:
-        text = f"port {' and '.join(sorted(ports))} now accepts only WebSocket, and no plain SIP"
-        builder.report_decision(text, SEVERITY_MINOR)
-    else:
-        text = "move the listeners that browsers use from tcp and tls to [listen] ws and wss"
-        builder.report_decision(text)
-
-
-def _is_unicast_ip(host: str) -> bool:
-    try:
-        address = ipaddress.ip_address(host.strip("[]"))
-        return not (address.is_unspecified or address.is_multicast)
-    except ValueError:
-        return False
-
-
-def _convert_domain(builder: SettingsBuilder, mapping: NameMapping, name: str, value: str) -> None:
-    for part in re.split(r"[\s,]+", value.replace('"', " ")):
-        host = re.sub(r"^(?:udp|tcp|tls|ws|wss|sctp):", "", part.strip("\"'"))
-        host = re.sub(r":\w+$", "", host).lower()
-        if re.fullmatch(r"[a-z0-9]([a-z0-9.-]*[a-z0-9])?", host):
-            builder.append_to_list_setting("node", "domains", host)
-        elif host:
-            builder.report_decision(f"{host} is not a valid domain")
-
-
-def _convert_advertised_address(
-    builder: SettingsBuilder, mapping: NameMapping, name: str, value: str
-) -> None:
-    if name == "advertised_port":
-        # applied with the address
-        builder.script_setting_values[name] = _valid_port_or_default(builder, value, "5060")
-    elif _is_unicast_ip(value):
-        builder.advertised_hosts.append(f"[{value.strip('[]')}]" if ":" in value else value)
-    else:
-        builder.report_decision(f"replace {value} with an IP address")
 
 
 def _convert_database_url(
@@ -243,6 +84,8 @@ def _convert_database_url(
     if path and scheme not in DATABASE_DEFAULT_PORTS:
         builder.report_decision(f"{name}: {scheme} databases are not supported")
         return
+    # The old servers do not decode escapes in a password.
+    url = USERINFO_PATTERN.sub(lambda match: match[0].replace("%", "%25"), url, count=1)
     url = f"sqlite:///{path}" if scheme == "sqlite" else url
     location = _database_location(url) if path else ""
     if not location:
@@ -258,11 +101,11 @@ def _convert_database_url(
     if not listed:
         builder.append_to_list_setting("storage", "urls", url)
     elif _database_location(listed[0]) != location:
-        text = (
-            f"{name}: differs from {_database_location(listed[0])}, but sipherd reads only one "
-            "database"
-        )
-        builder.report_decision(text)
+        text = f"differs from {_database_location(listed[0])}, but sipherd reads only one database"
+        builder.report_decision(f"{name}: {text}")
+    elif len({tuple(re.findall(r"://([^:@/]*).*@", item)) for item in (listed[0], url)}) > 1:
+        text = "sipherd uses the account of the first database URL, which needs these rights too"
+        builder.report_decision(f"{name}: {text}", SEVERITY_RECORDS)
 
 
 DATABASE_DEFAULT_PORTS: Final = {  # URL schemes and their default ports
@@ -298,11 +141,10 @@ def _convert_use_domain(
     """Convert a module's `use_domain`. sipherd has a single such setting for both subscribers and
     registrations.
     """
-    if name.startswith("usrloc") and builder.script_setting_values.get("usrloc.db_url"):
+    values = builder.script_setting_values
+    if name.startswith("usrloc") and values.keys() & {"usrloc.db_url", "db_default_url"}:
         builder.set_setting("[storage] use_domain", value != "0", name)
-    if builder.script_setting_values.get(
-        "usrloc.use_domain", value
-    ) != builder.script_setting_values.get("auth_db.use_domain", value):
+    if values.get("usrloc.use_domain", value) != values.get("auth_db.use_domain", value):
         builder.report_decision("usrloc and auth_db differ in use_domain: sipherd uses it")
         value = "1"
     _convert_boolean(builder, mapping, name, value)
@@ -311,13 +153,17 @@ def _convert_use_domain(
 def _convert_path_mode(
     builder: SettingsBuilder, mapping: NameMapping, name: str, value: str
 ) -> None:
-    modes = {"0": "off", "1": "lazy", "2": "strict"}
-    mode = modes.get(builder.script_setting_values.get("registrar.path_mode", "2"), "strict")
-    builder.set_setting(
-        mapping,
-        "none" if builder.script_setting_values.get("registrar.use_path") == "0" else mode,
-        name,
-    )
+    values = builder.script_setting_values
+    mode = {"0": "off", "1": "lazy"}.get(values.get("registrar.path_mode", "2"), "strict")
+    builder.set_setting(mapping, "none" if values.get("registrar.use_path") == "0" else mode, name)
+
+
+def _convert_sql_only(
+    builder: SettingsBuilder, mapping: NameMapping, name: str, value: str
+) -> None:
+    builder.set_from_toml(mapping.sipherd_equivalent, name)
+    if builder.is_kamailio:
+        builder.report_decision("servers that share the table location need [cluster] instead")
 
 
 def _convert_dialog_db_mode(
@@ -359,10 +205,24 @@ def _convert_media_relays(
     prefix = f"{number.strip()} == " if number.strip() not in ("", "0") else ""
     for part in sockets.replace("localhost:", f"{LOOPBACK_ADDRESS}:").split():
         match = re.fullmatch(r"(?:udp6?:)?((\[[^\]]+\]|[\w.-]+):\d+(?:=\d+)?)", part)
-        if match and _is_unicast_ip(match[2]):
+        if match and is_unicast_ip(match[2]):
             builder.append_to_list_setting("media", "rtpengine", prefix + match[1])
         else:
             builder.report_decision(f"replace {part} with an IP address and a UDP port")
+
+
+def _convert_rtpproxy(
+    builder: SettingsBuilder, mapping: NameMapping, name: str, value: str
+) -> None:
+    """Report an rtpproxy, and replace one on this machine with rtpengine's usual address."""
+    builder.report_decision(
+        f"{name}: rtpproxy is not supported: install rtpengine and check [media] rtpengine"
+    )
+    is_local = name.endswith("sock") and re.search(r"localhost|127\.0\.0\.1|unix:", value)
+    if is_local and "rtpengine.rtpengine_sock" not in builder.script_setting_values:
+        _convert_media_relays(
+            builder, mapping, name, f"{value.rpartition('==')[0]}==localhost:2223"
+        )
 
 
 def _convert_dispatcher_list(
@@ -407,14 +267,21 @@ def _convert_registrant(
     _convert_database_url(builder, mapping, name, value)
 
 
-def _report_custom_table_name(
+def _check_registrant_contact(
     builder: SettingsBuilder, mapping: NameMapping, name: str, value: str
 ) -> None:
-    """Report a table or column with a non-default name, because sipherd has no setting for it."""
-    standard = mapping.sipherd_equivalent.split()
-    if mapping.conversion_mode == "column_name":
-        standard = [re.sub(r".*\.|_col(?:umn)?$", "", name).replace("user", "username")]
-    if value in standard:
+    address = builder.get_list_setting("listen", "udp")[0].rpartition("=")[2]
+    if address not in (value, f"{value}:5060"):
+        builder.report_decision(
+            f"{name}: sipherd registers {address}, unless a row has contact_addr"
+        )
+
+
+def _check_column_name(
+    builder: SettingsBuilder, mapping: NameMapping, name: str, value: str
+) -> None:
+    """Report a column with a non-default name, because sipherd has no setting for it."""
+    if value == re.sub(r".*\.|_col(?:umn)?$", "", name).replace("user", "username"):
         builder.record_verdict(VERDICT_NOTHING_TO_DO, "sipherd uses the same name")
     else:
         builder.report_decision(f"{name}: sipherd cannot use {value}: create a view")
@@ -432,20 +299,6 @@ def _report_module_variable(
         builder.report_decision(f"{name}: the policy does not connect {value} to the module")
     else:
         builder.record_verdict(VERDICT_NOTHING_TO_DO, "no route uses this variable")
-
-
-def _report_if_function_called(
-    builder: SettingsBuilder, mapping: NameMapping, name: str, value: str
-) -> None:
-    """Flag a module parameter for manual review, but only if the script calls the function it
-    affects.
-    """
-    if mapping.sipherd_equivalent in builder.route_blocks_source.replace('""', ""):
-        builder.report_decision(f"{name} is not applied to {mapping.sipherd_equivalent}")
-    else:
-        builder.record_verdict(
-            VERDICT_NOTHING_TO_DO, f"no route calls {mapping.sipherd_equivalent}"
-        )
 
 
 def _convert_address_family(
@@ -491,50 +344,16 @@ def _convert_hep_collector(
     builder: SettingsBuilder, mapping: NameMapping, name: str, value: str
 ) -> None:
     match = re.search(r"([\w.-]+):(\d+)", value.replace("sip:", ""))
-    if match and _is_unicast_ip(match[1]):
-        builder.set_setting(
-            mapping, f"{'tcp' if 'tcp' in value else 'udp'}:{match[1]}:{match[2]}", name
-        )
+    hep_switches = ("siptrace.hep_mode_on", "siptrace.duplicate_with_hep")
+    is_hep = name.endswith("hep_id") or "1" in map(builder.script_setting_values.get, hep_switches)
+    # TCP is the default of hep_id, except with the versions 1 and 2
+    is_tcp = name.endswith("hep_id") and not re.search(r"(?i)=\s*udp|version\s*=\s*[12]", value)
+    if match and is_hep and is_unicast_ip(match[1]):
+        builder.set_setting(mapping, f"{'tcp' if is_tcp else 'udp'}:{match[1]}:{match[2]}", name)
     else:
         builder.report_decision(
-            "the HEP collector must be given as an IP address", SEVERITY_RECORDS
+            "sipherd sends only HEP, and only to an IP address", SEVERITY_RECORDS
         )
-
-
-def _convert_certificate(
-    builder: SettingsBuilder, mapping: NameMapping, name: str, value: str
-) -> None:
-    path = re.sub(r"^\[[^\]]*\]", "", value)
-    if not (found := builder.find_file(path)):
-        builder.report_decision(f"{path} was not found: set it in [tls]")
-    elif builder.get_setting("tls", mapping.sipherd_equivalent.split()[1]) in (None, str(found)):
-        builder.set_setting(mapping, str(found), name)
-    else:
-        builder.report_decision(f"add {path} to [tls] more")
-
-
-def _convert_tls_cfg(builder: SettingsBuilder, mapping: NameMapping, name: str, value: str) -> None:
-    """Convert the options in Kamailio's tls.cfg, under names such as `tls.server_method`."""
-    path = builder.find_file(value)
-    if path is None:
-        builder.report_decision(f"{Path(value).name} was not found: set [tls] yourself")
-        return
-    sections = re.findall(r"(?ms)^\s*\[(.*?)\](.*?)(?=^\s*\[|\Z)", read_script_text(path))
-    for title, text in sorted(sections, key=lambda item: not item[0].endswith("default")):
-        side = "server" if title.startswith("s") else "client"
-        options = re.findall(r"(?m)^\s*(\w+)\s*=\s*[\"']?([^\"'\s]+)", text)
-        # require_certificate comes last, because it turns verification on in any case
-        for key, option_value in sorted(options, key=lambda each: each[0].startswith("require")):
-            is_general = title.endswith("default") or key in ("certificate", "private_key")
-            builder.convert_setting(
-                f"tls.{side if is_general else title}_{key}", normalize_boolean_text(option_value)
-            )
-
-
-def normalize_boolean_text(value: str) -> str:
-    """Return "1" or "0" for any spelling of yes or no, and other values unchanged."""
-    flags = dict.fromkeys(("yes", "on", "true"), "1") | dict.fromkeys(("no", "off", "false"), "0")
-    return flags.get(value.lower(), value)
 
 
 def _report_htable_options(
@@ -551,22 +370,21 @@ def _report_htable_options(
         builder.report_decision(f"configure [cluster] to replicate {table}")
 
 
-def _ignore_setting(builder: SettingsBuilder, mapping: NameMapping, name: str, value: str) -> None:
-    """Do nothing, because this setting is converted together with another one."""
-
-
 SETTING_CONVERTER_BY_MODE: Final[
     dict[str, Callable[[SettingsBuilder, NameMapping, str, str], None]]
 ] = {
     **dict.fromkeys(("number", "limit", "timeout"), _convert_number),
-    **dict.fromkeys(("table_name", "column_name"), _report_custom_table_name),
-    **dict.fromkeys(("listener_option", "probe", "policy"), _ignore_setting),
-    "set": lambda made, word, name, _: made.set_from_toml(word.sipherd_equivalent, name),
-    "port": _check_port,
-    "listener": _convert_listeners,
-    "websocket": _convert_websocket_listeners,
-    "domain": _convert_domain,
-    "advertised": _convert_advertised_address,
+    **dict.fromkeys(("together", "policy"), lambda *_: None),
+    "set": lambda builder, row, name, _: builder.set_from_toml(row.sipherd_equivalent, name),
+    "port": listeners.check_port,
+    "listener": listeners.convert_listeners,
+    "websocket": listeners.convert_websocket_listeners,
+    "domain": listeners.convert_alias,
+    "advertised": listeners.check_advertised_address,
+    "column_name": _check_column_name,
+    "sql_only": _convert_sql_only,
+    "rtpproxy": _convert_rtpproxy,
+    "registrant_contact": _check_registrant_contact,
     "database": _convert_database_url,
     "boolean": _convert_boolean,
     "use_domain": _convert_use_domain,
@@ -577,11 +395,12 @@ SETTING_CONVERTER_BY_MODE: Final[
     "gateway_list": _convert_dispatcher_list,
     "registrant": _convert_registrant,
     "variable": _report_module_variable,
-    "only_affects": _report_if_function_called,
     "address_family": _convert_address_family,
     "record_fields": _convert_cdr_fields,
     "tracing": _convert_hep_collector,
-    "certificate": _convert_certificate,
-    "tls_file": _convert_tls_cfg,
+    "certificate": tls.convert_certificate,
+    "ca_list": tls.convert_ca_list,
+    "tls_file": tls.convert_tls_cfg,
+    "tls_domains": tls.convert_tls_domains,
     "tables": _report_htable_options,
 }

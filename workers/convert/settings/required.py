@@ -12,36 +12,29 @@ from workers.convert.language.scope import (
     SCRIPT_DISPATCHES_BY_WEIGHT_KEY,
 )
 from workers.convert.settings.builder import SettingsBuilder, TomlValue
-from workers.convert.settings.converters import LOOPBACK_ADDRESS, TRANSPORTS, DispatcherEntry
+from workers.convert.settings.converters import DispatcherEntry
 
 # flags of a gateway in dispatcher.list
 _DISPATCHER_FLAG_INACTIVE, _DISPATCHER_FLAG_DISABLED, _DISPATCHER_FLAG_PROBING = 1, 4, 8
-# Where sipherd's defaults differ from both servers, with the setting that makes each one matter.
+# Where sipherd's defaults differ from both servers, with a pattern for the text in the policy or
+# the settings that makes each one matter.
 _COMPATIBILITY_SETTINGS: Final = {
-    '[registrar] short_expires = "raise"': ("listen", "udp"),
-    "[registrar] expires_jitter = 0.0": ("listen", "udp"),
-    "[auth] cache_ttl = 1": ("auth", "enabled"),
-    '[dialog] late_requests = "relay"': ("dialog", "enabled"),
-    "[streams] udp_bytes = 0": ("listen", "tcp"),
+    '[registrar] short_expires = "raise"': "",
+    "[registrar] expires_jitter = 0.0": "",
+    "[nat] ping = 0": r"\.(?:save|add_path)\(",
+    "[auth] cache_ttl = 1": r"\.(?:authorize|challenge|alias_lookup)\(",
+    "[auth] negative_ttl = 1": r"\.(?:authorize|alias_lookup)\(",
+    '[dialog] late_requests = "relay"': r"\[dialog\](?:\n.+)*\nenabled",
+    "[streams] udp_bytes = 0": r"\ntcp = ",
+    "[streams] per_source = 131072": r'\n(?:# )?(?:tcp|tls|wss?) = \["(?!127\.)',
 }
+TIMER_C_S: Final = 181
 
 
 def add_required_settings(
     builder: SettingsBuilder, policy: str, notes: Mapping[str, str]
 ) -> list[str]:
     """Add the settings without which the policy cannot run. Return remarks for the report."""
-    if (
-        builder.is_kamailio
-        and "listen" not in builder.script_setting_values
-        and builder.script_setting_values.get("disable_tcp") != "1"
-    ):
-        builder.append_to_list_setting(
-            "listen", "tcp", f"{LOOPBACK_ADDRESS}:{builder.default_port('tcp')}"
-        )
-    if not builder.get_setting("listen", "udp"):  # sipherd needs one, but must not expose it
-        address = f"{LOOPBACK_ADDRESS}:{builder.default_port('udp')}"
-        builder.append_to_list_setting("listen", "udp", address)
-    _apply_advertised_address(builder)
     _comment_out_tls_without_certificate(builder)
     builder.set_setting("[routing] script", "routing.py")
     _make_expires_consistent(builder)
@@ -69,9 +62,14 @@ def add_required_settings(
     if builder.get_setting("dialog", "cdr_file"):
         builder.set_setting("[dialog] enabled", True)
     _track_only_created_dialogs(builder, policy)
-    for line, needed in _COMPATIBILITY_SETTINGS.items():
+    ring_seconds = builder.get_setting("routing", "answer_seconds")
+    # Only Kamailio has a second limit, max_inv_lifetime.
+    if isinstance(ring_seconds, int) and ring_seconds >= TIMER_C_S and not builder.is_kamailio:
+        builder.set_setting("[limits] timer_c_seconds", ring_seconds + 1, "above answer_seconds")
+    text = policy + builder.render_toml("")
+    for line, pattern in _COMPATIBILITY_SETTINGS.items():
         section, key = line[1:].partition(" =")[0].split("] ")
-        if builder.get_setting(*needed) and builder.get_setting(section, key) is None:
+        if re.search(pattern, text) and builder.get_setting(section, key) is None:
             builder.set_from_toml(line, "same as the original server")
     for name, value in re.findall(r"\.(?:join|leave)_profile\(\"([\w.-]+)\"(, )?", policy):
         key = "profiles" if value else "profiles_no_value"
@@ -113,22 +111,6 @@ def _make_expires_consistent(builder: SettingsBuilder) -> None:
             builder.set_setting(f"[registrar] {name}_expires", value)
 
 
-def _apply_advertised_address(builder: SettingsBuilder) -> None:
-    """Apply the script's global `advertised_address` to the converted listeners.
-
-    It is added to each listener of the same IP version that has no advertised address of its own.
-    Only one listener can advertise each address and port.
-    """
-    for host in builder.advertised_hosts:
-        for kind in TRANSPORTS:
-            listed = builder.get_list_setting("listen", kind)
-            for at, item in enumerate(listed):
-                port = builder.script_setting_values.get("advertised_port", item.rpartition(":")[2])
-                is_taken = any(other.endswith(f"={host}:{port}") for other in listed)
-                if "=" not in item and ("[" in item) == ("[" in host) and not is_taken:
-                    listed[at] = f"{item}={host}:{port}"
-
-
 def _comment_out_tls_without_certificate(builder: SettingsBuilder) -> None:
     """Comment out the TLS and WSS listeners if no certificate was found."""
     if builder.get_setting("tls", "certificate"):
@@ -144,7 +126,8 @@ def _comment_out_tls_without_certificate(builder: SettingsBuilder) -> None:
 def _gateway_set_options(builder: SettingsBuilder, probe_parameter: str) -> dict[str, TomlValue]:
     """Return the ping interval and the response timeout that apply to a module's gateways."""
     options: dict[str, TomlValue] = {}
-    if (probe := builder.script_setting_values.get(probe_parameter, "")).isdecimal():
+    default = "0" if builder.is_kamailio and probe_parameter.startswith("drouting") else ""
+    if (probe := builder.script_setting_values.get(probe_parameter, default)).isdecimal():
         options["probe"] = min(int(probe), 86_400)
     if timeout := builder.get_setting("resolver", "failover_seconds"):
         options["silence"] = timeout
@@ -160,7 +143,8 @@ def _add_database_gateway_sets(builder: SettingsBuilder, policy: str) -> None:
     ):
         if mark in policy or (f'"{table}"' in policy and not builder.dispatcher_list_gateways):
             builder.gateway_sets[table] = {"table": table, **_gateway_set_options(builder, probe)}
-            builder.gateway_sets[table] |= {} if table == "dr_gateways" else {"keep_uri": True}
+            if table != "dr_gateways" or "gateway.strip" in policy:  # the policy sets the URI
+                builder.gateway_sets[table]["keep_uri"] = True
     if "load_balancer" in builder.gateway_sets:
         builder.gateway_sets["load_balancer"]["order"] = "free"
         builder.set_setting("[dialog] enabled", True)
@@ -182,14 +166,17 @@ def _add_dispatcher_list_sets(
             "keep_uri": True,
             **_gateway_set_options(builder, "dispatcher.ds_ping_interval"),
         }
-        members = [*enumerate(rows, 1)]
-        if (
-            SCRIPT_DISPATCHES_BY_PRIORITY_KEY in notes
-        ):  # of equal priorities, Kamailio takes the last line first
+        # Of equal priorities, Kamailio takes the last line first.
+        ranked = sorted(
+            enumerate(rows, 1),
+            key=lambda row: (row[1].priority, row[0]),
+            reverse=builder.is_kamailio,
+        )
+        if is_ordered := SCRIPT_DISPATCHES_BY_PRIORITY_KEY in notes:
             builder.gateway_sets[name]["order"] = "listed"
-            members.sort(key=lambda each: (each[1].priority, each[0]), reverse=builder.is_kamailio)
-        pings_all = builder.script_setting_values.get("dispatcher.ds_probing_mode") in ("1", "2")
-        for at, row in members:
+        weights = _list_weights(ranked, builder.is_kamailio)
+        pings_all = builder.script_setting_values.get("dispatcher.ds_probing_mode") == "1"
+        for at, row in ranked if is_ordered else enumerate(rows, 1):
             member: dict[str, TomlValue] = {"uri": row.uri}
             is_pinged = builder.gateway_sets[name].get("probe") and (
                 pings_all or row.flags & _DISPATCHER_FLAG_PROBING
@@ -198,11 +185,28 @@ def _add_dispatcher_list_sets(
                 row.flags & _DISPATCHER_FLAG_INACTIVE and not is_pinged
             ):
                 member["enabled"] = False
-            weight = re.search(r"\br?weight=(\d+)", row.attributes)
-            if SCRIPT_DISPATCHES_BY_WEIGHT_KEY in notes and weight:
-                member["weight"] = int(weight[1])
+            if SCRIPT_DISPATCHES_BY_WEIGHT_KEY in notes and at in weights:
+                member["weight"] = weights[at]
             member |= {"attrs": row.attributes} if row.attributes else {}
             builder.members_by_gateway_set.setdefault(name, {})[f"gateway-{number}-{at}"] = member
+
+
+def _list_weights(ranked: list[tuple[int, DispatcherEntry]], is_kamailio: bool) -> dict[int, int]:
+    """Return the weights of a set's gateways by their numbers.
+
+    Kamailio's `weight` is a percentage: the last gateway gets the rest up to 100.
+    """
+    matches = {at: re.search(r"\b(r?)weight=(\d+)", row.attributes) for at, row in ranked}
+    weights = {at: min(int(match[2]), 1_000_000) for at, match in matches.items() if match}
+    if not is_kamailio or not weights or any(match and match[1] for match in matches.values()):
+        return weights
+    rest, first, last = 100, ranked[0][0], ranked[-1][0]
+    if not weights.get(first):  # then Kamailio ignores all weights
+        weights = {first: 100}
+    for at in matches:
+        weights[at] = rest if at == last else min(weights.get(at, 0), rest)
+        rest -= weights[at]
+    return weights
 
 
 def _disable_storage_in_kamailio_tables(builder: SettingsBuilder) -> list[str]:

@@ -11,6 +11,8 @@ the table lacks is reported.
 
 `policy`: the translation of the routes reads the value.
 
+`together`: the conversion of another setting reads the value.
+
 `set`: TEXT is the line for sipherd.toml.
 
 Any other mode names a function in settings/converters.py.
@@ -29,7 +31,7 @@ SETTING_TABLE_TEXT: Final = """
 [listen] | port
     port tls_port_no proto_udp.udp_port proto_tcp.tcp_port proto_tls.tls_port proto_ws.ws_port
     proto_wss.wss_port
-[listen] | listener_option
+[listen] | together
     disable_tcp disable_tls enable_tls
 [listen] udp = ["a=b"] | advertised
     advertised_address advertised_port
@@ -44,14 +46,18 @@ SETTING_TABLE_TEXT: Final = """
     usrloc.cachedb_url db_default_url speeddial.db_url
 [gateways.registrant] table | registrant
     uac_registrant.db_url uac.reg_db_url
+[gateways.registrant] | registrant_contact
+    uac.reg_contact_addr
 [storage] mode = "single-instance-no-db" | set
     usrloc.db_mode=0 usrloc.working_mode_preset=single-instance-no-db
 [storage] mode = "single-instance-sql-write-through" | set
     usrloc.db_mode=1 usrloc.working_mode_preset=single-instance-sql-write-through
+    usrloc.sql_write_mode=write-through
 [storage] mode = "single-instance-sql-write-back" | set
     usrloc.db_mode=2 usrloc.working_mode_preset=single-instance-sql-write-back
-[storage] mode = "sql-only" | set
-    usrloc.db_mode=3 usrloc.working_mode_preset=sql-only
+    usrloc.sql_write_mode=write-back
+[storage] mode = "sql-only" | sql_only
+    usrloc.db_mode=3 usrloc.working_mode_preset=sql-only usrloc.cluster_mode=sql-only
 [storage] mode = "full-sharing-cachedb-cluster" | set
     usrloc.working_mode_preset=full-sharing-cachedb-cluster
 [storage] interval_seconds | number
@@ -86,6 +92,8 @@ SETTING_TABLE_TEXT: Final = """
     auth.algorithm=SHA-256
 [routing] answer_seconds | timeout
     tm.fr_inv_timeout tm.fr_inv_timer
+[limits] timer_c_seconds | timeout
+    tm.max_inv_lifetime
 [resolver] failover_seconds | timeout
     tm.fr_timeout tm.fr_timer
 [dialog] default_timeout | number
@@ -116,14 +124,22 @@ SETTING_TABLE_TEXT: Final = """
     nathelper.natping_interval nat_traversal.keepalive_interval
 [media] rtpengine | engines
     rtpengine.rtpengine_sock
+[media] rtpengine | rtpproxy
+    rtpproxy.rtpproxy_sock rtpproxy.db_url
 [gateways.NAME.members] | gateway_list
     dispatcher.list_file
-[gateways.NAME] probe | probe
+[gateways.NAME] probe | together
     dispatcher.ds_ping_interval load_balancer.probing_interval drouting.probing_interval
 [flood] sampling_time_unit | number
     pike.sampling_time_unit
 [flood] reqs_density_per_unit | number
     pike.reqs_density_per_unit
+[ratelimit] timer_interval | number
+    ratelimit.timer_interval pipelimit.timer_interval
+[ratelimit] limit_per_interval | boolean
+    ratelimit.limit_per_interval
+[ratelimit] expire_time | number
+    ratelimit.expire_time
 [streams] connections | number
     tcp_max_connections
 [streams] idle_seconds | number
@@ -131,18 +147,26 @@ SETTING_TABLE_TEXT: Final = """
 [trace] hep | tracing
     siptrace.duplicate_uri proto_hep.hep_id
 [tls] certificate | certificate
-    tls.certificate tls.server_certificate tls_mgm.certificate tls_certificate
+    tls.certificate tls.server_certificate tls.client_certificate tls_mgm.certificate
+    tls_certificate
 [tls] key | certificate
-    tls.private_key tls.server_private_key tls_mgm.private_key tls_private_key
+    tls.private_key tls.server_private_key tls.client_private_key tls_mgm.private_key
+    tls_private_key
+[tls] server_ca | ca_list
+    tls.ca_list tls.client_ca_list tls_mgm.ca_list tls_ca_list
 [tls] minimum_version = "1.2" | set
-    tls.server_method=TLSv1.2+ tls.server_method=TLSv1.2 tls.tls_method=TLSv1.2+
-    tls.tls_method=TLSv1.2 tls_mgm.tls_method=TLSv1_2
+    tls.*_method=TLSv1.2+ tls.*_method=TLSv1.2 tls_mgm.tls_method=TLSv1_2 tls_method=TLSv1_2
 [tls] verify_servers = false | set
-    tls.client_verify_certificate=0 tls.verify_certificate=0
+    tls.verify_certificate=0 tls_verify_server=0
 [tls] verify_servers = true | set
-    tls.client_verify_certificate=1 tls.client_require_certificate=1
+    tls.verify_certificate=1 tls_verify_server=1
 [tls] | tls_file
     tls.config
+[tls] | tls_domains
+    tls_mgm.so
+[tls] | together
+    tls_mgm.server_domain tls_mgm.client_domain tls_mgm.verify_cert tls_mgm.require_cert
+    tls.client_verify_certificate tls.client_require_certificate
 [tables.NAME] | tables
     htable.htable
 routing.py | policy
@@ -156,52 +180,73 @@ routing.py | policy
     auth_db.user_column auth_db.domain_column auth_db.load_credentials dialog.send_bye
     dialplan.attrs_pvar dispatcher.attrs_avp tm.disable_6xx_block
     drouting.gw_attrs_avp drouting.gw_id_avp uri.use_domain uri_db.use_domain speeddial.use_domain
-    dispatcher.xavp_dst=_dsdst_ max_while_loops
+    dispatcher.xavp_dst dispatcher.xavp_ctx dispatcher.dst_avp dispatcher.cnt_avp dispatcher.grp_avp
+    max_while_loops auth.use_domain registrar.method_filtering registrar.case_sensitive
+    alias_db.use_domain
     cfgutils.shvset auth.username_spec tm.onreply_avp_mode=0 group.table group.use_domain
 sipherd does the same | nothing
-    auto_aliases=0 dns_use_search_list=1 check_via=0 enable_sctp=0 sip_warning=0 server_signature=0
-    dialog.ka_interval=0 usrloc.cluster_mode=none tcp_accept_no_cl=0
+    dns_use_search_list=1 check_via=0 enable_sctp=0 disable_sctp=1 sip_warning=0 server_signature=0
+    dialog.ka_interval=0 usrloc.cluster_mode=none tcp_accept_no_cl=0 dns=0 rev_dns=0
     mhomed=1 auto_bind_ipv6=0 disable_dns_failover=0 use_dns_failover=1 dns_try_naptr=1 dns_srv_lb=1
-    dns_srv_loadbalancing=1 disable_503_translation=0 tcp_accept_aliases=0 tls_verify_server=1
-    tm.failure_reply_mode=3 tm.onreply_avp_mode=1 tm.auto_100trying=1
+    dns_srv_loadbalancing=1 disable_503_translation=0 tcp_accept_aliases=0 disable_dns_blacklist=1
+    tm.failure_reply_mode=3 tm.onreply_avp_mode=1 tm.auto_100trying=1 tm.noisy_ctimer=1
     tm.auto_inv_100=1 tm.remap_503_500=1 tm.ruri_matching=1 tm.via1_matching=1 tm.T1_timer=500
-    tm.T2_timer=4000 tm.retr_timer1=500 tm.retr_timer2=4000
-    rr.enable_double_rr=1 rr.add_username=0 registrar.case_sensitive=1
-    registrar.gruu_enabled=0 registrar.method_filtering=1
+    tm.T2_timer=4000 tm.retr_timer1=500 tm.retr_timer2=4000 tm.blst_503=0 tm.reparse_invite=1
+    rr.enable_double_rr=1 rr.add_username=0 registrar.disable_gruu=1
+    registrar.gruu_enabled=0 drouting.use_partitions=0
     registrar.min_expires_mode=0 usrloc.matching_mode=0 usrloc.desc_time_order=0
-    acc.early_media=0 acc.report_ack=0 acc.report_cancels=0 acc.detect_direction=0 acc.cdr_enable=0
+    acc.early_media=0 acc.report_ack=0 acc.cdr_enable=0 acc.cdr_on_failed=1 drouting.sort_order=0
     acc.cdr_log_enable=0 nathelper.ping_nated_only=1 nathelper.sipping_method=OPTIONS
-    nat_traversal.keepalive_method=OPTIONS dispatcher.ds_ping_method=OPTIONS dialog.send_bye=0
+    nat_traversal.keepalive_method=OPTIONS dispatcher.ds_ping_method=OPTIONS
     dispatcher.ds_probing_mode=1 drouting.probing_method=OPTIONS uac.restore_mode=auto
     load_balancer.probing_method=OPTIONS domain.register_myself=1 dialog.track_cseq_updates=1
     auth.qop=auth auth.disable_nonce_check=0 uri.use_uri_table=0 tls.require_certificate=0
-    tls_mgm.require_cert=0 tls_require_client_certificate=0 sanity.autodrop=0 registrar.pn_enable=0
-    alias_db.use_domain=1 websocket.sub_protocols=1 uri_db.use_uri_table=0 topos.mask_callid=0
-    tls.server_verify_certificate=0 tls.server_require_certificate=0
-    tls.client_require_certificate=0
+    tls_require_client_certificate=0 registrar.pn_enable=0 nathelper.natping_interval=0
+    websocket.sub_protocols=1 uri_db.use_uri_table=0 topos.mask_callid=0
+    tls.server_require_certificate=0 tls.server_verify_client=0 tls.verify_client=0
     siptrace.hep_mode_on=1 siptrace.trace_to_database=0 acc.cdr_expired_dlg_enable=1
+    siptrace.hep_version=3 siptrace.duplicate_with_hep=1 acc.cdr_start_on_confirmed=1
+    dispatcher.xavp_*_mode=0 acc.detect_direction=0
+    ratelimit.default_algorithm=TAILDROP http_client.verify_peer=1
+    http_client.verify_host=2 rest_client.ssl_verifypeer=1 rest_client.ssl_verifyhost=1
 tunes the old server's processes, memory, caches or database access | nothing
-    fork mpath loadpath rundir run_dir workdir wdir disable_core_dump maxbuffer
+    fork=1 mpath loadpath rundir run_dir workdir wdir disable_core_dump maxbuffer socket_workers
     open_files_limit tcp_children tcp_workers timer_workers async_workers auto_scaling_profile
     tcp_async tcp_poll_method tcp_rd_buf_size tls_max_connections use_dns_cache dns_cache_init
-    dns_retr_no dns_retr_time pv_buffer_size shm_force_alloc mlock_pages
+    dns_retr_no dns_retr_time pv_buffer_* shm_* mlock_pages tcp_*wq_max tls.*_wq_max
     tm.wt_timer tm.delete_timer tm.timer_partitions usrloc.preload domain.db_mode=1 sqlops.sqlres
-    permissions.db_mode permissions.load_backends dialog.dlg_match_mode
+    permissions.db_mode permissions.load_backends avpops.buf_size cfgutils.lock_*_size
     *.*hash_size *.fetch_rows *.*_procs htable.timer_interval *.enable_stats *.reload_delta mem*
     *.version_table *.skip_version_check db_*.*_interval db_*.*_queries db_*.*_threshold
     cachedb_local.cache_table_size cachedb_local.cache_clean_period uac_registrant.timer_interval
-    tm.reparse_on_dns_failover dns rev_dns proto_*.*_max_msg_chunks dialog.db_fetch_rows
+    tm.reparse_on_dns_failover proto_*.*_max_msg_chunks dialog.db_fetch_rows db_*.auto_reconnect
     tls_threads_mode dialog.ka_timer db_max_async_connections exit_timeout async.workers
     dispatcher.ds_timer_mode uac.reg_timer_interval dispatcher.ds_hash_* auto_scaling_cycle
     rest_client.max_async_transfers rest_client.connect_poll_interval http_client.keep_connections
     dialog.wait_ack auth.force_stateless_reply tls.tls_force_run tls.ssl_*_buffers tls.session_cache
+    auth.nc_array_* auth.nid_pool_no auth.otn_in_flight_* usrloc.db_timer_clean uac.reg_gc_interval
+    usrloc.restart_persistency=load-from-sql dialog.end_timeout nathelper.natping_p*
 concerns only the old server's log; see [log] | nothing
     debug debug_mode corelog log_* xlog_* stderror_* syslog_* latency_* xlog.* debugger.* acc.log_*
-    rr.enable_socket_mismatch_warning
+    rr.enable_socket_mismatch_warning acc.cdr_facility pike.pike_log_level tls.tls_log tls.tls_debug
+    load_balancer.probing_verbose
 concerns only the old server's control interface; see sipherd ctl and [control] | nothing
     tm.pass_provisional_replies mi_*.* ctl.* jsonrpcs.* httpd.* xmlrpc.* xhttp.* cfg_rpc.*
+    tm.unix_tx_timeout
 sipherd responds to the source address of a party behind NAT | nothing
     force_rport=1
+sipherd looks up no names for its addresses, except in /etc/hosts | nothing
+    auto_aliases=0
+sipherd finds a dialog by its Call-ID and tags | nothing
+    dialog.dlg_match_mode
+sipherd has its own checks for malformed messages | nothing
+    sanity.autodrop sanity.*_checks
+sipherd selects a certificate by the server name that the client requests | nothing
+    tls_mgm.match_*
+matters only if clients must have a certificate, which is reported | nothing
+    tls.server_verify_certificate tls.server_ca_* tls.server_verify_depth tls_verify_client
+sipherd uses all listeners; without forking, the old server used only the first | missing comfort
+    fork
 sipherd runs as the user that starts it, such as the one in its systemd unit | missing comfort
     user group uid gid
 sipherd adds no Server or User-Agent header | missing comfort
@@ -210,6 +255,7 @@ changes only text that peers treat as opaque, or an internal key | nothing
     rr.enable_full_lr dialog.rr_param auth.secret tm.auto_inv_100_reason nat*.*_from uac.rr_*_param
     rr.append_fromtag uac.restore_passwd topoh.mask_key topoh.mask_ip topoh.?param_* topoh.*_prefix
     topoh.*_checks topos.sanity_checks topology_hiding.th_*_passwd topology_hiding.th_*_encode_*
+    dns rev_dns tm.syn_branch
 a phone's connection stays open while it is registered | nothing
     registrar.tcp_persistent_flag mid_registrar.tcp_persistent_flag
 sipherd has its own TCP keepalives and WebSocket pings | nothing
@@ -220,45 +266,38 @@ sipherd pings each contact behind NAT with OPTIONS | nothing
     nathelper.sipping_bflag
 it limits how long pike remembers an idle address, not how long it blocks one | nothing
     pike.remove_latency
-no provisional response restarts the ring timeout | nothing
+sipherd counts the ring timeout from the relay, without restarts | nothing
     tm.restart_fr_on_each_reply=0
-wherever calls get a CDR, failed calls get one too | nothing
-    acc.failed_transaction_flag
-only affects functions that are reported wherever a route calls them | nothing
-    avpops.avp_table exec.* cfgutils.initial_probability ndb_redis.server geoip2.path mmgeoip.*
+wherever calls get a CDR, failed and cancelled calls get one too | nothing
+    acc.failed_transaction_flag acc.report_cancels
+only affects functions, flags or tables that are reported wherever they are used | nothing
+    avpops.avp_table exec.* cfgutils.initial_probability ndb_redis.* geoip2.path mmgeoip.*
     carrierroute.* pdt.* secsipid.* http_async_client.* http_client.httpcon cachedb_redis.*
-dispatcher | table_name
-    dispatcher.table_name
-load_balancer | table_name
-    load_balancer.db_table
-dr_rules | table_name
-    drouting.drr_table
-dr_gateways | table_name
-    drouting.drd_table
-address | table_name
-    permissions.address_table
-registrant uacreg | table_name
-    uac_registrant.table_name uac.reg_db_table
-domain | table_name
-    domain.domain_table
-dialplan | table_name
-    dialplan.table_name
-subscriber | table_name
-    uri.db_table uri_db.db_table
-dialog | table_name
-    dialog.table_name
-acc missed_calls | table_name
-    acc.db_table_acc acc.db_table_missed_calls
+    htable.db_* htable.*_column siptrace.trace_on tracer.trace_on sst.min_se keepalive.ping_*
+    userblacklist.* userblocklist.* secfilter.* mtree.* mqueue.* tsilo.* msrp.* xhttp_prom.*
+sipherd uses the same name | nothing
+    dispatcher.table_name=dispatcher load_balancer.db_table=load_balancer dialog.table_name=dialog
+    drouting.drr_table=dr_rules drouting.drd_table=dr_gateways drouting.drg_table=dr_groups
+    permissions.address_table=address permissions.trusted_table=trusted domain.domain_table=domain
+    uac_registrant.table_name=registrant uac.reg_db_table=uacreg dialplan.table_name=dialplan
+    uri*.db_table=subscriber acc.db_table_acc=acc acc.db_table_missed_calls=missed_calls
+    permissions.source_col=src_ip permissions.info_col=context_info drouting.drc_table=dr_carriers
+sipherd uses the table's standard name: create a view | missing calls
+    *.table_name *.*_table *.db_table_*
 the standard column | column_name
     *.*_col *.*_column
 [listen] udp | address_family
     dns_try_ipv6=0
-do_routing() | only_affects
-    drouting.use_domain drouting.default_group
 the variable | variable
-    *.*_avp *.*_pvar *.*_pvname *.*_pv *.xavp_* xavp_*
-sipherd always skips contacts whose Allow header lacks the method | missing comfort
-    registrar.method_filtering
+    *.*_avp *.*_pvar *.*_pvname *.*_pv *.xavp_cfg *.xavp_rcd *.xavp_contact xavp_via_*
+sipherd takes the caller's domain into account, and has no default group | missing calls
+    drouting.use_domain drouting.default_group
+sipherd always restores From and To towards the caller | missing comfort
+    uac.restore_mode uac.restore_dlg
+a CDR's `duration` counts from the answer; it counted from the INVITE | missing records
+    acc.cdr_start_on_confirmed
+sipherd hands out no GRUUs | missing comfort
+    registrar.gruu_enabled registrar.disable_gruu
 sipherd has its own rules for this | missing comfort
     dns_* *_dns_* mhomed auto_aliases tcp_*_timeout sip_warning tm.restart_fr_on_each_reply
     tm.T?_timer tm.retr_timer? rr.enable_double_rr maxfwd.max_limit nathelper.*ping* *.*probing_*
@@ -267,26 +306,26 @@ sipherd has its own rules for this | missing comfort
     rtpengine.rtpengine_retr rest_client.connection_timeout tm.auto_inv_100 tm.auto_100trying
     tm.cancel_b_method tm.ruri_matching tm.via1_matching websocket.cors_mode dialog.detect_spirals
     topology_hiding.force_dialog uac.force_dialog uac.reg_retry_interval drouting.persistent_state
-    dispatcher.ds_latency_estimator_alpha nathelper.nortpproxy_str acc.cdr_start_on_confirmed
+    dispatcher.ds_latency_estimator_alpha *.nortpproxy_str path.enable_double_path outbound.*
+    dialog.early_timeout dialog.noack_timeout dialog.track_cseq_updates tm.max_noninv_lifetime
+    auth.nonce_auth_max_drift auth.nonce_count tls.connection_timeout *.*_handshake_timeout
+    tls.send_close_notify tcp_reuse_port tcp_accept_aliases siputils.options_* options.*
+    nat_traversal.keepalive_method nat_traversal.keepalive_state_file
 `received` in an old Path is ignored, so phones behind NAT must register again | missing comfort
     path.use_received
 sipherd caches the table: run `sipherd ctl domain_reload` after a change | missing comfort
     domain.db_mode
-sipherd always compares the alias's domain | missing comfort
-    alias_db.use_domain
 sipherd writes one CDR per call: see docs/billing.md | missing records
-    acc.*
+    acc.* acc.cdrs_table
 sipherd traces all messages, and only to [trace] hep | missing records
     siptrace.* tracer.* proto_hep.* sipdump.*
 check request.certificate_names in the policy, and set [tls] client_ca | missing safety
-    tls.require_certificate tls_mgm.require_cert tls_require_client_certificate
+    tls.require_certificate tls_require_client_certificate
     tls_require_certificate tls.server_require_certificate
 compare with the options in [tls] | missing safety
     tls.* tls_mgm.* tls_*
 [listen] ws, wss | websocket
     websocket.so
-rtpproxy is not supported: install rtpengine and set [media] rtpengine | missing calls
-    rtpproxy.rtpproxy_sock rtpproxy.db_url
 set username and password on the gateway | missing calls
     uac_auth.credential uac.credential
 sipherd forwards a 503 from downstream as 500 (RFC 3261 §16.7) | missing calls
@@ -307,14 +346,14 @@ only BLF is supported: see request.accept_subscription() | missing calls
 MODULES_WITHOUT_OWN_BEHAVIOR: Final = """
 acc alias_db async auth auth_db avp avpops benchmark cachedb_local cachedb_redis carrierroute
 cfgutils corex counters db_mysql db_postgres db_sqlite db_text debugger dialog dialplan dispatcher
-db_flatstore db_http db_mongodb db_redis uuid xml
+db_flatstore db_http db_mongodb db_redis janssonrpcc keepalive mangler sip_i sst uuid xml
 diversion domain drouting enum event_route event_routing exec fraud_detection geoip2 gflags group
 htable http_async_client http_client ipops jansson json kemix kex lcr load_balancer math mathops
 maxfwd mid_registrar mmgeoip mqueue mtree nat_traversal nathelper ndb_redis options path stun
 pdt permissions pike pipelimit proto_bin proto_hep proto_tcp proto_tls proto_udp proto_ws proto_wss
 pv ratelimit regex registrar rest_client rr rtimer rtp_relay rtpengine rtpproxy sanity sdpops
 secfilter secsipid signaling sipmsgops siptrace siputils sl speeddial sqlops statistics tcpops
-textops textopsx tls tls_mgm tls_openssl tls_wolfssl tm tmx topology_hiding tracer tsilo uac
+textops textopsx tls tls_openssl tls_wolfssl tm tmx topology_hiding tracer tsilo uac
 uac_auth uac_redirect uac_registrant uri uri_db userblacklist userblocklist usrloc utils xlog
 """
 
@@ -327,7 +366,7 @@ ORIGINAL_MODPARAM_DEFAULTS: Final = {
     "tm.fr_inv_timeout": (None, "120"),
     "registrar.max_expires": ("0", "0"),
     "registrar.max_contacts": ("0", "0"),
-    "registrar.use_path": ("0", None),
+    "registrar.use_path": ("0", "0"),
     "usrloc.use_domain": ("0", "0"),
     "auth_db.use_domain": ("0", "0"),
     "auth.algorithm": ("MD5", "MD5"),
@@ -336,7 +375,26 @@ ORIGINAL_MODPARAM_DEFAULTS: Final = {
     "domain.register_myself": ("0", None),
     "domain.db_mode": (None, "0"),
     "tls.verify_certificate": ("0", None),
-    "tls_mgm.require_cert": (None, "1"),
+    "auth.nonce_expire": (None, "30"),
+    "nat_traversal.keepalive_interval": ("60", "60"),
+    "acc.cdr_start_on_confirmed": ("0", None),
+}
+
+# Settings that have no effect unless the script uses one of these functions, keywords or settings.
+PRECONDITIONS_BY_SETTINGS: Final = {
+    "acc.cdr_start_on_confirmed acc.cdrs_table acc.cdr_*_id": "acc.cdr_enable=1",
+    "b2b_*.*": "b2b_* ua_session_*",
+    "domain.register_myself": "myself is_myself",
+    "drouting.use_domain drouting.default_group": "do_routing()",
+    "mid_registrar.*": "mid_registrar_*",
+    "msilo.*": "m_store m_dump",
+    "nat_traversal.keepalive_*": "nat_keepalive",
+    "presence*.* xcap.*": "handle_subscribe handle_publish pres_* rls_*",
+    "proto_hep.hep_id tracer.*": "trace sip_trace hlog",
+    "rtpproxy.*": "*rtpproxy* *rtp_proxy* rtp_relay_*",
+    "siptrace.*": "siptrace.trace_on=1 siptrace.trace_mode=[1-9]* sip_trace* hlog",
+    "uac.restore_*": "uac_replace_*",
+    "uac.credential uac.auth_* uac_auth.*": "uac_auth* uac_req_send b2b_*",
 }
 
 _MODULE_WITHOUT_BEHAVIOR_NOTE: Final = (
@@ -357,6 +415,7 @@ def find_setting(name: str, value: str) -> NameMapping:
         if key in SETTING_MAP:
             return SETTING_MAP[key]
     for pattern in _WILDCARD_SETTING_NAMES:
-        if ("." in pattern) == ("." in name) and fnmatchcase(name, pattern):
+        key = f"{name}={value}" if "=" in pattern else name
+        if ("." in pattern) == ("." in name) and fnmatchcase(key, pattern):
             return SETTING_MAP[pattern]
     return NameMapping(name, "not converted: check what it does in the old server", "missing")

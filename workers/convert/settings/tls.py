@@ -1,0 +1,90 @@
+"""Converts certificates and TLS options: Kamailio's tls.cfg and the domains of `tls_mgm`."""
+
+from __future__ import annotations
+
+import re
+from pathlib import Path
+from typing import TYPE_CHECKING
+
+from workers.convert.output.report import VERDICT_NOTHING_TO_DO
+from workers.convert.script.reading import normalize_value, read_script_text
+from workers.convert.tables.mappings import SEVERITY_SECURITY, NameMapping
+
+if TYPE_CHECKING:
+    from workers.convert.settings.builder import SettingsBuilder
+
+
+def convert_certificate(
+    builder: SettingsBuilder, mapping: NameMapping, name: str, value: str
+) -> None:
+    """Convert the path of a certificate, a key or a CA list."""
+    path, key = _split_domain(value)[1], mapping.sipherd_equivalent.split()[1]
+    if not (file := builder.find_file(path)):
+        builder.report_decision(f"{path} was not found: set it in [tls]")
+    elif builder.get_setting("tls", key) in (None, str(file)):
+        builder.set_setting(mapping, str(file), name)
+    else:
+        builder.report_decision(f"add {path} to [tls] {key if key == 'server_ca' else 'more'}")
+
+
+def convert_ca_list(builder: SettingsBuilder, mapping: NameMapping, name: str, value: str) -> None:
+    """Convert a CA list, unless it is only for verifying clients."""
+    if _split_domain(value)[0] in ("", *_list_domains(builder, "client")):
+        convert_certificate(builder, mapping, name, value)
+    else:
+        builder.record_verdict(VERDICT_NOTHING_TO_DO, "a required client certificate is reported")
+
+
+def convert_tls_cfg(builder: SettingsBuilder, mapping: NameMapping, name: str, value: str) -> None:
+    """Convert the options in Kamailio's tls.cfg, under names such as `tls.server_method`."""
+    path = builder.find_file(value)
+    if path is None:
+        builder.report_decision(f"{Path(value).name} was not found: set [tls] yourself")
+        return
+    sections = re.findall(r"(?ms)^\s*\[\s*(.*?)\s*\](.*?)(?=^\s*\[|\Z)", read_script_text(path))
+    verifies = {"default": False}
+    # The first certificate becomes the default one.
+    sections.sort(key=lambda item: (item[0][:1].lower() != "s", not item[0].endswith("default")))
+    for title, text in sections:
+        side = "server" if title[:1].lower() == "s" else "client"
+        pairs = re.findall(r"(?m)^\s*(\w+)\s*=\s*[\"']?([^\"'\s#]+)", text)
+        options = {key.lower(): normalize_value(option) for key, option in pairs}
+        if side == "client":
+            switches = map(options.get, ("verify_certificate", "require_certificate"))
+            verifies[title.partition(":")[2].strip()] = not {*switches} <= {None, "0"}
+        for key, option in options.items():
+            builder.convert_setting(f"tls.{side}_{key}", option)
+    _set_server_verification(builder, name, {*verifies.values()})
+
+
+def convert_tls_domains(
+    builder: SettingsBuilder, mapping: NameMapping, name: str, value: str
+) -> None:
+    """Convert `verify_cert` and `require_cert` of the `tls_mgm` domains. Both are on by default."""
+    verify, require = (
+        dict(map(_split_domain, builder.list_values(f"tls_mgm.{option}_cert")))
+        for option in ("verify", "require")
+    )
+    for domain in _list_domains(builder, "server") or [""]:
+        if "0" not in (verify.get(domain), require.get(domain)):
+            text = "check request.certificate_names in the policy, and set [tls] client_ca"
+            prefix = f"[{domain}] " * bool(domain)
+            builder.report_decision(f"{prefix}tls_mgm.require_cert: {text}", SEVERITY_SECURITY)
+    verifies = {verify.get(domain) != "0" for domain in _list_domains(builder, "client") or [""]}
+    _set_server_verification(builder, "tls_mgm.verify_cert", verifies)
+
+
+def _set_server_verification(builder: SettingsBuilder, name: str, verifies: set[bool]) -> None:
+    builder.set_setting("[tls] verify_servers", any(verifies), name)
+    if len(verifies) > 1:
+        builder.report_decision("[tls] verify_servers applies to all servers, not only to some")
+
+
+def _list_domains(builder: SettingsBuilder, side: str) -> list[str]:
+    return [value.partition("=")[0] for value in builder.list_values(f"tls_mgm.{side}_domain")]
+
+
+def _split_domain(value: str) -> tuple[str, str]:
+    """Split `[domain]value`; the domain is "" if there is none."""
+    domain, _, rest = value[1:].partition("]") if value.startswith("[") else ("", "", value)
+    return domain, normalize_value(rest.strip())
