@@ -96,7 +96,7 @@ class PolicyBuilder:
                     and _PRE_OPENSIPS_3_1_SETTING_PATTERN.search(self.translator.script_text)
                 )
             ),
-            "KEEPS_ESCAPES": str(_has_needless_escapes(self.translator.script_text)),
+            "HAS_ESCAPES": str(_has_needless_escapes(self.translator.script_text)),
             "IS_DOMAIN_IN_AOR": str(self.translator.is_modparam_enabled("usrloc.use_domain")),
             "HAS_FAILURE_ROUTES": str(any(key.startswith("failure_") for key in functions)),
             "USES_RELAY_TO": str(

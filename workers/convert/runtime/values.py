@@ -14,7 +14,7 @@ if TYPE_CHECKING:
     import sipherd
 
     # defined by the converted policy
-    IS_KAMAILIO = KEEPS_ESCAPES = True
+    IS_KAMAILIO = HAS_ESCAPES = True
 
 
 def text_of(value: Any) -> str:
@@ -272,7 +272,7 @@ def ha1_password(value: Any) -> str:
 def uri_user(uri: sipherd.Uri) -> str:
     """Return `$rU`, `$fU` or `$tU`: a URI's user, without the parameters of a telephone number."""
     user = uri.user
-    if KEEPS_ESCAPES or uri.scheme == "urn":
+    if HAS_ESCAPES or uri.scheme == "urn":
         return if_null(uri_part(str(uri), "user"), user)
     if ";" in user and (uri.scheme == "tel" or (IS_KAMAILIO and uri.params.get("user") == "phone")):
         return user.partition(";")[0]
