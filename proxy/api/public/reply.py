@@ -91,6 +91,18 @@ class Response:
 
         It is None if the response's transaction and branch are no longer known.
         """
+        client = self._find_client_transaction()
+        return None if client is None else wrap_address(client.address)
+
+    @property
+    def socket(self) -> str | None:
+        """The listener from which the request was sent, as "host:port"; None if `source` is."""
+        client = self._find_client_transaction()
+        if client is None:
+            return None
+        return decode_text(self._worker.identity.listeners[client.listener].hostport)
+
+    def _find_client_transaction(self) -> Any:
         message = self._received_message
         client = self._worker.transaction_layer.find_client_transaction(
             message.branch, message.cseq_method
@@ -100,7 +112,7 @@ class Response:
             for branch in fork.branches:
                 if branch.response is message:
                     client = branch.client_transaction
-        return None if client is None else wrap_address(client.address)
+        return client
 
     def __repr__(self) -> str:
         return f"<{type(self).__name__} {self.status} {self.reason}>"

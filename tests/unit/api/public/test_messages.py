@@ -229,6 +229,7 @@ REPLY_HANDLER = """
     @sipherd.on_reply
     def rewrite(request, reply):
         reply.headers["X-From"] = str(reply.source)
+        reply.headers["X-Same-Socket"] = str(reply.socket == request.socket)
         if reply.status == 183:
             reply.change_status(180)
             reply.replace_body(b"")
@@ -255,6 +256,7 @@ def test_reply_handler_sees_the_source_and_changes_status_and_sdp(tmp_path, mode
     declined = kit.answer(kit.request("INVITE", BOB)[-1], 603)[-1]
     assert declined.line == "486 Changed"
     assert {datagram.header("X-From") for datagram in (ringing, answer, declined)} == {BOBS_PHONE}
+    assert answer.header("X-Same-Socket") == "True"
 
 
 def test_failure_cannot_be_changed_into_a_success(tmp_path):
