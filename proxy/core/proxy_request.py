@@ -171,12 +171,6 @@ class ProxyRequest(ServerRequest):
             self.rejected_by = REJECTED_NO_REGISTERED_PHONE
         return reachable_targets(worker, self, uri or self.relay_state.request_uri, found)
 
-    def lookup_any_method(self, uri: bytes | None) -> list[Target]:
-        """Return the reachable contacts of `uri` or the Request-URI, whatever they allow."""
-        worker, aor = self.worker, uri or self.relay_state.request_uri
-        contacts = worker.registrar.lookup_targets(parse_uri(aor), "", worker.wall)
-        return reachable_targets(worker, self, aor, contacts) if contacts else self.lookup(uri)
-
     @property
     def dialog(self) -> Dialog | None:
         """The tracked dialog that this request belongs to or creates; None if there is none."""
@@ -306,3 +300,10 @@ def make_request_billed_to_user(
     proxy_request = make_request(worker, invite, source, listener)
     proxy_request.forwarded_by = user
     return proxy_request
+
+
+def lookup_any_method(request: ProxyRequest, uri: bytes | None) -> list[Target]:
+    """Return the reachable contacts of `uri` or the Request-URI, whatever their Allow header."""
+    worker, aor = request.worker, uri or request.relay_state.request_uri
+    contacts = worker.registrar.lookup_targets(parse_uri(aor), "", worker.wall)
+    return reachable_targets(worker, request, aor, contacts) if contacts else request.lookup(uri)
