@@ -22,7 +22,7 @@ from tests.support.servers.rtp import (
     has_two_way_audio,
     relay_settings,
 )
-from tests.support.servers.transfers import answer_reinvite, learn, refer
+from tests.support.servers.transfers import answer_reinvite, refer, update_remote_media
 
 pytestmark = pytest.mark.ours
 
@@ -117,7 +117,7 @@ def test_relay_switches_transferee_to_music_and_back(tmp_path):
         refer(bob, his, "carol@example.com")
         media.respond(media.expect(method="INVITE"), 200, "OK", body=three.sdp)
         answer_reinvite(caller, one)
-        learn(three, media.expect(method="ACK"))
+        update_remote_media(three, media.expect(method="ACK"))
         assert wait_until(lambda: has_two_way_audio(one, three), 20)
 
         held = bob.expect(method="INVITE")
@@ -130,7 +130,7 @@ def test_relay_switches_transferee_to_music_and_back(tmp_path):
         assert not packet.body
         bob.respond(packet, 200, "OK", body=two.sdp)
         answer_reinvite(caller, one)
-        learn(two, bob.expect(method="ACK"))
+        update_remote_media(two, bob.expect(method="ACK"))
         media.respond(media.expect(method="BYE"), 200, "OK")
         assert wait_until(lambda: has_two_way_audio(one, two), 20)
 

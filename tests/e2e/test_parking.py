@@ -16,7 +16,7 @@ from tests.e2e.baresip_runner import start_external_call, write_tone
 from tests.e2e.conftest import run_server
 from tests.e2e.worker_crash import WorkerCrash
 from tests.support.servers.rtp import are_relays_idle
-from tests.support.servers.transfers import expect_history, records
+from tests.support.servers.transfers import expect_history, read_cdrs
 
 pytestmark = pytest.mark.ours
 
@@ -94,8 +94,8 @@ def test_parked_caller_hears_music_until_retrieved(baresip, sipherd, engine):
     caller.command("hangup")
     carol.wait_event("CALL_CLOSED")
     assert wait_until(lambda: are_relays_idle([engine]), 20, 0.1)
-    assert wait_until(lambda: len(records(sipherd)) == 3, 20, 0.1)
-    first, waited, fetched = records(sipherd)
+    assert wait_until(lambda: len(read_cdrs(sipherd)) == 3, 20, 0.1)
+    first, waited, fetched = read_cdrs(sipherd)
     assert [each["transferred_by"] for each in (first, waited)] == ["", "bob@example.com"]
     assert (first["joined"], fetched["joined"]) == (fetched["did"], first["did"])
     expect_history(sipherd, "701", "called, transferred by bob@example.com, talked for")

@@ -30,9 +30,9 @@ from tests.support.servers.transfers import (
     answer_reinvite,
     expect_bridged,
     expect_history,
-    learn,
-    records,
+    read_cdrs,
     refer,
+    update_remote_media,
 )
 
 pytestmark = pytest.mark.ours
@@ -60,8 +60,8 @@ def test_softphone_transfers_external_caller_with_audio(baresip, sipherd):
     assert wait_until(lambda: caller.has_received_tone(carol.tone), 20, 0.1), caller.output
     caller.command("hangup")
     carol.wait_event("CALL_CLOSED")
-    assert wait_until(lambda: len(records(sipherd)) == 2, 20, 0.1)
-    first, second = records(sipherd)
+    assert wait_until(lambda: len(read_cdrs(sipherd)) == 2, 20, 0.1)
+    first, second = read_cdrs(sipherd)
     assert (first["transferred_by"], second["transferred_by"]) == ("", "bob@example.com")
     assert (first["joined"], second["joined"]) == (second["did"], first["did"])
     expect_history(sipherd, "carol", "called, transferred by bob@example.com, talked for")
@@ -219,7 +219,7 @@ def test_media_passes_through_relays_of_both_calls(anchored, ears) -> None:
 
         refer(bob, his, "carol@example.com")
         packet = carol.expect(method="INVITE")
-        learn(three, packet)
+        update_remote_media(three, packet)
         carol.respond(packet, 200, "OK", body=three.sdp)
         answer_reinvite(caller, one)
         carol.expect(method="ACK")
@@ -230,9 +230,9 @@ def test_media_passes_through_relays_of_both_calls(anchored, ears) -> None:
         # The caller moves to another port.
         caller.send(ours.request(caller, "INVITE", 10, body=moved.sdp, via=caller.via()))
         change = carol.expect(method="INVITE")
-        learn(three, change)
+        update_remote_media(three, change)
         carol.respond(change, 200, "OK", body=three.sdp)
-        learn(moved, caller.expect(200, "INVITE"))
+        update_remote_media(moved, caller.expect(200, "INVITE"))
         caller.send(ours.request(caller, "ACK", 10, via=caller.via()))
         carol.expect(method="ACK")
         assert wait_until(lambda: has_two_way_audio(moved, three), 20)
@@ -262,7 +262,7 @@ def test_attended_transfer_has_two_way_audio(anchored, ears) -> None:
         packet = carol.expect(method="INVITE")
         carol.respond(packet, 200, "OK", body=three.sdp)
         answer_reinvite(caller, one)
-        learn(three, carol.expect(method="ACK"))
+        update_remote_media(three, carol.expect(method="ACK"))
         told: set[bytes] = set()
         while len(told) < 3:  # a NOTIFY and two BYEs, in any order
             got = Packet(bob.receive_raw(20.0) or b"")
@@ -288,7 +288,7 @@ def test_transferee_hears_music_after_transferor_hangs_up(anchored, ears) -> Non
         bob.expect(200, "BYE")
         assert wait_until(lambda: sum(one.next_type() >= 0 for _ in range(100)) > 50, 20)
         packet = carol.expect(method="INVITE")
-        learn(three, packet)
+        update_remote_media(three, packet)
         carol.respond(packet, 200, "OK", body=three.sdp)
         answer_reinvite(caller, one)
         carol.expect(method="ACK")
@@ -308,7 +308,7 @@ def test_parties_connected_by_command_have_two_way_audio(anchored, ears) -> None
         ann.respond(ann.expect(method="INVITE"), 200, "OK", body=one.sdp)
         assert "a=inactive" in ann.expect(method="ACK").body
         packet = carol.expect(method="INVITE")
-        learn(two, packet)
+        update_remote_media(two, packet)
         carol.respond(packet, 200, "OK", body=two.sdp)
         answer_reinvite(ann, one)
         carol.expect(method="ACK")

@@ -6,7 +6,13 @@ from typing import Any
 
 from loadtests.machine.ports import free_port
 from loadtests.phones.phone import Phone
-from tests.support.servers.process_harness import SETTINGS, Make, Server, is_alive, wait_for
+from tests.support.servers.process_harness import (
+    SETTINGS,
+    Server,
+    ServerFactory,
+    is_alive,
+    wait_for,
+)
 from workers.control.client import send_command
 
 HEAD = """
@@ -28,7 +34,7 @@ tags = { vip = "backup" }
 class Pair:
     """A factory of nodes for one cluster; `more` adds [cluster] settings."""
 
-    def __init__(self, make: Make) -> None:
+    def __init__(self, make: ServerFactory) -> None:
         self.make = make
         self.port = free_port(2)  # data and heartbeat ports
         self.secret = "0123456789abcdef"

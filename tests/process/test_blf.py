@@ -14,7 +14,13 @@ import pytest
 from loadtests.phones.phone import Phone, establish_call, hang_up
 from loadtests.phones.wire import Packet
 from proxy.limits.bounds import MAX_WATCHED_USERS
-from tests.support.servers.process_harness import SETTINGS, WAIT_TIMEOUT_S, Make, Server, wait_for
+from tests.support.servers.process_harness import (
+    SETTINGS,
+    WAIT_TIMEOUT_S,
+    Server,
+    ServerFactory,
+    wait_for,
+)
 
 pytestmark = pytest.mark.compiled
 
@@ -84,7 +90,7 @@ def kill(server: Server, role: str) -> None:
     wait_for(replaced)
 
 
-def harness(make_server: Make, phones: tuple[Phone, ...], capacity: int) -> Server:
+def harness(make_server: ServerFactory, phones: tuple[Phone, ...], capacity: int) -> Server:
     settings = SETTINGS.replace("[node]", '[node]\ndomains = ["example.com"]')
     settings += f"\n[dialog]\nenabled = true\ncapacity = {capacity}\n"
     server = make_server(settings, "sip").start()

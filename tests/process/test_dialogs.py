@@ -10,7 +10,13 @@ import pytest
 
 from loadtests.phones.phone import Phone
 from loadtests.phones.wire import Packet
-from tests.support.servers.process_harness import SETTINGS, WAIT_TIMEOUT_S, Make, Server, wait_for
+from tests.support.servers.process_harness import (
+    SETTINGS,
+    WAIT_TIMEOUT_S,
+    Server,
+    ServerFactory,
+    wait_for,
+)
 
 pytestmark = pytest.mark.compiled
 
@@ -89,7 +95,7 @@ def size(server: Server) -> int:
     return int(server.ctl("profile_get_size", profile="trunk", value="gw")["Profile"]["count"])
 
 
-def make_calls(make_server: Make, gateway: Gateway) -> Server:
+def make_calls(make_server: ServerFactory, gateway: Gateway) -> Server:
     """Start a server and send ten times as many concurrent calls as the trunk allows."""
     settings = (
         f'{SETTINGS}\n[dialog]\nenabled = true\ncapacity = 1000\nprofiles = ["trunk"]\n'

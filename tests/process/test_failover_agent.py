@@ -15,8 +15,8 @@ import pytest
 from tests.support.servers.process_harness import (
     SETTINGS,
     SOURCES,
-    Make,
     Server,
+    ServerFactory,
     is_alive,
     wait_for,
 )
@@ -35,7 +35,7 @@ Agent = Callable[[str], int]
 
 
 @pytest.fixture
-def server(make_server: Make) -> Server:
+def server(make_server: ServerFactory) -> Server:
     """A configured server that has not been started."""
     return make_server(SETTINGS)
 

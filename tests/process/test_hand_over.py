@@ -16,14 +16,20 @@ from proxy.shm.arena import Arena
 from proxy.shm.worker_table import WorkerCommand, WorkerTable
 from tests.process.exchange import CALLS, Exchange
 from tests.process.sip_phone import OptionsPhone
-from tests.support.servers.process_harness import SETTINGS, WAIT_TIMEOUT_S, Make, Server, wait_for
+from tests.support.servers.process_harness import (
+    SETTINGS,
+    WAIT_TIMEOUT_S,
+    Server,
+    ServerFactory,
+    wait_for,
+)
 
 # The real worker requires the compiled modules.
 pytestmark = pytest.mark.compiled
 
 
 @pytest.fixture
-def exchange(make_server: Make) -> Iterator[Exchange]:
+def exchange(make_server: ServerFactory) -> Iterator[Exchange]:
     settings = SETTINGS.replace("[node]", f'[node]\ndomains = ["{DOMAIN}"]')
     server = make_server(settings, "sip").start()
     with ExitStack() as stack:

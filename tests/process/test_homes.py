@@ -15,7 +15,7 @@ from loadtests.phones.phone import WAIT_TIMEOUT_S, Phone, make_two_calls
 from loadtests.phones.push_service import FakePushService
 from proxy.cluster.peer_status import UP_TO_DATE_TEXT
 from proxy.cluster.settings import ClusterTimers
-from tests.process.cluster_harness import Make, Pair, has_binding, start_both
+from tests.process.cluster_harness import Pair, ServerFactory, has_binding, start_both
 from tests.support.servers.process_harness import Server, wait_for
 from tests.support.servers.push_service import App
 from tests.support.servers.stream_phone import StreamPhone
@@ -55,7 +55,7 @@ def place(nodes: dict[int, Server], ports: dict[int, int]) -> None:
 
 
 @pytest.fixture
-def homes(make_server: Make, ports: dict[int, int]) -> tuple[Server, Server]:
+def homes(make_server: ServerFactory, ports: dict[int, int]) -> tuple[Server, Server]:
     pair = Pair(make_server)
     more = HOMES + DIALOGS
     one, two = pair.node(1, pair.url(2), more), pair.node(2, pair.url(1), more)

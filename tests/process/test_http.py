@@ -24,7 +24,13 @@ import pytest
 from loadtests.machine.ports import free_port
 from loadtests.phones.phone import Phone, establish_call
 from tests.process.cluster_harness import Pair, start_both
-from tests.support.servers.process_harness import SETTINGS, WAIT_TIMEOUT_S, Make, Server, wait_for
+from tests.support.servers.process_harness import (
+    SETTINGS,
+    WAIT_TIMEOUT_S,
+    Server,
+    ServerFactory,
+    wait_for,
+)
 from workers.control.http_endpoint import MAX_AUTH_DELAYS_PER_SOURCE, MAX_BODY_CHUNKS
 from workers.storage.setup import create_tables
 
@@ -54,7 +60,7 @@ class HttpControlClient:
 
 
 @pytest.fixture
-def make(make_server: Make) -> Callable[[str], Server]:
+def make(make_server: ServerFactory) -> Callable[[str], Server]:
     return lambda text: make_server(SETTINGS + text)
 
 
@@ -456,7 +462,7 @@ class MetricsClient:
 
 
 @pytest.fixture
-def scraped(make_server: Make) -> MetricsClient:
+def scraped(make_server: ServerFactory) -> MetricsClient:
     metrics_client = MetricsClient(lambda text: make_server(SETTINGS + text))
     metrics_client.server.start()
     wait_for(lambda: "metrics endpoint listening" in metrics_client.server.log)

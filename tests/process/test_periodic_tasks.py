@@ -8,7 +8,7 @@ import signal
 import pytest
 
 from tests.process.cluster_harness import start_both
-from tests.support.servers.process_harness import SETTINGS, value, wait_for
+from tests.support.servers.process_harness import SETTINGS, table_value, wait_for
 
 pytestmark = pytest.mark.compiled
 
@@ -29,13 +29,13 @@ async def on_request(request):
 
 def test_periodic_task_runs_on_one_worker_and_survives_crash(make_server):
     server = make_server(SETTINGS + "[tables.runs]\n", "sip", POLICY).start()
-    wait_for(lambda: (value(server, "runs", "all") or 0) >= 2)
+    wait_for(lambda: (table_value(server, "runs", "all") or 0) >= 2)
     for pid in server.workers():
-        before = value(server, "runs", "all")
+        before = table_value(server, "runs", "all")
         os.kill(pid, signal.SIGKILL)
-        wait_for(lambda before=before: value(server, "runs", "all") > before + 1)
+        wait_for(lambda before=before: table_value(server, "runs", "all") > before + 1)
     uptime = server.ctl("uptime")["Up time"]
-    assert value(server, "runs", "all") <= int(uptime.split()[0]) + 2
+    assert table_value(server, "runs", "all") <= int(uptime.split()[0]) + 2
 
 
 def test_tagged_task_runs_only_on_active_node(pair):

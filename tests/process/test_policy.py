@@ -12,8 +12,8 @@ from tests.process.sip_phone import OptionsPhone, options
 from tests.support.servers.process_harness import (
     SETTINGS,
     WAIT_TIMEOUT_S,
-    Make,
     Server,
+    ServerFactory,
     is_alive,
     wait_for,
 )
@@ -29,7 +29,7 @@ async def on_request(request):
 pytestmark = pytest.mark.compiled
 
 
-def test_looping_policy_hangs_only_one_worker(make_server: Make) -> None:
+def test_looping_policy_hangs_only_one_worker(make_server: ServerFactory) -> None:
     settings = SETTINGS.replace("hang_seconds = 10", "hang_seconds = 3")
     server = make_server(settings, "sip", POLICY).start()
     before = server.workers()
@@ -62,7 +62,7 @@ def test_looping_policy_hangs_only_one_worker(make_server: Make) -> None:
     assert server.poll_exit_status() is None
 
 
-def test_policy_with_unawaited_authorize_does_not_start(make_server: Make) -> None:
+def test_policy_with_unawaited_authorize_does_not_start(make_server: ServerFactory) -> None:
     server = make_server(SETTINGS.replace("[log]", '[routing]\nscript = "policy.py"\n[log]'), "sip")
     script = server.directory / "policy.py"
     script.write_text(
@@ -91,7 +91,7 @@ async def on_request(request):
 """
 
 
-def test_slow_policy_is_logged_with_its_stack(make_server: Make, tmp_path: Path) -> None:
+def test_slow_policy_is_logged_with_its_stack(make_server: ServerFactory, tmp_path: Path) -> None:
     settings = SETTINGS.replace("hang_seconds = 10", "hang_seconds = 30\nslow_seconds = 0.5")
     enough = tmp_path / "enough"
     server = make_server(settings, "sip", RUNAWAY_POLICY.replace("ENOUGH", str(enough))).start()
@@ -105,7 +105,7 @@ def test_slow_policy_is_logged_with_its_stack(make_server: Make, tmp_path: Path)
     assert server.ctl("get_statistics", "slow_turns") == {"sipherd:slow_turns": 1}
 
 
-def test_policy_out_of_memory_fails_only_its_request(make_server: Make) -> None:
+def test_policy_out_of_memory_fails_only_its_request(make_server: ServerFactory) -> None:
     settings = SETTINGS.replace("hang_seconds = 10", "hang_seconds = 30\nmemory_mb = 256")
     server = make_server(settings, "sip", RUNAWAY_POLICY).start()
     before = server.workers()
@@ -129,7 +129,7 @@ async def on_request(request):
 """
 
 
-def test_unsendable_request_gets_immediate_response(make_server: Make) -> None:
+def test_unsendable_request_gets_immediate_response(make_server: ServerFactory) -> None:
     server = make_server(SETTINGS, "sip", OUTWARDS).start()
     with OptionsPhone(server) as phone:
         for number in range(10):

@@ -8,7 +8,7 @@ import signal
 import pytest
 
 from loadtests.phones.phone import Phone, establish_call, hang_up
-from tests.support.servers.process_harness import SETTINGS, value, wait_for
+from tests.support.servers.process_harness import SETTINGS, table_value, wait_for
 
 pytestmark = pytest.mark.compiled
 
@@ -60,22 +60,22 @@ def test_calls_events_start_handlers_and_reload(make_server, tmp_path):
     settings += MORE.replace("DATABASE", str(tmp_path / "sipherd.db"))
     server = make_server(settings, "sip", POLICY.replace("VERSION", "old")).start()
     workers = len(server.workers())
-    wait_for(lambda: value(server, "seen", "start old") == workers)
+    wait_for(lambda: table_value(server, "seen", "start old") == workers)
     to = ("127.0.0.1", server.port)
     with Phone("alice", to) as alice, Phone("bob", to) as bob:
         bob.register()
         call = establish_call(alice, bob)
-        wait_for(lambda: value(server, "seen", f"call_started {alice.aor}"))
+        wait_for(lambda: table_value(server, "seen", f"call_started {alice.aor}"))
 
         (server.config_path.parent / "policy.py").write_text(POLICY.replace("VERSION", "new"))
         os.kill(server.process.pid, signal.SIGHUP)
-        wait_for(lambda: value(server, "seen", "start new") == workers)
+        wait_for(lambda: table_value(server, "seen", "start new") == workers)
         alice.send(alice.request("MESSAGE", bob.aor))
         row = alice.expect(200, "MESSAGE").get("X-Row")
         assert row == repr({"number": 7, "word": "new", "missing": None})
 
         hang_up(alice, alice, bob, call)
-        wait_for(lambda: value(server, "seen", f"call_ended {alice.aor}"))
+        wait_for(lambda: table_value(server, "seen", f"call_ended {alice.aor}"))
     events = ("registered bob@example.com", f"call_started {alice.aor}", f"call_ended {alice.aor}")
-    assert [value(server, "seen", event) for event in events] == [1, 1, 1]
+    assert [table_value(server, "seen", event) for event in events] == [1, 1, 1]
     assert server.stop() == 0

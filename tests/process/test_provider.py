@@ -22,12 +22,12 @@ from loadtests.phones.party import Party, SharedUdpTransport
 from loadtests.phones.phone import Phone
 from tests.support.servers.process_harness import wait_for
 from tests.support.servers.provider import (
+    GUIDE,
     NORTH,
-    PAGE,
     SOUTH,
     VOICEMAIL,
     Machine,
-    parts,
+    section_steps,
 )
 
 SECOND = "A second server"
@@ -86,7 +86,7 @@ def test_following_provider_guide_yields_working_calls(
             phone.contact = f"<sip:{user}@{handset.address}>"
             return phone.send_authenticated(method, number, Credentials(user, password)).status
 
-    first.follow("Install", "Configure", "Start")
+    first.run_sections("Install", "Configure", "Start")
     north.expect("REGISTER")
 
     assert ask(first, "REGISTER") == 200
@@ -107,10 +107,10 @@ def test_following_provider_guide_yields_working_calls(
     with socket.create_connection((first.address, port + 1)) as plain:
         context.wrap_socket(plain, server_hostname="sip.example.com").close()
 
-    copy, make_key, look = [commands for _, _, commands in parts(SECOND) if commands]
+    copy, make_key, look = [commands for _, _, commands in section_steps(SECOND) if commands]
     second.run(copy)
     keys = [first.run(make_key), second.run(make_key.replace("--node 1", "--node 2"))]
-    (block,) = re.findall(r"^```toml\n(\[cluster\].*?)^```", PAGE, re.MULTILINE | re.DOTALL)
+    (block,) = re.findall(r"^```toml\n(\[cluster\].*?)^```", GUIDE, re.MULTILINE | re.DOTALL)
     places = {"2 =": "1 =", "2.10:": "2.11:", "2.11:": "2.10:"}
     swapped = re.sub(r"2 =|2\.1[01]:", lambda match: places[match[0]], block)
     for machine, text, said in (
@@ -119,7 +119,7 @@ def test_following_provider_guide_yields_working_calls(
     ):
         line = re.search(r"^peer_keys = .*", said, re.MULTILINE)
         assert line, said
-        with (machine.place / "sipherd.toml").open("a") as file:
+        with (machine.cwd / "sipherd.toml").open("a") as file:
             file.write(
                 machine.localize(re.sub(r"^peer_keys = .*", line[0], text, flags=re.MULTILINE))
             )

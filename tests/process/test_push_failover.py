@@ -8,14 +8,14 @@ from loadtests.machine.ports import free_port
 from loadtests.nodes.servers import DOMAIN
 from loadtests.phones.phone import WAIT_TIMEOUT_S, Phone
 from loadtests.phones.push_service import FakePushService
-from tests.process.cluster_harness import Make, Pair, has_binding, start_both, status
+from tests.process.cluster_harness import Pair, ServerFactory, has_binding, start_both, status
 from tests.support.servers.process_harness import wait_for
 from tests.support.servers.push_service import App
 
 pytestmark = pytest.mark.compiled
 
 
-def test_call_waiting_for_push_survives_failover(make_server: Make) -> None:
+def test_call_waiting_for_push_survives_failover(make_server: ServerFactory) -> None:
     pair, ports = Pair(make_server), {1: free_port(), 2: free_port()}
     with FakePushService() as service:
         more = f'insecure = true\n[push]\nurl = "{service.url}"\n'

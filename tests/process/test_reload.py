@@ -17,8 +17,8 @@ from tests.support.servers.process_harness import (
     SETTINGS,
     SOURCES,
     WAIT_TIMEOUT_S,
-    Make,
     Server,
+    ServerFactory,
     wait_for,
 )
 
@@ -43,7 +43,7 @@ def self_test():
 pytestmark = pytest.mark.compiled
 
 
-def policy_server(make_server: Make) -> Server:
+def policy_server(make_server: ServerFactory) -> Server:
     return make_server(SETTINGS, "sip", TESTED.replace("STATUS", "210")).start()
 
 

@@ -10,7 +10,7 @@ import pytest
 
 from tests.process.cluster_harness import clusterer, start_both
 from tests.process.sip_phone import OptionsPhone
-from tests.support.servers.process_harness import SETTINGS, value, wait_for
+from tests.support.servers.process_harness import SETTINGS, table_value, wait_for
 
 pytestmark = pytest.mark.compiled
 
@@ -43,13 +43,13 @@ def nodes(pair):
 def test_table_commands_replicate_to_all_nodes(nodes):
     one, other = nodes
     assert one.ctl("table_set", "notes", "alice", "away") == "OK"
-    wait_for(lambda: value(other, "notes", "alice") == "away")
+    wait_for(lambda: table_value(other, "notes", "alice") == "away")
     assert 3_590 < other.ctl("table_get", "notes", "alice")["seconds"] < 3_600
     os.kill(clusterer(other), signal.SIGKILL)
     assert other.ctl("table_set", "notes", "alice", 7, 60) == "OK"
-    wait_for(lambda: value(one, "notes", "alice") == 7)
+    wait_for(lambda: table_value(one, "notes", "alice") == 7)
     assert one.ctl("table_remove", "notes", "alice") == "OK"
-    wait_for(lambda: value(other, "notes", "alice") is None)
+    wait_for(lambda: table_value(other, "notes", "alice") is None)
     assert other.ctl("table_list") == {
         "Tables": [
             {"name": "calls", "records": 0, "capacity": 10_000},
@@ -69,11 +69,11 @@ def test_concurrent_increments_on_two_nodes_are_not_lost(nodes):
                 assert here.is_answered(f"a{number}", 10)
                 assert there.is_answered(f"b{number}", 10)
     for each in nodes:
-        wait_for(lambda each=each: value(each, "calls", "busy") == 2 * calls)
+        wait_for(lambda each=each: table_value(each, "calls", "busy") == 2 * calls)
     os.kill(one.process.pid, signal.SIGKILL)
     one.process.wait()
     one.start()
-    assert value(one, "calls", "busy") == 2 * calls
+    assert table_value(one, "calls", "busy") == 2 * calls
 
 
 def test_ban_applies_on_all_nodes_and_survives_restart(nodes):
@@ -91,7 +91,7 @@ def test_ban_applies_on_all_nodes_and_survives_restart(nodes):
         wait_for(lambda: one.ctl("pike_list") == {"IPs": []})
         intruder.send_options("bob", "z")
         assert intruder.is_answered("z", 10)
-    assert value(one, "calls", "bob") == 1
+    assert table_value(one, "calls", "bob") == 1
 
 
 def test_connections_of_a_banned_source_are_closed(make_server):

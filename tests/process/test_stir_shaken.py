@@ -23,9 +23,9 @@ from tests.support.features.stir_shaken import (
     CALLEE,
     CALLER,
     INTERMEDIATE,
-    OURS,
+    OUR_SIGNER,
     ROOT,
-    THEIRS,
+    THEIR_SIGNER,
     claims_of,
 )
 from tests.support.servers.process_harness import SETTINGS, wait_for
@@ -62,18 +62,18 @@ class Node:
 
     def __init__(self, make_server, repository: CertificateRepository) -> None:
         self.repository = repository
-        self.our_url = repository.publish("/ours.pem", OURS.chain_pem)
-        self.their_url = repository.publish("/theirs.pem", THEIRS.chain_pem)
+        self.our_url = repository.publish("/ours.pem", OUR_SIGNER.chain_pem)
+        self.their_url = repository.publish("/theirs.pem", THEIR_SIGNER.chain_pem)
         self.server = make_server(SETTINGS + STIR.format(url=self.our_url), "sip", POLICY)
         self.directory: Path = self.server.directory
-        (self.directory / "shaken.key").write_bytes(OURS.key_pem)
+        (self.directory / "shaken.key").write_bytes(OUR_SIGNER.key_pem)
         (self.directory / "sti-ca.pem").write_bytes(ROOT.chain_pem)
         (self.directory / "sti-pa.crl").write_bytes(build_revocation_list(ROOT))
         self.server.start()
         self.phone = Phone(f"+{CALLER}", ("127.0.0.1", self.server.port))
 
     def their_identity(self, url: str = "") -> str:
-        return THEIRS.sign_identity_header(
+        return THEIR_SIGNER.sign_identity_header(
             url or self.their_url, shaken_claims(CALLER, CALLEE, time.time())
         )
 
@@ -147,16 +147,16 @@ def test_reload_applies_a_new_key_and_revocation_list(node):
     (node.directory / "shaken.key").write_text("damaged")
     node.server.signal(signal.SIGHUP)
     wait_for(lambda: "contains no valid private key" in node.server.log)
-    assert claims_of(node.sign(), OURS)["attest"] == "A"
+    assert claims_of(node.sign(), OUR_SIGNER)["attest"] == "A"
 
-    (node.directory / "shaken.key").write_bytes(THEIRS.key_pem)
-    (node.directory / "sti-pa.crl").write_bytes(build_revocation_list(INTERMEDIATE, THEIRS))
+    (node.directory / "shaken.key").write_bytes(THEIR_SIGNER.key_pem)
+    (node.directory / "sti-pa.crl").write_bytes(build_revocation_list(INTERMEDIATE, THEIR_SIGNER))
     node.server.signal(signal.SIGHUP)
     wait_for(lambda: "changed=stir.key,stir.revoked" in node.server.log)
     wait_for(lambda: {row["Edition"] for row in node.server.ctl("ps")["Processes"]} == {2})
     verdicts = {node.verify(node.their_identity()) for _ in range(9)}
     assert verdicts == {"437 the certificate or one of its issuers is revoked"}
-    assert claims_of(node.sign(), THEIRS)["attest"] == "A"
+    assert claims_of(node.sign(), THEIR_SIGNER)["attest"] == "A"
 
 
 @pytest.mark.skipif(not shutil.which("secsipidx"), reason="secsipidx is not installed")
@@ -169,12 +169,12 @@ def test_secsipidx_and_sipherd_accept_each_other(node):
 
     check = ("-check", "-expire", 60, "-cert-verify", 5, "-ca-file", "sti-ca.pem", "-p", "ours.pem")
     ours = node.sign()
-    for party, result in ((OURS, "ok"), (THEIRS, "not-ok")):
+    for party, result in ((OUR_SIGNER, "ok"), (THEIR_SIGNER, "not-ok")):
         (node.directory / "ours.pem").write_bytes(party.chain_pem)
         checked = secsipidx(*check, "-identity", ours)
         assert checked.stdout.split()[-1] == result, checked
 
-    (node.directory / "theirs.key").write_bytes(THEIRS.key_pem)
+    (node.directory / "theirs.key").write_bytes(THEIR_SIGNER.key_pem)
     sign = ("-sign-full", "-k", "theirs.key", "-x5u", node.their_url, "-a", "B", "-d", CALLEE, "-o")
     assert node.verify(secsipidx(*sign, CALLER).stdout.strip()) == "200 567J"
     assert node.verify(secsipidx(*sign, CALLEE).stdout.strip()).startswith("438 orig")

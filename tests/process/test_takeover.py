@@ -16,7 +16,7 @@ import pytest
 from loadtests.phones.phone import Phone, establish_call
 from loadtests.phones.wire import Packet
 from tests.process.cluster_harness import Pair, start_both, statistic
-from tests.support.servers.process_harness import WAIT_TIMEOUT_S, Make, Server, wait_for
+from tests.support.servers.process_harness import WAIT_TIMEOUT_S, Server, ServerFactory, wait_for
 
 pytestmark = pytest.mark.compiled
 
@@ -89,7 +89,7 @@ def ends() -> Iterator[CallParties]:
 
 
 @pytest.fixture
-def two(make_server: Make, tmp_path: Path, ends: CallParties) -> tuple[Server, Server]:
+def two(make_server: ServerFactory, tmp_path: Path, ends: CallParties) -> tuple[Server, Server]:
     pair = Pair(make_server)
     text = POLICY.replace("GATEWAY", ends.callee.address)
     (tmp_path / "policy.py").write_text(text)

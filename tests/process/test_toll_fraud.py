@@ -69,14 +69,14 @@ class Provider:
 def provider(tmp_path: Any) -> Iterator[Provider]:
     machine = Machine(tmp_path / "server", "127.0.1.10", free_port(4))
     made = Provider(machine)
-    machine.follow("Install", "Configure")
+    machine.run_sections("Install", "Configure")
     cdrs = f'[dialog]\ncdr_file = "{machine.directory}/calls.jsonl"\ndelete_delay = 0\n'
     for name, old, new in (
         ("sipherd.toml", "[dialog]\n", cdrs),
         ("sipherd.toml", "calls = 30", "enabled = false"),  # the test does not simulate "north"
         ("routing.py", "request.park(number)", "request.park(number, timeout=1)"),
     ):
-        file = machine.place / name
+        file = machine.cwd / name
         assert old in file.read_text()
         file.write_text(file.read_text().replace(old, new))
     users = (f"echo {PASSWORD} | sipherd db add-user {n}@example.com" for n in (ALICE, BOB, DAVE))
@@ -92,7 +92,7 @@ def provider(tmp_path: Any) -> Iterator[Provider]:
 
 def test_contact_at_the_carrier_is_not_called(provider: Provider) -> None:
     second_via = "Via: SIP/2.0/UDP 10.0.0.5;branch=z9hG4bK-inner"
-    assert provider.dave.register(f"sip:{PREMIUM}@{provider.carrier.place}", second_via) == 200
+    assert provider.dave.register(f"sip:{PREMIUM}@{provider.carrier.hostport}", second_via) == 200
     assert provider.carrier.dial(DAVE).status == 200
     assert (provider.voicemail.numbers(), provider.carrier.numbers()) == ([DAVE], [])
     wait_for(lambda: "registered contact" in provider.ctl(f"history {DAVE}"))
@@ -113,7 +113,7 @@ def test_identity_comes_from_the_dialog(provider: Provider) -> None:
     alice, bob, carrier = provider.alice, provider.bob, provider.carrier
     calls = [alice.dial(MOBILE), alice.dial(MOBILE, to=bob.aor)]
     assert calls[1].refer(TO_PREMIUM) == 202
-    provider.until(lambda: any(b" 486 " in message.body for message in alice.seen))
+    provider.until(lambda: any(b" 486 " in message.body for message in alice.received))
     assert (carrier.requests("REFER"), carrier.numbers()) == ([], [MOBILE] * 2)
     assert [call.send("BYE") for call in calls] == [200, 200]
 

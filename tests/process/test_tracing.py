@@ -13,7 +13,7 @@ import pytest
 from loadtests.machine.ports import free_port
 from loadtests.nodes.servers import DOMAIN
 from loadtests.phones.phone import Phone, make_two_calls
-from tests.support.servers.process_harness import SETTINGS, Make, wait_for
+from tests.support.servers.process_harness import SETTINGS, ServerFactory, wait_for
 from tests.support.servers.stream_phone import StreamPhone
 from tests.support.sip.hep import CapturedMessage, Collector
 from tests.support.streams.pki import certificate
@@ -24,7 +24,7 @@ SERVED = SETTINGS.replace("[node]", f'[node]\ndomains = ["{DOMAIN}"]')
 class Traced:
     """A server on UDP and TLS with phones, and a name for each port in ladder diagrams."""
 
-    def __init__(self, make: Make, directory: Path, more: str = "") -> None:
+    def __init__(self, make: ServerFactory, directory: Path, more: str = "") -> None:
         path, key = certificate(directory, DOMAIN)
         self.tls = free_port()
         self.server = make(
@@ -47,12 +47,14 @@ class Traced:
     def ladder(self, copies: list[CapturedMessage], method: str) -> list[str]:
         """Return one method's messages as ladder lines, without 100 Trying or retransmissions."""
         found = []
-        first = {(each.way, each.message): each for each in reversed(copies)}
-        for each in sorted(first.values(), key=lambda one: one.moment):
+        first = {(each.direction, each.message): each for each in reversed(copies)}
+        for each in sorted(first.values(), key=lambda one: one.timestamp):
             if each.line == "SIP/2.0 100 Trying":
                 continue
             if f" {method}\r\n".encode() in each.message:
-                ends = [self.names[int(end.rpartition(":")[2])] for end in each.way.split(" -> ")]
+                ends = [
+                    self.names[int(end.rpartition(":")[2])] for end in each.direction.split(" -> ")
+                ]
                 said = each.line.partition(" sip:")[0].removeprefix("SIP/2.0 ")
                 found.append(f"{ends[0]} -> {ends[1]}: {said}")
         return found
@@ -68,7 +70,9 @@ server -> alice: 200 OK
 """.strip().splitlines()
 
 
-def test_homer_gets_all_messages_without_credentials(make_server: Make, tmp_path: Path) -> None:
+def test_homer_gets_all_messages_without_credentials(
+    make_server: ServerFactory, tmp_path: Path
+) -> None:
     with Collector("udp") as homer:
         hep = f'[trace]\nhep = "udp:127.0.0.1:{homer.port}"\n[nat]\nping = 1\n'
         traced = Traced(make_server, tmp_path, hep)
@@ -88,12 +92,14 @@ def test_homer_gets_all_messages_without_credentials(make_server: Make, tmp_path
         "carol -> server: 200 OK",
     ]
     assert not any(b"secret" in copy.message for copy in copies)
-    assert {copy.protocol for copy in copies if copy.way.startswith(f"127.0.0.1:{traced.tls}")} == {
-        6
-    }
+    assert {
+        copy.protocol for copy in copies if copy.direction.startswith(f"127.0.0.1:{traced.tls}")
+    } == {6}
 
 
-def test_filtered_trace_ends_when_collector_disconnects(make_server: Make, tmp_path: Path) -> None:
+def test_filtered_trace_ends_when_collector_disconnects(
+    make_server: ServerFactory, tmp_path: Path
+) -> None:
     """Mimics the control panel, which starts listening only after sending the command."""
     traced = Traced(make_server, tmp_path)
     ctl = traced.server.ctl
@@ -114,7 +120,9 @@ def test_filtered_trace_ends_when_collector_disconnects(make_server: Make, tmp_p
     wait_for(lambda: "the collector closed the connection" in traced.server.log)
 
 
-def test_unreachable_collector_does_not_block_server(make_server: Make, tmp_path: Path) -> None:
+def test_unreachable_collector_does_not_block_server(
+    make_server: ServerFactory, tmp_path: Path
+) -> None:
     traced = Traced(make_server, tmp_path)
     ctl = traced.server.ctl
     with traced.server.config_path.open("a") as file:
@@ -135,7 +143,7 @@ def test_unreachable_collector_does_not_block_server(make_server: Make, tmp_path
 
 
 @pytest.mark.skipif(not shutil.which("opensips-cli"), reason="PyPI's opensipscli is missing")
-def test_opensips_cli_prints_a_call(make_server: Make, tmp_path: Path) -> None:
+def test_opensips_cli_prints_a_call(make_server: ServerFactory, tmp_path: Path) -> None:
     port = free_port()
     traced = Traced(make_server, tmp_path, f'[control]\nhttp = "127.0.0.1:{port}"\n')
     asked = ["-o", "communication_type=http", "-o", f"url=http://127.0.0.1:{port}/mi"]
@@ -161,7 +169,7 @@ def test_opensips_cli_prints_a_call(make_server: Make, tmp_path: Path) -> None:
 
 
 @pytest.mark.skipif(not shutil.which("sngrep") or os.geteuid(), reason="needs sngrep and root")
-def test_sngrep_counts_calls(make_server: Make, tmp_path: Path) -> None:
+def test_sngrep_counts_calls(make_server: ServerFactory, tmp_path: Path) -> None:
     port = free_port()
     hep = f'[trace]\nhep = "udp:127.0.0.1:{port}"\n'
     path = tmp_path / "said"

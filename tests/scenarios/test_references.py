@@ -9,45 +9,50 @@ import pytest
 from proxy.sip.message import parse
 from proxy.sip.references import shift_cseq_references
 from tests.support.calls.flow import Flow
-from tests.support.calls.scenario_steps import MOVED, SET_UP, expect
+from tests.support.calls.scenario_steps import SET_UP, TRANSFER_ANSWER_STEPS, expect
 
 PINGED = ("wait 30", "sweep", "reply carrier 200 OPTIONS", "reply bob 200 OPTIONS")
 TRANSFERRED = (
     'dialog bob REFER headers="Refer-To: <sip:carol@example.com>"',
     "wait 0",
-    *(line for command, _ in MOVED for line in (command, "wait 0")),
+    *(line for command, _ in TRANSFER_ANSWER_STEPS for line in (command, "wait 0")),
 )
 CALLS = {  # policy, preceding commands, and the carrier's peer afterwards
-    "pinged": ("watched", PINGED, "bob"),
-    "between": ("stands_between", (), "bob"),
+    "pinged": ("with_pings", PINGED, "bob"),
+    "between": ("b2bua", (), "bob"),
     "joined": ("transfers_for_bob", TRANSFERRED, "carol"),
-    "joined between": ("stands_and_transfers_for_bob", TRANSFERRED, "carol"),
+    "joined between": ("b2bua_transfers_for_bob", TRANSFERRED, "carol"),
 }
 
 
-@pytest.mark.parametrize("before", ["wait 0", "forget"])
-@pytest.mark.parametrize(("policy", "first", "other"), CALLS.values(), ids=CALLS)
+@pytest.mark.parametrize("before", ["wait 0", "crash"])
+@pytest.mark.parametrize(("policy", "setup_commands", "peer"), CALLS.values(), ids=CALLS)
 def test_refer_event_id_is_translated_in_both_directions(
-    tmp_path: Path, policy, first, other, before
+    tmp_path: Path, policy, setup_commands, peer, before
 ) -> None:
     """Otherwise a phone rejects the NOTIFY with 481 and never learns the transfer's result."""
     flow = Flow(tmp_path)
-    flow.run([f"world policy={policy} dialogs=100", *SET_UP, *first])
+    flow.run([f"world policy={policy} dialogs=100", *SET_UP, *setup_commands])
     differences = []
-    for requester, asked in (("carrier", other), (other, "carrier")):
+    for requester, recipient in (("carrier", peer), (peer, "carrier")):
         expect(
             flow, (f'dialog {requester} REFER headers="Refer-To: <sip:x@example.com>"', "<- REFER")
         )
-        expect(flow, (f"reply {asked} 202 REFER", f"{requester} <- 202"))
-        own, shown = flow.phones[requester].received[-1].cseq, flow.phones[asked].last("REFER").cseq
-        differences.append(own - shown)
-        for method, sender, said, reader, read in (
-            ("NOTIFY", asked, shown, requester, own),
-            ("SUBSCRIBE", requester, own, asked, shown),
+        expect(flow, (f"reply {recipient} 202 REFER", f"{requester} <- 202"))
+        own_cseq, forwarded_cseq = (
+            flow.phones[requester].received[-1].cseq,
+            flow.phones[recipient].last("REFER").cseq,
+        )
+        differences.append(own_cseq - forwarded_cseq)
+        for method, sender, sent_id, receiver, received_id in (
+            ("NOTIFY", recipient, forwarded_cseq, requester, own_cseq),
+            ("SUBSCRIBE", requester, own_cseq, recipient, forwarded_cseq),
         ):
-            flow.run([before, f'dialog {sender} {method} headers="Event: refer;id={said}"'])
-            assert flow.phones[reader].last(method).named(b"Event") == [b"refer;id=%d" % read]
-            expect(flow, (f"reply {reader} 200 {method}", f"{sender} <- 200"))
+            flow.run([before, f'dialog {sender} {method} headers="Event: refer;id={sent_id}"'])
+            assert flow.phones[receiver].last(method).named(b"Event") == [
+                b"refer;id=%d" % received_id
+            ]
+            expect(flow, (f"reply {receiver} 200 {method}", f"{sender} <- 200"))
     assert any(differences)
 
 

@@ -1,4 +1,4 @@
-"""Every text scenario produces the output in its file and the counts in `statistics`.
+"""Every text scenario produces the output in its file and the counts in `format_statistics`.
 
 --rewrite updates both. Workers run without garbage collection, so an ended call must leave no
 reference cycles.
@@ -26,7 +26,7 @@ STATISTICS = Path(__file__).parent / "statistics"
 
 
 @pytest.fixture(autouse=True)
-def _without_collector():  # type: ignore[no-untyped-def]
+def _disable_gc():  # type: ignore[no-untyped-def]
     gc.collect()
     gc.freeze()  # skip existing objects, so that collections are fast
     gc.disable()
@@ -34,17 +34,22 @@ def _without_collector():  # type: ignore[no-untyped-def]
     gc.enable()
 
 
-def statistics(world: World) -> str:
+def format_statistics(world: World) -> str:
     """Format all non-zero statistics, including the last worker's transaction counts."""
-    tallies, taken = (
+    layer_stats, index_by_counter = (
         world.layer.get_stats(),
-        {counter: place for place, counter in TRANSACTION_COUNTERS},
+        {counter: index for index, counter in TRANSACTION_COUNTERS},
     )
-    found = (
-        (name, tallies[taken[counter]] if counter in taken else world.count(name))
+    counts = (
+        (
+            name,
+            layer_stats[index_by_counter[counter]]
+            if counter in index_by_counter
+            else world.count(name),
+        )
         for name, counter in COLUMN_BY_NAME.items()
     )
-    return ", ".join(f"{name} {count}" for name, count in found if count)
+    return ", ".join(f"{name} {count}" for name, count in counts if count)
 
 
 @pytest.mark.parametrize("path", FILES, ids=lambda path: path.stem)
@@ -52,11 +57,11 @@ def test_scenario_matches_recorded_output(path, tmp_path, request):
     flow = Flow(tmp_path)
     text = play(path, flow)
     flow.world.wait(400)  # longer than timer C plus the timeout after its CANCEL
-    counted = statistics(flow.world)
+    counts = format_statistics(flow.world)
     if request.config.getoption("--rewrite"):
         path.write_text(text)
     assert text == path.read_text()
-    assert counted == recorded_row(request, STATISTICS, path.stem, counted)
+    assert counts == recorded_row(request, STATISTICS, path.stem, counts)
     assert flow.world.remaining_state() == (0, 0, 0)
     if not path.stem.startswith(("policy_raises", "policy_waits")):
         assert not [event for event in flow.world.log.events if event[0] == "error"]
@@ -69,56 +74,57 @@ def test_scenario_matches_recorded_output(path, tmp_path, request):
     assert leaked_cycle_types() == []
 
 
-class Caller:
+class RandomCaller:
     """Makes random calls of every kind, with loss, retransmissions and reordering."""
 
     def __init__(self, flow: Flow, seed: int) -> None:
         self.flow = flow
         self.random = random.Random(seed)
 
-    def act(self, *words: str, **options: str) -> None:
+    def run_command(self, *arguments: str, **options: str) -> None:
         """Run one scenario command, skipping it if it does not apply in the current state."""
         try:
-            self.flow.verbs[words[0]](*words[1:], **options)
+            self.flow.verbs[arguments[0]](*arguments[1:], **options)
         except LookupError:
             return
         if self.random.random() < 0.2:
-            self.flow.again(words[1])
+            self.flow.retransmit(arguments[1])
         if self.random.random() < 0.1:
             self.flow.wait(str(self.random.choice((0.5, 2, 33))))
 
     def call(self) -> None:
         """Send one request and a random sequence of responses and follow-ups."""
-        draw = self.random
-        kind = draw.choice(("INVITE", "INVITE", "INVITE", "MESSAGE", "OPTIONS"))
-        user = draw.choice(("bob", "dave", "nobody"))
-        where = draw.choice((f"sip:{user}@example.com", "sip:x@gw.example.net", "sip:x@no.example"))
+        rng = self.random
+        method = rng.choice(("INVITE", "INVITE", "INVITE", "MESSAGE", "OPTIONS"))
+        user = rng.choice(("bob", "dave", "nobody"))
+        uri = rng.choice((f"sip:{user}@example.com", "sip:x@gw.example.net", "sip:x@no.example"))
         for phone in self.flow.phones.values():
             phone.call_id = ""
-        self.act("request", "alice", kind, where)
-        phones = draw.sample(("bob", "bob2", "bob3", "dave", "gw1", "gw2"), 6)
+        self.run_command("request", "alice", method, uri)
+        phones = rng.sample(("bob", "bob2", "bob3", "dave", "gw1", "gw2"), 6)
         for phone in phones:
-            for status in draw.sample(("100", "180", "200", "302", "401", "486", "503", "603"), 2):
-                self.act("reply", phone, status, kind)
-        if draw.random() < 0.4 and self.flow.phones["alice"].invite is not None:
-            self.act("cancel", "alice")
+            for status in rng.sample(("100", "180", "200", "302", "401", "486", "503", "603"), 2):
+                self.run_command("reply", phone, status, method)
+        if rng.random() < 0.4 and self.flow.phones["alice"].invite is not None:
+            self.run_command("cancel", "alice")
             for phone in phones:
-                self.act("reply", phone, "200", "CANCEL")
-                self.act("reply", phone, "487")
-        if draw.random() < 0.1:
-            self.flow.forget()
-        if kind == "INVITE":
-            self.act("ack", "alice")
-        if draw.random() < 0.5 and self.flow.phones["alice"].call_id:
-            self.act("bye", "alice")
-            self.act("reply", phones[0], "200", "BYE")
+                self.run_command("reply", phone, "200", "CANCEL")
+                self.run_command("reply", phone, "487")
+        if rng.random() < 0.1:
+            self.flow.crash()
+        if method == "INVITE":
+            self.run_command("ack", "alice")
+        if rng.random() < 0.5 and self.flow.phones["alice"].call_id:
+            self.run_command("bye", "alice")
+            self.run_command("reply", phones[0], "200", "BYE")
         for phone in self.flow.phones.values():
             phone.received.clear()
             phone.history.clear()
 
 
 @pytest.mark.parametrize(
-    "policy", ["", "voicemail", "excuse", "same_again", "record_all", "impatient"]
+    "policy",
+    ["", "voicemail", "replace_failure", "retry_after_486", "record_all", "short_timeouts"],
 )
 def test_random_calls_leak_nothing(policy, tmp_path):
     flow = Flow(tmp_path)
@@ -129,7 +135,7 @@ def test_random_calls_leak_nothing(policy, tmp_path):
         flow.registered(name, f"192.0.2.{number + 1}:5060", user=user, q=f"0.{9 - number // 2}")
     flow.phone("gw1", "192.0.2.11:5060")
     flow.phone("gw2", "192.0.2.12:5060")
-    caller = Caller(flow, seed=len(policy))
+    caller = RandomCaller(flow, seed=len(policy))
     for _ in range(100):
         caller.call()
     flow.wait("400")

@@ -32,7 +32,7 @@ from proxy.sip.uri import parse_uri
 from tests.support.calls.flow import Flow
 from tests.support.calls.scripted_phone import ScriptedPhone
 
-HERE = b"192.0.2.100"
+SERVER_IP = b"192.0.2.100"
 
 
 class Call:
@@ -41,7 +41,7 @@ class Call:
     def __init__(self, directory, options: str, *before: str) -> None:  # type: ignore[no-untyped-def]
         self.flow = Flow(directory)
         self.before = before  # commands to run before each message
-        self.seen: dict[str, int] = {}
+        self.checked_counts: dict[str, int] = {}
         self.run(f"world {options}")
         for number, name in enumerate(("alice", "bob", "carol"), 1):
             self.run(f"registered {name} 192.0.2.{number}:5060")
@@ -59,13 +59,13 @@ class Call:
 
     def check_new_messages(self, phone: ScriptedPhone) -> None:
         """Check a phone's new messages and update its remote target."""
-        for message in phone.received[self.seen.get(phone.name, 0) :]:
-            check(phone, message)
+        for message in phone.received[self.checked_counts.get(phone.name, 0) :]:
+            assert_topology_hidden(phone, message)
             contact = message.header(CONTACT)
             if contact and message.to_tag and message.status < 300 and message.method != "REGISTER":
-                mover = self.flow.phones[phone.name.rstrip("2")]  # bob2 is Bob's new address
-                mover.peer = contact_uri(contact).decode()
-        self.seen[phone.name] = len(phone.received)
+                owner = self.flow.phones[phone.name.rstrip("2")]  # bob2 is Bob's new address
+                owner.peer = contact_uri(contact).decode()
+        self.checked_counts[phone.name] = len(phone.received)
 
     def peer(self, name: str) -> str:
         """Return a phone's remote target."""
@@ -77,10 +77,10 @@ class Call:
 
     def expect(self, *steps: tuple[str, str]) -> None:
         """Run each command and assert how its last output line starts ("" for no output)."""
-        for command, begins in steps:
+        for command, prefix in steps:
             lines = self.run(command)
-            assert [line[: len(begins)] for line in lines[-1:]] == [begins][: len(lines)], command
-            assert bool(lines) == bool(begins), command
+            assert [line[: len(prefix)] for line in lines[-1:]] == [prefix][: len(lines)], command
+            assert bool(lines) == bool(prefix), command
 
     def set_up(self, caller: str = "alice", callee: str = "bob") -> None:
         self.run(f"invite {caller} {callee}", f"reply {callee} 180", f"reply {callee} 200")
@@ -98,7 +98,7 @@ def replaces_value(phone: ScriptedPhone, own: str, other: str) -> str:
     return f"{phone.call_id};to-tag={tags[0].decode()};from-tag={tags[1].decode()}"
 
 
-def check(phone: ScriptedPhone, message: Message) -> None:
+def assert_topology_hidden(phone: ScriptedPhone, message: Message) -> None:
     """Assert that a message reveals no address except the server's and the phone's own."""
     if message.method == "REGISTER":
         return
@@ -106,20 +106,20 @@ def check(phone: ScriptedPhone, message: Message) -> None:
     assert not message.has(RECORD_ROUTE)
     assert not message.has(ROUTE)
     if message.is_request:
-        assert message.via.host == HERE
-        assert b"192.0.2." not in message.data.replace(HERE, b"").replace(phone.at.host, b"")
+        assert message.via.host == SERVER_IP
+        assert b"192.0.2." not in message.data.replace(SERVER_IP, b"").replace(phone.at.host, b"")
     contact = message.header(CONTACT)
     if contact and message.status < 300:
-        assert parse_uri(contact_uri(contact)).host == HERE
+        assert parse_uri(contact_uri(contact)).host == SERVER_IP
 
 
 POLICIES = [
     f"policy={policy}{dialogs}"
-    for policy in ("hides", "hides_all", "stands_between")
+    for policy in ("hide_topology", "hide_call_id", "b2bua")
     for dialogs in ("", " dialogs=99")
 ]
-CASES = [(options, *before) for options in POLICIES for before in ((), ("forget",))]
-CASES += [(options, "shared", "elsewhere") for options in POLICIES if "dialogs" in options]
+CASES = [(options, *before) for options in POLICIES for before in ((), ("crash",))]
+CASES += [(options, "replicate", "failover") for options in POLICIES if "dialogs" in options]
 
 
 @pytest.fixture(params=CASES, ids=" ".join)
@@ -148,12 +148,12 @@ def test_target_refresh_works_from_both_parties(call: Call) -> None:
     )
 
 
-@pytest.mark.parametrize("before", [(), ("forget",)])
+@pytest.mark.parametrize("before", [(), ("crash",)])
 def test_rejected_reinvite_does_not_change_remote_target(
     before: tuple[str, ...], tmp_path: Path
 ) -> None:
     """A request that is not a target refresh does not change it either."""
-    call = Call(tmp_path, "policy=hides dialogs=99", *before)
+    call = Call(tmp_path, "policy=hide_topology dialogs=99", *before)
     call.set_up()
     call.expect(
         ("dialog alice INVITE contact=sip:alice@192.0.2.9:5079", "bob <- INVITE"),
@@ -170,9 +170,9 @@ def test_rejected_reinvite_does_not_change_remote_target(
 @pytest.mark.parametrize("dialogs", ["", " dialogs=99"])
 def test_routing_works_if_phones_drop_contact_parameters(tmp_path: Path, dialogs: str) -> None:
     """Both phones drop everything after the host of a Contact."""
-    call = Call(tmp_path, f"policy=hides_by_users{dialogs}", "forget")
+    call = Call(tmp_path, f"policy=hide_in_user_part{dialogs}", "crash")
     call.run("invite alice bob", "reply bob 180", "reply bob 200")
-    for command, begins in (
+    for command, prefix in (
         ("ack alice", "bob <- ACK sip:bob@192.0.2.2:5060 "),
         ("dialog bob INFO", "alice <- INFO sip:alice@192.0.2.1:5060 "),
         ("dialog alice INVITE", "bob <- INVITE sip:bob@192.0.2.2:5060 "),
@@ -181,7 +181,7 @@ def test_routing_works_if_phones_drop_contact_parameters(tmp_path: Path, dialogs
     ):
         for phone in call.flow.phones.values():
             phone.peer = phone.peer.partition(";")[0]
-        call.expect((command, begins))
+        call.expect((command, prefix))
     assert call.peer("alice").startswith("sip:bob.")
 
 
@@ -189,16 +189,16 @@ def test_early_dialog_requests_reach_the_right_branch(call: Call) -> None:
     """PRACK and UPDATE before the 2xx go to the phone that sent the provisional response."""
     call.run("registered desk 192.0.2.5:5060 user=bob")
     call.run("invite alice bob", 'reply desk 180 headers="Require: 100rel|RSeq: 7"')
-    early, known = call.peer("alice"), {"desk": call.tag("alice")}
+    desk_contact, to_tags = call.peer("alice"), {"desk": call.tag("alice")}
     call.expect(('reply bob 183 headers="Require: 100rel|RSeq: 1"', "alice <- 183"))
     alice = call.flow.phones["alice"]
-    known["bob"] = call.tag("alice")
-    assert len({*known.values()}) == 2
-    for tag, contact in (("desk", early), ("bob", call.peer("alice"))):
+    to_tags["bob"] = call.tag("alice")
+    assert len({*to_tags.values()}) == 2
+    for tag, contact in (("desk", desk_contact), ("bob", call.peer("alice"))):
         alice.peer, alice.call_id = contact, "alice-2"
         alice.local, alice.remote = (
             "<sip:alice@example.com>;tag=alice2",
-            f"<sip:bob@example.com>;tag={known[tag]}",
+            f"<sip:bob@example.com>;tag={to_tags[tag]}",
         )
         call.expect(
             ('dialog alice PRACK headers="RAck: 1 2 INVITE"', f"{tag} <- PRACK"),
@@ -207,8 +207,8 @@ def test_early_dialog_requests_reach_the_right_branch(call: Call) -> None:
             (f"reply {tag} 200 UPDATE", "alice <- 200"),
         )
         phone = call.flow.phones[tag]
-        number = phone.last("INVITE").cseq
-        assert phone.last("PRACK").named(b"RAck") == [b"1 %d INVITE" % number]
+        cseq = phone.last("INVITE").cseq
+        assert phone.last("PRACK").named(b"RAck") == [b"1 %d INVITE" % cseq]
 
 
 def test_in_dialog_requests_from_callee_are_routed(call: Call) -> None:
@@ -229,43 +229,43 @@ def test_in_dialog_requests_from_callee_are_routed(call: Call) -> None:
     )
 
 
-def give_carol_to_alice(call: Call, header: str = "Replaces") -> None:
+def transfer_alice_to_carol(call: Call, header: str = "Replaces") -> None:
     """Send Alice's INVITE that names Bob's dialog with Carol, and check its translation."""
     bob, carol = call.flow.phones["bob"], call.flow.phones["carol"]
     replaces = replaces_value(bob, bob.remote, bob.local)
     invite = f'request alice INVITE "{bob.peer}" headers="{header}: {replaces}"'
     call.expect((invite, "carol <- INVITE sip:carol@"))
-    known = replaces_value(carol, carol.local, carol.remote)
-    assert carol.last("INVITE").named(header.encode()) == [known.encode()]
+    expected = replaces_value(carol, carol.local, carol.remote)
+    assert carol.last("INVITE").named(header.encode()) == [expected.encode()]
     call.expect(("reply carol 200", "alice <- 200"), ("ack alice", "carol <- ACK"))
 
 
 def test_attended_transfer_translates_replaces(call: Call) -> None:
     call.set_up()
     call.set_up("bob", "carol")
-    give_carol_to_alice(call)
+    transfer_alice_to_carol(call)
 
 
 @pytest.mark.parametrize("header", ["Join", "Target-Dialog"])
 def test_join_and_target_dialog_are_translated_for_caller(tmp_path: Path, header: str) -> None:
-    call = Call(tmp_path, "policy=hides dialogs=99")
+    call = Call(tmp_path, "policy=hide_topology dialogs=99")
     call.set_up()
     call.set_up("carol", "bob")
-    give_carol_to_alice(call, header)
+    transfer_alice_to_carol(call, header)
 
 
 @pytest.mark.parametrize("tag", ["carol", "bob"])
 def test_replaces_finds_second_dialog_with_same_call_id(tmp_path: Path, tag: str) -> None:
     """The first call has spiralled back and owns the record for that Call-ID and tag."""
-    call = Call(tmp_path, "policy=hides dialogs=99")
-    names = 'call_id=x from="<sip:alice@example.com>;tag=a"'
-    call.run(f"invite alice bob {names}", "reply bob 200", "ack alice")
-    call.run(f"invite bob carol {names}", f"reply carol 200 tag={tag}", "ack bob")
-    give_carol_to_alice(call)
+    call = Call(tmp_path, "policy=hide_topology dialogs=99")
+    ids = 'call_id=x from="<sip:alice@example.com>;tag=a"'
+    call.run(f"invite alice bob {ids}", "reply bob 200", "ack alice")
+    call.run(f"invite bob carol {ids}", f"reply carol 200 tag={tag}", "ack bob")
+    transfer_alice_to_carol(call)
 
 
 def test_replaces_with_wrong_tag_reaches_no_party(tmp_path: Path) -> None:
-    call = Call(tmp_path, "policy=hides dialogs=99")
+    call = Call(tmp_path, "policy=hide_topology dialogs=99")
     call.set_up()
     replaces = 'headers="Replaces: alice-2;to-tag=alice2;from-tag=nobody"'
     call.run(f'request carol INVITE "{call.peer("bob")}" {replaces}')
@@ -273,15 +273,15 @@ def test_replaces_with_wrong_tag_reaches_no_party(tmp_path: Path) -> None:
 
 
 def test_replacing_invite_does_not_advance_old_leg_cseq(tmp_path: Path) -> None:
-    call = Call(tmp_path, "policy=stands_between dialogs=99")
+    call = Call(tmp_path, "policy=b2bua dialogs=99")
     call.set_up("carol", "bob")
-    give_carol_to_alice(call)
+    transfer_alice_to_carol(call)
     call.expect(("dialog bob INFO cseq=700", "carol <- INFO"))
     assert call.flow.phones["carol"].last("INFO").cseq == 1
 
 
 @pytest.mark.parametrize("replaced", ["bob", "alice"])
-@pytest.mark.parametrize("policy", ["hides_all", "stands_between"])
+@pytest.mark.parametrize("policy", ["hide_call_id", "b2bua"])
 def test_replaces_from_blf_state_is_translated(replaced: str, policy: str, tmp_path: Path) -> None:
     """Carol knows the call from a BLF notification and sends Replaces to one of its parties."""
     call = Call(tmp_path, f"policy={policy} dialogs=99")
@@ -292,15 +292,15 @@ def test_replaces_from_blf_state_is_translated(replaced: str, policy: str, tmp_p
     replaces = f"alice-2;to-tag={own};from-tag={other}"
     call.run(f'invite carol {replaced} headers="Replaces: {replaces}"')
     phone = call.flow.phones[replaced]
-    (named,) = phone.last("INVITE").named(b"Replaces")
-    assert named.decode() == replaces_value(phone, phone.local, phone.remote)
+    (received,) = phone.last("INVITE").named(b"Replaces")
+    assert received.decode() == replaces_value(phone, phone.local, phone.remote)
 
 
 @pytest.mark.parametrize("options", POLICIES)
 def test_cancel_after_worker_crash_stays_hidden(options: str, tmp_path: Path) -> None:
     """The new worker has no INVITE transaction, but still hides the caller."""
     call = Call(tmp_path, options)
-    call.run("invite alice bob cseq=70", "reply bob 180", "forget")
+    call.run("invite alice bob cseq=70", "reply bob 180", "crash")
     call.flow.world.worker.features[TopologyHiding].used_by_policy = True  # as its policy would set
     call.expect(
         ("cancel alice", "bob <- CANCEL"),
@@ -315,7 +315,7 @@ def test_cancel_after_worker_crash_stays_hidden(options: str, tmp_path: Path) ->
         assert len({(each.call_id, each.from_tag, each.cseq) for each in sent}) == 1
 
 
-@pytest.mark.parametrize("policy", ["hides", "hides_all", "stands_between"])
+@pytest.mark.parametrize("policy", ["hide_topology", "hide_call_id", "b2bua"])
 def test_server_bye_uses_dialog_ids_of_each_party(policy: str, tmp_path: Path) -> None:
     """An operator ends the call, and each party's BYE has the Call-ID and tags that it knows."""
     call = Call(tmp_path, f"policy={policy} dialogs=99")
@@ -329,7 +329,7 @@ def test_server_bye_uses_dialog_ids_of_each_party(policy: str, tmp_path: Path) -
 
 def test_server_pings_do_not_reveal_topology(tmp_path: Path) -> None:
     """The server's own in-dialog requests reveal no more than forwarded ones."""
-    call = Call(tmp_path, "policy=hides_watched dialogs=99")
+    call = Call(tmp_path, "policy=hide_with_pings dialogs=99")
     call.set_up()
     call.run("wait 400", "sweep")
     for name in ("alice", "bob"):
@@ -338,7 +338,7 @@ def test_server_pings_do_not_reveal_topology(tmp_path: Path) -> None:
 
 def test_overlapping_reinvite_is_rejected_locally(tmp_path: Path) -> None:
     """The server rejects an INVITE with 500 or 491 while another one is pending."""
-    call = Call(tmp_path, "policy=stands_between dialogs=99")
+    call = Call(tmp_path, "policy=b2bua dialogs=99")
     call.set_up()
     call.flow.world.worker.trying_delay_s = 3.0
     call.run("dialog bob INVITE")
@@ -355,7 +355,7 @@ SESSION = "Supported: timer|Session-Expires: "
 SDP = 'body="v=0" headers="Content-Type: application/sdp|'
 
 
-def sessions(call: Call, alice: str, bob: str) -> list[list[bytes]]:
+def set_up_with_session_timers(call: Call, alice: str, bob: str) -> list[list[bytes]]:
     """Set up a call with these headers; return the Session-Expires that each party gets."""
     call.run(
         f'invite alice bob {SDP}{alice}"',
@@ -363,19 +363,19 @@ def sessions(call: Call, alice: str, bob: str) -> list[list[bytes]]:
         "ack alice",
     )
     phones = call.flow.phones
-    heard = phones["bob"].last("INVITE"), phones["alice"].final_response()
-    return [message.headers(SESSION_EXPIRES) for message in heard]
+    messages = phones["bob"].last("INVITE"), phones["alice"].final_response()
+    return [message.headers(SESSION_EXPIRES) for message in messages]
 
 
 def test_each_leg_has_its_own_session_timer(tmp_path: Path) -> None:
     """Both parties let the server refresh; one supports UPDATE, the other only re-INVITE."""
-    call = Call(tmp_path, "policy=stands_between dialogs=99")
-    told = sessions(
+    call = Call(tmp_path, "policy=b2bua dialogs=99")
+    session_expires = set_up_with_session_timers(
         call,
         f"Allow: INVITE, UPDATE|{SESSION}1800;refresher=uas",
         "Require: timer|Session-Expires: 600;refresher=uac",
     )
-    assert told == [[], [b"1800;refresher=uas"]]
+    assert session_expires == [[], [b"1800;refresher=uas"]]
     assert not call.flow.phones["alice"].final_response().has(REQUIRE)
     call.run("dialog alice INVITE")
     assert call.flow.phones["bob"].last("INVITE").headers(SESSION_EXPIRES) == [b"600;refresher=uac"]
@@ -396,8 +396,8 @@ def test_each_leg_has_its_own_session_timer(tmp_path: Path) -> None:
 
 def test_session_refresh_is_handled_locally(tmp_path: Path) -> None:
     """The other leg has no timer and gets no request. A missed refresh ends the call."""
-    call = Call(tmp_path, "policy=stands_between dialogs=99")
-    assert sessions(call, f"{SESSION}600", "") == [[], [b"600;refresher=uac"]]
+    call = Call(tmp_path, "policy=b2bua dialogs=99")
+    assert set_up_with_session_timers(call, f"{SESSION}600", "") == [[], [b"600;refresher=uac"]]
     assert call.flow.phones["alice"].final_response().headers(REQUIRE) == [b"timer"]
     for _ in range(3):
         call.expect(
@@ -415,7 +415,7 @@ def test_session_refresh_is_handled_locally(tmp_path: Path) -> None:
     call.expect(("wait 569", ""), ("sweep", "alice <- BYE"))
 
 
-@pytest.mark.parametrize("policy", ["stands_between", "stands_before_bob"])
+@pytest.mark.parametrize("policy", ["b2bua", "b2bua_to_bob"])
 def test_too_short_session_interval_gets_422(policy: str, tmp_path: Path) -> None:
     """This also applies if the policy does not enable B2BUA mode again within the dialog."""
     call = Call(tmp_path, f"policy={policy} dialogs=99")
@@ -429,24 +429,24 @@ def test_too_short_session_interval_gets_422(policy: str, tmp_path: Path) -> Non
 
 def test_callee_leg_starts_at_cseq_1_and_offers_timer(tmp_path: Path) -> None:
     """The caller's CSeq and session timer apply only to the caller's leg."""
-    call = Call(tmp_path, "policy=stands_between dialogs=99")
+    call = Call(tmp_path, "policy=b2bua dialogs=99")
     call.run('invite alice bob headers="Supported: 100rel, Timer, replaces|Session-Expires: 900"')
     invite = call.flow.phones["bob"].last("INVITE")
     assert (invite.cseq, invite.headers(SUPPORTED)) == (1, [b"100rel, replaces", b"timer"])
 
 
-@pytest.mark.parametrize("policy", ["hides_all", "stands_between"])
+@pytest.mark.parametrize("policy", ["hide_call_id", "b2bua"])
 def test_spiralled_call_is_hidden_twice(policy: str, tmp_path: Path) -> None:
     """Bob's proxy forwards the call to Carol with the already replaced Call-ID and From."""
     call = Call(tmp_path, f"policy={policy} dialogs=99")
     call.run("invite alice bob")
     message = call.flow.phones["bob"].last("INVITE")
-    names = (
+    ids = (
         f"call_id={message.call_id.decode()} "
         f'from="{message.value(message.first_header_index(FROM)).decode()}"'
     )
     call.expect(
-        (f"invite bob carol {names}", "carol <- INVITE"),
+        (f"invite bob carol {ids}", "carol <- INVITE"),
         ("reply carol 200", "bob <- 200"),
         ("ack bob", "carol <- ACK"),
         ("dialog bob INFO", "carol <- INFO"),
@@ -457,27 +457,29 @@ def test_spiralled_call_is_hidden_twice(policy: str, tmp_path: Path) -> None:
         ("reply bob 200 BYE", "carol <- 200"),
     )
     assert {one.call_id for one in call.flow.phones["bob"].received[1:]} >= {message.call_id}
-    again = call.flow.phones["bob"].received[-1]
-    assert (again.call_id, again.to_tag) == (message.call_id, message.from_tag)
+    bye = call.flow.phones["bob"].received[-1]
+    assert (bye.call_id, bye.to_tag) == (message.call_id, message.from_tag)
 
 
-@pytest.mark.parametrize("before", [(), ("forget",), ("shared", "elsewhere")])
+@pytest.mark.parametrize("before", [(), ("crash",), ("replicate", "failover")])
 def test_each_leg_has_its_own_cseq_space(before: tuple[str, ...], tmp_path: Path) -> None:
     """Whatever CSeq one party uses, the other sees 1, 2, 3."""
-    call = Call(tmp_path, "policy=stands_between dialogs=99", *before)
+    call = Call(tmp_path, "policy=b2bua dialogs=99", *before)
     phones = call.flow.phones
     call.run("invite alice bob cseq=4711", "reply bob 200", "ack alice")
-    for other, sender, number in (("alice", "bob", 70_000), ("bob", "alice", 4_712)):
-        for more in range(3):
-            call.run(f"dialog {sender} INFO cseq={number + more}", f"reply {other} 200 INFO")
-            assert phones[sender].received[-1].cseq == number + more
+    for receiver, sender, first_cseq in (("alice", "bob", 70_000), ("bob", "alice", 4_712)):
+        for offset in range(3):
+            call.run(
+                f"dialog {sender} INFO cseq={first_cseq + offset}", f"reply {receiver} 200 INFO"
+            )
+            assert phones[sender].received[-1].cseq == first_cseq + offset
     assert [one.cseq for one in phones["bob"].received if one.is_request] == [1, 1, 2, 3, 4]
     assert [one.cseq for one in phones["alice"].received if one.is_request] == [1, 2, 3]
 
 
 def test_session_timer_headers_are_not_forwarded(tmp_path: Path) -> None:
     """Other option tags in Supported and Require are forwarded."""
-    call = Call(tmp_path, "policy=stands_between dialogs=99")
+    call = Call(tmp_path, "policy=b2bua dialogs=99")
     call.run('invite alice bob headers="Supported: 100rel, timer, path"')
     call.run('reply bob 200 headers="Require: timer, 100rel|Session-Expires: 600;refresher=uas"')
     phones = call.flow.phones

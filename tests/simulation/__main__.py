@@ -13,7 +13,7 @@ from collections.abc import Iterable, Iterator
 from contextlib import nullcontext
 from multiprocessing import Pool
 
-from tests.simulation.mutations import MUTATIONS, switched_off
+from tests.simulation.mutations import MUTATIONS, safeguard_disabled
 from tests.simulation.simulation import Outcome, run, shrink
 
 PROGRESS_S = 10
@@ -30,16 +30,16 @@ def main() -> int:
     options = parser.parse_args()
     first, _, end = options.seeds.partition(":")
     seeds = range(int(first), int(end or int(first) + 1))
-    with switched_off(options.mutation) if options.mutation else nullcontext():
+    with safeguard_disabled(options.mutation) if options.mutation else nullcontext():
         return search(seeds, options.jobs, options.go_on, options.trace)
 
 
-def search(seeds: range, jobs: int, go_on: bool, lines: int) -> int:
+def search(seeds: range, jobs: int, keep_going: bool, lines: int) -> int:
     """Run the seeds and return the number that failed."""
-    began = told = time.monotonic()
+    started_at = reported_at = time.monotonic()
     injected: Counter[str] = Counter()
     failed = done = events = 0
-    for outcome in outcomes(seeds, jobs):
+    for outcome in run_seeds(seeds, jobs):
         done += 1
         events += outcome.events
         injected.update(outcome.injected)
@@ -47,20 +47,20 @@ def search(seeds: range, jobs: int, go_on: bool, lines: int) -> int:
         if outcome.failure:
             failed += 1
             print(f"seed {outcome.seed}: {outcome.failure}", flush=True)
-            if not go_on:
-                report(shrink(outcome), lines)
+            if not keep_going:
+                print_failure(shrink(outcome), lines)
                 break
-        if time.monotonic() - told > PROGRESS_S:
-            told = time.monotonic()
-            rate = done / (told - began)
+        if time.monotonic() - reported_at > PROGRESS_S:
+            reported_at = time.monotonic()
+            rate = done / (reported_at - started_at)
             print(
                 f"{done} of {len(seeds)} seeds, {rate:.1f} per second, {failed} failed", flush=True
             )
-    summary(done, failed, events, injected, time.monotonic() - began)
+    print_summary(done, failed, events, injected, time.monotonic() - started_at)
     return failed
 
 
-def outcomes(seeds: Iterable[int], jobs: int) -> Iterator[Outcome]:
+def run_seeds(seeds: Iterable[int], jobs: int) -> Iterator[Outcome]:
     """Yield the outcome of each seed, in order."""
     if jobs == 1:
         yield from map(run, seeds)
@@ -69,9 +69,9 @@ def outcomes(seeds: Iterable[int], jobs: int) -> Iterator[Outcome]:
         yield from pool.imap(run, seeds, chunksize=4)
 
 
-def report(outcome: Outcome, lines: int) -> None:
+def print_failure(outcome: Outcome, lines: int) -> None:
     """Print a shrunk failure with its faults and the end of its trace."""
-    print(f"\nseed {outcome.seed}, {outcome.nodes} nodes, trace {outcome.trace_sum}")
+    print(f"\nseed {outcome.seed}, {outcome.nodes} nodes, trace {outcome.trace_checksum}")
     print(f"{outcome.failure}\n\nwith these faults:")
     for fault in outcome.faults:
         print(f"  {fault}")
@@ -80,7 +80,9 @@ def report(outcome: Outcome, lines: int) -> None:
         print(f"  {line}")
 
 
-def summary(done: int, failed: int, events: int, injected: Counter[str], seconds: float) -> None:
+def print_summary(
+    done: int, failed: int, events: int, injected: Counter[str], seconds: float
+) -> None:
     """Print the totals of seeds, failures, events and injected faults."""
     print(f"\n{done} seeds, {failed} failed, {events} events, {seconds:.0f} s")
     for kind, count in sorted(injected.items()):

@@ -42,15 +42,15 @@ class Fault:
         return f"{self.at:>6}-{self.until:<6} {self.kind} {self.node},{self.other} {self.size:.2f}"
 
 
-def draw(chance: Random, shape: Shape) -> list[Fault]:
+def generate_faults(rng: Random, shape: Shape) -> list[Fault]:
     """Generate the faults of one run. One run in four uses only three kinds."""
-    kinds = list(KINDS) if chance.random() < 0.75 else chance.sample(KINDS, 3)
+    kinds = list(KINDS) if rng.random() < 0.75 else rng.sample(KINDS, 3)
     nodes = range(1, shape.nodes + 1)
-    duration = shape.ms(shape.faulty)
-    found = []
-    for _ in range(chance.randint(shape.least_faults, shape.most_faults)):
-        at = chance.randint(0, duration - shape.ms(500))
-        until = min(duration, at + shape.ms(chance.choice((200, 800, 2000, 4500))))
-        node, other = chance.sample(nodes, 2)
-        found.append(Fault(chance.choice(kinds), at, until, node, other, chance.random()))
-    return sorted(found, key=lambda fault: (fault.at, fault.kind, fault.node, fault.other))
+    duration = shape.ms(shape.fault_phase_ms)
+    faults = []
+    for _ in range(rng.randint(shape.min_faults, shape.max_faults)):
+        at = rng.randint(0, duration - shape.ms(500))
+        until = min(duration, at + shape.ms(rng.choice((200, 800, 2000, 4500))))
+        node, other = rng.sample(nodes, 2)
+        faults.append(Fault(rng.choice(kinds), at, until, node, other, rng.random()))
+    return sorted(faults, key=lambda fault: (fault.at, fault.kind, fault.node, fault.other))

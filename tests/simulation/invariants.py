@@ -25,9 +25,9 @@ from tests.simulation.node import EPOCH_WALL_MS, Node
 from tests.simulation.parts import Part, Rank, State, parts_of
 from tests.support.cluster.simulated_trunk import LIMITS
 
-Cut = dict[Part, State]
+StateByPart = dict[Part, State]
 GRACE_S = 5
-NOTHING: Rank = ()  # lower than every other rank
+LOWEST_RANK: Rank = ()  # lower than every other rank
 
 
 class Violation(AssertionError):
@@ -45,71 +45,79 @@ class Invariants:
         self.true_expiry: dict[tuple[Part, Rank], int] = {}
         # states that expired on a node, by its own clock
         self.expired: set[tuple[int, Part, Rank]] = set()
-        self.floor: dict[Part, Rank] = {}  # the lowest rank that must survive
+        self.min_surviving_rank: dict[Part, Rank] = {}  # the lowest rank that must survive
         self.highest: dict[int, dict[Part, State]] = {number: {} for number in nodes}
-        self.cuts: dict[tuple[int, int, int], Cut] = {}
+        self.snapshot_states: dict[tuple[int, int, int], StateByPart] = {}
         self.cseqs: dict[tuple[int, Part], tuple[int, int]] = {}
-        self.tag_actors: dict[int, int] = {}
+        self.active_node_by_epoch: dict[int, int] = {}
         self.tags: dict[tuple[int, int, str], SharingTagState] = {}
         # highest epoch that a node has seen from a peer
         self.epochs: dict[tuple[int, int], int] = {}
-        self.reached: dict[int, set[int]] = {}  # peers that a node has reached since it started
+        self.reached_peers: dict[
+            int, set[int]
+        ] = {}  # peers that a node has reached since it started
         self.exempt_carriers: set[bytes] = set()  # carriers exempt from I14
-        self.log: dict[tuple[int, int], list[Cut]] = {}  # the state after each change of a node
+        self.change_log: dict[
+            tuple[int, int], list[StateByPart]
+        ] = {}  # the state after each change of a node
 
     # -- events ------------------------------------------------------------------------------------
 
-    def on_boot(self, node: Node, kept: bool) -> None:
+    def on_boot(self, node: Node, keeps_tables: bool) -> None:
         """Record a node's start. If its tables are empty, its earlier guarantees are void."""
         number = node.number
-        self.reached[number] = set()
+        self.reached_peers[number] = set()
         # If the clock went back while the node was down, only its remaining tables advance it.
-        self.cseqs = {place: last for place, last in self.cseqs.items() if place[0] != number}
+        self.cseqs = {key: last for key, last in self.cseqs.items() if key[0] != number}
         self.epochs = {pair: e for pair, e in self.epochs.items() if pair[0] != number}
-        if not kept:
+        if not keeps_tables:
             lost = self.highest[number]
             self.highest[number] = {}
             self._lower_floors(lost)
-        self.log[number, node.incarnation] = []
-        node.store.watch = lambda *change: self.on_commit(node, *change)
+        self.change_log[number, node.incarnation] = []
+        node.store.on_commit = lambda *change: self.on_commit(node, *change)
 
     def _lower_floors(self, lost: dict[Part, State]) -> None:
         """Lower the guarantees for states that only the lost tables had."""
         for part, state in lost.items():
-            if self.floor.get(part, NOTHING) > state.rank:
+            if self.min_surviving_rank.get(part, LOWEST_RANK) > state.rank:
                 continue
-            seen = [held[part].rank for held in self.highest.values() if part in held]
-            self.floor[part] = max(seen, default=NOTHING)
+            ranks = [states[part].rank for states in self.highest.values() if part in states]
+            self.min_surviving_rank[part] = max(ranks, default=LOWEST_RANK)
 
     def on_commit(
-        self, node: Node, table: int, key: bytes, old: bytes | None, new: bytes | None, why: str
+        self, node: Node, table: int, key: bytes, old: bytes | None, new: bytes | None, cause: str
     ) -> None:
         """Check a changed record: no rollback, no invented state and no early expiry."""
         before = parts_of(table, key, old)
         after = parts_of(table, key, new)
-        if why == "swept":
+        if cause == "swept":
             for part, state in before.items():
                 if after.get(part) != state:
                     self.expired.add((node.number, part, state.rank))
-                    self._swept(node, part, state)
+                    self._check_sweep(node, part, state)
             return
         seen = self.highest[node.number]
         for part, state in after.items():
             if before.get(part) == state:
                 continue
-            if why == "edge":
-                self._issue(part, state, node)
+            if cause == "edge":
+                self._record_issued_state(part, state, node)
             elif state not in self.issued.get(part, {}).get(state.rank, ()):
                 raise Violation(f"I6 node {node.number} holds {state} of {part}: nobody made it")
-            held = seen.get(part)
-            if held is None or state.rank > held.rank:
+            highest = seen.get(part)
+            if highest is None or state.rank > highest.rank:
                 seen[part] = state
-                if state.rank > self.floor.get(part, NOTHING):
-                    self.floor[part] = state.rank
-            elif state.rank < held.rank and (held.removed or self._is_unexpired(node, part, held)):
-                raise Violation(f"I2 node {node.number} went back from {held} to {state}: {part}")
+                if state.rank > self.min_surviving_rank.get(part, LOWEST_RANK):
+                    self.min_surviving_rank[part] = state.rank
+            elif state.rank < highest.rank and (
+                highest.removed or self._is_unexpired(node, part, highest)
+            ):
+                raise Violation(
+                    f"I2 node {node.number} went back from {highest} to {state}: {part}"
+                )
 
-    def _issue(self, part: Part, state: State, node: Node) -> None:
+    def _record_issued_state(self, part: Part, state: State, node: Node) -> None:
         states = self.issued.setdefault(part, {}).setdefault(state.rank, [])
         # A node that lost its tables and whose clock went back may issue a version again.
         if states and self.issuers[part, state.rank] == node.incarnation:
@@ -127,7 +135,7 @@ class Invariants:
         grace_s = 0 if state.origin == node.number else GRACE_S
         return state.expires == 0 or state.expires + grace_s > node.wall(self.now) // 1000
 
-    def _swept(self, node: Node, part: Part, state: State) -> None:
+    def _check_sweep(self, node: Node, part: Part, state: State) -> None:
         """Check I5: a live record is not swept before it has expired on its owner's clock.
 
         Both that clock at the record's creation and its current value count, because it may have
@@ -143,7 +151,7 @@ class Invariants:
             early = expires_at - self.now
             raise Violation(f"I5 node {node.number} dropped {part} {early} ms too early")
 
-    def registered(self, node: Node, part: Part, cseq: int, version: int) -> None:
+    def on_registered(self, node: Node, part: Part, cseq: int, version: int) -> None:
         """Check I4: on one edge node, a higher CSeq has a higher version."""
         last = self.cseqs.get((node.number, part))
         if last is not None and cseq > last[0] and version <= last[1]:
@@ -155,7 +163,7 @@ class Invariants:
     def on_change_logged(self, node: Node, table: int, key: bytes) -> None:
         """Record a change that has been given a position in a node's replication stream."""
         state = parts_of(table, key, node.store.read_record(table, key))
-        self.log[node.number, node.incarnation].append(state)
+        self.change_log[node.number, node.incarnation].append(state)
 
     def on_position_advanced(
         self, node: Node, peer: int, epoch: int, before: int, after: int
@@ -163,7 +171,7 @@ class Invariants:
         """Check I7: a node has all of a peer's changes up to the position that it acknowledges."""
         seen = self.highest[node.number]
         for position in range(before, after):
-            for part, state in self.log[peer, epoch][position].items():
+            for part, state in self.change_log[peer, epoch][position].items():
                 if self._is_missing(node, seen, part, state):
                     raise Violation(
                         f"I7 node {node.number} says it has {peer}.{epoch}@{position} "
@@ -171,16 +179,16 @@ class Invariants:
                     )
 
     def _is_missing(self, node: Node, seen: dict[Part, State], part: Part, state: State) -> bool:
-        held = seen.get(part)
-        if held is not None and held.rank >= state.rank:
+        highest = seen.get(part)
+        if highest is not None and highest.rank >= state.rank:
             return False
         if state.removed:
             # A tombstone too old to delete anything need not arrive.
             wall = node.wall(self.now)
             return state.version >= node.cluster.replication.tombstone_cutoff_version(wall)
-        return self._outlives(state)
+        return self._outlives_run(state)
 
-    def _outlives(self, state: State) -> bool:
+    def _outlives_run(self, state: State) -> bool:
         return state.expires == 0 or 1000 * state.expires > EPOCH_WALL_MS + self.now + 8000
 
     def on_peer_frame(self, node: Node, peer: int, epoch: int) -> None:
@@ -195,31 +203,31 @@ class Invariants:
 
         A retransmitted request may be served again, but the peer may use the first snapshot.
         """
-        cut: Cut = {}
+        states: StateByPart = {}
         for (table, key), body in donor.store.records.items():
-            cut |= parts_of(table, key, body)
-        self.cuts.setdefault((donor.number, peer, request_id), cut)
+            states |= parts_of(table, key, body)
+        self.snapshot_states.setdefault((donor.number, peer, request_id), states)
 
     def on_snapshot_completed(self, node: Node, donor: int, request_id: int) -> None:
         """Check I8: a node that completes a snapshot has everything that the donor had."""
         seen = self.highest[node.number]
-        for part, state in self.cuts.pop((donor, node.number, request_id), {}).items():
+        for part, state in self.snapshot_states.pop((donor, node.number, request_id), {}).items():
             if self._is_missing(node, seen, part, state):
                 raise Violation(f"I8 node {node.number} took {donor}'s snapshot, lacks {state}")
 
     def check_node(self, node: Node) -> None:
         """Check I10 (one active node per tag epoch) and I11 (bounded backlog and window)."""
         cluster = node.cluster
-        self.reached[node.number].update(
+        self.reached_peers[node.number].update(
             p for p, link in cluster.link_by_peer.items() if link.next_hop_node_id
         )
         for name in ("vip", "vip2"):
-            place = (node.number, node.incarnation, name)
+            key = (node.number, node.incarnation, name)
             tag = cluster.sharing_tags.get(name)
-            known = self.tags.get(place)
-            if tag is not known:
-                self._tag_changed(
-                    node, place, tag, known.activation_epoch if known is not None else 0
+            previous = self.tags.get(key)
+            if tag is not previous:
+                self._check_tag_change(
+                    node, key, tag, previous.activation_epoch if previous is not None else 0
                 )
         backlog = cluster.replication.backlog
         if (
@@ -231,24 +239,24 @@ class Invariants:
             if link.sender.frames_in_flight > cluster.settings.send_window_frames:
                 raise Violation("I11 more frames are under way than the window allows")
 
-    def _tag_changed(
-        self, node: Node, place: tuple[int, int, str], tag: SharingTagState, known: int
+    def _check_tag_change(
+        self, node: Node, key: tuple[int, int, str], tag: SharingTagState, previous_epoch: int
     ) -> None:
-        if tag.activation_epoch < known:
+        if tag.activation_epoch < previous_epoch:
             raise Violation(
-                f"I10 node {node.number} went back to epoch {tag.activation_epoch} of {place[2]}"
+                f"I10 node {node.number} went back to epoch {tag.activation_epoch} of {key[2]}"
             )
-        self.tags[place] = tag
+        self.tags[key] = tag
         if tag.active_node == node.number:
-            actor = self.tag_actors.setdefault(tag.activation_epoch, node.number)
-            if actor != node.number:
+            active_node = self.active_node_by_epoch.setdefault(tag.activation_epoch, node.number)
+            if active_node != node.number:
                 raise Violation(
-                    f"I10 nodes {actor} and {node.number} act under epoch {tag.activation_epoch}"
+                    f"I10 nodes {active_node} and {node.number} act under epoch {tag.activation_epoch}"
                 )
 
     def on_call_routed(self, node: Node, name: bytes) -> None:
         """Check I14, unless a node that has not yet reached all its peers has routed a call."""
-        if not self.reached[node.number].issuperset(node.cluster.link_by_peer):
+        if not self.reached_peers[node.number].issuperset(node.cluster.link_by_peer):
             self.exempt_carriers.add(name)
         if name in self.exempt_carriers:
             return
@@ -258,14 +266,14 @@ class Invariants:
 
     # -- final checks ------------------------------------------------------------------------------
 
-    def differences(self, nodes: list[Node]) -> str:
+    def describe_difference(self, nodes: list[Node]) -> str:
         """Check I1: describe the first unexpired state that differs between nodes, or return ""."""
         views = []
         for node in nodes:
             view = {}
             for (table, key), body in node.store.records.items():
                 for part, state in parts_of(table, key, body).items():
-                    if not state.removed and self._outlives(state):
+                    if not state.removed and self._outlives_run(state):
                         view[part] = state
             views.append(view)
         for node, view in zip(nodes[1:], views[1:], strict=True):
@@ -277,21 +285,21 @@ class Invariants:
                     )
         return ""
 
-    def missing(self, node: Node) -> str:
+    def describe_missing_state(self, node: Node) -> str:
         """Check I2 and I3: describe the first surviving state that a node lacks, or return ""."""
-        held: Cut = {}
+        states: StateByPart = {}
         for (table, key), body in node.store.records.items():
-            held |= parts_of(table, key, body)
-        for part, floor in self.floor.items():
-            if floor == NOTHING:
+            states |= parts_of(table, key, body)
+        for part, floor in self.min_surviving_rank.items():
+            if floor == LOWEST_RANK:
                 continue
-            state = held.get(part)
-            due = self.issued[part][floor][-1]
-            if state is None and not due.removed and self._outlives(due):
-                return f"I3 {part} is gone from node {node.number}; it was {due}"
-            if not due.removed and not self._outlives(due):
+            state = states.get(part)
+            expected = self.issued[part][floor][-1]
+            if state is None and not expected.removed and self._outlives_run(expected):
+                return f"I3 {part} is gone from node {node.number}; it was {expected}"
+            if not expected.removed and not self._outlives_run(expected):
                 continue  # a node that never received it may have its predecessor
             if state is not None and state.rank < floor:
-                number = "I2" if due.removed else "I3"
-                return f"{number} node {node.number} has {state} of {part} and not {due}"
+                invariant = "I2" if expected.removed else "I3"
+                return f"{invariant} node {node.number} has {state} of {part} and not {expected}"
         return ""

@@ -23,47 +23,49 @@ from tests.support.cluster.simulated_store import DESTINATIONS, DIALOGS, LOCATIO
 Patch = tuple[type, str, Callable[..., object]]
 
 
-def _forget_binding(self: Node, aor: bytes, others: list[Binding], fresh: Binding) -> None:
+def _write_bindings_without_tombstone(
+    self: Node, aor: bytes, others: list[Binding], fresh: Binding
+) -> None:
     bindings = others if fresh.flags & TOMBSTONE_FLAG else [*others, fresh]
     self.store.commit(LOCATION, aor, encode(bindings) if bindings else None, "edge")
 
 
-def _forget_call(self: Node, key: bytes, body: bytes) -> None:
+def _write_call_without_tombstone(self: Node, key: bytes, body: bytes) -> None:
     self.store.commit(DIALOGS, key, None if is_dialog_tombstone(body) else body, "edge")
 
 
-def _forget_destination(self: Node, key: bytes, body: bytes) -> None:
-    gone = merge.extract_record_payload(body) is None
-    self.store.commit(DESTINATIONS, key, None if gone else body, "edge")
+def _write_destination_without_tombstone(self: Node, key: bytes, body: bytes) -> None:
+    is_tombstone = merge.extract_record_payload(body) is None
+    self.store.commit(DESTINATIONS, key, None if is_tombstone else body, "edge")
 
 
-def _any_order(self: LinkReceiver, after: int, upto: int) -> int:
+def _accept_any_batch_order(self: LinkReceiver, after: int, upto: int) -> int:
     return 1
 
 
-def _any_epoch(self: Cluster, link: PeerLink, frame: Frame) -> bool:
+def _accept_any_peer_epoch(self: Cluster, link: PeerLink, frame: Frame) -> bool:
     if frame.sender_start_epoch > link.receiver.peer_start_epoch:
         self._on_peer_restart(link, frame.sender_start_epoch)
     return True
 
 
-def _any_tag(self: SharingTags, epoch: int, known: int) -> bool:
+def _accept_any_tag_epoch(self: SharingTags, epoch: int, known: int) -> bool:
     return epoch != known
 
 
-def _last_arrival(
+def _merge_last_arrival_wins(
     self: MemoryStore, table: int, key: bytes, body: bytes, horizon: object
 ) -> bytes | None:
-    form, ours = self.codecs[table], self.records.get((table, key))
-    whole = form.expand_delta(body, ours)
-    form.last_merge_used_both_records = False
-    self.body_before_merge = ours
-    if whole is None:
+    codec, local_body = self.codecs[table], self.records.get((table, key))
+    full_body = codec.expand_delta(body, local_body)
+    codec.last_merge_used_both_records = False
+    self.body_before_merge = local_body
+    if full_body is None:
         raise ReplicationDeltaBaseMissing("a brief record")
-    if ours == whole:
+    if local_body == full_body:
         return None
-    self.commit(table, key, whole, "applied")
-    return whole
+    self.commit(table, key, full_body, "applied")
+    return full_body
 
 
 def _any_number(self: IncomingSnapshot, number: int, end: object) -> bool:
@@ -74,32 +76,32 @@ def _ignore_change(self: Replication, table: int, key: bytes, body: bytes | None
     return False
 
 
-def _never_ask(self: AntiEntropy, now: int) -> None:
+def _never_request_snapshot(self: AntiEntropy, now: int) -> None:
     return None
 
 
 MUTATIONS: dict[str, list[Patch]] = {
     "tombstones": [
-        (Node, "write_bindings", _forget_binding),
-        (Node, "write_call", _forget_call),
-        (Node, "write_destination", _forget_destination),
+        (Node, "write_bindings", _write_bindings_without_tombstone),
+        (Node, "write_call", _write_call_without_tombstone),
+        (Node, "write_destination", _write_destination_without_tombstone),
     ],
-    "sequence": [(LinkReceiver, "check_batch_order", _any_order)],
-    "epochs": [(Cluster, "_check_peer_epoch", _any_epoch)],
-    "tag-epochs": [(SharingTags, "is_newer_epoch", _any_tag)],
-    "versions": [(MemoryStore, "merge_peer_record", _last_arrival)],
-    "comparison": [(AntiEntropy, "_request_snapshot", _never_ask)],
+    "sequence": [(LinkReceiver, "check_batch_order", _accept_any_batch_order)],
+    "epochs": [(Cluster, "_check_peer_epoch", _accept_any_peer_epoch)],
+    "tag-epochs": [(SharingTags, "is_newer_epoch", _accept_any_tag_epoch)],
+    "versions": [(MemoryStore, "merge_peer_record", _merge_last_arrival_wins)],
+    "comparison": [(AntiEntropy, "_request_snapshot", _never_request_snapshot)],
 }
 
 
 @contextmanager
-def switched_off(name: str) -> Iterator[None]:
+def safeguard_disabled(name: str) -> Iterator[None]:
     """Disable one safeguard for the duration of the context."""
-    kept = [(owner, method, owner.__dict__[method]) for owner, method, _ in MUTATIONS[name]]
-    for owner, method, instead in MUTATIONS[name]:
-        setattr(owner, method, instead)
+    originals = [(owner, method, owner.__dict__[method]) for owner, method, _ in MUTATIONS[name]]
+    for owner, method, replacement in MUTATIONS[name]:
+        setattr(owner, method, replacement)
     try:
         yield
     finally:
-        for owner, method, original in kept:
+        for owner, method, original in originals:
             setattr(owner, method, original)

@@ -13,26 +13,26 @@ from proxy.registrar.layout import TOMBSTONE_FLAG, WILDCARD_CONTACT
 from proxy.versions.hlc import HybridClock
 from tests.support.cluster.simulated_calls import next_record
 from tests.support.cluster.simulated_store import (
+    CODECS,
     DESTINATIONS,
     DIALOGS,
-    FORMS,
     LOCATION,
     MemoryStore,
 )
 from tests.support.cluster.simulated_trunk import SimulatedQuotas
 
-RING = 48  # small, so that bursts overrun it
+CHANGE_RING_CAPACITY = 48  # small, so that bursts overrun it
 EPOCH_WALL_MS = 1_700_000_000_000
-DID = Struct("<QIHH")
+DIALOG_ID_STRUCT = Struct("<QIHH")
 
 
 class Node:
     """One simulated server of the cluster."""
 
-    def __init__(self, settings: ClusterProtocolSettings, chance: Random) -> None:
+    def __init__(self, settings: ClusterProtocolSettings, rng: Random) -> None:
         self.settings = settings
         self.number = settings.node
-        self.chance = chance
+        self.rng = rng
         self.skew_ms = 0
         self.incarnation = 0
         self.alive = False
@@ -40,8 +40,10 @@ class Node:
         self.slow_ms = 0
         self.inbox: list[bytes] = []
         self.wakes_at = -1
-        self.store = MemoryStore(RING)
-        self.edge = HybridClock()  # the workers' clock, which learns of peers only through records
+        self.store = MemoryStore(CHANGE_RING_CAPACITY)
+        self.worker_clock = (
+            HybridClock()
+        )  # the workers' clock, which learns of peers only through records
         self.quotas = SimulatedQuotas()
         self.invites = 0
         self.cluster: Cluster
@@ -50,16 +52,18 @@ class Node:
         """Return this node's wall clock time in milliseconds."""
         return EPOCH_WALL_MS + now + self.skew_ms
 
-    def boot(self, now: int, keep: bool) -> None:
-        """Start the node with its old tables if `keep` is true, otherwise with empty ones."""
-        synced = keep and self.incarnation > 0 and self.cluster.anti_entropy.has_complete_copy
-        if not keep:
-            self.store = MemoryStore(RING)
+    def boot(self, now: int, keeps_tables: bool) -> None:
+        """Start the node with its old tables if `keeps_tables` is true, otherwise with empty ones."""
+        synced = (
+            keeps_tables and self.incarnation > 0 and self.cluster.anti_entropy.has_complete_copy
+        )
+        if not keeps_tables:
+            self.store = MemoryStore(CHANGE_RING_CAPACITY)
             self.quotas = SimulatedQuotas()
-        self.quotas.shares.clear()
-        self.store.notes.clear()
+        self.quotas.quota_by_gateway.clear()
+        self.store.changes.clear()
         self.store.overrun = False
-        self.edge = HybridClock()
+        self.worker_clock = HybridClock()
         self.incarnation += 1
         self.alive = True
         self.inbox.clear()
@@ -94,7 +98,7 @@ class Node:
         stored = self._bindings(aor)
         floor = max((one.version for one in stored), default=0)
         fresh = Binding(contact, b"" if flags else b"call-" + contact, 0 if flags else cseq)
-        fresh.version = self.edge.next_version(self.wall(now), floor)
+        fresh.version = self.worker_clock.next_version(self.wall(now), floor)
         fresh.origin = self.number
         fresh.expires = expires
         fresh.flags = flags
@@ -111,9 +115,9 @@ class Node:
         body = self.store.read_record(DIALOGS, key)
         version = self._next_version(DIALOGS, body, now)
         self.invites += 1
-        did = DID.pack(self.invites, self.incarnation, self.number, 0)
-        made = next_record(body, self.chance.random(), version, self.number, did)
-        self.write_call(key, made)
+        did = DIALOG_ID_STRUCT.pack(self.invites, self.incarnation, self.number, 0)
+        record = next_record(body, self.rng.random(), version, self.number, did)
+        self.write_call(key, record)
         return version
 
     def write_call(self, key: bytes, body: bytes) -> None:
@@ -127,11 +131,11 @@ class Node:
         if (
             body is not None
             and merge.extract_record_payload(body) is not None
-            and self.chance.random() < 0.3
+            and self.rng.random() < 0.3
         ):
             self.write_destination(key, merge.encode_tombstone(version, self.number))
         else:
-            payload = b"%d" % int(3 * self.chance.random())
+            payload = b"%d" % int(3 * self.rng.random())
             self.write_destination(key, merge.encode_live_record(version, self.number, payload))
         return version
 
@@ -140,17 +144,19 @@ class Node:
         self.store.commit(DESTINATIONS, key, body, "edge")
 
     def _next_version(self, table: int, body: bytes | None, now: int) -> int:
-        floor = 0 if body is None else FORMS[table].highest_version(body)
-        return self.edge.next_version(self.wall(now), floor)
+        floor = 0 if body is None else CODECS[table].highest_version(body)
+        return self.worker_clock.next_version(self.wall(now), floor)
 
     def sweep(self, now: int) -> None:
         """Remove expired records and unneeded tombstones, as the timekeeper does."""
         replication = self.cluster.replication
-        horizon = replication.compute_expiry_cutoffs(self.wall(now))
-        settled = horizon._replace(tombstone_cutoff_version=replication.fully_replicated_version())
+        cutoffs = replication.compute_expiry_cutoffs(self.wall(now))
+        dialog_cutoffs = cutoffs._replace(
+            tombstone_cutoff_version=replication.fully_replicated_version()
+        )
         for (table, key), body in list(self.store.records.items()):
-            kept = FORMS[table].remove_expired_parts(
-                body, *(settled if table == DIALOGS else horizon)
+            remaining = CODECS[table].remove_expired_parts(
+                body, *(dialog_cutoffs if table == DIALOGS else cutoffs)
             )
-            if kept is not body:
-                self.store.commit(table, key, kept, "swept")
+            if remaining is not body:
+                self.store.commit(table, key, remaining, "swept")

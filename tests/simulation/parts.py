@@ -36,27 +36,31 @@ def parts_of(table: int, key: bytes, body: bytes | None) -> dict[Part, State]:
     if body is None:
         return {}
     if table == LOCATION:
-        return _bindings(key, decode(body))
-    return {(table, key, b""): _dialog(body) if table == DIALOGS else _whole(body)}
+        return _binding_parts(key, decode(body))
+    return {
+        (table, key, b""): _dialog_state(body)
+        if table == DIALOGS
+        else _last_writer_wins_state(body)
+    }
 
 
-def _bindings(key: bytes, bindings: list[Binding]) -> dict[Part, State]:
+def _binding_parts(key: bytes, bindings: list[Binding]) -> dict[Part, State]:
     """Return a location record's parts. A wildcard tombstone covers every absent contact."""
-    found = {(LOCATION, key, binding.contact): _binding(binding) for binding in bindings}
-    everything = found.get((LOCATION, key, WILDCARD_CONTACT))
-    if everything is not None:
+    parts = {(LOCATION, key, binding.contact): _binding_state(binding) for binding in bindings}
+    wildcard = parts.get((LOCATION, key, WILDCARD_CONTACT))
+    if wildcard is not None:
         for contact in CONTACTS:
-            found.setdefault((LOCATION, key, contact), everything)
-    return found
+            parts.setdefault((LOCATION, key, contact), wildcard)
+    return parts
 
 
-def _binding(one: Binding) -> State:
-    removed = one.flags & BINDING_TOMBSTONE_FLAG != 0
-    rank = (one.version, one.origin)
-    return State(rank, removed, 0 if removed else one.expires, one.version, one.origin)
+def _binding_state(binding: Binding) -> State:
+    removed = binding.flags & BINDING_TOMBSTONE_FLAG != 0
+    rank = (binding.version, binding.origin)
+    return State(rank, removed, 0 if removed else binding.expires, binding.version, binding.origin)
 
 
-def _dialog(body: bytes) -> State:
+def _dialog_state(body: bytes) -> State:
     version, owner = get_u64(body, VERSION_OFFSET), get_u16(body, OWNER_NODE_OFFSET)
     rank = (
         get_u64(body, CREATED_MS_OFFSET),
@@ -71,6 +75,6 @@ def _dialog(body: bytes) -> State:
     return State(rank, is_dialog_tombstone(body), 0, version, owner)
 
 
-def _whole(body: bytes) -> State:
+def _last_writer_wins_state(body: bytes) -> State:
     version, origin, flags, _, expires = RECORD_HEADER_STRUCT.unpack_from(body)
     return State((version, origin), flags & TOMBSTONE_FLAG != 0, expires, version, origin)

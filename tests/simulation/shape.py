@@ -11,7 +11,7 @@ from random import Random
 from proxy.cluster.settings import ClusterTimers
 
 # Shorter than in a real cluster, so that every timeout occurs in a run.
-PACE = ClusterTimers(
+FULL_RUN_TIMERS = ClusterTimers(
     heartbeat_interval_ms=250,
     peer_failure_timeout_ms=1_500,
     retransmit_timeout_ms=300,
@@ -29,8 +29,8 @@ PACE = ClusterTimers(
     min_tombstone_age_s=6,
     max_record_lifetime_s=0,
 )
-FULL = 1_000
-BRIEF = 333
+FULL_SECOND_MS = 1_000
+SHORT_SECOND_MS = 333
 
 
 @dataclass(frozen=True)
@@ -38,22 +38,22 @@ class Shape:
     """The size parameters of a run, which are chosen first."""
 
     nodes: int
-    second: int  # simulated milliseconds per nominal second
-    faulty: int  # duration of the fault phase in nominal milliseconds
-    least_faults: int
-    most_faults: int
+    second_ms: int  # simulated milliseconds per nominal second
+    fault_phase_ms: int  # duration of the fault phase in nominal milliseconds
+    min_faults: int
+    max_faults: int
 
     def ms(self, milliseconds: float) -> int:
         """Scale a duration from a full-length run to this run."""
-        return int(milliseconds * self.second) // FULL
+        return int(milliseconds * self.second_ms) // FULL_SECOND_MS
 
     @property
-    def pace(self) -> ClusterTimers:
+    def timers(self) -> ClusterTimers:
         """The protocol timers, scaled to this run."""
-        if self.second == FULL:
-            return PACE
+        if self.second_ms == FULL_SECOND_MS:
+            return FULL_RUN_TIMERS
         times = {
-            name: self.ms(getattr(PACE, name))
+            name: self.ms(getattr(FULL_RUN_TIMERS, name))
             for name in ClusterTimers.__slots__
             if not name.endswith("_s")
         }
@@ -61,13 +61,13 @@ class Shape:
         return ClusterTimers(**times, min_tombstone_age_s=0, max_record_lifetime_s=0)
 
 
-def draw(chance: Random) -> Shape:
+def choose_shape(rng: Random) -> Shape:
     """Choose the size of one run at random."""
-    size = chance.random()
+    size = rng.random()
     if size < 0.60:
-        return Shape(chance.choice((2, 2, 2, 3)), BRIEF, 3_000, 1, 5)
+        return Shape(rng.choice((2, 2, 2, 3)), SHORT_SECOND_MS, 3_000, 1, 5)
     if size < 0.82:
-        return Shape(chance.choice((2, 2, 3)), BRIEF, 5_000, 1, 6)
+        return Shape(rng.choice((2, 2, 3)), SHORT_SECOND_MS, 5_000, 1, 6)
     if size < 0.96:
-        return Shape(chance.choice((2, 3, 3)), BRIEF, 9_000, 2, 10)
-    return Shape(chance.choice((2, 3, 4)), FULL, 9_000, 2, 14)
+        return Shape(rng.choice((2, 3, 3)), SHORT_SECOND_MS, 9_000, 2, 10)
+    return Shape(rng.choice((2, 3, 4)), FULL_SECOND_MS, 9_000, 2, 14)

@@ -10,7 +10,7 @@ from pathlib import Path
 import pytest
 
 from tests.simulation import faults
-from tests.simulation.mutations import MUTATIONS, switched_off
+from tests.simulation.mutations import MUTATIONS, safeguard_disabled
 from tests.simulation.simulation import Outcome, run, shrink
 
 ROOT = Path(__file__).resolve().parents[2]
@@ -78,19 +78,19 @@ def test_same_seed_gives_same_trace():
         for hash_seed in ("1", "2")
     }
     assert len(traces) == 1
-    assert run(7).trace_sum != run(8).trace_sum
+    assert run(7).trace_checksum != run(8).trace_checksum
 
 
 @pytest.mark.parametrize("safeguard", sorted(MUTATIONS))
 def test_disabling_a_safeguard_is_detected(safeguard):
-    with switched_off(safeguard):
+    with safeguard_disabled(safeguard):
         failing = next((seed for seed in range(ENOUGH_SEEDS) if run(seed).failure), None)
     assert failing is not None, f"{ENOUGH_SEEDS} seeds pass without {safeguard}"
     assert not run(failing).failure, "the seed passes with the safeguard enabled"
 
 
 def test_failing_run_is_shrunk():
-    with switched_off("sequence"):
+    with safeguard_disabled("sequence"):
         large = next(outcome for outcome in map(run, range(ENOUGH_SEEDS)) if outcome.failure)
         small = shrink(large)
     assert small.failure

@@ -5,11 +5,11 @@ from __future__ import annotations
 import pytest
 
 from tests.simulation.faults import Fault
-from tests.simulation.shape import BRIEF, Shape
+from tests.simulation.shape import SHORT_SECOND_MS, Shape
 from tests.simulation.simulation import Simulation
 from tests.support.cluster.simulated_store import LOCATION
 
-SHAPE = Shape(nodes=10, second=BRIEF, faulty=4_000, least_faults=1, most_faults=1)
+SHAPE = Shape(nodes=10, second_ms=SHORT_SECOND_MS, fault_phase_ms=4_000, min_faults=1, max_faults=1)
 SLOW = 10
 SLOW_FROM = 400  # by then all are synced
 TURN = 5.0  # the slow node processes frames every 0.75 s of a full-length run
@@ -21,8 +21,8 @@ class TenNodes(Simulation):
     """A ten-node simulation in which a phone registers while one node is still slow."""
 
     def __init__(self, seed: int) -> None:
-        slow = Fault("slow", SLOW_FROM, SHAPE.ms(SHAPE.faulty), SLOW, 1, TURN)
-        super().__init__(seed, given=(SHAPE, [slow]))
+        slow = Fault("slow", SLOW_FROM, SHAPE.ms(SHAPE.fault_phase_ms), SLOW, 1, TURN)
+        super().__init__(seed, fixed_scenario=(SHAPE, [slow]))
         self.nodes_with_binding: set[int] = set()
 
     def heal(self) -> None:

@@ -17,7 +17,7 @@ CARRIERS = {
     }
 }
 # The example of the API's design, with which outside tests are written.
-REFERENCE = """
+REFERENCE_POLICY = """
 BLOCKED = {"+499001234"}
 
 
@@ -71,6 +71,6 @@ def logged(kit: PolicyKit, event: str = "seen") -> list[dict[str, object]]:
     context = ("call_id", "method", "work")
     return [
         {name: value for name, value in fields.items() if name not in context}
-        for _, phrase, fields in kit.world.log.events
-        if phrase == event
+        for _, logged_event, fields in kit.world.log.events
+        if logged_event == event
     ]

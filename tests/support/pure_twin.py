@@ -12,7 +12,9 @@ from workers.system.pure_python import SourceOnlyFinder
 def load_pure(package: str, names: list[str]) -> dict[str, ModuleType]:
     """Import modules of a package from their .py files, leaving the compiled ones in place."""
     prefix = package + "."
-    kept = {name: sys.modules.pop(name) for name in list(sys.modules) if name.startswith(prefix)}
+    compiled = {
+        name: sys.modules.pop(name) for name in list(sys.modules) if name.startswith(prefix)
+    }
     parent = importlib.import_module(package)
     finder = SourceOnlyFinder()
     sys.meta_path.insert(0, finder)
@@ -22,6 +24,6 @@ def load_pure(package: str, names: list[str]) -> dict[str, ModuleType]:
         sys.meta_path.remove(finder)
         for name in [name for name in sys.modules if name.startswith(prefix)]:
             del sys.modules[name]
-        sys.modules.update(kept)
-        for name, module in kept.items():
+        sys.modules.update(compiled)
+        for name, module in compiled.items():
             setattr(parent, name.removeprefix(prefix), module)

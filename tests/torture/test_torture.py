@@ -14,9 +14,9 @@ from tests.support.torture import rfc4475
 from tests.support.torture.all_cases import CASES, RFC_4475
 from tests.support.torture.case import Case
 
-READ = [case for case in CASES if case.verdict == 0]
+READ = [case for case in CASES if case.parse_status == 0]
 NORMALISED = ("wsinv", "trws", "escruri")  # normalised before forwarding, to remove ambiguity
-REFUSED = [case for case in CASES if case.verdict]
+REFUSED = [case for case in CASES if case.parse_status]
 
 
 def named(case: Case) -> str:
@@ -38,7 +38,7 @@ def test_valid_message_is_parsed(case):
 def test_invalid_message_is_rejected_with_status(case):
     with pytest.raises(BadMessage) as caught:
         parse_fully(case.data)
-    assert caught.value.status == case.verdict
+    assert caught.value.status == case.parse_status
 
 
 @pytest.mark.parametrize(

@@ -13,7 +13,7 @@ import pytest
 
 from proxy.core import proxy_core
 from tests.support.features.digest_auth import AuthWorld
-from tests.support.workers.changed_settings import IDLE
+from tests.support.workers.changed_settings import IDLE_LOOP
 from tests.support.workers.child_fixtures import child, lines, log  # noqa: F401 - fixtures
 from tests.support.workers.reload_supervisor import NEW, NEW_CODE
 from tests.support.workers.reload_supervisor import World as Supervisor
@@ -68,17 +68,17 @@ def calls(child: ChildProcessContext) -> None:  # noqa: F811
 
 def reloads(child: ChildProcessContext) -> None:  # noqa: F811
     supervisor = Supervisor()
-    supervisor.tried(ConfigRevision(NEW, NEW_CODE))
+    supervisor.request_reload(ConfigRevision(NEW, NEW_CODE))
     for _ in range(2):
         for process in supervisor.children:
-            process.look()
+            process.poll()
         supervisor.tick()
     assert supervisor.config == NEW
     directory = child.config.node.runtime_dir / "worker"
     directory.mkdir()
     here = AuthWorld(directory)
     child.listeners = here.listeners
-    WorkerConfigRevision(child, here.script).apply(here.worker, IDLE)
+    WorkerConfigRevision(child, here.script).apply(here.worker, IDLE_LOOP)
 
 
 def reads_a_row(child: ChildProcessContext) -> None:  # noqa: F811

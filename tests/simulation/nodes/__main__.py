@@ -23,7 +23,7 @@ from tests.simulation.nodes.faults import FAULTS
 from tests.simulation.nodes.machine import Machine
 from tests.simulation.nodes.simulation import Scenario, Simulation
 
-MEMORY = Path("/dev/shm")  # creating and deleting the shared files on a disk takes longer
+TMPFS_DIR = Path("/dev/shm")  # creating and deleting the shared files on a disk takes longer
 
 
 def parse_arguments() -> argparse.Namespace:
@@ -67,27 +67,27 @@ def print_trace(simulation: Simulation, violations: list[Violation], is_full: bo
 
 
 def main() -> int:
-    asked, machine = parse_arguments(), Machine()
+    options, machine = parse_arguments(), Machine()
     totals: Counter[str] = Counter()
     gc.freeze()
     with (
-        tempfile.TemporaryDirectory(dir=MEMORY if MEMORY.is_dir() else None) as directory,
+        tempfile.TemporaryDirectory(dir=TMPFS_DIR if TMPFS_DIR.is_dir() else None) as directory,
         machine.installed(),
     ):
-        for seed in (seed for seeds in asked.seeds for seed in seeds):
-            scenario = Scenario.from_seed(seed, asked.faults)
-            scenario = replace(scenario, kinds=asked.kinds, hidden_share=asked.hidden)
-            if asked.layout:
-                scenario = replace(scenario, is_anycast=asked.layout == "anycast")
-            if asked.short:
+        for seed in (seed for seeds in options.seeds for seed in seeds):
+            scenario = Scenario.from_seed(seed, options.faults)
+            scenario = replace(scenario, kinds=options.kinds, hidden_share=options.hidden)
+            if options.layout:
+                scenario = replace(scenario, is_anycast=options.layout == "anycast")
+            if options.short:
                 scenario = scenario.shortened()
-            simulation = Simulation(scenario, machine, Path(directory), asked.trace)
+            simulation = Simulation(scenario, machine, Path(directory), options.trace)
             violations, excused, superseded = simulation.run()
-            if asked.trace:
-                print_trace(simulation, violations, asked.full)
+            if options.trace:
+                print_trace(simulation, violations, options.full)
             for violation in violations:
                 print(f"{scenario}: {violation}", flush=True)
-            if asked.verbose and (excused or superseded):
+            if options.verbose and (excused or superseded):
                 print(f"{scenario}: {excused} calls excused, {superseded} CDRs superseded")
             totals.update(
                 seeds=1,

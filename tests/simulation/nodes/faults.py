@@ -20,7 +20,7 @@ class Faults:
 
     def __init__(self, network: Network, is_anycast: bool) -> None:
         self._network, self._is_anycast = network, is_anycast
-        self._between = network.random.uniform
+        self._uniform = network.random.uniform
         self.active, self.standby = network.random.sample(network.nodes, 2)
         self._snapshots: dict[int, dict[str, bytes]] = {}
         # when a node's latest changes may not have reached its peer, as (time, node)
@@ -65,22 +65,22 @@ class Faults:
 
     def _power_off_standby(self) -> Steps:
         self._power_off(self.standby)
-        yield self._between(0.5, 3)
+        yield self._uniform(0.5, 3)
         self._route_to(self.active)
-        yield self._between(0, 6)
+        yield self._uniform(0, 6)
 
     # -- Processes ---------------------------------------------------------------------------------
 
     def worker(self) -> Steps:
         """A worker of the active node crashes, between two messages or just before it sends one."""
-        node, later = self.active, self._network.scheduler.call_later
+        node, call_later = self.active, self._network.scheduler.call_later
 
         def on_crash(role: str) -> None:
             self._network.trace(f"* {role} of node {node.number} has crashed")
-            later(self._between(0.05, 0.5), node.start_process, role)
+            call_later(self._uniform(0.05, 0.5), node.start_process, role)
 
         node.on_crash, node.crash_after_sends = on_crash, self._network.random.randrange(6)
-        yield self._between(0, 2)
+        yield self._uniform(0, 2)
         if node.crash_after_sends >= 0:
             node.crash_after_sends = -1
             role = self._network.random.choice(node.workers)
@@ -94,14 +94,14 @@ class Faults:
         role = self._network.random.choice((TIMEKEEPER, CLUSTERER))
         self._network.trace(f"* {role} of node {node.number} has crashed")
         node.kill_process(role)
-        yield self._between(0.05, 0.3)
+        yield self._uniform(0.05, 0.3)
         node.start_process(role)
         yield SYNC_S
 
     def crash(self) -> Steps:
         """The active server is killed, and is restarted before the virtual IP moves."""
         self._power_off(self.active)
-        yield self._between(0.2, 1.5)
+        yield self._uniform(0.2, 1.5)
         yield from self._restart(self.active)
 
     # -- Nodes -------------------------------------------------------------------------------------
@@ -115,23 +115,23 @@ class Faults:
     def bounce(self) -> Steps:
         """The virtual IP moves to the standby and back."""
         self._fail_over()
-        yield self._between(0.3, 6)
+        yield self._uniform(0.3, 6)
         yield from self.move()
 
     def kill(self) -> Steps:
         """The active node loses power, and boots again after the failover."""
         self._power_off(self.active)
-        yield self._between(0.5, 1.5)
+        yield self._uniform(0.5, 1.5)
         self._fail_over()
-        yield self._between(1, 12)
+        yield self._uniform(1, 12)
         yield from self._restart(self.standby)
 
     def drain(self) -> Steps:
         """The active node gives up the virtual IP, shuts down cleanly and is started again."""
         self._fail_over()
-        yield self._between(0.05, 1)
+        yield self._uniform(0.05, 1)
         self.standby.stop()
-        yield self._between(0.5, 8)
+        yield self._uniform(0.5, 8)
         yield from self._restart(self.standby)
 
     def reboot(self) -> Steps:
@@ -147,7 +147,7 @@ class Faults:
 
     def restore(self) -> Steps:
         """The standby is restored from an earlier snapshot of its `runtime_dir`."""
-        yield self._between(2, 12)
+        yield self._uniform(2, 12)
         yield from self._power_off_standby()
         self.standby.restore_snapshot(self._snapshots[self.standby.number])
         yield from self._restart(self.standby)
@@ -155,10 +155,10 @@ class Faults:
     def clock(self) -> Steps:
         """One node's wall clock steps by up to half a minute, and is corrected later."""
         node = self._network.random.choice(self._network.nodes)
-        for offset_s in (self._between(5, 30) * self._network.random.choice((-1, 1)), 0.0):
+        for offset_s in (self._uniform(5, 30) * self._network.random.choice((-1, 1)), 0.0):
             self._network.trace(f"* the clock of node {node.number} is off by {offset_s:.1f} s")
             node.clock_offset_s = offset_s
-            yield self._between(SYNC_S, 10)
+            yield self._uniform(SYNC_S, 10)
 
     # -- The network -------------------------------------------------------------------------------
 
@@ -167,7 +167,7 @@ class Faults:
         self._route_to(self.active)
         yield 0.1
         self._network.is_link_up = False
-        yield self._between(1, 35)
+        yield self._uniform(1, 35)
         yield from self._heal()
 
     def isolate(self) -> Steps:
@@ -177,7 +177,7 @@ class Faults:
         self.standby.is_connected = False
         yield 0.8
         self.standby.set_address(True)
-        yield self._between(1, 45)
+        yield self._uniform(1, 45)
         yield from self._heal()
 
     def unplug(self) -> Steps:
@@ -185,41 +185,41 @@ class Faults:
         self._cut_replication(self.active)
         self.active, self.standby = self.standby, self.active
         self.standby.is_connected = False
-        yield self._between(0.5, 1.5)
+        yield self._uniform(0.5, 1.5)
         self.active.set_address(True)
         self._network.routes = [self.active]
-        yield self._between(1, 40)
+        yield self._uniform(1, 40)
         yield from self._heal()
 
     def split(self) -> Steps:
         """Split brain: both nodes have the virtual IP, and the router alternates between them."""
-        began_at = self._cut_link()
+        started_at = self._cut_link()
         yield 0.8
         self.standby.set_address(True)
         for turn in range(1, self._network.random.randint(2, 5)):
             self._network.routes = [(self.active, self.standby)[turn % 2]]
             self._network.trace(f"* traffic goes to node {self._network.routes[0].number}")
-            yield self._between(1, 7)
-        self.split_brains.append((began_at, self._network.scheduler.now + SYNC_S))
+            yield self._uniform(1, 7)
+        self.split_brains.append((started_at, self._network.scheduler.now + SYNC_S))
         yield from self._heal()
 
     def stranded(self) -> Steps:
         """The cluster link fails, and later the virtual IP moves to the outdated standby."""
-        began_at = self._cut_link()
-        yield self._between(1, 8)
+        started_at = self._cut_link()
+        yield self._uniform(1, 8)
         for _ in range(self._network.random.randint(1, 2)):
             self._fail_over()
-            yield self._between(1, 25)
-        self.split_brains.append((began_at, self._network.scheduler.now + SYNC_S))
+            yield self._uniform(1, 25)
+        self.split_brains.append((started_at, self._network.scheduler.now + SYNC_S))
         yield from self._heal()
 
     def flap(self) -> Steps:
         """The cluster link fails and returns several times, while all traffic goes to one node."""
         self._route_to(self.active)
         for _ in range(self._network.random.randint(2, 5)):
-            yield self._between(0.1, 2)
+            yield self._uniform(0.1, 2)
             self._network.is_link_up = False
-            yield self._between(0.3, 4)
+            yield self._uniform(0.3, 4)
             self._network.is_link_up = True
         yield from self._heal()
 

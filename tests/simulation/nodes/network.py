@@ -41,7 +41,7 @@ class Network:
         if self.lines is not None:
             self.lines.append((call, f"{self.scheduler.now:8.3f} {text}", data))
 
-    def _note(
+    def _record_datagram(
         self, node: SimulatedNode, agent: Agent, verb: str, data: bytes, arrives: bool
     ) -> None:
         call = self.traffic.find_call_of_message(agent, data)
@@ -57,7 +57,7 @@ class Network:
     def _deliver_to_node(self, agent: Agent, data: bytes) -> None:
         node = self.random.choice(self.routes)
         arrives = node.is_connected and node.has_address and node.tables is not None
-        self._note(node, agent, "sends", data, arrives)
+        self._record_datagram(node, agent, "sends", data, arrives)
         if arrives:
             node.receive_datagram(_sockaddr(agent.address), data)
 
@@ -72,7 +72,7 @@ class Network:
             node.errors.append(f"sent to the unknown address {address}: {data[:60]!r}")
             return
         arrives = node.is_connected and node.has_address
-        self._note(node, agent, "gets", data, arrives)
+        self._record_datagram(node, agent, "gets", data, arrives)
         if arrives:
             self.scheduler.call_later(LATENCY_S, agent.receive, data)
 

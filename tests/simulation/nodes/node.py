@@ -240,7 +240,9 @@ class SimulatedNode:
 
     def _create_context(self, role: str) -> ChildProcessContext:
         assert self.tables is not None
-        levels, board, (stop_fd, supervisor_liveness_fd, wakeup_fd, bell, *_) = _shared_resources()
+        levels, reload_state, (stop_fd, supervisor_liveness_fd, wakeup_fd, eventfd, *_) = (
+            _shared_resources()
+        )
         index = WORKERS.index(role) if role in WORKERS else 0
         return ChildProcessContext(
             lambda: None,
@@ -253,8 +255,8 @@ class SimulatedNode:
             next_worker_sockets=[[]],
             listeners=[Address.parse(VIRTUAL_IP.encode(), 5060)],
             listener_ids_by_draining_worker={},
-            inbox_eventfds=[bell] * len(self.tables.inboxes),
-            change_reader_eventfds=[bell] * MAX_RING_READERS,
+            inbox_eventfds=[eventfd] * len(self.tables.inboxes),
+            change_reader_eventfds=[eventfd] * MAX_RING_READERS,
             lookups_mailbox=None,
             clusterer_mailbox=self._mailbox,
             stream_tables=None,
@@ -267,7 +269,7 @@ class SimulatedNode:
             secret=b"the secret of both simulated nodes",
             log=self._create_log(role),
             log_levels=levels,
-            config_reload_state=board,
+            config_reload_state=reload_state,
             policy_bytecode=self._policy,
         )
 

@@ -41,9 +41,9 @@ class Scenario:
     @classmethod
     def from_seed(cls, seed: int, faults: tuple[str, ...] = tuple(FAULTS)) -> Scenario:
         """Choose a scenario with one or two of the given faults."""
-        draw = random.Random(seed)
-        is_anycast, workers = draw.random() < 0.2, draw.choice((1, 1, 2))
-        chosen = draw.choices(faults, k=draw.choice((1, 1, 2))) if faults else ()
+        rng = random.Random(seed)
+        is_anycast, workers = rng.random() < 0.2, rng.choice((1, 1, 2))
+        chosen = rng.choices(faults, k=rng.choice((1, 1, 2))) if faults else ()
         return cls(seed, tuple(chosen), is_anycast, workers)
 
     def shortened(self) -> Scenario:
@@ -85,9 +85,9 @@ class Simulation:
             if self._audit_calls().lacks_cdrs:
                 self._wait(LATE_CDR_S)
             self._trace_cdrs()
-            verdict = self._audit_calls()
-            verdict.violations.extend(self._audit_nodes())
-            return verdict
+            result = self._audit_calls()
+            result.violations.extend(self._audit_nodes())
+            return result
         finally:
             for node in self.network.nodes:
                 node.kill()

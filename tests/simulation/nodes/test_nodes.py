@@ -15,11 +15,11 @@ import pytest
 from loadtests.nodes.servers import PROJECT_ROOT
 
 
-def simulate(*words: str, before: str = "") -> subprocess.CompletedProcess[str]:
+def simulate(*arguments: str, before: str = "") -> subprocess.CompletedProcess[str]:
     """Run the simulation's command, after the Python statements in `before`."""
     code = f"from tests.simulation.nodes.__main__ import main\n{before}\nraise SystemExit(main())"
     return subprocess.run(
-        [sys.executable, "-c", code, *words],
+        [sys.executable, "-c", code, *arguments],
         cwd=PROJECT_ROOT,
         env=os.environ | {"PYTHONHASHSEED": "0"},
         capture_output=True,
@@ -30,9 +30,9 @@ def simulate(*words: str, before: str = "") -> subprocess.CompletedProcess[str]:
 
 @pytest.mark.parametrize("seeds", ["0-19", "20-99 --short"])
 def test_ledger_agrees_with_the_nodes(seeds):
-    done = simulate(*seeds.split())
-    assert done.returncode == 0, done.stdout + done.stderr
-    totals = json.loads(done.stdout)
+    result = simulate(*seeds.split())
+    assert result.returncode == 0, result.stdout + result.stderr
+    totals = json.loads(result.stdout)
     assert totals["calls"] >= 4 * totals["seeds"]
     assert totals["excused_calls"] < totals["calls"] / 20
 
@@ -55,6 +55,6 @@ def test_a_seed_gives_the_same_messages_whatever_ran_before():
 )
 def test_ledger_notices_a_broken_node(sabotage, violation):
     before = f"import workers.timekeeper.dialogs, tests\n{sabotage}"
-    done = simulate("0-1", "--short", "--faults=kill", "--layout=vip", before=before)
-    assert done.returncode == 1, done.stderr
-    assert f": {violation}" in done.stdout
+    result = simulate("0-1", "--short", "--faults=kill", "--layout=vip", before=before)
+    assert result.returncode == 1, result.stderr
+    assert f": {violation}" in result.stdout

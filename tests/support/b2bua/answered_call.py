@@ -9,17 +9,17 @@ from tests.support.calls.scripted_phone import ScriptedPhone
 from workers.testing.fake_worker import Sent, address
 from workers.testing.policy_kit import PolicyKit
 
-OUTSIDE = "sip:4930123@198.51.100.7"
+EXTERNAL_URI = "sip:4930123@198.51.100.7"
 
 
 class Call:
     """An answered call from Alice to an external number."""
 
-    def __init__(self, home: str = "alice@example.com", **options: Any) -> None:
+    def __init__(self, from_address: str = "alice@example.com", **options: Any) -> None:
         users = {"alice": "secret", "bob": "hidden"}
         self.kit = PolicyKit(users=users, profiles=["caller"], **options)
         self.kit.register("sip:carol@example.com", "sip:carol@192.0.2.3:5060")
-        *_, self.invite = self.kit.request("INVITE", OUTSIDE, password="secret")
+        *_, self.invite = self.kit.request("INVITE", EXTERNAL_URI, password="secret")
         (self.answer,) = self.kit.answer(self.invite, 200)
         self.kit.follow_up(self.answer, "ACK")
         self.alice = ScriptedPhone("alice", address("192.0.2.1:5060"))
@@ -28,14 +28,16 @@ class Call:
             phone.enter_dialog(self.answer.message, caller=phone is self.alice)
         self.carrier.peer = self.alice.contact
         self.alice.local = self.alice.local.replace(
-            "alice@example.com", home
+            "alice@example.com", from_address
         )  # the From address that Alice uses in this dialog
 
-    def refer(self, to: str, number: int, login: str = "", by_callee: bool = False) -> list[Sent]:
+    def refer(
+        self, to: str, cseq: int, credentials: str = "", by_callee: bool = False
+    ) -> list[Sent]:
         """Send an in-dialog REFER and return what the proxy sends."""
         phone = self.carrier if by_callee else self.alice
-        lines = f"Refer-To: <{to}>|{login}"
-        refer = phone.in_dialog("REFER", headers=lines, cseq=str(number))
+        lines = f"Refer-To: <{to}>|{credentials}"
+        refer = phone.in_dialog("REFER", headers=lines, cseq=str(cseq))
         return self.kit.receive(refer, source=phone.address)
 
     def trust_callee(self) -> Call:
@@ -45,5 +47,5 @@ class Call:
 
     def records(self) -> list[DialogRecord]:
         """Return the dialog records in order of creation."""
-        found = self.kit.world.dialog_table.scan(0, 100)[0]
-        return sorted((decode(*each) for each in found), key=lambda record: record.dialog_id_number)
+        rows = self.kit.world.dialog_table.scan(0, 100)[0]
+        return sorted((decode(*each) for each in rows), key=lambda record: record.dialog_id_number)

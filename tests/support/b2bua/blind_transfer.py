@@ -8,7 +8,7 @@ from proxy.sip.message import Message
 from proxy.sip.sdp import extract_sdp
 from tests.support.b2bua.transferor_phone import SDP, Phone
 from tests.support.b2bua.transferred_dialog import transferred_call_key
-from tests.support.calls.policies import holds, renegotiates, with_registrar
+from tests.support.calls.policies import transfer_on_hold, transfer_renegotiate, with_registrar
 from tests.support.features.blf_harness import Harness
 
 
@@ -18,27 +18,30 @@ def build_sdp(port: int, codecs: str = "0 8", more: str = "", host: str = "198.5
     return "\r\n".join([*lines, f"m=audio {port} RTP/AVP {codecs}", *more.split(), ""])
 
 
-ASKS, HOLDS = with_registrar(renegotiates), with_registrar(holds)
-CARRIER = build_sdp(4000)
-THIRD = build_sdp(6000, "0", host="192.0.2.3")
+RENEGOTIATING_POLICY, HOLDING_POLICY = (
+    with_registrar(transfer_renegotiate),
+    with_registrar(transfer_on_hold),
+)
+CARRIER_SDP = build_sdp(4000)
+TARGET_SDP = build_sdp(6000, "0", host="192.0.2.3")
 
 
 class BlindTransfer(Harness):
     """A blind transfer: a carrier calls 102, which transfers the call to 103."""
 
-    def __init__(self, directory, said: str = CARRIER, policy=None) -> None:
+    def __init__(self, directory, carrier_sdp: str = CARRIER_SDP, policy=None) -> None:
         super().__init__(directory, "101", "102", "103", policy=policy)
-        self.third = self.phones["103"] = Phone("103", "192.0.2.3:5060")
-        self.second = self.phones["102"] = Phone("102", "192.0.2.2:5060")
+        self.target = self.phones["103"] = Phone("103", "192.0.2.3:5060")
+        self.transferor = self.phones["102"] = Phone("102", "192.0.2.2:5060")
         self.carrier = self.phones["carrier"] = Phone("49301234567", "198.51.100.7:5060")
-        self.connect(said)
+        self.connect(carrier_sdp)
         self.refer()
-        self.turn(1)
+        self.advance(1)
         self.received_counts = {phone.name: len(phone.received) for phone in self.phones.values()}
 
-    def connect(self, said: str) -> None:
+    def connect(self, carrier_sdp: str) -> None:
         """Set up the call from the carrier to 102."""
-        self.call(self.carrier, self.second, said, build_sdp(5000))
+        self.call(self.carrier, self.transferor, carrier_sdp, build_sdp(5000))
 
     def call(self, caller, callee, offer: str, answer: str, **options: str) -> None:
         """Set up an answered call from `caller` to `callee`."""
@@ -50,47 +53,48 @@ class BlindTransfer(Harness):
     def refer(self) -> None:
         """Send the REFER from 102."""
         self.send(
-            self.second, self.second.in_dialog("REFER", headers="Refer-To: <sip:103@example.com>")
+            self.transferor,
+            self.transferor.in_dialog("REFER", headers="Refer-To: <sip:103@example.com>"),
         )
 
-    def answer(self, phone, text: str = "", status: int = 200) -> None:
+    def answer(self, phone, sdp: str = "", status: int = 200) -> None:
         """Respond to the last INVITE that `phone` received."""
-        self.send(phone, phone.reply(status, "INVITE", headers=SDP if text else "", body=text))
-        self.turn(1)
+        self.send(phone, phone.reply(status, "INVITE", headers=SDP if sdp else "", body=sdp))
+        self.advance(1)
 
     def new_methods(self, phone) -> list[str]:
         """Return the methods `phone` received since the last check, without retransmissions."""
-        heard = phone.received[self.received_counts[phone.name] :]
+        messages = phone.received[self.received_counts[phone.name] :]
         self.received_counts[phone.name] = len(phone.received)
-        return list({each.data: each.method for each in heard if each.is_request}.values())
+        return list({each.data: each.method for each in messages if each.is_request}.values())
 
 
 def assert_reconnected(harness) -> None:
     """Assert that the transferee is reconnected to the transferor."""
-    second, carrier = harness.second, harness.carrier
-    assert second.last("INVITE").body == b""
-    harness.answer(second, build_sdp(5000))
+    transferor, carrier = harness.transferor, harness.carrier
+    assert transferor.last("INVITE").body == b""
+    harness.answer(transferor, build_sdp(5000))
     assert media_of(carrier.last("INVITE").body) == media_of(build_sdp(5000))
-    harness.answer(carrier, CARRIER)
-    assert media_of(second.last("ACK").body) == media_of(CARRIER)
+    harness.answer(carrier, CARRIER_SDP)
+    assert media_of(transferor.last("ACK").body) == media_of(CARRIER_SDP)
 
 
-def follow(harness, asked) -> list[str]:
-    """Replace the worker and assert that the new one retransmits the pending INVITE to `asked`.
+def assert_resumed_after_crash(harness, phone) -> list[str]:
+    """Replace the worker and assert that the new one retransmits the pending INVITE to `phone`.
 
     Return the methods of all requests that the new worker sends to that phone.
     """
-    before = asked.last("INVITE")
-    harness.new_methods(asked)
+    pending_invite = phone.last("INVITE")
+    harness.new_methods(phone)
     harness.world.start_worker()
     harness.world.bridge_manager.in_dialog_sender.run_pending_dialog_actions(
         transferred_call_key(harness)
     )
-    harness.hand_out(harness.world.collect())
-    heard = harness.new_methods(asked)
-    assert heard[-1] == "INVITE"
-    assert asked.last("INVITE").branch == before.branch
-    return heard
+    harness.deliver(harness.world.collect())
+    methods = harness.new_methods(phone)
+    assert methods[-1] == "INVITE"
+    assert phone.last("INVITE").branch == pending_invite.branch
+    return methods
 
 
 def media_of(sdp: str | bytes) -> str:

@@ -79,18 +79,18 @@ def world(directory: Path, *listeners: str) -> World:
     raise AssertionError("too many nodes")
 
 
-def fill_pending_slots(pendings: PendingOperations) -> None:
+def fill_pending_slots(operations: PendingOperations) -> None:
     """Fill all slots for suspended policies."""
-    while pendings.count < MAX_PENDING_POLICY_LOOKUPS:
-        assert pendings.start_operation(Pending(), 300, 0)
+    while operations.count < MAX_PENDING_POLICY_LOOKUPS:
+        assert operations.start_operation(Pending(), 300, 0)
 
 
-def registered(here: World, contact: str, source: str = "", path: str = "") -> Target:
+def register_target(node: World, contact: str, source: str = "", path: str = "") -> Target:
     """Register `contact` from `source` through `path`, and return the resulting target."""
     phone = ScriptedPhone("bob", address(source or contact.partition("@")[2]))
     headers = f"Supported: path|Path: {path}" if path else ""
-    here.deliver(phone.register(contact=f"<{contact}>", headers=headers), phone.at)
-    return lookup(here.location, b"bob@example.com", "INVITE", here.worker.wall)[0]
+    node.deliver(phone.register(contact=f"<{contact}>", headers=headers), phone.at)
+    return lookup(node.location, b"bob@example.com", "INVITE", node.worker.wall)[0]
 
 
 KINDS = (
@@ -102,7 +102,7 @@ KINDS = (
 )
 
 
-def press(world: World, refreshes: bool = True) -> None:
+def overload(world: World, refreshes: bool = True) -> None:
     """Overload a node so that it sheds all new requests, and refreshes too if `refreshes`."""
     shedder = world.worker.load_shedder
     shedder.apply_settings(OverloadRules(target_delay_s=0.0))
@@ -119,7 +119,7 @@ def press(world: World, refreshes: bool = True) -> None:
     assert shedder.shedding_threshold(KIND_REGISTER_REFRESH) == (65_536 if refreshes else 0)
 
 
-def raises(error: BaseException) -> Callable[[Request], object]:
+def raising_policy(error: BaseException) -> Callable[[Request], object]:
     def policy(request: Request) -> None:
         raise error
 

@@ -31,12 +31,13 @@ def response(
 
 
 def in_dialog_request(
-    method: bytes, cseq: int, of: bytes = b"a", to: bytes = b"b", number: int = 1
+    method: bytes, cseq: int, from_tag: bytes = b"a", to_tag: bytes = b"b", number: int = 1
 ) -> Message:
     return parse(
         b"%b sip:b@192.0.2.2 SIP/2.0\r\nVia: SIP/2.0/UDP 192.0.2.1;branch=z9hG4bKz\r\n"
         b"From: <sip:x@example.com>;tag=%b\r\nTo: <sip:y@example.com>;tag=%b\r\n"
-        b"Call-ID: call-%d\r\nCSeq: %d %b\r\n\r\n" % (method, of, to, number, cseq, method)
+        b"Call-ID: call-%d\r\nCSeq: %d %b\r\n\r\n"
+        % (method, from_tag, to_tag, number, cseq, method)
     )
 
 

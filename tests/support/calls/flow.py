@@ -29,7 +29,7 @@ The other commands are:
     invite NAME USER [key=value …]           INVITE sip:USER@example.com
     reply NAME STATUS [METHOD] [key=value …] respond to the last such request (default INVITE)
     ack NAME [tag=], bye NAME, cancel NAME   as in RFC 3261; tag= selects the 2xx
-    again NAME [KIND]                        retransmit the last datagram; KIND: INVITE, 486, …
+    retransmit NAME [KIND]                   retransmit the last datagram; KIND: INVITE, 486, …
     send NAME                                send the message in the following lines
     crlf NAME                                send a keepalive
     wait SECONDS                             advance the time; output lines get timestamps
@@ -38,15 +38,15 @@ The other commands are:
     show KIND…                               also print these headers from now on; `branch` is
                                              the proxy's Via branch, numbered by appearance;
                                              signatures are shown as #
-    forget                                   replace the worker, losing all transactions
-    shared                                   replicate the current dialogs to another node
-    elsewhere                                fail over to that node, which has nothing newer
+    crash                                    replace the worker, losing all transactions
+    replicate                                replicate the current dialogs to another node
+    failover                                 fail over to that node, which has nothing newer
     count NAME…                              print statistics
     calls                                    print the dialogs' states, legs and end reasons
     records                                  print all dialog fields, times relative to the start
     profile NAME [VALUE]                     print the size of a profile
     sweep                                    run the timekeeper's once-per-second sweep
-    left                                     print remaining transactions, timers and transfers
+    remaining                                print remaining transactions, timers and transfers
 
 {branch} expands to the proxy's latest branch, and {cookie} and {did} to the parameters of its
 latest Record-Route. Write values with spaces as key="a b". Every sending command accepts
@@ -90,7 +90,7 @@ from workers.testing.fake_worker import WALL_MS
 COOKIE = re.compile(rb";k=([0-9a-f]+)")
 DID = re.compile(rb";did=([0-9a-f.]+)")
 OUR_BRANCH = re.compile(rb"branch=(z9hG4bK[0-9a-f]{32})\b")
-SIGNED = re.compile(rb"(;k=|;tag=)[0-9a-f]{16}\b")
+SIGNATURE = re.compile(rb"(;k=|;tag=)[0-9a-f]{16}\b")
 LISTENERS = "192.0.2.100:5060"
 OMITTED_FIELDS = {
     "key",
@@ -103,8 +103,14 @@ OMITTED_FIELDS = {
     "media_relay_state",
 }
 # fields with name/value pairs
-LISTS = {"topology_hiding", "bridge_state", "parking_state", "transfer_state", "session_timers"}
-UNREADABLE = {b"refer", b"source"}  # a whole message, and a sockaddr
+PAIR_LIST_FIELDS = {
+    "topology_hiding",
+    "bridge_state",
+    "parking_state",
+    "transfer_state",
+    "session_timers",
+}
+BINARY_PAIR_NAMES = {b"refer", b"source"}  # a whole message, and a sockaddr
 
 
 class CollectingSweep(DialogSweep):
@@ -131,15 +137,15 @@ class Flow:
     def __init__(self, directory: Path) -> None:
         self.directory = directory
         self._world: World | None = None
-        self.page: SharedClusterState | None = None
+        self.cluster_state: SharedClusterState | None = None
         self.phones: dict[str, ScriptedPhone] = {}
         self.listener_of: dict[str, int] = {}
         self.connections: FlowTable | None = None
-        self.shown: list[bytes] = []
+        self.printed_headers: list[bytes] = []
         self.branches: dict[bytes, int] = {}
         self.text = ""
-        self.made = {"{branch}": "", "{cookie}": "", "{did}": ""}
-        self.known_elsewhere: list[tuple[bytes, bytes]] = []
+        self.placeholders = {"{branch}": "", "{cookie}": "", "{did}": ""}
+        self.replicated_dialogs: list[tuple[bytes, bytes]] = []
         self.verbs: dict[str, Callable[..., list[str]]] = {
             "world": self.make_world,
             "phone": self.phone,
@@ -153,7 +159,7 @@ class Flow:
             "ack": self.ack,
             "bye": self.bye,
             "cancel": self.cancel,
-            "again": self.again,
+            "retransmit": self.retransmit,
             "send": self.send,
             "crlf": self.crlf,
             "wait": self.wait,
@@ -161,11 +167,11 @@ class Flow:
             "down": self.down,
             "up": self.up,
             "show": self.show,
-            "forget": self.forget,
-            "shared": self.share,
-            "elsewhere": self.move,
+            "crash": self.crash,
+            "replicate": self.replicate,
+            "failover": self.failover,
             "count": self.count,
-            "left": self.left,
+            "remaining": self.remaining,
             "calls": self.calls,
             "records": self.records,
             "profile": self.profile,
@@ -187,26 +193,26 @@ class Flow:
         while block:
             command, *block = block
             if command.startswith("send "):
-                self.text = self.filled_in("\r\n".join([*block, "", ""]))
+                self.text = self.expand_placeholders("\r\n".join([*block, "", ""]))
                 block = []
-            printed += perform(self.verbs, self.filled_in(command))
+            printed += run_command(self.verbs, self.expand_placeholders(command))
         return printed
 
-    def filled_in(self, line: str) -> str:
-        for name, value in self.made.items():
+    def expand_placeholders(self, line: str) -> str:
+        for name, value in self.placeholders.items():
             line = line.replace(name, value)
         return line
 
-    def remember(self, message: Message) -> None:
+    def update_placeholders(self, message: Message) -> None:
         """Store the message's branch, cookie and dialog ID for later placeholders."""
         if message.is_request:
-            self.made["{branch}"] = message.branch.decode()
+            self.placeholders["{branch}"] = message.branch.decode()
         cookie = COOKIE.search(message.header(RECORD_ROUTE) or b"")
         if cookie:
-            self.made["{cookie}"] = cookie[1].decode()
+            self.placeholders["{cookie}"] = cookie[1].decode()
         did = DID.search(message.header(RECORD_ROUTE) or b"")
         if did:
-            self.made["{did}"] = did[1].decode()
+            self.placeholders["{did}"] = did[1].decode()
 
     def deliver(
         self, phone: ScriptedPhone, data: bytes, source: str = "", swap: str = ""
@@ -220,23 +226,23 @@ class Flow:
 
     def describe(self, sent: list[Sent], timed: bool = False) -> list[str]:
         lines = []
-        several = len(self.world.listeners) > 1
+        has_several_listeners = len(self.world.listeners) > 1
         for datagram in sent:
             phone = next((p for p in self.phones.values() if p.at == datagram.to), None)
-            self.remember(datagram.message)
+            self.update_placeholders(datagram.message)
             if phone is not None:
                 phone.received.append(datagram.message)
-            who = phone.name if phone else datagram.to.hostport.decode()
+            receiver = phone.name if phone else datagram.to.hostport.decode()
             when = f"{datagram.at - self.world.started:7.3f} " if timed else ""
-            by = ""
-            if several:
-                by = f" from {self.world.listeners[datagram.listener].hostport.decode()}"
-            lines.append(f"{when}{who} <- {self.summary(datagram)}{by}")
+            via_listener = ""
+            if has_several_listeners:
+                via_listener = f" from {self.world.listeners[datagram.listener].hostport.decode()}"
+            lines.append(f"{when}{receiver} <- {self.summary(datagram)}{via_listener}")
         return lines
 
-    def summary(self, one: Sent) -> str:
+    def summary(self, datagram: Sent) -> str:
         """Summarise a message: its start line, per-hop details and any selected headers."""
-        message = one.message
+        message = datagram.message
         if not message.is_request:
             text = f"{message.status} {message.reason.decode()} ({message.cseq_method})"
         else:
@@ -244,31 +250,31 @@ class Flow:
             vias = len(message.values(VIA))
             mf = message.max_forwards
             text = f"{message.method} {message.request_uri.decode()} [vias {vias}, mf {mf}{routed}]"
-        for name in self.shown:
+        for name in self.printed_headers:
             if name == b"branch":
                 if message.is_request:
-                    text += f" | branch #{self.number(message.branch)}"
+                    text += f" | branch #{self.branch_number(message.branch)}"
                 continue
             for value in message.named(name):
-                text += f" | {name.decode()}: {self.plain(value)}"
+                text += f" | {name.decode()}: {self.mask(value)}"
         return text
 
-    def number(self, branch: bytes) -> int:
+    def branch_number(self, branch: bytes) -> int:
         """Return the sequence number of one of the proxy's branches, in order of appearance."""
         return self.branches.setdefault(branch, len(self.branches) + 1)
 
-    def plain(self, value: bytes) -> str:
+    def mask(self, value: bytes) -> str:
         """Return a header value with the proxy's branches numbered and its signatures masked."""
-        value = OUR_BRANCH.sub(lambda match: b"branch=#%d" % self.number(match[1]), value)
-        return SIGNED.sub(rb"\1#", value).decode()
+        value = OUR_BRANCH.sub(lambda match: b"branch=#%d" % self.branch_number(match[1]), value)
+        return SIGNATURE.sub(rb"\1#", value).decode()
 
     # -- setup --------------------------------------------------------------------------------
 
     def make_world(self, **options: str) -> list[str]:
         listeners = tuple(options.pop("listeners", LISTENERS).split(","))
         streams = tuple(options.pop("streams", "").split())
-        named = options.pop("policy", "")
-        policy = policies.with_registrar(getattr(policies, named)) if named else None
+        policy_name = options.pop("policy", "")
+        policy = policies.with_registrar(getattr(policies, policy_name)) if policy_name else None
         names: dict[bytes, tuple[Address, ...]] = {}
         for entry in options.pop("names", "").split(","):
             host, _, addresses = entry.partition(":")
@@ -277,8 +283,8 @@ class Flow:
         capacity = int(options.pop("capacity", "1000"))
         dialogs = dialog_settings(options)
         if dialogs is not None and dialogs.sharing_tag:
-            self.page = SharedClusterState.create(None, 1, (dialogs.sharing_tag,))
-        waits = options.pop("dns", "") == "waits"
+            self.cluster_state = SharedClusterState.create(None, 1, (dialogs.sharing_tag,))
+        delays_dns = options.pop("dns", "") == "waits"
         rules = {name: int(value) for name, value in options.items()}
         self._world = World(
             self.directory,
@@ -288,10 +294,10 @@ class Flow:
             capacity=capacity,
             names=names,
             dialogs=dialogs,
-            cluster=self.page,
+            cluster=self.cluster_state,
             **rules,
         )
-        self._world.delays_dns = waits
+        self._world.delays_dns = delays_dns
         return []
 
     def phone(self, name: str, at: str, user: str = "", to: str = "") -> list[str]:
@@ -300,8 +306,8 @@ class Flow:
         if to:
             self.listener_of[name] = listeners.index(address(to))
         else:
-            fitting = [one.is_v6 == phone.at.is_v6 for one in listeners]
-            self.listener_of[name] = fitting.index(True)
+            same_family = [one.is_v6 == phone.at.is_v6 for one in listeners]
+            self.listener_of[name] = same_family.index(True)
         return []
 
     def registered(
@@ -315,15 +321,15 @@ class Flow:
         return []
 
     def connect(self, name: str) -> list[str]:
-        phone, place = self.phones[name], [*self.phones].index(name) + 1
+        phone, slot = self.phones[name], [*self.phones].index(name) + 1
         if self.connections is None:
             self.connections = FlowTable.create(0, 7)
             self.connections.reset()
         if phone.at.flow:
-            self.connections.mark_connection_closed(place)
+            self.connections.mark_connection_closed(slot)
         at = address(phone.address)
         flow = self.connections.add_connection(
-            place, FIRST_STREAM_LISTENER_ID, TCP, False, 0, at.sockaddr
+            slot, FIRST_STREAM_LISTENER_ID, TCP, False, 0, at.sockaddr
         )
         phone.at, self.listener_of[name] = (
             address_with_transport(at, TCP, flow),
@@ -348,24 +354,24 @@ class Flow:
         return []
 
     def show(self, *names: str) -> list[str]:
-        self.shown = [name.encode() for name in names]
+        self.printed_headers = [name.encode() for name in names]
         return []
 
-    def forget(self) -> list[str]:
+    def crash(self) -> list[str]:
         self.world.start_worker()
         return []
 
-    def share(self) -> list[str]:
-        self.known_elsewhere = self.world.dialog_table.scan(0, 1000)[0]
+    def replicate(self) -> list[str]:
+        self.replicated_dialogs = self.world.dialog_table.scan(0, 1000)[0]
         return []
 
-    def move(self) -> list[str]:
-        """Fail over to another node, whose dialog table is the snapshot taken by `share`."""
+    def failover(self) -> list[str]:
+        """Fail over to another node, whose dialog table is the snapshot taken by `replicate`."""
         table = self.world.dialog_table
         for key, _ in table.scan(0, 1000)[0]:
-            _, stamp = table.read_with_commit_stamp(key)
-            assert table.commit(key, stamp, None, 0, 0)
-        for key, payload in self.known_elsewhere:
+            _, commit_stamp = table.read_with_commit_stamp(key)
+            assert table.commit(key, commit_stamp, None, 0, 0)
+        for key, payload in self.replicated_dialogs:
             units = dialog_gauge_increment(payload[STATE_OFFSET])
             assert table.commit(key, 0, payload, get_u32(payload, NEXT_CHECK_TIME_OFFSET), units)
         self.world.node += 1
@@ -375,11 +381,11 @@ class Flow:
     def count(self, *names: str) -> list[str]:
         return [f"{name} {self.world.count(name)}" for name in names]
 
-    def left(self) -> list[str]:
+    def remaining(self) -> list[str]:
         servers, clients, timers = self.world.remaining_state()
-        calls = self.world.worker.features.get(CallTracker)
-        bridge_manager = None if calls is None else calls.bridge_manager
-        kept = (
+        tracker = self.world.worker.features.get(CallTracker)
+        bridge_manager = None if tracker is None else tracker.bridge_manager
+        registries = (
             []
             if bridge_manager is None
             else [
@@ -388,9 +394,9 @@ class Flow:
                 bridge_manager.loopback.handlers_by_via_branch,
             ]
         )
-        moving = sum(map(len, kept))
-        more = f", calls being moved {moving}" if moving else ""
-        return [f"servers {servers}, clients {clients}, timers {timers}{more}"]
+        transfer_count = sum(map(len, registries))
+        suffix = f", calls being moved {transfer_count}" if transfer_count else ""
+        return [f"servers {servers}, clients {clients}, timers {timers}{suffix}"]
 
     def calls(self) -> list[str]:
         """Return one line per tracked dialog, followed by the gauges."""
@@ -408,14 +414,14 @@ class Flow:
 
     def records(self) -> list[str]:
         """Return the non-empty fields of every dialog, except random or hashed ones."""
-        began = WALL_MS + round((self.world.started - 1000) * 1000)
+        started_ms = WALL_MS + round((self.world.started - 1000) * 1000)
         lines = []
         for key, payload in self.world.dialog_table.scan(0, 1000)[0]:
             record = decode(key, payload)
-            lines.append(f"{record.call_id.decode()}: {format_fields(record, began)}")
+            lines.append(f"{record.call_id.decode()}: {format_fields(record, started_ms)}")
             for leg in (record.caller, *record.callees):
                 lines.append(
-                    f"{record.call_id.decode()} {leg.tag.decode()}: {format_fields(leg, began)}"
+                    f"{record.call_id.decode()} {leg.tag.decode()}: {format_fields(leg, started_ms)}"
                 )
         return sorted(lines)
 
@@ -429,9 +435,11 @@ class Flow:
 
     def tag(self, name: str, state: str) -> list[str]:
         """Set the state of a sharing tag, as the clusterer would."""
-        assert self.page is not None
-        self.page.set_sharing_tag_state(
-            name.encode(), self.page.sharing_tag_epoch(name.encode()) + 1, state == "active"
+        assert self.cluster_state is not None
+        self.cluster_state.set_sharing_tag_state(
+            name.encode(),
+            self.cluster_state.sharing_tag_epoch(name.encode()) + 1,
+            state == "active",
         )
         return []
 
@@ -440,9 +448,9 @@ class Flow:
         assert self.world.worker.dialog_tracker is not None
         sweep = CollectingSweep(self.world.worker.dialog_tracker)
         due = sweep.process_due_dialogs()
-        agent = InDialogSender(self.world.worker, self.world.worker.dialog_tracker)
+        sender = InDialogSender(self.world.worker, self.world.worker.dialog_tracker)
         for key in sweep.due_keys:
-            agent.run_pending_dialog_actions(key)
+            sender.run_pending_dialog_actions(key)
         removed = sweep.remove_stale_profile_members()
         return [f"due {due}, members removed {removed}", *self.describe(self.world.collect())]
 
@@ -501,9 +509,9 @@ class Flow:
         phone = self.phones[name]
         return self.deliver(phone, phone.cancel(), source, swap)
 
-    def again(self, name: str, kind: str = "", source: str = "", swap: str = "") -> list[str]:
+    def retransmit(self, name: str, kind: str = "", source: str = "", swap: str = "") -> list[str]:
         phone = self.phones[name]
-        return self.deliver(phone, phone.sent_before(kind), source, swap)
+        return self.deliver(phone, phone.last_sent(kind), source, swap)
 
     def send(self, name: str, source: str = "") -> list[str]:
         return self.deliver(self.phones[name], self.text.encode(), source)
@@ -512,56 +520,60 @@ class Flow:
         return self.deliver(self.phones[name], b"\r\n\r\n")
 
 
-def format_fields(part: DialogRecord | Leg, began_ms: int) -> str:
+def format_fields(part: DialogRecord | Leg, started_ms: int) -> str:
     """Format the non-empty fields of a dialog record or leg."""
-    words = []
-    for each in fields(part):
-        value = getattr(part, each.name)
-        if each.name == "unknown_extensions":  # the setup state is binary, and has its own tests
+    items = []
+    for spec in fields(part):
+        value = getattr(part, spec.name)
+        if spec.name == "unknown_extensions":  # the setup state is binary, and has its own tests
             value = [field for field in value if field[0] != b"branches"]
-        if not value or each.name in OMITTED_FIELDS:
+        if not value or spec.name in OMITTED_FIELDS:
             continue
-        if each.name.endswith("_ms"):
-            value = (value - began_ms) / 1000
-        elif each.name in ("timeout_at", "next_check_at"):
-            value -= began_ms // 1000
-        elif each.name in LISTS:
-            found = [(name, text) for name, text in decode_pairs(value) if name not in UNREADABLE]
-            value = " ".join(f"{readable(name)}={readable(text)}" for name, text in found)
+        if spec.name.endswith("_ms"):
+            value = (value - started_ms) / 1000
+        elif spec.name in ("timeout_at", "next_check_at"):
+            value -= started_ms // 1000
+        elif spec.name in PAIR_LIST_FIELDS:
+            pairs = [
+                (name, text) for name, text in decode_pairs(value) if name not in BINARY_PAIR_NAMES
+            ]
+            value = " ".join(f"{readable(name)}={readable(text)}" for name, text in pairs)
             value = f"({value})"
         elif isinstance(value, bytes):
             value = readable(value)
-        words.append(f"{each.name.removesuffix('_ms')}={value}")
-    return " ".join(words)
+        items.append(f"{spec.name.removesuffix('_ms')}={value}")
+    return " ".join(items)
 
 
 def readable(text: bytes) -> str:
     """Format a record's bytes on one line, with signatures masked."""
-    text = SIGNED.sub(rb"\1#", text)
+    text = SIGNATURE.sub(rb"\1#", text)
     return "".join(chr(each) if 32 <= each < 127 else f"\\{each:x}" for each in text)
 
 
 def dialog_settings(options: dict[str, str]) -> settings.DialogSettings | None:
     """Build the `[dialog]` settings from the options of the `world` command."""
-    listed = {
+    lists = {
         setting: tuple(filter(None, options.pop(name, "").split(",")))
         for name, setting in (("profiles", "profiles"), ("no_value", "profiles_no_value"))
     }
-    given = {name: options.pop(name) for name in ("when_full", "sharing_tag") if name in options}
+    overrides = {
+        name: options.pop(name) for name in ("when_full", "sharing_tag") if name in options
+    }
     automatic = options.pop("automatic", "yes") == "yes"
     if "dialogs" not in options:
         return None
     capacity = int(options.pop("dialogs"))
     return settings.DialogSettings.model_validate(
-        {"enabled": True, "capacity": capacity, "automatic": automatic, **listed, **given}
+        {"enabled": True, "capacity": capacity, "automatic": automatic, **lists, **overrides}
     )
 
 
-def perform(verbs: dict[str, Callable[..., list[str]]], command: str) -> list[str]:
+def run_command(verbs: dict[str, Callable[..., list[str]]], command: str) -> list[str]:
     """Run one command by its verb and return its output."""
-    verb, *words = shlex.split(command)
-    options = dict(word.split("=", 1) for word in words if is_option(word))
-    return verbs[verb](*(word for word in words if not is_option(word)), **options)
+    verb, *arguments = shlex.split(command)
+    options = dict(argument.split("=", 1) for argument in arguments if is_option(argument))
+    return verbs[verb](*(argument for argument in arguments if not is_option(argument)), **options)
 
 
 def is_option(word: str) -> bool:

@@ -8,7 +8,7 @@ from proxy.registrar.lookup import target_for
 from proxy.sip.header_ids import CONTACT
 from proxy.sip.headers import contact_uri
 
-ELSEWHERE = b"sip:voicemail@192.0.2.9:5060"
+VOICEMAIL_URI = b"sip:voicemail@192.0.2.9:5060"
 
 
 def with_registrar(policy: Policy) -> Policy:
@@ -39,83 +39,83 @@ async def record_all(request: Request) -> None:
     await relay_all(request)
 
 
-async def hides(request: Request) -> None:
+async def hide_topology(request: Request) -> None:
     """Relay with topology hiding."""
     request.hide()
     await relay_all(request)
 
 
-async def hides_all(request: Request) -> None:
+async def hide_call_id(request: Request) -> None:
     """Relay with topology hiding, including the Call-ID."""
     request.hide(call_id=True)
     await relay_all(request)
 
 
-async def hides_by_users(request: Request) -> None:
+async def hide_in_user_part(request: Request) -> None:
     """Relay with topology hiding, using Contacts without parameters."""
     request.hide(user=True, did_in_user=True)
     await relay_all(request)
 
 
-async def stands_between(request: Request) -> None:
+async def b2bua(request: Request) -> None:
     """Relay in B2BUA mode."""
     request.stand_between()
     await relay_all(request)
 
 
-async def stands_with_users(request: Request) -> None:
+async def b2bua_keep_user(request: Request) -> None:
     """Relay in B2BUA mode, keeping the user parts of Contacts."""
     request.stand_between(user=True)
     await relay_all(request)
 
 
-async def renegotiates(request: Request) -> None:
+async def transfer_renegotiate(request: Request) -> None:
     """Perform transfers in which the transferee makes a new SDP offer to the target."""
     call = await request.transfer(renegotiate=True) if request.method == "REFER" else request
     if call is not None:
         await record_all(call)
 
 
-async def holds(request: Request) -> None:
+async def transfer_on_hold(request: Request) -> None:
     """Perform transfers with the transferee on hold."""
     call = await request.transfer(music="hold") if request.method == "REFER" else request
     if call is not None:
         await record_all(call)
 
 
-async def tells_the_result(request: Request) -> None:
+async def transfer_notify_result(request: Request) -> None:
     """Perform transfers that notify the transferor only of the final result."""
     call = await request.transfer(notify="result") if request.method == "REFER" else request
     if call is not None:
         await record_all(call)
 
 
-async def dismisses(request: Request) -> None:
+async def transfer_notify_never(request: Request) -> None:
     """Perform transfers that release the transferor at once."""
     call = await request.transfer(notify="never") if request.method == "REFER" else request
     if call is not None:
         await record_all(call)
 
 
-async def cancels(request: Request) -> None:
+async def transfer_cancel_on_leave(request: Request) -> None:
     """Perform transfers that are cancelled when the transferor hangs up."""
     call = await request.transfer(on_leave="cancel") if request.method == "REFER" else request
     if call is not None:
         await record_all(call)
 
 
-async def hides_watched(request: Request) -> None:
+async def hide_with_pings(request: Request) -> None:
     """Relay with topology hiding and in-dialog OPTIONS pings to both parties."""
     if request.method == "INVITE" and not request.in_dialog:
         request.create_dialog("Pp")
-    await hides(request)
+    await hide_topology(request)
 
 
-async def stands_watched(request: Request) -> None:
+async def b2bua_with_pings(request: Request) -> None:
     """Relay in B2BUA mode with in-dialog OPTIONS pings to both parties."""
     if request.method == "INVITE" and not request.in_dialog:
         request.create_dialog("Pp")
-    await stands_between(request)
+    await b2bua(request)
 
 
 async def raising(request: Request) -> None:
@@ -129,17 +129,17 @@ async def raising_while_ringing(request: Request) -> None:
     raise KeyError(request.method)
 
 
-async def thoughtful(request: Request) -> None:
+async def sleep_then_relay(request: Request) -> None:
     """Sleep for a second and then relay like `relay_all`."""
     await request.sleep(1)
     await relay_all(request)
 
 
-async def mute(request: Request) -> None:
+async def no_response(request: Request) -> None:
     """Return without responding."""
 
 
-async def silent(request: Request) -> None:
+async def drop(request: Request) -> None:
     """Drop the request on purpose."""
     request.drop()
 
@@ -151,10 +151,10 @@ async def voicemail(request: Request) -> None:
         return
     outcome = await request.relay(request.lookup())
     if outcome.status in (408, 480, 486, 487):
-        await request.relay([target_for(ELSEWHERE)])
+        await request.relay([target_for(VOICEMAIL_URI)])
 
 
-async def follows(request: Request) -> None:
+async def follow_redirects(request: Request) -> None:
     """Follow up to three 3xx redirects."""
     if request.in_dialog:
         request.relay()
@@ -168,7 +168,7 @@ async def follows(request: Request) -> None:
         outcome = await request.relay([target_for(contact_uri(contact)) for contact in contacts])
 
 
-async def hides_outside(request: Request) -> None:
+async def anonymous_fallback(request: Request) -> None:
     """Show the caller's identity to registered phones, but not to the fallback target."""
     if request.in_dialog:
         request.relay()
@@ -176,29 +176,29 @@ async def hides_outside(request: Request) -> None:
     request.record_route()
     if (await request.relay(request.lookup())).status >= 300:
         request.change_from(display=b"", uri=b"sip:anonymous@example.com")
-        request.relay([target_for(ELSEWHERE)])
+        request.relay([target_for(VOICEMAIL_URI)])
 
 
-async def rings_on(request: Request) -> None:
+async def ring_on_after_6xx(request: Request) -> None:
     """Keep the other branches ringing after one phone's 603."""
     outcome = await request.relay(request.lookup(), timeout=20, ring_on=True)
     request.log("relay ended", level="debug", status=outcome.status)
 
 
-async def excuse(request: Request) -> None:
+async def replace_failure(request: Request) -> None:
     """Replace a failure response with a local 480."""
     outcome = await request.relay(request.lookup())
     if outcome.status >= 300:
         request.reply(480, f"Sorry, {outcome.status}")
 
 
-async def twice_at_once(request: Request) -> None:
+async def two_parallel_relays(request: Request) -> None:
     """Start two relays without awaiting the first, which makes one parallel fork."""
     request.relay(request.lookup())
-    request.relay([target_for(ELSEWHERE)])
+    request.relay([target_for(VOICEMAIL_URI)])
 
 
-async def same_again(request: Request) -> None:
+async def retry_after_486(request: Request) -> None:
     """Retry the same targets after a 486."""
     targets = request.lookup()
     outcome = await request.relay(targets)
@@ -212,7 +212,7 @@ async def reply_while_ringing(request: Request) -> None:
     request.reply(480)
 
 
-async def greedy(request: Request) -> None:
+async def relay_after_success(request: Request) -> None:
     """Reply and relay again, even after a successful relay."""
     outcome = await request.relay(request.lookup())
     request.reply(480, f"After {outcome.status}")
@@ -226,24 +226,24 @@ async def drop_after_failure(request: Request) -> None:
     request.drop()
 
 
-class Never:
+class UnknownAwaitable:
     """An awaitable that the proxy core does not know."""
 
     def __await__(self):  # type: ignore[no-untyped-def]
         yield 7
 
 
-async def waits_for_nothing(request: Request) -> None:
+async def await_unknown_object(request: Request) -> None:
     """Await an object that the proxy core does not know."""
-    await Never()  # type: ignore[no-untyped-call]
+    await UnknownAwaitable()  # type: ignore[no-untyped-call]
 
 
-async def waits_for_another(request: Request) -> None:
+async def await_unfinished_outcome(request: Request) -> None:
     """Await an `Outcome` that is never completed."""
     await Outcome()
 
 
-async def impatient(request: Request) -> None:
+async def short_timeouts(request: Request) -> None:
     """Relay anonymously with short timeouts, then fall back to voicemail."""
     if request.in_dialog:
         await relay_all(request)
@@ -253,7 +253,7 @@ async def impatient(request: Request) -> None:
     outcome = await request.relay(request.lookup(), timeout=4, silence=1)
     if outcome.status >= 300:
         await request.sleep(0.5)
-        await request.relay([target_for(ELSEWHERE)], timeout=4)
+        await request.relay([target_for(VOICEMAIL_URI)], timeout=4)
 
 
 async def reply_with_relay_status(request: Request) -> None:
@@ -262,7 +262,7 @@ async def reply_with_relay_status(request: Request) -> None:
     request.reply(599, f"Relay ended with {outcome.status}")
 
 
-async def capped(request: Request) -> None:
+async def two_call_limit(request: Request) -> None:
     """Limit each caller to two concurrent calls and reject the third as busy."""
     if request.in_dialog:
         request.relay()
@@ -275,7 +275,7 @@ async def capped(request: Request) -> None:
     request.relay(request.lookup())
 
 
-async def watched(request: Request) -> None:
+async def with_pings(request: Request) -> None:
     """Ping both parties with OPTIONS and re-INVITE, and end calls whose CANCEL crosses the 2xx."""
     if request.method == "INVITE" and not request.in_dialog:
         request.create_dialog("PpRrE", timeout=1_000)
@@ -312,17 +312,17 @@ async def transfers_for_bob(request: Request, policy: Policy = record_all) -> No
     await (transfers(request, policy) if is_bob else policy(request))
 
 
-async def stands_and_transfers_for_bob(request: Request) -> None:
+async def b2bua_transfers_for_bob(request: Request) -> None:
     """Perform only Bob's transfers, with calls in B2BUA mode."""
-    await transfers_for_bob(request, stands_between)
+    await transfers_for_bob(request, b2bua)
 
 
-async def hides_and_transfers(request: Request) -> None:
+async def hide_transfers(request: Request) -> None:
     """Perform transfers, with topology hiding including the Call-ID."""
-    await transfers(request, hides_all)
+    await transfers(request, hide_call_id)
 
 
-async def hides_and_plays_music(request: Request, policy: Policy = hides) -> None:
+async def hide_transfer_music(request: Request, policy: Policy = hide_topology) -> None:
     """Perform transfers with music on hold from a media server, with topology hiding."""
     call = (
         await request.transfer(music="sip:moh@192.0.2.9") if request.method == "REFER" else request
@@ -331,27 +331,27 @@ async def hides_and_plays_music(request: Request, policy: Policy = hides) -> Non
         await policy(call)
 
 
-async def stands_and_plays_music(request: Request) -> None:
+async def b2bua_transfer_music(request: Request) -> None:
     """Perform transfers with music on hold from a media server, in B2BUA mode."""
-    await hides_and_plays_music(request, stands_between)
+    await hide_transfer_music(request, b2bua)
 
 
-async def stands_and_transfers(request: Request) -> None:
+async def b2bua_transfers(request: Request) -> None:
     """Perform transfers, with calls in B2BUA mode."""
-    await transfers(request, stands_between)
+    await transfers(request, b2bua)
 
 
-async def stands_before_bob(request: Request) -> None:
+async def b2bua_to_bob(request: Request) -> None:
     """Perform transfers, with B2BUA mode only for calls to Bob."""
-    await transfers(request, partial(stands_before, b"bob"))
+    await transfers(request, partial(b2bua_to_user, b"bob"))
 
 
-async def stands_before_carol(request: Request) -> None:
+async def b2bua_to_carol(request: Request) -> None:
     """Perform transfers, with B2BUA mode only for calls to Carol."""
-    await transfers(request, partial(stands_before, b"carol"))
+    await transfers(request, partial(b2bua_to_user, b"carol"))
 
 
-async def stands_before(user: bytes, request: Request) -> None:
+async def b2bua_to_user(user: bytes, request: Request) -> None:
     """Use B2BUA mode for calls to one user and Record-Route for all others."""
     if request.uri.user == user and not request.in_dialog:
         request.stand_between()
@@ -360,52 +360,56 @@ async def stands_before(user: bytes, request: Request) -> None:
     await relay_all(request)
 
 
-async def plays_music(request: Request, notify: str = "progress", anew: bool = False) -> None:
+async def transfer_music(
+    request: Request, notify: str = "progress", renegotiate: bool = False
+) -> None:
     """Perform transfers with music on hold from a media server."""
     call: Request | None = request
     if request.method == "REFER" and request.in_dialog:
-        call = await request.transfer(notify=notify, music="sip:moh@192.0.2.9", renegotiate=anew)
+        call = await request.transfer(
+            notify=notify, music="sip:moh@192.0.2.9", renegotiate=renegotiate
+        )
     if call is not None:
         await record_all(call)
 
 
-async def plays_music_to_an_offer(request: Request) -> None:
+async def transfer_music_renegotiate(request: Request) -> None:
     """Perform transfers with music on hold, first asking the transferee for an SDP offer."""
-    await plays_music(request, anew=True)
+    await transfer_music(request, renegotiate=True)
 
 
-async def plays_music_and_dismisses(request: Request) -> None:
+async def transfer_music_notify_never(request: Request) -> None:
     """Perform transfers with music on hold, releasing the transferor at once."""
-    await plays_music(request, "never")
+    await transfer_music(request, "never")
 
 
-async def parks(request: Request, music: str = "") -> None:
+async def parking_slots(request: Request, music: str = "") -> None:
     """Treat numbers starting with 70 as parking slots, and park callers to 799 directly."""
-    place = request.uri.user
+    slot = request.uri.user
     if request.method == "REFER":
         call = await request.transfer()
         if call is not None:
-            await parks(call, music)
+            await parking_slots(call, music)
     elif request.in_dialog:
         request.relay()
-    elif place == b"799":
-        if not request.park(place, seconds=20, back_to="sip:bob@example.com", music=music):
+    elif slot == b"799":
+        if not request.park(slot, seconds=20, back_to="sip:bob@example.com", music=music):
             request.reply(486, "Somebody Waits There")
-    elif not place.startswith(b"70"):
+    elif not slot.startswith(b"70"):
         request.record_route()
         request.relay(request.lookup())
-    elif request.transferred_by or not await request.fetch(place, strangers=True):
-        is_parked = request.park(place, music=music)
+    elif request.transferred_by or not await request.fetch(slot, strangers=True):
+        is_parked = request.park(slot, music=music)
         if not is_parked:
             request.reply(486, "Somebody Waits There")
 
 
-async def parks_with_music(request: Request) -> None:
-    """Park calls like `parks`, with music on hold from a media server."""
-    await parks(request, "sip:moh@192.0.2.9")
+async def park_with_music(request: Request) -> None:
+    """Park calls like `parking_slots`, with music on hold from a media server."""
+    await parking_slots(request, "sip:moh@192.0.2.9")
 
 
-async def announces(request: Request) -> None:
+async def announcements(request: Request) -> None:
     """Play an announcement to the caller before and after each call."""
     if request.method == "INVITE" and not request.in_dialog and request.uri.host != b"192.0.2.9":
         if request.dialog is None:
@@ -416,14 +420,14 @@ async def announces(request: Request) -> None:
     await record_all(request)
 
 
-async def parks_hidden(request: Request) -> None:
-    """Park calls like `parks`, with topology hiding that also covers the slot."""
+async def hide_park(request: Request) -> None:
+    """Park calls like `parking_slots`, with topology hiding that also covers the slot."""
     if request.method == "INVITE" and not request.in_dialog:
         request.hide()
-    await parks(request)
+    await parking_slots(request)
 
 
-async def picks_up(request: Request, policy: Policy = record_all) -> None:
+async def pickup(request: Request, policy: Policy = record_all) -> None:
     """Pick up the call that is ringing at a user when *8 and that user is dialled."""
     if not request.uri.user.startswith(b"*8") or request.in_dialog:
         await transfers(request, policy)
@@ -431,6 +435,6 @@ async def picks_up(request: Request, policy: Policy = record_all) -> None:
         request.reply(404)
 
 
-async def stands_and_picks_up(request: Request) -> None:
-    """Pick up calls like `picks_up`, in B2BUA mode."""
-    await picks_up(request, stands_between)
+async def b2bua_pickup(request: Request) -> None:
+    """Pick up calls like `pickup`, in B2BUA mode."""
+    await pickup(request, b2bua)

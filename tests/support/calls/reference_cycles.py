@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import gc
 
-OURS = ("proxy.", "sipherd_routing", "tests.support.calls.policies")
+SIPHERD_MODULE_PREFIXES = ("proxy.", "sipherd_routing", "tests.support.calls.policies")
 
 
 def leaked_cycle_types() -> list[str]:
@@ -12,13 +12,14 @@ def leaked_cycle_types() -> list[str]:
     gc.set_debug(gc.DEBUG_SAVEALL)
     try:
         gc.collect()
-        found = [
-            f"{type(thing).__module__}.{type(thing).__qualname__}"
-            for thing in gc.garbage
-            if type(thing).__module__.startswith(OURS) or type(thing).__name__ == "coroutine"
+        types = [
+            f"{type(obj).__module__}.{type(obj).__qualname__}"
+            for obj in gc.garbage
+            if type(obj).__module__.startswith(SIPHERD_MODULE_PREFIXES)
+            or type(obj).__name__ == "coroutine"
         ]
     finally:
         gc.garbage.clear()
         gc.set_debug(0)
         gc.collect()
-    return found
+    return types

@@ -12,7 +12,7 @@ SET_UP = (
     "reply bob 200",
     "ack carrier",
 )
-MOVED = (
+TRANSFER_ANSWER_STEPS = (
     ('reply carol 200 headers="Content-Type: application/sdp" body=offer', "carrier <- INVITE"),
     ('reply carrier 200 headers="Content-Type: application/sdp" body=answer', "carol <- ACK"),
 )

@@ -32,7 +32,7 @@ class ScriptedPhone:
         self.serial += 1
         return self.serial
 
-    def emit(self, lines: list[str], body: str = "") -> bytes:
+    def build_datagram(self, lines: list[str], body: str = "") -> bytes:
         """Build a datagram from start line and headers, adding Content-Length."""
         head = [*lines, f"Content-Length: {len(body)}", "", body]
         self.history.append("\r\n".join(head).encode())
@@ -60,7 +60,7 @@ class ScriptedPhone:
         for line in options.get("headers", "").split("|"):
             if line:
                 headers.append(line)
-        sent = self.emit(headers, options.get("body", ""))
+        sent = self.build_datagram(headers, options.get("body", ""))
         if method == "INVITE":
             self.invite = parse(sent)
         return sent
@@ -104,9 +104,9 @@ class ScriptedPhone:
         contact = parse_contacts(message.headers(CONTACT))[0]
         self.peer = contact.uri.decode()
         self.call_id = message.call_id.decode()
-        ours, theirs = (FROM, TO) if caller else (TO, FROM)
-        self.local = (message.header(ours) or b"").decode()
-        self.remote = (message.header(theirs) or b"").decode()
+        local_header, remote_header = (FROM, TO) if caller else (TO, FROM)
+        self.local = (message.header(local_header) or b"").decode()
+        self.remote = (message.header(remote_header) or b"").decode()
 
     def in_dialog(self, method: str, **options: str) -> bytes:
         """Build an in-dialog request along the route set."""
@@ -157,7 +157,7 @@ class ScriptedPhone:
         if 100 < status < 300 or contact:
             lines.append(f"Contact: <{contact or self.contact}>")
         lines += [line for line in headers.split("|") if line]
-        sent = self.emit(lines, body)
+        sent = self.build_datagram(lines, body)
         if method == "INVITE" and 200 <= status < 300 and not request.to_tag:
             self.enter_dialog(parse(sent), caller=False)
             contacts = split_commas(request.header(CONTACT) or b"")
@@ -173,7 +173,7 @@ class ScriptedPhone:
                 return message
         raise LookupError(f"{self.name} got no such final response")
 
-    def sent_before(self, kind: str) -> bytes:
+    def last_sent(self, kind: str) -> bytes:
         """Return the last datagram sent, optionally of one `kind`, such as INVITE or 486."""
         for datagram in reversed(self.history):
             if not kind or datagram.startswith((f"{kind} ".encode(), f"SIP/2.0 {kind}".encode())):

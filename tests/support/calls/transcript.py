@@ -22,7 +22,7 @@ starting with # are comments. The commands are:
     gateway NAME [up=] [calls=]            mark a gateway down (up=) or set its call count
     size PROFILE VALUE                     print the size of a profile
     log                                    print the log events
-    left                                   print the remaining transactions and timers
+    remaining                              print the remaining transactions and timers
 """
 
 from __future__ import annotations
@@ -32,12 +32,12 @@ import tomllib
 from collections.abc import Callable
 from pathlib import Path
 
-from tests.support.calls.flow import perform
+from tests.support.calls.flow import run_command
 from workers.policy_kit import CALLER, PolicyKit
 from workers.testing.fake_worker import Sent
 
 EXAMPLES = Path(__file__).resolve().parents[3] / "conf" / "examples"
-SIGNED = re.compile(r"(;did=|;k=|;tag=|nonce=\")[0-9a-f.-]{8,}")
+SIGNATURE = re.compile(r"(;did=|;k=|;tag=|nonce=\")[0-9a-f.-]{8,}")
 
 
 class Transcript:
@@ -46,14 +46,14 @@ class Transcript:
     def __init__(self, policies: Path = EXAMPLES) -> None:
         self.policies = policies
         self.kits: list[PolicyKit] = []
-        self.shown: list[str] = []
+        self.printed_headers: list[str] = []
         self.requests: dict[str, Sent] = {}
-        self.success: list[Sent] = []
+        self.answers: list[Sent] = []
         self.verbs: dict[str, Callable[..., list[str]]] = {
             name: getattr(self, f"do_{name}")
             for name in (
                 *("kit", "register", "alias", "address", "request", "answer", "follow"),
-                *("hangup", "gateway", "wait", "show", "size", "log", "left"),
+                *("hangup", "gateway", "wait", "show", "size", "log", "remaining"),
             )
         }
 
@@ -63,7 +63,7 @@ class Transcript:
 
     def run(self, block: list[str]) -> list[str]:
         """Run a block of commands and return their output lines."""
-        return [line for command in block for line in perform(self.verbs, command)]
+        return [line for command in block for line in run_command(self.verbs, command)]
 
     def format_sent(self, sent: list[Sent]) -> list[str]:
         lines = []
@@ -72,22 +72,24 @@ class Transcript:
             if message.is_request and message.method not in ("ACK", "CANCEL"):
                 self.requests[datagram.to.hostport.decode()] = datagram
             elif 200 <= message.status < 300 and message.cseq_method == "INVITE":
-                self.success.append(datagram)
+                self.answers.append(datagram)
             text = str(datagram)
-            for name in self.shown:
+            for name in self.printed_headers:
                 for value in message.named(name.encode()):
-                    plain = SIGNED.sub(r"\1#", value.decode())
-                    text += f" | {name}: {plain}"
+                    masked = SIGNATURE.sub(r"\1#", value.decode())
+                    text += f" | {name}: {masked}"
             lines.append(text)
         return lines
 
     def do_kit(self, script: str, users: str = "", profiles: str = "none") -> list[str]:
-        known = dict(part.split(":") for part in users.split(",")) if users else None
-        named = [] if profiles == "none" else profiles.split(",")
+        passwords = dict(part.split(":") for part in users.split(",")) if users else None
+        profile_names = [] if profiles == "none" else profiles.split(",")
         settings = tomllib.loads((EXAMPLES / f"{script}.toml").read_text())
         gateways = settings.get("gateways")
         path = self.policies / f"{script}.py"
-        self.kits.append(PolicyKit(path, users=known, profiles=named, gateways=gateways))
+        self.kits.append(
+            PolicyKit(path, users=passwords, profiles=profile_names, gateways=gateways)
+        )
         return []
 
     def do_register(self, user: str, contact: str, source: str = "", q: str = "") -> list[str]:
@@ -123,7 +125,7 @@ class Transcript:
         return self.format_sent(sent)
 
     def do_follow(self, method: str) -> list[str]:
-        return self.format_sent(self.kit.follow_up(self.success[-1], method))
+        return self.format_sent(self.kit.follow_up(self.answers[-1], method))
 
     def do_hangup(self) -> list[str]:
         return self.format_sent(self.kit.hang_up())
@@ -132,7 +134,7 @@ class Transcript:
         return self.format_sent(self.kit.advance(float(seconds)))
 
     def do_show(self, *names: str) -> list[str]:
-        self.shown = list(names)
+        self.printed_headers = list(names)
         return []
 
     def do_size(self, profile: str, value: str) -> list[str]:
@@ -144,7 +146,7 @@ class Transcript:
     def do_log(self) -> list[str]:
         return self.kit.log
 
-    def do_left(self) -> list[str]:
+    def do_remaining(self) -> list[str]:
         servers, clients, timers = self.kit.world.remaining_state()
         return [f"servers {servers}, clients {clients}, timers {timers}"]
 

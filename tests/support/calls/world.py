@@ -23,8 +23,10 @@ def script_of(policy: Policy, on_reply: Any = None) -> RoutingScript:
     """Build a `RoutingScript` from a policy's module, ignoring other functions' topology hiding."""
     functions = (policy, *getattr(policy, "__globals__", {}).values())
     codes = [getattr(function, "__code__", None) for function in functions]
-    named = frozenset(name for code in codes for name in getattr(code, "co_names", ()))
-    return RoutingScript(policy, on_reply, referenced_identifiers=named - {"hide", "stand_between"})
+    identifiers = frozenset(name for code in codes for name in getattr(code, "co_names", ()))
+    return RoutingScript(
+        policy, on_reply, referenced_identifiers=identifiers - {"hide", "stand_between"}
+    )
 
 
 class World(FakeWorker):

@@ -19,7 +19,11 @@ from workers.runtime.internal_messages import InternalMessage
 from workers.settings.sections import Config
 
 WALL = 1_700_000_000_000
-FURTHER = {"id": 2, "contents": ["limits"], "peers": {2: "tcp://127.0.0.2", 3: "tcp://127.0.0.3"}}
+SECOND_CLUSTER = {
+    "id": 2,
+    "contents": ["limits"],
+    "peers": {2: "tcp://127.0.0.2", 3: "tcp://127.0.0.3"},
+}
 
 
 @pytest.fixture
@@ -32,10 +36,10 @@ def config(config: Config) -> Config:
         "seed": True,
         "max_clock_lead_seconds": 30,
         "tags": {"vip": "backup"},
-        "further": [FURTHER],
+        "further": [SECOND_CLUSTER],
     }
-    kept = {name: getattr(config, name).model_dump() for name in ("node", "location")}
-    return Config.model_validate({**kept, "cluster": cluster})
+    sections = {name: getattr(config, name).model_dump() for name in ("node", "location")}
+    return Config.model_validate({**sections, "cluster": cluster})
 
 
 class Clusterer:
@@ -44,28 +48,28 @@ class Clusterer:
     def __init__(self, child: Any) -> None:
         self.child = child
         self.peers: list[set[int]] = []
-        self.refused: list[str] = []
+        self.rejected_addresses: list[str] = []
         self.bus: Any = SimpleNamespace(
             counters=Counter(),
             set_peers=lambda urls, keys: self.peers.append(set(urls)),
-            drain_rejected_addresses=lambda: self.refused,
+            drain_rejected_addresses=lambda: self.rejected_addresses,
             drain_peers_rejecting_our_auth=list,
         )
-        memory = saved_state.load_saved_state(child, WALL)
-        self.topology = ClusterTopology(child, self.bus, memory, lambda: None)
-        self.rows = message_relays.ProvisioningSyncRelay(self.topology)
+        state = saved_state.load_saved_state(child, WALL)
+        self.topology = ClusterTopology(child, self.bus, state, lambda: None)
+        self.provisioning_relay = message_relays.ProvisioningSyncRelay(self.topology)
         self.history_event_relay = message_relays.HistoryEventRelay(self.topology)
         self.activated: list[tuple[Any, str]] = []
-        self.orders = ClusterCommandExecutor(
+        self.commands = ClusterCommandExecutor(
             self.topology, lambda *tag: self.activated.append(tag), lambda: None
         )
         self.topology.set_nodes(configured_nodes(child.config))
-        self.orders.replay_saved_commands()
+        self.commands.replay_saved_commands()
 
-    def reach(self, *nodes: int, over: int = 0) -> None:
+    def set_reachable(self, *nodes: int, next_hop: int = 0) -> None:
         for cluster in self.topology.clusters.values():
             for node, link in cluster.link_by_peer.items():
-                link.next_hop_node_id = (over or node) if node in nodes else 0
+                link.next_hop_node_id = (next_hop or node) if node in nodes else 0
 
     @property
     def nodes(self) -> dict[int, set[int]]:
@@ -76,14 +80,14 @@ class Clusterer:
 
     def sent(self, kind: FrameKind) -> list[tuple[int, bytes]]:
         """Return the destination and body of each outgoing frame of this kind."""
-        ready = [each for one in self.topology.clusters.values() for each in one.drain_outbox()]
-        frames = [decode(data) for _, _, data in ready]
+        outgoing = [each for one in self.topology.clusters.values() for each in one.drain_outbox()]
+        frames = [decode(data) for _, _, data in outgoing]
         return sorted(
             (frame.destination_node_id, frame.body) for frame in frames if frame.kind == kind
         )
 
-    def order(self, name: str, **arguments: object) -> str:
+    def run_command(self, name: str, **arguments: object) -> str:
         self.number = getattr(self, "number", 0) + 1
-        order = {"number": self.number, "name": name, "arguments": arguments}
-        self.orders.on_message(bytes((InternalMessage.CLUSTER_COMMAND,)) + orjson.dumps(order))
-        return self.orders.results[str(self.number)]
+        command = {"number": self.number, "name": name, "arguments": arguments}
+        self.commands.on_message(bytes((InternalMessage.CLUSTER_COMMAND,)) + orjson.dumps(command))
+        return self.commands.results[str(self.number)]

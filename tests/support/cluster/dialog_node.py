@@ -23,7 +23,7 @@ from workers.clusterer.dialog_adapter import DialogAdapter
 
 WALL_MS = 1_700_000_000_000
 KEY = dialog_key(b"call-1", b"a")
-ALL = b"all\0"
+ALL_PROFILE_KEY = b"all\0"
 
 
 class Node:
@@ -36,14 +36,14 @@ class Node:
         )
         self.table.begin_dialog_id_epoch(WALL_MS // 1000)
         self.members = ProfileTable.create(None, 64, 256, seed=number)
-        self.slots = ProcessTable.create(None, 2, ids.COUNTER_COUNT)
+        self.process_table = ProcessTable.create(None, 2, ids.COUNTER_COUNT)
         profiles = DialogProfiles(self.members, ("caller",), ("all",))
         rules = DialogTrackingSettings(node=number, replicated=True)
-        counters = self.slots.counters(0)
+        counters = self.process_table.counters(0)
         self.store = DialogStore(self.table, profiles, rules, HybridClock(), counters)
         self.store.set_time(WALL_MS + lead_ms)
         self.tracker = DialogTracker(self.store)
-        self.adapter = DialogAdapter(self.table, profiles, self.slots.counters(1))
+        self.adapter = DialogAdapter(self.table, profiles, self.process_table.counters(1))
 
     def pass_time(self, ms: int) -> None:
         self.store.set_time(self.store.wall_ms + ms)
@@ -52,32 +52,32 @@ class Node:
         payload, _ = self.table.read_with_commit_stamp(key)
         return None if payload is None else self.adapter.body_to_replicate(key, payload)
 
-    def take(self, key: bytes, body: bytes, before: int = 0) -> bool:
+    def merge(self, key: bytes, body: bytes, tombstone_cutoff: int = 0) -> bool:
         """Merge `body` as `ReplicatedTableStore.merge_peer_record` does; return True if the record
         changed.
         """
-        horizon = ExpiryCutoffs(self.number, self.store.wall, 5, before)
-        payload, stamp = self.table.read_with_commit_stamp(key)
-        merged = merge_peer_record(self.adapter.codec, payload, body, horizon)
-        return merged is not None and self.adapter.commit(key, stamp, payload, merged)
+        cutoffs = ExpiryCutoffs(self.number, self.store.wall, 5, tombstone_cutoff)
+        payload, commit_stamp = self.table.read_with_commit_stamp(key)
+        merged = merge_peer_record(self.adapter.codec, payload, body, cutoffs)
+        return merged is not None and self.adapter.commit(key, commit_stamp, payload, merged)
 
     def replicate_from(self, other: Node, key: bytes = KEY) -> bool:
         body = other.body(key)
-        return body is not None and self.take(key, body)
+        return body is not None and self.merge(key, body)
 
     def replicate_all_from(self, other: Node) -> None:
         for key, _ in other.table.scan(0, 1_000)[0]:
             self.replicate_from(other, key)
 
     def dialog(self, key: bytes = KEY) -> Dialog:
-        found = self.tracker.get_dialog(key)
-        assert found is not None
-        return found
+        dialog = self.tracker.get_dialog(key)
+        assert dialog is not None
+        return dialog
 
-    def size(self, profile: bytes = ALL) -> int:
+    def profile_size(self, profile: bytes = ALL_PROFILE_KEY) -> int:
         return self.members.member_count(profile, self.store.wall)
 
-    def bury(self, key: bytes = KEY) -> None:
+    def sweep_to_tombstone(self, key: bytes = KEY) -> None:
         self.pass_time(10_000)
         DialogSweep(self.tracker).process_due_dialogs()
         assert is_dialog_tombstone(self.dialog(key).encoded_record)

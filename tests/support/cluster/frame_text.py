@@ -15,7 +15,7 @@ from proxy.cluster.messages import (
 from proxy.cluster.quota_messages import QuotaAssignmentMessage, QuotaReportMessage
 
 
-def listed(numbers: dict[bytes, int]) -> str:
+def format_quotas(numbers: dict[bytes, int]) -> str:
     return " ".join(f"{name.decode()} {number}" for name, number in numbers.items())
 
 
@@ -50,13 +50,17 @@ def describe_frame(frame: Frame) -> str:
             counts = CountsReport.decode(frame.body).counts
             return f"{name} {' '.join(str(count) for _, _, count in counts)}"
         case FrameKind.QUOTA_REPORT:
-            told = QuotaReportMessage.decode(frame.body)
-            shares = {each.gateway_name: each.channel_demand.quota for each in told.gateway_reports}
-            of_all = f" among {told.gateway_count}" if told.gateway_count else ""
-            return f"{name} of {told.leader_node_id} {listed(shares)}".strip() + of_all
+            report = QuotaReportMessage.decode(frame.body)
+            quotas = {
+                each.gateway_name: each.channel_demand.quota for each in report.gateway_reports
+            }
+            total = f" among {report.gateway_count}" if report.gateway_count else ""
+            return f"{name} of {report.leader_node_id} {format_quotas(quotas)}".strip() + total
         case FrameKind.BYE:
             return name + " idle" * (frame.body == b"\1")
         case FrameKind.QUOTA_ASSIGNMENT:
-            orders = QuotaAssignmentMessage.decode(frame.body).assignments
-            return f"{name} {listed({each.gateway_name: each.quota for each in orders})}"
+            assignments = QuotaAssignmentMessage.decode(frame.body).assignments
+            return (
+                f"{name} {format_quotas({each.gateway_name: each.quota for each in assignments})}"
+            )
     return name

@@ -14,7 +14,7 @@ from tests.support.cluster.simulated_store import DESTINATIONS, MemoryStore
 from tests.support.cluster.simulated_trunk import SimulatedQuotas
 
 WALL = 1_700_000_000_000
-Keep = Callable[[int, int, Frame], bool]
+FrameFilter = Callable[[int, int, Frame], bool]
 
 
 def deliver_all(source: int, target: int, frame: Frame) -> bool:
@@ -32,7 +32,7 @@ class ManualCluster:
         self.clusters: dict[int, Cluster] = {}
         self.quotas: dict[int, SimulatedQuotas] = {}  # only for nodes with channel limits
         self.frames: list[tuple[int, int, Frame]] = []
-        self.keep: Keep = deliver_all
+        self.frame_filter: FrameFilter = deliver_all
         self.epochs = dict.fromkeys(self.numbers, 0)
         self.skew_ms = dict.fromkeys(self.numbers, 0)
         for number in self.numbers:
@@ -50,9 +50,9 @@ class ManualCluster:
             **{"tables": (1, 3), "tags": ("vip",), **self.settings},  # type: ignore[arg-type]
         )
         store = self.stores[number]
-        places = self.quotas.get(number)
+        quotas = self.quotas.get(number)
         self.clusters[number] = Cluster(
-            settings, store, HybridClock(), self.epochs[number], False, places
+            settings, store, HybridClock(), self.epochs[number], False, quotas
         )
         return self.clusters[number]
 
@@ -60,7 +60,7 @@ class ManualCluster:
         """Make a node send its BYE frames and remove it."""
         self.clusters[number].announce_shutdown(idle)
         for hop, _, data in self.clusters.pop(number).drain_outbox():
-            self.carry(number, hop, data)
+            self.deliver(number, hop, data)
 
     def run(self, ms: int, step_ms: int = 10) -> None:
         """Advance the clock by `ms`, ticking all nodes and delivering their frames."""
@@ -70,11 +70,11 @@ class ManualCluster:
             for number, cluster in list(self.clusters.items()):
                 cluster.tick(self.now, self.wall(number))
                 for hop, _, data in cluster.drain_outbox():
-                    self.carry(number, hop, data)
+                    self.deliver(number, hop, data)
 
-    def carry(self, source: int, target: int, data: bytes) -> None:
+    def deliver(self, source: int, target: int, data: bytes) -> None:
         frame = decode(data)
-        if target in self.clusters and self.keep(source, target, frame):
+        if target in self.clusters and self.frame_filter(source, target, frame):
             self.frames.append((source, target, frame))
             self.clusters[target].on_frame(data, self.now, self.wall(target))
 
@@ -100,7 +100,7 @@ class ManualCluster:
         self.stores[number].commit(DESTINATIONS, key, body, "edge")
         return version
 
-    def holds(self, number: int, key: bytes) -> bool:
+    def has_record(self, number: int, key: bytes) -> bool:
         return (DESTINATIONS, key) in self.stores[number].records
 
     def sent(self, kind: FrameKind, source: int = 0) -> list[Frame]:

@@ -19,35 +19,39 @@ from proxy.dialog.replica import is_dialog_tombstone, make_dialog_tombstone
 from proxy.dialog.states import DialogState
 from proxy.shm.little_endian import get_u32, get_u64, put_u16, put_u32, put_u64
 
-HERE = b"192.0.2.9:5060"
+LISTENER = b"192.0.2.9:5060"
 TEXTS = (
     b"sip:alice@example.com",
     b"sip:bob@example.com",
     b"sip:alice@192.0.2.1",
     b"",
-    HERE,
+    LISTENER,
     b"vip",
     b"",
     b"",
     b"192.0.2.1:5060",
     *(b"",) * 4,
 )
-CALLEE = (b"to", b"sip:bob@192.0.2.2", b"", HERE, b"192.0.2.2:5060", b"")
+CALLEE = (b"to", b"sip:bob@192.0.2.2", b"", LISTENER, b"192.0.2.2:5060", b"")
 
 
-def next_record(before: bytes | None, way: float, version: int, node: int, did: bytes) -> bytes:
-    """Return a dialog's next record; `way`, from 0 to 1, selects the transition."""
+def next_record(before: bytes | None, choice: float, version: int, node: int, did: bytes) -> bytes:
+    """Return a dialog's next record; `choice`, from 0 to 1, selects the transition."""
     if before is None or is_dialog_tombstone(before):
         return _ringing(before, version, node, did)
     state = before[STATE_OFFSET]
     if state == DialogState.DELETED:
-        if way < 0.1:
+        if choice < 0.1:
             return _ringing(before, version, node, did)
-        sealed = get_u32(before, FLAGS_OFFSET) & FLAG_CDR_WRITE_STARTED
-        draft = _sealed(before) if way < 0.4 and not sealed else make_dialog_tombstone(before)
-    elif state == DialogState.EARLY and way < 0.4:
+        is_cdr_started = get_u32(before, FLAGS_OFFSET) & FLAG_CDR_WRITE_STARTED
+        draft = (
+            _cdr_started(before)
+            if choice < 0.4 and not is_cdr_started
+            else make_dialog_tombstone(before)
+        )
+    elif state == DialogState.EARLY and choice < 0.4:
         draft = _answered(before, version >> 16)
-    elif way < 0.6:
+    elif choice < 0.6:
         draft = bytearray(before)
         put_u32(draft, USER_FLAGS_OFFSET, get_u32(draft, USER_FLAGS_OFFSET) + 1)
     else:
@@ -77,7 +81,7 @@ def _answered(before: bytes, now_ms: int) -> bytearray:
     return draft
 
 
-def _sealed(before: bytes) -> bytearray:
+def _cdr_started(before: bytes) -> bytearray:
     draft = bytearray(before)
     put_u32(draft, FLAGS_OFFSET, get_u32(draft, FLAGS_OFFSET) | FLAG_CDR_WRITE_STARTED)
     return draft

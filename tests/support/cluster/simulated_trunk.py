@@ -14,28 +14,31 @@ class SimulatedQuotas:
 
     def __init__(self) -> None:
         self.limits = LIMITS
-        self.shares: dict[bytes, int] = {}
+        self.quota_by_gateway: dict[bytes, int] = {}
         self.calls: Counter[bytes] = Counter()
-        self.refused: Counter[bytes] = Counter()
-        self.left: Counter[bytes] = Counter()  # calls left behind by nodes that are gone
+        self.rejected: Counter[bytes] = Counter()
+        self.orphaned_calls: Counter[bytes] = Counter()  # calls left behind by nodes that are gone
 
-    def gateway_usage(self, gone: frozenset[int]) -> dict[bytes, GatewayUsage]:
-        refused, self.refused = self.refused, Counter()
+    def gateway_usage(self, lost_nodes: frozenset[int]) -> dict[bytes, GatewayUsage]:
+        rejected, self.rejected = self.rejected, Counter()
         return {
             name: GatewayUsage(
-                limit, self.calls[name], refused[name], self.left[name] if gone else 0
+                limit,
+                self.calls[name],
+                rejected[name],
+                self.orphaned_calls[name] if lost_nodes else 0,
             )
             for name, limit in self.limits.items()
         }
 
-    def set_quota(self, name: bytes, share: int) -> int:
-        self.shares[name] = share
+    def set_quota(self, name: bytes, quota: int) -> int:
+        self.quota_by_gateway[name] = quota
         return self.calls[name]
 
     def call(self, name: bytes) -> bool:
         """Try to start a call on a gateway; return False if this node's quota is used up."""
-        if self.calls[name] >= self.shares.get(name, 0):
-            self.refused[name] += 1
+        if self.calls[name] >= self.quota_by_gateway.get(name, 0):
+            self.rejected[name] += 1
             return False
         self.calls[name] += 1
         return True

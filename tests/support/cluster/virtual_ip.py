@@ -8,17 +8,17 @@ from typing import Any
 VIP = ipaddress.ip_address("192.0.2.10")
 
 
-class Kernel:
+class FakeAddressWatcher:
     """Fake address watch whose local addresses are set by the test."""
 
     def __init__(self) -> None:
-        self.here: set[Any] = set()
+        self.local_addresses: set[Any] = set()
         self.is_complete = True
         self.fd = 99
         self.table = self
 
     def has_address(self, address: object) -> bool:
-        return address in self.here
+        return address in self.local_addresses
 
     def read_pending_messages(self) -> None:
         pass

@@ -9,14 +9,14 @@ def ring(harness, caller, callee, seconds=1.0):
     caller, callee = harness.phones[caller], harness.phones[callee]
     harness.send(caller, caller.request("INVITE", f"sip:{callee.name}@example.com"))
     harness.send(callee, callee.reply(180, "INVITE"))
-    harness.turn(seconds)
+    harness.advance(seconds)
 
 
 def answer(harness, caller, callee):
     caller, callee = harness.phones[caller], harness.phones[callee]
     harness.send(callee, callee.reply(200, "INVITE"))
     harness.send(caller, caller.ack(caller.final_response()))
-    harness.turn(1)
+    harness.advance(1)
 
 
 def subscribe_with_password(harness, user, watcher="101"):

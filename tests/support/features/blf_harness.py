@@ -46,26 +46,26 @@ class DeskPhone(ScriptedPhone):
     def notify(self, message: Message) -> None:
         if (message.header(EVENT) or b"").startswith(b"presence"):
             assert b"<presence " in message.body
-            found = PRESENCE.findall(message.body.decode())
-            self.blf_states[user_in(message.from_uri)] = ", ".join(map("".join, found))
+            matches = PRESENCE.findall(message.body.decode())
+            self.blf_states[user_in(message.from_uri)] = ", ".join(map("".join, matches))
             return
         body = message.body
         states, version = STATE.findall(body), VERSION.search(body)
         assert len(states) == 1, "a NOTIFY always has exactly one <dialog>"
         assert version is not None
         assert message.header(EVENT) == b"dialog"
-        number, last = (
+        sequence, last = (
             (message.cseq, int(version[1])),
             self.last_notify.get(message.call_id, (0, 0)),
         )
-        assert number >= last, "a phone would ignore this out-of-order NOTIFY"
-        if number == last:  # retransmission
+        assert sequence >= last, "a phone would ignore this out-of-order NOTIFY"
+        if sequence == last:  # retransmission
             return
-        self.last_notify[message.call_id] = number
+        self.last_notify[message.call_id] = sequence
         self.notified.append(message)
         user = user_in(message.from_uri)
-        over = (message.header(SUBSCRIPTION_STATE) or b"").startswith(b"terminated")
-        self.blf_states[user] = "off" if over else states[0].decode()
+        is_terminated = (message.header(SUBSCRIPTION_STATE) or b"").startswith(b"terminated")
+        self.blf_states[user] = "off" if is_terminated else states[0].decode()
 
 
 def user_in(uri: bytes) -> str:
@@ -103,12 +103,12 @@ class Harness:
         assert worker.dialog_tracker is not None
         domains = worker.registrar.rules.domains
         calls = UserCallIndex(self.world.dialog_table, self.world.location, domains)
-        horizon = lambda wall: standalone_expiry_cutoffs(1, wall)  # noqa: E731
-        self.is_active, self.works = True, True
-        self.notifying = NotifySender(worker, worker.dialog_tracker.subscriptions)
-        ways = (lambda _: self.is_active, self.send_notify, self.ask, horizon)
+        cutoffs = lambda wall: standalone_expiry_cutoffs(1, wall)  # noqa: E731
+        self.is_active, self.is_worker_running = True, True
+        self.notify_sender = NotifySender(worker, worker.dialog_tracker.subscriptions)
+        callbacks = (lambda _: self.is_active, self.send_notify, self.probe_dialog, cutoffs)
         self.notifier = Notifier(
-            worker.dialog_tracker.subscriptions, calls, *ways, shows_callers=self.shows_callers
+            worker.dialog_tracker.subscriptions, calls, *callbacks, shows_callers=self.shows_callers
         )
         for key, payload in self.world.dialog_table.scan(0, 1_000)[0]:
             self.notifier.on_call_change(calls.update_call(key, payload), self.world.now)
@@ -117,25 +117,25 @@ class Harness:
                 watched_aor(key), self.world.now, worker.wall
             )
 
-    def send_notify(self, notice: Notification) -> bool:
-        if self.works:
-            self.notifying.send_or_queue_notify(notice.encode())
-        return self.works
+    def send_notify(self, notification: Notification) -> bool:
+        if self.is_worker_running:
+            self.notify_sender.send_or_queue_notify(notification.encode())
+        return self.is_worker_running
 
-    def ask(self, key: bytes) -> bool:
+    def probe_dialog(self, key: bytes) -> bool:
         worker = self.world.worker
         assert worker.dialog_tracker is not None
-        if self.works:
+        if self.is_worker_running:
             InDialogSender(worker, worker.dialog_tracker).probe_dialog(key)
-        return self.works
+        return self.is_worker_running
 
     def send(self, phone: ScriptedPhone, data: bytes) -> list[Message]:
         """Send a datagram from `phone` and return the messages that it receives as a result."""
         before = len(phone.received)
-        self.hand_out(self.world.deliver(data, phone.at))
+        self.deliver(self.world.deliver(data, phone.at))
         return phone.received[before:]
 
-    def hand_out(self, sent: list[Sent]) -> None:
+    def deliver(self, sent: list[Sent]) -> None:
         for datagram in sent:
             for phone in self.phones.values():
                 if phone.at == datagram.to:
@@ -145,11 +145,11 @@ class Harness:
                         if phone.status:
                             self.send(phone, phone.reply(phone.status, "NOTIFY"))
 
-    def turn(self, seconds: float = 0.0) -> None:
+    def advance(self, seconds: float = 0.0) -> None:
         """Advance time by `seconds` while running the notifier's loop."""
         step = 0.1 if seconds <= 2 else 0.5
         for _ in range(max(1, round(seconds / step))):
-            self.hand_out(self.world.wait(min(step, seconds)))
+            self.deliver(self.world.wait(min(step, seconds)))
             now = self.world.now
             for change in self.reader.read_changes(1_000, round(now * 1_000)):
                 if change.table == DIALOGS:
@@ -162,7 +162,7 @@ class Harness:
                 else:
                     self.notifier.on_subscription_change(watched_aor(change.key), now)
             self.notifier.tick(now, self.world.worker.wall_ms)
-            self.hand_out(self.world.collect())
+            self.deliver(self.world.collect())
 
     def subscribe(
         self, watcher: str, user: str, expires: int = 1_800, event: str = "dialog", **options: str
@@ -170,16 +170,16 @@ class Harness:
         """Subscribe to `user`, or refresh the subscription, and return the response."""
         phone = self.phones[watcher]
         lines = f"Event: {event}|Expires: {expires}|{options.pop('headers', '')}"
-        known = phone.subscriptions.get(user)
+        subscription = phone.subscriptions.get(user)
         uri = f"sip:{user}@example.com"
-        if known is not None:
-            uri = parse_contacts(known.headers(CONTACT))[0].uri.decode()
+        if subscription is not None:
+            uri = parse_contacts(subscription.headers(CONTACT))[0].uri.decode()
             options |= {
-                "from": f"<{phone.aor}>;tag={known.from_tag.decode()}",
-                "to": f"<sip:{user}@example.com>;tag={known.to_tag.decode()}",
-                "call_id": known.call_id.decode(),
+                "from": f"<{phone.aor}>;tag={subscription.from_tag.decode()}",
+                "to": f"<sip:{user}@example.com>;tag={subscription.to_tag.decode()}",
+                "call_id": subscription.call_id.decode(),
             }
-        answer = self.send(phone, phone.request("SUBSCRIBE", uri, headers=lines, **options))[-1]
-        if answer.status == 200:
-            phone.subscriptions[user] = answer
-        return answer
+        response = self.send(phone, phone.request("SUBSCRIBE", uri, headers=lines, **options))[-1]
+        if response.status == 200:
+            phone.subscriptions[user] = response
+        return response

@@ -25,7 +25,7 @@ from tests.support.calls.world import World, address
 from workers.testing.fake_worker import SECRET, WALL_MS
 
 PHONE = address("203.0.113.7:5060")
-THIEF = address("198.51.100.66:5060")
+ATTACKER = address("198.51.100.66:5060")
 LIFETIME_MS = 300_000
 HASHES = {
     b"MD5": hashlib.md5,
@@ -44,7 +44,7 @@ class FakeQueryResult(NamedTuple):
 class Database:
     """A fake user database.
 
-    If `away` is set, every query fails. If `silent` is set, queries stay pending until `answer` is
+    If `is_down` is set, every query fails. If `is_unresponsive` is set, queries stay pending until `complete_queries` is
     called.
     """
 
@@ -56,26 +56,26 @@ class Database:
         self.domains: list[bytes] = []  # domains that the other users belong to; empty means any
         self.aliases: dict[tuple[bytes, bytes], tuple[bytes, bytes]] = {}
         self.uris: dict[bytes, list[bytes]] = {}
-        self.equal = b""  # if set, `uri` rows are returned for this user instead
-        self.refuses: set[bytes] = set()  # user names whose query fails with an SQL error
-        self.asked: list[tuple[bytes, list[bytes | None]]] = []
-        self.open: list[tuple[bytes, list[bytes | None], Pending]] = []
-        self.away = False
-        self.silent = False
+        self.uri_row_owner = b""  # if set, `uri` rows are returned for this user instead
+        self.failing_users: set[bytes] = set()  # user names whose query fails with an SQL error
+        self.queries: list[tuple[bytes, list[bytes | None]]] = []
+        self.pending_queries: list[tuple[bytes, list[bytes | None], Pending]] = []
+        self.is_down = False
+        self.is_unresponsive = False
 
-    def ask(self, kind: bytes, fields: list[bytes | None], pending: Pending) -> None:
-        self.asked.append((kind, fields))
-        self.open.append((kind, fields, pending))
-        if not self.silent:
-            self.answer()
+    def query(self, kind: bytes, fields: list[bytes | None], pending: Pending) -> None:
+        self.queries.append((kind, fields))
+        self.pending_queries.append((kind, fields, pending))
+        if not self.is_unresponsive:
+            self.complete_queries()
 
-    def answer(self) -> None:
+    def complete_queries(self) -> None:
         """Complete all pending queries."""
-        waiting, self.open = self.open, []
+        waiting, self.pending_queries = self.pending_queries, []
         for kind, fields, pending in waiting:
-            if self.away:
-                pending.finish(TIMED_OUT if self.silent else FakeQueryResult(1, []))
-            elif fields[0] in self.refuses:
+            if self.is_down:
+                pending.finish(TIMED_OUT if self.is_unresponsive else FakeQueryResult(1, []))
+            elif fields[0] in self.failing_users:
                 pending.finish(FakeQueryResult(2, []))
             else:
                 pending.finish(FakeQueryResult(0, self.rows(kind, fields)))
@@ -93,7 +93,7 @@ class Database:
         if kind == ALIAS_QUERY_KIND and (name, domain) in self.aliases:
             return [[name, domain, *self.aliases[name, domain or b""]]]
         if kind == ALLOWED_URIS_QUERY_KIND:
-            return [[self.equal or name, user] for user in self.uris.get(name, [])]
+            return [[self.uri_row_owner or name, user] for user in self.uris.get(name, [])]
         return []
 
 
@@ -115,7 +115,7 @@ class AuthWorld(World):
             if name in options
         }
         self.nonces = DigestNonceIssuer(SECRET, 1, lifetime_ms=LIFETIME_MS)
-        self.used = NonceTable.create(None, 1000, LIFETIME_MS, WALL_MS - 1_000_000)
+        self.nonce_table = NonceTable.create(None, 1000, LIFETIME_MS, WALL_MS - 1_000_000)
         self.table = QueryCacheTable.create(str(directory / "answers.table"), 1000)
         self.database = Database()
         self.notifications: list[bytes] = []
@@ -125,12 +125,12 @@ class AuthWorld(World):
         super().start_worker()
         user_cache = UserCache(self.table, ttl=600, negative_ttl=30, stale_seconds=86_400)
         user_lookup = UserLookup(
-            self.worker, user_cache, self.database.ask, self.notifications.append
+            self.worker, user_cache, self.database.query, self.notifications.append
         )
         self.auth = Authentication(
             AuthenticationRules(**self.auth_rules),  # type: ignore[arg-type]
             self.nonces,
-            self.used,
+            self.nonce_table,
             user_lookup,
         )
         self.worker.features[UserLookup] = user_lookup
@@ -149,19 +149,21 @@ class Challenge(NamedTuple):
 
 def challenges(message: Message) -> list[Challenge]:
     """Return the challenges of a 401 or 407 response, in header order."""
-    found = []
+    parsed = []
     for name in (b"WWW-Authenticate", b"Proxy-Authenticate"):
         for value in message.named(name):
-            part = dict(re.findall(rb'(\w+)="?([^",]*)', value.removeprefix(b"Digest ")))
-            answers_with = b"Authorization" if name[:1] == b"W" else b"Proxy-Authorization"
-            stale = part.get(b"stale") == b"true"
-            algorithm = part[b"algorithm"]
-            found.append(Challenge(answers_with, part[b"realm"], part[b"nonce"], algorithm, stale))
-    return found
+            params = dict(re.findall(rb'(\w+)="?([^",]*)', value.removeprefix(b"Digest ")))
+            credentials_header = b"Authorization" if name[:1] == b"W" else b"Proxy-Authorization"
+            stale = params.get(b"stale") == b"true"
+            algorithm = params[b"algorithm"]
+            parsed.append(
+                Challenge(credentials_header, params[b"realm"], params[b"nonce"], algorithm, stale)
+            )
+    return parsed
 
 
 def credentials(
-    given: Challenge,
+    challenge: Challenge,
     user: bytes,
     password: bytes,
     method: bytes,
@@ -175,38 +177,38 @@ def credentials(
     **changed: bytes,
 ) -> bytes:
     """Build the authorization header line for a challenge, without using the code under test."""
-    algorithm = given.algorithm.removesuffix(b"-sess")
-    hashed = HASHES[algorithm]
+    algorithm = challenge.algorithm.removesuffix(b"-sess")
+    hash_function = HASHES[algorithm]
 
     def h(*parts: bytes) -> bytes:
-        return hashed(b":".join(parts)).hexdigest().encode()
+        return hash_function(b":".join(parts)).hexdigest().encode()
 
-    ha1 = ha1 or h(user, given.realm, password)
-    if given.algorithm.endswith(b"-sess"):
-        ha1 = h(ha1, given.nonce, cnonce)
+    ha1 = ha1 or h(user, challenge.realm, password)
+    if challenge.algorithm.endswith(b"-sess"):
+        ha1 = h(ha1, challenge.nonce, cnonce)
     ha2 = h(method, uri, h(body)) if qop == b"auth-int" else h(method, uri)
     count = b"%08x" % nc
-    middle = (given.nonce, count, cnonce, qop) if qop else (given.nonce,)
-    said = {
+    middle = (challenge.nonce, count, cnonce, qop) if qop else (challenge.nonce,)
+    params = {
         b"username": b'"%b"' % user,
-        b"realm": b'"%b"' % given.realm,
-        b"nonce": b'"%b"' % given.nonce,
+        b"realm": b'"%b"' % challenge.realm,
+        b"nonce": b'"%b"' % challenge.nonce,
         b"uri": b'"%b"' % uri,
         b"response": b'"%b"' % h(ha1, *middle, ha2),
-        b"algorithm": given.algorithm,
+        b"algorithm": challenge.algorithm,
     }
     if qop:
-        said |= {b"qop": qop, b"nc": count, b"cnonce": b'"%b"' % cnonce}
-    said |= {name.encode(): value for name, value in changed.items()}
-    joined = b", ".join(name + b"=" + value for name, value in said.items())
-    return b"%b: Digest %b\r\n" % (given.header, joined)
+        params |= {b"qop": qop, b"nc": count, b"cnonce": b'"%b"' % cnonce}
+    params |= {name.encode(): value for name, value in changed.items()}
+    joined = b", ".join(name + b"=" + value for name, value in params.items())
+    return b"%b: Digest %b\r\n" % (challenge.header, joined)
 
 
 class Phone:
     """A test phone for `user` that sends its datagrams from `source`."""
 
-    def __init__(self, here: World, user: bytes, password: bytes) -> None:
-        self.here = here
+    def __init__(self, world: World, user: bytes, password: bytes) -> None:
+        self.world = world
         self.user = user
         self.password = password
         self.source = PHONE
@@ -218,10 +220,10 @@ class Phone:
     ) -> list[Message]:
         """Send a request and return the messages sent back to this phone."""
         self.cseq += 1
-        sent = self.here.deliver(self.text(method, headers, **options), self.source)
+        sent = self.world.deliver(self.build_request(method, headers, **options), self.source)
         return [datagram.message for datagram in sent if datagram.to.host == self.source.host]
 
-    def text(
+    def build_request(
         self,
         method: bytes,
         headers: bytes = b"",
@@ -232,34 +234,34 @@ class Phone:
         contact: bytes = b"sip:phone@203.0.113.7:5060",
         body: bytes = b"",
     ) -> bytes:
-        own = b"sip:%b@example.com" % self.user
+        aor = b"sip:%b@example.com" % self.user
         return b"".join(
             (
                 b"%b %b SIP/2.0\r\n" % (method, uri),
                 b"Via: SIP/2.0/UDP %b;branch=z9hG4bK%b-%b-%d\r\n"
                 % (PHONE.hostport, self.user.hex().encode(), self.call_id, self.cseq),
-                b"Max-Forwards: 70\r\nFrom: <%b>;tag=1\r\n" % (sender or own),
-                b"To: <%b>\r\nCall-ID: %b\r\n" % (to or own, self.call_id),
+                b"Max-Forwards: 70\r\nFrom: <%b>;tag=1\r\n" % (sender or aor),
+                b"To: <%b>\r\nCall-ID: %b\r\n" % (to or aor, self.call_id),
                 b"CSeq: %d %b\r\nContact: <%b>\r\n" % (self.cseq, method, contact),
                 headers,
                 b"Content-Length: %d\r\n\r\n%b" % (len(body), body),
             )
         )
 
-    def asked(self, method: bytes = b"REGISTER", **options: Any) -> list[Challenge]:
+    def request_challenges(self, method: bytes = b"REGISTER", **options: Any) -> list[Challenge]:
         """Send a request without credentials and return the challenges received."""
-        (answer,) = self.send(method, **options)
-        assert answer.status in (401, 407)
-        return challenges(answer)
+        (response,) = self.send(method, **options)
+        assert response.status in (401, 407)
+        return challenges(response)
 
-    def answering(
-        self, given: Challenge, method: bytes = b"REGISTER", *, nc: int = 1, **changed: Any
+    def authorization(
+        self, challenge: Challenge, method: bytes = b"REGISTER", *, nc: int = 1, **changed: Any
     ) -> bytes:
         """Return the authorization header line for a challenge."""
         uri = changed.pop("target", b"sip:example.com")
-        return credentials(given, self.user, self.password, method, uri, nc=nc, **changed)
+        return credentials(challenge, self.user, self.password, method, uri, nc=nc, **changed)
 
     def register(self, **options: Any) -> int:
         """Register, responding to the challenge, and return the final status code."""
-        challenge = self.asked()[0]
-        return self.send(headers=self.answering(challenge), **options)[-1].status
+        challenge = self.request_challenges()[0]
+        return self.send(headers=self.authorization(challenge), **options)[-1].status

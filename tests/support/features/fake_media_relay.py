@@ -20,7 +20,7 @@ from tests.support.calls.world import Sent, World, address
 from workers.settings.storage import DialogSettings
 
 PORT = re.compile(rb"m=(?:audio|image) (\d+)")
-HELD = b"a=inactive"
+INACTIVE = b"a=inactive"
 
 
 def sdp(port: int, more: str = "") -> str:
@@ -43,35 +43,35 @@ class FakeRelay:
         self.world = world
         self.command_log: list[str] = []
         self.commands: list[dict] = []
-        self.end: dict = {}  # extra fields in the result of a delete command
+        self.delete_result: dict = {}  # extra fields in the result of a delete command
         self.calls: set[bytes] = set()
-        self.silent = False
+        self.is_unresponsive = False
         self.failure = b""
-        self.plays = True
+        self.can_play_media = True
         self.forced_result: Any = None  # if set, the result of every command
-        self.waits = False
-        self.waiting: list[bytes] = []
+        self.defers_responses = False
+        self.pending_commands: list[bytes] = []
 
     def send(self, datagram: bytes) -> None:
-        if self.silent:
+        if self.is_unresponsive:
             self.command_log.append("?")
             return
-        self.waiting.append(datagram)
-        if not self.waits:
-            self.answer()
+        self.pending_commands.append(datagram)
+        if not self.defers_responses:
+            self.respond()
 
-    def answer(self) -> None:
+    def respond(self) -> None:
         """Respond to all queued commands."""
-        waiting, self.waiting = self.waiting, []
+        waiting, self.pending_commands = self.pending_commands, []
         for datagram in waiting:
             cookie, _, body = datagram.partition(b" ")
-            said = (
+            result = (
                 self.handle_command(bencode_loads(body))
                 if self.forced_result is None
                 else self.forced_result
             )
             self.world.worker.features[MediaAnchor].relay_client.on_datagram(
-                cookie + b" " + bencode_dumps(said)
+                cookie + b" " + bencode_dumps(result)
             )
 
     def handle_command(self, command: dict) -> dict:
@@ -87,19 +87,23 @@ class FakeRelay:
             return {"result": "error", "error-reason": self.failure}
         if kind == "delete":
             self.calls.discard(call)
-            return {"result": "ok", **self.end}
+            return {"result": "ok", **self.delete_result}
         if kind.endswith(" media"):
-            return {"result": "ok"} if self.plays else {"result": "error", "error-reason": "none"}
+            return (
+                {"result": "ok"}
+                if self.can_play_media
+                else {"result": "error", "error-reason": "none"}
+            )
         self.calls.add(call)
         assert port is not None
-        moved = text.replace(b" %b " % port[1], b" %d " % (int(port[1]) + 10_000))
+        rewritten = text.replace(b" %b " % port[1], b" %d " % (int(port[1]) + 10_000))
         files = {"recordings": ["/rec/1.pcap"]} if b"record-call" in command else {}
-        return {"result": "ok", "sdp": moved.replace(b"10.0.0.1", b"192.0.2.200"), **files}
+        return {"result": "ok", "sdp": rewritten.replace(b"10.0.0.1", b"192.0.2.200"), **files}
 
     def pop_commands(self) -> list[str]:
         """Return and clear the log of received commands."""
-        told, self.command_log = self.command_log, []
-        return told
+        commands, self.command_log = self.command_log, []
+        return commands
 
 
 class FakeRelaySet:
@@ -108,7 +112,7 @@ class FakeRelaySet:
     def __init__(self, world: World, number: int = 1, music: str = "") -> None:
         self.world, self.music = world, music
         self.table = GatewayTable.create(None, 16)
-        self.engines = [FakeRelay(f"192.0.2.{200 + n}:2223", world) for n in range(number)]
+        self.relays = [FakeRelay(f"192.0.2.{200 + n}:2223", world) for n in range(number)]
         self.start_worker()
 
     def restart(self) -> None:
@@ -118,31 +122,31 @@ class FakeRelaySet:
 
     def start_worker(self) -> None:
         """Connect the current worker to the fake media relays."""
-        by_name = {engine.name: engine for engine in self.engines}
+        by_name = {relay.name: relay for relay in self.relays}
         worker = self.world.worker
-        engines = MediaRelayClient(
+        client = MediaRelayClient(
             worker, self.table, lambda name, data: by_name[name].send(data), "t"
         )
         rows = {name: self.table.find_or_allocate_row(name.encode(), 1) for name in by_name}
-        engines.set_relays(
-            {0: [Gateway(GatewayEntry(name, ""), row) for name, row in rows.items()]}
-        )
-        install_media(worker, MediaAnchor(worker, engines))
+        client.set_relays({0: [Gateway(GatewayEntry(name, ""), row) for name, row in rows.items()]})
+        install_media(worker, MediaAnchor(worker, client))
         worker.features[MediaAnchor].music_file = self.music
 
     @property
-    def engine(self) -> FakeRelay:
-        return self.engines[0]
+    def relay(self) -> FakeRelay:
+        return self.relays[0]
 
 
-class Stage(FakeRelaySet):
+class MediaProxy(FakeRelaySet):
     """A proxy that anchors the media of every call, with its media relays and phones."""
 
     def __init__(
-        self, directory: Path, policy: object = None, engines: int = 1, **options: Any
+        self, directory: Path, policy: object = None, relay_count: int = 1, **options: Any
     ) -> None:
         settings = DialogSettings(enabled=True)
-        super().__init__(World(directory, policy or anchored, dialogs=settings, **options), engines)
+        super().__init__(
+            World(directory, policy or anchored, dialogs=settings, **options), relay_count
+        )
         self.phones: dict[str, ScriptedPhone] = {}
 
     def phone(self, name: str, host: int | str) -> ScriptedPhone:
@@ -152,9 +156,9 @@ class Stage(FakeRelaySet):
         return phone
 
     def send(self, phone: ScriptedPhone, data: bytes) -> list[Sent]:
-        return self.take(self.world.deliver(data, phone.at))
+        return self.deliver(self.world.deliver(data, phone.at))
 
-    def take(self, sent: list[Sent]) -> list[Sent]:
+    def deliver(self, sent: list[Sent]) -> list[Sent]:
         """Deliver the sent messages to the phones and return them."""
         for datagram in sent:
             for phone in self.phones.values():
@@ -163,10 +167,10 @@ class Stage(FakeRelaySet):
         return sent
 
     def wait(self, seconds: float) -> list[Sent]:
-        return self.take(self.world.wait(seconds))
+        return self.deliver(self.world.wait(seconds))
 
 
-def anchoring(*words: Any, **wishes: Any) -> Callable[..., Any]:
+def anchoring(*args: Any, **options: Any) -> Callable[..., Any]:
     """Return a policy that calls `anchor_media` with these arguments for every call."""
 
     async def policy(request) -> None:
@@ -175,7 +179,7 @@ def anchoring(*words: Any, **wishes: Any) -> Callable[..., Any]:
         elif request.in_dialog:
             request.relay()
         else:
-            assert request.anchor_media(*words, **wishes)
+            assert request.anchor_media(*args, **options)
             request.relay(request.lookup())
 
     return policy

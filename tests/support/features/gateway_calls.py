@@ -37,7 +37,7 @@ def challenge(nonce: str = "n1", more: str = "", realm: str = "north") -> dict[s
     return {"Proxy-Authenticate": f'Digest realm="{realm}", nonce="{nonce}", qop="auth"{more}'}
 
 
-def made(tmp_path: Path, policy: str = POLICY) -> PolicyKit:
+def trunk_kit(tmp_path: Path, policy: str = POLICY) -> PolicyKit:
     script = tmp_path / "routing.py"
     script.write_text(policy)
     return PolicyKit(script, gateways=TRUNK)
@@ -56,7 +56,7 @@ def call(kit: PolicyKit) -> Sent:
     return invite
 
 
-def answered(kit: PolicyKit) -> Sent:
+def answered_call(kit: PolicyKit) -> Sent:
     """Set up a call that the gateway answers without a challenge; return the caller's 200."""
     (answer,) = responses(kit.answer(call(kit), 200))
     kit.follow_up(answer, "ACK")
@@ -76,7 +76,7 @@ def calls_on(kit: PolicyKit, name: str) -> int:
 
 
 def callee_sends(
-    kit: PolicyKit, invite: Sent, method: str, number: int, more: str = ""
+    kit: PolicyKit, invite: Sent, method: str, cseq: int, more: str = ""
 ) -> list[Sent]:
     """Send an in-dialog request from the callee and return what the proxy sends."""
     message = invite.message
@@ -85,10 +85,10 @@ def callee_sends(
     source = invite.to.hostport.decode()
     text = (
         f"{method} {target} SIP/2.0\n"
-        f"Via: SIP/2.0/UDP {source};branch=z9hG4bK-callee-{number};rport\n"
+        f"Via: SIP/2.0/UDP {source};branch=z9hG4bK-callee-{cseq};rport\n"
         f"Max-Forwards: 70\n{routes}"
         f"From: {(message.header(TO) or b'').decode()};tag=callee-{invite.to.port}\n"
         f"To: {(message.header(FROM) or b'').decode()}\nCall-ID: {message.call_id.decode()}\n"
-        f"CSeq: {number} {method}\n{more}Content-Length: 0\n"
+        f"CSeq: {cseq} {method}\n{more}Content-Length: 0\n"
     )
     return kit.receive(text, source=source)

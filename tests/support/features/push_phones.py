@@ -30,25 +30,25 @@ class Phones:
         self.kit = PolicyKit(policy)
         self.kit.web.answers[PUSH_SERVICE_PSEUDO_URL] = (200, b"")
         self.table = LocationTable.create(str(directory / "waking.table"), rows)
-        self.open = FlowTable.create(0, 7)
-        self.open.reset()
+        self.flows = FlowTable.create(0, 7)
+        self.flows.reset()
         self.slot = 0
-        self.way: Address | None = None
+        self.mobile_address: Address | None = None
         self.prepare(os.getpid())
 
-    def prepare(self, process: int) -> None:
+    def prepare(self, pid: int) -> None:
         """Set up the worker's listeners, flows, stored requests and push support."""
         worker = self.kit.world.worker
-        here = address("192.0.2.100:5060")
+        listener = address("192.0.2.100:5060")
         worker.identity = ServerIdentity(
-            [here], (b"example.com",), (address_with_transport(here, TCP),)
+            [listener], (b"example.com",), (address_with_transport(listener, TCP),)
         )
         worker.registrar.rules = RegistrarRules(
             [b"example.com"], push=PushRules((b"apns",), 604_800), expires_jitter=0.0
         )
-        worker.flow_tables = FlowTables([self.open])
+        worker.flow_tables = FlowTables([self.flows])
         worker.features[HttpLookupClient] = self.kit.web
-        worker.features[RequestStore] = RequestStore(worker, self.table, process)
+        worker.features[RequestStore] = RequestStore(worker, self.table, pid)
         worker.features[PushNotifier] = PushNotifier(worker, worker.features.get(RequestStore))
 
     def register(
@@ -57,11 +57,11 @@ class Phones:
         """Connect the mobile phone from a new port and register it."""
         self.slot += 1
         if connects:
-            place = address(f"203.0.113.9:{40_000 + self.slot}")
-            flow = self.open.add_connection(
-                self.slot, FIRST_STREAM_LISTENER_ID, TCP, False, 0, place.sockaddr
+            source = address(f"203.0.113.9:{40_000 + self.slot}")
+            flow = self.flows.add_connection(
+                self.slot, FIRST_STREAM_LISTENER_ID, TCP, False, 0, source.sockaddr
             )
-            self.way = address_with_transport(place, TCP, flow)
+            self.mobile_address = address_with_transport(source, TCP, flow)
         text = f"""
             REGISTER sip:example.com SIP/2.0
             Via: SIP/2.0/TCP 10.0.0.7:5060;branch=z9hG4bK-r{self.slot}
@@ -76,15 +76,17 @@ class Phones:
             Content-Length: 0
             """
         data = "\r\n".join(line.strip() for line in text.strip().splitlines()) + "\r\n\r\n"
-        (answer,) = self.kit.world.deliver(data.encode(), self.way, FIRST_STREAM_LISTENER_ID)
-        assert answer.message.status == 200
+        (response,) = self.kit.world.deliver(
+            data.encode(), self.mobile_address, FIRST_STREAM_LISTENER_ID
+        )
+        assert response.message.status == 200
 
     def sleep(self) -> None:
         """Close the mobile phone's connection."""
-        self.open.mark_connection_closed(self.slot)
+        self.flows.mark_connection_closed(self.slot)
 
     @property
-    def waiting(self) -> int:
+    def stored_request_count(self) -> int:
         """The number of stored requests that are waiting for a phone."""
         return len(self.kit.world.worker.features[RequestStore].list_stored_requests())
 
@@ -97,9 +99,11 @@ class Phones:
             if url == PUSH_SERVICE_PSEUDO_URL
         ]
 
-    def goes_to_phone(self, sent: list[Sent]) -> Sent:
+    def sent_to_mobile(self, sent: list[Sent]) -> Sent:
         """Return the only message in `sent` that went to the mobile phone's current connection."""
-        (datagram,) = [sent_message for sent_message in sent if sent_message.to == self.way]
+        (datagram,) = [
+            sent_message for sent_message in sent if sent_message.to == self.mobile_address
+        ]
         return datagram
 
 

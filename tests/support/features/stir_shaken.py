@@ -20,7 +20,7 @@ from workers.testing.policy_kit import PolicyKit
 
 ROOT = issue_ca_certificate("Root")
 INTERMEDIATE = issue_ca_certificate("Intermediate", ROOT)
-OURS, THEIRS = (
+OUR_SIGNER, THEIR_SIGNER = (
     issue_signer_certificate("1234", INTERMEDIATE),
     issue_signer_certificate("567J", INTERMEDIATE),
 )
@@ -60,17 +60,17 @@ dialogs = []
 
 def write_settings(directory: Path, more: str = "") -> Path:
     """Write the configuration file with its key and authorities, and return its path."""
-    (directory / "shaken.key").write_bytes(OURS.key_pem)
+    (directory / "shaken.key").write_bytes(OUR_SIGNER.key_pem)
     (directory / "sti-ca.pem").write_bytes(ROOT.chain_pem)
     (directory / "policy.py").touch()
     (directory / "s.toml").write_text(SETTINGS + more)
     return directory / "s.toml"
 
 
-def claims_of(identity: str, party: CertificateWithKey = OURS) -> dict[str, Any]:
+def claims_of(identity: str, signer: CertificateWithKey = OUR_SIGNER) -> dict[str, Any]:
     """Verify an Identity value's signature with PyJWT, and return its claims."""
     token = identity.partition(";")[0]
-    return jwt.decode(token, party.key.public_key(), ["ES256"], {"verify_iat": False})
+    return jwt.decode(token, signer.key.public_key(), ["ES256"], {"verify_iat": False})
 
 
 def identities(sent: Sent) -> list[str]:
@@ -85,8 +85,8 @@ class Provider:
         steps = textwrap.indent(textwrap.dedent(steps), "    ")
         (directory / "policy.py").write_text(POLICY.format(steps=steps))
         self.kit = PolicyKit(settings=write_settings(directory, settings))
-        self.kit.web.answers[OUR_URL] = (200, OURS.chain_pem)
-        self.kit.web.answers[THEIR_URL] = (200, THEIRS.chain_pem)
+        self.kit.web.answers[OUR_URL] = (200, OUR_SIGNER.chain_pem)
+        self.kit.web.answers[THEIR_URL] = (200, THEIR_SIGNER.chain_pem)
         self.globals = self.kit.world.script.on_request.__globals__
         self.results: list[Any] = self.globals["results"]
 
@@ -95,15 +95,19 @@ class Provider:
         return self.kit.world.worker.wall
 
     def shaken(
-        self, party: CertificateWithKey = THEIRS, url: str = THEIR_URL, **changes: Any
+        self, signer: CertificateWithKey = THEIR_SIGNER, url: str = THEIR_URL, **changes: Any
     ) -> str:
         """Return another provider's Identity value for the default call."""
-        return party.sign_identity_header(url, shaken_claims(CALLER, CALLEE, self.now) | changes)
+        return signer.sign_identity_header(url, shaken_claims(CALLER, CALLEE, self.now) | changes)
 
-    def div(self, old: str, new: str, party: CertificateWithKey = THEIRS, **changes: Any) -> str:
+    def div(
+        self, old: str, new: str, signer: CertificateWithKey = THEIR_SIGNER, **changes: Any
+    ) -> str:
         """Return another provider's Identity value for forwarding the default call."""
         numbers = {"orig": {"tn": CALLER}, "div": {"tn": old}, "dest": {"tn": [new]}}
-        return party.sign_identity_header(THEIR_URL, {"iat": self.now, **numbers, **changes}, "div")
+        return signer.sign_identity_header(
+            THEIR_URL, {"iat": self.now, **numbers, **changes}, "div"
+        )
 
     def call(
         self,

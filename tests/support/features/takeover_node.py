@@ -58,15 +58,15 @@ class Node(PolicyKit):
         self.cluster = SharedClusterState.create(None, 1, ["vip"])
         self.cluster.set_sharing_tag_state(b"vip", 1, True)
         self.world.cluster = self.cluster
-        self._replace_worker(process=100)
+        self._replace_worker(pid=100)
 
-    def _replace_worker(self, process: int) -> None:
+    def _replace_worker(self, pid: int) -> None:
         old = self.world.worker.features
         self.world.start_worker()
         for kind in (Gateways, Authentication):
             self.world.worker.features[kind] = old[kind]
         core = self.world.core
-        self.takeover = CallTakeover(core, process)
+        self.takeover = CallTakeover(core, pid)
         self.takeover.store.rules = DialogTrackingSettings(tag=b"vip", replicated=True)
         self.watcher = self.takeover.virtual_ip_watcher = VirtualIpWatcher(
             core, self.cluster, {b"vip": VIRTUAL_IP}, self.takeover.resume_orphaned_calls

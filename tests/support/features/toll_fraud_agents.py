@@ -36,8 +36,8 @@ class Network(Protocol):
     def send(self, agent: Agent, data: bytes) -> None:
         """Send a message to the server."""
 
-    def until(self, found: Callable[[], Any]) -> Any:
-        """Deliver messages until `found` returns something, or nothing more is to come."""
+    def until(self, condition: Callable[[], Any]) -> Any:
+        """Deliver messages until `condition` returns something, or nothing more is to come."""
 
 
 def values(message: Message, name: str) -> list[str]:
@@ -74,8 +74,10 @@ class Call:
         lines.append(f"Contact: <{contact or self.agent.contact}>")
         response = self._transact(method, lines)
         if response is not None and response.status in (401, 407) and self.agent.password:
-            login = credentials(response, method, self.target, self.agent.user, self.agent.password)
-            response = self._transact(method, [*lines, login])
+            authorization = credentials(
+                response, method, self.target, self.agent.user, self.agent.password
+            )
+            response = self._transact(method, [*lines, authorization])
         return 0 if response is None else response.status
 
     def refer(self, uri: str, replaces: Call | None = None) -> int:
@@ -94,10 +96,12 @@ class Call:
         expected = 180 if agent.stops_at_ringing else 200
 
         def responses() -> list[Message]:
-            return [m for m in agent.seen if m.status >= expected and m.branch == branch.encode()]
+            return [
+                m for m in agent.received if m.status >= expected and m.branch == branch.encode()
+            ]
 
-        found = agent.network.until(responses)
-        response: Message | None = found[-1] if found else None
+        matching = agent.network.until(responses)
+        response: Message | None = matching[-1] if matching else None
         if response is None or method != "INVITE":
             return response
         if response.status >= 300:
@@ -115,7 +119,7 @@ class Call:
         agent = self.agent
         head = [
             f"{method} {self.target} SIP/2.0",
-            f"Via: SIP/2.0/UDP {agent.place};branch={branch}",
+            f"Via: SIP/2.0/UDP {agent.hostport};branch={branch}",
         ]
         head += ["Max-Forwards: 70", f"From: {self.local}", f"To: {to}"]
         head += [f"Call-ID: {self.call_id}", f"CSeq: {self.cseq} {method}", *lines]
@@ -129,14 +133,14 @@ class Agent:
         self, network: Network, host: str, user: str = "", domain: str = "", port: int = 5060
     ) -> None:
         self.network, self.host, self.user, self.domain = network, host, user, domain
-        self.place = f"{host}:{port}"
+        self.hostport = f"{host}:{port}"
         self.aor = f"sip:{user or '+4940111111'}@{domain or 'elsewhere.example'}"
-        self.contact = f"sip:{user or 'peer'}@{self.place}"
+        self.contact = f"sip:{user or 'peer'}@{self.hostport}"
         self.password = PASSWORD if domain else ""
         self.status = 200
         self.response_contact = ""  # instead of `contact`
         self.stops_at_ringing = False
-        self.seen: list[Message] = []
+        self.received: list[Message] = []
         self.calls: list[Call] = []  # incoming ones
         network.attach(self)
 
@@ -161,7 +165,7 @@ class Agent:
     def requests(self, *methods: str) -> list[Message]:
         """Return the requests received so far; with `methods`, only those."""
         self.network.until(lambda: True)
-        return [m for m in self.seen if m.is_request and (not methods or m.method in methods)]
+        return [m for m in self.received if m.is_request and (not methods or m.method in methods)]
 
     def numbers(self) -> list[str]:
         """Return the user parts of the INVITEs received, re-INVITEs included."""
@@ -170,8 +174,8 @@ class Agent:
     def receive(self, data: bytes) -> None:
         """Store a message and respond if it is a request."""
         message = parse(data)
-        is_new = all(each.data != data for each in self.seen)
-        self.seen += [message] * is_new
+        is_new = all(each.data != data for each in self.received)
+        self.received += [message] * is_new
         if not message.is_request or message.method == "ACK":
             return
         to, status = values(message, "To")[0], 202 if message.method == "REFER" else 200
@@ -239,14 +243,14 @@ class Site:
 
     def attach(self, agent: Agent) -> None:
         """Deliver the messages for the agent's address to it."""
-        self.agents[agent.place] = agent
+        self.agents[agent.hostport] = agent
 
     def send(self, agent: Agent, data: bytes) -> None:
         """Hand a message to the server."""
-        self._queue += self.kit.world.deliver(data, address(agent.place))
+        self._queue += self.kit.world.deliver(data, address(agent.hostport))
 
-    def until(self, found: Callable[[], Any]) -> Any:
-        """Deliver messages until none is left; return what `found` returns then."""
+    def until(self, condition: Callable[[], Any]) -> Any:
+        """Deliver messages until none is left; return what `condition` returns then."""
         self._queue += self.kit.world.collect() + self.kit.world.wait(0.01)
         while self._queue:
             sent = self._queue.pop(0)
@@ -255,7 +259,7 @@ class Site:
                 agent.receive(sent.data)
             if not self._queue:
                 self._queue += self.kit.world.wait(0.01)
-        return found()
+        return condition()
 
     def wait(self, seconds: float) -> None:
         """Let time pass, and do what is due in the dialogs as the timekeeper would ask for."""
@@ -280,6 +284,6 @@ class Site:
 
 
 INNER_VIA = "Via: SIP/2.0/UDP 10.0.0.5;branch=z9hG4bK-inner"
-DEFAULT = (ROOT / "conf/routing.py").read_text()
-RESIDENTIAL = (ROOT / "conf/examples/residential.py").read_text()
-HIDING = tutorial_policy().replace("request.record_route()", "request.hide(call_id=True)")
+DEFAULT_POLICY = (ROOT / "conf/routing.py").read_text()
+RESIDENTIAL_POLICY = (ROOT / "conf/examples/residential.py").read_text()
+HIDING_POLICY = tutorial_policy().replace("request.record_route()", "request.hide(call_id=True)")

@@ -22,27 +22,27 @@ from workers.runtime.child import ChildProcessContext
 from workers.settings.file import load_config
 from workers.udp import process as udp_worker
 
-BEAT_MS = 100
+HEARTBEAT_MS = 100
 
 
 def echo(child: ChildProcessContext) -> int:
     """Reply to each datagram with this process's PID, or misbehave as it requests."""
-    member = socket.socket(fileno=child.sockets[0][0])
+    sock = socket.socket(fileno=child.sockets[0][0])
     poll = select.poll()
-    for fd in (member.fileno(), child.stop_fd, child.supervisor_liveness_fd):
+    for fd in (sock.fileno(), child.stop_fd, child.supervisor_liveness_fd):
         poll.register(fd, select.POLLIN)
     while True:
         child.heartbeat()
-        for fd, _ in poll.poll(BEAT_MS):
-            if fd != member.fileno():
-                member.detach()
+        for fd, _ in poll.poll(HEARTBEAT_MS):
+            if fd != sock.fileno():
+                sock.detach()
                 return 0
-            data, source = member.recvfrom(2_048)
-            if answer := obey(child, data):
-                member.sendto(answer, source)
+            data, source = sock.recvfrom(2_048)
+            if response := run_command(child, data):
+                sock.sendto(response, source)
 
 
-def obey(child: ChildProcessContext, data: bytes) -> bytes:
+def run_command(child: ChildProcessContext, data: bytes) -> bytes:
     if data == b"crash":
         raise ZeroDivisionError("told to")
     if data == b"segv":
@@ -57,18 +57,18 @@ def obey(child: ChildProcessContext, data: bytes) -> bytes:
     return str(os.getpid()).encode()
 
 
-def deaf(child: ChildProcessContext) -> int:
+def ignore_stop(child: ChildProcessContext) -> int:
     """Keep sending heartbeats and ignore the request to stop."""
     while True:
         child.heartbeat()
-        select.poll().poll(BEAT_MS)
+        select.poll().poll(HEARTBEAT_MS)
 
 
-def refuse(child: ChildProcessContext) -> int:
+def fail_at_startup(child: ChildProcessContext) -> int:
     raise SipherdError("the policy does not compile.")
 
 
-def never_up(child: ChildProcessContext) -> int:
+def crash_at_startup(child: ChildProcessContext) -> int:
     os.kill(os.getpid(), signal.SIGKILL)
     return 0
 
@@ -76,9 +76,9 @@ def never_up(child: ChildProcessContext) -> int:
 WORKERS = {
     "sip": udp_worker.run,
     "echo": echo,
-    "deaf": deaf,
-    "refuse": refuse,
-    "never_up": never_up,
+    "deaf": ignore_stop,
+    "refuse": fail_at_startup,
+    "never_up": crash_at_startup,
 }
 
 

@@ -6,11 +6,11 @@ from tests.support.servers.process_harness import Server, wait_for
 from workers.control.health import HealthStatus, check_health
 
 
-def wait_for_health(server: Server, status: HealthStatus, words: str) -> str:
-    """Wait for a health status whose reason contains `words`, and return the reason."""
+def wait_for_health(server: Server, status: HealthStatus, text: str) -> str:
+    """Wait for a health status whose reason contains `text`, and return the reason."""
 
-    def found() -> str:
-        seen = check_health(server.runtime_dir)
-        return seen.reason if seen.status is status and words in seen.reason else ""
+    def matching_reason() -> str:
+        health = check_health(server.runtime_dir)
+        return health.reason if health.status is status and text in health.reason else ""
 
-    return str(wait_for(found))
+    return str(wait_for(matching_reason))

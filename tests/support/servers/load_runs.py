@@ -14,7 +14,7 @@ WAIT_TIMEOUT_S = 600  # a safety timeout, not a performance target
 
 def run(script: str, *options: object) -> dict[str, Any]:
     """Run a load test, assert that it passes, and return its report."""
-    done = subprocess.run(
+    result = subprocess.run(
         [sys.executable, "-m", f"loadtests.{script}", *map(str, options)],
         cwd=PROJECT_ROOT,
         capture_output=True,
@@ -22,7 +22,7 @@ def run(script: str, *options: object) -> dict[str, Any]:
         timeout=WAIT_TIMEOUT_S,
         check=False,
     )
-    assert "{" in done.stdout, f"{script}: {done.stdout}\n{done.stderr[-4000:]}"
-    report: dict[str, Any] = parse_last_json_line(done.stdout)
-    assert done.returncode == 0, json.dumps(report, indent=1) + done.stderr[-2000:]
+    assert "{" in result.stdout, f"{script}: {result.stdout}\n{result.stderr[-4000:]}"
+    report: dict[str, Any] = parse_last_json_line(result.stdout)
+    assert result.returncode == 0, json.dumps(report, indent=1) + result.stderr[-2000:]
     return report

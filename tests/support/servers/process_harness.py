@@ -39,13 +39,15 @@ class Server(PreloadedServer):
 
     def launch(self) -> Self:
         self.log_path.touch()
-        words = [str(HERE / "echo_server.py"), str(self.config_path), self.worker]
+        arguments = [str(HERE / "echo_server.py"), str(self.config_path), self.worker]
         environment = {**os.environ, "PYTHONPATH": str(self.program)}
         if self.program == SOURCES:
-            self.process = shared_fork_server().start(words, self.log_path, environment)
+            self.process = shared_fork_server().start(arguments, self.log_path, environment)
             return self
         with self.log_path.open("ab") as log:
-            self.process = subprocess.Popen([sys.executable, *words], stderr=log, env=environment)
+            self.process = subprocess.Popen(
+                [sys.executable, *arguments], stderr=log, env=environment
+            )
         return self
 
     def children(self) -> dict[str, int]:
@@ -55,10 +57,10 @@ class Server(PreloadedServer):
     def workers(self) -> list[int]:
         """Return the PIDs of the three workers, waiting until none is being replaced."""
 
-        def found() -> list[int]:
+        def worker_pids() -> list[int]:
             return [pid for title, pid in sorted(self.children().items()) if "worker" in title]
 
-        return list(wait_for(lambda: pids if len(pids := found()) == 3 else None))
+        return list(wait_for(lambda: pids if len(pids := worker_pids()) == 3 else None))
 
     def client(self) -> socket.socket:
         client = socket.socket(socket.AF_INET, socket.SOCK_DGRAM)
@@ -76,11 +78,11 @@ class Server(PreloadedServer):
         raise AssertionError(f"no client reaches {pid}")
 
 
-Make = Callable[..., Server]
+ServerFactory = Callable[..., Server]
 
 
-def ask_pid(client: socket.socket, what: bytes = b"pid") -> int:
-    client.send(what)
+def ask_pid(client: socket.socket, command: bytes = b"pid") -> int:
+    client.send(command)
     return int(client.recv(100))
 
 
@@ -108,6 +110,6 @@ SHORT_TIMEOUT_SETTINGS = SETTINGS.replace("hang_seconds = 10", "hang_seconds = 1
 )
 
 
-def value(server, table, key):
+def table_value(server, table, key):
     rows = server.ctl("table_list", table)["Records"]
     return {row["key"]: row["value"] for row in rows}.get(key)

@@ -12,7 +12,7 @@ from pathlib import Path
 
 from tests.support.servers.process_harness import SOURCES, START_TIMEOUT_S
 
-PAGE = (SOURCES / "docs" / "provider.md").read_text()
+GUIDE = (SOURCES / "docs" / "provider.md").read_text()
 ADDRESSES = {
     "192.0.2.10": "127.0.1.10",
     "192.0.2.11": "127.0.1.11",
@@ -49,7 +49,7 @@ class Machine:
         self.directory = directory
         self.address = address
         self.port = port
-        self.place = SOURCES  # the reader's current directory
+        self.cwd = SOURCES  # the reader's current directory
         for name in (
             "bin",
             "etc/sipherd",
@@ -69,10 +69,10 @@ class Machine:
         text = re.sub(r"(?<![\w.])/(etc|opt|usr|var)/", rf"{self.directory}/\1/", text)
         text = text.replace("./package", "package").replace("192.0.2.100", self.address)
         text = re.sub(r"sip:(203\.0\.113\.\d|192\.0\.2\.20)", rf"sip:\1:{self.port}", text)
-        for written, ours in ADDRESSES.items():
-            text = re.sub(rf"{re.escape(written)}(?!\d)", ours, text)
-        for number, written in enumerate(("5060", "5061", "5555")):
-            text = text.replace(f":{written}", f":{self.port + number}")
+        for documented, local in ADDRESSES.items():
+            text = re.sub(rf"{re.escape(documented)}(?!\d)", local, text)
+        for number, documented in enumerate(("5060", "5061", "5555")):
+            text = text.replace(f":{documented}", f":{self.port + number}")
         return text
 
     def run(self, commands: str) -> str:
@@ -84,10 +84,10 @@ class Machine:
             "BIN": f"{self.directory}/bin",
             "ETC": f"{self.directory}/etc",
         }
-        words = ["bash", "-e", "-c", f"{self.localize(commands)}\npwd >$ROOT/place"]
-        done = subprocess.run(
-            words,
-            cwd=self.place,
+        argv = ["bash", "-e", "-c", f"{self.localize(commands)}\npwd >$ROOT/place"]
+        result = subprocess.run(
+            argv,
+            cwd=self.cwd,
             env=environment,
             capture_output=True,
             text=True,
@@ -95,27 +95,31 @@ class Machine:
             check=False,
         )
         log = self.directory / "log"
-        assert done.returncode == 0, (done.stdout, done.stderr, log.exists() and log.read_text())
-        self.place = Path((self.directory / "place").read_text().strip())
-        return done.stdout
+        assert result.returncode == 0, (
+            result.stdout,
+            result.stderr,
+            log.exists() and log.read_text(),
+        )
+        self.cwd = Path((self.directory / "place").read_text().strip())
+        return result.stdout
 
-    def follow(self, *titles: str) -> None:
+    def run_sections(self, *titles: str) -> None:
         """Write the files and run the commands of these sections."""
         for title in titles:
-            for name, text, commands in parts(title):
+            for name, text, commands in section_steps(title):
                 if name:
-                    (self.place / name).write_text(self.localize(text))
+                    (self.cwd / name).write_text(self.localize(text))
                 else:
                     self.run(commands)
 
 
-def parts(title: str) -> Iterator[tuple[str, str, str]]:
+def section_steps(title: str) -> Iterator[tuple[str, str, str]]:
     """Yield (name, text, commands) for each file or command block of a section."""
-    section = re.search(rf"^## {title}\n(.*?)(?=^## |\Z)", PAGE, re.MULTILINE | re.DOTALL)
+    section = re.search(rf"^## {title}\n(.*?)(?=^## |\Z)", GUIDE, re.MULTILINE | re.DOTALL)
     assert section, title
-    found = re.finditer(
+    matches = re.finditer(
         r"^`([\w.]+)`:\n\n```\w+\n(.*?)^```|((?:^ {4}[^\n]*\n)+)",
         section[1],
         re.MULTILINE | re.DOTALL,
     )
-    return ((match[1], match[2], textwrap.dedent(match[3] or "")) for match in found)
+    return ((match[1], match[2], textwrap.dedent(match[3] or "")) for match in matches)

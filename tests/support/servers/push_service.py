@@ -15,8 +15,8 @@ class App(StreamPhone):
     def __init__(self, user: str, server: tuple[str, int], transport: str = "TCP") -> None:
         super().__init__(user, server, transport)
         push = f"pn-provider=apns;pn-param={TOPIC};pn-prid=00fc13ad-{user}"
-        place = f"{user}@{self.address};transport={transport.lower()}"
-        self.contact = f"<sip:{place};{push}>;+sip.pnsreg"
+        address = f"{user}@{self.address};transport={transport.lower()}"
+        self.contact = f"<sip:{address};{push}>;+sip.pnsreg"
 
     def wake_up(self) -> str:
         """Register from a new port and return the 200. An INVITE that arrives first is queued."""

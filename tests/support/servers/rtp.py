@@ -33,10 +33,10 @@ class RtpEndpoint:
         text = SDP.replace("23998", str(port))
         return text.replace("IP4 127.0.0.1", f"IP6 {host}") if ":" in host else text
 
-    def set_remote_from_sdp(self, got: Packet) -> None:
+    def set_remote_from_sdp(self, message: Packet) -> None:
         """Take the remote media address from a message's SDP."""
-        address = re.search(r"c=IN IP[46] (\S+)", got.body)
-        port = re.search(r"m=audio (\d+)", got.body)
+        address = re.search(r"c=IN IP[46] (\S+)", message.body)
+        port = re.search(r"m=audio (\d+)", message.body)
         assert address
         assert port
         self.to = (address[1], int(port[1]))
@@ -52,45 +52,45 @@ class RtpEndpoint:
             return self.sock.recv(2000)[1] & 0x7F
         return -1
 
-    def receives_from(self, other: RtpEndpoint) -> bool:
-        """Send RTP from `other` and return True if this socket receives it."""
+    def receives_from(self, sender: RtpEndpoint) -> bool:
+        """Send RTP from `sender` and return True if this socket receives it."""
         for _ in range(100):
-            other.send_rtp()
+            sender.send_rtp()
             with suppress(TimeoutError):
-                return self.sock.recv(2000)[12:13] == other.mark
+                return self.sock.recv(2000)[12:13] == sender.mark
         return False
 
 
-def has_two_way_audio(one: RtpEndpoint, other: RtpEndpoint) -> bool:
+def has_two_way_audio(first: RtpEndpoint, second: RtpEndpoint) -> bool:
     """Return True if RTP flows in both directions."""
-    return one.receives_from(other) and other.receives_from(one)
+    return first.receives_from(second) and second.receives_from(first)
 
 
 def establish_media_call(
-    caller: Phone, callee: Phone, one: RtpEndpoint, other: RtpEndpoint
+    caller: Phone, callee: Phone, caller_rtp: RtpEndpoint, callee_rtp: RtpEndpoint
 ) -> Call:
     """Set up a call and assert that RTP flows in both directions."""
-    invite = caller.invite(callee.user, body=one.sdp)
+    invite = caller.invite(callee.user, body=caller_rtp.sdp)
     caller.send(invite)
     packet = callee.expect(method="INVITE")
-    other.set_remote_from_sdp(packet)
-    callee.respond(packet, 200, "OK", body=other.sdp)
+    callee_rtp.set_remote_from_sdp(packet)
+    callee.respond(packet, 200, "OK", body=callee_rtp.sdp)
     answer = caller.expect(200, "INVITE")
-    one.set_remote_from_sdp(answer)
+    caller_rtp.set_remote_from_sdp(answer)
     caller.send(caller.build_in_dialog_request("ACK", invite, answer, cseq=caller.cseq))
     callee.expect(method="ACK")
-    assert has_two_way_audio(one, other)
+    assert has_two_way_audio(caller_rtp, callee_rtp)
     return invite, packet, answer
 
 
-def relay_settings(*engines: Rtpengine) -> str:
+def relay_settings(*relays: Rtpengine) -> str:
     """Return the settings of a server that uses these media relays."""
     return (
         '[routing]\nscript = "policy.py"\n[dialog]\nenabled = true\ncdr_file = "cdr"\n'
-        f"[media]\nrtpengine = {json.dumps([engine.address for engine in engines])}\n"
+        f"[media]\nrtpengine = {json.dumps([relay.address for relay in relays])}\n"
     )
 
 
-def are_relays_idle(engines: list[Rtpengine]) -> bool:
+def are_relays_idle(relays: list[Rtpengine]) -> bool:
     """Return True if no media relay has any call."""
-    return not any(engine.active_call_ids() for engine in engines)
+    return not any(relay.active_call_ids() for relay in relays)

@@ -34,8 +34,8 @@ class StreamPhone(Phone):
             self.sock = insecure_tls_context().wrap_socket(self.sock)
         self.ws = WSConnection(ConnectionType.CLIENT) if self.transport in ("WS", "WSS") else None
         if self.ws:
-            asked = Request(host="sip.test", target="/", subprotocols=["sip"])
-            self.sock.sendall(self.ws.send(asked))
+            upgrade = Request(host="sip.test", target="/", subprotocols=["sip"])
+            self.sock.sendall(self.ws.send(upgrade))
             self.ws.receive_data(self.sock.recv(65_536))
             next(self.ws.events())
 
@@ -61,10 +61,10 @@ class StreamPhone(Phone):
         if self.ws is None:
             return self.framer.feed(data)
         self.ws.receive_data(data)
-        found = []
+        messages = []
         for event in self.ws.events():
             if isinstance(event, Ping):
                 self.sock.sendall(self.ws.send(event.response()))
             elif isinstance(event, Message):
-                found.append(event.data.encode())
-        return found
+                messages.append(event.data.encode())
+        return messages

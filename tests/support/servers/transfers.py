@@ -13,36 +13,36 @@ from tests.support.servers.rtp import RtpEndpoint
 from workers.control.commands.b2b import SESSION_STATE_BRIDGED
 
 
-def records(server: Sipherd) -> list[dict[str, Any]]:
+def read_cdrs(server: Sipherd) -> list[dict[str, Any]]:
     """Return the CDRs, ordered by start time."""
     path = server.directory / "calls.json"
     lines = path.read_text().splitlines() if path.exists() else []
     return sorted(map(json.loads, lines), key=lambda call: call["start"])
 
 
-def expect_history(server: Sipherd, about: str, words: str) -> None:
+def expect_history(server: Sipherd, about: str, text: str) -> None:
     """Wait for text in the history, which is updated after the CDR is written."""
 
-    def told() -> str:
+    def history() -> str:
         return "\n".join(each["event"] for each in server.ctl("history", about=about)["events"])
 
-    assert wait_until(lambda: words in told(), 20, 0.1), told()
+    assert wait_until(lambda: text in history(), 20, 0.1), history()
 
 
 def expect_bridged(server: Sipherd, party: Party) -> None:
     """Wait until the transfer to a party is complete, including the transferor's BYE."""
 
     def states() -> list[int]:
-        found = server.ctl("b2b_list")["Tuples"]
-        return [each["state"] for each in found if party.user in str(each["BRIDGE_ENTITIES"])]
+        sessions = server.ctl("b2b_list")["Tuples"]
+        return [each["state"] for each in sessions if party.user in str(each["BRIDGE_ENTITIES"])]
 
     assert wait_until(lambda: states() == [SESSION_STATE_BRIDGED], 20, 0.1), states()
 
 
-def learn(ear: RtpEndpoint, message: Packet) -> None:
+def update_remote_media(rtp: RtpEndpoint, message: Packet) -> None:
     """Update the remote media address if the message has an SDP body."""
     if message.body:
-        ear.set_remote_from_sdp(message)
+        rtp.set_remote_from_sdp(message)
 
 
 def refer(phone: Phone, call: Dialog, to: str) -> None:
@@ -53,9 +53,9 @@ def refer(phone: Phone, call: Dialog, to: str) -> None:
     phone.respond(phone.expect(method="NOTIFY"), 200, "OK")
 
 
-def answer_reinvite(phone: Phone, ear: RtpEndpoint) -> None:
+def answer_reinvite(phone: Phone, rtp: RtpEndpoint) -> None:
     """Expect a re-INVITE and answer it."""
     packet = phone.expect(method="INVITE")
-    learn(ear, packet)
-    phone.respond(packet, 200, "OK", body=ear.sdp)
-    learn(ear, phone.expect(method="ACK"))
+    update_remote_media(rtp, packet)
+    phone.respond(packet, 200, "OK", body=rtp.sdp)
+    update_remote_media(rtp, phone.expect(method="ACK"))

@@ -11,8 +11,8 @@ from loadtests.phones.phone import WAIT_TIMEOUT_S
 
 def are_replaced(server: Sipherd, workers: list[int]) -> bool:
     """Return True if all these workers have been replaced."""
-    found = server.worker_pids()
-    return len(found) == len(workers) and not set(found) & set(workers)
+    current = server.worker_pids()
+    return len(current) == len(workers) and not set(current) & set(workers)
 
 
 def replace_workers(server: Sipherd) -> None:

@@ -55,14 +55,17 @@ def end(pid: int) -> None:
     assert wait(pid) == -signal.SIGKILL
 
 
-def sum_in_parallel(count: int, act: Callable[[int], int]) -> int:
-    """Run `act` in `count` concurrent processes and return the sum of their results."""
+def sum_in_parallel(count: int, action: Callable[[int], int]) -> int:
+    """Run `action` in `count` concurrent processes and return the sum of their results."""
     read, write = os.pipe()
-    pids = [spawn(lambda each=each: os.write(write, b"%d\n" % act(each))) for each in range(count)]
+    pids = [
+        spawn(lambda index=index: os.write(write, b"%d\n" % action(index)))
+        for index in range(count)
+    ]
     assert [wait(pid) for pid in pids] == [0] * count
     os.close(write)
-    with os.fdopen(read) as told:
-        return sum(map(int, told))
+    with os.fdopen(read) as results:
+        return sum(map(int, results))
 
 
 def killed_at(store: int, action: Callable[..., object], *arguments: object) -> bool:
@@ -81,21 +84,21 @@ def killed_at(store: int, action: Callable[..., object], *arguments: object) -> 
     return status != 0
 
 
-def crash_points(least: int) -> Iterator[Callable[..., bool]]:
+def crash_points(min_stores: int) -> Iterator[Callable[..., bool]]:
     """Yield runners that kill an action at store 1, 2, ... until the action completes.
 
-    Assert that the action needs more than `least` stores.
+    Assert that the action needs more than `min_stores` stores.
     """
-    store, dies = 0, [True]
+    store, was_killed = 0, [True]
 
     def kill(action: Callable[..., object], *arguments: object) -> bool:
-        dies[0] = killed_at(store, action, *arguments)
-        return dies[0]
+        was_killed[0] = killed_at(store, action, *arguments)
+        return was_killed[0]
 
-    while dies[0]:
+    while was_killed[0]:
         store += 1
         yield kill
-    assert store > least
+    assert store > min_stores
 
 
 @contextmanager
@@ -113,5 +116,5 @@ def child_processes(*actions: Callable[[], object]) -> Iterator[list[int]]:
 def colliding_keys(table: SharedHashTable, count: int, bucket: int = 5) -> list[bytes]:
     """Return `count` keys that all hash to the same bucket."""
     keys = (b"u%d@example.com" % number for number in range(1_000_000))
-    alike = (key for key in keys if table.hash_key(key) & table.bucket_mask == bucket)
-    return list(islice(alike, count))
+    colliding = (key for key in keys if table.hash_key(key) & table.bucket_mask == bucket)
+    return list(islice(colliding, count))

@@ -11,14 +11,14 @@ class RacingTable(FileTable):
     """A table that simulates another worker committing between a read and a commit."""
 
     FILE_KIND = b"location"
-    overtake: Callable[[], object] | None = None
-    times = 0
+    competing_write: Callable[[], object] | None = None
+    race_count = 0
 
     def read(self, key: bytes) -> bytes | None:
-        found = super().read(key)
-        if self.times and self.overtake is not None:
-            overtake, self.overtake = self.overtake, None
-            overtake()
-            self.overtake = overtake
-            self.times -= 1
-        return found
+        payload = super().read(key)
+        if self.race_count and self.competing_write is not None:
+            write, self.competing_write = self.competing_write, None
+            write()
+            self.competing_write = write
+            self.race_count -= 1
+        return payload

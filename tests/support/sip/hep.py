@@ -14,9 +14,9 @@ SIZES = {1: 1, 2: 1, 3: 4, 4: 4, 5: 16, 6: 16, 7: 2, 8: 2, 9: 4, 10: 4, 11: 1, 1
 class CapturedMessage:
     """A captured SIP message with its HEP metadata."""
 
-    way: str  # "127.0.0.1:5060 -> 127.0.0.1:5062"
+    direction: str  # "127.0.0.1:5060 -> 127.0.0.1:5062"
     protocol: int
-    moment: float
+    timestamp: float
     node: int
     call_id: str
     message: bytes
@@ -29,12 +29,12 @@ class CapturedMessage:
 
 def split(stream: bytes) -> tuple[list[bytes], bytes]:
     """Split a byte stream into complete HEP packets and the remainder."""
-    found = []
+    packets = []
     while len(stream) >= 6 and len(stream) >= (length := int.from_bytes(stream[4:6], "big")):
         assert stream[:4] == b"HEP3"
-        found.append(stream[:length])
+        packets.append(stream[:length])
         stream = stream[length:]
-    return found, stream
+    return packets, stream
 
 
 def read(packet: bytes) -> CapturedMessage:
@@ -42,24 +42,24 @@ def read(packet: bytes) -> CapturedMessage:
     assert packet[:4] == b"HEP3"
     assert int.from_bytes(packet[4:6], "big") == len(packet)
     chunks: dict[int, bytes] = {}
-    at = 6
-    while at < len(packet):
-        vendor, kind, length = struct.unpack_from(">HHH", packet, at)
+    offset = 6
+    while offset < len(packet):
+        vendor, kind, length = struct.unpack_from(">HHH", packet, offset)
         assert vendor == 0
         assert length >= 6
         assert kind not in chunks
-        chunks[kind] = packet[at + 6 : at + length]
+        chunks[kind] = packet[offset + 6 : offset + length]
         assert len(chunks[kind]) == SIZES.get(kind, length - 6)
-        at += length
+        offset += length
     assert chunks[11] == b"\x01"  # SIP
     family, source, to = (2, 3, 4) if chunks[1] == b"\x02" else (10, 5, 6)
-    ends = [
+    endpoints = [
         f"{socket.inet_ntop(family, chunks[host])}:{int.from_bytes(chunks[port], 'big')}"
         for host, port in ((source, 7), (to, 8))
     ]
     number = {kind: int.from_bytes(chunks[kind], "big") for kind in (2, 9, 10, 12)}
     return CapturedMessage(
-        " -> ".join(ends),
+        " -> ".join(endpoints),
         number[2],
         number[9] + number[10] / 1e6,
         number[12],
@@ -77,7 +77,7 @@ class Collector:
         self.sock.bind(("127.0.0.1", 0))
         self.sock.settimeout(timeout_s)
         self.port = int(self.sock.getsockname()[1])
-        self.copies: list[CapturedMessage] = []
+        self.captured: list[CapturedMessage] = []
         self.rest = b""
 
     def __enter__(self) -> Self:
@@ -97,12 +97,14 @@ class Collector:
 
     def wait_for_line(self, line: str, count: int = 1) -> list[CapturedMessage]:
         """Wait for `count` messages whose start line begins with `line`; return all so far."""
-        while sum(copy.line.startswith(line) for copy in self.copies) < count:
+        while sum(copy.line.startswith(line) for copy in self.captured) < count:
             try:
                 data = self.sock.recv(65_535)
             except TimeoutError:
-                raise AssertionError([f"{one.way} {one.line}" for one in self.copies]) from None
+                raise AssertionError(
+                    [f"{one.direction} {one.line}" for one in self.captured]
+                ) from None
             assert data, "the sender closed the connection"
             packets, self.rest = split(self.rest + data)
-            self.copies += map(read, packets)
-        return self.copies
+            self.captured += map(read, packets)
+        return self.captured

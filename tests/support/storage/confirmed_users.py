@@ -5,6 +5,6 @@ from __future__ import annotations
 from loadtests.phones.wire import Packet
 
 
-def confirmed_users(answer: Packet) -> set[str]:
+def confirmed_users(response: Packet) -> set[str]:
     """Return the user that a response confirms as registered, if it is a 200."""
-    return {answer.get("call-id").removeprefix("call-")} if answer.status == 200 else set()
+    return {response.get("call-id").removeprefix("call-")} if response.status == 200 else set()

@@ -35,14 +35,14 @@ class Server:
     """A fake store: the current primary and a lagging replica."""
 
     def __init__(self) -> None:
-        self.serving = Contents()
+        self.primary = Contents()
         self.replica = Contents()
 
     def replicate(self) -> None:
-        self.replica = Contents(self.serving)
+        self.replica = Contents(self.primary)
 
     def fail_over(self) -> None:
-        self.serving = Contents(self.replica)
+        self.primary = Contents(self.replica)
 
 
 class MemoryStore(KeyValueLocationStore):
@@ -54,40 +54,40 @@ class MemoryStore(KeyValueLocationStore):
         super().__init__("redis://memory", LOG)
         self.server = server
         self.is_cut = False
-        self.loses_answers = False
+        self.loses_responses = False
         self.has_complete_feed = True  # False if the change log has lost entries
         self.max_feed_entries = 1_000
-        self.told: Contents | None = None
+        self.connected_to: Contents | None = None
 
     def is_available(self) -> bool:
         return True
 
     def connect(self) -> str:
-        self.told = self.server.serving
+        self.connected_to = self.server.primary
         self.contents()
-        return self.told.run_id
+        return self.connected_to.run_id
 
     def disconnect(self) -> None:
-        self.told = None
+        self.connected_to = None
 
     def contents(self) -> Contents:
-        if self.is_cut or self.told is not self.server.serving:
+        if self.is_cut or self.connected_to is not self.server.primary:
             raise ConnectionError("cut off")
-        return self.server.serving
+        return self.server.primary
 
     def compare_and_set(self, changes: Sequence[ConditionalDocumentWrite]) -> dict[bytes, bytes]:
-        held, others = self.contents(), {}
-        for aor, before, document in changes:
-            found = held.documents.get(aor, b"")
-            if read_document_version(found) == before:
-                held.documents[aor] = document.json_text
-                held.written.append((aor, document.version))
+        contents, conflicts = self.contents(), {}
+        for aor, expected_version, document in changes:
+            current = contents.documents.get(aor, b"")
+            if read_document_version(current) == expected_version:
+                contents.documents[aor] = document.json_text
+                contents.written.append((aor, document.version))
             else:
-                others[aor] = found
-        if self.loses_answers:
-            self.loses_answers = False
+                conflicts[aor] = current
+        if self.loses_responses:
+            self.loses_responses = False
             raise ConnectionError("no answer")
-        return others
+        return conflicts
 
     def read_documents(self, aors: Sequence[bytes]) -> list[bytes]:
         return [self.contents().documents.get(aor, b"") for aor in aors]
@@ -104,8 +104,8 @@ class MemoryStore(KeyValueLocationStore):
 
     def read_change_feed(self, feed_position: str) -> ChangeFeedBatch:
         written = self.contents().written[: int(feed_position) + self.max_feed_entries]
-        news = dict(written[int(feed_position) :]) if self.has_complete_feed else {}
-        return ChangeFeedBatch(news, str(len(written)), self.has_complete_feed)
+        changes = dict(written[int(feed_position) :]) if self.has_complete_feed else {}
+        return ChangeFeedBatch(changes, str(len(written)), self.has_complete_feed)
 
     @classmethod
     def find_unsafe_server_settings(cls, url: str) -> list[str]:
@@ -127,5 +127,5 @@ def put(server: Server, *bindings: Binding, key: bytes = ALICE) -> None:
     """Write a document to the store as another node would."""
     record = encode([*bindings])
     document = encode_location_document(record, compute_document_version(record), 7_200)
-    server.serving.documents[key] = document.json_text
-    server.serving.written.append((key, document.version))
+    server.primary.documents[key] = document.json_text
+    server.primary.written.append((key, document.version))

@@ -35,7 +35,7 @@ LOG: Any = SimpleNamespace(**dict.fromkeys(LEVELS, lambda *_, **__: None))
 Connect = Callable[[Any], tuple[Any, MirroredTable[Any]]]
 
 
-NO_ROOM = ("row not loaded", {"reason": "location table full", "rows": 15, "capacity": 5})
+TABLE_FULL_ERROR = ("row not loaded", {"reason": "location table full", "rows": 15, "capacity": 5})
 
 
 class Node:
@@ -55,8 +55,8 @@ class Node:
 
     def start(self, is_cut: bool = False) -> None:
         """Simulate a new storage process on the same table."""
-        self.counted: Counter[int | str] = Counter()  # statistics and heartbeats
-        counters = SimpleNamespace(add=lambda column, n=1: self.counted.update({column: n}))
+        self.counts: Counter[int | str] = Counter()  # statistics and heartbeats
+        counters = SimpleNamespace(add=lambda column, n=1: self.counts.update({column: n}))
         config = SimpleNamespace(
             max_registration_seconds=7_200,
             registrar=SimpleNamespace(match_call_id=False, max_expires=7_200),
@@ -72,14 +72,14 @@ class Node:
                 read_row=lambda _: SimpleNamespace(started_at=time.time()),
             ),
         )
-        alive = {
-            name: partial(self.counted.update, [name])
+        heartbeats = {
+            name: partial(self.counts.update, [name])
             for name in ("heartbeat", "heartbeat_without_reload")
         }
         self.errors: list[tuple[str, dict[str, Any]]] = []
-        told = {"error": lambda event, **fields: self.errors.append((event, fields))}
-        log = SimpleNamespace(**vars(LOG) | told)
-        child = SimpleNamespace(config=config, tables=tables, log=log, process_row=0, **alive)
+        error_hook = {"error": lambda event, **fields: self.errors.append((event, fields))}
+        log = SimpleNamespace(**vars(LOG) | error_hook)
+        child = SimpleNamespace(config=config, tables=tables, log=log, process_row=0, **heartbeats)
         self.database, self.mirror = self.connect(child)
         self.database.is_cut = is_cut
 
@@ -116,29 +116,29 @@ class Network:
     """Two nodes, their database, and the registration state confirmed to the phones."""
 
     def __init__(
-        self, connect: Connect, directory: Path, chance: random.Random, through: bool
+        self, connect: Connect, directory: Path, rng: random.Random, is_write_through: bool
     ) -> None:
-        self.chance, self.through = chance, through
+        self.rng, self.is_write_through = rng, is_write_through
         self.nodes = [Node(number, connect, directory) for number in (1, 2)]
         self.clock, self.cseq = HybridClock(), 0
         # per user: the acceptable values of "is registered"
         self.acceptable_states: dict[str, set[bool]] = {}
 
-    def phone(self) -> None:
+    def random_register(self) -> None:
         """Register or unregister a random user at a random node.
 
         If the phone gets no response, either state is acceptable.
         """
-        node, user = self.chance.choice(self.nodes), self.chance.choice(USERS)
-        comes = self.chance.random() < 0.6
-        is_star = not comes and self.chance.random() < 0.5
-        self.register(node, user, comes, "*" if is_star else f"<sip:{user}@192.0.2.7>")
+        node, user = self.rng.choice(self.nodes), self.rng.choice(USERS)
+        registers = self.rng.random() < 0.6
+        is_star = not registers and self.rng.random() < 0.5
+        self.register(node, user, registers, "*" if is_star else f"<sip:{user}@192.0.2.7>")
 
-    def register(self, node: Node, user: str, comes: bool, contact: str) -> None:
+    def register(self, node: Node, user: str, registers: bool, contact: str) -> None:
         """Send one REGISTER to `node` and record the acceptable outcome."""
         self.cseq += 1
         request = REGISTER.format(
-            user=user, cseq=self.cseq, contact=contact, expires=3_600 if comes else 0
+            user=user, cseq=self.cseq, contact=contact, expires=3_600 if registers else 0
         )
         rules = RegistrarRules([b"example.com"], replicated=True, node=node.number)
         now_ms = time.time_ns() // 1_000_000
@@ -149,15 +149,15 @@ class Network:
         assert result.status == 200
         if node.mirror.is_in_sync:  # simulate the change ring
             node.mirror.queue_changed_keys([f"{user}@example.com".encode()])
-        if not self.through or node.write():
-            self.acceptable_states[user] = {comes}
+        if not self.is_write_through or node.write():
+            self.acceptable_states[user] = {registers}
         else:
-            self.acceptable_states.setdefault(user, {False}).add(comes)
+            self.acceptable_states.setdefault(user, {False}).add(registers)
 
     def random_event(self) -> None:
         """Disconnect, reconnect, restart or run a random node."""
-        node = self.chance.choice(self.nodes)
-        kind = self.chance.randrange(5)
+        node = self.rng.choice(self.nodes)
+        kind = self.rng.randrange(5)
         if kind == 0:
             node.database.is_cut = True
         elif kind == 1:

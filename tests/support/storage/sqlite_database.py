@@ -16,11 +16,11 @@ from proxy.registrar.binding import Binding
 from workers.storage.mirror import SqlMirror
 from workers.storage.setup import create_tables
 
-LOST, DEADLOCK, SLOW, UNCLEAR = 2006, 1213, 1317, 1792
+CONNECTION_LOST, DEADLOCK, QUERY_INTERRUPTED, READ_ONLY_TRANSACTION = 2006, 1213, 1317, 1792
 
 
 def lose_connection(_: Any) -> None:
-    raise DBAPIError("COMMIT", {}, Exception(LOST, "words"))
+    raise DBAPIError("COMMIT", {}, Exception(CONNECTION_LOST, "words"))
 
 
 NOW = int(time.time())
@@ -36,11 +36,11 @@ def phone(contact: bytes, flow: int = 0) -> Binding:
 
 def execute(mirror: SqlMirror, statement: str) -> list[Any]:
     """Run `statement` as another database client and return the first result column."""
-    with closing(sqlite3.connect(str(mirror.database.url.database))) as plain, plain:
-        return [row[0] for row in plain.execute(statement)]
+    with closing(sqlite3.connect(str(mirror.database.url.database))) as connection, connection:
+        return [row[0] for row in connection.execute(statement)]
 
 
-def look_again(mirror: SqlMirror) -> None:
+def rescan(mirror: SqlMirror) -> None:
     mirror.start_rescan()
     while mirror.continue_rescan():
         pass

@@ -32,7 +32,7 @@ REQUEST = (
     b"OPTIONS sip:example.com SIP/2.0\r\nVia: SIP/2.0/TCP 192.0.2.9;branch=z9hG4bK%d\r\n"
     b"Call-ID: %d\r\nCSeq: 1 OPTIONS\r\nContent-Length: 0\r\n\r\n"
 )
-ANSWER = (
+RESPONSE = (
     b"SIP/2.0 200 OK\r\nVia: SIP/2.0/TCP 192.0.2.9;branch=z9hG4bK%d;received=127.0.0.1\r\n"
     b"Call-ID: %d\r\nCSeq: 1 OPTIONS\r\nContent-Length: 0\r\n\r\n"
 )
@@ -55,7 +55,7 @@ class QuietLog:
         self.warnings.append((event, details))
 
 
-class Counted:
+class FakeCounters:
     """Fake counters backed by a dict."""
 
     def __init__(self) -> None:
@@ -88,7 +88,7 @@ class Workers:
         child = SimpleNamespace(tables=tables, process_row=0, inbox_eventfds=eventfds)
         self.delivery = WorkerDispatcher(child)
 
-    def listen(self) -> None:
+    def drain_inbox(self) -> None:
         for listener, sockaddr, received_ns, data in self.inbox.pop_batch(1_000):
             if listener == INTERNAL_MESSAGE_LISTENER_ID:
                 self.returned.append(data.removeprefix(UNSENT))
@@ -98,12 +98,12 @@ class Workers:
 
     @property
     def messages(self) -> list[tuple[Address, bytes]]:
-        self.listen()
+        self.drain_inbox()
         return self.received
 
     @property
     def unsent(self) -> list[bytes]:
-        self.listen()
+        self.drain_inbox()
         return self.returned
 
 
@@ -120,7 +120,7 @@ class Harness:
     ) -> None:
         self.settings = values = StreamSettings(**settings)
         self.workers = Workers(workers)
-        self.counters = Counted()
+        self.counters = FakeCounters()
         self.flows = FlowTable.create(0, 7)
         self.flows.reset()
         self.mailbox = Mailbox.open(1 << 20)
@@ -129,7 +129,7 @@ class Harness:
         listener = StreamListener(
             FIRST_STREAM_LISTENER_ID, transport, Endpoint(host, self.port), sock
         )
-        bounds = StreamLimits(
+        limits = StreamLimits(
             values.connections,
             values.per_source,
             values.handshakes,
@@ -146,7 +146,7 @@ class Harness:
             self.mailbox,
             self.workers.delivery,
             (listener,),
-            ConnectionAdmission(bounds),
+            ConnectionAdmission(limits),
             ConnectionHandshaker(values, None if tls is None else TlsContexts(tls)),
             self.counters,
             self.log,
@@ -159,7 +159,7 @@ class Harness:
             self.loop.run_iteration(self.events)
             self.events = wait_epoll(self.loop.poll_fd, 0.01)
 
-    def call(self) -> socket.socket:
+    def connect(self) -> socket.socket:
         """Connect a client socket and let the loop accept it."""
         phone = socket.create_connection(("127.0.0.1", self.port))
         phone.settimeout(5)
@@ -181,11 +181,11 @@ class Harness:
 
 @contextlib.contextmanager
 def harness(**settings: Any) -> Iterator[Harness]:
-    made = Harness(**settings)
+    loop_harness = Harness(**settings)
     try:
-        yield made
+        yield loop_harness
     finally:
-        made.close()
+        loop_harness.close()
 
 
 def from_ring(address: Address) -> Address:

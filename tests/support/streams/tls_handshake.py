@@ -12,14 +12,14 @@ def phone_context() -> ssl.SSLContext:
     return context
 
 
-def meet(
+def handshake(
     server: ssl.SSLContext, phone: ssl.SSLContext, session: ssl.SSLSession | None = None
 ) -> ssl.SSLObject:
     """Run a TLS handshake in memory and return the phone's end."""
-    there, back = ssl.MemoryBIO(), ssl.MemoryBIO()
+    to_server, to_phone = ssl.MemoryBIO(), ssl.MemoryBIO()
     ends = [
-        phone.wrap_bio(back, there, session=session),
-        server.wrap_bio(there, back, server_side=True),
+        phone.wrap_bio(to_phone, to_server, session=session),
+        server.wrap_bio(to_server, to_phone, server_side=True),
     ]
     for _ in range(4):
         for end in ends:

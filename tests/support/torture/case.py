@@ -10,15 +10,15 @@ from proxy.sip.message import Message
 
 @dataclass(frozen=True)
 class Case:
-    """A torture message. `verdict` is 0 if it must parse, otherwise the rejection status.
+    """A torture message. `parse_status` is 0 if it must parse, otherwise the rejection status.
 
-    `answer` is the status that the whole server should send for a parsed message: 0 to process it,
+    `response_status` is the status that the whole server should send for a parsed message: 0 to process it,
     -1 to drop it. `check` tests the parsed message further.
     """
 
     name: str
     section: str
-    verdict: int
+    parse_status: int
     data: bytes
-    answer: int = 0
+    response_status: int = 0
     check: Callable[[Message], bool] | None = None

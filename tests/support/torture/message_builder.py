@@ -14,7 +14,7 @@ SDP = (
     b"v=0\r\no=ann 7 7 IN IP4 192.0.2.61\r\ns=-\r\nc=IN IP4 192.0.2.61\r\nt=0 0\r\n"
     b"m=audio 40000 RTP/AVP 0\r\n"
 )
-COMMON = """\
+DEFAULT_HEADERS = """\
 Via: SIP/2.0/UDP host7.example.net:5062;branch=z9hG4bK-{name}
 Max-Forwards: 70
 From: <sip:ann@example.net>;tag=f-{name}
@@ -23,16 +23,18 @@ Call-ID: {name}.own@host7.example.net
 """
 
 
-def plain(name: str, first: str, rest: str, body: bytes = b"") -> bytes:
+def build_message(name: str, start_line: str, rest: str, body: bytes = b"") -> bytes:
     """Build a message with the default headers followed by `rest`."""
-    return wire(first + "\n" + COMMON.replace("{name}", name) + rest.lstrip("\n"), body)
+    return wire(
+        start_line + "\n" + DEFAULT_HEADERS.replace("{name}", name) + rest.lstrip("\n"), body
+    )
 
 
 def make_case(
     name: str,
     section: str,
-    verdict: int,
-    first: str,
+    parse_status: int,
+    start_line: str,
     rest: str,
     body: bytes = b"",
     *,
@@ -41,10 +43,10 @@ def make_case(
 ) -> Case:
     """Build a `Case` with the default headers; `swap` replaces a piece of their text."""
     old, new = (text.encode() for text in swap)
-    data = plain(name, first, rest, body)
+    data = build_message(name, start_line, rest, body)
     if old not in data:
         raise ValueError(old)
-    return Case(name, section, verdict, data.replace(old, new, 1) if old else data, **more)
+    return Case(name, section, parse_status, data.replace(old, new, 1) if old else data, **more)
 
 
 def contact(message: Message) -> bytes:
@@ -53,5 +55,5 @@ def contact(message: Message) -> bytes:
 
 OPTIONS = "OPTIONS sip:ben@example.com SIP/2.0"
 INVITE = "INVITE sip:ben@example.com SIP/2.0"
-CSEQ_O = "CSeq: 8 OPTIONS\nContent-Length: 0\n"
-CSEQ_I = "CSeq: 8 INVITE\nContent-Length: 0\n"
+OPTIONS_CSEQ = "CSeq: 8 OPTIONS\nContent-Length: 0\n"
+INVITE_CSEQ = "CSeq: 8 INVITE\nContent-Length: 0\n"

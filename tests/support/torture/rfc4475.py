@@ -5,7 +5,7 @@ from proxy.sip.headers import parse_contacts
 from proxy.sip.uri import aor_key, parse_uri
 from tests.support.sip.wire import wire
 from tests.support.torture.case import Case
-from tests.support.torture.message_builder import SDP, contact, make_case, plain
+from tests.support.torture.message_builder import SDP, build_message, contact, make_case
 
 WSINV = wire(
     """
@@ -92,7 +92,7 @@ LONGREQ = wire(
     + "Content-Type: application/sdp\nl: {length}\n",
     SDP,
 )
-DBLREQ = plain(
+DBLREQ = build_message(
     "dblreq",
     "REGISTER sip:example.com SIP/2.0",
     """
@@ -100,7 +100,9 @@ CSeq: 8 REGISTER
 Contact: <sip:ann@host7.example.net>
 Content-Length: 0
 """,
-) + plain("second", "INVITE sip:ben@example.com SIP/2.0", "CSeq: 1 INVITE\nContent-Length: 0\n")
+) + build_message(
+    "second", "INVITE sip:ben@example.com SIP/2.0", "CSeq: 1 INVITE\nContent-Length: 0\n"
+)
 MPART = (
     b"--zq7\r\nContent-Type: text/plain\r\n\r\nhello\r\n--zq7\r\n"
     b"Content-Type: application/octet-stream\r\nContent-Transfer-Encoding: binary\r\n\r\n"

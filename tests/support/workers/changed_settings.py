@@ -7,7 +7,7 @@ from typing import Any
 
 from workers.settings.sections import Config
 
-IDLE: Any = SimpleNamespace(  # a loop that reads nothing
+IDLE_LOOP: Any = SimpleNamespace(  # a loop that reads nothing
     set_flood_guard=lambda guard: None,
     dispatcher=SimpleNamespace(owns_call_id=lambda call_id: True),
     sockets=[SimpleNamespace(anycast_router=None)],

@@ -22,7 +22,7 @@ from workers.tables.shared_files import open_shared_tables
 class Lines(list[str]):
     """Log sink that collects the lines in a list."""
 
-    def take(self, line: bytes) -> bool:
+    def write(self, line: bytes) -> bool:
         self.append(line.decode())
         return True
 
@@ -52,14 +52,14 @@ def lines() -> Lines:
 @pytest.fixture
 def log(lines: Lines) -> Iterator[Log]:
     levels = SharedLogLevels("debug")
-    yield Log(LoggerSettings("test", 0, False), levels, lines.take)
+    yield Log(LoggerSettings("test", 0, False), levels, lines.write)
     os.close(levels.fd)
 
 
 @pytest.fixture
 def child(config: Config, log: Log) -> Iterator[ChildProcessContext]:
-    page, board = SharedLogLevels(), SharedConfigReloadState()
-    bell = os.eventfd(0, os.EFD_NONBLOCK)
+    log_levels, reload_state = SharedLogLevels(), SharedConfigReloadState()
+    wakeup_fd = os.eventfd(0, os.EFD_NONBLOCK)
     tables = open_shared_tables(config, log)
     tables.process_table.claim_row(0, os.getpid(), "supervisor", 1_000)
     tables.process_table.claim_row(3, 4_242, "udp worker 1", 1_001)
@@ -75,21 +75,21 @@ def child(config: Config, log: Log) -> Iterator[ChildProcessContext]:
         next_worker_sockets=[],
         listeners=[],
         inbox_eventfds=[-1 for _ in tables.inboxes],  # no worker needs a wakeup
-        wakeup_fd=bell,
+        wakeup_fd=wakeup_fd,
         tables=tables,
         stop_fd=-1,
         supervisor_liveness_fd=-1,
         secret=b"s" * 32,
         log=log,
-        log_levels=page,
-        config_reload_state=board,
+        log_levels=log_levels,
+        config_reload_state=reload_state,
         predecessor_last_heartbeat_at=0.0,
         policy_bytecode=b"",
         stream_tables=None,
         clusterer_mailbox=None,
     )
     tables.close(clean=True)
-    for fd in (page.fd, board.fd, bell):
+    for fd in (log_levels.fd, reload_state.fd, wakeup_fd):
         os.close(fd)
 
 

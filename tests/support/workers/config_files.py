@@ -22,7 +22,7 @@ def config_errors(tmp_path: Path, text: str) -> list[str]:
     return [error.removeprefix(f"{file}:").removesuffix(".") for error in caught.value.errors]
 
 
-def loaded(tmp_path: Path, text: str) -> Config:
+def load_config_text(tmp_path: Path, text: str) -> Config:
     file = tmp_path / "s.toml"
     file.write_text(text)
     return load_config(file)

@@ -16,15 +16,17 @@ from workers.settings.value_types import Endpoint
 UNUSED_PID = 1 << 23  # no process has this PID
 
 
-def called(capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch, *words: str) -> Any:
-    monkeypatch.setattr("sys.argv", ["sipherd", *words])
+def run_cli(
+    capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch, *arguments: str
+) -> Any:
+    monkeypatch.setattr("sys.argv", ["sipherd", *arguments])
     monkeypatch.setattr(
         "workers.cli.quick_commands.raise_priority", lambda: None
     )  # the raised priority would outlast the test
-    with pytest.raises(SystemExit) as ended:
+    with pytest.raises(SystemExit) as exit_info:
         cli.main()
     out, err = capsys.readouterr()
-    return ended.value.code or 0, out, err
+    return exit_info.value.code or 0, out, err
 
 
 ADDRESS = Endpoint(host="127.0.0.1", port=9100)
@@ -33,13 +35,13 @@ ADDRESS = Endpoint(host="127.0.0.1", port=9100)
 def raw_http_response(endpoint: MetricsEndpoint, request: bytes, source: str = "") -> bytes:
     """Send `request` to `endpoint` and return the raw HTTP response."""
 
-    async def talk() -> bytes:
-        ours, theirs = socket.socketpair()
-        with ours, theirs:
-            theirs.sendall(request)
-            stream = BufferedSocketStream(ours)
+    async def exchange() -> bytes:
+        server, client = socket.socketpair()
+        with server, client:
+            client.sendall(request)
+            stream = BufferedSocketStream(server)
             stream.peer_ip = source
             await endpoint.handle_connection(stream)
-            return theirs.recv(1 << 20)
+            return client.recv(1 << 20)
 
-    return asyncio.run(talk())
+    return asyncio.run(exchange())

@@ -16,8 +16,8 @@ from loadtests.machine.ports import free_port
 class DnsServer:
     """DNS server that answers from `zone`.
 
-    It ignores names in `silent`, returns SERVFAIL for names in `broken`, and sets the truncation
-    flag over UDP for names in `long`.
+    It ignores names in `ignored_names`, returns SERVFAIL for names in `servfail_names`, and sets the truncation
+    flag over UDP for names in `truncated_names`.
     """
 
     def __init__(self) -> None:
@@ -25,37 +25,37 @@ class DnsServer:
         self.socket.bind(("127.0.0.1", free_port()))
         self.address = f"127.0.0.1:{self.socket.getsockname()[1]}"
         self.zone: dict[tuple[str, str], list[str]] = {}
-        self.silent: set[str] = set()
-        self.broken: set[str] = set()
-        self.long: set[str] = set()
+        self.ignored_names: set[str] = set()
+        self.servfail_names: set[str] = set()
+        self.truncated_names: set[str] = set()
         self.ttl = 60
         self.negative_ttl = 0
-        self.asked: list[tuple[str, str]] = []
+        self.queries: list[tuple[str, str]] = []
 
     def handle(self) -> None:
         data, source = self.socket.recvfrom(4096)
-        if answer := self.answer(data):
-            self.socket.sendto(answer, source)
+        if response := self.build_response(data):
+            self.socket.sendto(response, source)
 
-    def answer(self, data: bytes, by_tcp: bool = False) -> bytes:
+    def build_response(self, data: bytes, by_tcp: bool = False) -> bytes:
         query = dns.message.from_wire(data)
         name = query.question[0].name.to_text(omit_final_dot=True).lower()
         kind = dns.rdatatype.to_text(query.question[0].rdtype)
-        self.asked.append((name, kind))
-        if name in self.silent:
+        self.queries.append((name, kind))
+        if name in self.ignored_names:
             return b""
-        answer = dns.message.make_response(query)
-        answer.flags |= dns.flags.RA
+        response = dns.message.make_response(query)
+        response.flags |= dns.flags.RA
         records = self.zone.get((name, kind))
-        if name in self.long and not by_tcp:
-            answer.flags |= dns.flags.TC
-        elif name in self.broken:
-            answer.set_rcode(dns.rcode.SERVFAIL)
+        if name in self.truncated_names and not by_tcp:
+            response.flags |= dns.flags.TC
+        elif name in self.servfail_names:
+            response.set_rcode(dns.rcode.SERVFAIL)
         elif records:
-            answer.answer.append(dns.rrset.from_text(name + ".", self.ttl, "IN", kind, *records))
-        elif not any(known == name for known, _ in self.zone):
-            answer.set_rcode(dns.rcode.NXDOMAIN)
+            response.answer.append(dns.rrset.from_text(name + ".", self.ttl, "IN", kind, *records))
+        elif not any(zone_name == name for zone_name, _ in self.zone):
+            response.set_rcode(dns.rcode.NXDOMAIN)
             soa = f"ns.example. me.example. 1 1 1 1 {self.negative_ttl}"
             authority = dns.rrset.from_text("example.", self.negative_ttl, "IN", "SOA", soa)
-            answer.authority += [authority] if self.negative_ttl else []
-        return answer.to_wire()
+            response.authority += [authority] if self.negative_ttl else []
+        return response.to_wire()

@@ -40,7 +40,7 @@ def address(
     return message(kind, body + local + attributes)
 
 
-def completed(*messages: bytes) -> LocalAddressTable:
+def table_after_dump(*messages: bytes) -> LocalAddressTable:
     """Return an address table after a complete dump that contains `messages`."""
     table = LocalAddressTable()
     assert not table.is_complete

@@ -19,7 +19,7 @@ RECORDED = Path(__file__).parents[2] / "released"
 PROGRAM_DIRECTORY, PORT = "/var/lib/sipherd", 5060  # where the recorded servers ran
 
 
-class Running:
+class ReleasedServer:
     """Recorded upgrade state of a released server, with descriptors opened in this process."""
 
     def __init__(self, archive: Path, directory: Path) -> None:
@@ -35,23 +35,23 @@ class Running:
             text = (directory / name).read_text().replace(PROGRAM_DIRECTORY, str(directory))
             (directory / name).write_text(text.replace(f":{PORT}", f":{self.port}"))
         self.config = load_config(directory / "sipherd.toml")
-        self.form = json.loads((directory / "state.json").read_text())
-        self.state = UpgradeState.model_validate(self.with_descriptors(dict(self.form)))
+        self.raw_state = json.loads((directory / "state.json").read_text())
+        self.state = UpgradeState.model_validate(self.with_descriptors(dict(self.raw_state)))
 
-    def with_descriptors(self, form: dict[str, Any]) -> dict[str, Any]:
-        events = {name: [self.event() for _ in fds] for name, fds in form["events"].items()}
-        children = [{**child, "stop_fd": self.event()} for child in form["children"]]
-        return form | {
+    def with_descriptors(self, raw_state: dict[str, Any]) -> dict[str, Any]:
+        events = {name: [self.event() for _ in fds] for name, fds in raw_state["events"].items()}
+        children = [{**child, "stop_fd": self.event()} for child in raw_state["children"]]
+        return raw_state | {
             "pid": os.getpid(),
             "lock": self.open("sipherd.toml"),
-            "files": {name: self.open(name) for name in form["files"]},
+            "files": {name: self.open(name) for name in raw_state["files"]},
             "sockets": {
-                name: [self.socket() for _ in fds] for name, fds in form["sockets"].items()
+                name: [self.socket() for _ in fds] for name, fds in raw_state["sockets"].items()
             },
             "events": events,
-            "pipes": {name: os.pipe2(os.O_NONBLOCK) for name in form["pipes"]},
+            "pipes": {name: os.pipe2(os.O_NONBLOCK) for name in raw_state["pipes"]},
             "children": children,
-            "before": form["before"] | {"area": SharedConfigReloadState().fd},
+            "before": raw_state["before"] | {"area": SharedConfigReloadState().fd},
         }
 
     def open(self, name: str) -> int:

@@ -31,11 +31,11 @@ class World:
         self.systemd_notifier = SystemdNotifier()
         self.log_lines: list[tuple[str, dict[str, object]]] = []
         self.killed: list[int] = []
-        self.hurried: list[int] = []
+        self.reprioritised_pids: list[int] = []
         self.child_nice_value = 7
-        self.fork_fails: Exception | None = None
-        say = lambda event, **fields: self.log_lines.append((event, fields))  # noqa: E731
-        self.log = SimpleNamespace(notice=say, warning=say, error=say)
+        self.fork_error: Exception | None = None
+        record = lambda event, **fields: self.log_lines.append((event, fields))  # noqa: E731
+        self.log = SimpleNamespace(notice=record, warning=record, error=record)
         count = SimpleNamespace(add=lambda column: None)
         self.tables = SimpleNamespace(
             reload_outcome=SharedByteString.create(),
@@ -53,15 +53,15 @@ class World:
             tick=lambda now: None,
             apply_target_worker_count=lambda: None,
         )
-        self.changes = ReloadUpgradeScheduler(self, self, self.generations, self.slots)  # type: ignore[arg-type]
+        self.scheduler = ReloadUpgradeScheduler(self, self, self.generations, self.slots)  # type: ignore[arg-type]
         self.now = 0.0
-        self.trials = 0
+        self.validation_count = 0
         self.validation_output_fd = -1
 
     def fork(self, child: Any) -> int:
-        if self.fork_fails:
-            raise self.fork_fails
-        self.trials += 1
+        if self.fork_error:
+            raise self.fork_error
+        self.validation_count += 1
         assert child.args[0].args == (
             self.config_reload_state,
             self.config,
@@ -72,11 +72,11 @@ class World:
         self.validation_output_fd = os.dup(child.args[1])
         return 77
 
-    def kill(self, pid: int, number: int) -> None:
+    def kill(self, pid: int, signal: int) -> None:
         self.killed.append(pid)
 
     def restore_scheduling(self, pid: int) -> None:
-        self.hurried.append(pid)
+        self.reprioritised_pids.append(pid)
 
     def wake_all_children(self) -> None:
         pass
@@ -84,59 +84,61 @@ class World:
     def apply_revision(self, revision: ConfigRevision) -> None:
         self.config = revision.config
 
-    def tick(self, later: float = 0.0) -> None:
-        self.now += later
-        self.changes.tick(self.now)
+    def tick(self, seconds: float = 0.0) -> None:
+        self.now += seconds
+        self.scheduler.tick(self.now)
 
-    def answers(self, *some: Process) -> None:
+    def poll_children(self, *children: Process) -> None:
         """Run some or all children on the offer, then the supervisor on their replies."""
-        for child in some or self.children:
-            child.look()
+        for child in children or self.children:
+            child.poll()
         self.tick()
 
-    def tried(self, found: ConfigRevision | None, status: int = 0, said: bytes = b"") -> None:
+    def request_reload(
+        self, revision: ConfigRevision | None, status: int = 0, output: bytes = b""
+    ) -> None:
         """Request a reload whose trial run ends with this result."""
-        self.changes.queue_reload()
+        self.scheduler.queue_reload()
         self.tick()
-        if found is not None:
-            self.config_reload_state.store_revision(found)
-        self.trial_ends(ProcessExit(77, status), said)
+        if revision is not None:
+            self.config_reload_state.store_revision(revision)
+        self.end_validation(ProcessExit(77, status), output)
 
-    def trial_ends(self, exit: ProcessExit, said: bytes = b"") -> None:
-        os.write(self.validation_output_fd, said)
+    def end_validation(self, exit: ProcessExit, output: bytes = b"") -> None:
+        os.write(self.validation_output_fd, output)
         os.close(self.validation_output_fd)
-        self.changes.on_process_exit(exit)
+        self.scheduler.on_process_exit(exit)
         self.tick()
 
     @property
-    def reasons(self) -> list[object]:
+    def rejection_reasons(self) -> list[object]:
         return [fields["reason"] for event, fields in self.log_lines if event == "reload refused"]
 
 
 class Process:
     """Fake child process, as its `ConfigReloadApplier` sees it."""
 
-    def __init__(self, board: SharedConfigReloadState, row: int) -> None:
+    def __init__(self, reload_state: SharedConfigReloadState, row: int) -> None:
         self.config = OLD
         self.policy_bytecode = CODE
         self.row = row
-        self.willing = True
+        self.accepts_reload = True
         self.is_busy = False
         self.commits = 0
         self.log = SimpleNamespace(error=lambda event, **fields: None)
-        self.follower = ConfigReloadApplier(board, row)
+        self.applier = ConfigReloadApplier(reload_state, row)
 
     def prepare_reload(self, candidate: Any) -> Any:
         assert candidate.config is not self.config
-        if not self.willing:
+        if not self.accepts_reload:
             raise ZeroDivisionError
         return None if self.is_busy else self.commit
 
     def commit(self) -> None:
         self.commits += self.config is not OLD  # the new configuration must already be in place
 
-    def look(self) -> None:
-        self.follower.poll(self)  # type: ignore[arg-type]
+    def poll(self) -> None:
+        self.applier.poll(self)  # type: ignore[arg-type]
 
 
 def slot(row: int) -> ChildSlot:

@@ -76,7 +76,7 @@ def test_server_exposes_lookup_profiles_and_pipes(kit):
 
 def test_server_lookup_includes_phones_that_do_not_allow_invite(kit):
     bob = ScriptedPhone("bob", address("192.0.2.2:5060"))
-    kit.world.core.policy = policies.with_registrar(policies.mute)
+    kit.world.core.policy = policies.with_registrar(policies.no_response)
     kit.world.deliver(bob.register(headers="Allow: MESSAGE"), bob.at)
     assert len(Task(kit.world.worker).lookup("sip:bob@example.com")) == 1
 

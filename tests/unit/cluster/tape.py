@@ -23,9 +23,9 @@ from proxy.versions.hlc import HybridClock
 from tests.support.cluster.manual_cluster import WALL, ManualCluster
 from tests.support.cluster.simulated_calls import next_record
 from tests.support.cluster.simulated_store import (
+    CODECS,
     DESTINATIONS,
     DIALOGS,
-    FORMS,
     LOCATION,
     MemoryStore,
 )
@@ -42,12 +42,12 @@ class Recorder(ManualCluster):
 
     def __init__(self) -> None:
         self.kept: list[bytes] = []
-        super().__init__(secret_fingerprint=MARK, tables=tuple(FORMS))
+        super().__init__(secret_fingerprint=MARK, tables=tuple(CODECS))
 
-    def carry(self, source: int, target: int, data: bytes) -> None:
+    def deliver(self, source: int, target: int, data: bytes) -> None:
         if source == 1:
             self.kept.append(data)
-        super().carry(source, target, data)
+        super().deliver(source, target, data)
 
     def commit(self, table: int, key: bytes, body: bytes) -> None:
         self.stores[1].commit(table, key, body, "edge")
@@ -143,7 +143,7 @@ class Player:
 
     def __init__(self) -> None:
         settings = ClusterProtocolSettings(
-            node=2, peers=(1,), tables=tuple(FORMS), tags=("vip",), secret_fingerprint=MARK
+            node=2, peers=(1,), tables=tuple(CODECS), tags=("vip",), secret_fingerprint=MARK
         )
         self.store = MemoryStore(1_000)
         self.cluster = Cluster(settings, self.store, HybridClock(), 1)

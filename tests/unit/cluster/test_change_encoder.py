@@ -14,7 +14,7 @@ from proxy.limits import bounds
 from proxy.registrar.binding import Binding, decode, encode
 from proxy.registrar.layout import DELTA_RECORD_FORMAT_VERSION
 from tests.support.cluster.manual_cluster import ManualCluster
-from tests.support.cluster.simulated_store import DESTINATIONS, FORMS, LOCATION
+from tests.support.cluster.simulated_store import CODECS, DESTINATIONS, LOCATION
 
 
 def key_of(number: int) -> bytes:
@@ -23,7 +23,7 @@ def key_of(number: int) -> bytes:
 
 def telling_of(states: list[tuple[int, bytes, bytes | None]], start: int = 2**40) -> ChangeEncoder:
     """Return an encoder that has been given `states` in one iteration."""
-    telling = ChangeEncoder(AntiEntropyDigests(), FORMS, set())
+    telling = ChangeEncoder(AntiEntropyDigests(), CODECS, set())
     take(telling, states, start)
     return telling
 
@@ -106,7 +106,7 @@ def test_a_batch_ends_with_the_record_that_fills_it():
 
 
 def test_disabled_table_advances_the_position_but_sends_no_records():
-    telling = ChangeEncoder(AntiEntropyDigests(), FORMS, {DESTINATIONS})
+    telling = ChangeEncoder(AntiEntropyDigests(), CODECS, {DESTINATIONS})
     states = [
         (DESTINATIONS, key_of(1), encode_live_record(5, 1, b"state")),
         (LOCATION, b"alice@example.com", phone(5)),
@@ -138,7 +138,7 @@ def test_a_brief_record_is_counted_with_the_batch_that_it_fills():
         b"%d@example.com" % number for number in range(bounds.MAX_REPLICATION_BATCH_RECORDS + 1)
     ]
     disabled: set[int] = set()
-    telling, counted = ChangeEncoder(AntiEntropyDigests(), FORMS, disabled), []
+    telling, counted = ChangeEncoder(AntiEntropyDigests(), CODECS, disabled), []
     for version in (5, 6, 7):
         disabled |= {LOCATION} if version == 7 else set()
         take(telling, [(LOCATION, user, phone(version)) for user in users], 0)
@@ -206,7 +206,7 @@ def test_concurrent_registrations_of_one_aor_reach_all_nodes():
             binding.origin = 0
         return True
 
-    trio.keep = register_first
+    trio.frame_filter = register_first
     refresh(trio, 2)
     trio.run(100)
     for node in (1, 2, 3):
@@ -230,23 +230,23 @@ def test_peer_without_the_strings_gets_full_records(pair):
 
 def test_retransmitted_record_is_sent_in_full(pair):
     refresh(pair)
-    pair.keep = lambda s, t, frame: frame.kind != FrameKind.DATA
+    pair.frame_filter = lambda s, t, frame: frame.kind != FrameKind.DATA
     refresh(pair)
-    pair.keep = lambda s, t, frame: True
+    pair.frame_filter = lambda s, t, frame: True
     record = refresh(pair)
     pair.run(1_000)
     assert here(pair, 2) == record
     assert reached(pair.sent(FrameKind.DATA)) == [False, True, False]
-    pair.keep = lambda s, t, frame: frame.kind != FrameKind.DATA
+    pair.frame_filter = lambda s, t, frame: frame.kind != FrameKind.DATA
     refresh(pair)
-    pair.keep = lambda s, t, frame: True
+    pair.frame_filter = lambda s, t, frame: True
     pair.run(500, 50)
     assert reached(pair.sent(FrameKind.DATA))[3:] == [False], "also when no peer requested it"
 
 
 def test_unsynced_peer_gets_full_records(pair):
     refresh(pair)
-    pair.keep = lambda s, t, frame: (
+    pair.frame_filter = lambda s, t, frame: (
         frame.kind not in (FrameKind.SNAPSHOT_REQUEST, FrameKind.SNAPSHOT)
     )
     pair.boot(2)

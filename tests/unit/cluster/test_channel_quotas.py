@@ -46,10 +46,10 @@ class Nodes(ManualCluster):
             self.boot(number)
 
     def shares(self) -> list[int]:
-        return [self.quotas[number].shares.get(NORTH, 0) for number in self.clusters]
+        return [self.quotas[number].quota_by_gateway.get(NORTH, 0) for number in self.clusters]
 
     def restart(self, number: int) -> None:
-        self.quotas[number].shares.clear()
+        self.quotas[number].quota_by_gateway.clear()
         self.boot(number, keep_tables=True)
 
 
@@ -63,11 +63,11 @@ def nothing(source: int, target: int, frame: Frame) -> bool:
 
 def test_lost_quota_assignments_are_retransmitted():
     cluster = Nodes()
-    cluster.keep = lose(FrameKind.QUOTA_ASSIGNMENT)
+    cluster.frame_filter = lose(FrameKind.QUOTA_ASSIGNMENT)
     cluster.run(SOON)
     assert cluster.shares()[1] == 0
     assert cluster.shares()[0] <= CHANNELS - CHANNELS // 2
-    cluster.keep = deliver_all
+    cluster.frame_filter = deliver_all
     cluster.run(2 * SOON)
     assert sum(cluster.shares()) == CHANNELS
 
@@ -78,11 +78,13 @@ def test_all_pending_assignments_are_retransmitted_within_a_second(in_a_frame, m
     cluster = Nodes(3)
     for places in cluster.quotas.values():
         places.limits = {NORTH: 3, b"south": 6}
-    cluster.keep = lose(FrameKind.QUOTA_ASSIGNMENT)
+    cluster.frame_filter = lose(FrameKind.QUOTA_ASSIGNMENT)
     cluster.run(SOON, 50)
-    cluster.keep = deliver_all
+    cluster.frame_filter = deliver_all
     cluster.run(ClusterTimers().quota_report_interval_ms, 50)
-    assert [each.shares for each in cluster.quotas.values()] == [{NORTH: 1, b"south": 2}] * 3
+    assert [each.quota_by_gateway for each in cluster.quotas.values()] == [
+        {NORTH: 1, b"south": 2}
+    ] * 3
 
 
 def test_leader_assigns_quotas_for_all_reported_gateways_at_once():
@@ -137,13 +139,13 @@ def test_stale_quota_assignments_are_ignored():
 def test_split_brain_halves_keep_their_quotas_until_the_lease_expires():
     cluster = Nodes()
     cluster.run(LEASE, 100)
-    cluster.keep = nothing
+    cluster.frame_filter = nothing
     cluster.run(LEASE - SOON, 100)
     assert sum(cluster.shares()) == CHANNELS
     cluster.run(3 * SOON, 100)
     assert cluster.shares() == [CHANNELS, CHANNELS]
     former = cluster.sent(FrameKind.QUOTA_ASSIGNMENT, 1)
-    cluster.keep = deliver_all
+    cluster.frame_filter = deliver_all
     cluster.run(3 * SOON)
     shares = cluster.shares()
     assert sum(shares) == CHANNELS
@@ -161,19 +163,19 @@ def test_split_brain_halves_keep_their_quotas_until_the_lease_expires():
 def test_nodes_follow_one_leader_after_a_partition_heals():
     cluster = Nodes(3)
     cluster.run(SOON)
-    cluster.keep = lambda source, target, frame: 1 not in (source, target)
+    cluster.frame_filter = lambda source, target, frame: 1 not in (source, target)
     cluster.run(LEASE + 3 * SOON, 100)
     assert cluster.shares()[0] == sum(cluster.shares()[1:]) == CHANNELS
-    cluster.keep = deliver_all
+    cluster.frame_filter = deliver_all
     cluster.run(3 * SOON)
     assert sum(cluster.shares()) == CHANNELS
 
 
 def test_lowest_of_three_leaders_is_followed_at_once():
     cluster = Nodes(3)
-    cluster.keep = nothing
+    cluster.frame_filter = nothing
     cluster.run(2 * SOON, 100)
-    cluster.keep = lose(FrameKind.QUOTA_REPORT)
+    cluster.frame_filter = lose(FrameKind.QUOTA_REPORT)
     cluster.run(SOON, 50)
     third = cluster.clusters[3]
     for number in (2, 1):
@@ -192,7 +194,7 @@ def test_quota_of_an_unreachable_node_is_reserved_until_its_lease_expires():
     cluster.run(SOON)
     before = cluster.shares()[1]
     for gone in ({1}, {1, 3}):
-        cluster.keep = lambda source, target, frame, gone=gone: not gone & {source, target}
+        cluster.frame_filter = lambda source, target, frame, gone=gone: not gone & {source, target}
         cluster.run(LEASE // 2 + 2 * SOON, 100)
     assert cluster.shares()[1] == before
     cluster.run(LEASE // 2, 100)
@@ -202,7 +204,7 @@ def test_quota_of_an_unreachable_node_is_reserved_until_its_lease_expires():
 def test_quotas_of_several_unreachable_nodes_add_up():
     cluster = Nodes(3)
     cluster.run(SOON, 50)
-    cluster.keep = nothing
+    cluster.frame_filter = nothing
     cluster.run(3 * SOON, 100)
     assert sum(cluster.shares()) == CHANNELS
     assert ("gateway quota leader changed", "node 1 assigns the quotas") in cluster.clusters[
@@ -213,7 +215,7 @@ def test_quotas_of_several_unreachable_nodes_add_up():
 def test_calls_of_a_removed_leader_keep_their_channels():
     cluster = Nodes()
     cluster.run(SOON, 50)
-    cluster.quotas[2].left[NORTH] = 2
+    cluster.quotas[2].orphaned_calls[NORTH] = 2
     cluster.clusters[2].set_peers((), {})
     cluster.run(SOON, 50)
     assert cluster.shares()[1] == CHANNELS - 2
@@ -222,7 +224,7 @@ def test_calls_of_a_removed_leader_keep_their_channels():
 def test_calls_of_a_node_never_seen_keep_their_channels():
     cluster = Nodes()
     del cluster.clusters[2]
-    cluster.quotas[1].left[NORTH] = 2
+    cluster.quotas[1].orphaned_calls[NORTH] = 2
     cluster.run(LEASE + SOON, 500)
     assert cluster.shares() == [CHANNELS - 2]
 
@@ -281,7 +283,7 @@ def test_calls_left_by_a_dead_node_keep_their_channels():
     cluster.run(SOON)
     del cluster.clusters[1]
     for number, left in ((2, 1), (3, 2)):  # one node does not know yet that a call has ended
-        cluster.quotas[number].left[NORTH] = left
+        cluster.quotas[number].orphaned_calls[NORTH] = left
     cluster.run(LEASE + 3 * SOON, 100)
     assert sum(cluster.shares()) == CHANNELS - 2
 
@@ -352,12 +354,12 @@ def test_node_gets_no_quota_until_its_calls_are_known():
 
 def test_quota_of_a_removed_node_is_redistributed():
     cluster = Nodes(3)
-    cluster.keep = lose(FrameKind.QUOTA_ASSIGNMENT)
+    cluster.frame_filter = lose(FrameKind.QUOTA_ASSIGNMENT)
     cluster.run(SOON)
     del cluster.clusters[3]
     for number in (1, 2):
         cluster.clusters[number].set_peers((3 - number,), {})
-    cluster.keep = deliver_all
+    cluster.frame_filter = deliver_all
     cluster.run(2 * SOON)
     assert sum(cluster.shares()) == CHANNELS
 
@@ -371,9 +373,9 @@ def test_leader_removed_and_readded_at_once_is_followed_again():
     follower.on_frame(
         encode(cluster.sent(FrameKind.HEARTBEAT, 1)[-1]), cluster.now, cluster.wall(2)
     )
-    cluster.keep = lose(FrameKind.QUOTA_REPORT)
+    cluster.frame_filter = lose(FrameKind.QUOTA_REPORT)
     cluster.run(100)
-    cluster.keep = deliver_all
+    cluster.frame_filter = deliver_all
     cluster.run(3 * SOON)
     assert (follower.quota_coordinator.leader_node_id, sum(cluster.shares())) == (1, CHANNELS)
 
@@ -459,7 +461,9 @@ def test_quotas_are_assigned_for_more_gateways_than_fit_in_a_frame():
     for places in cluster.quotas.values():
         places.limits = limits
     cluster.run(900, 100)
-    assert [each.shares for each in cluster.quotas.values()] == [dict.fromkeys(limits, 1)] * 2
+    assert [each.quota_by_gateway for each in cluster.quotas.values()] == [
+        dict.fromkeys(limits, 1)
+    ] * 2
     assert not any(each.outbox.counters["bad_frames"] for each in cluster.clusters.values())
 
 
@@ -477,8 +481,8 @@ def test_node_without_gateways_takes_no_part(number):
     unused = cluster.quotas.pop(number)
     cluster.boot(number)
     cluster.run(SOON)
-    assert cluster.quotas[3 - number].shares[NORTH] == CHANNELS
-    assert not unused.shares
+    assert cluster.quotas[3 - number].quota_by_gateway[NORTH] == CHANNELS
+    assert not unused.quota_by_gateway
     assert not cluster.clusters[number].outbox.counters["unknown_frames"]
 
 

@@ -35,7 +35,7 @@ from proxy.registrar.binding import Binding
 from proxy.registrar.binding import encode as encode_bindings
 from proxy.registrar.record import binding_count
 from tests.support.cluster.manual_cluster import WALL, ManualCluster, deliver_all
-from tests.support.cluster.simulated_store import DESTINATIONS, LATER, LOCATION, MemoryStore
+from tests.support.cluster.simulated_store import DESTINATIONS, LOCATION, NEWER_TABLE, MemoryStore
 
 
 def test_tombstone_retention_horizon():
@@ -72,8 +72,8 @@ def test_tombstone_retention_horizon():
 def test_change_is_acknowledged_after_the_commit(pair):
     store = pair.stores[2]
     order: list[str] = []
-    store.watch = lambda *change: order.append("commit")
-    pair.keep = lambda s, t, frame: order.append(FrameKind(frame.kind).name) is None
+    store.on_commit = lambda *change: order.append("commit")
+    pair.frame_filter = lambda s, t, frame: order.append(FrameKind(frame.kind).name) is None
     pair.put(1, b"call")
     pair.run(20)
     assert [what for what in order if what in ("commit", "ACK")] == ["commit", "ACK"]
@@ -105,7 +105,7 @@ def test_snapshot_with_wrong_count_or_digest_is_incomplete(lie):
 
     joiner._frame_handlers[FrameKind.SNAPSHOT_END] = altered
     pair.run(1000)
-    assert pair.holds(2, b"call")
+    assert pair.has_record(2, b"call")
     assert not joiner.anti_entropy.is_synced()
     assert joiner.outbox.counters["snapshots_failed"] in (1, 2), (
         "it backs off before the next request"
@@ -124,7 +124,7 @@ def lose_some(trio: ManualCluster) -> None:
     """Drop every third snapshot frame."""
     turns = itertools.cycle((True, True, False))
     kinds = FrameKind.SNAPSHOT, FrameKind.SNAPSHOT_END
-    trio.keep = lambda source, target, frame: frame.kind not in kinds or next(turns)
+    trio.frame_filter = lambda source, target, frame: frame.kind not in kinds or next(turns)
 
 
 @pytest.mark.parametrize(
@@ -193,14 +193,14 @@ def test_node_removed_by_one_peer_syncs_with_the_others(is_asked):
     trio.run(20_000, 50)
     link = joiner.link_by_peer[1]
     assert link.next_hop_node_id == 3, "reachable through node 3"
-    assert trio.holds(2, b"before")
+    assert trio.has_record(2, b"before")
     assert joiner.anti_entropy.describe_sync_state() == "synced: by a snapshot of node 3, 1 records"
     assert joiner.anti_entropy.is_synced()
     assert describe_peer_status(joiner, link, trio.now).startswith("silent")
     trio.put(1, b"meanwhile")
     trio.clusters[1].set_peers((2, 3), {})
     trio.run(3_000, 50)
-    assert trio.holds(2, b"meanwhile")
+    assert trio.has_record(2, b"meanwhile")
     assert joiner.anti_entropy.is_synced()
     assert describe_peer_status(joiner, link, trio.now) == "has everything"
 
@@ -226,10 +226,10 @@ def test_counts_over_the_per_node_limit_increment_a_counter(pair, monkeypatch):
 
 def test_replication_resumes_after_one_way_loss_unnoticed_by_the_peer(pair):
     pair.run(1_000)
-    pair.keep = lambda source, target, frame: source != 1
+    pair.frame_filter = lambda source, target, frame: source != 1
     while pair.clusters[2].link_by_peer[1].next_hop_node_id:
         pair.run(10)
-    pair.keep = deliver_all
+    pair.frame_filter = deliver_all
     pair.inject_frame(FrameKind.HEARTBEAT, 1, 2, pair.sent(FrameKind.HEARTBEAT, 1)[-1].body)
     pair.run(1_000)
     assert pair.clusters[2].link_by_peer[1].receiver.state == LinkState.FOLLOWING
@@ -291,7 +291,7 @@ def test_change_missed_during_a_snapshot_is_fetched_by_the_next(how):
 
 def test_lost_snapshot_frames_are_resent_but_not_for_every_nack():
     pair, donor, _ = start_node_with_large_snapshot()
-    pair.keep = lambda source, target, frame: frame.kind != FrameKind.SNAPSHOT
+    pair.frame_filter = lambda source, target, frame: frame.kind != FrameKind.SNAPSHOT
     while donor.outgoing_snapshot is None or len(donor.outgoing_snapshot.frames_in_flight) < 16:
         pair.run(2, 2)
     complaint, again = SnapshotAck(donor.outgoing_snapshot.request_id, True).encode(), []
@@ -318,7 +318,7 @@ def test_removed_peer_gets_no_snapshot(pair):
 def test_peer_behind_the_backlog_must_resync(has, answer):
     pair = ManualCluster(backlog_capacity=2)
     pair.run(1_000, 50)
-    pair.keep = lambda source, target, frame: frame.kind != FrameKind.DATA
+    pair.frame_filter = lambda source, target, frame: frame.kind != FrameKind.DATA
     for key in (b"a", b"b", b"c"):
         pair.put(1, key)
         pair.run(10)
@@ -334,22 +334,22 @@ def test_peer_behind_the_backlog_must_resync(has, answer):
 def test_resync_notice_is_repeated_until_the_peer_is_in_sync(pair, why, lost):
     one = pair.clusters[1]
     pair.stores[1].overrun = why == "ring overrun"
-    pair.keep = lambda source, target, frame: source == 2  # node 2 notices nothing
+    pair.frame_filter = lambda source, target, frame: source == 2  # node 2 notices nothing
     one.set_peers(() if why == "forgotten" else (2,), {})
     pair.put(1, b"call")
     pair.run(10)
     one.set_peers((2,), {})
     pair.run(500, 50)
-    pair.keep = lambda source, target, frame: frame.kind != lost
+    pair.frame_filter = lambda source, target, frame: frame.kind != lost
     pair.run(2_500, 50)
     # a stale ACK
     pair.inject_frame(
         FrameKind.ACK, 2, 1, ReplicationAck(pair.epochs[1], 32, False, True).encode(), 0
     )
     assert describe_peer_status(one, one.link_by_peer[2], pair.now) == "compares, catching up"
-    pair.keep = deliver_all
+    pair.frame_filter = deliver_all
     pair.run(1_500, 50)
-    assert pair.holds(2, b"call")
+    assert pair.has_record(2, b"call")
     assert describe_peer_status(one, one.link_by_peer[2], pair.now) == "has everything"
     pair.frames.clear()
     pair.run(1_500, 50)
@@ -389,19 +389,19 @@ def test_tombstone_is_kept_until_a_node_with_the_table_disabled_has_it(remover):
     pair.clusters[2].set_table_replication(DESTINATIONS, False, pair.now)
     removed = pair.put(remover, b"call", None)
     assert may_forget() == [False, False]
-    pair.keep = lambda source, target, frame: (
+    pair.frame_filter = lambda source, target, frame: (
         (frame.kind, target) != (FrameKind.SNAPSHOT_REQUEST, remover)
     )
     pair.clusters[2].set_table_replication(DESTINATIONS, True, pair.now)
     assert may_forget() == [False, False], "the peer has not compared the table yet"
-    pair.keep = deliver_all
+    pair.frame_filter = deliver_all
     assert may_forget() == [True, True]
     assert pair.stores[1].records == pair.stores[2].records
 
 
 def test_only_the_welcome_for_the_latest_hello_is_accepted():
     pair = ManualCluster()
-    pair.keep = lambda s, t, frame: frame.kind != FrameKind.WELCOME
+    pair.frame_filter = lambda s, t, frame: frame.kind != FrameKind.WELCOME
     pair.run(1_500)
     pair.boot(1)  # the restart triggers a new HELLO
     pair.run(1_500)
@@ -477,8 +477,8 @@ def test_starting_node_scans_its_tables_before_reporting_drained():
 
 def test_peer_without_a_hello_hides_no_table():
     """Otherwise all tables would be rescanned whenever a node joins."""
-    pair = ManualCluster(optional_tables=(LATER,))
-    pair.keep = lambda s, t, frame: frame.kind != FrameKind.HELLO
+    pair = ManualCluster(optional_tables=(NEWER_TABLE,))
+    pair.frame_filter = lambda s, t, frame: frame.kind != FrameKind.HELLO
     pair.run(1_000)
     assert pair.clusters[1].link_by_peer[2].next_hop_node_id == 2
     assert pair.clusters[1].replication.unsupported_tables == set()
@@ -511,7 +511,7 @@ def test_long_search_for_differences_does_not_time_out(pair):
     pair.stores[2].commit(DESTINATIONS, b"call", None, "lost")
     pair.clusters[2].resync_now(pair.now)
     pair.run(10_000, 500)
-    assert pair.holds(2, b"call")
+    assert pair.has_record(2, b"call")
     assert pair.clusters[2].anti_entropy.is_synced()
     assert not pair.clusters[2].outbox.counters["snapshots_failed"]
     assert len(pair.sent(FrameKind.SNAPSHOT, 1)) >= 5, (
@@ -578,13 +578,13 @@ def test_frames_are_not_relayed_through_a_disabled_node():
     trio = ManualCluster(4)
     trio.run(7_000, 50)
     trio.clusters[3].set_enabled(False)
-    trio.keep = lambda s, t, frame: {s, t} != {1, 2}
+    trio.frame_filter = lambda s, t, frame: {s, t} != {1, 2}
     trio.run(2_500, 50)
     trio.put(1, b"call")
     trio.run(100)
     assert trio.clusters[1].link_by_peer[2].next_hop_node_id == 4
-    assert trio.holds(2, b"call")
-    assert not trio.holds(3, b"call")
+    assert trio.has_record(2, b"call")
+    assert not trio.has_record(3, b"call")
     assert trio.clusters[3].membership.is_peer_alive(1, trio.now), (
         "the disabled node still tracks its peers"
     )
@@ -594,7 +594,7 @@ def test_quarantine_ends_when_its_records_arrive_by_another_path():
     """A third node delivers them; the origin sends nothing more, yet nothing is missing."""
     trio = ManualCluster(3)
     trio.run(7_000)
-    trio.keep = lambda s, t, frame: (s, t) != (3, 2) or frame.kind != FrameKind.DATA
+    trio.frame_filter = lambda s, t, frame: (s, t) != (3, 2) or frame.kind != FrameKind.DATA
     trio.put(3, b"call")
     trio.run(100)
     cluster = trio.clusters[2]
@@ -607,7 +607,7 @@ def test_quarantine_ends_when_its_records_arrive_by_another_path():
     assert not cluster.anti_entropy.is_synced()
     assert cluster.replication.apply_records(cluster.link_by_peer[1], sent, WALL) == 2
     trio.run(1_000)
-    assert trio.holds(2, b"call")
+    assert trio.has_record(2, b"call")
     assert not following.rejected_future_record_version
     assert cluster.anti_entropy.is_synced()
     assert describe_peer_status(cluster, cluster.link_by_peer[3], trio.now) == "has everything"
@@ -616,12 +616,12 @@ def test_quarantine_ends_when_its_records_arrive_by_another_path():
 def test_version_hours_ahead_is_quarantined_until_the_clock_catches_up(pair):
     pair.put(1, b"call", later=3_700_000)
     pair.run(1000)
-    assert not pair.holds(2, b"call")
+    assert not pair.has_record(2, b"call")
     assert "lead" in pair.clusters[2].link_by_peer[1].replication_stall_reason
     pair.run(99_000, 500)
-    while not pair.holds(2, b"call") and pair.now < 120_000:
+    while not pair.has_record(2, b"call") and pair.now < 120_000:
         pair.run(50, 50)
-    assert pair.holds(2, b"call")
+    assert pair.has_record(2, b"call")
     link = pair.clusters[2].link_by_peer[1]
     assert (link.receiver.rejected_future_record_version, link.replication_stall_reason) == (0, "")
     pair.run(6_000, 100)
@@ -676,12 +676,12 @@ def test_rejected_peer_is_logged_once_a_minute():
 def test_relayed_version_from_the_future_is_rejected(pair):
     trio = ManualCluster(3)
     trio.run(7000)
-    trio.keep = lambda source, target, frame: {source, target} != {1, 2}
+    trio.frame_filter = lambda source, target, frame: {source, target} != {1, 2}
     trio.run(3000)
     trio.put(1, b"call", later=70_000)
     trio.run(1000)
-    assert trio.holds(3, b"call")
-    assert not trio.holds(2, b"call")
+    assert trio.has_record(3, b"call")
+    assert not trio.has_record(2, b"call")
 
 
 def test_full_table_is_reported(pair):
@@ -702,7 +702,7 @@ def test_full_table_is_reported(pair):
     assert not pair.sent(FrameKind.SNAPSHOT_REQUEST, 2), "a full table requests no snapshot"
     store.merge_peer_record = apply.__get__(store)  # type: ignore[method-assign]
     pair.run(6_000, 50)
-    assert pair.holds(2, b"call")
+    assert pair.has_record(2, b"call")
     assert cluster.anti_entropy.is_synced()
     assert describe_peer_status(cluster, cluster.link_by_peer[1], pair.now) == "has everything"
 
@@ -717,25 +717,27 @@ def test_nodes_with_different_tables_do_not_replicate(pair):
     assert link.sender.sent_backlog_position == before
     pair.put(1, b"call")
     pair.run(100)
-    assert not pair.holds(2, b"call")
+    assert not pair.has_record(2, b"call")
 
 
 def test_a_table_that_an_older_node_lacks_waits_for_its_upgrade():
-    trio = ManualCluster(3, optional_tables=(LATER,), secret_fingerprint=b"the same on all.")
+    trio = ManualCluster(3, optional_tables=(NEWER_TABLE,), secret_fingerprint=b"the same on all.")
     trio.settings["optional_tables"] = ()
     trio.boot(3)
 
     def hold(number: int, key: bytes) -> None:
         trio.stores[number].commit(
-            LATER, key, encode_live_record(WALL + trio.now << 16, number, b"x"), "edge"
+            NEWER_TABLE, key, encode_live_record(WALL + trio.now << 16, number, b"x"), "edge"
         )
 
     def holders(key: bytes) -> list[int]:
-        return [number for number, store in trio.stores.items() if (LATER, key) in store.records]
+        return [
+            number for number, store in trio.stores.items() if (NEWER_TABLE, key) in store.records
+        ]
 
     def is_shown() -> bool:
         shown: Any = clusterer_list_cap(trio.clusters[1])["Capabilities"]
-        return str(LATER) in {each["name"] for each in shown}
+        return str(NEWER_TABLE) in {each["name"] for each in shown}
 
     hold(1, b"before")
     trio.run(8_000)
@@ -749,8 +751,8 @@ def test_a_table_that_an_older_node_lacks_waits_for_its_upgrade():
         for record in decode_records(frame.body, CHANGE_BATCH_HEADER_STRUCT.size)
     ]
     assert told
-    assert all(table != LATER for table, _, _ in told)
-    assert all(trio.holds(number, b"call") for number in (2, 3))
+    assert all(table != NEWER_TABLE for table, _, _ in told)
+    assert all(trio.has_record(number, b"call") for number in (2, 3))
     assert all(cluster.anti_entropy.is_synced() for cluster in trio.clusters.values())
     assert (
         len(
@@ -761,7 +763,7 @@ def test_a_table_that_an_older_node_lacks_waits_for_its_upgrade():
 
     assert not is_shown()
     trio.clusters[3].announce_shutdown()
-    trio.settings["optional_tables"] = (LATER,)
+    trio.settings["optional_tables"] = (NEWER_TABLE,)
     trio.boot(3, keep_tables=True)
     trio.run(8_000)
     hold(2, b"after")
@@ -779,23 +781,25 @@ def test_a_table_that_an_older_node_lacks_waits_for_its_upgrade():
 
 def test_changes_missed_while_a_table_was_hidden_are_fetched_later():
     """Only node 1 peers with the older node."""
-    trio = ManualCluster(3, optional_tables=(LATER,), secret_fingerprint=b"the same on all.")
+    trio = ManualCluster(3, optional_tables=(NEWER_TABLE,), secret_fingerprint=b"the same on all.")
     trio.settings["optional_tables"] = ()
     for cluster in (trio.clusters[2], trio.boot(3)):
         cluster.set_peers((1,), {})
     trio.run(7_000, 50)
-    trio.stores[2].commit(LATER, b"key", encode_live_record(trio.wall(2) << 16, 2, b"x"), "edge")
+    trio.stores[2].commit(
+        NEWER_TABLE, b"key", encode_live_record(trio.wall(2) << 16, 2, b"x"), "edge"
+    )
     trio.put(2, b"call")
     trio.run(100)
     assert [*trio.stores[1].records] == [(DESTINATIONS, b"call")]
     trio.leave(3)
     trio.run(300)
-    assert (LATER, b"key") in trio.stores[1].records
+    assert (NEWER_TABLE, b"key") in trio.stores[1].records
 
 
 def test_relay_with_the_lower_priority_value_is_chosen():
     trio = ManualCluster(4)
-    trio.keep = lambda source, target, frame: {source, target} != {1, 4}
+    trio.frame_filter = lambda source, target, frame: {source, target} != {1, 4}
     trio.run(3_000)
     assert trio.clusters[1].link_by_peer[4].next_hop_node_id == 2
     trio.clusters[1].set_peers((2, 3, 4), {2: 90, 3: 10})
@@ -805,7 +809,7 @@ def test_relay_with_the_lower_priority_value_is_chosen():
 
 def test_heartbeats_use_their_own_channel_and_frames_carry_the_cluster_id():
     trio = ManualCluster(3, cluster=7)
-    trio.keep = lambda source, target, frame: {source, target} != {2, 3}
+    trio.frame_filter = lambda source, target, frame: {source, target} != {2, 3}
     trio.run(2_000, 50)
     one = trio.clusters[1]
     one.on_frame(encode(Frame(FrameKind.COUNTS, 7, 2, 3, 1, 0)), trio.now, WALL)
@@ -834,7 +838,7 @@ def test_disabled_node_neither_accepts_nor_relays_frames():
 
 def test_cluster_honours_its_settings():
     trio = ManualCluster(3, allows_relay_via_peers=False, max_clock_lead_ms=5_000, tables=(3, 1))
-    trio.keep = lambda source, target, frame: {source, target} != {1, 3}
+    trio.frame_filter = lambda source, target, frame: {source, target} != {1, 3}
     trio.skew_ms[2] = 9_000
     trio.clusters[2].activate_sharing_tag("vip", trio.now, trio.wall(2))
     trio.run(900, 50)
@@ -866,7 +870,7 @@ def test_stream_resumes_only_from_a_valid_epoch_and_position(pair, epoch, positi
 def test_smaller_of_send_window_and_credit_applies(credit, frames):
     pair = ManualCluster(send_window_frames=3)
     pair.run(1_500, 50)
-    pair.keep = lambda source, target, frame: frame.kind != FrameKind.ACK
+    pair.frame_filter = lambda source, target, frame: frame.kind != FrameKind.ACK
     pair.inject_frame(FrameKind.ACK, 2, 1, ReplicationAck(1, credit, False, True).encode())
     for number in range(5):
         pair.put(1, b"%d" % number)
@@ -880,7 +884,7 @@ def test_settled_version_follows_the_slowest_node():
     one, two = trio.clusters[1].replication, trio.clusters[2].replication
     trio.put(1, b"first")
     trio.run(10)
-    trio.keep = lambda source, target, frame: (target, frame.kind) != (3, FrameKind.DATA)
+    trio.frame_filter = lambda source, target, frame: (target, frame.kind) != (3, FrameKind.DATA)
     trio.run(100)
     version = trio.put(1, b"second")
     for key in (b"third", b"fourth"):
@@ -895,7 +899,7 @@ def test_settled_version_follows_the_slowest_node():
 def test_a_change_is_stable_once_it_is_confirmed_though_later_ones_are_not():
     pair, versions = ManualCluster(), []
     pair.run(1_500, 50)
-    pair.keep = lambda source, target, frame: frame.kind != FrameKind.ACK
+    pair.frame_filter = lambda source, target, frame: frame.kind != FrameKind.ACK
     for key in (b"first", b"second"):
         versions.append(pair.put(1, key))
         pair.run(20)
@@ -933,9 +937,9 @@ def test_change_from_a_peer_is_not_sent_back(pair):
 def test_change_missed_between_hello_and_welcome_prevents_resuming(pair):
     cluster, following = pair.clusters[2], pair.clusters[2].link_by_peer[1].receiver
     cluster.set_table_replication(DESTINATIONS, False, pair.now)
-    pair.keep = lambda source, target, frame: False
+    pair.frame_filter = lambda source, target, frame: False
     pair.run(2_000, 100)
-    pair.keep = lambda source, target, frame: frame.kind != FrameKind.WELCOME
+    pair.frame_filter = lambda source, target, frame: frame.kind != FrameKind.WELCOME
     pair.run(1_000, 50)
     pair.inject_frame(FrameKind.WELCOME, 1, 2, Welcome(0, 9, False).encode())
     assert following.applied_change_position == 0, "no WELCOME has been accepted"

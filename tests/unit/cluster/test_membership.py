@@ -140,7 +140,7 @@ def test_clusterer_commands_use_the_opensips_format():
 def test_link_states_are_reported():
     trio = ManualCluster(2)
     trio.run(7000)
-    trio.keep = lambda s, t, frame: (s, t) != (1, 2)
+    trio.frame_filter = lambda s, t, frame: (s, t) != (1, 2)
     trio.run(2500)
     cluster = trio.clusters[1]
     assert status.link_state(cluster, cluster.link_by_peer[2], trio.now) == "Probe"
@@ -161,7 +161,7 @@ def test_cluster_status_reports_peer_state_and_lag():
     trio = ManualCluster(2)
     trio.skew_ms[1] = 300
     trio.run(7000)
-    trio.keep = lambda s, t, frame: frame.kind == FrameKind.HEARTBEAT
+    trio.frame_filter = lambda s, t, frame: frame.kind == FrameKind.HEARTBEAT
     for number in range(5):
         trio.put(1, b"call%d" % number)
     trio.run(300)
@@ -183,7 +183,7 @@ def test_cluster_status_reports_peer_state_and_lag():
     }
     (other,) = status.cluster_status(trio.clusters[2], trio.now)["peers"]  # type: ignore[misc]
     assert (other["behind"], other["it_is_behind"]) == (5, 0)
-    trio.keep = lambda s, t, frame: True
+    trio.frame_filter = lambda s, t, frame: True
     trio.run(1_000)
     fields = ("behind", "it_is_behind", "heard_ms_ago", "equal_ms_ago")
     for cluster in trio.clusters.values():
@@ -197,7 +197,7 @@ def test_cluster_status_reports_problems():
     trio = ManualCluster(
         3, cluster=7, tables=(3,), optional_tables=(1,), secret_fingerprint=b"the same on all."
     )
-    trio.keep = lambda source, target, frame: {source, target} != {1, 2}
+    trio.frame_filter = lambda source, target, frame: {source, target} != {1, 2}
     trio.clusters[2].anti_entropy.mark_copy_complete("")
     assert trio.clusters[2].anti_entropy.describe_sync_state() == "synced"
     trio.run(2_500, 50)

@@ -26,7 +26,7 @@ def test_unsynced_peer_with_all_our_changes_is_catching_up():
 
 
 def test_peer_without_acks_is_behind_after_1_s_and_stuck_after_5_s(pair):
-    pair.keep = lambda source, target, frame: frame.kind != FrameKind.ACK
+    pair.frame_filter = lambda source, target, frame: frame.kind != FrameKind.ACK
     pair.put(1, b"north")
     pair.run(1, 1)
     for ms, words in (
@@ -42,7 +42,7 @@ def test_peer_without_acks_is_behind_after_1_s_and_stuck_after_5_s(pair):
 
 def test_link_counts_only_if_it_works_in_both_directions():
     trio = ManualCluster(3)
-    trio.keep = lambda source, target, frame: (source, target) != (2, 1)
+    trio.frame_filter = lambda source, target, frame: (source, target) != (2, 1)
     trio.run(3_000)
     two = trio.clusters[2]
 

@@ -34,7 +34,7 @@ class WatchedPair(ManualCluster):
         return state
 
     def cut(self) -> None:
-        self.keep = lambda *_: False
+        self.frame_filter = lambda *_: False
 
 
 @pytest.fixture
@@ -58,7 +58,7 @@ def test_heartbeat_is_late_before_the_peer_counts_as_down(pair):
     pair.run(700)
     assert pair.watch.update(pair.now, 0) == PEERS_IN_SYNC
     assert pair.watch.is_heartbeat_late(pair.now)
-    pair.keep = deliver_all
+    pair.frame_filter = deliver_all
     assert (pair.after(1), pair.watch.is_heartbeat_late(pair.now)) == (PEERS_IN_SYNC, False)
 
 
@@ -76,10 +76,10 @@ def test_returning_peer_is_awaited_until_its_changes_have_arrived(pair):
     pair.cut()
     pair.put(1, b"missed")
     assert pair.after(WAIT_S + 3, 1) == PEERS_IN_SYNC
-    pair.keep = lambda _source, _target, frame: frame.kind != FrameKind.DATA
-    assert (pair.after(4), pair.holds(2, b"missed")) == (PEERS_RESYNC_PENDING, False)
-    pair.keep = deliver_all
-    assert (pair.after(4), pair.holds(2, b"missed")) == (PEERS_IN_SYNC, True)
+    pair.frame_filter = lambda _source, _target, frame: frame.kind != FrameKind.DATA
+    assert (pair.after(4), pair.has_record(2, b"missed")) == (PEERS_RESYNC_PENDING, False)
+    pair.frame_filter = deliver_all
+    assert (pair.after(4), pair.has_record(2, b"missed")) == (PEERS_IN_SYNC, True)
     assert pair.watch.has_all_peer_changes
 
 

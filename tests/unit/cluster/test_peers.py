@@ -144,7 +144,7 @@ def test_nodes_with_different_secrets_do_not_sync_and_report_it():
             text
         ] * 3
         assert cluster.outbox.counters["hellos_refused"] > 100
-    assert not pair.holds(2, b"call")
+    assert not pair.has_record(2, b"call")
     assert (
         not pair.sent(FrameKind.WELCOME) + pair.sent(FrameKind.DATA) + pair.sent(FrameKind.SNAPSHOT)
     )
@@ -161,7 +161,7 @@ def test_earlier_version_needs_no_secret_fingerprint(first, second):
     pair = with_marks(first, second)
     pair.put(1, b"call")
     pair.run(8_000)
-    assert pair.holds(2, b"call")
+    assert pair.has_record(2, b"call")
     assert all(cluster.anti_entropy.is_synced() for cluster in pair.clusters.values())
 
 
@@ -178,9 +178,9 @@ def test_secret_fingerprint_matches_the_protocol():
 class Upgrade(ManualCluster):
     """A cluster whose node 1 runs a newer version and sends longer and unknown frames."""
 
-    def carry(self, source: int, target: int, data: bytes) -> None:
+    def deliver(self, source: int, target: int, data: bytes) -> None:
         for each in later(data) if source == 1 else [data]:
-            super().carry(source, target, each)
+            super().deliver(source, target, each)
 
 
 @pytest.mark.parametrize("stream", ["version-1.txt", "later-minor.txt"])

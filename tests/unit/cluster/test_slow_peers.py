@@ -23,13 +23,13 @@ class Slow(ManualCluster):
         self.way_ms = way_ms
         self.under_way: deque[tuple[int, int, int, bytes]] = deque()
 
-    def carry(self, source: int, target: int, data: bytes) -> None:
+    def deliver(self, source: int, target: int, data: bytes) -> None:
         self.under_way.append((self.now + self.way_ms, source, target, data))
 
     def step(self) -> None:
         self.run(STEP_MS, STEP_MS)
         while self.under_way and self.under_way[0][0] <= self.now:
-            super().carry(*self.under_way.popleft()[1:])
+            super().deliver(*self.under_way.popleft()[1:])
 
     def standings(self) -> set[str]:
         clusters = self.clusters.values()

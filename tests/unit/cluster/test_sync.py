@@ -65,7 +65,7 @@ class Scripted(ManualCluster):
         super().__init__(nodes, timers=ClusterTimers(seed_fallback_delay_ms=0))
         self.run(3_000, 50)
         self.said: list[str] = []
-        self.keep = self.intercept
+        self.frame_filter = self.intercept
 
     def intercept(self, source: int, target: int, frame: Frame) -> bool:
         is_kept = not FrameKind.SNAPSHOT_REQUEST <= frame.kind <= FrameKind.SNAPSHOT_ACK

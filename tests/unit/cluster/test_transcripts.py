@@ -25,7 +25,7 @@ from proxy.cluster.messages import (
     FrameKind,
 )
 from proxy.cluster.peer_status import describe_peer_status
-from tests.support.cluster.frame_text import describe_frame, listed
+from tests.support.cluster.frame_text import describe_frame, format_quotas
 from tests.support.cluster.manual_cluster import WALL, ManualCluster
 from tests.support.cluster.simulated_store import DESTINATIONS
 from tests.support.cluster.simulated_trunk import SimulatedQuotas
@@ -77,9 +77,9 @@ class TranscriptCluster(ManualCluster):
             self.due[number] = max(cluster.tick(self.now, self.wall(number)), self.now + 1)
         self.turns[number] = self.due[number]
         for hop, _, data in cluster.drain_outbox():
-            self.carry(number, hop, data)
+            self.deliver(number, hop, data)
 
-    def carry(self, source: int, target: int, data: bytes) -> None:
+    def deliver(self, source: int, target: int, data: bytes) -> None:
         frame = decode(data)
         names = (FrameKind(frame.kind).name, f"{source}>{target}", f"{source}>", "all")
         lost = next((name for name in names if self.losses[name]), "")
@@ -129,7 +129,7 @@ class TranscriptCluster(ManualCluster):
                 )
             )
             if number in self.quotas:
-                now[f"{number} of places"] = listed(self.quotas[number].shares)
+                now[f"{number} of places"] = format_quotas(self.quotas[number].quota_by_gateway)
             for link in cluster.link_by_peer.values():
                 beat = cluster.membership.peers[link.peer_node_id].last_heartbeat
                 serves = (

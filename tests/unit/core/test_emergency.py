@@ -5,7 +5,7 @@ import pytest
 from proxy.core.emergency import DATAGRAM_SCAN_BYTES, DEFAULT_EMERGENCY_NAMES, EmergencyMatcher
 from proxy.sip.message import parse
 from proxy.sip.uri import parse_uri
-from tests.support.calls.bench import press, with_policy
+from tests.support.calls.bench import overload, with_policy
 from tests.support.calls.scripted_phone import ScriptedPhone
 from tests.support.calls.world import World, address
 from workers.policy_kit import PolicyKit
@@ -104,7 +104,7 @@ def test_overloaded_server_accepts_emergency_call(tmp_path, uri, desk):
     alice = ScriptedPhone("alice", ALICE)
     *_, unknown = world.deliver(alice.request("INVITE", "sip:bob@example.com"), ALICE)
     assert unknown.message.status == 404, "an ordinary call is not routed as an emergency call"
-    press(world)
+    overload(world)
     refused = world.deliver(alice.request("INVITE", "sip:bob@example.com"), ALICE)
     assert [str(datagram) for datagram in refused] == ["192.0.2.1:5060 503 Service Unavailable"]
     taken = world.deliver(alice.request("INVITE", uri), ALICE)

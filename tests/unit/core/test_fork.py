@@ -24,7 +24,7 @@ from proxy.registrar.lookup import target_for
 from proxy.sip.message import parse
 from proxy.sip.patching import build_response
 from proxy.sip.scanner import hash_call_id
-from tests.support.calls.bench import registered, request, with_policy, world
+from tests.support.calls.bench import register_target, request, with_policy, world
 from tests.support.calls.flow import Flow
 from tests.support.features.gateway_calls import callee_sends
 from workers.testing.fake_worker import Sent, address
@@ -62,7 +62,7 @@ def play_steps(flow: Flow, steps: list[tuple[str, int]], method: str) -> None:
             flow.wait(str(what))
         elif who == "again":
             if flow.world.layer.server_transactions:  # otherwise it would be a new request
-                flow.again("alice", method)
+                flow.retransmit("alice", method)
         elif who == "cancel":
             if method == "INVITE":
                 flow.cancel("alice")
@@ -125,7 +125,7 @@ def test_the_best_response_follows_the_order_of_classes(statuses):
         } == {chosen}
 
 
-@pytest.mark.parametrize("policy", ["", "policy=excuse"])
+@pytest.mark.parametrize("policy", ["", "policy=replace_failure"])
 def test_failure_responses_are_freed_before_timer_c(tmp_path, policy):
     flow = ringing(tmp_path, ("1.0", "1.0", "1.0"), policy=policy)
     servers = flow.world.layer.server_transactions.list_by_method("INVITE")
@@ -255,7 +255,10 @@ def test_contact_with_registered_host_is_reached_at_nat_address(host, reached):
 def test_directly_connected_phone_behind_nat_is_reached_at_source(
     tmp_path, contact, source, path, is_elsewhere
 ):
-    seen, target = address("203.0.113.8:40001"), registered(world(tmp_path), contact, source, path)
+    seen, target = (
+        address("203.0.113.8:40001"),
+        register_target(world(tmp_path), contact, source, path),
+    )
     answer = parse(
         build_response(request(), 200, b"OK", b"b", f"Contact: <{contact}>\r\n".encode())
     )

@@ -18,7 +18,7 @@ def phones(tmp_path) -> Phones:
 @pytest.mark.parametrize("rings", [True, False])
 def test_cancel_gets_487_immediately_if_callee_is_disconnected(phones, rings):
     kit = phones.kit
-    invite = phones.goes_to_phone(kit.request("INVITE", "sip:bob@example.com"))
+    invite = phones.sent_to_mobile(kit.request("INVITE", "sip:bob@example.com"))
     if rings:
         kit.answer(invite, 180)
     phones.sleep()
@@ -31,17 +31,17 @@ def test_cancel_gets_487_immediately_if_callee_is_disconnected(phones, rings):
 def test_reconnected_callee_gets_bye_or_cancel(phones, udp, answered):
     """The callee returns on a new connection, or over UDP from behind the NAT or from the LAN."""
     kit = phones.kit
-    invite = phones.goes_to_phone(kit.request("INVITE", "sip:bob@example.com"))
+    invite = phones.sent_to_mobile(kit.request("INVITE", "sip:bob@example.com"))
     answer = kit.answer(invite, 200 if answered else 180)[-1]
     if answered:
-        phones.goes_to_phone(kit.follow_up(answer, "ACK"))
+        phones.sent_to_mobile(kit.follow_up(answer, "ACK"))
     phones.sleep()
     if udp:
         kit.register("sip:bob@example.com", "sip:bob@10.0.0.7:5060", source=udp)
-        phones.way = address(udp)
+        phones.mobile_address = address(udp)
     else:
         phones.register(token="")
-    end = phones.goes_to_phone(kit.follow_up(answer, "BYE") if answered else kit.hang_up())
+    end = phones.sent_to_mobile(kit.follow_up(answer, "BYE") if answered else kit.hang_up())
     assert end.message.method == ("BYE" if answered else "CANCEL")
     assert end.message.request_uri == invite.message.request_uri
 
@@ -66,10 +66,10 @@ def test_app_ringing_on_two_connections_is_cancelled_on_old_one(tmp_path):
     phones = Phones(tmp_path)
     phones.register()
     kit = phones.kit
-    old = phones.goes_to_phone(kit.request("INVITE", "sip:bob@example.com"))
+    old = phones.sent_to_mobile(kit.request("INVITE", "sip:bob@example.com"))
     kit.advance(2)
     phones.register()
-    new = phones.goes_to_phone(kit.advance(0.3))
+    new = phones.sent_to_mobile(kit.advance(0.3))
     assert [(datagram.to, datagram.message.method) for datagram in kit.answer(old, 180)] == [
         (old.to, "CANCEL")
     ]
@@ -82,8 +82,8 @@ def test_app_ringing_on_two_connections_is_cancelled_on_old_one(tmp_path):
 def test_desk_phone_is_not_mistaken_for_reconnected_phone(phones, answered):
     kit = phones.kit
     kit.register("sip:bob@example.com", "sip:bob@192.0.2.2:5060", q="0.5")
-    invite = phones.goes_to_phone(kit.request("INVITE", "sip:bob@example.com"))
+    invite = phones.sent_to_mobile(kit.request("INVITE", "sip:bob@example.com"))
     answer = kit.answer(invite, 200 if answered else 180)[-1]
     phones.sleep()
     phones.register(token="")
-    assert phones.goes_to_phone(kit.follow_up(answer, "BYE") if answered else kit.hang_up())
+    assert phones.sent_to_mobile(kit.follow_up(answer, "BYE") if answered else kit.hang_up())

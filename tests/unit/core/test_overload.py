@@ -17,7 +17,7 @@ from proxy.limits.overload import (
     OverloadRules,
 )
 from proxy.sip.message import parse
-from tests.support.calls.bench import press
+from tests.support.calls.bench import overload
 from tests.support.calls.scripted_phone import ScriptedPhone
 from tests.support.calls.world import World, address
 from tests.support.features.digest_auth import PHONE, AuthWorld, Phone
@@ -50,7 +50,7 @@ def lines(world: World, phone: ScriptedPhone, data: bytes) -> list[str]:
 
 
 def test_new_request_gets_503_with_random_retry_after(world, alice):
-    press(world)
+    overload(world)
     seen = set()
     for _ in range(20):
         [answer] = world.deliver(alice.request("OPTIONS", "sip:example.com"), ALICE, 1)
@@ -77,7 +77,7 @@ def test_light_overload_sheds_only_some_requests(world, alice):
 
 def test_shed_requests_are_counted_per_kind(world, alice):
     world.deliver(alice.register(), ALICE)
-    press(world)
+    overload(world)
     bob = ScriptedPhone("bob", BOB)
     for data in (
         alice.register(),
@@ -96,7 +96,7 @@ def test_call_in_progress_is_unaffected_by_overload(world, alice, bob):
     world.deliver(bob.register(), BOB)
     invite = alice.request("INVITE", "sip:bob@example.com")
     trying, forwarded = world.deliver(invite, ALICE)
-    press(world)
+    overload(world)
     assert lines(world, alice, invite) == [trying.line]  # a retransmission is not a new request
     bob.received.append(forwarded.message)
     [ringing] = world.deliver(bob.reply(180, "INVITE"), BOB)
@@ -113,13 +113,13 @@ def test_call_in_progress_is_unaffected_by_overload(world, alice, bob):
 def test_cancel_is_not_shed(world, alice, bob):
     world.deliver(bob.register(), BOB)
     world.deliver(alice.request("INVITE", "sip:bob@example.com"), ALICE)
-    press(world)
+    overload(world)
     assert "200 OK" in lines(world, alice, alice.cancel())
 
 
 def test_registration_refresh_has_priority_over_new_requests(world, alice, bob):
     world.deliver(alice.register(), ALICE)
-    press(world, refreshes=False)
+    overload(world, refreshes=False)
     assert lines(world, alice, alice.register()) == ["200 OK"]
     for_bob = bob.register().replace(b"From: <sip:bob", b"From: <sip:alice")
     assert lines(world, bob, for_bob) == ["503 Service Unavailable"]
@@ -139,7 +139,7 @@ def test_request_queued_too_long_is_dropped(world, alice):
 
 
 def test_requests_are_accepted_again_after_overload(world, alice):
-    press(world)
+    overload(world)
     assert lines(world, alice, alice.register()) == ["503 Service Unavailable"]
     relieve(world)
     assert lines(world, alice, alice.register()) == ["200 OK"]
@@ -173,12 +173,12 @@ def test_request_classification(world, alice, method, kind):
 def test_register_with_valid_nonce_has_refresh_priority(tmp_path):
     here = AuthWorld(tmp_path)
     phone = Phone(here, b"alice", b"wonderland")
-    challenge = phone.asked()[0]
-    answering = phone.answering(challenge)
+    challenge = phone.request_challenges()[0]
+    answering = phone.authorization(challenge)
 
     def kind(headers: bytes) -> int:
         return classify_for_load_shedding(
-            here.worker, parse(phone.text(b"REGISTER", headers)), PHONE
+            here.worker, parse(phone.build_request(b"REGISTER", headers)), PHONE
         )
 
     assert kind(b"") == KIND_NEW_REGISTER
@@ -193,7 +193,7 @@ def test_register_with_valid_nonce_has_refresh_priority(tmp_path):
 
 def test_shedding_decision_depends_on_salt(world, alice):
     """Otherwise an attacker who knows the code could craft requests that are never shed."""
-    press(world)
+    overload(world)
     asked, told = [alice.request("OPTIONS", "sip:example.com") for _ in range(8)], []
     for salt in (1, 2):
         world.worker.load_shedder.hash_salt = salt
@@ -202,6 +202,6 @@ def test_shedding_decision_depends_on_salt(world, alice):
 
 
 def test_503_is_sent_from_receiving_listener(world, alice):
-    press(world)
+    overload(world)
     (answer,) = world.deliver(alice.request("INVITE", "sip:bob@example.com"), ALICE, 1)
     assert (answer.message.status, answer.listener) == (503, 1)

@@ -43,7 +43,7 @@ from proxy.limits.bounds import (
     SQL_TIMEOUT_SECONDS,
 )
 from proxy.storage.queries import FieldValues, QueryStatus
-from tests.support.calls.bench import fill_pending_slots, raises
+from tests.support.calls.bench import fill_pending_slots, raising_policy
 from tests.support.calls.world import World, address
 from workers.runtime.storage_client import StorageResult
 from workers.testing.policy_kit import PolicyKit
@@ -176,7 +176,7 @@ def test_internal_messages_reach_their_handler(tmp_path):
     world = World(tmp_path)
     told: list[bytes] = []
     world.worker.internal_message_handlers[7] = told.append
-    world.worker.internal_message_handlers[9] = raises(RuntimeError())
+    world.worker.internal_message_handlers[9] = raising_policy(RuntimeError())
     for data in (b"\x09fails", b"\x07hello", b"\x08nobody knows", b""):
         world.core.receive_batch([(INTERNAL_MESSAGE_LISTENER_ID, b"", 0, data)])
     assert (told, world.collect()) == ([b"hello"], [])

@@ -24,7 +24,7 @@ from proxy.features.policy_tools.toolbox import PolicyServices
 from proxy.limits.bounds import MAX_DISTINCT_POLICY_ERRORS
 from proxy.registrar.lookup import target_for
 from proxy.shm.shared_cluster_state import SharedClusterState
-from tests.support.calls.bench import raises, with_policy
+from tests.support.calls.bench import raising_policy, with_policy
 from tests.support.calls.world import World, address
 from workers.settings.storage import DialogSettings
 from workers.testing.policy_kit import PolicyKit
@@ -39,10 +39,10 @@ INVITE = (
 
 POLICY_BUGS: dict[str, Callable[[Request], object]] = {
     "sys.exit": lambda request: sys.exit(3),
-    "KeyboardInterrupt": raises(KeyboardInterrupt()),
-    "CancelledError": raises(asyncio.CancelledError()),
-    "GeneratorExit": raises(GeneratorExit()),
-    "StopIteration": raises(StopIteration()),
+    "KeyboardInterrupt": raising_policy(KeyboardInterrupt()),
+    "CancelledError": raising_policy(asyncio.CancelledError()),
+    "GeneratorExit": raising_policy(GeneratorExit()),
+    "StopIteration": raising_policy(StopIteration()),
     "status 99": lambda request: request.reply(99),
     "status 700": lambda request: request.reply(700),
     "line end in a reason": lambda request: request.reply(480, "No\r\nX: y"),

@@ -13,7 +13,7 @@ from proxy.limits.counters import COLUMN_BY_NAME
 from proxy.sip.address import address_with_transport
 from proxy.sip.header_ids import RECORD_ROUTE
 from proxy.sip.patching import build_response
-from tests.support.calls.bench import CALLER, registered, request, with_policy, world
+from tests.support.calls.bench import CALLER, register_target, request, with_policy, world
 from tests.support.calls.scripted_phone import ScriptedPhone
 from tests.support.calls.world import World, address
 from workers.testing.policy_kit import PolicyKit
@@ -133,7 +133,7 @@ def test_stateless_ack_splits_max_breadth_between_contacts(tmp_path):
     """Contacts that point at each other would otherwise amplify the ACK (RFC 5393 §5.3)."""
     here = world(tmp_path)
     for host in ("192.0.2.7", "192.0.2.8"):
-        registered(here, f"sip:bob@{host}:5060")
+        register_target(here, f"sip:bob@{host}:5060")
     here.collect()
     sent = here.deliver(request("ACK", uri="sip:bob@example.com").data, CALLER)
     assert [datagram.header("Max-Breadth") for datagram in sent] == ["30", "30"]
@@ -154,7 +154,7 @@ def test_stateless_cancel_is_forwarded_only_from_registered_address(tmp_path, ho
 @pytest.mark.parametrize("method", ["ACK", "CANCEL"])
 def test_stateless_ack_and_cancel_are_anonymised_if_policy_changes_from(tmp_path, method):
     here = world(tmp_path)
-    registered(here, "sip:bob@192.0.2.2:5060")
+    register_target(here, "sip:bob@192.0.2.2:5060")
     here.core.policy_rewrites_caller_id = True
     (sent,) = here.deliver(request(method, uri="sip:bob@example.com").data, CALLER)
     assert sent.header("From") == '"Anonymous" <sip:anonymous@anonymous.invalid>;tag=a'
@@ -162,7 +162,7 @@ def test_stateless_ack_and_cancel_are_anonymised_if_policy_changes_from(tmp_path
 
 def test_cancel_with_malformed_header_gets_400(tmp_path):
     here = world(tmp_path)
-    registered(here, "sip:bob@192.0.2.2:5060")
+    register_target(here, "sip:bob@192.0.2.2:5060")
     cancel = request("CANCEL", uri="sip:bob@example.com", headers="Max-Breadth: many")
     assert [datagram.message.status for datagram in here.deliver(cancel.data, CALLER)] == [400]
 
@@ -178,7 +178,7 @@ def test_response_after_crash_returns_over_connection_of_request(tmp_path):
 
 def test_batch_handles_responses_first_and_loses_nothing(tmp_path):
     here = world(tmp_path)
-    registered(here, "sip:bob@192.0.2.2:5060")
+    register_target(here, "sip:bob@192.0.2.2:5060")
     here.deliver(request("INVITE", uri="sip:bob@example.com").data, CALLER)
     invite = here.worker.transaction_layer.client_transactions.list_by_method("INVITE")[0].datagram
     vias = [line for line in invite.split(b"\r\n") if line.startswith(b"Via")]

@@ -95,8 +95,8 @@ class RandomScenario(Phones):
     def connect_phones(self, directory: Path) -> None:
         """Register most desk phones, and sometimes a mobile that disconnects and reconnects."""
         self.table = LocationTable.create(str(directory / "waking.table"), 100)
-        self.open, self.slot = FlowTable.create(0, 7), 0
-        self.open.reset()
+        self.flows, self.slot = FlowTable.create(0, 7), 0
+        self.flows.reset()
         self.prepare(1)
         for host, (user, q) in DESK_PHONES.items():
             if self.draw.random() < 0.8:
@@ -177,7 +177,11 @@ class RandomScenario(Phones):
             assert set(finals[1:]) <= {200}
         else:  # RFC 4320 §4.2: no response instead of a 408
             assert len(finals) <= 1
-        assert (self.ringing, self.waiting, world.remaining_state()) == (set(), 0, (0, 0, 0))
+        assert (self.ringing, self.stored_request_count, world.remaining_state()) == (
+            set(),
+            0,
+            (0, 0, 0),
+        )
         assert leaked_cycle_types() == []
 
 

@@ -19,7 +19,7 @@ from proxy.registrar.lookup import target_for
 from proxy.sip.address import address_with_transport
 from proxy.sip.header_ids import MAX_BREADTH, RECORD_ROUTE, ROUTE, VIA
 from proxy.sip.message import parse
-from tests.support.calls.bench import registered, relay_of, request, world
+from tests.support.calls.bench import register_target, relay_of, request, world
 from tests.support.calls.world import address
 
 TARGET = target_for(b"sip:bob@192.0.2.2:5060")
@@ -134,7 +134,7 @@ def test_double_record_route_when_listeners_differ(tmp_path):
 def test_path_precedes_remaining_route_entries(tmp_path):
     here = world(tmp_path)
     path = "<sip:192.0.2.50;lr>, <sip:10.0.0.9;lr>"
-    target = registered(here, "sip:bob@10.0.0.2:5060", "192.0.2.50:5060", path)
+    target = register_target(here, "sip:bob@10.0.0.2:5060", "192.0.2.50:5060", path)
     relay = relay_of(here, request(headers="Route: <sip:192.0.2.60;lr>"))
     sent = parse(relay.build_branch_request(target, b"z9hG4bKx", 0, 0))
     assert sent.values(ROUTE) == [
@@ -149,7 +149,7 @@ def test_next_hop_precedence_is_policy_path_route_received_target(tmp_path):
     here, uri, nat = world(tmp_path), "sip:bob@10.0.0.2:5062", "203.0.113.5:40001"
     plain, routed = (relay_of(here, request(headers=h)) for h in ("", "Route: <sip:192.0.2.60;lr>"))
     behind_nat, behind_proxy = (
-        registered(world(tmp_path), uri, nat, path) for path in ("", "<sip:192.0.2.50;lr>")
+        register_target(world(tmp_path), uri, nat, path) for path in ("", "<sip:192.0.2.50;lr>")
     )
     direct, sent = target_for(uri.encode()), target_for(uri.encode(), b"sip:192.0.2.70")
     ways = [
@@ -230,8 +230,8 @@ def test_breadth(tmp_path, value, breadth):
 def test_each_address_and_path_has_its_own_branch(tmp_path):
     relay = relay_of(world(tmp_path), request())
     uri = TARGET.uri.decode()
-    nat = registered(world(tmp_path), uri, "203.0.113.5:40001")
-    edge = registered(world(tmp_path), uri, path="<sip:192.0.2.50;lr>")
+    nat = register_target(world(tmp_path), uri, "203.0.113.5:40001")
+    edge = register_target(world(tmp_path), uri, path="<sip:192.0.2.50;lr>")
     branches = [relay.make_via_branch(TARGET, n) for n in range(3)]
     branches += [relay.make_via_branch(nat, 0), relay.make_via_branch(edge, 0)]
     assert len(set(branches)) == 5
@@ -303,7 +303,7 @@ def test_host_name_is_resolved_with_its_port(tmp_path):
     """With an explicit port, SRV records are not used (RFC 3263 §4.2)."""
     here, asked = world(tmp_path), []
     here.worker.resolve = lambda *arguments: asked.append(arguments[:2])
-    registered(
+    register_target(
         here, "sip:bob@pc.example.org:5070", "192.0.2.2:5070", "<sip:edge.example.org:5080;lr>"
     )
     here.deliver(request(uri="sip:bob@example.com").data, address("192.0.2.1:5060"))

@@ -164,7 +164,7 @@ def test_call_is_matched_by_dialog_id_after_secret_change(tmp_path, side, from_c
     bye = re.sub(rb";k=\w+>", f">, {OURS}".encode(), flow.phones[side].in_dialog("BYE"))
     relay = relay_of(flow.world, parse(bye))
     assert remove_own_routes(relay)
-    assert (relay.did.decode(), relay.from_caller) == (flow.made["{did}"], from_caller)
+    assert (relay.did.decode(), relay.from_caller) == (flow.placeholders["{did}"], from_caller)
 
 
 # -- Loops and spirals (RFC 3261 §16.3 step 4, RFC 5393) ------------------------------------------

@@ -9,7 +9,7 @@ import pytest
 from proxy.features.topology_hiding.filter import TopologyHiding
 from proxy.limits.bounds import MAX_SPIRALS
 from proxy.sip.address import Address
-from tests.support.calls.bench import CALLER, records, registered, request, with_policy, world
+from tests.support.calls.bench import CALLER, records, register_target, request, with_policy, world
 from tests.support.calls.flow import Flow
 from tests.support.calls.scripted_phone import ScriptedPhone
 from tests.support.features.gateway_calls import callee_sends
@@ -136,7 +136,7 @@ def test_ack_to_host_name_carries_max_breadth(tmp_path):
 def test_cancel_after_crash_reaches_all_branches_within_max_breadth(tmp_path):
     here = world(tmp_path)
     for host in (2, 3, 4):
-        registered(here, f"sip:bob@192.0.2.{host}:5060")
+        register_target(here, f"sip:bob@192.0.2.{host}:5060")
     sent = []
     for method in ("INVITE", "CANCEL"):
         message = request(method, "sip:bob@example.com", "Max-Breadth: 3")
@@ -192,7 +192,7 @@ def test_late_2xx_from_transfer_target_after_crash_gets_ack_and_bye(tmp_path, st
     flow.run(["invite alice bob", "reply bob 200", "ack alice"])
     flow.run(['dialog bob REFER headers="Refer-To: <sip:carol@example.com>"', "wait 0"])
     described = 'headers="Content-Type: application/sdp" body=sound'
-    flow.run([f"reply carol 200 {described}", "wait 0", f"reply alice 200 {described}", "forget"])
+    flow.run([f"reply carol 200 {described}", "wait 0", f"reply alice 200 {described}", "crash"])
     heard = []
     for name in ("late", "late", "carol"):
         answer = flow.phones[name].reply(status, "INVITE")

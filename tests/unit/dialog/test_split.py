@@ -133,7 +133,7 @@ class Pair:
     def billed(self) -> list[tuple[int, float]]:
         """Return the code and duration of each CDR, once nothing is left of the call."""
         for node in self.nodes:
-            assert (node.size(), node.table.count_early_and_active()) == (0, (0, 0))
+            assert (node.profile_size(), node.table.count_early_and_active()) == (0, (0, 0))
             assert node.table.scan_expired(node.store.wall + 10**6, 0, 64) == ([], 0)
         return [(cdr["code"], cdr["duration"]) for cdr in self.cdrs]
 
@@ -205,7 +205,7 @@ def test_timeout_on_a_node_that_is_cut_off_ends_no_call(pair, is_answered):
     assert pair.two.dialog().end(DialogEvent.ENDED_BY_SERVER, EndReason.PING_TIMEOUT, 0)
     pair.wait(10)
     pair.heal(2, 12)
-    assert [(node.dialog().is_live, node.size()) for node in pair.nodes] == [(True, 1)] * 2
+    assert [(node.dialog().is_live, node.profile_size()) for node in pair.nodes] == [(True, 1)] * 2
     assert pair.cdrs == []
 
 
@@ -386,9 +386,9 @@ def test_restored_node_does_not_bring_an_ended_call_back(pair, has_lost_records)
     )
     assert marks.replicated_until_ms(3) == 0, "a new peer has calls that were never replicated"
     pair.one.adapter.get_stale_call_cutoff_ms = lambda: marks.replicated_until_ms(2)
-    assert pair.two.take(KEY, snapshot)
+    assert pair.two.merge(KEY, snapshot)
     pair.heal(2, 2)
-    assert [node.size() for node in pair.nodes] == [has_lost_records] * 2
+    assert [node.profile_size() for node in pair.nodes] == [has_lost_records] * 2
     assert is_dialog_tombstone(pair.two.body()) != has_lost_records
     assert len(pair.cdrs) == 1
 

@@ -43,8 +43,8 @@ def test_only_bindings_of_other_nodes_get_a_grace_period(registrar):
 
 def test_concurrent_refresh_wins_over_expiry(registrar):
     registrar.register(BOTH)
-    registrar.table.overtake = lambda: registrar.register(BOTH, cseq=2, now=NOW + 99)
-    registrar.table.times = 1
+    registrar.table.competing_write = lambda: registrar.register(BOTH, cseq=2, now=NOW + 99)
+    registrar.table.race_count = 1
     assert (
         expire_bindings(
             registrar.table, AOR, standalone_expiry_cutoffs(1, NOW + 150), registrar.faults
@@ -58,8 +58,8 @@ def test_concurrent_refresh_wins_over_expiry(registrar):
 def test_expiry_gives_up_after_repeated_conflicts(registrar):
     registrar.register(BOTH)
     turns = iter(range(2, 100))
-    registrar.table.overtake = lambda: registrar.register(BOTH, cseq=next(turns))
-    registrar.table.times = 50
+    registrar.table.competing_write = lambda: registrar.register(BOTH, cseq=next(turns))
+    registrar.table.race_count = 50
     assert expire_bindings(registrar.table, AOR, standalone_expiry_cutoffs(1, NOW + 150)) == 0
     assert len(registrar.contacts()) == 2
 
@@ -67,7 +67,7 @@ def test_expiry_gives_up_after_repeated_conflicts(registrar):
 def test_an_unreadable_record_is_removed(registrar):
     registrar.table.commit(AOR, 0, b"garbage", NOW, 1)
     table = registrar.table
-    table.overtake, table.times = (
+    table.competing_write, table.race_count = (
         lambda: table.commit(AOR, table.read_with_commit_stamp(AOR)[1], b"more", NOW, 1),
         1,
     )
@@ -144,8 +144,10 @@ def test_edits_give_up_after_repeated_conflicts(registrar):
     woken.extensions = {PUSH_TOKEN_FIELD: b"fcm  1"}
     registrar.editor.add_binding(AOR, woken, NOW, NOW * 1000)
     turns = iter(range(2, 1000))
-    registrar.table.overtake = lambda: registrar.register(b"Contact: <sip:a@h1>", cseq=next(turns))
-    registrar.table.times = 1000
+    registrar.table.competing_write = lambda: registrar.register(
+        b"Contact: <sip:a@h1>", cseq=next(turns)
+    )
+    registrar.table.race_count = 1000
     for change in (
         lambda: put(registrar),
         lambda: registrar.editor.remove_contact(AOR, b"sip:a@h1", NOW, NOW * 1000),
@@ -155,6 +157,6 @@ def test_edits_give_up_after_repeated_conflicts(registrar):
     ):
         with pytest.raises(LockTimeout):
             change()
-    registrar.table.times = 3
+    registrar.table.race_count = 3
     assert registrar.editor.remove_aor(AOR, NOW * 1000)
     assert registrar.table.count == 0

@@ -503,10 +503,10 @@ def test_versions_exceed_those_of_other_workers(registrar):
 def test_concurrent_commit_by_another_worker_is_preserved(registrar, times, line):
     registrar.register(C1)
     cseqs = iter(range(100))
-    registrar.table.overtake = lambda: registrar.register(
+    registrar.table.competing_write = lambda: registrar.register(
         C2, cseq=next(cseqs), call_id=b"other-worker"
     )
-    registrar.table.times = times
+    registrar.table.race_count = times
     result = registrar.register(line, cseq=2)
     assert (result.status, result.is_record_changed) == (200, True)
     assert registrar.faults.commit_conflicts == times
@@ -516,10 +516,10 @@ def test_concurrent_commit_by_another_worker_is_preserved(registrar, times, line
 
 def test_repeated_conflicts_give_503(registrar):
     cseqs = iter(range(100))
-    registrar.table.overtake = lambda: registrar.register(
+    registrar.table.competing_write = lambda: registrar.register(
         C2, cseq=next(cseqs), call_id=b"other-worker"
     )
-    registrar.table.times = 100
+    registrar.table.race_count = 100
     result = registrar.register(C1)
     assert (result.status, result.headers) == (503, b"Retry-After: 30\r\n")
     assert registrar.contacts() == [URI2]

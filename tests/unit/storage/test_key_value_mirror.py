@@ -22,7 +22,7 @@ from proxy.registrar.binding import Binding, decode, encode
 from proxy.registrar.layout import TOMBSTONE_FLAG
 from proxy.shm.process_table import ProcessTable
 from tests.support.storage.key_value_store import ALICE, Contents, MemoryStore, Server, contact, put
-from tests.support.storage.sharing import NO_ROOM, USERS, Network, Node
+from tests.support.storage.sharing import TABLE_FULL_ERROR, USERS, Network, Node
 from tests.support.workers.child_fixtures import lines, log, tokyo  # noqa: F401
 from workers.storage import key_value_mirror, record_store
 from workers.storage.circuit_breaker import DatabaseUnavailable
@@ -64,7 +64,7 @@ def make_network(server: Server, tmp_path: Path) -> Iterator[MakeNetwork]:
 
 def users_in(server: Server) -> set[str]:
     found = set()
-    for key, document in server.serving.documents.items():
+    for key, document in server.primary.documents.items():
         record = decode_location_document(document)
         assert record is not None
         assert read_document_version(document) == compute_document_version(record)
@@ -74,13 +74,13 @@ def users_in(server: Server) -> set[str]:
 
 
 def disturb(network: Network, server: Server) -> None:
-    kind = network.chance.randrange(8)
+    kind = network.rng.randrange(8)
     if kind == 0:
         server.replicate()
     elif kind == 1:
         server.fail_over()
     elif kind == 2:
-        network.chance.choice(network.nodes).database.loses_answers = True
+        network.rng.choice(network.nodes).database.loses_responses = True
     else:
         network.random_event()
 
@@ -90,7 +90,7 @@ def disturb(network: Network, server: Server) -> None:
 def test_confirmed_registrations_survive_random_failures(seed, through, make_network, server):
     network = make_network(seed, through)
     for _ in range(STEPS):
-        network.phone() if network.chance.random() < 0.5 else disturb(network, server)
+        network.random_register() if network.rng.random() < 0.5 else disturb(network, server)
     network.settle()
     network.settle()
     for user, may_be in network.acceptable_states.items():
@@ -103,13 +103,13 @@ def test_consistent_store_is_not_rewritten(make_network, server):
     """Two nodes with different records for one phone must not keep overwriting each other."""
     network = make_network()
     for user in USERS:
-        network.register(network.chance.choice(network.nodes), user, True, "<sip:a@192.0.2.7>")
+        network.register(network.rng.choice(network.nodes), user, True, "<sip:a@192.0.2.7>")
     network.settle()
-    written = len(server.serving.written)
+    written = len(server.primary.written)
     for node in network.nodes:
         node.mirror.queue_all_records()
     network.settle()
-    assert len(server.serving.written) == written
+    assert len(server.primary.written) == written
 
 
 def test_expired_contact_is_not_resurrected(make_network, server):
@@ -126,7 +126,7 @@ def test_expired_contact_is_not_resurrected(make_network, server):
     for node in (one, other, one, other):
         assert node.write()
         node.mirror.queue_all_records()
-    assert len(server.serving.written) == 1
+    assert len(server.primary.written) == 1
     assert [each.contact for each in decode(one.table.read_with_commit_stamp(ALICE)[0])] == [
         long.contact
     ]
@@ -138,16 +138,16 @@ def test_document_dated_over_a_day_ahead_is_rejected(ahead_s, is_believed, make_
     put(server, contact(b"a", -ahead_s, 3_600))
     assert node.write()
     assert node.users() == ({"alice"} if is_believed else set())
-    assert len(node.errors) == node.counted[ids.STORAGE_ROWS_REFUSED] == (not is_believed)
+    assert len(node.errors) == node.counts[ids.STORAGE_ROWS_REFUSED] == (not is_believed)
 
 
 @pytest.mark.parametrize("is_first", [True, False])
 def test_most_recently_written_of_two_stores_is_used(is_first, make_network):
     """A read-only store is a replica, or was started by accident."""
     servers = [Server(), Server(), Server()]
-    servers[is_first].serving.written = [(b"alice@example.com", b"1")]
+    servers[is_first].primary.written = [(b"alice@example.com", b"1")]
     stores: Any = [SimpleNamespace(database=MemoryStore(server)) for server in servers]
-    servers[2].serving.written = [(b"alice@example.com", b"1")] * 2
+    servers[2].primary.written = [(b"alice@example.com", b"1")] * 2
     stores[2].database.is_cut = True
     group: Any = SimpleNamespace(active_databases=[], mirrored_databases=stores)
     assert KeyValueServerGroup.databases_by_preference(group)[0] is stores[is_first]
@@ -182,7 +182,7 @@ def test_node_behind_the_change_log_rereads_everything(make_network):
 def test_garbage_in_the_store_is_replaced(make_network, server):
     network = make_network()
     for text in (b"", b"x", b"{}", b'{"version":"0","record":7}', b"\xff" * 100):
-        server.serving.documents[b"alice@example.com"] = text
+        server.primary.documents[b"alice@example.com"] = text
         network.settle()
         network.register(network.nodes[0], "alice", True, "<sip:a@192.0.2.7>")
         assert users_in(server) == {"alice"}
@@ -195,7 +195,7 @@ def test_binding_that_does_not_fit_the_table_stays_in_the_store(make_network, se
     small = Node(3, network.nodes[0].connect, tmp_path, capacity=5)
     assert small.write()
     small.mirror.start_rescan(), small.finish_scan()
-    assert (len(small.users()), small.errors) == (5, [NO_ROOM] * 2)
+    assert (len(small.users()), small.errors) == (5, [TABLE_FULL_ERROR] * 2)
     assert len(users_in(server)) == 20
 
 
@@ -210,7 +210,7 @@ def test_full_node_does_not_remove_a_contact_it_cannot_load(make_network, server
     network.register(large, "alice", True, "<sip:mobile@192.0.2.7>")
 
     def stored() -> dict[bytes, int]:
-        record = decode_location_document(server.serving.documents[b"alice@example.com"])
+        record = decode_location_document(server.primary.documents[b"alice@example.com"])
         assert record is not None
         return {each.contact: each.cseq for each in decode(record)}
 
@@ -228,13 +228,13 @@ def test_node_does_not_remove_a_contact_it_cannot_load_right_now(make_network, s
     network.settle()
     one, other = network.nodes
     network.register(other, "alice", True, "<sip:mobile@192.0.2.7>")
-    network.through, table = False, one.table
+    network.is_write_through, table = False, one.table
     for _ in range(2):
         network.register(one, "alice", True, "<sip:desk@192.0.2.7>")
         table.lock_stripe(table.hash_key(key) & table.lock_stripe_mask)
         assert one.write()
         table.arena.unlock(table.stripe_lock_offset(table.hash_key(key)))
-        stored = decode(decode_location_document(server.serving.documents[key]))
+        stored = decode(decode_location_document(server.primary.documents[key]))
         assert sorted(binding.cseq for binding in stored) == [1, network.cseq]
     assert (one.errors[0][0], one.errors[0][1]["key"]) == ("row not loaded", key)
 
@@ -247,14 +247,14 @@ def test_records_are_written_in_counted_batches_with_heartbeats(make_network, se
     network.register(other, "u0", True, "<sip:b@192.0.2.7>"), other.mirror.flush()
     for user in (*USERS, "last"):
         network.register(one, user, True, "<sip:a@192.0.2.7>")
-    one.counted.clear()
+    one.counts.clear()
     one.database.is_cut = True
     with pytest.raises(DatabaseUnavailable):
         one.mirror.flush()
     one.database.is_cut = False
     one.mirror.flush()
     written = {ids.STORAGE_FAILURES: 1, ids.STORAGE_TRANSACTIONS: 4, ids.STORAGE_ROWS_WRITTEN: 5}
-    assert (one.counted, one.database.conflict_retry_count) == (
+    assert (one.counts, one.database.conflict_retry_count) == (
         written | {"heartbeat": 3, "heartbeat_without_reload": 5},
         1,
     )
@@ -263,7 +263,7 @@ def test_records_are_written_in_counted_batches_with_heartbeats(make_network, se
     assert other.users() == {*USERS, "last"}
     other.lose_table()
     assert other.mirror.reconcile_with_database() == 6, "the result counts contacts"
-    assert (other.counted["heartbeat"] >= 3, other.counted[ids.STORAGE_COMPARISONS]) == (True, 1)
+    assert (other.counts["heartbeat"] >= 3, other.counts[ids.STORAGE_COMPARISONS]) == (True, 1)
     other.mirror.flush()
     other.table.commit(
         b"u1@example.com", other.table.read_with_commit_stamp(b"u1@example.com")[1], None, 0, 0
@@ -323,7 +323,7 @@ def test_a_phone_that_registers_while_a_document_is_merged_is_not_lost(make_netw
     network, commit = make_network(), key_value_mirror.commit_location_record
     one, other = network.nodes
     network.settle()
-    network.through = False
+    network.is_write_through = False
 
     def come_between(*change: Any) -> bool:
         monkeypatch.setattr(key_value_mirror, "commit_location_record", commit)
@@ -396,7 +396,7 @@ def test_store_that_rejects_writes_is_down_until_a_write_succeeds(server, log, l
     store.is_cut = True
     with pytest.raises(DatabaseUnavailable, match="cut off"):
         store.run_operation(store.compare_and_set, [])
-    assert (store.generation, store.told) == (1, None)
+    assert (store.generation, store.connected_to) == (1, None)
     store.is_cut = False
     store.run_operation(store.change_feed_end_position)
     assert (store.generation, len(lines)) == (2, 1), (
@@ -431,7 +431,7 @@ def test_expired_entries_are_neither_loaded_nor_rewritten(make_network, server, 
         node.table.arena.unlock(node.table.stripe_lock_offset(node.table.hash_key(ALICE)))
     found = {
         binding.contact
-        for binding in decode(decode_location_document(server.serving.documents[ALICE]))
+        for binding in decode(decode_location_document(server.primary.documents[ALICE]))
     }
     assert found == {b"sip:here@192.0.2.7", b"sip:7000@192.0.2.7"}
     assert (node.write(), node.table.count) == (True, 1)
@@ -450,7 +450,7 @@ def test_corrupt_record_is_not_written_and_is_replaced_by_a_document(make_networ
         node.table.commit(ALICE, 0, b"damaged", 0, 0),
         node.mirror.queue_changed_keys([ALICE]),
     )
-    assert (node.write(), server.serving.documents) == (True, {})
+    assert (node.write(), server.primary.documents) == (True, {})
     put(server, contact(b"a", 9, 900)), node.write()
     assert node.users() == {"alice"}
 
@@ -458,9 +458,9 @@ def test_corrupt_record_is_not_written_and_is_replaced_by_a_document(make_networ
 def test_store_is_not_queried_for_known_records(make_network, server):
     network = make_network(through=False)
     node = network.nodes[0]
-    node.write(), network.register(node, "alice", True, "<sip:a@192.0.2.7>"), node.counted.clear()
+    node.write(), network.register(node, "alice", True, "<sip:a@192.0.2.7>"), node.counts.clear()
     node.mirror.flush(), node.mirror.queue_changed_keys([ALICE]), node.write()
-    assert node.counted["heartbeat_without_reload"] == 2, (
+    assert node.counts["heartbeat_without_reload"] == 2, (
         "one write, and one read of the change feed"
     )
     node.mirror.enter_standby(), node.mirror.reconcile_with_database(), node.finish_scan()
@@ -480,10 +480,10 @@ def test_records_lost_by_the_store_are_rewritten(make_network, server, mishap):
     if mishap == "an older state":
         put(server, both[0])
     elif mishap == "lost":
-        server.serving.documents.clear()
-        server.serving = Contents(server.serving)  # the store was restarted
+        server.primary.documents.clear()
+        server.primary = Contents(server.primary)  # the store was restarted
     else:
         put(server, *both, contact(b"over", 5, -1)), node.write()
-        server.serving.documents.clear(), node.mirror.queue_changed_keys([ALICE])
+        server.primary.documents.clear(), node.mirror.queue_changed_keys([ALICE])
     node.write(), node.write()
-    assert len(decode(decode_location_document(server.serving.documents[ALICE]))) == 2
+    assert len(decode(decode_location_document(server.primary.documents[ALICE]))) == 2

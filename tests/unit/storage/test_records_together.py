@@ -39,7 +39,7 @@ def keep(node: Node, key: bytes, *ages_s: int) -> None:
 def counts(server: Server) -> list[int]:
     return [
         len(decode(decode_location_document(text)))
-        for _, text in sorted(server.serving.documents.items())
+        for _, text in sorted(server.primary.documents.items())
     ]
 
 

@@ -16,7 +16,7 @@ from proxy.registrar.rows import KV_STORE_PREFIX
 from proxy.storage.rejected_writes import aor_change_hash
 from proxy.storage.statements import MAX_VERSION_HEX
 from tests.support.storage.shared_database import network_on, rows_in
-from tests.support.storage.sharing import NO_ROOM, USERS, Node
+from tests.support.storage.sharing import TABLE_FULL_ERROR, USERS, Node
 from workers.storage.dialog_mirror import DialogSqlMirror
 from workers.storage.mirror import WriteBatch
 
@@ -28,7 +28,7 @@ STEPS = 40
 def test_confirmed_registrations_survive_random_failures(seed, through, tmp_path):
     network = network_on(f"sqlite:///{tmp_path}/db", tmp_path, seed, through)
     for _ in range(STEPS):
-        network.phone() if network.chance.random() < 0.5 else network.random_event()
+        network.random_register() if network.rng.random() < 0.5 else network.random_event()
     network.settle()
     engine = network.nodes[0].database.engine
     with engine.connect() as connection:
@@ -75,7 +75,7 @@ def test_row_that_does_not_fit_the_table_stays_in_the_database(tmp_path):
     for _ in range(2):
         assert small.write()
         small.mirror.start_rescan(), small.finish_scan(), small.mirror.reconcile_with_database()
-        assert (len(small.users()), small.errors) == (5, [NO_ROOM] * 3)
+        assert (len(small.users()), small.errors) == (5, [TABLE_FULL_ERROR] * 3)
         small.start()
     with small.database.engine.connect() as connection:
         assert connection.execute(text("SELECT COUNT(*) FROM location")).scalar() == 20

@@ -19,7 +19,7 @@ from proxy.constants import FIRST_STREAM_LISTENER_ID, TCP
 from proxy.limits import counters
 from proxy.sip.address import address_from_sockaddr, address_with_transport, parse_address
 from proxy.sip.scanner import datagram_call_id_hash
-from tests.support.streams.loop_harness import ANSWER, REQUEST, from_ring, harness
+from tests.support.streams.loop_harness import REQUEST, RESPONSE, from_ring, harness
 from tests.support.workers.child_fixtures import is_readable
 from workers.streams.connection import STATE_CLOSED, ConnectionCallbacks, StreamConnection
 from workers.streams.socket_calls import wait_epoll
@@ -28,7 +28,7 @@ BRANCHLESS = REQUEST.replace(b";branch=z9hG4bK%d", b"") % 9
 
 
 def test_request_and_response_over_tcp() -> None:
-    with harness() as server, server.call() as phone:
+    with harness() as server, server.connect() as phone:
         phone.sendall(REQUEST % (1, 1) + b"\r\n\r\n" + REQUEST % (2, 2))
         server.run_iterations()
         assert [data for _, data in server.workers.messages] == [REQUEST % (1, 1), REQUEST % (2, 2)]
@@ -37,7 +37,7 @@ def test_request_and_response_over_tcp() -> None:
             server.flows.is_open(source.flow),
             server.loop.connection_limiter.pending_handshake_count,
         ) == (True, 0)
-        answers = [ANSWER % (n, n) for n in range(4)]
+        answers = [RESPONSE % (n, n) for n in range(4)]
         for answer in answers:
             server.send(from_ring(source), answer)
         server.run_iterations()
@@ -51,7 +51,7 @@ def test_request_and_response_over_tcp() -> None:
 
 
 def test_unanswered_outgoing_request_is_not_retransmitted_to_workers() -> None:
-    with harness() as server, server.call() as phone:
+    with harness() as server, server.connect() as phone:
         phone.sendall(BRANCHLESS)  # never retransmitted
         server.run_iterations()
         ((source, _),) = server.workers.messages
@@ -67,9 +67,9 @@ def test_unanswered_outgoing_request_is_not_retransmitted_to_workers() -> None:
 def test_concurrent_connections_are_served_in_one_iteration() -> None:
     """This holds after an operator command, and for a connection in a reused slot."""
     with harness() as server, ExitStack() as stack:
-        server.call().close()
+        server.connect().close()
         server.run_iterations(2)
-        phones = [stack.enter_context(server.call()) for _ in range(3)]
+        phones = [stack.enter_context(server.connect()) for _ in range(3)]
         for number, phone in enumerate(phones):
             phone.sendall(REQUEST % (number, number))
         for connection in server.loop.connections.values():
@@ -83,12 +83,12 @@ def test_concurrent_connections_are_served_in_one_iteration() -> None:
 
 
 def test_request_without_a_response_is_retransmitted_to_the_workers() -> None:
-    with harness() as server, server.call() as phone:
+    with harness() as server, server.connect() as phone:
         ack = (REQUEST % (3, 3)).replace(b"OPTIONS", b"ACK")
         before_ns = time.time_ns()
         phone.sendall(REQUEST % (1, 1) + REQUEST % (2, 2) + ack)
         server.run_iterations()
-        server.send(from_ring(server.workers.messages[0][0]), ANSWER % (1, 1))
+        server.send(from_ring(server.workers.messages[0][0]), RESPONSE % (1, 1))
         server.run_iterations()
         for later in (0.6, 1.7):
             server.loop.timers.fire_due(server.loop.now + later)
@@ -106,7 +106,7 @@ def test_request_without_a_response_is_retransmitted_to_the_workers() -> None:
 def test_cancel_is_retransmitted_although_its_invite_has_a_response() -> None:
     """A request without a branch is not, because its response could not be matched."""
     invite, trying = (each.replace(b"OPTIONS", b"INVITE") % (1, 1) for each in (REQUEST, RINGING))
-    with harness() as server, server.call() as phone:
+    with harness() as server, server.connect() as phone:
         phone.sendall(invite + CANCEL % (1, 1) + BRANCHLESS)
         server.run_iterations(2)
         server.send(from_ring(server.workers.messages[0][0]), trying)
@@ -117,7 +117,7 @@ def test_cancel_is_retransmitted_although_its_invite_has_a_response() -> None:
 
 def test_closed_connection_ends_its_flow_and_returns_pending_requests() -> None:
     with harness() as server:
-        phone = server.call()
+        phone = server.connect()
         phone.sendall(REQUEST % (1, 1))
         server.run_iterations()
         source = from_ring(server.workers.messages[0][0])
@@ -132,7 +132,7 @@ def test_closed_connection_ends_its_flow_and_returns_pending_requests() -> None:
         server.send(source, b"SIP/2.0 200 OK\r\n\r\n")
         server.run_iterations()
         assert server.workers.unsent[1:] == [REQUEST % (4, 4)]
-        other = server.call()  # reuses the first connection's slot
+        other = server.connect()  # reuses the first connection's slot
         other.sendall(REQUEST % (5, 5))
         server.run_iterations()
         assert server.workers.messages[-1][0].flow != source.flow
@@ -150,12 +150,12 @@ def test_connection_events_are_counted() -> None:
         return {name.removeprefix("sipherd:streams_"): n for name, n in found.items()}
 
     with harness() as server:
-        with server.call() as phone, server.call():
+        with server.connect() as phone, server.connect():
             phone.sendall(b"\r\n\r\n" + REQUEST % (1, 1) + b"\r\n\r\n")
             server.run_iterations()
             source = from_ring(server.workers.messages[0][0])
             server.loop.timers.fire_due(server.loop.now + 0.6)
-            server.send(source, ANSWER % (1, 1))
+            server.send(source, RESPONSE % (1, 1))
             server.run_iterations()
             assert counted() == {"open": 2, "opened": 2, "pings": 2, "repeated": 1}
             server.send(source, REQUEST % (2, 2))
@@ -163,7 +163,7 @@ def test_connection_events_are_counted() -> None:
             server.loop.timers.fire_due(server.loop.now + 0.6)  # retransmitted once
         server.run_iterations()
         server.send(source, REQUEST % (3, 3))
-        with server.call() as stranger:
+        with server.connect() as stranger:
             stranger.sendall(b"\x16\x03\x01\x00\x05hello")
             server.run_iterations()
         closed = {"open": 0, "opened": 3, "closed": 3, "pings": 2, "repeated": 1}
@@ -275,7 +275,7 @@ def test_outgoing_connect_times_out_after_four_seconds(handshakes, monkeypatch) 
 
 
 def test_peer_that_does_not_read_is_closed_and_others_are_served() -> None:
-    with harness(unsent_bytes=65_536) as server, server.call() as lazy, server.call() as keen:
+    with harness(unsent_bytes=65_536) as server, server.connect() as lazy, server.connect() as keen:
         lazy.sendall(REQUEST % (1, 1))
         keen.sendall(REQUEST % (2, 2))
         server.run_iterations()
@@ -287,9 +287,9 @@ def test_peer_that_does_not_read_is_closed_and_others_are_served() -> None:
                 break
         assert not server.flows.is_open(to_lazy.flow)
         assert server.counters.values[counters.STREAMS_STUCK] == 1
-        server.send(from_ring(to_keen), ANSWER % (2, 2))
+        server.send(from_ring(to_keen), RESPONSE % (2, 2))
         server.run_iterations()
-        assert keen.recv(4096) == ANSWER % (2, 2)
+        assert keen.recv(4096) == RESPONSE % (2, 2)
 
 
 @pytest.mark.parametrize(
@@ -301,7 +301,7 @@ def test_peer_that_does_not_read_is_closed_and_others_are_served() -> None:
     ],
 )
 def test_unframeable_data_gets_an_error_response_and_a_close(data: bytes, answer: bytes) -> None:
-    with harness() as server, server.call() as phone:
+    with harness() as server, server.connect() as phone:
         phone.sendall(data)
         server.run_iterations()
         said = phone.recv(4096)
@@ -313,7 +313,12 @@ def test_unframeable_data_gets_an_error_response_and_a_close(data: bytes, answer
 
 @pytest.mark.parametrize("bound", ["per_source", "connections"])
 def test_connection_limits_are_enforced(bound: str) -> None:
-    with harness(**{bound: 2}) as server, server.call(), server.call(), server.call() as third:
+    with (
+        harness(**{bound: 2}) as server,
+        server.connect(),
+        server.connect(),
+        server.connect() as third,
+    ):
         assert third.recv(10) == b""
         assert server.counters.values[counters.STREAMS_REFUSED] == 1
         told = {"source": b"127.0.0.1:%d" % third.getsockname()[1], "open": 2}
@@ -324,7 +329,7 @@ def test_connection_limits_are_enforced(bound: str) -> None:
 def test_stun_binding_request_gets_the_mapped_address() -> None:
     """STUN may appear between SIP messages; a STUN response is ignored (RFC 5626 §8)."""
     asked = b"\0\1\0\0\x21\x12\xa4\x42" + b"of this call"
-    with harness() as server, server.call() as phone:
+    with harness() as server, server.connect() as phone:
         phone.sendall(REQUEST % (1, 1) + asked + b"\1" + asked[1:] + REQUEST % (2, 2))
         server.run_iterations()
         port = phone.getsockname()[1]
@@ -335,13 +340,13 @@ def test_stun_binding_request_gets_the_mapped_address() -> None:
 
 def test_data_the_socket_cannot_take_is_sent_later_in_full() -> None:
     """This holds if the peer has half-closed; the connection closes after the data."""
-    with harness(unsent_bytes=40_000_000) as server, server.call() as phone:
+    with harness(unsent_bytes=40_000_000) as server, server.connect() as phone:
         phone.setsockopt(socket.SOL_SOCKET, socket.SO_RCVBUF, 200_000)  # also disables autotuning
         phone.sendall(REQUEST % (1, 1))
         server.run_iterations()
         source, body = from_ring(server.workers.messages[0][0]), bytes(50_000)
         for _ in range(200):
-            server.send(source, (ANSWER % (1, 1)).replace(b": 0\r\n", b": 50000\r\n") + body)
+            server.send(source, (RESPONSE % (1, 1)).replace(b": 0\r\n", b": 50000\r\n") + body)
             server.loop.run_iteration([])
         (connection,) = server.loop.connections.values()
         said, has_ended, waiting = 0, False, len(connection.unsent)
@@ -361,12 +366,12 @@ def test_data_the_socket_cannot_take_is_sent_later_in_full() -> None:
                 assert connection.unsent or connection.state == STATE_CLOSED
             if has_ended:
                 break
-        each = len(ANSWER % (1, 1)) + 4 + len(body)
+        each = len(RESPONSE % (1, 1)) + 4 + len(body)
         assert (said, has_ended) == (200 * each, True)
 
 
 def test_proxy_protocol_header_sets_the_source_address() -> None:
-    with harness(proxies=("127.0.0.0/8",)) as server, server.call() as balancer:
+    with harness(proxies=("127.0.0.0/8",)) as server, server.connect() as balancer:
         header = b"PROXY TCP4 203.0.113.9 10.0.0.1 40001 5060\r\n"
         for piece in (header[:20], header[20:] + REQUEST % (1, 1)):
             balancer.sendall(piece)
@@ -376,14 +381,14 @@ def test_proxy_protocol_header_sets_the_source_address() -> None:
         assert data == REQUEST % (1, 1)
         assert list(server.loop.connection_limiter.open_count_by_source.values()) == [1]
         assert server.loop.connection_limiter.pending_handshake_count == 0
-    with harness(proxies=("127.0.0.0/8",)) as server, server.call() as liar:
+    with harness(proxies=("127.0.0.0/8",)) as server, server.connect() as liar:
         liar.sendall(REQUEST % (1, 1))
         server.run_iterations()
         assert liar.recv(10) == b""
 
 
 def test_data_after_the_proxy_header_is_handled_in_the_same_iteration() -> None:
-    with harness(proxies=("127.0.0.0/8",)) as server, server.call() as balancer:
+    with harness(proxies=("127.0.0.0/8",)) as server, server.connect() as balancer:
         balancer.sendall(b"PROXY UNKNOWN\r\n\r\n\r\n")
         server.loop.run_iteration(wait_epoll(server.loop.poll_fd, 5.0))
         assert balancer.recv(9) == b"\r\n"
@@ -392,7 +397,7 @@ def test_data_after_the_proxy_header_is_handled_in_the_same_iteration() -> None:
 def test_per_source_limit_applies_behind_a_load_balancer() -> None:
     with harness(proxies=("127.0.0.0/8",), per_source=2) as server, ExitStack() as stack:
         for port in (1, 2, 3):
-            balancer = stack.enter_context(server.call())
+            balancer = stack.enter_context(server.connect())
             balancer.sendall(b"PROXY TCP4 203.0.113.9 10.0.0.1 %d 5060\r\n" % port)
             server.run_iterations(2)
         assert (balancer.recv(9), len(server.loop.connections)) == (b"", 2)
@@ -401,17 +406,17 @@ def test_per_source_limit_applies_behind_a_load_balancer() -> None:
 
 def test_connection_behind_a_load_balancer_is_cleaned_up_on_close() -> None:
     with harness(proxies=("127.0.0.0/8",)) as server:
-        with server.call() as balancer:
+        with server.connect() as balancer:
             balancer.sendall(b"PROXY TCP4 127.0.0.9 10.0.0.1 40001 5060\r\n" + REQUEST % (1, 1))
             server.run_iterations()
             (flow,) = server.flows.list_open_flows()
             assert address_from_sockaddr(flow.sockaddr).hostport == b"127.0.0.9:40001"
-            server.send(from_ring(server.workers.messages[0][0]), ANSWER % (1, 1))
+            server.send(from_ring(server.workers.messages[0][0]), RESPONSE % (1, 1))
             server.send(
                 address_with_transport(parse_address(b"127.0.0.9", 40_001), TCP), REQUEST % (2, 2)
             )
             server.run_iterations()
-            assert balancer.recv(4096) == ANSWER % (1, 1) + REQUEST % (2, 2)
+            assert balancer.recv(4096) == RESPONSE % (1, 1) + REQUEST % (2, 2)
         server.run_iterations()
         loop = server.loop
         assert (
@@ -428,7 +433,7 @@ def test_connection_closed_while_queued_is_read_and_then_closed() -> None:
         server.run_iterations()
         for number, caller in enumerate(callers):
             with caller:
-                caller.sendall(b"PROXY UNKNOWN\r\n" + (ANSWER % (1, 1)) * (number % 2))
+                caller.sendall(b"PROXY UNKNOWN\r\n" + (RESPONSE % (1, 1)) * (number % 2))
         server.run_iterations(1)
         came = [event & 0xFFFF_FFFF for event in server.events]
         server.run_iterations(1)
@@ -440,20 +445,20 @@ def test_connection_closed_while_queued_is_read_and_then_closed() -> None:
         assert (len(server.workers.messages), server.loop.connections) == (10, {})
 
 
-BARE = (ANSWER % (1, 1)).replace(b"Content-Length: 0\r\n", b"")
+BARE = (RESPONSE % (1, 1)).replace(b"Content-Length: 0\r\n", b"")
 
 
 @pytest.mark.parametrize(
     ("message", "wanted"),
     [
-        (BARE, ANSWER % (1, 1)),
-        (BARE + b"v=0\r\n", (ANSWER % (1, 1)).replace(b": 0\r\n", b": 5\r\n") + b"v=0\r\n"),
+        (BARE, RESPONSE % (1, 1)),
+        (BARE + b"v=0\r\n", (RESPONSE % (1, 1)).replace(b": 0\r\n", b": 5\r\n") + b"v=0\r\n"),
         (BARE.replace(b"Call-ID", b"l : 0\r\nCall-ID"), None),
         (BARE.replace(b"Call-ID", b"content-length: 0\r\nCall-ID"), None),
     ],
 )
 def test_outgoing_message_gets_a_content_length(message: bytes, wanted: bytes | None) -> None:
-    with harness() as server, server.call() as phone:
+    with harness() as server, server.connect() as phone:
         phone.sendall(REQUEST % (1, 1))
         server.run_iterations()
         server.send(from_ring(server.workers.messages[0][0]), message)
@@ -462,7 +467,7 @@ def test_outgoing_message_gets_a_content_length(message: bytes, wanted: bytes | 
 
 
 def test_half_closed_connection_still_gets_its_responses() -> None:
-    with harness() as server, server.call() as phone:
+    with harness() as server, server.connect() as phone:
         phone.sendall(REQUEST % (1, 1) + REQUEST % (2, 2))
         phone.shutdown(socket.SHUT_WR)
         server.run_iterations()
@@ -470,8 +475,8 @@ def test_half_closed_connection_still_gets_its_responses() -> None:
         # no longer used for requests
         assert (server.flows.is_open(source.flow), server.loop.connection_by_address) == (False, {})
         server.send(source, REQUEST % (3, 3))
-        ringing = [(ANSWER % (n, n)).replace(b"200 OK", b"180 Ringing") for n in (1, 2)]
-        answers = [*ringing, ANSWER % (1, 1), ANSWER % (2, 2)]
+        ringing = [(RESPONSE % (n, n)).replace(b"200 OK", b"180 Ringing") for n in (1, 2)]
+        answers = [*ringing, RESPONSE % (1, 1), RESPONSE % (2, 2)]
         for answer in answers:
             assert server.flows.accepts_responses(source.flow)
             server.send(source, answer)
@@ -487,12 +492,12 @@ def test_half_closed_connection_still_gets_its_responses() -> None:
 def test_a_response_whose_connection_is_gone_goes_to_the_port_in_its_via() -> None:
     with harness() as server, socket.create_server(("127.0.0.1", 0)) as caller:
         port = b":%d;branch" % caller.getsockname()[1]
-        with server.call() as phone:
+        with server.connect() as phone:
             phone.sendall((REQUEST % (1, 1)).replace(b";branch", port))
             server.run_iterations()
             phone.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, struct.pack("ii", 1, 0))
         server.run_iterations()
-        answer = (ANSWER % (1, 1)).replace(b";branch", port)
+        answer = (RESPONSE % (1, 1)).replace(b";branch", port)
         answer = answer.replace(
             b"Call-ID", b"From: <sip:a@b>;tag=1\r\nTo: <sip:a@b>;tag=2\r\nCall-ID"
         )
@@ -505,30 +510,36 @@ def test_a_response_whose_connection_is_gone_goes_to_the_port_in_its_via() -> No
             assert again_there.recv(4096) == 2 * answer, "by one connection"
 
 
-RINGING, CANCEL = ANSWER.replace(b"200 OK", b"180 Ringing"), REQUEST.replace(b"OPTIONS", b"CANCEL")
+RINGING, CANCEL = (
+    RESPONSE.replace(b"200 OK", b"180 Ringing"),
+    REQUEST.replace(b"OPTIONS", b"CANCEL"),
+)
 # Messages sent and received by the phone in turn, and the seconds until it is disconnected.
 SILENT: dict[str, tuple[tuple[bytes, ...], int]] = {
     "nothing": ((), 40),
-    "a request": ((REQUEST, ANSWER), 120),
-    "a registration": ((REQUEST, ANSWER), 600),
-    "more after 100 seconds": ((REQUEST, ANSWER), 220),
-    "what is asked after 100 seconds": ((REQUEST, ANSWER), 140),
+    "a request": ((REQUEST, RESPONSE), 120),
+    "a registration": ((REQUEST, RESPONSE), 600),
+    "more after 100 seconds": ((REQUEST, RESPONSE), 220),
+    "what is asked after 100 seconds": ((REQUEST, RESPONSE), 140),
     "a call that rings": ((REQUEST, RINGING), 220),
     "a call that rings, and no more": ((REQUEST, RINGING), 220),
-    "a call that was given up": ((REQUEST, RINGING, CANCEL, ANSWER.replace(b"OPT", b"CANC")), 220),
-    "a call that was answered": ((REQUEST, RINGING, b"", ANSWER), 120),
-    "that it rings": ((REQUEST, ANSWER, b"", REQUEST, RINGING), 220),
+    "a call that was given up": (
+        (REQUEST, RINGING, CANCEL, RESPONSE.replace(b"OPT", b"CANC")),
+        220,
+    ),
+    "a call that was answered": ((REQUEST, RINGING, b"", RESPONSE), 120),
+    "that it rings": ((REQUEST, RESPONSE, b"", REQUEST, RINGING), 220),
 }
 
 
 def test_idle_timeout_is_configurable(monkeypatch: pytest.MonkeyPatch) -> None:
     began = float(int(time.monotonic()))
     monkeypatch.setattr(time, "monotonic", lambda: began)
-    with harness(idle_seconds=300) as server, server.call() as phone:
+    with harness(idle_seconds=300) as server, server.connect() as phone:
         (connection,) = server.loop.connections.values()
         phone.sendall(REQUEST % (1, 1))
         server.run_iterations(2)
-        server.send(from_ring(connection.source), ANSWER % (1, 1))
+        server.send(from_ring(connection.source), RESPONSE % (1, 1))
         server.run_iterations(2)
         for later in range(0, 320, 20):
             assert connection.state != STATE_CLOSED
@@ -571,7 +582,7 @@ def test_idle_timeout_depends_on_the_connection_state(monkeypatch: pytest.Monkey
     monkeypatch.setattr(time, "monotonic", lambda: began)
     with harness() as server, ExitStack() as stack:
         for name, (said, _) in SILENT.items():
-            phones[name] = stack.enter_context(server.call())
+            phones[name] = stack.enter_context(server.connect())
             left[name] = connection = [*server.loop.connections.values()][-1]
             for turn, message in enumerate(said):
                 if turn % 2:
@@ -595,14 +606,14 @@ def test_idle_timeout_depends_on_the_connection_state(monkeypatch: pytest.Monkey
 
 
 def test_operator_close_does_not_affect_the_next_connection_in_the_slot() -> None:
-    with harness() as server, server.call() as first:
+    with harness() as server, server.connect() as first:
         flows = [connection.source.flow for connection in server.loop.connections.values()]
         for expected in (b"", None):
             server.mailbox.put(flows[0].to_bytes(8, "little"))
             server.run_iterations()
             if expected is not None:
                 assert first.recv(9) == expected
-                second = server.call()  # reuses the first connection's slot
+                second = server.connect()  # reuses the first connection's slot
         assert len(server.loop.connections) == 1
         second.close()
 
@@ -617,7 +628,7 @@ def test_each_message_must_arrive_within_four_seconds(ends: bool, monkeypatch) -
         6.9: second[50:] if ends else second[50:60],
         7.1: b"",
     }
-    with harness() as server, server.call() as phone:
+    with harness() as server, server.connect() as phone:
         began, left = server.loop.now, []
         for seconds, piece in pieces.items():
             phone.sendall(piece)
@@ -630,14 +641,14 @@ def test_each_message_must_arrive_within_four_seconds(ends: bool, monkeypatch) -
 
 def test_half_close_returns_pending_requests_at_once() -> None:
     """The peer can no longer respond, so the caller need not wait for a timeout."""
-    with harness() as server, server.call() as phone:
+    with harness() as server, server.connect() as phone:
         phone.sendall(REQUEST % (1, 1))  # keeps the connection open for its response
         server.run_iterations()
         source = from_ring(server.workers.messages[0][0])
         for number in (3, 4, 5):
             server.send(source, REQUEST % (number, number))
         server.run_iterations()
-        phone.sendall(ANSWER % (4, 4))
+        phone.sendall(RESPONSE % (4, 4))
         phone.shutdown(socket.SHUT_WR)
         server.run_iterations()
         assert server.loop.connections
@@ -650,7 +661,7 @@ def test_half_close_returns_pending_requests_at_once() -> None:
 
 @pytest.mark.parametrize("notices", ["reading", "writing", "going on"])
 def test_reset_connection_is_closed_without_waiting_for_responses(notices: str) -> None:
-    with harness() as server, server.call() as phone:
+    with harness() as server, server.connect() as phone:
         phone.sendall(REQUEST % (1, 1))
         server.run_iterations(2)
         phone.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, struct.pack("ii", 1, 0))
@@ -668,7 +679,7 @@ def test_reset_connection_is_closed_without_waiting_for_responses(notices: str) 
 
 
 def test_half_closed_connection_is_closed_on_reset() -> None:
-    with harness() as server, server.call() as phone:
+    with harness() as server, server.connect() as phone:
         phone.sendall(REQUEST % (1, 1))
         phone.shutdown(socket.SHUT_WR)
         server.run_iterations()
@@ -682,7 +693,7 @@ def test_half_closed_connection_is_closed_on_reset() -> None:
 def test_closed_connection_frees_its_buffers():
     """Timers keep a reference to the connection for a while."""
     with harness() as server:
-        phone = server.call()
+        phone = server.connect()
         phone.sendall(b"OPTIONS sip:example.com SIP/2.0\r\nX: " + b"x" * 9_000)
         server.run_iterations()
         (connection,) = server.loop.connections.values()
@@ -701,7 +712,7 @@ def test_closed_connection_frees_its_buffers():
 
 
 def test_connection_without_a_proxy_header_times_out() -> None:
-    with harness(proxies=("127.0.0.0/8",)) as server, server.call():
+    with harness(proxies=("127.0.0.0/8",)) as server, server.connect():
         began, left = server.loop.now, []
         for seconds in (9.5, 10.5):
             server.loop.timers.fire_due(began + seconds)
@@ -715,7 +726,7 @@ def test_messages_go_to_the_worker_that_owns_the_call_and_wake_it() -> None:
         owner, numbers = server.workers.delivery.call_id_shard_table.owning_worker, range(99)
         call = next(n for n in numbers if owner(datagram_call_id_hash(REQUEST % (n, n))) == 1)
         server.loop.connection_by_slot.extend([None] * 70_000)
-        with server.call() as phone:
+        with server.connect() as phone:
             assert server.workers.inbox.request_wakeup()
             phone.sendall(REQUEST % (1, call))
             server.run_iterations(2)

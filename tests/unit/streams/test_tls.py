@@ -17,7 +17,7 @@ import pytest
 from proxy.constants import TLS, WSS
 from proxy.limits import counters
 from proxy.sip.address import address_with_transport, parse_address
-from tests.support.streams.loop_harness import ANSWER, REQUEST, Harness, from_ring, harness
+from tests.support.streams.loop_harness import REQUEST, RESPONSE, Harness, from_ring, harness
 from tests.support.streams.pki import certificate
 from workers.settings.certificates import CertificateError, TlsContexts
 from workers.settings.streams import CertificatePair, TlsSettings
@@ -69,7 +69,7 @@ def meanwhile(server: Harness, act: Callable[[], Any]) -> Any:
 
 
 def call(server: Harness, context: ssl.SSLContext, name: str | None = None) -> Any:
-    raw = server.call()
+    raw = server.connect()
     return meanwhile(server, lambda: context.wrap_socket(raw, server_hostname=name))
 
 
@@ -79,12 +79,12 @@ def test_request_and_response_over_tls(settings: TlsSettings) -> None:
         server.run_iterations()
         source = server.workers.messages[0][0]
         assert source.transport == TLS
-        server.send(from_ring(source), ANSWER % (1, 1) + bytes(40_000))
+        server.send(from_ring(source), RESPONSE % (1, 1) + bytes(40_000))
         server.run_iterations()
-        size, got = len(ANSWER % (1, 1)) + 40_000, b""
+        size, got = len(RESPONSE % (1, 1)) + 40_000, b""
         while len(got) < size:
             got += meanwhile(server, lambda: phone.recv(65_536))
-        assert got == ANSWER % (1, 1) + bytes(40_000)
+        assert got == RESPONSE % (1, 1) + bytes(40_000)
         assert server.flows.is_open(source.flow)
         with socket.socket(fileno=os.dup(phone.fileno())) as below:
             below.sendall(b"\x17\x03\x03\0\x05hello")
@@ -149,7 +149,7 @@ def test_a_renewed_certificate_leaves_connections_alone(tmp_path: Path) -> None:
 
 
 def test_non_tls_data_is_counted_and_closed(settings: TlsSettings) -> None:
-    with harness(transport=TLS, tls=settings) as server, server.call() as phone:
+    with harness(transport=TLS, tls=settings) as server, server.connect() as phone:
         for piece, left in ((b"\x16\x03", 1), (REQUEST % (1, 1), 0)):
             phone.sendall(piece)
             server.run_iterations()
@@ -366,9 +366,9 @@ def test_trunk_is_identified_by_its_client_certificate_names(
                 server.run_iterations()
                 source = server.workers.messages.pop()[0]
                 assert source.name == name
-                server.send(from_ring(source), ANSWER % (1, 1))
+                server.send(from_ring(source), RESPONSE % (1, 1))
                 server.run_iterations()
-                assert meanwhile(server, lambda sock=phone: sock.recv(4096)) == ANSWER % (1, 1)
+                assert meanwhile(server, lambda sock=phone: sock.recv(4096)) == RESPONSE % (1, 1)
 
 
 def test_close_notify_is_reciprocated(settings: TlsSettings) -> None:
@@ -381,9 +381,9 @@ def test_close_notify_is_reciprocated(settings: TlsSettings) -> None:
             phone.unwrap()  # sends close_notify and waits for the server's
         server.run_iterations()
         phone.settimeout(5)
-        server.send(source, ANSWER % (1, 1))
+        server.send(source, RESPONSE % (1, 1))
         server.run_iterations()
-        assert phone.recv(4096) == ANSWER % (1, 1)
+        assert phone.recv(4096) == RESPONSE % (1, 1)
         with pytest.raises(ssl.SSLZeroReturnError):
             phone.recv(4096)
         assert not server.loop.connections
@@ -402,7 +402,7 @@ def test_connection_is_closed_when_tls_blocks_writing(directory: Path) -> None:
         to = address_with_transport(
             parse_address(b"127.0.0.1", there.getsockname()[1]), TLS, 0, b"trunk.test"
         )
-        server.send(to, ANSWER % (1, 1))
+        server.send(to, RESPONSE % (1, 1))
         server.run_iterations(2)
         with there.accept()[0] as accepted:
             accepted.settimeout(5)
@@ -422,7 +422,7 @@ def test_response_is_dropped_if_the_via_host_is_invalid_for_sni(
 ) -> None:
     with harness(transport=TLS, tls=settings) as server, socket.create_server(HERE) as there:
         port = there.getsockname()[1]
-        answer = (ANSWER % (1, 1)).replace(b"TCP 192.0.2.9", b"TLS %b:%d" % (name, port))
+        answer = (RESPONSE % (1, 1)).replace(b"TCP 192.0.2.9", b"TLS %b:%d" % (name, port))
         answer = answer.replace(b"Call-ID", b"f: <sip:a@b>;tag=1\r\nt: <sip:a@b>\r\nCall-ID")
         # a closed flow
         server.send(address_with_transport(parse_address(b"127.0.0.1", port), TLS, 7), answer)
@@ -466,18 +466,18 @@ def all_but_greeted(server: Harness, below: socket.socket) -> TlsLayer:
 def test_close_notify_right_after_the_handshake_is_handled(settings: TlsSettings) -> None:
     """This holds behind a load balancer, whose PROXY header comes first."""
     proxies = ("127.0.0.0/8",)
-    with harness(transport=TLS, tls=settings, proxies=proxies) as server, server.call() as below:
+    with harness(transport=TLS, tls=settings, proxies=proxies) as server, server.connect() as below:
         below.sendall(b"PROXY TCP4 127.0.0.9 127.0.0.1 40001 5061\r\n")
         phone = all_but_greeted(server, below)
-        below.sendall(phone.encrypt(ANSWER % (1, 1)) + phone.close_notify())
+        below.sendall(phone.encrypt(RESPONSE % (1, 1)) + phone.close_notify())
         server.run_iterations(2)
         ((source, data),) = server.workers.messages
         assert (source.hostport, source.transport) == (b"127.0.0.9:40001", TLS)
-        assert (data, server.loop.connections) == (ANSWER % (1, 1), {})
+        assert (data, server.loop.connections) == (RESPONSE % (1, 1), {})
 
 
 def test_partial_record_does_not_extend_the_message_timeout(settings: TlsSettings) -> None:
-    with harness(transport=TLS, tls=settings) as server, server.call() as below:
+    with harness(transport=TLS, tls=settings) as server, server.connect() as below:
         phone = all_but_greeted(server, below)
         for piece in (phone.encrypt(REQUEST[:20]), phone.encrypt(REQUEST[20:30])[:9]):
             below.sendall(piece)

@@ -11,13 +11,13 @@ from wsproto.events import AcceptConnection, Ping, RejectConnection, Request, Te
 
 from proxy.constants import WS
 from proxy.limits.counters import STREAMS_UNREADABLE
-from tests.support.streams.loop_harness import ANSWER, REQUEST, Harness, from_ring, harness
+from tests.support.streams.loop_harness import REQUEST, RESPONSE, Harness, from_ring, harness
 from workers.streams.websocket_upgrade import WebSocketUpgrade
 
 
 class Browser:
     def __init__(self, server: Harness, origin: str = "https://phone.test", protocol: str = "sip"):
-        self.server, self.socket = server, server.call()
+        self.server, self.socket = server, server.connect()
         self.ws = WSConnection(ConnectionType.CLIENT)
         asked = Request(
             host="sip.test",
@@ -47,9 +47,9 @@ def test_request_and_response_over_websocket() -> None:
         browser.say(without_length)
         source, data = server.workers.messages[0]
         assert data == without_length
-        server.send(from_ring(source), ANSWER % (1, 1))
-        assert [event.data for event in browser.events()] == [(ANSWER % (1, 1)).decode()]
-        server.send(from_ring(source), (ANSWER % (1, 1)).replace(b"OK", b"B\xf6b"))
+        server.send(from_ring(source), RESPONSE % (1, 1))
+        assert [event.data for event in browser.events()] == [(RESPONSE % (1, 1)).decode()]
+        server.send(from_ring(source), (RESPONSE % (1, 1)).replace(b"OK", b"B\xf6b"))
         assert b"B\xf6b" in browser.events()[0].data, "invalid UTF-8 is sent as a binary frame"
         browser.say(b"\r\n\r\n")
         assert [event.data for event in browser.events()] == ["\r\n"]
@@ -130,7 +130,7 @@ HANDSHAKE = (
 
 
 def test_subprotocols_on_several_lines_and_version_negotiation() -> None:
-    with harness(transport=WS) as server, server.call() as one, server.call() as old:
+    with harness(transport=WS) as server, server.connect() as one, server.connect() as old:
         one.sendall(HANDSHAKE + b"\r\n")
         old.sendall(HANDSHAKE.replace(b"Version: 13", b"Version: 8") + b"\r\n")
         server.run_iterations()
@@ -180,7 +180,7 @@ def test_forwarded_address_is_used_only_from_trusted_proxies(lines: bytes, sourc
     request = REQUEST % (1, 1)
     frame = b"\x81\xfe" + len(request).to_bytes(2, "big") + bytes(4) + request
     for proxies, believed in ((("127.0.0.0/8",), source), ((), b"127.0.0.1")):
-        with harness(transport=WS, proxies=proxies) as server, server.call() as browser:
+        with harness(transport=WS, proxies=proxies) as server, server.connect() as browser:
             browser.sendall(HANDSHAKE + lines + b"\r\n" + frame)
             server.run_iterations()
             ((address, data),) = server.workers.messages
@@ -192,7 +192,7 @@ def test_per_source_limit_applies_behind_a_reverse_proxy() -> None:
     lines = HANDSHAKE + b"X-Forwarded-For: 198.51.100.7\r\n\r\n"
     with harness(transport=WS, proxies=("127.0.0.0/8",), per_source=1) as server:
         answers = []
-        with server.call() as one, server.call() as two:
+        with server.connect() as one, server.connect() as two:
             for browser in (one, two):
                 browser.sendall(lines)
                 server.run_iterations()
@@ -210,7 +210,7 @@ def test_per_source_limit_applies_behind_a_reverse_proxy() -> None:
     ],
 )
 def test_non_websocket_request_gets_an_http_error(data: bytes, answer: bytes) -> None:
-    with harness(transport=WS) as server, server.call() as phone:
+    with harness(transport=WS) as server, server.connect() as phone:
         phone.sendall(data)
         server.run_iterations()
         assert phone.recv(4096).startswith(b"HTTP/1.1 " + answer)

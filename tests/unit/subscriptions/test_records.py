@@ -77,10 +77,10 @@ def test_event_package_name_is_normalised():
 def test_two_workers_may_add_watchers_of_one_user_concurrently(tmp_path):
     table = RacingTable.create(str(tmp_path / "watchers"), 100)
     subscriptions = Subscriptions(table, HybridClock())
-    table.overtake = lambda: subscriptions.save_subscription(
+    table.competing_write = lambda: subscriptions.save_subscription(
         AOR, watcher_named(b"theirs"), NOW * 1_000
     )
-    table.times = 1
+    table.race_count = 1
     assert subscriptions.save_subscription(AOR, watcher_named(b"ours"), NOW * 1_000)
     assert {subscription.call_id for subscription in subscriptions.list_subscriptions(AOR)} == {
         b"ours",

@@ -5,7 +5,13 @@ import textwrap
 import pytest
 
 from sipherd.testing import PolicyKit
-from tests.support.decorated_policies import BOB, REFERENCE, invite_handler, logged, write_policy
+from tests.support.decorated_policies import (
+    BOB,
+    REFERENCE_POLICY,
+    invite_handler,
+    logged,
+    write_policy,
+)
 from workers.settings.policy_script import compile_script, load_policy
 from workers.settings.script_lint import lint_script, script_config_warnings
 from workers.settings.sections import Config
@@ -18,7 +24,7 @@ def findings(path, config=None):
 
 
 def test_reference_policy_has_no_findings(tmp_path):
-    assert findings(write_policy(tmp_path, REFERENCE)) == []
+    assert findings(write_policy(tmp_path, REFERENCE_POLICY)) == []
 
 
 @pytest.mark.parametrize(

@@ -9,7 +9,7 @@ from tests.support.decorated_policies import (
     BOB,
     BOBS_PHONE,
     CARRIERS,
-    REFERENCE,
+    REFERENCE_POLICY,
     invite_handler,
     kit_for,
     lines,
@@ -25,7 +25,7 @@ THIRD_PARTY = "<sip:203.0.113.66;lr>"
 
 @pytest.fixture
 def provider(tmp_path):
-    return kit_for(tmp_path, REFERENCE, users={"alice": "pw"}, gateways=CARRIERS)
+    return kit_for(tmp_path, REFERENCE_POLICY, users={"alice": "pw"}, gateways=CARRIERS)
 
 
 def answered_call(kit, uri=BOB, **options):
@@ -276,7 +276,7 @@ def test_transfer_with_options_also_enters_the_invite_handler(tmp_path):
         async def refer(request):
             await request.transfer(notify="never")
     """
-    kit = kit_for(tmp_path, REFERENCE, handler, users={"alice": "pw"}, gateways=CARRIERS)
+    kit = kit_for(tmp_path, REFERENCE_POLICY, handler, users={"alice": "pw"}, gateways=CARRIERS)
     _, answer = answered_call(kit, password="pw")
     sent = lines(refer(kit, answer, NUMBER, password="pw") + kit.advance(0))
     assert {"202 Accepted", "BYE sip:alice@192.0.2.1:5060", "INVITE sip:+4930123@192.0.2.50"} == {

@@ -10,7 +10,7 @@ import pytest
 
 import sipherd
 from proxy.shm.wanted_events import EVENT_NAMES
-from tests.support.decorated_policies import REFERENCE, write_policy
+from tests.support.decorated_policies import REFERENCE_POLICY, write_policy
 from workers.settings import webhook
 
 ROOT = Path(__file__).parents[4]
@@ -50,7 +50,7 @@ def test_events_are_those_of_the_webhook():
 
 
 def test_mypy_strict_accepts_policies_and_finds_a_bytes_comparison(tmp_path):
-    policy = write_policy(tmp_path, REFERENCE + '    assert request.uri.user != b"110"\n')
+    policy = write_policy(tmp_path, REFERENCE_POLICY + '    assert request.uri.user != b"110"\n')
     shipped = [ROOT / "conf/routing.py", *sorted(ROOT.glob("conf/examples/*.py"))]
     command = [sys.executable, "-m", "mypy", "--strict", policy.rename(tmp_path / "p.py"), *shipped]
     done = subprocess.run(command, cwd=ROOT, capture_output=True, text=True)

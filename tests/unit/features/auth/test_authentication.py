@@ -23,10 +23,10 @@ from proxy.sip.digest_algorithms import (
 )
 from tests.support.calls.world import WALL_MS, address
 from tests.support.features.digest_auth import (
+    ATTACKER,
     LIFETIME_MS,
     PHONE,
     SECRET,
-    THIEF,
     AuthWorld,
     Phone,
     challenges,
@@ -47,12 +47,12 @@ def alice(here: AuthWorld) -> Phone:
 
 
 def test_register_with_correct_password_succeeds(here: AuthWorld, alice: Phone) -> None:
-    challenges = alice.asked()
+    challenges = alice.request_challenges()
     # RFC 8760: strongest first
     assert [each.algorithm for each in challenges] == [b"SHA-256", b"MD5"]
     assert {each.realm for each in challenges} == {b"example.com"}
     assert not any(each.stale for each in challenges)
-    assert alice.send(headers=alice.answering(challenges[0]))[0].status == 200
+    assert alice.send(headers=alice.authorization(challenges[0]))[0].status == 200
     assert here.location.count == 1
     assert here.count("sipherd:auth_accepted") == 1
 
@@ -67,11 +67,13 @@ def test_options_ping_to_server_is_not_challenged(here: AuthWorld, alice: Phone)
 @pytest.mark.parametrize("qop", [b"auth", b"auth-int"])
 def test_every_algorithm_and_qop(tmp_path: Path, algorithm: int, qop: bytes) -> None:
     alice = Phone(AuthWorld(tmp_path, algorithms=(algorithm,), qop=qop), b"alice", b"wonderland")
-    (challenge,) = alice.asked()
+    (challenge,) = alice.request_challenges()
     assert challenge.algorithm == DIGEST_NAMES[algorithm]
-    wrong = Phone(alice.here, b"alice", b"wonderbread").answering(challenge, qop=qop, body=b"x")
+    wrong = Phone(alice.world, b"alice", b"wonderbread").authorization(
+        challenge, qop=qop, body=b"x"
+    )
     assert alice.send(headers=wrong, body=b"x")[0].status == 401
-    right = alice.answering(challenge, qop=qop, body=b"x")
+    right = alice.authorization(challenge, qop=qop, body=b"x")
     if qop == b"auth-int":
         assert alice.send(headers=right, body=b"y")[0].status == 401
     assert alice.send(headers=right, body=b"x")[0].status == 200
@@ -84,10 +86,10 @@ def test_unknown_user_and_wrong_password_are_indistinguishable(here: AuthWorld) 
     for user in (b"alice", b"nobody"):
         phone = Phone(here, user, b"guess")
         phone.call_id = b"same"
-        challenge = phone.asked()[0]
-        phone.send(headers=phone.answering(challenge, nc=1))  # now both are cached
+        challenge = phone.request_challenges()[0]
+        phone.send(headers=phone.authorization(challenge, nc=1))  # now both are cached
         before = here.auth.verifier.secret_hash_count
-        answer = phone.send(headers=phone.answering(challenge, nc=2))[0]
+        answer = phone.send(headers=phone.authorization(challenge, nc=2))[0]
         worked.append(here.auth.verifier.secret_hash_count - before)
         told.append((answer.status, [c._replace(nonce=b"") for c in challenges(answer)]))
     assert told[0] == told[1]
@@ -117,10 +119,10 @@ def test_password_guessing_causes_limited_database_queries(here: AuthWorld, alic
     guessers = [Phone(here, b"user%d" % number, b"guess") for number in range(50)]
     here.database.users |= {guesser.user: b"secret" for guesser in guessers}
     for _ in range(3):  # the third round causes as many queries as the second
-        before = len(here.database.asked)
+        before = len(here.database.queries)
         assert [guesser.register() for guesser in guessers] == [401] * 50
         here.wait(4)
-    assert len(here.database.asked) - before == 20
+    assert len(here.database.queries) - before == 20
 
 
 def test_failed_authentication_is_logged(here: AuthWorld) -> None:
@@ -130,7 +132,9 @@ def test_failed_authentication_is_logged(here: AuthWorld) -> None:
         assert Phone(here, user, b"guess").register() == 401
     guesser = Phone(here, b"alice", b"guess")
     guesser.call_id = b"another"
-    elsewhere = guesser.answering(guesser.asked()[0], username=b'"alice@else.example"')
+    elsewhere = guesser.authorization(
+        guesser.request_challenges()[0], username=b'"alice@else.example"'
+    )
     assert guesser.send(headers=elsewhere)[0].status == 401
     told = [fields for _, event, fields in here.log.events if event == "login refused"]
     who = {"source": PHONE.host, "realm": b"example.com"}
@@ -182,7 +186,7 @@ def test_user_agents_that_fail_on_sha256_are_offered_md5_only(
     tmp_path, configured, agent, algorithms
 ):
     alice = Phone(AuthWorld(tmp_path, algorithms=configured), b"alice", b"wonderland")
-    challenges = alice.asked(headers=b"User-Agent: %b\r\n" % agent)
+    challenges = alice.request_challenges(headers=b"User-Agent: %b\r\n" % agent)
     assert [challenge.algorithm for challenge in challenges] == algorithms
 
 
@@ -190,28 +194,28 @@ def test_user_agents_that_fail_on_sha256_are_offered_md5_only(
 
 
 def test_nonce_may_be_reused_with_unused_nc(here: AuthWorld, alice: Phone) -> None:
-    challenge = alice.asked()[0]
+    challenge = alice.request_challenges()[0]
     for nc in (1, 2, 3, 10, 7, 8):
-        assert alice.send(headers=alice.answering(challenge, nc=nc))[0].status == 200
+        assert alice.send(headers=alice.authorization(challenge, nc=nc))[0].status == 200
     assert here.count("sipherd:auth_challenges") == 1
 
 
 def test_replay_is_rejected_on_any_worker(here: AuthWorld, alice: Phone) -> None:
-    challenge = alice.asked()[0]
-    line = alice.answering(challenge)
+    challenge = alice.request_challenges()[0]
+    line = alice.authorization(challenge)
     assert alice.send(headers=line)[0].status == 200
     (again,) = alice.send(headers=line, contact=b"sip:thief@198.51.100.66")
     assert again.status == 401
     assert all(each.stale for each in challenges(again))
     here.start_worker()
-    alice.source = THIEF
+    alice.source = ATTACKER
     (again,) = alice.send(headers=line, contact=b"sip:thief@198.51.100.66")
     assert again.status == 401
     assert here.count("sipherd:auth_replays") == 2
 
 
 def test_retransmission_is_not_a_replay(here: AuthWorld, alice: Phone) -> None:
-    line = alice.answering(alice.asked()[0])
+    line = alice.authorization(alice.request_challenges()[0])
     assert alice.send(headers=line)[0].status == 200
     alice.cseq -= 1
     assert alice.send(headers=line)[0].status == 200
@@ -224,7 +228,7 @@ def test_retransmission_is_not_a_replay(here: AuthWorld, alice: Phone) -> None:
 def test_retransmission_to_another_worker_needs_same_source_port(
     here: AuthWorld, alice: Phone, port: int, status: int
 ) -> None:
-    line = alice.answering(alice.asked()[0])
+    line = alice.authorization(alice.request_challenges()[0])
     assert alice.send(headers=line)[0].status == 200
     here.start_worker()
     alice.cseq -= 1
@@ -238,51 +242,51 @@ def test_nonce_counted_by_another_node_is_stale(here: AuthWorld, alice: Phone) -
         here.nonces = DigestNonceIssuer(SECRET, 1, lifetime_ms=LIFETIME_MS, node=node)
         here.start_worker()
         if used:
-            (answer,) = alice.send(headers=alice.answering(used[0], nc=2))
+            (answer,) = alice.send(headers=alice.authorization(used[0], nc=2))
             assert answer.status == 401
             assert all(challenge.stale for challenge in challenges(answer))
-        used = alice.asked()
-        assert alice.send(headers=alice.answering(used[0]))[0].status == 200
+        used = alice.request_challenges()
+        assert alice.send(headers=alice.authorization(used[0]))[0].status == 200
 
 
 def test_nonce_can_be_bound_to_source_ip(here: AuthWorld, alice: Phone) -> None:
     """The source port may differ, because a NAT can change it."""
     here.nonces = DigestNonceIssuer(SECRET, 1, lifetime_ms=LIFETIME_MS, binds_nonce_to_source=True)
     here.start_worker()
-    challenge = alice.asked()[0]
+    challenge = alice.request_challenges()[0]
     for nc, (source, status) in enumerate((("203.0.113.7:9", 200), ("203.0.113.8:5060", 401)), 1):
         alice.source = address(source)
-        assert alice.send(headers=alice.answering(challenge, nc=nc))[0].status == status
+        assert alice.send(headers=alice.authorization(challenge, nc=nc))[0].status == status
 
 
 def test_expired_nonce_is_stale(here: AuthWorld, alice: Phone) -> None:
-    challenge = alice.asked()[0]
+    challenge = alice.request_challenges()[0]
     here.wait(301)
-    (answer,) = alice.send(headers=alice.answering(challenge))
+    (answer,) = alice.send(headers=alice.authorization(challenge))
     assert answer.status == 401
     renewed = challenges(answer)
     assert all(each.stale for each in renewed)
-    assert alice.send(headers=alice.answering(renewed[0]))[0].status == 200
+    assert alice.send(headers=alice.authorization(renewed[0]))[0].status == 200
     assert here.count("sipherd:auth_stale") == 1
 
 
 def test_forged_nonce_gets_new_challenge(here: AuthWorld, alice: Phone) -> None:
-    challenge = alice.asked()[0]
+    challenge = alice.request_challenges()[0]
     for forged in (b"f" + challenge.nonce[1:], challenge.nonce[:-1], b""):
-        (answer,) = alice.send(headers=alice.answering(challenge._replace(nonce=forged)))
+        (answer,) = alice.send(headers=alice.authorization(challenge._replace(nonce=forged)))
         assert (answer.status, [each.stale for each in challenges(answer)]) == (401, [False] * 2)
-    assert here.database.asked == []  # no database query without a valid nonce
+    assert here.database.queries == []  # no database query without a valid nonce
 
 
 def test_failed_invite_authentication_gets_407_again(here: AuthWorld, alice: Phone) -> None:
-    sha, md5 = alice.asked(INVITE, uri=BOB)
-    right = alice.answering(sha, INVITE, target=BOB)
+    sha, md5 = alice.request_challenges(INVITE, uri=BOB)
+    right = alice.authorization(sha, INVITE, target=BOB)
     assert alice.send(INVITE, right, uri=BOB)[-1].status == 404
     wrong = [
-        Phone(here, b"alice", b"x").answering(challenge, INVITE, target=BOB)
+        Phone(here, b"alice", b"x").authorization(challenge, INVITE, target=BOB)
         for challenge in (sha, md5)
     ]
-    forged = alice.answering(sha._replace(nonce=b"1"), INVITE, target=BOB)
+    forged = alice.authorization(sha._replace(nonce=b"1"), INVITE, target=BOB)
     for seconds, line in ((0, right), (0, wrong[0]), (0, wrong[1]), (0, forged), (301, right)):
         here.wait(seconds)
         assert alice.send(INVITE, line, uri=BOB)[-1].status == 407
@@ -295,15 +299,17 @@ def test_md5_only_phone_may_use_nonce_of_first_challenge(tmp_path: Path) -> None
     here.auth.set_available_hashes((True, True, False))
     here.database.columns[b"alice"] = [*compute_all_ha1s(b"alice", b"example.com", b"wonderland")]
     alice = Phone(here, b"alice", b"wonderland")
-    sha, md5 = alice.asked()
-    assert alice.send(headers=alice.answering(md5._replace(nonce=sha.nonce)))[0].status == 200
+    sha, md5 = alice.request_challenges()
+    assert alice.send(headers=alice.authorization(md5._replace(nonce=sha.nonce)))[0].status == 200
 
 
 def test_nonce_is_valid_for_one_realm_only(here: AuthWorld, alice: Phone) -> None:
-    sha, md5 = alice.asked()
-    crossed = alice.answering(md5._replace(nonce=sha.nonce))  # a nonce is not bound to an algorithm
+    sha, md5 = alice.request_challenges()
+    crossed = alice.authorization(
+        md5._replace(nonce=sha.nonce)
+    )  # a nonce is not bound to an algorithm
     assert alice.send(headers=crossed)[0].status == 200
-    elsewhere = alice.answering(sha._replace(realm=b"example.org"))
+    elsewhere = alice.authorization(sha._replace(realm=b"example.org"))
     assert alice.send(headers=elsewhere)[0].status == 401
     assert here.count("sipherd:auth_wrong") == 0
 
@@ -311,9 +317,9 @@ def test_nonce_is_valid_for_one_realm_only(here: AuthWorld, alice: Phone) -> Non
 def test_nonce_is_accepted_by_node_with_same_secret(tmp_path: Path, alice: Phone) -> None:
     (tmp_path / "b").mkdir()
     sibling = AuthWorld(tmp_path / "b")
-    challenge = alice.asked()[0]
-    alice.here = sibling
-    assert alice.send(headers=alice.answering(challenge))[0].status == 200
+    challenge = alice.request_challenges()[0]
+    alice.world = sibling
+    assert alice.send(headers=alice.authorization(challenge))[0].status == 200
 
 
 # -- Scope of the credentials ---------------------------------------------------------------------
@@ -321,13 +327,13 @@ def test_nonce_is_accepted_by_node_with_same_secret(tmp_path: Path, alice: Phone
 
 def test_digest_uri_mismatch_is_accepted_without_check_uri(tmp_path: Path) -> None:
     alice = Phone(AuthWorld(tmp_path, check_uri=False), b"alice", b"wonderland")
-    line = alice.answering(alice.asked()[0], target=b"sip:sbc.example.org")
+    line = alice.authorization(alice.request_challenges()[0], target=b"sip:sbc.example.org")
     assert alice.send(headers=line)[0].status == 200
 
 
 @pytest.mark.parametrize("to", [BOB, b"sip:anonymous@example.com"])
 def test_register_for_another_users_aor_gets_403(here: AuthWorld, alice: Phone, to: bytes) -> None:
-    line = alice.answering(alice.asked()[0])
+    line = alice.authorization(alice.request_challenges()[0])
     (answer,) = alice.send(headers=line, to=to)
     assert (answer.status, answer.reason) == (403, b"Forbidden auth ID")
     assert here.location.count == 0
@@ -345,58 +351,60 @@ def test_register_for_foreign_domain_gets_404_without_challenge(
 def test_user_may_register_own_aliases_and_uris(here: AuthWorld, alice: Phone) -> None:
     here.database.aliases[b"sales", b"example.com"] = (b"alice", b"example.com")
     here.database.uris[b"alice"] = [b"alice.smith", b"desk", b"reception"]
-    challenge = alice.asked()[0]
+    challenge = alice.request_challenges()[0]
     for nc, name in enumerate((b"s%61les", b"rec%65ption", b"bob", b"smith"), 1):
         alice.call_id = name
-        line = alice.answering(challenge, nc=nc)
+        line = alice.authorization(challenge, nc=nc)
         messages = alice.send(headers=line, to=b"sip:%b@example.com" % name)
         assert messages[-1].status == (403 if name in (b"bob", b"smith") else 200)
     assert here.location.count == 2
     here.wait(4)
-    asked = len(here.database.asked)
-    assert alice.send(headers=alice.answering(challenge, nc=9), to=b"sip:sales@example.com")
-    assert len(here.database.asked) == asked, "alias results are cached for longer"
+    asked = len(here.database.queries)
+    assert alice.send(headers=alice.authorization(challenge, nc=9), to=b"sip:sales@example.com")
+    assert len(here.database.queries) == asked, "alias results are cached for longer"
 
 
 def test_digest_username_may_include_domain(here: AuthWorld, alice: Phone) -> None:
     """The domain is case-insensitive, and the phone may have hashed the user name alone."""
     here.database.domains = [b"example.com"]
-    challenge = alice.asked()[0]
+    challenge = alice.request_challenges()[0]
     names = {b"alice@Example.COM": 200, b"alice@else.example": 401, b"nobody@example.com": 401}
     names[b"@example.com"] = 401
     for nc, (name, status) in enumerate(names.items(), 1):
-        line = alice.answering(challenge, nc=nc, username=b'"%b"' % name)
+        line = alice.authorization(challenge, nc=nc, username=b'"%b"' % name)
         assert alice.send(headers=line)[0].status == status
-    assert all(name for _, (name, _) in here.database.asked)
+    assert all(name for _, (name, _) in here.database.queries)
 
 
 def test_nonce_table_evictions_are_counted(here: AuthWorld) -> None:
-    here.used = NonceTable.create(None, 1, LIFETIME_MS, WALL_MS - 1_000_000)
+    here.nonce_table = NonceTable.create(None, 1, LIFETIME_MS, WALL_MS - 1_000_000)
     here.start_worker()
-    for number in range(here.used.capacity + 1):
+    for number in range(here.nonce_table.capacity + 1):
         phone = Phone(here, b"alice", b"wonderland")
         phone.call_id = b"%d" % number
         assert phone.register() == 200
         here.wait(1)
-    assert here.count("sipherd:nonces_evicted") == here.used.evicted_nonce_count > 0
+    assert here.count("sipherd:nonces_evicted") == here.nonce_table.evicted_nonce_count > 0
 
 
 def test_invite_is_authenticated_and_own_credentials_are_removed(
     here: AuthWorld, alice: Phone
 ) -> None:
     bob = Phone(here, b"bob", b"builder")
-    bob.source = THIEF
+    bob.source = ATTACKER
     assert bob.register(contact=b"sip:bob@198.51.100.66:5060") == 200
     (message,) = alice.send(INVITE, uri=BOB, to=BOB)
     assert message.status == 407
     foreign = b'Proxy-Authorization: Digest username="alice", realm="other", nonce="1", uri="sip:x"'
     foreign += b', response=""\r\n'
-    line = alice.answering(challenges(message)[0], INVITE, target=BOB)
+    line = alice.authorization(challenges(message)[0], INVITE, target=BOB)
     alice.cseq += 1
     bearer = b"Authorization: Bearer 7\r\n"
-    first, _, rest = alice.text(INVITE, bearer + foreign, uri=BOB, to=BOB).partition(b"\r\n")
+    first, _, rest = alice.build_request(INVITE, bearer + foreign, uri=BOB, to=BOB).partition(
+        b"\r\n"
+    )
     sent = here.deliver(first + b"\r\n" + 2 * line + rest, PHONE)  # in any header position
-    (forwarded,) = [datagram.message for datagram in sent if datagram.to == THIEF]
+    (forwarded,) = [datagram.message for datagram in sent if datagram.to == ATTACKER]
     assert forwarded.named(b"Proxy-Authorization") == [foreign[21:-2]]
     assert forwarded.named(b"Authorization") == [b"Bearer 7"]
 
@@ -407,9 +415,9 @@ def test_forwarded_register_keeps_credentials_for_upstream_registrar(tmp_path: P
             request.relay([target_for(b"sip:198.51.100.66:5060")])
 
     alice = Phone(AuthWorld(tmp_path, policy=policy), b"alice", b"wonderland")
-    line = alice.answering(alice.asked()[0])
-    sent = alice.here.deliver(alice.text(b"REGISTER", line), PHONE)
-    (forwarded,) = [datagram.message for datagram in sent if datagram.to == THIEF]
+    line = alice.authorization(alice.request_challenges()[0])
+    sent = alice.world.deliver(alice.build_request(b"REGISTER", line), PHONE)
+    (forwarded,) = [datagram.message for datagram in sent if datagram.to == ATTACKER]
     assert forwarded.named(b"Authorization") == [line[15:-2]]
 
 
@@ -423,12 +431,12 @@ def test_call_from_foreign_domain_to_local_user_is_not_challenged(here: AuthWorl
 
 
 def test_strongest_credentials_for_own_realm_are_used(here: AuthWorld, alice: Phone) -> None:
-    sha, md5 = alice.asked()
-    other = alice.answering(sha._replace(realm=b"example.org"))
-    wrong = Phone(here, b"alice", b"wrong").answering(md5)
-    right = alice.answering(sha)
+    sha, md5 = alice.request_challenges()
+    other = alice.authorization(sha._replace(realm=b"example.org"))
+    wrong = Phone(here, b"alice", b"wrong").authorization(md5)
+    right = alice.authorization(sha)
     assert alice.send(headers=other + wrong + right)[0].status == 200
-    assert alice.send(headers=alice.answering(sha, nc=2) + wrong)[0].status == 200
+    assert alice.send(headers=alice.authorization(sha, nc=2) + wrong)[0].status == 200
     basic = b"Authorization: Basic YWxpY2U6d29uZGVybGFuZA==\r\n"
     assert alice.send(headers=basic)[0].status == 401
     assert alice.send(headers=basic * 8)[0].status == 401
@@ -437,7 +445,7 @@ def test_strongest_credentials_for_own_realm_are_used(here: AuthWorld, alice: Ph
 
 @pytest.mark.parametrize("algorithm", [b"AKAv1-MD5", b"SHA-1", b"MD5-", b'""'])
 def test_unknown_algorithm_is_rejected(alice: Phone, algorithm: bytes) -> None:
-    line = alice.answering(alice.asked()[1], algorithm=algorithm)
+    line = alice.authorization(alice.request_challenges()[1], algorithm=algorithm)
     assert alice.send(headers=line)[0].status in (400, 401)
 
 
@@ -448,21 +456,21 @@ def test_rfc2069_digest_is_accepted_only_if_allowed(tmp_path: Path, algorithm: i
         (directory := tmp_path / str(allowed)).mkdir()
         here = AuthWorld(directory, allow_rfc2069=allowed, algorithms=(algorithm,))
         alice = Phone(here, b"alice", b"wonderland")
-        (challenge,) = alice.asked()
-        line = alice.answering(challenge, qop=b"", cnonce=b"")
+        (challenge,) = alice.request_challenges()
+        line = alice.authorization(challenge, qop=b"", cnonce=b"")
         is_taken = allowed and not challenge.algorithm.endswith(b"-sess")
         assert alice.send(headers=line)[0].status == (200 if is_taken else 401)
         # without nc, a nonce is valid for one request only
         assert alice.send(headers=line)[0].status == 401
         assert here.count("sipherd:auth_replays") == is_taken
-        assert alice.send(headers=alice.answering(challenge))[0].status == (
+        assert alice.send(headers=alice.authorization(challenge))[0].status == (
             401 if is_taken else 200
         )
-        assert alice.send(headers=alice.answering(challenge, nc=2))[0].status == 200
+        assert alice.send(headers=alice.authorization(challenge, nc=2))[0].status == 200
 
 
 def test_qop_that_was_not_offered_is_rejected(here: AuthWorld, alice: Phone) -> None:
-    line = alice.answering(alice.asked()[0], qop=b"auth-int")
+    line = alice.authorization(alice.request_challenges()[0], qop=b"auth-int")
     assert alice.send(headers=line)[0].status == 401
 
 
@@ -470,7 +478,12 @@ def test_either_offered_qop_is_accepted(tmp_path: Path) -> None:
     alice = Phone(AuthWorld(tmp_path, qop=b"auth,auth-int"), b"alice", b"wonderland")
     assert b'qop="auth,auth-int"' in alice.send()[0].data
     for qop in (b"auth", b"auth-int"):
-        assert alice.send(headers=alice.answering(alice.asked()[0], qop=qop))[0].status == 200
+        assert (
+            alice.send(headers=alice.authorization(alice.request_challenges()[0], qop=qop))[
+                0
+            ].status
+            == 200
+        )
 
 
 HOSTILE = (b"'", b'"', b"\\", b"%00", b"\x00", b"--", b";", "😀".encode(), b"\xff\xfe", b"\xbf\x27")
@@ -480,14 +493,14 @@ HOSTILE = (b"'", b'"', b"\\", b"%00", b"\x00", b"--", b";", "😀".encode(), b"\
 def test_sql_injection_in_username_is_bound_as_value_or_rejected(
     here: AuthWorld, alice: Phone, piece: bytes
 ) -> None:
-    challenge = alice.asked()[0]
+    challenge = alice.request_challenges()[0]
     for name in (piece, b"alice" + piece, piece + b" OR 1=1", b"' UNION SELECT " + piece):
         mallory = Phone(here, b"alice", b"x")
-        line = mallory.answering(challenge, username=b'"' + name + b'"')
+        line = mallory.authorization(challenge, username=b'"' + name + b'"')
         messages = alice.send(headers=line)
         assert [answer.status for answer in messages] in ([400], [401])
-        if here.database.asked:
-            assert here.database.asked[-1][1][0] == name
+        if here.database.queries:
+            assert here.database.queries[-1][1][0] == name
             name.decode()
     assert here.location.count == 0
 
@@ -504,34 +517,34 @@ def test_ha1_columns_work_like_plaintext_password(tmp_path: Path) -> None:
         md5,
     ]  # the last value is invalid for its column
     alice = Phone(here, b"alice", b"wonderland")
-    for challenge in alice.asked():
+    for challenge in alice.request_challenges():
         assert alice.send(
-            headers=alice.answering(challenge, nc=int(challenge.algorithm == b"MD5") + 1)
+            headers=alice.authorization(challenge, nc=int(challenge.algorithm == b"MD5") + 1)
         )
     assert here.count("sipherd:auth_accepted") == 2
     own = compute_all_ha1s(b"bob", b"example.com", b"builder")[0]
     here.database.columns[b"bob"] = [own, b"not a hash", None]
     bob = Phone(here, b"bob", b"builder")
-    (answer,) = bob.send(headers=bob.answering(bob.asked()[0]))
+    (answer,) = bob.send(headers=bob.authorization(bob.request_challenges()[0]))
     assert here.count("sipherd:auth_no_hash") == 1
     assert "login refused" not in [event for _, event, _ in here.log.events], (
         "a missing hash is not logged as a wrong password"
     )
     (weaker,) = challenges(answer)  # the user may have the other hash
     assert (weaker.algorithm, weaker.stale) == (b"MD5", True)
-    assert bob.send(headers=bob.answering(weaker))[0].status == 200
+    assert bob.send(headers=bob.authorization(weaker))[0].status == 200
     carol = Phone(here, b"carol", b"nobody")  # an unknown user gets the same response
-    (answer,) = carol.send(headers=carol.answering(carol.asked()[0]))
+    (answer,) = carol.send(headers=carol.authorization(carol.request_challenges()[0]))
     assert [each._replace(nonce=weaker.nonce) for each in challenges(answer)] == [weaker]
-    (answer,) = carol.send(headers=carol.answering(challenges(answer)[0]))
+    (answer,) = carol.send(headers=carol.authorization(challenges(answer)[0]))
     assert [each.stale for each in challenges(answer)] == [False, False]
     assert here.count("sipherd:auth_no_hash") == 1, (
         "an unknown user does not count as a missing hash"
     )
     here.wait(4)
-    asked = len(here.database.asked)
+    asked = len(here.database.queries)
     assert bob.register() == 401
-    assert len(here.database.asked) == asked, (
+    assert len(here.database.queries) == asked, (
         "the cache knows that the user has only the other hash"
     )
 
@@ -544,9 +557,9 @@ def test_placeholder_for_missing_hash_never_authenticates(tmp_path: Path) -> Non
     here.database.users = {}
     for name in (b"bob", b"nobody"):
         phone = Phone(here, name, b"")
-        challenge = phone.asked()[0]
+        challenge = phone.request_challenges()[0]
         for nc in (1, 2):  # the second time the user's hashes are cached
-            line = phone.answering(challenge, nc=nc, ha1=DUMMY_HA1S[1])
+            line = phone.authorization(challenge, nc=nc, ha1=DUMMY_HA1S[1])
             assert phone.send(headers=line)[0].status == 401
 
 
@@ -563,7 +576,7 @@ def test_missing_hash_is_logged_as_failure_if_no_fallback_is_offered(
     ha1s = compute_all_ha1s(b"bob", b"example.com", b"builder")
     here.database.columns[b"bob"] = [ha1 if ha1 == ha1s[kind] else None for ha1 in ha1s]
     bob = Phone(here, b"bob", b"builder")
-    assert bob.send(headers=bob.answering(bob.asked()[-1]))[0].status == 401
+    assert bob.send(headers=bob.authorization(bob.request_challenges()[-1]))[0].status == 401
     assert [event for _, event, _ in here.log.events] == ["login refused"]
 
 
@@ -583,31 +596,31 @@ def test_cached_users_authenticate_while_database_is_down(
     here: AuthWorld, alice: Phone, seconds: int
 ) -> None:
     assert alice.register() == 200
-    here.database.away = True
+    here.database.is_down = True
     here.wait(seconds)
     assert alice.register() == 200
     here.wait(4)
     bob = Phone(here, b"bob", b"builder")
-    challenge = bob.asked()[0]
-    (answer,) = bob.send(headers=bob.answering(challenge))
+    challenge = bob.request_challenges()[0]
+    (answer,) = bob.send(headers=bob.authorization(challenge))
     assert answer.status == 503
     assert answer.named(b"Retry-After") == [b"5"]
     assert here.count("sipherd:auth_unavailable") == 1
     assert here.count("sipherd:refusals_database") == 1
-    asked = len(here.database.asked)
-    assert bob.send(headers=bob.answering(challenge, nc=2))[0].status == 503
+    asked = len(here.database.queries)
+    assert bob.send(headers=bob.authorization(challenge, nc=2))[0].status == 503
     assert alice.register() == 200
-    assert len(here.database.asked) == asked  # no new query during the backoff
-    here.database.away = False
+    assert len(here.database.queries) == asked  # no new query during the backoff
+    here.database.is_down = False
     here.wait(3)
-    assert bob.send(headers=bob.answering(challenge, nc=3))[0].status == 200
+    assert bob.send(headers=bob.authorization(challenge, nc=3))[0].status == 200
 
 
 def test_hanging_database_yields_503_for_uncached_user_after_2_seconds(
     here: AuthWorld, alice: Phone
 ) -> None:
-    here.database.silent = True
-    assert alice.send(headers=alice.answering(alice.asked()[0])) == []
+    here.database.is_unresponsive = True
+    assert alice.send(headers=alice.authorization(alice.request_challenges()[0])) == []
     late = here.wait(2.5)
     assert [datagram.message.status for datagram in late] == [503]
     assert here.auth.user_lookup.waiters_by_cache_key == {}
@@ -627,7 +640,7 @@ def test_password_change_is_noticed_by_cache_refresh(here: AuthWorld, alice: Pho
 
 
 def test_challenge_amplification_is_limited(here: AuthWorld, alice: Phone) -> None:
-    request = alice.text(b"REGISTER")
+    request = alice.build_request(b"REGISTER")
     (answer,) = here.deliver(request, PHONE)
     assert len(answer.data) <= 1.8 * len(request)
 
@@ -645,7 +658,7 @@ def test_policy_may_resolve_alias_and_challenge_any_request(tmp_path: Path) -> N
     here = AuthWorld(tmp_path, policy=policy)
     here.database.aliases[b"sales", b"example.com"] = (b"A lice", b"example.com")
     zoe = Phone(here, b"zoe", b"")
-    here.database.refuses = {b"eve"}
+    here.database.failing_users = {b"eve"}
     for number, user in enumerate((b"s%61les", b"bob", b"eve")):
         zoe.call_id = b"call-%d" % number
         (answer,) = zoe.send(b"OPTIONS", uri=b"sip:%b@example.com" % user)
@@ -655,7 +668,7 @@ def test_policy_may_resolve_alias_and_challenge_any_request(tmp_path: Path) -> N
     assert seen == [(True, b"sip:A%20lice@example.com"), *others]
     for uri in (b"sip:example.com", b"tel:+4930"):
         zoe.send(b"MESSAGE", uri=uri)
-    assert len(here.database.asked) == 3, "URIs without a user cause no alias query"
+    assert len(here.database.queries) == 3, "URIs without a user cause no alias query"
     here.database.aliases[b"odd", b"example.org"] = (b"bob", b"example.com\r\nX: y")
     assert (zoe.send(b"MESSAGE", uri=b"sip:odd@example.org")[0].status, len(seen)) == (400, 5)
 
@@ -668,14 +681,14 @@ def test_only_algorithms_with_stored_hashes_are_offered(tmp_path: Path) -> None:
     alice = Phone(here, b"alice", b"wonderland")
     for has_sha, names in ((False, [b"MD5"]), (True, [b"SHA-256", b"MD5"])):
         here.auth.set_available_hashes((True, has_sha, False))
-        assert [challenge.algorithm for challenge in alice.asked()] == names
+        assert [challenge.algorithm for challenge in alice.request_challenges()] == names
     here.auth.set_available_hashes((False, False, False))
-    assert len(alice.asked()) == 2, "with no users yet, all algorithms are offered"
+    assert len(alice.request_challenges()) == 2, "with no users yet, all algorithms are offered"
     here.worker.features[
         PolicyServices
     ].find_password = here.auth.set_available_hashes  # a password callback supports all algorithms
     here.auth.set_available_hashes((True, False, False))
-    assert len(alice.asked()) == 2
+    assert len(alice.request_challenges()) == 2
 
 
 @pytest.mark.parametrize(
@@ -689,7 +702,7 @@ def test_failure_is_challenged_with_weaker_algorithms_in_use(tmp_path, hashes, a
     here = AuthWorld(tmp_path, calculate_ha1=False, algorithms=(MD5, SHA_256, SHA_512_256))
     here.auth.set_available_hashes(hashes)
     guesser = Phone(here, b"alice", b"guess")
-    (answer,) = guesser.send(headers=guesser.answering(guesser.asked()[1]))
+    (answer,) = guesser.send(headers=guesser.authorization(guesser.request_challenges()[1]))
     assert [(challenge.algorithm, challenge.stale) for challenge in challenges(answer)] == again
 
 
@@ -702,22 +715,22 @@ def test_sess_variant_is_not_a_separate_hash(tmp_path: Path) -> None:
         None,
     ]
     bob = Phone(here, b"bob", b"builder")
-    (again,) = challenges(bob.send(headers=bob.answering(bob.asked()[1]))[0])
+    (again,) = challenges(bob.send(headers=bob.authorization(bob.request_challenges()[1]))[0])
     assert (again.algorithm, here.log.events) == (b"MD5", [])
 
 
 def test_request_handed_to_another_worker_is_not_a_failed_attempt(
     here: AuthWorld, alice: Phone
 ) -> None:
-    line = alice.answering(alice.asked()[0])
+    line = alice.authorization(alice.request_challenges()[0])
     here.worker.hand_over_to_call_id_owner = lambda listener, source, data: True
     assert alice.send(headers=line) == []
-    assert (here.count("sipherd:auth_wrong"), here.log.events, here.database.asked) == (0, [], [])
+    assert (here.count("sipherd:auth_wrong"), here.log.events, here.database.queries) == (0, [], [])
 
 
 def test_plaintext_passwords_offer_every_algorithm(alice: Phone) -> None:
-    alice.here.auth.set_available_hashes((True, False, False))  # type: ignore[attr-defined]
-    assert len(alice.asked()) == 2
+    alice.world.auth.set_available_hashes((True, False, False))  # type: ignore[attr-defined]
+    assert len(alice.request_challenges()) == 2
 
 
 @pytest.mark.parametrize("failing_user", [b"sales", b"alice"])
@@ -726,8 +739,8 @@ def test_failed_identity_lookup_gets_503(
 ) -> None:
     """Either the alias query or the query for the user's other URIs fails."""
     assert alice.register() == 200
-    here.database.refuses = {failing_user}
-    line = alice.answering(alice.asked(to=b"sip:sales@example.com")[0])
+    here.database.failing_users = {failing_user}
+    line = alice.authorization(alice.request_challenges(to=b"sip:sales@example.com")[0])
     (answer,) = alice.send(headers=line, to=b"sip:sales@example.com")
     assert answer.status == 503, "not 403, after which a phone stops retrying"
     assert answer.named(b"Retry-After") == [b"5"]
@@ -739,13 +752,13 @@ def test_failed_identity_lookup_gets_503(
 
 def test_no_capacity_to_wait_for_password_query_gets_503(tmp_path: Path) -> None:
     here = AuthWorld(tmp_path, capacity=2)
-    here.database.silent = True
+    here.database.is_unresponsive = True
     alice, bob = Phone(here, b"alice", b"wonderland"), Phone(here, b"bob", b"builder")
-    lines = [each.answering(each.asked()[0]) for each in (alice, bob)]
+    lines = [each.authorization(each.request_challenges()[0]) for each in (alice, bob)]
     assert alice.send(headers=lines[0]) == []
     (answer,) = bob.send(headers=lines[1])
     assert (answer.status, answer.named(b"Retry-After")) == (503, [b"5"])
-    here.database.answer()
+    here.database.complete_queries()
     assert [each.message.status for each in here.collect()] == [200]
 
 
@@ -754,12 +767,14 @@ def test_no_capacity_to_wait_for_alias_query_gets_503(tmp_path: Path) -> None:
     alice, bob = Phone(here, b"alice", b"wonderland"), Phone(here, b"bob", b"builder")
     assert alice.register() == 200
     here.wait(40)
-    here.database.silent = True
+    here.database.is_unresponsive = True
     sales = b"sip:sales@example.com"
-    line = alice.answering(alice.asked(to=sales)[0])
-    assert bob.send(headers=bob.answering(bob.asked()[0])) == []
+    line = alice.authorization(alice.request_challenges(to=sales)[0])
+    assert bob.send(headers=bob.authorization(bob.request_challenges()[0])) == []
     assert [message.status for message in alice.send(headers=line, to=sales)] == [503]
-    assert len(here.database.open) == 1, "no query is sent for a request that cannot wait"
+    assert len(here.database.pending_queries) == 1, (
+        "no query is sent for a request that cannot wait"
+    )
 
 
 def test_policy_sends_challenge_itself(tmp_path: Path) -> None:
@@ -773,7 +788,9 @@ def test_policy_sends_challenge_itself(tmp_path: Path) -> None:
 
     here = AuthWorld(tmp_path, policy=policy, domains=(b"example.com", b"example.org"))
     alice, to = Phone(here, b"alice", b"wonderland"), b"sip:alice@example.org"
-    challenges = [alice.asked(each, to=to)[0] for each in (b"REGISTER", b"INVITE", b"MESSAGE")]
+    challenges = [
+        alice.request_challenges(each, to=to)[0] for each in (b"REGISTER", b"INVITE", b"MESSAGE")
+    ]
     assert [(each.header, each.realm, each.stale) for each in challenges] == [
         (b"Authorization", b"example.org", False),
         (b"Proxy-Authorization", b"example.com", False),
@@ -792,7 +809,9 @@ def test_password_does_not_authorize_identity_in_foreign_domain(tmp_path: Path) 
     withheld = b"sip:anonymous@anonymous.invalid"  # belongs to no user
     names = {b"sip:alice@example.com": 200, b"sip:alice@bank.example": 403, withheld: 200}
     for sender, status in names.items():
-        line = alice.answering(alice.asked(b"MESSAGE", sender=sender)[0], b"MESSAGE")
+        line = alice.authorization(
+            alice.request_challenges(b"MESSAGE", sender=sender)[0], b"MESSAGE"
+        )
         assert alice.send(b"MESSAGE", line, sender=sender)[-1].status == status
 
 
@@ -802,8 +821,8 @@ def test_p_preferred_identity_does_not_authorize_another_users_from(
     """The callee sees From, so another header identifies the caller only if From is anonymous."""
     said = b"P-Preferred-Identity: <sip:alice@example.com>\r\n"
     call = {"uri": b"sip:x@example.org", "sender": BOB}
-    challenge = alice.asked(INVITE, headers=said, **call)[0]
-    line = alice.answering(challenge, INVITE, target=b"sip:x@example.org")
+    challenge = alice.request_challenges(INVITE, headers=said, **call)[0]
+    line = alice.authorization(challenge, INVITE, target=b"sip:x@example.org")
     assert alice.send(INVITE, said + line, **call)[-1].status == 403
 
 
@@ -830,7 +849,7 @@ def test_authenticated_aor_when_any_identity_is_allowed(tmp_path, options, host,
         domains.load_rows([[b"example.org", None, b"1"]])
     here.database.domains = [b"example.com", None]
     alice, to = Phone(here, b"alice", b"wonderland"), b"sip:bob@" + host
-    line = alice.answering(alice.asked(to=to)[0])
+    line = alice.authorization(alice.request_challenges(to=to)[0])
     assert alice.send(headers=line, to=to)[0].reason == b"alice@" + domain
 
 
@@ -841,7 +860,7 @@ def test_authenticated_aor_does_not_depend_on_realm(tmp_path: Path) -> None:
             request.reply(200, user.aor.decode())
 
     alice = Phone(AuthWorld(tmp_path, policy=policy, realm=b"office"), b"alice", b"wonderland")
-    line = alice.answering(alice.asked()[0])
+    line = alice.authorization(alice.request_challenges()[0])
     assert alice.send(headers=line)[0].reason == b"alice@example.com"
 
 
@@ -851,14 +870,14 @@ def test_busy_nonce_table_lock_gets_503(here: AuthWorld) -> None:
     No request may pass without its nonce use being counted, and a 503 does not make a phone discard
     its password.
     """
-    here.used = NonceTable.create(None, 1, LIFETIME_MS, WALL_MS - 1_000_000)
+    here.nonce_table = NonceTable.create(None, 1, LIFETIME_MS, WALL_MS - 1_000_000)
     here.start_worker()
-    here.used.arena.lock(4096)
+    here.nonce_table.arena.lock(4096)
     try:
         alice = Phone(here, b"alice", b"wonderland")
         assert alice.register() == 503
     finally:
-        here.used.arena.unlock(4096)
+        here.nonce_table.arena.unlock(4096)
     assert here.count("sipherd:lock_timeouts") == 1
     assert alice.register() == 200
 
@@ -878,7 +897,7 @@ def test_each_domain_is_a_realm(
     here = AuthWorld(tmp_path, use_domain=use_domain)
     for domains in (here.worker.identity.domains, here.worker.registrar.rules.domains):
         domains.load_rows([[b"example.org", None, b"1"]])
-    challenges = Phone(here, b"alice", b"").asked(to=b"sip:alice@" + host)
+    challenges = Phone(here, b"alice", b"").request_challenges(to=b"sip:alice@" + host)
     assert {challenge.realm for challenge in challenges} == {realm}
 
 
@@ -887,10 +906,10 @@ def test_register_fails_after_domain_is_removed(here: AuthWorld) -> None:
     alice, to = Phone(here, b"alice", b"wonderland"), b"sip:alice@example.net"
     for domains in every:
         domains.load_rows([[b"example.net", None, None]])
-    challenge = alice.asked(to=to, uri=b"sip:example.net")[0]
+    challenge = alice.request_challenges(to=to, uri=b"sip:example.net")[0]
     found = []
     for nc in (1, 2, 3):
-        line = alice.answering(challenge, nc=nc, target=b"sip:example.net")
+        line = alice.authorization(challenge, nc=nc, target=b"sip:example.net")
         found.append(alice.send(headers=line, to=to, uri=b"sip:example.net")[-1].status)
         if nc == 2:
             for domains in every:
@@ -908,11 +927,11 @@ def test_authorization_header_for_own_401_is_removed_from_invite(tmp_path: Path)
 
     alice = Phone(AuthWorld(tmp_path, policy=policy), b"alice", b"wonderland")
     call = {"uri": BOB, "to": b"sip:alice@example.com"}
-    challenge = alice.asked(INVITE, **call)[0]
+    challenge = alice.request_challenges(INVITE, **call)[0]
     alice.cseq += 1
-    text = alice.text(INVITE, alice.answering(challenge, INVITE, target=BOB), **call)
+    text = alice.build_request(INVITE, alice.authorization(challenge, INVITE, target=BOB), **call)
     (forwarded,) = [
-        datagram.message for datagram in alice.here.deliver(text, PHONE) if datagram.to == THIEF
+        datagram.message for datagram in alice.world.deliver(text, PHONE) if datagram.to == ATTACKER
     ]
     assert forwarded.named(b"Authorization") == []
 
@@ -920,7 +939,9 @@ def test_authorization_header_for_own_401_is_removed_from_invite(tmp_path: Path)
 def test_anonymous_caller_is_challenged_with_realm_of_own_domain(tmp_path: Path) -> None:
     zoe = Phone(AuthWorld(tmp_path, domains=(b"example.com", b"example.org")), b"zoe", b"")
     said = b"P-Preferred-Identity: <sip:zoe@example.org>\r\n"
-    challenges = zoe.asked(INVITE, headers=said, uri=BOB, sender=b"sip:anonymous@anonymous.invalid")
+    challenges = zoe.request_challenges(
+        INVITE, headers=said, uri=BOB, sender=b"sip:anonymous@anonymous.invalid"
+    )
     assert {challenge.realm for challenge in challenges} == {b"example.org"}
 
 
@@ -930,8 +951,9 @@ def test_realm_set_by_policy_applies_to_all_domains(tmp_path: Path) -> None:
             request.reply(200)
 
     alice = Phone(AuthWorld(tmp_path, policy=policy), b"alice", b"wonderland")
-    challenges = alice.asked(to=b"sip:alice@example.net")
+    challenges = alice.request_challenges(to=b"sip:alice@example.net")
     assert {challenge.realm for challenge in challenges} == {b"office"}
     assert (
-        alice.send(headers=alice.answering(challenges[0]), to=b"sip:alice@office")[0].status == 200
+        alice.send(headers=alice.authorization(challenges[0]), to=b"sip:alice@office")[0].status
+        == 200
     )

@@ -36,7 +36,7 @@ class PathPair:
             (directory / name).mkdir()
             self.worlds.append(AuthWorld(directory / name, policy=policy, **rules))
         self.phone = Phone(self.worlds[0], b"alice", b"wonderland")
-        text = self.phone.text(b"REGISTER")
+        text = self.phone.build_request(b"REGISTER")
         messages = [world.deliver(text, self.phone.source)[0].message for world in self.worlds]
         self.offers = challenges(messages[0])
 
@@ -45,7 +45,7 @@ class PathPair:
         status.
         """
         self.phone.cseq += 1
-        text = self.phone.text(b"REGISTER", headers, **options)
+        text = self.phone.build_request(b"REGISTER", headers, **options)
         found = []
         for world in self.worlds:
             (answer,) = world.deliver(text, self.phone.source)
@@ -84,7 +84,7 @@ CHANGES = [  # edits to a correct Authorization header
 @pytest.mark.parametrize("offer", [0, 1])
 @pytest.mark.parametrize(("old", "new"), CHANGES)
 def test_each_header_variant_gets_same_response_on_both_paths(path_pair, offer, old, new):
-    line = path_pair.phone.answering(path_pair.offers[offer])
+    line = path_pair.phone.authorization(path_pair.offers[offer])
     statuses = [path_pair.same(line.replace(old, new, 1)) for _ in range(2)]
     if old == new:
         assert statuses == [200, 401], "the second request is a replay"
@@ -96,7 +96,7 @@ def test_fast_path_computes_correct_digest(path_pair, offer):
     verifier = path_pair.worlds[0].auth.verifier
     for nc in range(1, 9):
         before = verifier.secret_hash_count
-        assert path_pair.same(path_pair.phone.answering(path_pair.offers[offer], nc=nc)) == 200
+        assert path_pair.same(path_pair.phone.authorization(path_pair.offers[offer], nc=nc)) == 200
         assert nc == 1 or verifier.secret_hash_count == before, "the password is cached by then"
 
 
@@ -104,7 +104,7 @@ def test_fast_path_computes_correct_digest(path_pair, offer):
 @given(at=st.integers(0, 400), byte=st.integers(1, 255), offer=st.integers(0, 1))
 def test_random_byte_change_gets_same_response_on_both_paths(tmp_path_factory, at, byte, offer):
     path_pair = PathPair(tmp_path_factory.mktemp("twins"))
-    line = bytearray(path_pair.phone.answering(path_pair.offers[offer]))
+    line = bytearray(path_pair.phone.authorization(path_pair.offers[offer]))
     at %= len(line) - 2
     if byte not in b"\r\n":
         line[at] = byte
@@ -112,10 +112,10 @@ def test_random_byte_change_gets_same_response_on_both_paths(tmp_path_factory, a
 
 
 def test_other_aor_falls_back_to_general_path(path_pair):
-    line = path_pair.phone.answering(path_pair.offers[1])
+    line = path_pair.phone.authorization(path_pair.offers[1])
     assert path_pair.same(line, to=b"sip:bob@example.com") == 403
     assert path_pair.same(
-        path_pair.phone.answering(path_pair.offers[1], nc=2), to=b"sip:%61lice@example.com"
+        path_pair.phone.authorization(path_pair.offers[1], nc=2), to=b"sip:%61lice@example.com"
     )
 
 
@@ -138,7 +138,7 @@ def test_other_aor_falls_back_to_general_path(path_pair):
     ],
 )
 def test_port_and_transport_in_aor_do_not_change_user(path_pair, to, status):
-    assert path_pair.same(path_pair.phone.answering(path_pair.offers[1]), to=to) == status
+    assert path_pair.same(path_pair.phone.authorization(path_pair.offers[1]), to=to) == status
 
 
 def test_username_with_colon_does_not_match_its_prefix(path_pair):
@@ -146,12 +146,12 @@ def test_username_with_colon_does_not_match_its_prefix(path_pair):
         world.database.users[b"alice:x"] = b"mine"
     thief = Phone(path_pair.worlds[0], b"alice:x", b"mine")
     for nc in (1, 2):  # the second time the password is cached
-        line = thief.answering(path_pair.offers[1], nc=nc)
+        line = thief.authorization(path_pair.offers[1], nc=nc)
         assert path_pair.same(line, to=b"sip:alice:x@example.com") == 403
 
 
 def test_expired_nonce_is_rejected_before_it_is_counted(path_pair):
-    line = path_pair.phone.answering(path_pair.offers[1])
+    line = path_pair.phone.authorization(path_pair.offers[1])
     for world in path_pair.worlds:
         world.wait(301)
     assert path_pair.same(line) == 401
@@ -159,23 +159,23 @@ def test_expired_nonce_is_rejected_before_it_is_counted(path_pair):
 
 
 def test_unknown_user_gets_same_response_as_wrong_password(path_pair):
-    wrong = Phone(path_pair.worlds[0], b"alice", b"guess").answering(path_pair.offers[1])
-    nobody = Phone(path_pair.worlds[0], b"nobody", b"guess").answering(path_pair.offers[1])
+    wrong = Phone(path_pair.worlds[0], b"alice", b"guess").authorization(path_pair.offers[1])
+    nobody = Phone(path_pair.worlds[0], b"nobody", b"guess").authorization(path_pair.offers[1])
     assert path_pair.same(wrong) == 401
     assert path_pair.same(nobody, to=b"sip:nobody@example.com") == 401
 
 
 def test_locked_nonce_falls_back_to_general_path(path_pair):
-    line = path_pair.phone.answering(path_pair.offers[1])
-    sets = [512 * (1 + at) for at in range(path_pair.worlds[0].used.bucket_index_mask + 1)]
+    line = path_pair.phone.authorization(path_pair.offers[1])
+    sets = [512 * (1 + at) for at in range(path_pair.worlds[0].nonce_table.bucket_index_mask + 1)]
     for world in path_pair.worlds:
         for at in sets:
-            world.used.arena.lock(at)
+            world.nonce_table.arena.lock(at)
     refused = path_pair.same(line)
     for world in path_pair.worlds:
         assert world.count("sipherd:lock_timeouts") == 1
         for at in sets:
-            world.used.arena.unlock(at)
+            world.nonce_table.arena.unlock(at)
     assert (refused, path_pair.same(line)) == (503, 200)
 
 
@@ -187,10 +187,10 @@ def test_fast_path_respects_realm_and_www_arguments(tmp_path, wish, status):
         if await request.authorize(**wish) is not None:
             request.save()
 
-    assert path_pair.same(path_pair.phone.answering(path_pair.offers[0])) == 200
+    assert path_pair.same(path_pair.phone.authorization(path_pair.offers[0])) == 200
     for world in path_pair.worlds:
         world.core.policy = particular
-    assert path_pair.same(path_pair.phone.answering(path_pair.offers[1])) == status
+    assert path_pair.same(path_pair.phone.authorization(path_pair.offers[1])) == status
 
 
 CALLEE = b"sip:100@198.51.100.20"
@@ -213,7 +213,7 @@ class CallPathPair(PathPair):
 
     def __init__(self, directory: Path) -> None:
         super().__init__(directory)
-        assert self.same(self.phone.answering(self.offers[1])) == 200
+        assert self.same(self.phone.authorization(self.offers[1])) == 200
         for world, policy in zip(self.worlds, (default_call_policy, general_call), strict=True):
             world.core.policy = policy
         self.offers = challenges(self.invite(b""))
@@ -221,13 +221,13 @@ class CallPathPair(PathPair):
     def invite(self, headers: bytes, method: bytes = b"INVITE", **options: bytes) -> Message:
         """Send a request to both nodes, assert that they send the same, and return that."""
         self.phone.cseq += 1
-        text = self.phone.text(method, headers, uri=CALLEE, to=CALLEE, **options)
+        text = self.phone.build_request(method, headers, uri=CALLEE, to=CALLEE, **options)
         one, other = (world.deliver(text, self.phone.source)[-1].message for world in self.worlds)
         assert one.data == other.data
         return one
 
     def proof(self, offer: int = 1, method: bytes = b"INVITE", nc: int = 1) -> bytes:
-        return self.phone.answering(self.offers[offer], method, nc=nc, target=CALLEE)
+        return self.phone.authorization(self.offers[offer], method, nc=nc, target=CALLEE)
 
 
 @pytest.mark.parametrize("offer", [0, 1])

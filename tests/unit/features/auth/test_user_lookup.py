@@ -22,7 +22,11 @@ def workers(tmp_path: Path) -> tuple[AuthWorld, AuthWorld]:
     for name in ("a", "b"):
         (tmp_path / name).mkdir()
     first, second = AuthWorld(tmp_path / "a"), AuthWorld(tmp_path / "b")
-    second.table, second.used, second.database = first.table, first.used, first.database
+    second.table, second.nonce_table, second.database = (
+        first.table,
+        first.nonce_table,
+        first.database,
+    )
     second.nonces = DigestNonceIssuer(SECRET, 2, lifetime_ms=LIFETIME_MS)
     second.start_worker()
     return first, second
@@ -32,8 +36,8 @@ def waiting(world: AuthWorld, call: bytes, password: bytes = b"wonderland") -> P
     """Return a phone of alice whose REGISTER is waiting in `world` for the database."""
     alice = Phone(world, b"alice", password)
     alice.call_id = call
-    challenge = alice.asked()[0]
-    assert alice.send(headers=alice.answering(challenge)) == []
+    challenge = alice.request_challenges()[0]
+    assert alice.send(headers=alice.authorization(challenge)) == []
     return alice
 
 
@@ -48,11 +52,11 @@ def statuses(world: AuthWorld) -> list[int]:
 
 def test_one_query_serves_both_workers(workers):
     first, second = workers
-    first.database.silent = True
+    first.database.is_unresponsive = True
     for world, call in ((first, b"one"), (second, b"two"), (first, b"three")):
         waiting(world, call)
-    assert len(first.database.asked) == 1
-    first.database.answer()
+    assert len(first.database.queries) == 1
+    first.database.complete_queries()
     assert first.notifications == [b"\1s" + b"example.com\0alice"]
     pass_on(first, second)
     assert (statuses(first), statuses(second)) == ([200, 200], [200])
@@ -66,20 +70,20 @@ def test_new_password_is_accepted_while_another_worker_queries_it(workers):
     first, second = workers
     assert Phone(first, b"alice", b"wonderland").register() == 200
     first.database.users[b"alice"] = b"new"
-    first.database.silent = True
+    first.database.is_unresponsive = True
     for world in workers:
         world.wait(3)
     for world, call in ((first, b"one"), (second, b"two"), (first, b"three")):
         waiting(world, call, b"new")
-    assert len(first.database.asked) == 2
-    first.database.answer()
+    assert len(first.database.queries) == 2
+    first.database.complete_queries()
     pass_on(first, second)
     assert (statuses(first), statuses(second)) == ([200, 200], [200])
 
 
 def test_expiring_entry_is_refreshed_by_one_worker(workers):
     assert Phone(workers[0], b"alice", b"wonderland").register() == 200
-    workers[0].database.silent = True
+    workers[0].database.is_unresponsive = True
     for seconds in (500, 200):  # second round: expired while the database is down
         for world in workers:
             users = world.auth.user_lookup
@@ -88,14 +92,14 @@ def test_expiring_entry_is_refreshed_by_one_worker(workers):
             assert users.get_cached(
                 world.auth.subscriber_query(b"alice", b"example.com", b"example.com")
             )
-    assert len(workers[0].database.asked) == 3
+    assert len(workers[0].database.queries) == 3
 
 
 @pytest.mark.parametrize(("state", "status"), [(RESULT_FOUND, 503), (RESULT_NOT_FOUND, 401)])
 def test_result_that_could_not_be_cached(workers, state, status):
     """A full cache must not cause a 401 that makes a phone discard its password."""
     _, second = workers
-    second.database.silent = True
+    second.database.is_unresponsive = True
     waiting(second, b"one")
     second.auth.user_lookup.on_worker_notification(bytes((state,)) + b"sexample.com\0alice")
     assert statuses(second) == [status]
@@ -103,18 +107,18 @@ def test_result_that_could_not_be_cached(workers, state, status):
 
 def test_each_waiting_request_has_its_own_timeout(workers):
     first, _ = workers
-    first.database.silent = True
+    first.database.is_unresponsive = True
     waiting(first, b"one")
     first.wait(1)
     waiting(first, b"two")
     assert [one.message.status for one in first.wait(1.1)] == [503]
-    first.database.answer()
+    first.database.complete_queries()
     assert statuses(first) == [200]
 
 
 def test_worker_that_times_out_reports_outage_to_others(workers):
     first, second = workers
-    first.database.silent = True
+    first.database.is_unresponsive = True
     waiting(first, b"one")
     assert [one.message.status for one in first.wait(2)] == [503]
     assert first.auth.user_lookup.is_db_down
@@ -123,7 +127,7 @@ def test_worker_that_times_out_reports_outage_to_others(workers):
     pass_on(first, second)
     assert second.auth.user_lookup.is_db_down
     first.notifications.clear()
-    first.database.silent = False
+    first.database.is_unresponsive = False
     first.wait(1)
     assert Phone(first, b"bob", b"builder").register() == 200
     pass_on(first, second)
@@ -132,20 +136,20 @@ def test_worker_that_times_out_reports_outage_to_others(workers):
 
 def test_negative_result_and_failure_are_shared_between_workers(workers):
     first, second = workers
-    first.database.silent = True
+    first.database.is_unresponsive = True
     del first.database.users[b"alice"]
     waiting(first, b"one")
     waiting(second, b"two")
-    first.database.answer()
+    first.database.complete_queries()
     pass_on(first, second)
     assert (statuses(first), statuses(second)) == ([401], [401])
     for world in workers:
         world.wait(40)
     first.notifications.clear()
-    first.database.away = True
+    first.database.is_down = True
     waiting(first, b"three")
     waiting(second, b"four")
-    first.database.answer()
+    first.database.complete_queries()
     pass_on(first, second)
     assert (statuses(first), statuses(second)) == ([503], [503])
     assert first.count("sipherd:auth_fetch_failures") == 1
@@ -153,26 +157,26 @@ def test_negative_result_and_failure_are_shared_between_workers(workers):
 
 def test_crash_of_querying_worker_delays_others_without_503(workers):
     first, second = workers
-    first.database.silent = True
+    first.database.is_unresponsive = True
     waiting(first, b"one")
     waiting(second, b"two")
     waiting(second, b"three")
-    first.database.open.clear()  # the query is lost with the first worker
+    first.database.pending_queries.clear()  # the query is lost with the first worker
     assert second.wait(2) == []
-    assert len(first.database.asked) == 2
-    first.database.answer()
+    assert len(first.database.queries) == 2
+    first.database.complete_queries()
     assert statuses(second) == [200, 200]
 
 
 def test_waiting_requests_per_user_are_limited(workers):
     first, _ = workers
-    first.database.silent = True
+    first.database.is_unresponsive = True
     for number in range(64):
         waiting(first, b"call-%d" % number)
     alice = Phone(first, b"alice", b"wonderland")
     alice.call_id = b"one-more"
-    assert alice.send(headers=alice.answering(alice.asked()[0]))[0].status == 503
-    first.database.answer()
+    assert alice.send(headers=alice.authorization(alice.request_challenges()[0]))[0].status == 503
+    first.database.complete_queries()
     assert statuses(first) == [200] * 64
 
 
@@ -181,12 +185,12 @@ def test_worker_with_too_many_pending_operations_sends_no_query(tmp_path: Path) 
     for _ in range(MAX_PENDING_POLICY_LOOKUPS):
         world.worker.pending_operations.start_operation(Pending(), 9.0, world.worker.now)
     assert Phone(world, b"alice", b"wonderland").register() == 503
-    assert (world.database.asked, world.auth.user_lookup.is_db_down) == ([], False)
+    assert (world.database.queries, world.auth.user_lookup.is_db_down) == ([], False)
 
 
 def test_failed_statement_affects_only_its_user(workers):
     first, second = workers
-    first.database.refuses.add(b"bob")
+    first.database.failing_users.add(b"bob")
     bob = Phone(first, b"bob", b"builder")
     assert bob.register() == 503
     pass_on(first, second)
@@ -207,31 +211,31 @@ def test_only_first_cached_user_waits_for_hanging_database(workers):
     names = (b"alice", b"bob")
     phones = [Phone(first, name, first.database.users[name]) for name in names]
     assert [phone.register() for phone in phones] == [200, 200]
-    first.database.silent = True
+    first.database.is_unresponsive = True
     first.wait(700)
     alice, bob = phones
-    given = {phone: phone.asked()[0] for phone in phones}
-    assert alice.send(headers=alice.answering(given[alice])) == []
+    given = {phone: phone.request_challenges()[0] for phone in phones}
+    assert alice.send(headers=alice.authorization(given[alice])) == []
     assert [one.message.status for one in first.wait(2.1)] == [200]
-    asked = len(first.database.asked)
+    asked = len(first.database.queries)
     for nc in range(2, 60):
         first.wait(1)
         for phone in (alice, bob):
-            assert phone.send(headers=phone.answering(given[phone], nc=nc))[0].status == 200
-    assert {fields[0] for _, fields in first.database.asked[asked:]} == {b"alice"}, (
+            assert phone.send(headers=phone.authorization(given[phone], nc=nc))[0].status == 200
+    assert {fields[0] for _, fields in first.database.queries[asked:]} == {b"alice"}, (
         "only one user's query is sent"
     )
-    first.database.answer()
+    first.database.complete_queries()
     assert not first.auth.user_lookup.is_db_down
 
 
 def test_one_lost_result_is_not_an_outage(workers):
     first, _ = workers
-    first.database.silent = True
+    first.database.is_unresponsive = True
     waiting(first, b"one")
-    first.database.open.clear()
+    first.database.pending_queries.clear()
     first.wait(1)
-    first.database.silent = False
+    first.database.is_unresponsive = False
     bob = Phone(first, b"bob", b"builder")
     assert bob.register() == 200
     assert [one.message.status for one in first.wait(1.1)] == [503]
@@ -248,10 +252,10 @@ def test_slow_database_is_not_down_and_late_results_are_used(workers):
     assert Phone(first, b"bob", b"builder").register() == 200
     pass_on(first, second)
     first.notifications.clear()
-    first.database.silent = True
+    first.database.is_unresponsive = True
     waiting(first, b"one")
     waiting(second, b"two")
-    asked = first.database.open[0][2]
+    asked = first.database.pending_queries[0][2]
     asked.finish(TIMED_OUT)
     pass_on(first, second)
     assert (statuses(first), statuses(second)) == ([503], [503])
@@ -260,12 +264,12 @@ def test_slow_database_is_not_down_and_late_results_are_used(workers):
     second.auth.user_lookup.mark_db_down(), pass_on(first, second)
     assert second.auth.user_lookup.is_db_down, "a timeout does not mark the database as up"
     second.auth.user_lookup.mark_db_up()
-    first.database.answer()
+    first.database.complete_queries()
     for world in workers:
         alice = Phone(world, b"alice", b"wonderland")
         alice.call_id = b"again"
         assert alice.register() == 200
-    assert len(first.database.asked) == 2, "one query for Bob and one for Alice"
+    assert len(first.database.queries) == 2, "one query for Bob and one for Alice"
 
 
 def test_database_counts_as_slow_not_down_while_it_responds(workers):
@@ -284,9 +288,9 @@ def test_late_failure_is_not_an_outage(workers):
     """The waiting requests have already timed out."""
     first, _ = workers
     assert Phone(first, b"bob", b"builder").register() == 200
-    first.database.silent = True
+    first.database.is_unresponsive = True
     waiting(first, b"one")
-    asked = first.database.open[0][2]
+    asked = first.database.pending_queries[0][2]
     asked.finish(TIMED_OUT)
     assert statuses(first) == [503]
     first.notifications.clear()
@@ -299,16 +303,16 @@ def test_lost_result_notification_causes_delay_but_no_503(workers, exists):
     first, second = workers
     if not exists:
         del first.database.users[b"alice"]
-    first.database.silent = True
+    first.database.is_unresponsive = True
     waiting(first, b"one")
     waiting(second, b"two")
-    first.database.answer()
+    first.database.complete_queries()
     assert [one.message.status for one in second.wait(2.1)] == [200 if exists else 401]
 
 
 def test_timed_out_query_uses_result_cached_by_another_worker(tmp_path: Path) -> None:
     world = AuthWorld(tmp_path)
-    world.database.silent = True
+    world.database.is_unresponsive = True
     waiting(world, b"one")
     world.auth.user_lookup.cache.store_result(
         b"sexample.com\0alice", RESULT_NOT_FOUND, b"", world.worker.wall
@@ -327,7 +331,7 @@ def test_result_cached_just_before_waiting_is_returned_immediately(tmp_path: Pat
         next(users.wait_for_result(query).__await__())
     assert found.value.value.body == b"password"
     assert not users.waiters_by_cache_key
-    assert not world.database.asked
+    assert not world.database.queries
 
 
 def test_wrong_password_gets_401_immediately_while_database_is_down(workers):
@@ -335,7 +339,7 @@ def test_wrong_password_gets_401_immediately_while_database_is_down(workers):
     first, _ = workers
     alice = Phone(first, b"alice", b"wonderland")
     assert alice.register() == 200
-    first.database.silent = True
+    first.database.is_unresponsive = True
     first.auth.user_lookup.mark_db_down()
     first.wait(4)
     guesser = Phone(first, b"alice", b"guess")

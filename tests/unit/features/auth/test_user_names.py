@@ -57,8 +57,8 @@ def alice(here: AuthWorld) -> Phone:
     ],
 )
 def test_accepted_digest_uri_variants(here, alice, method, uri, signed, right):
-    given = alice.asked(method, uri=uri)[0]
-    answers = alice.send(method, alice.answering(given, method, target=signed), uri=uri)
+    given = alice.request_challenges(method, uri=uri)[0]
+    answers = alice.send(method, alice.authorization(given, method, target=signed), uri=uri)
     assert (answers[-1].status not in (401, 407)) is right
     assert here.count("sipherd:auth_other_uri") == (not right)
 
@@ -75,13 +75,13 @@ def test_digest_username_may_include_domain(tmp_path, hashed, calculate):
     here.database.rows_of[b"alice", b"example.com"] = row
     here.database.users = {}
     phone = Phone(here, b"alice", b"pw")
-    (challenge,) = phone.asked()
+    (challenge,) = phone.request_challenges()
     ha1 = compute_all_ha1s(hashed, b"example.com", b"pw")[0]
-    line = phone.answering(challenge, ha1=ha1, username=b'"alice@example.com"')
+    line = phone.authorization(challenge, ha1=ha1, username=b'"alice@example.com"')
     assert phone.send(headers=line)[0].status == 200
-    line = phone.answering(challenge, nc=2, ha1=ha1, username=b'"alice@example.com"')
+    line = phone.authorization(challenge, nc=2, ha1=ha1, username=b'"alice@example.com"')
     assert phone.send(headers=line, to=BOB)[-1].status == 403
-    stranger = phone.answering(challenge, nc=3, ha1=ha1, username=b'"alice@example.org"')
+    stranger = phone.authorization(challenge, nc=3, ha1=ha1, username=b'"alice@example.org"')
     assert phone.send(headers=stranger)[0].status == 401
 
 
@@ -106,8 +106,8 @@ def test_email_style_username_may_have_realm_appended(tmp_path):
         Phone(here, b"a@mail.example@example.com", b"pw"),
         b"sip:a%40mail.example@example.org",
     )
-    (challenge,) = phone.asked(to=to)
-    assert phone.send(headers=phone.answering(challenge), to=to)[-1].status == 200
+    (challenge,) = phone.request_challenges(to=to)
+    assert phone.send(headers=phone.authorization(challenge), to=to)[-1].status == 200
 
 
 def test_one_realm_for_two_domains(tmp_path):
@@ -127,8 +127,8 @@ def test_one_realm_for_two_domains(tmp_path):
         for domain in (b"example.com", b"a.example.org"):
             phone.call_id = password + domain
             to = b"sip:%b@%b" % (name.partition(b"@")[0], domain)
-            (challenge,) = phone.asked(to=to)
-            told[password, domain] = phone.send(headers=phone.answering(challenge), to=to)[
+            (challenge,) = phone.request_challenges(to=to)
+            told[password, domain] = phone.send(headers=phone.authorization(challenge), to=to)[
                 -1
             ].status
     assert told == {
@@ -149,7 +149,12 @@ def test_one_realm_for_two_domains(tmp_path):
     database.rows_of[b"carol", b"a.example.org"] = [b"new", None, None, None]
     phone, to = Phone(here, b"carol", b"new"), b"sip:carol@a.example.org"
     phone.call_id = b"new"
-    assert phone.send(headers=phone.answering(phone.asked(to=to)[0]), to=to)[-1].status == 200
+    assert (
+        phone.send(headers=phone.authorization(phone.request_challenges(to=to)[0]), to=to)[
+            -1
+        ].status
+        == 200
+    )
 
 
 @pytest.mark.parametrize(
@@ -171,9 +176,11 @@ def test_missing_hash_is_not_logged_as_wrong_password_in_any_domain(
     here.database.rows_of[name, domain] = [None, md5, None, None]
     phone, to = Phone(here, written, b"guess"), b"sip:dave@example.org"
     for challenge, reasons in zip(
-        phone.asked(to=to, sender=to), ([], ["wrong password"]), strict=True
+        phone.request_challenges(to=to, sender=to), ([], ["wrong password"]), strict=True
     ):
-        assert phone.send(headers=phone.answering(challenge), to=to, sender=to)[-1].status == 401
+        assert (
+            phone.send(headers=phone.authorization(challenge), to=to, sender=to)[-1].status == 401
+        )
         told = [(fields["realm"], fields["reason"]) for _, _, fields in here.log.events]
         assert told == [(b"example.com", reason) for reason in reasons]
 
@@ -184,9 +191,9 @@ def test_user_is_recognised_at_server_ip_address(tmp_path, domains):
     here.database.domains = [b"example.com"]
     phone = Phone(here, b"alice", b"wonderland")
     to = b"sip:alice@192.0.2.100"
-    (challenge,) = phone.asked(to=to, uri=b"sip:192.0.2.100")
+    (challenge,) = phone.request_challenges(to=to, uri=b"sip:192.0.2.100")
     assert challenge.realm == b"example.com"
-    line = phone.answering(challenge, target=b"sip:192.0.2.100")
+    line = phone.authorization(challenge, target=b"sip:192.0.2.100")
     assert phone.send(headers=line, to=to, uri=b"sip:192.0.2.100")[0].status == 200
 
 
@@ -198,29 +205,29 @@ def test_hashes_made_for_ip_address_realm_still_work(tmp_path):
         ha1 = compute_all_ha1s(b"alice", realm, password)[0]
         here.database.rows_of[b"alice", realm] = [None, ha1, None, None]
     phone, to = Phone(here, b"alice", b"guess"), b"sip:alice@192.0.2.100"
-    asked = phone.asked(to=to)[:1]
+    asked = phone.request_challenges(to=to)[:1]
     for _ in range(4):
-        asked += challenges(phone.send(headers=phone.answering(asked[-1]), to=to)[0])[:1]
+        asked += challenges(phone.send(headers=phone.authorization(asked[-1]), to=to)[0])[:1]
     assert [(each.realm, each.algorithm, each.stale) for each in asked] == [
         *((new, b"SHA-256", False), (new, b"MD5", True)),
         *((old, b"SHA-256", True), (old, b"MD5", True)),
         (new, b"SHA-256", False),  # nothing is left to try
     ]
     phone.password, given = b"old", asked[3]
-    assert phone.send(headers=phone.answering(given), to=to)[0].status == 200
+    assert phone.send(headers=phone.authorization(given), to=to)[0].status == 200
     call = {"uri": b"sip:x@198.51.100.66", "sender": to}
     own = given._replace(header=b"Proxy-Authorization")
-    line = phone.answering(own, b"MESSAGE", nc=2, target=call["uri"])
-    (sent,) = here.deliver(phone.text(b"MESSAGE", line, **call), phone.source)
+    line = phone.authorization(own, b"MESSAGE", nc=2, target=call["uri"])
+    (sent,) = here.deliver(phone.build_request(b"MESSAGE", line, **call), phone.source)
     assert (sent.line, sent.header("Proxy-Authorization")) == ("MESSAGE sip:x@198.51.100.66", None)
-    (first,) = Phone(here, b"bob", b"").asked(b"MESSAGE", **call)[1:]
-    line = phone.answering(first, b"MESSAGE", target=call["uri"])
+    (first,) = Phone(here, b"bob", b"").request_challenges(b"MESSAGE", **call)[1:]
+    line = phone.authorization(first, b"MESSAGE", target=call["uri"])
     assert {each.realm for each in challenges(phone.send(b"MESSAGE", line, **call)[0])} == {old}
     for seconds in (0, 301):  # first a used nonce, then an expired one
         here.wait(seconds)
-        again = challenges(phone.send(headers=phone.answering(given), to=to)[0])
+        again = challenges(phone.send(headers=phone.authorization(given), to=to)[0])
         assert {(each.realm, each.stale) for each in again} == {(old, True)}
-    line = phone.answering(given._replace(nonce=b"of version 0.1.0"))
+    line = phone.authorization(given._replace(nonce=b"of version 0.1.0"))
     assert {each.realm for each in challenges(phone.send(headers=line, to=to)[0])} == {old}
 
 
@@ -229,9 +236,9 @@ def test_ip_address_is_no_fallback_realm_if_realm_is_configured(tmp_path):
         tmp_path, realm=b"office", domains=(b"192.0.2.100", b"example.com"), algorithms=(MD5,)
     )
     phone, to = Phone(here, b"alice", b"guess"), b"sip:alice@192.0.2.100"
-    challenge = phone.asked(to=to)[0]
+    challenge = phone.request_challenges(to=to)[0]
     for realm in (b"office", b"192.0.2.100"):
-        (answer,) = phone.send(headers=phone.answering(challenge._replace(realm=realm)), to=to)
+        (answer,) = phone.send(headers=phone.authorization(challenge._replace(realm=realm)), to=to)
         assert [(each.realm, each.stale) for each in challenges(answer)] == [(b"office", False)]
 
 
@@ -260,10 +267,10 @@ def test_alias_resolves_to_user_of_right_domain(tmp_path):
         (b"erin", b"example.org", 200),
     ):
         phone, to = Phone(here, name, name + domain), b"sip:%bs@example.org" % name
-        (challenge,) = phone.asked(to=to)
-        assert phone.send(headers=phone.answering(challenge), to=to)[-1].status == status
+        (challenge,) = phone.request_challenges(to=to)
+        assert phone.send(headers=phone.authorization(challenge), to=to)[-1].status == status
         if status == 403:
-            assert database.asked[-1] == (ALLOWED_URIS_QUERY_KIND, [name, domain])
+            assert database.queries[-1] == (ALLOWED_URIS_QUERY_KIND, [name, domain])
 
 
 def test_alias_ownership_without_use_domain(tmp_path):
@@ -277,7 +284,7 @@ def test_alias_ownership_without_use_domain(tmp_path):
         (b"partner", (b"alice", b"elsewhere.example"), 403),
     ):
         here.database.aliases[alias, b"example.org"], to = user, b"sip:%b@example.org" % alias
-        line = phone.answering(phone.asked(to=to)[0])
+        line = phone.authorization(phone.request_challenges(to=to)[0])
         assert phone.send(headers=line, to=to)[-1].status == status
 
 
@@ -286,12 +293,12 @@ def test_alias_ownership_without_use_domain(tmp_path):
 
 def test_uri_without_user_belongs_to_no_user(here, alice):
     """It cannot be registered. A caller using it as From is anonymous and must authenticate."""
-    given = alice.asked()[0]
+    given = alice.request_challenges()[0]
     for nc, nobody in enumerate((b"sip:example.com", b"sip:@example.com", b"sip:%20@example.com")):
-        line = alice.answering(given, nc=nc + 1)
+        line = alice.authorization(given, nc=nc + 1)
         assert alice.send(headers=line, to=nobody)[-1].status in (400, 403)
     (asked,) = alice.send(INVITE, uri=BOB, sender=b"sip:example.com")
-    line = alice.answering(challenges(asked)[0], INVITE, target=BOB)
+    line = alice.authorization(challenges(asked)[0], INVITE, target=BOB)
     assert alice.send(INVITE, line, uri=BOB, sender=b"sip:example.com")[-1].status == 404
     assert here.location.count == 0
 
@@ -299,8 +306,8 @@ def test_uri_without_user_belongs_to_no_user(here, alice):
 def test_rows_of_user_equal_only_by_collation_are_ignored(here, alice):
     """MariaDB ignores case and trailing spaces; sipherd compares bytes."""
     here.database.uris[b"alice"] = [b"reception"]
-    here.database.equal = b"Alice "
-    line = alice.answering(alice.asked()[0])
+    here.database.uri_row_owner = b"Alice "
+    line = alice.authorization(alice.request_challenges()[0])
     assert alice.send(headers=line, to=b"sip:reception@example.com")[-1].status == 403
 
 
@@ -317,7 +324,7 @@ def test_every_spelling_of_local_from_is_challenged(here, alice, sender):
     assert asked.status == 407
     challenge = next(each for each in challenges(asked) if each.realm == b"example.com")
     answers = alice.send(
-        INVITE, alice.answering(challenge, INVITE, target=BOB), uri=BOB, sender=sender
+        INVITE, alice.authorization(challenge, INVITE, target=BOB), uri=BOB, sender=sender
     )
     assert answers[-1].status == 403
     assert here.count("sipherd:refusals_other_user") == 1
@@ -334,19 +341,19 @@ def test_username_that_needs_uri_escaping(here):
         phone = Phone(here, name, b"x")
         phone.call_id = name.hex().encode()
         to = b"sip:%b@example.com" % escaped
-        line = phone.answering(phone.asked(to=to, sender=to)[0])
+        line = phone.authorization(phone.request_challenges(to=to, sender=to)[0])
         assert phone.send(headers=line, to=to, sender=to)[-1].status == 200
     for name in (b"%61lice", b"a%40b"):  # as a URI these names denote another user
         here.database.users[name] = b"x"
         thief = Phone(here, name, b"x")
-        line = thief.answering(thief.asked()[0])
+        line = thief.authorization(thief.request_challenges()[0])
         assert thief.send(headers=line, to=b"sip:%b@example.com" % name)[-1].status == 403
 
 
 def test_port_in_aor_does_not_create_another_record(here, alice):
-    given = alice.asked()[0]
+    given = alice.request_challenges()[0]
     for nc, port in enumerate((b"", b":5060", b":9999"), 1):
-        line = alice.answering(given, nc=nc)
+        line = alice.authorization(given, nc=nc)
         assert alice.send(headers=line, to=b"sip:alice@example.com" + port)[-1].status == 200
     assert here.location.count == 1
 
@@ -362,10 +369,10 @@ def test_uri_table_names_apply_only_to_own_domain(tmp_path):
 
     here.core.policy = policy
     alice = Phone(here, b"alice", b"wonderland")
-    challenge = alice.asked()[0]
+    challenge = alice.request_challenges()[0]
     for nc, to in enumerate((b"sip:reception@example.net", b"sip:alice@example.net")):
         alice.call_id = to
-        line = alice.answering(challenge, nc=nc + 1)
+        line = alice.authorization(challenge, nc=nc + 1)
         assert alice.send(headers=line, to=to)[-1].status == 403
     assert seen == [None] * 3
 
@@ -384,11 +391,11 @@ def test_phone_cannot_choose_its_realm(tmp_path, named, host):
     domains = (b"example.com", b"example.net")
     here = AuthWorld(tmp_path, policy=policy, domains=domains, use_domain=bool(named))
     alice, sender = Phone(here, b"alice", b"wonderland"), b"sip:alice@" + host
-    challenge = alice.asked(b"MESSAGE", sender=sender)[0]
-    line = alice.answering(challenge._replace(realm=host), b"MESSAGE")
+    challenge = alice.request_challenges(b"MESSAGE", sender=sender)[0]
+    line = alice.authorization(challenge._replace(realm=host), b"MESSAGE")
     again = challenges(alice.send(b"MESSAGE", line, sender=sender)[0])
     assert {(each.realm, each.stale) for each in again} == {(b"example.com", False)}
-    guess = Phone(here, b"alice", b"guess").answering(again[-1], b"MESSAGE")
+    guess = Phone(here, b"alice", b"guess").authorization(again[-1], b"MESSAGE")
     again = challenges(alice.send(b"MESSAGE", guess, sender=sender)[0])
     assert {(each.realm, each.stale) for each in again} == {(b"example.com", False)}
 
@@ -400,29 +407,34 @@ def test_invented_subdomains_do_not_fill_the_cache(tmp_path):
     guesser = Phone(here, b"alice", b"guess")
     for number in range(10):
         to = b"sip:alice@s%d.example.com" % number
-        challenge = guesser.asked(to=to)[0]
-        answer = guesser.send(headers=guesser.answering(challenge), to=to)[-1]
+        challenge = guesser.request_challenges(to=to)[0]
+        answer = guesser.send(headers=guesser.authorization(challenge), to=to)[-1]
         assert {each.realm for each in challenges(answer)} == {b"example.com"}
     assert here.table.count == 1
     alice = Phone(here, b"alice", b"wonderland")
     alice.call_id = b"another"
     to = b"sip:alice@s1.example.com"
-    assert alice.send(headers=alice.answering(alice.asked(to=to)[0]), to=to)[-1].status == 200
+    assert (
+        alice.send(headers=alice.authorization(alice.request_challenges(to=to)[0]), to=to)[
+            -1
+        ].status
+        == 200
+    )
 
 
 def test_proxy_authorization_does_not_satisfy_401(here, alice):
-    line = alice.answering(alice.asked()[0])
+    line = alice.authorization(alice.request_challenges()[0])
     assert alice.send(headers=b"Proxy-" + line)[-1].status == 401
     assert alice.send(headers=line)[-1].status == 200
 
 
 def test_first_of_two_credentials_for_own_realm_decides(here, alice):
     """With the same algorithm the first header is used, whatever follows it."""
-    given = alice.asked()[0]
+    given = alice.request_challenges()[0]
     wrong = Phone(here, b"alice", b"guess")
-    both = alice.answering(given, nc=1) + wrong.answering(given, nc=2)
+    both = alice.authorization(given, nc=1) + wrong.authorization(given, nc=2)
     assert alice.send(headers=both)[-1].status == 200
-    both = wrong.answering(given, nc=3) + alice.answering(given, nc=4)
+    both = wrong.authorization(given, nc=3) + alice.authorization(given, nc=4)
     assert alice.send(headers=both)[-1].status == 401
 
 
@@ -430,10 +442,10 @@ def test_algorithm_downgrade_is_rejected(tmp_path):
     """Credentials for an algorithm that was not offered fail even with the right password."""
     here = AuthWorld(tmp_path, algorithms=(max(DIGEST_NAMES),))
     alice = Phone(here, b"alice", b"wonderland")
-    (challenge,) = alice.asked()
+    (challenge,) = alice.request_challenges()
     for algorithm in (b"MD5", b"SHA-256", b"MD5-sess"):
         weak = challenge._replace(algorithm=algorithm)
-        assert alice.send(headers=alice.answering(weak))[-1].status == 401
+        assert alice.send(headers=alice.authorization(weak))[-1].status == 401
     assert here.location.count == 0
 
 
@@ -447,7 +459,7 @@ def test_digest_uri_of_server_is_rejected_for_initial_hidden_invite(tmp_path):
 
     alice = Phone(AuthWorld(tmp_path, policy=policy), b"alice", b"wonderland")
     call = {"uri": b"sip:0900@example.com"}
-    challenge = alice.asked(INVITE, **call)[0]
+    challenge = alice.request_challenges(INVITE, **call)[0]
     for nc, (signed, status) in enumerate(((b"sip:example.com", 407), (call["uri"], 200)), 1):
-        line = alice.answering(challenge, INVITE, nc=nc, target=signed)
+        line = alice.authorization(challenge, INVITE, nc=nc, target=signed)
         assert alice.send(INVITE, line, **call)[-1].status == status

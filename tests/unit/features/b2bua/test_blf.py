@@ -3,7 +3,7 @@
 import pytest
 
 from tests.support.b2bua.transferor_phone import SDP, Phone
-from tests.support.calls.policies import parks, with_registrar
+from tests.support.calls.policies import parking_slots, with_registrar
 from tests.support.features.blf_calls import answer, ring
 from tests.support.features.blf_harness import DeskPhone, Harness
 
@@ -24,34 +24,34 @@ def test_blf_shows_transferor_idle_and_target_busy(tmp_path, calls):
         answer(harness, "carrier", "102")
     assert watcher.blf_states == {"102": "confirmed", "103": "terminated"}
     harness.send(second, second.in_dialog("REFER", headers="Refer-To: <sip:103@example.com>"))
-    harness.turn(1)
+    harness.advance(1)
     harness.send(third, third.reply(180, "INVITE"))
-    harness.turn(1)
+    harness.advance(1)
     assert watcher.blf_states == {"102": "confirmed", "103": "early"}
     harness.send(third, third.reply(200, "INVITE", headers=SDP, body="offer"))
-    harness.turn(1)
+    harness.advance(1)
     harness.send(carrier, carrier.reply(200, "INVITE", headers=SDP, body="answer"))
-    harness.turn(3)
+    harness.advance(3)
     harness.send(second, second.reply(200, "BYE"))
-    harness.turn(1)
+    harness.advance(1)
     assert watcher.blf_states == {"102": "terminated", "103": "confirmed"}
 
 
 def test_blf_of_parking_slot(tmp_path):
     async def policy(request):
         if request.method != "SUBSCRIBE" or not await request.watch(strangers=True):
-            await parks(request)
+            await parking_slots(request)
 
     harness = Harness(tmp_path, "101", policy=with_registrar(policy))
     watcher = harness.phones["101"]
     carrier = harness.phones["carrier"] = DeskPhone("49301234567", "198.51.100.7:5060")
     harness.subscribe("101", "799")
-    harness.turn(1)
+    harness.advance(1)
     assert watcher.blf_states == {"799": "terminated"}
     harness.send(carrier, carrier.request("INVITE", "sip:799@example.com"))
-    harness.turn(1)
+    harness.advance(1)
     assert watcher.blf_states == {"799": "confirmed"}
     harness.send(carrier, carrier.ack(carrier.final_response("")))
     harness.send(carrier, carrier.in_dialog("BYE"))
-    harness.turn(1)
+    harness.advance(1)
     assert watcher.blf_states == {"799": "terminated"}

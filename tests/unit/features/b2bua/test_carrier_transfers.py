@@ -9,12 +9,12 @@ from proxy.sip.sdp import parse_sdp
 from tests.support.b2bua.answered_call import Call
 from tests.support.b2bua.attended_transfer import AttendedTransfer
 from tests.support.b2bua.blind_transfer import (
-    ASKS,
-    CARRIER,
-    THIRD,
+    CARRIER_SDP,
+    RENEGOTIATING_POLICY,
+    TARGET_SDP,
     BlindTransfer,
+    assert_resumed_after_crash,
     build_sdp,
-    follow,
     media_of,
 )
 from tests.support.b2bua.parked_call import ParkRetrieval
@@ -67,34 +67,34 @@ def calls_with(headers: str, kind: type[BlindTransfer] = BlindTransfer) -> type[
 def bridged(directory) -> BlindTransfer:
     """Return a completed blind transfer."""
     harness = BlindTransfer(directory)
-    harness.answer(harness.third, THIRD)
-    harness.answer(harness.carrier, CARRIER)
+    harness.answer(harness.target, TARGET_SDP)
+    harness.answer(harness.carrier, CARRIER_SDP)
     return harness
 
 
 def test_target_gets_new_call_id_of_same_worker(tmp_path):
     harness = BlindTransfer(tmp_path)
-    old, new = (phone.last("INVITE").call_id for phone in (harness.second, harness.third))
+    old, new = (phone.last("INVITE").call_id for phone in (harness.transferor, harness.target))
     assert old != new
     assert hash_call_id(old) % SHARD_COUNT == hash_call_id(new) % SHARD_COUNT
 
 
 def test_target_gets_privacy_and_forwarding_history(tmp_path):
     harness = calls_with(f"{RESTRICTED}|Diversion: <sip:4950@carrier.example>")(tmp_path)
-    invite = harness.third.last("INVITE")
+    invite = harness.target.last("INVITE")
     assert header(invite, "Privacy") == ["id"]
     assert header(invite, "P-Asserted-Identity") == [], "a phone is outside the trust domain"
     assert header(invite, "Diversion") == [
         "<sip:102@example.com>;reason=deflection;counter=1",
         "<sip:4950@carrier.example>",
     ]
-    harness.third.received.clear()
+    harness.target.received.clear()
     harness.world.start_worker()
     harness.world.bridge_manager.in_dialog_sender.run_pending_dialog_actions(
         transferred_call_key(harness)
     )
-    harness.turn(0.1)
-    assert harness.third.last("INVITE").data == invite.data
+    harness.advance(0.1)
+    assert harness.target.last("INVITE").data == invite.data
 
 
 @pytest.mark.parametrize(
@@ -134,11 +134,11 @@ def test_gateway_gets_its_refer_to_and_referred_by_back(tmp_path):
 
 def test_forwarded_sdp_continues_session_after_transfer(tmp_path):
     harness = bridged(tmp_path)
-    third, carrier, held = harness.third, harness.carrier, THIRD + "a=sendonly\r\n"
+    third, carrier, held = harness.target, harness.carrier, TARGET_SDP + "a=sendonly\r\n"
     for _ in range(2):  # the second one only refreshes the session
         harness.send(third, third.in_dialog("INVITE", headers=SDP, body=held))
         assert b"o=- 1 3 IN IP4 198.51.100.7\r\n" in carrier.last("INVITE").body
-        harness.answer(carrier, CARRIER + "a=recvonly\r\n")
+        harness.answer(carrier, CARRIER_SDP + "a=recvonly\r\n")
         assert b"o=- 1 2 IN IP4 198.51.100.7\r\n" in third.final_response().body
         harness.send(third, third.ack(third.final_response()))
 
@@ -148,46 +148,46 @@ def test_reason_of_bye_reaches_other_leg(tmp_path):
     harness.send(
         harness.carrier, harness.carrier.in_dialog("BYE", headers="Reason: Q.850;cause=31")
     )
-    assert header(harness.third.last("BYE"), "Reason") == ["Q.850;cause=31"]
+    assert header(harness.target.last("BYE"), "Reason") == ["Q.850;cause=31"]
 
 
 @pytest.mark.parametrize("crashes", [False, True])
 @pytest.mark.parametrize(("status", "more"), [(488, ""), (200, ""), (200, "a=recvonly\r\n")])
 def test_consulted_target_without_usable_offer_gets_one(tmp_path, status, more, crashes):
     harness = AttendedTransfer(tmp_path)
-    third, carrier = harness.third, harness.carrier
-    harness.answer(third, more and THIRD + more, status)
+    third, carrier = harness.target, harness.carrier
+    harness.answer(third, more and TARGET_SDP + more, status)
     if crashes:
         harness.world.start_worker()
         for key, _ in harness.world.dialog_table.scan(0, 9)[0]:
             harness.world.bridge_manager.in_dialog_sender.run_pending_dialog_actions(key)
-        harness.turn(0.1)
-    assert media_of(third.last("INVITE").body) == media_of(CARRIER)
-    harness.answer(third, THIRD)
+        harness.advance(0.1)
+    assert media_of(third.last("INVITE").body) == media_of(CARRIER_SDP)
+    harness.answer(third, TARGET_SDP)
     assert place(carrier.last("INVITE")) == (6000, "sendrecv")
     harness.answer(carrier, build_sdp(4002, "0"))
     assert place(third.last("INVITE")) == (4002, "sendrecv")
-    harness.answer(third, THIRD)
-    assert harness.second.last("NOTIFY").body == b"SIP/2.0 200 OK\r\n"
+    harness.answer(third, TARGET_SDP)
+    assert harness.transferor.last("NOTIFY").body == b"SIP/2.0 200 OK\r\n"
     assert harness.new_methods(carrier) == ["INVITE", "ACK"]
 
 
 def test_consulted_target_is_held_again_if_transferee_rejects(tmp_path):
     harness = AttendedTransfer(tmp_path)
-    harness.answer(harness.third, status=488)
-    harness.answer(harness.third, THIRD)
+    harness.answer(harness.target, status=488)
+    harness.answer(harness.target, TARGET_SDP)
     harness.answer(harness.carrier, status=488)
-    assert place(harness.third.last("INVITE")) == (4000, "inactive")
+    assert place(harness.target.last("INVITE")) == (4000, "inactive")
 
 
-@pytest.mark.parametrize(("status", "said"), [(488, ""), (200, CARRIER + "a=recvonly\r\n")])
+@pytest.mark.parametrize(("status", "said"), [(488, ""), (200, CARRIER_SDP + "a=recvonly\r\n")])
 def test_transferee_without_usable_offer_gets_one(tmp_path, status, said):
-    harness = BlindTransfer(tmp_path, policy=ASKS)
-    harness.answer(harness.third, THIRD)
+    harness = BlindTransfer(tmp_path, policy=RENEGOTIATING_POLICY)
+    harness.answer(harness.target, TARGET_SDP)
     harness.answer(harness.carrier, said, status)
     assert place(harness.carrier.last("INVITE")) == (6000, "sendrecv")
-    harness.answer(harness.carrier, CARRIER)
-    assert harness.second.last("NOTIFY").body == b"SIP/2.0 200 OK\r\n"
+    harness.answer(harness.carrier, CARRIER_SDP)
+    assert harness.transferor.last("NOTIFY").body == b"SIP/2.0 200 OK\r\n"
 
 
 @pytest.mark.parametrize(
@@ -199,8 +199,8 @@ def test_transferee_without_usable_offer_gets_one(tmp_path, status, said):
 )
 def test_only_phones_get_connected_line_after_attended_transfer(tmp_path, headers, shown):
     harness = calls_with(headers, AttendedTransfer)(tmp_path)
-    assert header(harness.third.last("INVITE"), "P-Asserted-Identity") == [shown]
-    harness.answer(harness.third, THIRD)
+    assert header(harness.target.last("INVITE"), "P-Asserted-Identity") == [shown]
+    harness.answer(harness.target, TARGET_SDP)
     assert header(harness.carrier.last("INVITE"), "P-Asserted-Identity") == []
 
 
@@ -217,8 +217,8 @@ def test_refer_between_phones_is_carried_out_with_an_offer(tmp_path):
             super().connect(said)
 
     harness = Internal(tmp_path)
-    assert harness.third.last("INVITE").body.decode() == CARRIER
-    harness.answer(harness.third, THIRD)
+    assert harness.target.last("INVITE").body.decode() == CARRIER_SDP
+    harness.answer(harness.target, TARGET_SDP)
     assert harness.new_methods(harness.carrier) == ["INVITE"]
     assert header(harness.carrier.last("INVITE"), "P-Asserted-Identity") == [
         "<sip:103@example.com>"
@@ -228,16 +228,16 @@ def test_refer_between_phones_is_carried_out_with_an_offer(tmp_path):
 @pytest.mark.parametrize("crashes", [False, True])
 def test_transferor_is_recalled_if_target_is_busy(tmp_path, crashes):
     harness = BlindTransfer(tmp_path)
-    second, carrier = harness.second, harness.carrier
+    second, carrier = harness.transferor, harness.carrier
     harness.send(second, second.in_dialog("BYE"))
-    harness.answer(harness.third, status=486)
+    harness.answer(harness.target, status=486)
     assert (harness.new_methods(second), harness.new_methods(carrier)) == (["INVITE"], [])
     if crashes:
-        follow(harness, second)
-    assert second.last("INVITE").body.decode() == CARRIER
+        assert_resumed_after_crash(harness, second)
+    assert second.last("INVITE").body.decode() == CARRIER_SDP
     harness.answer(second, build_sdp(5002))
     assert place(carrier.last("INVITE")) == (5002, "sendrecv")
-    harness.answer(carrier, CARRIER)
+    harness.answer(carrier, CARRIER_SDP)
     harness.send(carrier, carrier.in_dialog("BYE"))
     assert harness.new_methods(second) == ["ACK", "BYE"]
     assert second.last("BYE").call_id == second.last("INVITE").call_id

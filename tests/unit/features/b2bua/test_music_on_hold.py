@@ -8,18 +8,18 @@ import pytest
 from proxy.features.b2bua.attended_transfer import inactive_sdp
 from proxy.limits.bounds import MAX_DIALOG_SDP_BYTES
 from tests.support.b2bua.blind_transfer import (
-    CARRIER,
-    THIRD,
+    CARRIER_SDP,
+    TARGET_SDP,
     BlindTransfer,
     assert_reconnected,
+    assert_resumed_after_crash,
     build_sdp,
-    follow,
     media_of,
 )
 from tests.support.b2bua.parked_call import ParkRetrieval
 from tests.support.b2bua.transferor_phone import SDP
 from tests.support.b2bua.transferred_dialog import transferred_call_key
-from tests.support.calls.policies import plays_music_to_an_offer, with_registrar
+from tests.support.calls.policies import transfer_music_renegotiate, with_registrar
 from tests.support.features.blf_harness import DeskPhone, Harness
 from workers.control.commands.b2b import B2bEntity, create_originated_call
 
@@ -30,7 +30,7 @@ class MusicOnHoldTransfer(BlindTransfer):
     """A transfer during which a media server plays music on hold to the transferee."""
 
     def __init__(self, directory) -> None:
-        super().__init__(directory, policy=with_registrar(plays_music_to_an_offer))
+        super().__init__(directory, policy=with_registrar(transfer_music_renegotiate))
         self.media = self.phones["moh"] = DeskPhone("moh", "192.0.2.9:5060")
         self.received_counts["moh"] = 0
         assert self.carrier.last("INVITE").body == b""
@@ -38,33 +38,33 @@ class MusicOnHoldTransfer(BlindTransfer):
 
 def test_media_server_answers_offer_of_transferee(tmp_path):
     harness = MusicOnHoldTransfer(tmp_path)
-    third, carrier, media = harness.third, harness.carrier, harness.media
-    harness.answer(carrier, CARRIER)
-    assert media_of(media.last("INVITE").body) == media_of(CARRIER)
+    third, carrier, media = harness.target, harness.carrier, harness.media
+    harness.answer(carrier, CARRIER_SDP)
+    assert media_of(media.last("INVITE").body) == media_of(CARRIER_SDP)
     assert harness.new_methods(carrier) == []
     harness.answer(media, MUSIC)
     assert media_of(carrier.last("ACK").body) == media_of(MUSIC)
     assert (harness.new_methods(media), media.last("ACK").body) == (["INVITE", "ACK"], b"")
-    harness.answer(third, THIRD)
-    assert media_of(carrier.last("INVITE").body) == media_of(THIRD)
+    harness.answer(third, TARGET_SDP)
+    assert media_of(carrier.last("INVITE").body) == media_of(TARGET_SDP)
     harness.answer(carrier, build_sdp(4000, "0"))
     # the INVITE is a retransmission of the first
     assert harness.new_methods(third) == ["INVITE", "ACK"]
     assert harness.new_methods(media) == ["BYE"]
-    assert harness.new_methods(harness.second)[-1] == "BYE"
+    assert harness.new_methods(harness.transferor)[-1] == "BYE"
 
 
 def test_transferee_that_makes_no_offer_gets_media_servers_offer(tmp_path):
     harness = MusicOnHoldTransfer(tmp_path)
     carrier, media = harness.carrier, harness.media
-    harness.answer(carrier, CARRIER, status=488)  # a 488 may carry SDP (RFC 3261 §21.4.26)
+    harness.answer(carrier, CARRIER_SDP, status=488)  # a 488 may carry SDP (RFC 3261 §21.4.26)
     assert media.last("INVITE").body == b""
     harness.answer(media, MUSIC)
     assert media_of(carrier.last("INVITE").body) == media_of(MUSIC)
-    harness.answer(carrier, CARRIER)
-    assert media_of(media.last("ACK").body) == media_of(CARRIER)
-    harness.answer(harness.third, THIRD)
-    assert media_of(carrier.last("INVITE").body) == media_of(THIRD)
+    harness.answer(carrier, CARRIER_SDP)
+    assert media_of(media.last("ACK").body) == media_of(CARRIER_SDP)
+    harness.answer(harness.target, TARGET_SDP)
+    assert media_of(carrier.last("INVITE").body) == media_of(TARGET_SDP)
 
 
 def test_offerless_reinvite_is_retried_after_491_a_limited_number_of_times(tmp_path):
@@ -73,7 +73,7 @@ def test_offerless_reinvite_is_retried_after_491_a_limited_number_of_times(tmp_p
     carrier, media = harness.carrier, harness.media
     for _ in range(5):
         harness.answer(carrier, status=491)
-        harness.turn(2)
+        harness.advance(2)
     assert harness.new_methods(carrier) == ["ACK", "INVITE"] * 5
     assert harness.new_methods(media) == []
     harness.answer(carrier, status=491)
@@ -82,15 +82,15 @@ def test_offerless_reinvite_is_retried_after_491_a_limited_number_of_times(tmp_p
 
 def test_music_ends_with_call_while_target_is_still_ringing(tmp_path):
     harness = MusicOnHoldTransfer(tmp_path)
-    harness.answer(harness.carrier, CARRIER)
+    harness.answer(harness.carrier, CARRIER_SDP)
     harness.answer(harness.media, MUSIC)
-    harness.answer(harness.third, status=180)
-    harness.turn(6)
+    harness.answer(harness.target, status=180)
+    harness.advance(6)
     assert harness.new_methods(harness.media) == ["INVITE", "ACK"], (
         "the timeout applies only to a pending offer"
     )
     harness.send(harness.carrier, harness.carrier.in_dialog("BYE"))
-    assert [harness.new_methods(phone)[-1] for phone in (harness.media, harness.third)] == [
+    assert [harness.new_methods(phone)[-1] for phone in (harness.media, harness.target)] == [
         "BYE",
         "CANCEL",
     ]
@@ -98,7 +98,7 @@ def test_music_ends_with_call_while_target_is_still_ringing(tmp_path):
 
 def test_new_offer_while_previous_is_unanswered_gets_491(tmp_path):
     harness = MusicOnHoldTransfer(tmp_path)
-    harness.answer(harness.carrier, CARRIER)
+    harness.answer(harness.carrier, CARRIER_SDP)
     change = harness.carrier.in_dialog("INVITE", headers=SDP, body=build_sdp(4002))
     assert harness.send(harness.carrier, change)[-1].status == 491
 
@@ -107,16 +107,16 @@ def test_new_offer_while_previous_is_unanswered_gets_491(tmp_path):
 def test_transferee_is_put_on_hold_if_media_server_fails(tmp_path, status):
     harness = MusicOnHoldTransfer(tmp_path)
     carrier, media = harness.carrier, harness.media
-    harness.answer(carrier, CARRIER)
+    harness.answer(carrier, CARRIER_SDP)
     if status:
         harness.answer(media, status=status)
-    harness.turn(5 if status < 300 else 0)
-    assert media_of(carrier.last("ACK").body) == media_of(inactive_sdp(CARRIER.encode()))
+    harness.advance(5 if status < 300 else 0)
+    assert media_of(carrier.last("ACK").body) == media_of(inactive_sdp(CARRIER_SDP.encode()))
     assert (
         harness.new_methods(media)
         == ["INVITE", "CANCEL" if status == 180 else "ACK"][: 1 + (status > 0)]
     )
-    harness.answer(harness.third, status=486)
+    harness.answer(harness.target, status=486)
     assert_reconnected(harness)
 
 
@@ -136,13 +136,13 @@ def test_only_media_server_fork_that_answered_gets_ack_and_bye(tmp_path):
 
 def test_target_may_answer_before_media_server(tmp_path):
     harness = MusicOnHoldTransfer(tmp_path)
-    third, carrier, media = harness.third, harness.carrier, harness.media
-    harness.answer(carrier, CARRIER)
+    third, carrier, media = harness.target, harness.carrier, harness.media
+    harness.answer(carrier, CARRIER_SDP)
     harness.answer(media, status=180)
-    harness.answer(third, THIRD)
+    harness.answer(third, TARGET_SDP)
     assert (harness.new_methods(carrier), media_of(carrier.last("ACK").body)) == (
         ["ACK"],
-        media_of(THIRD),
+        media_of(TARGET_SDP),
     )
     assert harness.new_methods(third) == ["INVITE", "ACK"]
     assert harness.new_methods(media) == ["INVITE", "CANCEL"]
@@ -153,40 +153,42 @@ def test_target_may_answer_before_media_server(tmp_path):
 def test_renegotiation_with_target_outlasts_music_timeout(tmp_path):
     """Neither the music timeout nor a rejection by the media server aborts the renegotiation."""
     harness = MusicOnHoldTransfer(tmp_path)
-    third, carrier = harness.third, harness.carrier
+    third, carrier = harness.target, harness.carrier
     harness.answer(carrier, build_sdp(4000, "0 8 9"))
-    harness.answer(third, THIRD)
+    harness.answer(third, TARGET_SDP)
     assert media_of(third.last("INVITE").body) == media_of(build_sdp(4000, "0 8 9"))
     harness.answer(harness.media, status=503)
-    harness.turn(6)
+    harness.advance(6)
     assert "ACK" not in harness.new_methods(carrier)
-    harness.answer(third, THIRD)
-    assert media_of(carrier.last("ACK").body) == media_of(THIRD)
-    assert harness.new_methods(harness.second)[-1] == "BYE"
+    harness.answer(third, TARGET_SDP)
+    assert media_of(carrier.last("ACK").body) == media_of(TARGET_SDP)
+    assert harness.new_methods(harness.transferor)[-1] == "BYE"
 
 
 def test_media_server_2xx_without_sdp_gets_bye(tmp_path):
     harness = MusicOnHoldTransfer(tmp_path)
-    harness.answer(harness.carrier, CARRIER)
+    harness.answer(harness.carrier, CARRIER_SDP)
     harness.answer(harness.media)
     assert harness.new_methods(harness.media) == ["INVITE", "ACK", "BYE"]
-    harness.send(harness.media, harness.media.sent_before("200")), harness.turn()
+    harness.send(harness.media, harness.media.last_sent("200")), harness.advance()
     assert harness.new_methods(harness.media) == ["ACK"], "the first ACK was lost"
-    assert media_of(harness.carrier.last("ACK").body) == media_of(inactive_sdp(CARRIER.encode()))
+    assert media_of(harness.carrier.last("ACK").body) == media_of(
+        inactive_sdp(CARRIER_SDP.encode())
+    )
 
 
 def test_late_2xx_from_media_server_does_not_delay_transfer(tmp_path):
     harness = MusicOnHoldTransfer(tmp_path)
-    harness.answer(harness.carrier, CARRIER)
+    harness.answer(harness.carrier, CARRIER_SDP)
     harness.answer(harness.media, status=180)
-    harness.turn(5)
+    harness.advance(5)
     harness.answer(harness.media, MUSIC)
     assert harness.new_methods(harness.media) == ["INVITE", "CANCEL", "ACK", "BYE"]
-    harness.answer(harness.third, THIRD)
-    assert media_of(harness.carrier.last("INVITE").body) == media_of(THIRD)
+    harness.answer(harness.target, TARGET_SDP)
+    assert media_of(harness.carrier.last("INVITE").body) == media_of(TARGET_SDP)
 
 
-@pytest.mark.parametrize("offer", [CARRIER, ""])
+@pytest.mark.parametrize("offer", [CARRIER_SDP, ""])
 @pytest.mark.parametrize("first", [MUSIC, ""])
 def test_second_media_server_fork_gets_ack_and_bye(tmp_path, offer, first):
     """This applies whether or not the first fork plays.
@@ -203,7 +205,7 @@ def test_second_media_server_fork_gets_ack_and_bye(tmp_path, offer, first):
     ]
     for answer in (*answers, answers[1]):
         harness.send(media, answer)
-        harness.turn()
+        harness.advance()
     late = [
         (message.method, message.body) for message in media.received if message.to_tag == b"late"
     ]
@@ -214,18 +216,18 @@ def test_second_media_server_fork_gets_ack_and_bye(tmp_path, offer, first):
 def test_media_server_answering_after_target_gets_bye(tmp_path):
     harness = MusicOnHoldTransfer(tmp_path)
     harness.answer(harness.carrier, status=488)
-    harness.answer(harness.third, THIRD)
+    harness.answer(harness.target, TARGET_SDP)
     harness.answer(harness.media, MUSIC)
     assert harness.new_methods(harness.media)[-2:] == ["ACK", "BYE"]
-    assert media_of(harness.carrier.last("INVITE").body) == media_of(THIRD)
+    assert media_of(harness.carrier.last("INVITE").body) == media_of(TARGET_SDP)
 
 
 def test_ack_goes_once_to_new_contact_of_transferee(tmp_path):
     harness = MusicOnHoldTransfer(tmp_path)
     carrier, there = harness.carrier, "sip:elsewhere@198.51.100.7:5060"
     harness.answer(carrier, status=491)
-    harness.turn(2)
-    harness.send(carrier, carrier.reply(200, "INVITE", SDP, contact=there, body=CARRIER))
+    harness.advance(2)
+    harness.send(carrier, carrier.reply(200, "INVITE", SDP, contact=there, body=CARRIER_SDP))
     harness.answer(harness.media, MUSIC)
     acks = [
         (one.request_uri, media_of(one.body)) for one in carrier.received if one.method == "ACK"
@@ -239,11 +241,11 @@ def test_transferee_hangup_ends_all_legs(tmp_path):
     carrier = harness.carrier
     harness.answer(carrier, build_sdp(4000, "0 8 9"))
     harness.answer(harness.media, MUSIC)
-    harness.answer(harness.third, THIRD)
+    harness.answer(harness.target, TARGET_SDP)
     harness.answer(carrier, build_sdp(4002))
-    assert harness.new_methods(harness.third)[-1] == "INVITE"
+    assert harness.new_methods(harness.target)[-1] == "INVITE"
     harness.send(carrier, carrier.in_dialog("BYE"))
-    assert [harness.new_methods(phone)[-1] for phone in (harness.media, harness.third)] == [
+    assert [harness.new_methods(phone)[-1] for phone in (harness.media, harness.target)] == [
         "BYE"
     ] * 2
 
@@ -260,38 +262,38 @@ def test_media_server_gets_sdp_answer_when_transferee_rejects_offer(tmp_path):
 @pytest.mark.parametrize("is_taken", [False, True])
 def test_transferor_is_not_put_on_hold_after_bye_or_target_answer(tmp_path, is_taken):
     harness = MusicOnHoldTransfer(tmp_path)
-    second, media = harness.second, harness.media
-    harness.answer(harness.carrier, CARRIER)
+    second, media = harness.transferor, harness.media
+    harness.answer(harness.carrier, CARRIER_SDP)
     harness.send(media, media.reply(200, "INVITE", headers=SDP, body=MUSIC))
     if is_taken:
-        harness.answer(harness.third, THIRD)
+        harness.answer(harness.target, TARGET_SDP)
     else:
         harness.send(second, second.in_dialog("BYE"))
-    harness.turn(2)
+    harness.advance(2)
     assert "INVITE" not in harness.new_methods(second)
 
 
 def test_transferor_is_put_on_hold_if_transferee_rejects_reconnect(tmp_path):
     harness = MusicOnHoldTransfer(tmp_path)
-    harness.answer(harness.carrier, CARRIER)
+    harness.answer(harness.carrier, CARRIER_SDP)
     harness.answer(harness.media, MUSIC)
-    harness.answer(harness.third, status=486)
-    harness.answer(harness.second, build_sdp(5000))
+    harness.answer(harness.target, status=486)
+    harness.answer(harness.transferor, build_sdp(5000))
     harness.answer(harness.carrier, status=488)
-    assert media_of(harness.second.last("ACK").body) == media_of(
+    assert media_of(harness.transferor.last("ACK").body) == media_of(
         inactive_sdp(build_sdp(5000).encode())
     )
 
 
 def test_transferor_that_rejects_offerless_reinvite_gets_offer(tmp_path):
     harness = MusicOnHoldTransfer(tmp_path)
-    harness.answer(harness.carrier, CARRIER)
+    harness.answer(harness.carrier, CARRIER_SDP)
     harness.answer(harness.media, MUSIC)
-    harness.answer(harness.third, status=486)
-    harness.answer(harness.second, status=488)
-    harness.answer(harness.second, build_sdp(5000))
+    harness.answer(harness.target, status=486)
+    harness.answer(harness.transferor, status=488)
+    harness.answer(harness.transferor, build_sdp(5000))
     assert media_of(harness.carrier.last("INVITE").body) == media_of(build_sdp(5000))
-    harness.answer(harness.carrier, CARRIER)
+    harness.answer(harness.carrier, CARRIER_SDP)
     assert (harness.new_methods(harness.carrier)[-1], harness.new_methods(harness.media)[-1]) == (
         "ACK",
         "BYE",
@@ -300,13 +302,13 @@ def test_transferor_that_rejects_offerless_reinvite_gets_offer(tmp_path):
 
 def test_call_ends_if_transferor_rejects_reconnect(tmp_path):
     harness = MusicOnHoldTransfer(tmp_path)
-    harness.answer(harness.carrier, CARRIER)
+    harness.answer(harness.carrier, CARRIER_SDP)
     harness.answer(harness.media, MUSIC)
-    harness.answer(harness.third, status=486)
-    assert harness.second.last("INVITE").body == b""
-    harness.answer(harness.second, status=488)
-    assert media_of(harness.second.last("INVITE").body) == media_of(CARRIER)
-    harness.answer(harness.second, status=488)
+    harness.answer(harness.target, status=486)
+    assert harness.transferor.last("INVITE").body == b""
+    harness.answer(harness.transferor, status=488)
+    assert media_of(harness.transferor.last("INVITE").body) == media_of(CARRIER_SDP)
+    harness.answer(harness.transferor, status=488)
     for phone in (harness.carrier, harness.media):
         assert harness.new_methods(phone)[-1] == "BYE"
 
@@ -316,11 +318,11 @@ def test_target_may_reject_before_media_server_answers(tmp_path, is_late):
     harness = MusicOnHoldTransfer(tmp_path)
     carrier = harness.carrier
     if is_late:
-        harness.answer(carrier, CARRIER)
-    harness.answer(harness.third, status=486)
+        harness.answer(carrier, CARRIER_SDP)
+    harness.answer(harness.target, status=486)
     if not is_late:
-        harness.answer(carrier, CARRIER)
-    assert media_of(carrier.last("ACK").body) == media_of(inactive_sdp(CARRIER.encode()))
+        harness.answer(carrier, CARRIER_SDP)
+    assert media_of(carrier.last("ACK").body) == media_of(inactive_sdp(CARRIER_SDP.encode()))
     assert_reconnected(harness)
 
 
@@ -328,14 +330,14 @@ def test_target_may_reject_before_media_server_answers(tmp_path, is_late):
 def test_replacement_worker_resumes_music_on_hold_at_any_step(tmp_path, step):
     """Pending requests are retransmitted."""
     harness = MusicOnHoldTransfer(tmp_path)
-    third, carrier, media = harness.third, harness.carrier, harness.media
+    third, carrier, media = harness.target, harness.carrier, harness.media
     if step == "asked":
-        follow(harness, carrier)
-    harness.answer(carrier, CARRIER)
+        assert_resumed_after_crash(harness, carrier)
+    harness.answer(carrier, CARRIER_SDP)
     if step == "called":
         called = media.last("INVITE")
-        follow(harness, carrier)
-        harness.answer(carrier, CARRIER)
+        assert_resumed_after_crash(harness, carrier)
+        harness.answer(carrier, CARRIER_SDP)
         assert media.last("INVITE").data == called.data
     harness.answer(media, MUSIC)
     if step == "heard":
@@ -344,21 +346,21 @@ def test_replacement_worker_resumes_music_on_hold_at_any_step(tmp_path, step):
         harness.world.bridge_manager.in_dialog_sender.run_pending_dialog_actions(
             transferred_call_key(harness)
         )
-        harness.turn(1)
+        harness.advance(1)
         assert harness.new_methods(carrier) == ["ACK"]
     assert media_of(carrier.last("ACK").body) == media_of(MUSIC)
-    harness.answer(third, THIRD)
+    harness.answer(third, TARGET_SDP)
     if step == "moved":
-        follow(harness, carrier)
-    harness.answer(carrier, CARRIER)
-    assert harness.new_methods(harness.second)[-1] == "BYE"
+        assert_resumed_after_crash(harness, carrier)
+    harness.answer(carrier, CARRIER_SDP)
+    assert harness.new_methods(harness.transferor)[-1] == "BYE"
     assert harness.new_methods(media)[-1] == "BYE"
 
 
 class ClickToDial(Harness):
     """A click-to-dial call: a command connects 101 with 102, which answers 101's SDP offer."""
 
-    def __init__(self, directory, own: str = CARRIER, asks: bool = True) -> None:
+    def __init__(self, directory, own: str = CARRIER_SDP, asks: bool = True) -> None:
         super().__init__(directory, "101", "102")
         self.first, self.second = self.phones.values()
         both = [
@@ -367,45 +369,45 @@ class ClickToDial(Harness):
         tracker = self.world.bridge_manager.tracker
         dialog = create_originated_call(tracker, *both, {}, (b"one", b"two"), renegotiate=asks)
         self.world.bridge_manager.in_dialog_sender.run_pending_dialog_actions(dialog.key)
-        self.turn()
+        self.advance()
         self.answer(self.first, own)
 
-    answer, asked = BlindTransfer.answer, ParkRetrieval.asked
+    answer, asked = BlindTransfer.answer, ParkRetrieval.received_methods
 
 
 def test_second_party_answers_offer_of_first_party(tmp_path):
     harness = ClickToDial(tmp_path)
     first, second = harness.first, harness.second
-    assert media_of(second.last("INVITE").body) == media_of(CARRIER)
+    assert media_of(second.last("INVITE").body) == media_of(CARRIER_SDP)
     names = [phone.last("INVITE").from_addr.display for phone in (first, second)]
     assert names == [b"For 101", b"For 102"]
-    harness.send(first, first.sent_before("200"))  # the ACK must wait for the SDP answer
-    harness.turn()
+    harness.send(first, first.last_sent("200"))  # the ACK must wait for the SDP answer
+    harness.advance()
     assert harness.asked(first) == ["INVITE"]
-    harness.answer(second, THIRD)
+    harness.answer(second, TARGET_SDP)
     assert (harness.asked(first), media_of(first.last("ACK").body)) == (
         ["INVITE", "ACK"],
-        media_of(THIRD),
+        media_of(TARGET_SDP),
     )
     assert (harness.asked(second), second.last("ACK").body) == (["INVITE", "ACK"], b"")
-    harness.send(first, first.sent_before("200"))
-    harness.turn()
+    harness.send(first, first.last_sent("200"))
+    harness.advance()
     # the first ACK was lost
     assert [message.method for message in first.received[-2:]] == ["ACK", "ACK"]
     harness.send(first, first.in_dialog("INFO"))
     assert harness.asked(second)[-1] == "INFO"
 
 
-@pytest.mark.parametrize("own", [CARRIER, build_sdp(4000, more="a=crypto:1")])
+@pytest.mark.parametrize("own", [CARRIER_SDP, build_sdp(4000, more="a=crypto:1")])
 def test_first_party_is_put_on_hold_if_second_is_slow(tmp_path, own):
     """An offer that cannot be passed to the second party leads to hold immediately."""
     harness = ClickToDial(tmp_path, own)
     first, second = harness.first, harness.second
-    harness.turn(5 if own == CARRIER else 0)
+    harness.advance(5 if own == CARRIER_SDP else 0)
     assert media_of(first.last("ACK").body) == media_of(inactive_sdp(own.encode()))
-    harness.answer(second, THIRD)
-    assert media_of(first.last("INVITE").body) == media_of(THIRD)
-    harness.answer(first, CARRIER)
+    harness.answer(second, TARGET_SDP)
+    assert media_of(first.last("INVITE").body) == media_of(TARGET_SDP)
+    harness.answer(first, CARRIER_SDP)
     assert harness.asked(first) == ["INVITE", "ACK", "INVITE", "ACK"]
 
 
@@ -415,16 +417,16 @@ def test_first_party_gets_ack_for_each_retransmitted_2xx(tmp_path):
     assert harness.asked(first) == ["INVITE", "ACK"]
     acknowledged = first.received[-1].data
     for _ in range(2):
-        harness.send(first, first.sent_before("200"))
-        harness.turn()
+        harness.send(first, first.last_sent("200"))
+        harness.advance()
     assert [message.data for message in first.received[-3:]] == [acknowledged] * 3
 
 
 def test_second_fork_of_first_party_gets_ack_and_bye(tmp_path):
     harness = ClickToDial(tmp_path)
     first = harness.first
-    harness.send(first, first.reply(200, "INVITE", headers=SDP, body=CARRIER, tag="late"))
-    harness.turn(1)
+    harness.send(first, first.reply(200, "INVITE", headers=SDP, body=CARRIER_SDP, tag="late"))
+    harness.advance(1)
     late = {message.data: message.method for message in first.received if message.to_tag == b"late"}
     assert [*late.values()] == ["ACK", "BYE"]
     assert harness.asked(harness.second) == ["INVITE"]
@@ -435,7 +437,7 @@ def test_first_party_gets_ack_before_bye(tmp_path):
     harness.answer(harness.second, status=486)
     assert harness.asked(harness.first) == ["INVITE", "ACK", "BYE"]
     harness.send(harness.first, harness.first.reply(200, "BYE"))
-    harness.turn(100)
+    harness.advance(100)
     assert not harness.world.bridge_manager.loopback.handlers_by_via_branch
 
 
@@ -446,33 +448,36 @@ def test_replacement_worker_accepts_answer_of_second_party(tmp_path):
     harness.world.bridge_manager.in_dialog_sender.run_pending_dialog_actions(
         transferred_call_key(harness)
     )
-    harness.turn()
-    harness.answer(second, THIRD)
+    harness.advance()
+    harness.answer(second, TARGET_SDP)
     assert (harness.asked(first), media_of(first.last("ACK").body)) == (
         ["INVITE", "ACK"],
-        media_of(THIRD),
+        media_of(TARGET_SDP),
     )
 
 
 def test_bye_from_second_fork_of_first_party_does_not_end_call(tmp_path):
     harness = ClickToDial(tmp_path)
     first, second = harness.first, harness.second
-    harness.send(first, first.reply(200, "INVITE", headers=SDP, body=CARRIER, tag="late"))
-    harness.turn()
+    harness.send(first, first.reply(200, "INVITE", headers=SDP, body=CARRIER_SDP, tag="late"))
+    harness.advance()
     assert harness.send(first, first.in_dialog("BYE"))[-1].status == 200
-    harness.answer(second, THIRD)
-    assert (first.last("ACK").to_tag, media_of(first.last("ACK").body)) == (b"101", media_of(THIRD))
+    harness.answer(second, TARGET_SDP)
+    assert (first.last("ACK").to_tag, media_of(first.last("ACK").body)) == (
+        b"101",
+        media_of(TARGET_SDP),
+    )
 
 
 def test_media_server_call_inherits_topology_hiding(tmp_path):
     async def hiding(request) -> None:
         if request.method == "INVITE" and not request.in_dialog:
             request.hide(user=True)
-        await plays_music_to_an_offer(request)
+        await transfer_music_renegotiate(request)
 
     harness = BlindTransfer(tmp_path, policy=with_registrar(hiding))
     media = harness.phones["moh"] = DeskPhone("moh", "192.0.2.9:5060")
-    harness.answer(harness.carrier, CARRIER)
+    harness.answer(harness.carrier, CARRIER_SDP)
     (contact,) = media.last("INVITE").named(b"Contact")
     assert contact.startswith(b"<sip:49301234567@192.0.2.100")
 

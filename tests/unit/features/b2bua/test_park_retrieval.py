@@ -11,12 +11,12 @@ from proxy.features.b2bua.parking import parking_user_uri
 from proxy.sip.message import Message
 from proxy.sip.sdp import parse_sdp
 from tests.support.b2bua.attended_transfer import AttendedTransfer
-from tests.support.b2bua.blind_transfer import CARRIER, BlindTransfer, build_sdp, media_of
+from tests.support.b2bua.blind_transfer import CARRIER_SDP, BlindTransfer, build_sdp, media_of
 from tests.support.b2bua.dialog_sweep import NotifyingSweep
-from tests.support.b2bua.parked_call import OWN, POLICY, ParkRetrieval
+from tests.support.b2bua.parked_call import DESK_SDP, POLICY, ParkRetrieval
 from tests.support.b2bua.transferor_phone import SDP
 from tests.support.calls.flow import Flow
-from tests.support.calls.policies import parks, parks_with_music, with_registrar
+from tests.support.calls.policies import park_with_music, parking_slots, with_registrar
 from tests.support.calls.world import World
 from tests.support.features.blf_harness import DeskPhone, Harness
 from workers.settings.storage import DialogSettings
@@ -27,25 +27,28 @@ OPUS = "a=rtpmap:%d opus/48000/2\r\n"
 def assert_joined(harness) -> None:
     """Assert that an in-dialog request from the retriever reaches the parked caller."""
     harness.send(harness.desk, harness.desk.in_dialog("INFO"))
-    assert harness.asked(harness.carrier)[-1] == "INFO"
+    assert harness.received_methods(harness.carrier)[-1] == "INFO"
 
 
 def test_retriever_is_answered_with_sdp_of_parked_caller(tmp_path):
     harness = ParkRetrieval(tmp_path)
     desk, carrier = harness.desk, harness.carrier
-    assert media_of(desk.final_response().body) == media_of(CARRIER)
-    assert media_of(carrier.last("INVITE").body) == media_of(OWN)
-    harness.answer(carrier, CARRIER)
-    assert (harness.asked(desk), harness.asked(carrier)) == ([], ["INVITE", "ACK"])
+    assert media_of(desk.final_response().body) == media_of(CARRIER_SDP)
+    assert media_of(carrier.last("INVITE").body) == media_of(DESK_SDP)
+    harness.answer(carrier, CARRIER_SDP)
+    assert (harness.received_methods(desk), harness.received_methods(carrier)) == (
+        [],
+        ["INVITE", "ACK"],
+    )
     assert_joined(harness)
 
 
 @pytest.mark.parametrize(
     ("said", "own"),
     [
-        (CARRIER, build_sdp(5000, "9")),
-        (CARRIER, build_sdp(5000) + "m=video 7000 RTP/AVP 34\r\n"),
-        (CARRIER, build_sdp(5000, more="a=sendonly")),
+        (CARRIER_SDP, build_sdp(5000, "9")),
+        (CARRIER_SDP, build_sdp(5000) + "m=video 7000 RTP/AVP 34\r\n"),
+        (CARRIER_SDP, build_sdp(5000, more="a=sendonly")),
         (build_sdp(4000, "0 96") + OPUS % 96, build_sdp(5000, "0 97") + OPUS % 97),
         (build_sdp(4000, more="a=crypto:1"), build_sdp(5000, more="a=crypto:1")),
     ],
@@ -58,10 +61,10 @@ def test_incompatible_sdp_is_renegotiated(tmp_path, said, own):
     assert (b"a=inactive" in answer) == ("sendonly" in own), (
         "otherwise the retriever would take it for hold"
     )
-    assert (harness.asked(desk), harness.asked(carrier)) == (["INVITE"], [])
-    harness.answer(desk, OWN)
-    harness.answer(carrier, CARRIER)
-    assert media_of(desk.last("ACK").body) == media_of(CARRIER)
+    assert (harness.received_methods(desk), harness.received_methods(carrier)) == (["INVITE"], [])
+    harness.answer(desk, DESK_SDP)
+    harness.answer(carrier, CARRIER_SDP)
+    assert media_of(desk.last("ACK").body) == media_of(CARRIER_SDP)
     assert_joined(harness)
 
 
@@ -70,7 +73,7 @@ def test_changed_media_port_of_parked_caller_is_renegotiated(tmp_path):
     desk, carrier = harness.desk, harness.carrier
     harness.answer(carrier, build_sdp(4002))
     assert desk.last("INVITE").body == b""
-    harness.answer(desk, OWN)
+    harness.answer(desk, DESK_SDP)
     harness.answer(carrier, build_sdp(4002))
     assert media_of(desk.last("ACK").body) == media_of(build_sdp(4002))
     assert_joined(harness)
@@ -86,8 +89,8 @@ def test_retriever_may_send_reinvite_before_bridging(tmp_path):
 def test_second_retriever_gets_486(tmp_path):
     harness = ParkRetrieval(tmp_path)
     late = harness.phones["late"] = DeskPhone("late", "198.51.100.8:5060")
-    harness.send(late, late.request("INVITE", "sip:701@example.com", headers=SDP, body=OWN))
-    harness.turn(1)
+    harness.send(late, late.request("INVITE", "sip:701@example.com", headers=SDP, body=DESK_SDP))
+    harness.advance(1)
     assert late.final_response().status == 486
     records = [decode(*each) for each in harness.world.dialog_table.scan(0, 9)[0]]
     assert [each.rejected_by for each in records if each.end_code == 486] == [b"limit parked"]
@@ -99,9 +102,9 @@ def test_replacement_worker_continues_retrieval(tmp_path):
     harness.world.start_worker()
     for key in keys:
         harness.world.bridge_manager.in_dialog_sender.run_pending_dialog_actions(key)
-    harness.turn(1)
-    harness.answer(harness.carrier, CARRIER)
-    assert harness.asked(harness.desk) == []
+    harness.advance(1)
+    harness.answer(harness.carrier, CARRIER_SDP)
+    assert harness.received_methods(harness.desk) == []
     assert_joined(harness)
 
 
@@ -121,11 +124,11 @@ def test_call_can_be_retrieved_again_after_retrieval_lost_in_crash(tmp_path):
     harness.send(desk, desk.in_dialog("BYE"))
     for _ in range(4):
         NotifyingSweep(harness.world.bridge_manager).process_due_dialogs()
-        harness.turn(1)
+        harness.advance(1)
     for _ in range(2):  # one re-INVITE for the departed retriever, one to park the caller again
-        harness.answer(carrier, CARRIER)
-    ParkRetrieval.call(harness, desk, OWN)
-    harness.answer(carrier, CARRIER)
+        harness.answer(carrier, CARRIER_SDP)
+    ParkRetrieval.call(harness, desk, DESK_SDP)
+    harness.answer(carrier, CARRIER_SDP)
     assert_joined(harness)
 
 
@@ -139,12 +142,12 @@ class LateRetrieval(ParkRetrieval):
         self.send(phone, phone.request("INVITE", "sip:701@example.com", headers=SDP, body=said))
         self.send(self.carrier, self.carrier.in_dialog("BYE"))
         self.send(phone, phone.ack(phone.final_response()))
-        self.turn(1)
+        self.advance(1)
 
 
 def test_retriever_gets_bye_if_parked_caller_has_hung_up(tmp_path):
     harness = LateRetrieval(tmp_path)
-    assert harness.asked(harness.desk) == ["BYE"]
+    assert harness.received_methods(harness.desk) == ["BYE"]
 
 
 class ConcurrentRetrieval(ParkRetrieval):
@@ -159,37 +162,39 @@ class ConcurrentRetrieval(ParkRetrieval):
             self.send(each, each.request("INVITE", "sip:701@example.com", headers=SDP, body=said))
         for each in (phone, self.late):
             self.send(each, each.ack(each.final_response()))
-        self.turn(1)
+        self.advance(1)
 
 
 def test_second_of_two_concurrent_retrievers_gets_bye(tmp_path):
     harness = ConcurrentRetrieval(tmp_path)
-    assert harness.asked(harness.late) == ["BYE"]
-    harness.answer(harness.carrier, CARRIER)
+    assert harness.received_methods(harness.late) == ["BYE"]
+    harness.answer(harness.carrier, CARRIER_SDP)
     assert_joined(harness)
 
 
 def test_call_cannot_be_retrieved_before_media_server_answers(tmp_path):
-    harness = Harness(tmp_path, "101", "102", policy=with_registrar(parks_with_music))
+    harness = Harness(tmp_path, "101", "102", policy=with_registrar(park_with_music))
     for phone in harness.phones.values():
-        harness.send(phone, phone.request("INVITE", "sip:701@example.com", headers=SDP, body=OWN))
+        harness.send(
+            phone, phone.request("INVITE", "sip:701@example.com", headers=SDP, body=DESK_SDP)
+        )
     assert [desk_phone.received[-1].status for desk_phone in harness.phones.values()] == [100, 486]
 
 
 def test_caller_stays_parked_after_rejecting_reinvite(tmp_path):
     harness = ParkRetrieval(tmp_path)
     harness.answer(harness.carrier, status=488)
-    assert harness.asked(harness.desk) == ["BYE"]
+    assert harness.received_methods(harness.desk) == ["BYE"]
     harness.send(harness.carrier, harness.carrier.in_dialog("INFO"))
     assert harness.carrier.final_response().status == 200
-    assert harness.asked(harness.carrier) == ["INVITE", "ACK"]
+    assert harness.received_methods(harness.carrier) == ["INVITE", "ACK"]
 
 
 class AttendedPark(AttendedTransfer):
     """An attended transfer to a parking slot: 102 calls the slot, then transfers the carrier."""
 
     def call(self, caller, callee, offer: str, answer: str, **options: str) -> None:
-        if callee is not self.third:
+        if callee is not self.target:
             super().call(caller, callee, offer, answer, **options)
             return
         place = caller.request("INVITE", "sip:701@example.com", headers=SDP, body=offer, **options)
@@ -200,8 +205,8 @@ class AttendedPark(AttendedTransfer):
 @pytest.mark.parametrize("status", [200, 488])
 def test_attended_park_replaces_transferor_in_slot_unless_it_fails(tmp_path, status):
     harness = AttendedPark(tmp_path, policy=POLICY)
-    harness.answer(harness.carrier, CARRIER, status)
-    harness.turn(3)
+    harness.answer(harness.carrier, CARRIER_SDP, status)
+    harness.advance(3)
     phone = harness.carrier if status == 200 else harness.line
     harness.send(phone, phone.in_dialog("INFO"))
     assert phone.received[-1].status == 200
@@ -210,7 +215,7 @@ def test_attended_park_replaces_transferor_in_slot_unless_it_fails(tmp_path, sta
 def call_parking_slot(harness: Harness) -> DeskPhone:
     """Call the parking slot from 101, send the ACK and return that phone."""
     Harness.last, desk = None, harness.phones["101"]
-    harness.send(desk, desk.request("INVITE", "sip:701@example.com", headers=SDP, body=OWN))
+    harness.send(desk, desk.request("INVITE", "sip:701@example.com", headers=SDP, body=DESK_SDP))
     assert desk.final_response().status == 200
     harness.send(desk, desk.ack(desk.final_response()))
     return desk
@@ -218,11 +223,11 @@ def call_parking_slot(harness: Harness) -> DeskPhone:
 
 def assert_retrieved(harness: BlindTransfer, desk: DeskPhone) -> None:
     """Assert that the parked caller is bridged to `desk` within five seconds."""
-    said = {desk: OWN, harness.carrier: CARRIER}
+    said = {desk: DESK_SDP, harness.carrier: CARRIER_SDP}
     done = {each.branch for each in harness.carrier.received}
     for _ in range(5):
         NotifyingSweep(harness.world.bridge_manager).process_due_dialogs()
-        harness.turn(1)
+        harness.advance(1)
         for phone, text in said.items():
             messages = [
                 each for each in phone.received if each.is_request and each.method == "INVITE"
@@ -237,11 +242,11 @@ def assert_retrieved(harness: BlindTransfer, desk: DeskPhone) -> None:
 @pytest.mark.parametrize("then", ["answers", "is silent", "a worker dies"])
 def test_call_is_retrieved_before_parker_responds_to_bye(tmp_path, then):
     harness = AttendedPark(tmp_path, policy=POLICY)
-    harness.answer(harness.carrier, CARRIER)
-    assert harness.second.last("BYE")
+    harness.answer(harness.carrier, CARRIER_SDP)
+    assert harness.transferor.last("BYE")
     desk = call_parking_slot(harness)
     if then == "answers":
-        harness.send(harness.second, harness.second.reply(200, "BYE"))
+        harness.send(harness.transferor, harness.transferor.reply(200, "BYE"))
     elif then == "a worker dies":
         harness.world.start_worker()
     assert_retrieved(harness, desk)
@@ -251,17 +256,17 @@ class PendingPark(BlindTransfer):
     """A blind transfer to a parking slot whose re-INVITE to the transferee is still pending."""
 
     def refer(self) -> None:
-        refer = self.second.in_dialog("REFER", headers="Refer-To: <sip:701@example.com>")
-        self.send(self.second, refer)
+        refer = self.transferor.in_dialog("REFER", headers="Refer-To: <sip:701@example.com>")
+        self.send(self.transferor, refer)
 
 
 def test_call_is_retrieved_while_park_is_still_in_progress(tmp_path):
     harness = PendingPark(tmp_path, policy=POLICY)
     moving = harness.carrier.last("INVITE")
     desk = call_parking_slot(harness)
-    harness.turn(1)
+    harness.advance(1)
     assert harness.carrier.last("INVITE").data == moving.data
-    harness.answer(harness.carrier, CARRIER)
+    harness.answer(harness.carrier, CARRIER_SDP)
     assert_retrieved(harness, desk)
 
 
@@ -270,14 +275,14 @@ def test_no_recall_while_park_is_still_in_progress(tmp_path):
         if request.method == "REFER":
             (await request.transfer()).park(b"701", seconds=1, back_to="sip:103@example.com")
         else:
-            await parks(request)
+            await parking_slots(request)
 
     harness, Harness.last = PendingPark(tmp_path, policy=with_registrar(policy)), None
     for called in ([], ["INVITE"]):
         NotifyingSweep(harness.world.bridge_manager).process_due_dialogs()
-        harness.turn(1)
-        assert harness.new_methods(harness.third) == called
-        harness.answer(harness.carrier, CARRIER)
+        harness.advance(1)
+        assert harness.new_methods(harness.target) == called
+        harness.answer(harness.carrier, CARRIER_SDP)
 
 
 class MediaServerPark(AttendedTransfer):
@@ -286,7 +291,7 @@ class MediaServerPark(AttendedTransfer):
     def consult(self, **options: str) -> Message:
         line = self.line
         media = self.phones["moh"] = DeskPhone("moh", "192.0.2.9:5060")
-        place = line.request("INVITE", "sip:701@example.com", headers=SDP, body=OWN, **options)
+        place = line.request("INVITE", "sip:701@example.com", headers=SDP, body=DESK_SDP, **options)
         self.send(line, place)
         self.send(media, media.reply(200, "INVITE", headers=SDP, body=build_sdp(7000)))
         self.send(line, line.ack(line.final_response()))
@@ -294,10 +299,10 @@ class MediaServerPark(AttendedTransfer):
 
 
 def test_attended_park_with_media_server_can_be_retrieved(tmp_path):
-    harness = MediaServerPark(tmp_path, policy=with_registrar(parks_with_music))
+    harness = MediaServerPark(tmp_path, policy=with_registrar(park_with_music))
     harness.answer(harness.phones["moh"], build_sdp(7000))
-    harness.answer(harness.carrier, CARRIER)
-    harness.send(harness.second, harness.second.reply(200, "BYE"))
+    harness.answer(harness.carrier, CARRIER_SDP)
+    harness.send(harness.transferor, harness.transferor.reply(200, "BYE"))
     assert_retrieved(harness, call_parking_slot(harness))
 
 
@@ -329,7 +334,7 @@ def test_parked_caller_gets_address_of_listener_it_called(tmp_path):
         dialogs=DialogSettings(enabled=True),
     )
     phone = DeskPhone("49301234567", "198.51.100.7:5060")
-    invite = phone.request("INVITE", "sip:701@example.com", headers=SDP, body=CARRIER)
+    invite = phone.request("INVITE", "sip:701@example.com", headers=SDP, body=CARRIER_SDP)
     answer = world.deliver(invite, phone.at, 1)[-1].message
     assert b"c=IN IP4 198.51.100.1\r\n" in answer.body
     assert b"192.0.2.100" not in answer.data
@@ -339,7 +344,7 @@ def test_sdp_version_increases_for_parked_caller(tmp_path):
     """RFC 3264 §8."""
     harness = Harness(tmp_path, "101", policy=POLICY)
     phone = harness.phones["101"]
-    harness.send(phone, phone.request("INVITE", "sip:701@example.com", headers=SDP, body=OWN))
+    harness.send(phone, phone.request("INVITE", "sip:701@example.com", headers=SDP, body=DESK_SDP))
     harness.send(phone, phone.ack(first := phone.final_response()))
     harness.send(phone, phone.in_dialog("INVITE", headers=SDP, body=build_sdp(5000, "8")))
     versions = [int(message.body.split()[3]) for message in (first, phone.final_response())]
@@ -347,12 +352,14 @@ def test_sdp_version_increases_for_parked_caller(tmp_path):
 
 
 def test_call_is_parked_only_with_media_server_that_answered(tmp_path):
-    harness = Harness(tmp_path, "101", "102", policy=with_registrar(parks_with_music))
+    harness = Harness(tmp_path, "101", "102", policy=with_registrar(park_with_music))
     first, second = harness.phones.values()
     media = harness.phones["moh"] = DeskPhone("moh", "192.0.2.9:5060")
-    harness.send(first, first.request("INVITE", "sip:701@example.com", headers=SDP, body=OWN))
+    harness.send(first, first.request("INVITE", "sip:701@example.com", headers=SDP, body=DESK_SDP))
     harness.send(media, media.reply(180, "INVITE", tag="rings"))
-    harness.send(second, second.request("INVITE", "sip:701@example.com", headers=SDP, body=OWN))
+    harness.send(
+        second, second.request("INVITE", "sip:701@example.com", headers=SDP, body=DESK_SDP)
+    )
     assert second.final_response().status == 486
 
 
@@ -386,12 +393,12 @@ def test_sdp_without_media_is_not_an_answer():
 
 @pytest.mark.parametrize(("old", "new"), [("audio", "video"), ("AVP", "SAVP")])
 def test_sdp_with_other_media_type_or_profile_is_not_an_answer(old, new):
-    assert not is_valid_sdp_answer(CARRIER.replace(old, new).encode(), OWN.encode())
+    assert not is_valid_sdp_answer(CARRIER_SDP.replace(old, new).encode(), DESK_SDP.encode())
 
 
 def test_no_recall_after_caller_parked_at_media_server_hangs_up(tmp_path):
     flow, said = Flow(tmp_path), f'headers="{SDP}" body=media'
-    flow.run(["world policy=parks_with_music dialogs=99", "phone alice 192.0.2.1:5060"])
+    flow.run(["world policy=park_with_music dialogs=99", "phone alice 192.0.2.1:5060"])
     flow.run(["registered bob 192.0.2.2:5060", "phone moh 192.0.2.9:5060"])
     flow.run([f"invite alice 799 {said}", f"reply moh 200 {said}", "ack alice"])
     sent = flow.run(["bye alice", "wait 0"])
@@ -409,7 +416,7 @@ def test_parked_call_times_out_after_given_seconds(tmp_path):
             harness.world.wait(seconds),
             NotifyingSweep(harness.world.bridge_manager).process_due_dialogs(),
         )
-        harness.turn()
+        harness.advance()
         assert [message.method for message in phone.received if message.is_request] == asked
 
 

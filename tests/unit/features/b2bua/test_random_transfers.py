@@ -15,8 +15,8 @@ from proxy.dialog.states import DialogEvent, EndReason
 from tests.support.b2bua.dialog_sweep import NotifyingSweep
 from tests.support.b2bua.random_transfer import (
     SDP_BY_PARTY,
-    Consulting,
-    Mixture,
+    RandomAttendedTransfer,
+    RandomTransfer,
 )
 from tests.support.b2bua.transferor_phone import SDP
 from tests.support.b2bua.transferred_dialog import transferred_call_key
@@ -24,8 +24,17 @@ from tests.support.calls import policies
 from tests.unit.features.b2bua.conftest import assert_as_recorded, recording_of
 
 POLICIES = [
-    *(policies.renegotiates, policies.holds, policies.plays_music, policies.cancels),
-    *(policies.plays_music_to_an_offer, policies.plays_music_and_dismisses, policies.dismisses),
+    *(
+        policies.transfer_renegotiate,
+        policies.transfer_on_hold,
+        policies.transfer_music,
+        policies.transfer_cancel_on_leave,
+    ),
+    *(
+        policies.transfer_music_renegotiate,
+        policies.transfer_music_notify_never,
+        policies.transfer_notify_never,
+    ),
 ]
 SEEDS = [165, 107, 182, 264, 13, 232, 58, 61, 96, 163, 155, 218, 259, 196, 184, 109, 28, 190, 120]
 # chosen from 300 seeds for full coverage
@@ -34,42 +43,42 @@ SEEDS += [256, 35, 127, 274, 12, 23, 262, 289, 60, 82, 112]
 
 def test_target_hangup_during_bridging_ends_call_of_transferee(tmp_path):
     """The target's BYE is still on its way to the transferor."""
-    harness = Consulting(tmp_path, policies.cancels)
-    harness.react("103")
+    harness = RandomAttendedTransfer(tmp_path, policies.transfer_cancel_on_leave)
+    harness.respond("103")
     harness.hang_up("103")
-    answer = harness.second.reply(200, "BYE")
-    harness.react("carrier")
-    harness.send(harness.second, answer)
-    harness.turn(1)
-    assert "BYE" in harness.wanted("carrier")
+    answer = harness.transferor.reply(200, "BYE")
+    harness.respond("carrier")
+    harness.send(harness.transferor, answer)
+    harness.advance(1)
+    assert "BYE" in harness.pending_methods("carrier")
 
 
 @pytest.mark.parametrize(
     ("policy", "leaver", "before", "late"),
     [
-        (policies.holds, "carrier", [("carrier", 200)], ("103", 200)),
-        (policies.cancels, "102", [], ("103", 200)),
-        (policies.renegotiates, "carrier", [], ("103", 200)),
-        (policies.plays_music, "carrier", [], ("moh", 200)),
-        (policies.plays_music, "carrier", [("moh", 200), ("carrier", 200)], ("103", 487)),
-        (policies.cancels, "carrier", [("103", 200), ("carrier", 491)], None),
+        (policies.transfer_on_hold, "carrier", [("carrier", 200)], ("103", 200)),
+        (policies.transfer_cancel_on_leave, "102", [], ("103", 200)),
+        (policies.transfer_renegotiate, "carrier", [], ("103", 200)),
+        (policies.transfer_music, "carrier", [], ("moh", 200)),
+        (policies.transfer_music, "carrier", [("moh", 200), ("carrier", 200)], ("103", 487)),
+        (policies.transfer_cancel_on_leave, "carrier", [("103", 200), ("carrier", 491)], None),
     ],
 )
 def test_no_reinvite_is_sent_while_bye_is_pending(tmp_path, policy, leaver, before, late):
     """A 2xx has crossed the CANCEL, or a re-INVITE was still scheduled (RFC 3261 §15.1.1)."""
-    harness = Mixture(tmp_path, policy)
+    harness = RandomTransfer(tmp_path, policy)
     for name, status in before:
         phone = harness.phones[name]
         harness.send(phone, phone.reply(status, "INVITE", headers=SDP, body=SDP_BY_PARTY[name]))
-        harness.turn()
-    for phone in (harness.carrier, harness.second):
+        harness.advance()
+    for phone in (harness.carrier, harness.transferor):
         harness.new_methods(phone)
     harness.hang_up(leaver)
     if late:
         harness.answer(harness.phones[late[0]], SDP_BY_PARTY[late[0]], late[1])
-    harness.turn(3)
+    harness.advance(3)
     assert "INVITE" not in harness.new_methods(harness.carrier) + harness.new_methods(
-        harness.second
+        harness.transferor
     )
     if late != ("103", 487):
         assert harness.phones[late[0] if late else "103"].last("BYE")
@@ -85,7 +94,7 @@ def test_no_reinvite_is_sent_while_bye_is_pending(tmp_path, policy, leaver, befo
 )
 def test_transferor_is_notified_of_failure_missed_by_its_worker(tmp_path, reason, code, told):
     """The call to the transfer target ends while the worker crashes."""
-    harness = Mixture(tmp_path, policies.renegotiates)
+    harness = RandomTransfer(tmp_path, policies.transfer_renegotiate)
     bridge_manager = harness.world.bridge_manager
     transfer_state = read_transfer_state(
         bridge_manager.load_dialog(transferred_call_key(harness)).encoded_record
@@ -94,15 +103,15 @@ def test_transferor_is_notified_of_failure_missed_by_its_worker(tmp_path, reason
         DialogEvent.ENDED_BY_SERVER, reason, code
     )
     harness.world.start_worker()
-    harness.look()
-    assert harness.second.last("NOTIFY").body == b"SIP/2.0 %b\r\n" % told
+    harness.sweep_three_times()
+    assert harness.transferor.last("NOTIFY").body == b"SIP/2.0 %b\r\n" % told
 
 
 def test_request_in_ended_call_gets_481(tmp_path):
     """The sender may have missed the BYE."""
-    harness = Mixture(tmp_path, policies.plays_music)
-    harness.react("moh")
-    harness.react("carrier")
+    harness = RandomTransfer(tmp_path, policies.transfer_music)
+    harness.respond("moh")
+    harness.respond("carrier")
     harness.hang_up("carrier")
     for method in ("INFO", "OPTIONS"):
         messages = harness.send(harness.phones["moh"], harness.phones["moh"].in_dialog(method))
@@ -111,26 +120,26 @@ def test_request_in_ended_call_gets_481(tmp_path):
 
 def test_transferee_hears_music_while_consulted_target_is_reinvited(tmp_path):
     """The transferor has hung up. The seed gives the call a media relay."""
-    harness = Consulting(tmp_path, policies.renegotiates, random.Random(1))
-    told = harness.engines.engine.command_log
+    harness = RandomAttendedTransfer(tmp_path, policies.transfer_renegotiate, random.Random(1))
+    told = harness.relays.relay.command_log
     before = len(told)
-    harness.hang_up("102"), harness.turn()
+    harness.hang_up("102"), harness.advance()
     assert [each.split()[0] for each in told[before:]] == ["play"]
 
 
 @pytest.mark.parametrize("seed", SEEDS)
 def test_every_remaining_party_has_a_peer(tmp_path, request, seed):
     chance, policy = random.Random(seed), POLICIES[seed % len(POLICIES)]
-    harness = (Mixture, Consulting)[seed % 2](tmp_path, policy, chance)
-    happened = [harness.happen() for _ in range(chance.randrange(3, 9))]
+    harness = (RandomTransfer, RandomAttendedTransfer)[seed % 2](tmp_path, policy, chance)
+    happened = [harness.run_random_event() for _ in range(chance.randrange(3, 9))]
     harness.settle()
     left = [each for each in ("carrier", "101", "103") if harness.phones[each].peer]
-    talks = {name: harness.info_receiver(name) for name in left if name not in harness.gone}
+    talks = {name: harness.info_receiver(name) for name in left if name not in harness.hung_up}
     assert all(talks.values())
     assert not harness.world.bridge_manager.target_offer_reinvites, "no offer request is left over"
     assert all(talks.get(other, name) == name for name, other in talks.items())
     steps = [type(harness).__name__, policy.__name__, *filter(None, happened)]
-    engine = harness.engines and harness.engines.engine
+    engine = harness.relays and harness.relays.relay
     told = zip(engine.command_log, engine.commands, strict=True) if engine else ()
     told = [what + " exactly" * (b"endpoint-learning" in command) for what, command in told]
     lines = [f"event: {each}" for each in steps] + recording_of(harness)

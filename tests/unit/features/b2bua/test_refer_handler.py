@@ -2,7 +2,7 @@
 
 import pytest
 
-from tests.support.b2bua.answered_call import OUTSIDE, Call
+from tests.support.b2bua.answered_call import EXTERNAL_URI, Call
 from tests.support.calls.scripted_phone import ScriptedPhone
 from workers.testing.fake_worker import address
 from workers.testing.policy_kit import PolicyKit, credentials
@@ -32,7 +32,7 @@ def test_transferor_authenticates_and_is_billed(tmp_path, home):
     assert (datagram.to.hostport, datagram.header("Event")) == (b"192.0.2.1:5060", "refer;id=11")
     (invite,) = call.kit.advance(0)
     assert str(invite) == "192.0.2.3:5060 INVITE sip:carol@192.0.2.3:5060"
-    assert invite.header("From").startswith(f"<{OUTSIDE}>;tag=")
+    assert invite.header("From").startswith(f"<{EXTERNAL_URI}>;tag=")
     assert invite.header("Referred-By") == f"<sip:{home}>"
     record = call.records()[-1]
     assert (record.forwarded_by, record.transferred_by) == (b"alice@example.com",) * 2
@@ -95,10 +95,10 @@ def test_target_sees_transferee_display_name_known_to_transferor():
     accepted, _ = call.refer("sip:carol@example.com", 10, refer_credentials(call, 10))
     assert accepted.message.status == 202
     (invite,) = call.kit.advance(0)
-    assert invite.header("From").startswith(f'"Ticket office" <{OUTSIDE}>;tag=')
+    assert invite.header("From").startswith(f'"Ticket office" <{EXTERNAL_URI}>;tag=')
 
 
-def refer_credentials(call: Call, number: int, uri: str = OUTSIDE) -> str:
+def refer_credentials(call: Call, number: int, uri: str = EXTERNAL_URI) -> str:
     """Send a REFER without credentials and return the authorization line for its challenge."""
     (datagram,) = call.refer("sip:carol@example.com", number - 1)
     assert datagram.message.status == 407

@@ -18,15 +18,15 @@ from proxy.dialog.decoded import decode
 from proxy.dialog.states import DialogEvent, EndReason
 from proxy.limits.counters import TRANSFERS
 from tests.support.b2bua.attended_transfer import AttendedTransfer
-from tests.support.b2bua.blind_transfer import CARRIER, THIRD, BlindTransfer, build_sdp
+from tests.support.b2bua.blind_transfer import CARRIER_SDP, TARGET_SDP, BlindTransfer, build_sdp
 from tests.support.b2bua.dialog_sweep import NotifyingSweep
 from tests.support.b2bua.transferor_phone import SDP
 from tests.support.b2bua.transferred_dialog import transferred_call_key
 from tests.support.calls.policies import (
-    dismisses,
-    tells_the_result,
+    transfer_notify_never,
+    transfer_notify_result,
     transfers,
-    watched,
+    with_pings,
     with_registrar,
 )
 from tests.support.features.blf_harness import Harness
@@ -34,13 +34,13 @@ from tests.support.features.blf_harness import Harness
 
 def test_each_cdr_names_the_call_it_was_bridged_to(tmp_path):
     harness = BlindTransfer(tmp_path)
-    first, third = harness.phones["101"], harness.third
-    harness.answer(third, THIRD)
-    harness.answer(harness.carrier, CARRIER)
+    first, third = harness.phones["101"], harness.target
+    harness.answer(third, TARGET_SDP)
+    harness.answer(harness.carrier, CARRIER_SDP)
     harness.send(third, third.in_dialog("REFER", headers="Refer-To: <sip:101@example.com>"))
-    harness.turn(1)
+    harness.advance(1)
     harness.answer(first, build_sdp(7000, host="192.0.2.1"))
-    harness.answer(harness.carrier, CARRIER)
+    harness.answer(harness.carrier, CARRIER_SDP)
     dialog_records = [decode(*each) for each in harness.world.dialog_table.scan(0, 100)[0]]
     calls = {each.callees[0].tag: build_cdr(each) for each in dialog_records}
     joined = [calls[name]["joined"] for name in (b"102", b"103", b"101")]
@@ -50,22 +50,22 @@ def test_each_cdr_names_the_call_it_was_bridged_to(tmp_path):
 def test_refer_in_bridged_call_is_handled_by_proxy(tmp_path):
     """Even a phone that supports REFER does not know the party on the other bridged leg."""
     harness = BlindTransfer(tmp_path)
-    harness.answer(harness.third, THIRD)
-    harness.answer(harness.carrier, CARRIER)
-    harness.send(harness.second, harness.second.reply(200, "BYE"))
+    harness.answer(harness.target, TARGET_SDP)
+    harness.answer(harness.carrier, CARRIER_SDP)
+    harness.send(harness.transferor, harness.transferor.reply(200, "BYE"))
     refer = harness.carrier.in_dialog("REFER", headers="Refer-To: <sip:101@example.com>")
     assert [message.status for message in harness.send(harness.carrier, refer)] == [202, 0]
 
 
 def test_ending_the_call_cancels_ringing_transfer_target(tmp_path):
     harness = BlindTransfer(tmp_path)
-    harness.answer(harness.third, status=180)
+    harness.answer(harness.target, status=180)
     bridge_manager = harness.world.bridge_manager
     bridge_manager.in_dialog_sender.end_call(
         bridge_manager.load_dialog(transferred_call_key(harness)), EndReason.MI_TERMINATION
     )
-    harness.turn()
-    assert harness.new_methods(harness.third)[-1] == "CANCEL"
+    harness.advance()
+    assert harness.new_methods(harness.target)[-1] == "CANCEL"
 
 
 @pytest.mark.parametrize("lives", [True, False])
@@ -78,8 +78,8 @@ def test_transfer_that_may_be_crashing_workers_is_abandoned(tmp_path, lives):
             harness.world.bridge_manager.in_dialog_sender.run_pending_dialog_actions(
                 transferred_call_key(harness)
             )
-            harness.turn()
-    assert (b"500" in harness.second.last("NOTIFY").body) != lives
+            harness.advance()
+    assert (b"500" in harness.transferor.last("NOTIFY").body) != lives
 
 
 def joined(directory, policy=None):
@@ -88,10 +88,10 @@ def joined(directory, policy=None):
     key = read_transfer_state(
         harness.world.bridge_manager.load_dialog(transferred_call_key(harness)).encoded_record
     ).target_call_key
-    harness.answer(harness.third, THIRD)
-    harness.answer(harness.carrier, CARRIER)
-    harness.send(harness.second, harness.second.reply(200, "BYE"))
-    harness.new_methods(harness.third), harness.new_methods(harness.carrier)
+    harness.answer(harness.target, TARGET_SDP)
+    harness.answer(harness.carrier, CARRIER_SDP)
+    harness.send(harness.transferor, harness.transferor.reply(200, "BYE"))
+    harness.new_methods(harness.target), harness.new_methods(harness.carrier)
     return harness, harness.world.bridge_manager.load_dialog(key)
 
 
@@ -99,7 +99,7 @@ def test_replacement_worker_ends_other_bridged_leg(tmp_path):
     harness, call = joined(tmp_path)
     assert call.end(DialogEvent.ENDED_BY_SERVER, EndReason.MI_TERMINATION, 0)
     harness.world.bridge_manager.in_dialog_sender.run_pending_dialog_actions(call.key)
-    harness.turn()
+    harness.advance()
     assert harness.new_methods(harness.carrier) == ["BYE"]
 
 
@@ -107,47 +107,49 @@ def test_request_is_not_bridged_to_different_call_with_same_key(tmp_path):
     harness, call = joined(tmp_path)
     assert call.edit_record(lambda record: not setattr(record, "dialog_id_number", 99))
     harness.send(harness.carrier, harness.carrier.in_dialog("INFO"))
-    assert harness.new_methods(harness.third) == []
+    assert harness.new_methods(harness.target) == []
 
 
 def test_ping_after_transfer_does_not_repeat_old_sdp(tmp_path):
-    harness, _ = joined(tmp_path, with_registrar(partial(transfers, policy=watched)))
+    harness, _ = joined(tmp_path, with_registrar(partial(transfers, policy=with_pings)))
     harness.world.wait(300)
     NotifyingSweep(harness.world.bridge_manager).process_due_dialogs()
-    harness.turn()
-    assert harness.new_methods(harness.carrier) == harness.new_methods(harness.third) == ["OPTIONS"]
+    harness.advance()
+    assert (
+        harness.new_methods(harness.carrier) == harness.new_methods(harness.target) == ["OPTIONS"]
+    )
 
 
 def test_bridged_request_uses_route_set_of_other_leg(tmp_path):
     harness = BlindTransfer(tmp_path)
-    third, edge = harness.third, b"<sip:192.0.2.3;lr>"
-    answer = third.reply(200, "INVITE", SDP, body=THIRD)
+    third, edge = harness.target, b"<sip:192.0.2.3;lr>"
+    answer = third.reply(200, "INVITE", SDP, body=TARGET_SDP)
     harness.send(third, answer.replace(b"Record-Route: ", b"Record-Route: %b, " % edge, 1))
-    harness.turn()
-    harness.answer(harness.carrier, CARRIER)
+    harness.advance()
+    harness.answer(harness.carrier, CARRIER_SDP)
     harness.send(harness.carrier, harness.carrier.in_dialog("INFO"))
     assert third.last("INFO").named(b"Route") == [edge]
 
 
 def test_ack_from_departed_transferor_is_not_bridged(tmp_path):
     harness, _ = joined(tmp_path)
-    harness.send(harness.second, harness.second.in_dialog("ACK"))
-    assert harness.new_methods(harness.third) == []
+    harness.send(harness.transferor, harness.transferor.in_dialog("ACK"))
+    assert harness.new_methods(harness.target) == []
 
 
 def test_response_handed_over_reaches_worker_that_sent_request(tmp_path):
     harness = BlindTransfer(tmp_path)
     bridge_manager, brought = harness.world.bridge_manager, []
-    harness.answer(harness.third, THIRD)
+    harness.answer(harness.target, TARGET_SDP)
     harness.world.worker.hand_over_to_call_id_owner = lambda listener, source, data: (
         not brought.append(data)
     )
     assert bridge_manager.send_to_owning_worker(
-        transferred_call_key(harness), harness.carrier.reply(200, "INVITE", SDP, body=CARRIER)
+        transferred_call_key(harness), harness.carrier.reply(200, "INVITE", SDP, body=CARRIER_SDP)
     )
     harness.world.worker.hand_over_to_call_id_owner = None
     bridge_manager.on_worker_message(brought[0][1:])
-    harness.turn()
+    harness.advance()
     assert harness.new_methods(harness.carrier) == ["INVITE", "ACK"]
 
 
@@ -173,11 +175,11 @@ def test_calls_of_a_transfer_are_needed_until_it_finishes(tmp_path, step):
 class LoopbackTransfer(BlindTransfer):
     """A transfer scenario that loops messages sent to the server's own address back in."""
 
-    def hand_out(self, sent) -> None:
-        super().hand_out(sent)
+    def deliver(self, sent) -> None:
+        super().deliver(sent)
         for one in sent:
             if one.to == self.world.listeners[0]:
-                self.hand_out(self.world.deliver(one.data, one.to))
+                self.deliver(self.world.deliver(one.data, one.to))
 
     def repeat(self, phone, data: bytes) -> list[str]:
         """Send a response from `phone` and return the methods of the requests it triggers."""
@@ -187,11 +189,11 @@ class LoopbackTransfer(BlindTransfer):
 def test_2xx_for_call_lost_in_worker_crash_gets_ack_and_bye(tmp_path):
     """The BYE waits five seconds, during which the replacement worker may resume the call."""
     harness = LoopbackTransfer(tmp_path)
-    third, carrier = harness.third, harness.carrier
-    ringing, answer = third.reply(180, "INVITE"), third.reply(200, "INVITE", SDP, body=THIRD)
+    third, carrier = harness.target, harness.carrier
+    ringing, answer = third.reply(180, "INVITE"), third.reply(200, "INVITE", SDP, body=TARGET_SDP)
     harness.world.start_worker()
     harness.send(carrier, carrier.in_dialog("BYE"))
-    harness.send(harness.second, harness.second.reply(200, "BYE"))
+    harness.send(harness.transferor, harness.transferor.reply(200, "BYE"))
     for seconds in (4.9, 0.2):
         assert harness.repeat(third, answer) == []
         harness.world.wait(seconds)
@@ -204,14 +206,14 @@ def test_2xx_for_call_lost_in_worker_crash_gets_ack_and_bye(tmp_path):
 def test_late_2xx_to_reinvite_in_bridged_call_gets_ack(tmp_path):
     """The replacement worker sends the ACK, and no BYE."""
     harness = LoopbackTransfer(tmp_path)
-    third, carrier = harness.third, harness.carrier
-    harness.answer(third, THIRD)
-    harness.answer(carrier, CARRIER)
-    harness.send(harness.second, harness.second.reply(200, "BYE"))
+    third, carrier = harness.target, harness.carrier
+    harness.answer(third, TARGET_SDP)
+    harness.answer(carrier, CARRIER_SDP)
+    harness.send(harness.transferor, harness.transferor.reply(200, "BYE"))
     harness.world.start_worker()
     harness.world.wait(6)
-    moved = carrier.sent_before("200")
-    assert harness.repeat(third, third.sent_before("200")) == []
+    moved = carrier.last_sent("200")
+    assert harness.repeat(third, third.last_sent("200")) == []
     for old, new in ((b" 200 ", b" 180 "), (b" 200 ", b" 300 "), (b" INVITE", b" INFO")):
         assert harness.repeat(carrier, moved.replace(old, new, 1)) == []
     assert harness.repeat(carrier, moved) == ["ACK"]
@@ -221,9 +223,9 @@ def test_late_2xx_to_reinvite_in_bridged_call_gets_ack(tmp_path):
 
 def test_refer_retransmitted_after_crash_does_not_revive_subscription(tmp_path):
     harness = BlindTransfer(tmp_path)
-    second, refer = harness.second, harness.second.sent_before("REFER")
+    second, refer = harness.transferor, harness.transferor.last_sent("REFER")
     second.status = 0
-    harness.answer(harness.third, status=486)
+    harness.answer(harness.target, status=486)
     last = second.last("NOTIFY").data
     harness.world.start_worker()
     answer, *messages = harness.send(second, refer)
@@ -235,21 +237,22 @@ def test_refer_retransmitted_after_crash_starts_no_second_transfer(tmp_path):
     assert harness.world.worker.counters.get(TRANSFERS) == 1
     harness.world.start_worker()
     counted = harness.world.worker.counters.get(TRANSFERS)
-    answer, *_ = harness.send(harness.second, harness.second.sent_before("REFER"))
+    answer, *_ = harness.send(harness.transferor, harness.transferor.last_sent("REFER"))
     assert (answer.status, harness.world.worker.counters.get(TRANSFERS)) == (202, counted)
 
 
 def test_replacement_worker_retransmits_bye_to_transferor(tmp_path):
     harness = BlindTransfer(tmp_path)
-    harness.answer(harness.third, THIRD)
-    harness.answer(harness.carrier, CARRIER)
+    harness.answer(harness.target, TARGET_SDP)
+    harness.answer(harness.carrier, CARRIER_SDP)
     harness.world.start_worker()
     harness.world.bridge_manager.in_dialog_sender.run_pending_dialog_actions(
         transferred_call_key(harness)
     )
-    harness.turn()
+    harness.advance()
     assert (
-        len({message.data for message in harness.second.received if message.method == "BYE"}) == 1
+        len({message.data for message in harness.transferor.received if message.method == "BYE"})
+        == 1
     )
 
 
@@ -257,7 +260,7 @@ def test_replacement_worker_retransmits_bye_to_transferor(tmp_path):
 def test_call_that_ended_during_worker_crash_is_not_bridged(tmp_path, ends):
     """The party in the other call is not left in a call without a peer."""
     harness = BlindTransfer(tmp_path)
-    harness.answer(harness.third, THIRD)
+    harness.answer(harness.target, TARGET_SDP)
     bridge_manager, key = harness.world.bridge_manager, transferred_call_key(harness)
     assert bridge_manager.get_or_create_transfer(key).set_stored_state_fields(
         step=STEP_BRIDGING_CALLS
@@ -270,22 +273,22 @@ def test_call_that_ended_during_worker_crash_is_not_bridged(tmp_path, ends):
     assert ended.end(DialogEvent.ENDED_BY_SERVER, EndReason.MI_TERMINATION, 0)
     harness.world.start_worker()
     harness.world.bridge_manager.get_or_create_transfer(key).bridge_calls()
-    harness.turn()
-    assert b" 487 " in harness.second.last("NOTIFY").body
-    assert ends or harness.new_methods(harness.third)[-1] == "BYE"
+    harness.advance()
+    assert b" 487 " in harness.transferor.last("NOTIFY").body
+    assert ends or harness.new_methods(harness.target)[-1] == "BYE"
 
 
 @pytest.mark.parametrize("status", [200, 486])
 def test_second_transferor_that_hangs_up_gets_no_bye(tmp_path, status):
     """If the second transfer and the recall fail, the transferee's call ends."""
     harness, call = joined(tmp_path)
-    third = harness.third
+    third = harness.target
     harness.send(third, third.in_dialog("REFER", headers="Refer-To: <sip:101@example.com>"))
     harness.send(third, third.in_dialog("BYE"))
-    harness.turn(1)
+    harness.advance(1)
     harness.answer(harness.phones["101"], build_sdp(7000, host="192.0.2.1"), status)
     if status == 200:
-        harness.answer(harness.carrier, CARRIER)
+        harness.answer(harness.carrier, CARRIER_SDP)
     else:
         harness.answer(third, status=status)
     assert "BYE" not in harness.new_methods(third)
@@ -296,20 +299,20 @@ def test_second_transferor_that_hangs_up_gets_no_bye(tmp_path, status):
 
 def test_replacement_worker_repeats_initial_notify_in_result_only_mode(tmp_path):
     """The first NOTIFY may have been lost in the worker crash (RFC 6665 §4.2.1.2)."""
-    harness = BlindTransfer(tmp_path, policy=with_registrar(tells_the_result))
-    first = harness.second.last("NOTIFY")
+    harness = BlindTransfer(tmp_path, policy=with_registrar(transfer_notify_result))
+    first = harness.transferor.last("NOTIFY")
     harness.world.start_worker()
-    _, message = harness.send(harness.second, harness.second.sent_before("REFER"))
+    _, message = harness.send(harness.transferor, harness.transferor.last_sent("REFER"))
     assert message.data == first.data
 
 
 def test_retransmitted_2xx_during_next_transfer_gets_ack_but_no_bye(tmp_path):
     harness, _ = joined(tmp_path)
-    third, carrier = harness.third, harness.carrier
+    third, carrier = harness.target, harness.carrier
     harness.send(carrier, carrier.in_dialog("REFER", headers="Refer-To: <sip:101@example.com>"))
-    harness.turn()
+    harness.advance()
     harness.answer(harness.phones["101"], build_sdp(7000))
-    harness.send(third, third.sent_before("200")), harness.turn()
+    harness.send(third, third.last_sent("200")), harness.advance()
     assert harness.new_methods(third) == ["INVITE", "ACK"]
 
 
@@ -322,28 +325,28 @@ def test_unanswered_bye_does_not_affect_next_transfer(tmp_path, kind):
 
     async def policy(request) -> None:
         is_first = request.source.host == b"192.0.2.2"
-        await (dismisses if is_first else tells_the_result)(request)
+        await (transfer_notify_never if is_first else transfer_notify_result)(request)
 
     harness, Harness.last = kind(tmp_path, policy=with_registrar(policy)), None
     first, carrier = harness.phones["101"], harness.carrier
-    harness.answer(harness.third, THIRD)
-    harness.answer(carrier, CARRIER)
+    harness.answer(harness.target, TARGET_SDP)
+    harness.answer(carrier, CARRIER_SDP)
     harness.send(carrier, carrier.in_dialog("REFER", headers="Refer-To: <sip:101@example.com>"))
-    harness.turn()
+    harness.advance()
     harness.answer(first, status=180)
-    harness.hand_out(harness.world.wait(32))
+    harness.deliver(harness.world.wait(32))
     harness.answer(first, status=486)
     assert b" 486 " in carrier.last("NOTIFY").body
-    assert "BYE" not in harness.new_methods(harness.third)
+    assert "BYE" not in harness.new_methods(harness.target)
 
 
 def test_replacement_worker_sends_bye_to_second_fork_only_on_2xx(tmp_path):
     harness, Harness.last = LoopbackTransfer(tmp_path), None
-    third = harness.third
+    third = harness.target
     harness.send(third, third.reply(180, "INVITE", tag="late"))
-    late = third.reply(200, "INVITE", SDP, tag="late", body=THIRD)
-    harness.answer(third, THIRD)
-    harness.answer(harness.carrier, CARRIER)
+    late = third.reply(200, "INVITE", SDP, tag="late", body=TARGET_SDP)
+    harness.answer(third, TARGET_SDP)
+    harness.answer(harness.carrier, CARRIER_SDP)
     harness.world.start_worker()
     for old, new in ((b" 200 ", b" 180 "), (b" 200 ", b" 300 "), (b" INVITE", b" INFO")):
         assert harness.repeat(third, late.replace(old, new, 1)) == []
@@ -352,7 +355,7 @@ def test_replacement_worker_sends_bye_to_second_fork_only_on_2xx(tmp_path):
 
 def test_transferee_counts_as_moving_from_reinvite_until_bridged(tmp_path):
     harness, call = joined(tmp_path)
-    bridge_manager, third, Harness.last = harness.world.bridge_manager, harness.third, None
+    bridge_manager, third, Harness.last = harness.world.bridge_manager, harness.target, None
     other = bridge_manager.find_bridged_dialog(call).key
     harness.send(third, third.in_dialog("REFER", headers="Refer-To: <sip:101@example.com>"))
     for step in (

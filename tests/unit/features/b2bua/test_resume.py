@@ -344,7 +344,7 @@ def test_replacement_worker_repeats_call_with_same_parameters(tmp_path):
     flow.run([f"registered carol 192.0.2.3:5060 to={listeners[1]}"])
     flow.run(['invite alice bob to="<sip:b%6fb@192.0.2.100>"', "reply bob 200", "ack alice"])
     flow.run(['dialog bob REFER headers="Refer-To: <sip:carol@192.0.2.2>"', "wait 0"])
-    flow.run(["reply carol 180", "wait 0", "forget", "wait 3", "sweep", "wait 0"])
+    flow.run(["reply carol 180", "wait 0", "crash", "wait 3", "sweep", "wait 0"])
     assert seen == [(1, 5070, b"bob@example.com")] * 2
     assert flow.phones["bob"].last("NOTIFY").body == b"SIP/2.0 180 Answer\r\n"
     said = 'headers="Content-Type: application/sdp" body=media'

@@ -10,7 +10,7 @@ from proxy.features.b2bua.session_refresh import due_refresh_sdp
 from proxy.features.media.anchor_options import anchor_request_media
 from tests.support.b2bua.blind_transfer import media_of
 from tests.support.b2bua.dialog_sweep import NotifyingSweep
-from tests.support.b2bua.random_transfer import SDP_BY_PARTY, Mixture, elsewhere
+from tests.support.b2bua.random_transfer import SDP_BY_PARTY, RandomTransfer, sdp_with_new_port
 from tests.support.b2bua.transferor_phone import SDP
 from tests.support.b2bua.transferred_dialog import transferred_call_key
 from tests.support.calls import policies
@@ -20,7 +20,7 @@ from tests.support.features.fake_media_relay import FakeRelaySet
 TIMER = "Supported: timer|Session-Expires: 90;refresher=uas"
 
 
-class SessionTimerTransfer(Mixture):
+class SessionTimerTransfer(RandomTransfer):
     """A transfer with session timers.
 
     The carrier does not support UPDATE and leaves refreshing to the proxy; 102 refreshes its own
@@ -35,11 +35,11 @@ class SessionTimerTransfer(Mixture):
 
         self.has_relay = has_relay
         super().__init__(directory, standing)
-        self.react("103", 180)
+        self.respond("103", 180)
 
     def connect(self, said: str) -> None:
-        self.engines = FakeRelaySet(self.world) if self.has_relay else None
-        carrier, second, lines = self.carrier, self.second, f"{SDP}|{TIMER}"
+        self.relays = FakeRelaySet(self.world) if self.has_relay else None
+        carrier, second, lines = self.carrier, self.transferor, f"{SDP}|{TIMER}"
         self.send(carrier, carrier.request("INVITE", second.aor, headers=lines, body=said))
         self.send(second, second.reply(200, "INVITE", headers=lines, body=SDP_BY_PARTY["102"]))
         self.send(carrier, carrier.ack(carrier.final_response()))
@@ -47,13 +47,13 @@ class SessionTimerTransfer(Mixture):
     def accept(self, name: str, said: str) -> None:
         """Answer the last INVITE of phone `name`, making the proxy the refresher."""
         phone, lines = self.phones[name], f"{SDP}|Session-Expires: 90;refresher=uac"
-        self.answered.add((phone.last("INVITE").branch, "INVITE"))
+        self.responded.add((phone.last("INVITE").branch, "INVITE"))
         self.send(phone, phone.reply(200, "INVITE", headers=lines, body=said))
 
     def asked_after(self, seconds: float) -> list[str]:
         """Advance `seconds` and return the methods that the carrier receives."""
         self.new_methods(self.carrier)
-        self.hand_out(self.world.wait(seconds))
+        self.deliver(self.world.wait(seconds))
         self.sweep()
         return self.new_methods(self.carrier)
 
@@ -62,10 +62,10 @@ class SessionTimerTransfer(Mixture):
 @pytest.mark.parametrize(
     ("policy", "answers"),
     [
-        (policies.cancels, []),
-        (policies.holds, ["carrier"]),
-        (policies.plays_music, ["moh", "carrier", "102"]),
-        (policies.plays_music_to_an_offer, ["carrier", "moh", "102"]),
+        (policies.transfer_cancel_on_leave, []),
+        (policies.transfer_on_hold, ["carrier"]),
+        (policies.transfer_music, ["moh", "carrier", "102"]),
+        (policies.transfer_music_renegotiate, ["carrier", "moh", "102"]),
     ],
 )
 def test_refresh_without_update_support_repeats_last_sdp(tmp_path, policy, answers, has_relay):
@@ -73,22 +73,22 @@ def test_refresh_without_update_support_repeats_last_sdp(tmp_path, policy, answe
     harness = SessionTimerTransfer(tmp_path, policy, has_relay)
     carrier = harness.carrier
     for name in answers:
-        harness.react(name)
+        harness.respond(name)
     heard = [message.body for message in carrier.received if message.body][-1]
     assert harness.asked_after(38) == []
     assert harness.asked_after(7) == ["INVITE"]
     assert carrier.last("INVITE").body == heard
     assert carrier.last("INVITE").named(b"Session-Expires") == [b"90;refresher=uac"]
-    harness.react("103")
+    harness.respond("103")
     assert carrier.last("INVITE").body == heard
-    harness.react("carrier")
+    harness.respond("carrier")
     assert carrier.last("INVITE").body != heard
 
 
 @pytest.mark.parametrize(("status", "seconds"), [(200, 45), (488, 45), (491, 5), (481, 0)])
 def test_next_refresh_is_scheduled_by_response_status(tmp_path, status, seconds):
     """The departed transferor's session timer does not end the call, even after a worker crash."""
-    harness = SessionTimerTransfer(tmp_path, policies.renegotiates)
+    harness = SessionTimerTransfer(tmp_path, policies.transfer_renegotiate)
     carrier = harness.carrier
     harness.hang_up("102")
     assert harness.asked_after(45) == ["INVITE"]
@@ -97,8 +97,8 @@ def test_next_refresh_is_scheduled_by_response_status(tmp_path, status, seconds)
     harness.sweep()
     assert harness.asked_after(2) == ["INVITE"]
     assert carrier.last("INVITE").cseq == first
-    harness.react("103", 180)
-    harness.react("carrier", status)
+    harness.respond("103", 180)
+    harness.respond("carrier", status)
     if not seconds:
         assert carrier.last("BYE")
         return
@@ -108,17 +108,17 @@ def test_next_refresh_is_scheduled_by_response_status(tmp_path, status, seconds)
 
 
 def test_no_refresh_while_transfer_offer_is_pending(tmp_path):
-    harness = SessionTimerTransfer(tmp_path, policies.plays_music)
-    harness.react("moh", 180)
+    harness = SessionTimerTransfer(tmp_path, policies.transfer_music)
+    harness.respond("moh", 180)
     assert harness.asked_after(40) == []
-    harness.react("moh")
+    harness.respond("moh")
     offer = harness.carrier.last("INVITE")
     harness.asked_after(4)
     assert harness.carrier.last("INVITE").data == offer.data
 
 
 def test_refresh_uses_latest_sdp_when_due_unless_hung_up(tmp_path):
-    harness = SessionTimerTransfer(tmp_path, policies.cancels)
+    harness = SessionTimerTransfer(tmp_path, policies.transfer_cancel_on_leave)
     dialog = harness.world.bridge_manager.load_dialog(transferred_call_key(harness))
     record, transfer_state = dialog.record(), read_transfer_state(dialog.encoded_record)
     (
@@ -143,24 +143,26 @@ def test_refresh_uses_latest_sdp_when_due_unless_hung_up(tmp_path):
 
 
 def test_media_server_and_target_wait_for_pending_refresh(tmp_path):
-    harness = SessionTimerTransfer(tmp_path, policies.plays_music)
-    harness.react("moh", 180)
+    harness = SessionTimerTransfer(tmp_path, policies.transfer_music)
+    harness.respond("moh", 180)
     assert harness.asked_after(45) == ["INVITE"]
-    harness.react("moh"), harness.react("103")
+    harness.respond("moh"), harness.respond("103")
     for name in ("102", "moh", "103"):
         assert media_of(harness.carrier.last("INVITE").body) == media_of(SDP_BY_PARTY[name])
-        harness.react("carrier")
+        harness.respond("carrier")
 
 
 def test_replacement_worker_repeats_invite_with_original_sdp(tmp_path):
-    harness = SessionTimerTransfer(tmp_path, policies.cancels)
-    carrier, called = harness.carrier, harness.third.last("INVITE")
+    harness = SessionTimerTransfer(tmp_path, policies.transfer_cancel_on_leave)
+    carrier, called = harness.carrier, harness.target.last("INVITE")
     lines = f"{SDP}|{TIMER}"
-    harness.send(carrier, carrier.in_dialog("INVITE", headers=lines, body=elsewhere("carrier")))
-    harness.react("102")
+    harness.send(
+        carrier, carrier.in_dialog("INVITE", headers=lines, body=sdp_with_new_port("carrier"))
+    )
+    harness.respond("102")
     harness.world.start_worker()
-    harness.look()
-    assert {one.body for one in harness.third.received if one.is_request} == {called.body}
+    harness.sweep_three_times()
+    assert {one.body for one in harness.target.received if one.is_request} == {called.body}
 
 
 def refreshes(harness: SessionTimerTransfer, *names: str) -> None:
@@ -169,7 +171,7 @@ def refreshes(harness: SessionTimerTransfer, *names: str) -> None:
     heard = [[message.body for message in phone.received if message.body][-1] for phone in phones]
     assert harness.asked_after(45) == ["INVITE"]
     for name, phone, text in zip(names, phones, heard, strict=True):
-        assert (harness.wanted(name), phone.last("INVITE").body) == (["INVITE"], text)
+        assert (harness.pending_methods(name), phone.last("INVITE").body) == (["INVITE"], text)
         harness.accept(name, SDP_BY_PARTY[name])
 
 
@@ -186,8 +188,10 @@ def joined(directory, renegotiate: bool = False, has_relay: bool = False) -> Ses
 
     harness = SessionTimerTransfer(directory, policy, has_relay)
     harness.accept("103", SDP_BY_PARTY["103"])
-    while able := [name for name in harness.phones if name != "moh" and harness.wanted(name)]:
-        harness.react(able[0]), harness.turn()
+    while able := [
+        name for name in harness.phones if name != "moh" and harness.pending_methods(name)
+    ]:
+        harness.respond(able[0]), harness.advance()
     return harness
 
 
@@ -196,9 +200,11 @@ def joined(directory, renegotiate: bool = False, has_relay: bool = False) -> Ses
 def test_refresh_of_bridged_leg_without_update_repeats_last_sdp(tmp_path, renegotiate, has_relay):
     harness = joined(tmp_path, renegotiate, has_relay)
     refreshes(harness, "carrier", "103")
-    offer = harness.carrier.in_dialog("INVITE", headers=f"{SDP}|{TIMER}", body=elsewhere("carrier"))
+    offer = harness.carrier.in_dialog(
+        "INVITE", headers=f"{SDP}|{TIMER}", body=sdp_with_new_port("carrier")
+    )
     harness.send(harness.carrier, offer)
-    harness.accept("103", elsewhere("103"))
+    harness.accept("103", sdp_with_new_port("103"))
     harness.send(harness.carrier, harness.carrier.ack(harness.carrier.final_response()))
     refreshes(harness, "carrier", "103")
 
@@ -207,9 +213,9 @@ def test_refresh_does_not_undo_next_transfer(tmp_path):
     harness = joined(tmp_path)
     assert harness.asked_after(42) == []
     harness.send(
-        harness.third, harness.third.in_dialog("REFER", headers="Refer-To: <sip:101@example.com>")
+        harness.target, harness.target.in_dialog("REFER", headers="Refer-To: <sip:101@example.com>")
     )
-    harness.turn(), harness.react("101")
+    harness.advance(), harness.respond("101")
     offer = harness.carrier.last("INVITE")
     harness.asked_after(3)
     assert harness.carrier.last("INVITE").data == offer.data
@@ -219,7 +225,7 @@ def test_refresh_of_parked_call_without_update_repeats_last_sdp(tmp_path):
     async def policy(request) -> None:
         if not request.in_dialog:
             request.stand_between()
-        await policies.parks(request)
+        await policies.parking_slots(request)
 
     harness = Harness(tmp_path, "101", policy=policies.with_registrar(policy))
     Harness.last, phone = None, harness.phones["101"]
@@ -236,9 +242,9 @@ def test_refresh_of_parked_call_without_update_repeats_last_sdp(tmp_path):
 
 
 def test_491_to_refresh_of_held_party_does_not_delay_transfer(tmp_path):
-    harness = SessionTimerTransfer(tmp_path, policies.holds)
-    harness.react("carrier")
+    harness = SessionTimerTransfer(tmp_path, policies.transfer_on_hold)
+    harness.respond("carrier")
     assert harness.asked_after(45) == ["INVITE"]
-    harness.react("carrier", 491)
-    harness.answer(harness.third, SDP_BY_PARTY["103"])
+    harness.respond("carrier", 491)
+    harness.answer(harness.target, SDP_BY_PARTY["103"])
     assert media_of(harness.carrier.last("INVITE").body) == media_of(SDP_BY_PARTY["103"])

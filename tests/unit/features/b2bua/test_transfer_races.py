@@ -4,7 +4,13 @@ import pytest
 
 from proxy.sip.message import Message, parse
 from tests.support.b2bua.attended_transfer import AttendedTransfer, AutoAnswerTransfer
-from tests.support.b2bua.blind_transfer import ASKS, CARRIER, THIRD, build_sdp, media_of
+from tests.support.b2bua.blind_transfer import (
+    CARRIER_SDP,
+    RENEGOTIATING_POLICY,
+    TARGET_SDP,
+    build_sdp,
+    media_of,
+)
 from tests.support.b2bua.dialog_sweep import NotifyingSweep
 from tests.support.b2bua.transferor_phone import SDP
 from tests.support.calls.flow import Flow
@@ -17,13 +23,13 @@ from tests.support.calls.flow import Flow
 def test_hangup_at_any_step_leaves_no_orphaned_leg(tmp_path, who, live, steps):
     """The outcome is two bridged legs, no call, or the original call."""
     harness = AutoAnswerTransfer(tmp_path)
-    harness.go_on(steps)
+    harness.respond_to_pending(steps)
     leaver = getattr(harness, who)
-    is_busy = leaver is harness.third and not steps
+    is_busy = leaver is harness.target and not steps
     harness.send(leaver, leaver.reply(486, "INVITE") if is_busy else leaver.in_dialog("BYE"))
     for _ in range(2):
-        harness.go_on(9, leaver)
-        harness.turn(40)
+        harness.respond_to_pending(9, leaver)
+        harness.advance(40)
     assert harness.world.dialog_table.count_early_and_active() == (0, int(live[steps]))
 
 
@@ -31,46 +37,48 @@ class InboundAttendedTransfer(AttendedTransfer):
     """An attended transfer whose consultation call was placed by the transfer target."""
 
     def consult(self, **options: str) -> Message:
-        third, line, contact = self.third, self.line, options.pop("contact")
-        self.send(third, third.request("INVITE", line.contact, headers=SDP, body=THIRD, cseq="50"))
+        third, line, contact = self.target, self.line, options.pop("contact")
+        self.send(
+            third, third.request("INVITE", line.contact, headers=SDP, body=TARGET_SDP, cseq="50")
+        )
         self.send(line, line.reply(200, "INVITE", SDP, contact=contact, body=build_sdp(5002)))
         self.send(third, third.ack(third.final_response()))
         return third.final_response()
 
 
 def test_target_that_placed_consultation_call_gets_ack_with_right_cseq(tmp_path):
-    harness = InboundAttendedTransfer(tmp_path, policy=ASKS)
-    harness.answer(harness.third, THIRD)
-    harness.answer(harness.carrier, CARRIER)
-    message, ack = (harness.third.last(method) for method in ("INVITE", "ACK"))
-    assert (ack.cseq, media_of(ack.body)) == (message.cseq, media_of(CARRIER))
+    harness = InboundAttendedTransfer(tmp_path, policy=RENEGOTIATING_POLICY)
+    harness.answer(harness.target, TARGET_SDP)
+    harness.answer(harness.carrier, CARRIER_SDP)
+    message, ack = (harness.target.last(method) for method in ("INVITE", "ACK"))
+    assert (ack.cseq, media_of(ack.body)) == (message.cseq, media_of(CARRIER_SDP))
 
 
 def test_transferor_is_notified_of_target_timeout(tmp_path):
     harness = AttendedTransfer(tmp_path)
-    harness.hand_out(harness.world.wait(32))
-    assert b" 408 " in harness.second.last("NOTIFY").body
+    harness.deliver(harness.world.wait(32))
+    assert b" 408 " in harness.transferor.last("NOTIFY").body
 
 
 def test_target_asked_for_offer_gets_ack_from_replacement_worker(tmp_path):
     """The first worker crashes before it learns that the transferee has rejected the offer."""
     harness = AttendedTransfer(tmp_path)
-    harness.answer(harness.third, THIRD)
+    harness.answer(harness.target, TARGET_SDP)
     harness.world.worker.hand_over_to_call_id_owner = lambda *told: True
     harness.answer(harness.carrier, status=488)
     harness.world.start_worker()
-    harness.turn(3)
+    harness.advance(3)
     NotifyingSweep(harness.world.bridge_manager).process_due_dialogs()
-    harness.turn()
-    message, ack = (harness.third.last(method) for method in ("INVITE", "ACK"))
+    harness.advance()
+    message, ack = (harness.target.last(method) for method in ("INVITE", "ACK"))
     assert (ack.cseq, b"a=inactive" in ack.body) == (message.cseq, True)
 
 
 @pytest.mark.parametrize("is_elsewhere", [False, True])
 def test_bridged_response_after_crash_goes_via_worker_of_requester(tmp_path, is_elsewhere):
     harness = AttendedTransfer(tmp_path)
-    harness.go_on(9)
-    third, carrier, brought = harness.third, harness.carrier, []
+    harness.respond_to_pending(9)
+    third, carrier, brought = harness.target, harness.carrier, []
     harness.send(third, third.in_dialog("INFO", cseq="7"))
     harness.world.start_worker()
     harness.world.worker.hand_over_to_call_id_owner = lambda *what: (
@@ -99,7 +107,7 @@ def test_bridged_request_uses_listener_known_to_its_receiver(tmp_path, requester
     for _ in range(3):
         assert flow.run([f"dialog {requester} INFO"])[-1].endswith(ours[other])
         message = parse(phone.history[-1])
-        flow.run(["forget", f"reply {other} 200 INFO"])
+        flow.run(["crash", f"reply {other} 200 INFO"])
         answer = phone.received[-1]
         assert (answer.status, answer.cseq, answer.to_tag) == (200, message.cseq, message.to_tag)
 
@@ -107,9 +115,9 @@ def test_bridged_request_uses_listener_known_to_its_receiver(tmp_path, requester
 def test_offerless_reinvite_is_retried_after_491(tmp_path):
     """RFC 3261 §14.1."""
     harness = AttendedTransfer(tmp_path)
-    first = harness.third.last("INVITE")
-    harness.answer(harness.third, status=491)
-    harness.turn(2)
-    assert harness.third.last("INVITE").cseq == first.cseq + 1
-    harness.answer(harness.third, THIRD)
-    assert media_of(harness.carrier.last("INVITE").body) == media_of(THIRD)
+    first = harness.target.last("INVITE")
+    harness.answer(harness.target, status=491)
+    harness.advance(2)
+    assert harness.target.last("INVITE").cseq == first.cseq + 1
+    harness.answer(harness.target, TARGET_SDP)
+    assert media_of(harness.carrier.last("INVITE").body) == media_of(TARGET_SDP)

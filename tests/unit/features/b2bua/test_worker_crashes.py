@@ -28,9 +28,9 @@ def test_half_bridged_calls_are_completed_by_replacement_worker(tmp_path, monkey
     ring(harness, "carrier", "102")
     answer(harness, "carrier", "102")
     harness.send(second, second.in_dialog("REFER", headers="Refer-To: <sip:103@example.com>"))
-    harness.turn(1)
+    harness.advance(1)
     harness.send(third, third.reply(200, "INVITE", headers=SDP, body="offer"))
-    harness.turn(1)
+    harness.advance(1)
 
     def revise(transfer: Transfer, change) -> bool:
         dialog = transfer.load_dialog()
@@ -47,8 +47,8 @@ def test_half_bridged_calls_are_completed_by_replacement_worker(tmp_path, monkey
     harness.world.bridge_manager.in_dialog_sender.run_pending_dialog_actions(
         transferred_call_key(harness)
     )
-    harness.hand_out(harness.world.collect())
-    harness.turn(3)
+    harness.deliver(harness.world.collect())
+    harness.advance(3)
     heard = {message.data: message.method for message in third.received if message.is_request}
     assert list(heard.values()) == ["INVITE", "ACK"]
     assert third.received[-1].body == b"answer"
@@ -75,17 +75,17 @@ def test_target_gets_offer_despite_crash_while_building_it(tmp_path, monkeypatch
             harness.world.bridge_manager.in_dialog_sender.run_pending_dialog_actions(
                 transferred_call_key(harness)
             )
-            harness.turn()
+            harness.advance()
             harness.send(first, first.reply(200, "INVITE", headers=SDP, body=OFFER_SDP))
         else:
             harness.send(first, first.request("INVITE", second.aor, headers=SDP, body=OFFER_SDP))
             harness.send(second, second.reply(200, "INVITE", headers=SDP, body="answer"))
             harness.send(first, first.ack(first.final_response()))
             harness.send(second, second.in_dialog("REFER", headers=f"Refer-To: <{third.aor}>"))
-        harness.turn()
+        harness.advance()
     harness.world.start_worker()
     harness.world.bridge_manager.in_dialog_sender.run_pending_dialog_actions(
         transferred_call_key(harness)
     )
-    harness.turn(1)
+    harness.advance(1)
     assert media_of(third.last("INVITE").body) == media_of(OFFER_SDP)

@@ -34,7 +34,7 @@ def harness(tmp_path):
         for user in made.phones:
             if watcher != user:
                 assert made.subscribe(watcher, user).status == 200
-    made.turn(1)
+    made.advance(1)
     assert blf_states(made) == DARK
     return made
 
@@ -58,7 +58,7 @@ def hang_up(harness, one, other):
     one, other = harness.phones[one], harness.phones[other]
     harness.send(one, one.in_dialog("BYE"))
     harness.send(other, other.reply(200, "BYE"))
-    harness.turn(1)
+    harness.advance(1)
 
 
 def test_blf_follows_call_from_ringing_to_end(harness):
@@ -66,7 +66,7 @@ def test_blf_follows_call_from_ringing_to_end(harness):
     assert active_blf_states(harness) == {"101": "confirmed", "102": "early"}
     answer(harness, "101", "102")
     callee = harness.phones["102"]
-    harness.send(callee, callee.register("0")), harness.turn(1)
+    harness.send(callee, callee.register("0")), harness.advance(1)
     assert active_blf_states(harness) == {"101": "confirmed", "102": "confirmed"}, (
         "although the callee has unregistered"
     )
@@ -85,12 +85,12 @@ def test_blf_shows_busy_when_one_of_two_phones_answers(harness, contact):
     harness.send(caller, caller.request("INVITE", "sip:102@example.com"))
     for phone in (desk, mobile):
         harness.send(phone, phone.reply(180, "INVITE", tag=phone.at.host.decode()))
-    harness.turn(1)
+    harness.advance(1)
     assert caller.blf_states["102"] == "early"
     harness.send(mobile, mobile.reply(200, "INVITE", tag="192.0.2.77", contact=contact))
     harness.send(desk, desk.reply(200, "CANCEL"))
     harness.send(desk, desk.reply(487, "INVITE", tag="192.0.2.2"))
-    harness.turn(1)
+    harness.advance(1)
     assert caller.blf_states["102"] == "confirmed"
 
 
@@ -153,7 +153,7 @@ def test_reloaded_calls_are_tracked_and_only_watched_ones_are_pinged(tmp_path):
     for key, payload in harness.world.dialog_table.scan(0, 9)[0]:
         harness.notifier.on_call_change(calls.update_call(key, payload), harness.world.now)
     harness.notifier.probe_watched_calls()
-    harness.turn(0.2)
+    harness.advance(0.2)
     assert harness.phones["103"].blf_states == {"102": "confirmed"}
     last = [harness.phones[name].received[-1].method for name in ("102", "104")]
     assert last == ["OPTIONS", "ACK"]
@@ -165,13 +165,13 @@ def test_notify_follows_route_set_of_subscription(harness):
     del harness.phones["103"].subscriptions["102"]
     answer = harness.subscribe("103", "102", call_id="far", headers=f"Record-Route: {route}")
     assert b", ".join(answer.named(b"Record-Route")) == route.encode()
-    harness.turn(1)
+    harness.advance(1)
     told = proxy.last("NOTIFY")
     assert (told.call_id, told.request_uri) == (b"far", b"sip:103@192.0.2.3:5060")
     assert told.named(b"Route") == [route.encode()]
     assert (told.from_uri, told.to_uri) == (b"sip:102@example.com", b"sip:103@example.com")
     harness.subscribe("103", "102", 600)  # a refresh does not change the route set (RFC 3261 §12.2)
-    harness.turn(1)
+    harness.advance(1)
     told = proxy.last("NOTIFY")
     assert told.named(b"Subscription-State") == [b"active;expires=600"]
     assert told.named(b"Route") == [route.encode()]
@@ -182,7 +182,7 @@ def test_refresh_without_contact_keeps_remote_target(harness):
     watcher.contact = "sip:103@10.0.0.3"
     for expires, contact in ((900, watcher.contact), (600, "")):
         harness.subscribe("103", "102", expires, contact=contact)
-        harness.turn(1)
+        harness.advance(1)
         told = watcher.last("NOTIFY")
         assert told.named(b"Subscription-State") == [b"active;expires=%d" % expires]
         assert told.request_uri == b"sip:103@10.0.0.3"
@@ -195,20 +195,20 @@ def test_notifies_are_limited_to_one_per_second_and_last_state_is_sent(harness):
         ring(harness, "101", "102", seconds=0.1)
         caller, callee = harness.phones["101"], harness.phones["102"]
         harness.send(callee, callee.reply(486, "INVITE"))
-        harness.turn(0.1)
+        harness.advance(0.1)
     assert len(watcher.notified) - before == 2, "one NOTIFY per watched user"
-    harness.turn(1)
+    harness.advance(1)
     assert len(watcher.notified) - before == 4
     assert active_blf_states(harness) == {}
     assert caller.blf_states["102"] == "terminated"
 
 
 def test_rate_limit_interval_starts_at_last_notify(harness):
-    harness.turn(1)
+    harness.advance(1)
     ring(harness, "101", "102", seconds=0.8)
     callee = harness.phones["102"]
     harness.send(callee, callee.reply(486, "INVITE"))
-    harness.turn(0.5)
+    harness.advance(0.5)
     assert active_blf_states(harness) == {}
 
 
@@ -260,7 +260,7 @@ def test_group_call_shows_ringing_on_blf_of_each_member(tmp_path):
     harness.send(caller, caller.request("INVITE", "sip:group@example.com"))
     for phone in rung:
         harness.send(phone, phone.reply(180, "INVITE"))
-    harness.turn(1)
+    harness.advance(1)
     assert caller.blf_states == dict.fromkeys(("102", "103", "104"), "early")
 
 
@@ -272,7 +272,7 @@ def test_refresh_triggers_full_state_notify(harness):
     assert (answer.status, answer.named(b"Expires")) == (200, [b"600"])
     assert harness.subscribe("103", "101", expires=99_999).named(b"Expires") == [b"3600"]
     before += 1
-    harness.turn(1)
+    harness.advance(1)
     assert len(watcher.notified) == before + 1
     assert watcher.notified[-1].named(b"Subscription-State") == [b"active;expires=600"]
     assert b"<state>early</state>" in watcher.notified[-1].body
@@ -285,10 +285,10 @@ def test_final_notify_is_sent_once(harness, by):
         harness.notifier._get_expiry_cutoffs = lambda wall: BindingExpiryCutoffs(2, wall, 60, 0)
     if by == "watcher":
         assert harness.subscribe("103", "102", expires=0).status == 200
-        harness.turn(1)
+        harness.advance(1)
     else:
         harness.subscribe("103", "102", expires=5)
-        harness.turn(6)
+        harness.advance(6)
     assert watcher.blf_states["102"] == "off"
     told = watcher.notified[-1]
     assert told.named(b"Subscription-State") == [b"terminated;reason=timeout"]
@@ -306,12 +306,12 @@ def test_notify_timeout_or_481_ends_subscription(harness, status, goes_on):
     watcher = harness.phones["103"]
     watcher.status = status
     ring(harness, "101", "102")
-    harness.turn(35)
+    harness.advance(35)
     watcher.status = 200
     before = len(watcher.received)
     callee = harness.phones["102"]
     harness.send(callee, callee.reply(486, "INVITE"))
-    harness.turn(1)
+    harness.advance(1)
     assert (len(watcher.received) > before) == goes_on
     assert harness.subscribe("103", "102").status == (200 if goes_on else 481)
     told = [
@@ -330,27 +330,27 @@ def test_subscription_ends_early_if_first_notify_gets_no_response(harness):
     harness.phones["victim"] = victim
     for user in ("101", "102"):
         harness.subscribe("103", user, contact="sip:v@192.0.2.99", call_id=f"forged{user}", to="")
-    harness.turn(12)
+    harness.advance(12)
     assert len(victim.received) <= 10
     before = len(victim.received)
     ring(harness, "101", "102")
-    harness.turn(40)
+    harness.advance(40)
     assert len(victim.received) == before
 
 
 @pytest.mark.parametrize("status", [200, 500])
 def test_notify_waits_for_response_to_previous_one(harness, status):
     watcher = harness.phones["103"]
-    harness.turn(3)
+    harness.advance(3)
     watcher.status = 0
     ring(harness, "101", "102")
     answer(harness, "101", "102")
     hang_up(harness, "101", "102")
     told = {(each.from_uri, each.cseq) for each in watcher.received if each.method == "NOTIFY"}
     assert len(told) == 4, "two initial NOTIFYs, and the first change for each subscription"
-    harness.turn(9)  # a watcher that has responded before gets a longer timeout
+    harness.advance(9)  # a watcher that has responded before gets a longer timeout
     watcher.status = status
-    harness.turn(5)
+    harness.advance(5)
     assert {each.cseq for each in watcher.notified[-2:]} == {watcher.notified[-1].cseq}
     assert watcher.blf_states == {"101": "terminated", "102": "terminated"}
 
@@ -369,7 +369,7 @@ def test_in_dialog_subscribe_with_wrong_tag_gets_481(harness):
     assert (
         harness.send(eve, eve.request("SUBSCRIBE", uri, headers=lines, **forged))[-1].status == 481
     )
-    harness.turn(1)
+    harness.advance(1)
     assert harness.phones["103"].blf_states["102"] == "terminated"
 
 
@@ -386,7 +386,7 @@ def test_restarted_phone_replaces_its_old_subscription(tmp_path):
         at = f"sip:101@192.0.2.1:{port}"
         assert harness.subscribe("101", "102", call_id=call_id, contact=at).status == 200
         del harness.phones["101"].subscriptions["102"]
-    harness.turn(1)
+    harness.advance(1)
     ring(harness, "102", "101")
     told = [each.call_id for each in harness.phones["101"].notified]
     assert told == [b"w2", b"w2"]
@@ -404,7 +404,7 @@ def test_one_phone_may_hold_several_subscriptions_to_one_user(tmp_path):
         names = {"from": f"<sip:{line}@example.com>;tag=w", "call_id": f"w{number}"}
         assert harness.subscribe("101", "102", event=event, **names).status == 200
         del harness.phones["101"].subscriptions["102"]
-    harness.turn(1)
+    harness.advance(1)
     told = {
         message.call_id for message in harness.phones["101"].received if message.method == "NOTIFY"
     }
@@ -419,7 +419,7 @@ def test_watchers_per_user_are_limited(tmp_path):
         watcher = {"call_id": f"w{number}", "contact": f"sip:w{number}@192.0.2.1"}
         assert harness.subscribe("101", "102", **watcher).status == 200
         del harness.phones["101"].subscriptions["102"]
-    harness.turn(1)
+    harness.advance(1)
     assert len(harness.phones["101"].notified) == MAX_BLF_WATCHERS_PER_USER
     refused = harness.subscribe("101", "102", call_id="one-more", contact="sip:w@192.0.2.1")
     assert (refused.status, refused.named(b"Retry-After")) == (503, [b"60"])
@@ -473,7 +473,7 @@ def test_anonymous_caller_is_shown_as_busy(known):
     known.world.worker.registrar.save(parse(called.register()), called.at, b"", 1_700_000_000_000)
     lines = f"{identity}|{line}"
     known.send(caller, caller.request("INVITE", uri, headers=lines, **nobody))
-    known.turn(1)
+    known.advance(1)
     assert known.phones["102"].blf_states == {"101": "confirmed"}
 
 
@@ -482,7 +482,7 @@ def test_presence_states(tmp_path):
     harness = Harness(tmp_path, "101", "102")
     watcher, callee = harness.phones.values()
     harness.subscribe("101", "102", event="presence;id=1", to="<sip:102@example.com:5060>")
-    harness.turn(1)
+    harness.advance(1)
     assert b' entity="sip:102@example.com:5060"' in watcher.last("NOTIFY").body
     assert watcher.blf_states == {"102": "open"}
     assert watcher.last("NOTIFY").named(b"Content-Type") == [b"application/pidf+xml"]
@@ -494,10 +494,10 @@ def test_presence_states(tmp_path):
     hang_up(harness, "101", "102")
     assert watcher.blf_states == {"102": "open"}
     harness.send(callee, callee.register(expires="0"))
-    harness.turn(1)
+    harness.advance(1)
     assert watcher.blf_states == {"102": "closed"}
     harness.send(callee, callee.register())
-    harness.turn(1)
+    harness.advance(1)
     assert watcher.blf_states == {"102": "open"}
 
 
@@ -507,33 +507,33 @@ def test_restarted_notifier_corrects_blf_within_a_minute(harness):
     callee = harness.phones["102"]
     harness.send(callee, callee.reply(486, "INVITE"))
     harness.start_notifier()
-    harness.turn(1)
+    harness.advance(1)
     assert active_blf_states(harness) == {}
     told = len(harness.phones["103"].notified)
-    harness.turn(60)
+    harness.advance(60)
     assert len(harness.phones["103"].notified) == told
 
 
 def test_notifier_that_missed_changes_rechecks_known_users_immediately(harness):
     harness.world.wait(70)
     ring(harness, "101", "102", 0)
-    harness.turn(1)
+    harness.advance(1)
     harness.send(harness.phones["102"], harness.phones["102"].reply(486, "INVITE"))
     harness.reader.skip_to_ring_head()
     for user in (b"101", b"102"):
         harness.notifier.on_watched_user_found_by_scan(
             user + b"@example.com", harness.world.now, harness.world.worker.wall
         )
-    harness.turn(1)
+    harness.advance(1)
     assert active_blf_states(harness) == {}
 
 
 def test_one_recently_notified_watcher_triggers_resend(harness):
     harness.world.wait(70)
-    harness.subscribe("103", "102"), harness.turn(1.5)
+    harness.subscribe("103", "102"), harness.advance(1.5)
     told = len(harness.phones["103"].notified)
     harness.notifier.resend_recent_notifies(harness.world.now, include_older=False)
-    harness.turn()
+    harness.advance()
     assert len(harness.phones["103"].notified) == told + 1
 
 
@@ -548,7 +548,7 @@ def test_node_with_slow_clock_starts_at_cseq_1(tmp_path):
 def test_presence_subscription_coexists_with_blf(harness):
     del harness.phones["103"].subscriptions["102"]
     harness.subscribe("103", "102", event="presence", call_id="another")
-    harness.turn(1)
+    harness.advance(1)
     assert harness.phones["103"].blf_states["102"] == "open"
 
 
@@ -578,7 +578,7 @@ def test_subscription_made_while_notifier_is_down_is_notified_on_restart(harness
     harness.world.wait(5)
     harness.reader.skip_to_ring_head()
     harness.start_notifier()
-    harness.turn(1)
+    harness.advance(1)
     assert harness.phones["103"].last("NOTIFY").call_id == b"meanwhile"
 
 
@@ -588,7 +588,7 @@ def test_at_watcher_limit_refresh_succeeds_and_unsubscribe_frees_slot(harness, m
     # the record is kept
     harness.notifier._get_expiry_cutoffs = lambda wall: BindingExpiryCutoffs(2, wall, 60, 0)
     assert harness.subscribe("103", "102", expires=0).status == 200
-    harness.turn(1)
+    harness.advance(1)
     found = []
     for number in range(2):
         harness.phones["103"].subscriptions.pop("102", None)
@@ -624,23 +624,23 @@ def test_subscription_records_the_notifying_node(harness):
 @pytest.mark.parametrize("later", [0, 55])
 def test_notify_lost_in_worker_crash_is_resent(harness, later):
     """The crash may come late, while the worker is still retransmitting or has it queued."""
-    harness.works = False
+    harness.is_worker_running = False
     # the NOTIFY is handed to a worker and lost
     harness.notifier._send_notification = lambda notice: True
     ring(harness, "101", "102")
-    harness.turn(later)
+    harness.advance(later)
     assert active_blf_states(harness) == {}
-    harness.works, harness.notifier._send_notification = True, harness.send_notify
+    harness.is_worker_running, harness.notifier._send_notification = True, harness.send_notify
     harness.notifier.resend_recent_notifies(harness.world.now, include_older=False)
-    harness.turn(1)
+    harness.advance(1)
     assert active_blf_states(harness) == {"101": "confirmed", "102": "early"}
 
 
 def test_expired_subscription_gets_final_notify_as_another_starts(harness):
     harness.subscribe("103", "102", expires=1)
-    harness.hand_out(harness.world.wait(2))  # before the notifier's next iteration
+    harness.deliver(harness.world.wait(2))  # before the notifier's next iteration
     harness.subscribe("101", "102")
-    harness.turn(1)
+    harness.advance(1)
     assert harness.phones["103"].blf_states["102"] == "off"
 
 
@@ -652,7 +652,7 @@ def test_accounts_at_subscription_limit_are_listed(harness, monkeypatch):
     ]
     subscriptions = harness.world.worker.dialog_tracker.subscriptions
     harness.notifier._get_expiry_cutoffs = lambda wall: BindingExpiryCutoffs(2, wall, 60, 0)
-    harness.subscribe("103", "102", expires=0), harness.turn(1)
+    harness.subscribe("103", "102", expires=0), harness.advance(1)
     assert sorted(harness.notifier.watchers_at_subscription_limit()) == [
         b"101@example.com",
         b"102@example.com",
@@ -662,21 +662,21 @@ def test_accounts_at_subscription_limit_are_listed(harness, monkeypatch):
         assert subscriptions.save_subscription(
             b"103@example.com", watcher, harness.world.worker.wall_ms
         )
-    harness.turn(1)
+    harness.advance(1)
     assert harness.notifier.watchers_at_subscription_limit() == []
 
 
 def test_full_worker_inbox_loses_no_notify(harness):
-    harness.works = False
+    harness.is_worker_running = False
     ring(harness, "101", "102")
-    harness.works = True
-    harness.turn(0.2)
+    harness.is_worker_running = True
+    harness.advance(0.2)
     assert active_blf_states(harness) == {"101": "confirmed", "102": "early"}
-    harness.works = False
+    harness.is_worker_running = False
     harness.subscribe("103", "102", expires=0)
-    harness.turn(1)
-    harness.works = True
-    harness.turn(0.2)
+    harness.advance(1)
+    harness.is_worker_running = True
+    harness.advance(0.2)
     assert harness.phones["103"].blf_states["102"] == "off"
 
 
@@ -686,19 +686,19 @@ def test_node_sends_pending_notifies_after_failover(harness):
     assert active_blf_states(harness) == {}
     harness.is_active = True
     harness.notifier.resend_recent_notifies(harness.world.now, include_older=True)
-    harness.turn(1)
+    harness.advance(1)
     assert active_blf_states(harness) == {"101": "confirmed", "102": "early"}
-    harness.turn(70)
+    harness.advance(70)
     told = {name: len(phone.notified) for name, phone in harness.phones.items()}
     # Old NOTIFYs count as delivered. A full resend notifies each watcher once, spread over time.
     for everything, seconds, news in ((False, 61, 0), (True, 1, 0), (True, 61, 2)):
         harness.notifier.resend_recent_notifies(harness.world.now, everything)
-        harness.turn(seconds)
+        harness.advance(seconds)
         again = {name: len(phone.notified) - told[name] for name, phone in harness.phones.items()}
         assert again == dict.fromkeys(harness.phones, news)
     harness.start_notifier()
     told = {name: len(phone.notified) for name, phone in harness.phones.items()}
-    harness.turn(10)
+    harness.advance(10)
     again = {name: len(phone.notified) - told[name] for name, phone in harness.phones.items()}
     assert again == {"101": 0, "102": 0, "103": 0}, "a restarted process delays its NOTIFYs"
 
@@ -709,7 +709,7 @@ def test_no_state_remains_for_unwatched_user(tmp_path, acts):
     harness = Harness(tmp_path, "101", "102")
     harness.is_active = acts
     harness.subscribe("101", "102", expires=1)
-    harness.turn(70)
+    harness.advance(70)
     assert (len(harness.phones["101"].notified), harness.world.subscription_table.count) == (
         2 * acts,
         0,
@@ -735,10 +735,10 @@ def test_call_whose_bye_was_lost_with_its_node_is_cleared_by_ping(harness, calle
         "a ringing call is shown, because it can be picked up"
     )
     harness.notifier.probe_watched_calls()
-    harness.works = False
-    harness.turn(0.1)
-    harness.works = True
-    harness.turn(0.1)
+    harness.is_worker_running = False
+    harness.advance(0.1)
+    harness.is_worker_running = True
+    harness.advance(0.1)
     for name, status in (("102", 481), ("101", caller_says)):
         phone = harness.phones[name]
         assert phone.last("OPTIONS").to_tag
@@ -751,7 +751,7 @@ def test_call_whose_bye_was_lost_with_its_node_is_cleared_by_ping(harness, calle
     ringing = harness.phones["101"]
     harness.send(ringing, ringing.reply(200, "CANCEL"))
     harness.send(ringing, ringing.reply(487, "INVITE"))
-    harness.turn(1)
+    harness.advance(1)
     assert set(active_blf_states(harness)) == set(left)
 
 
@@ -804,12 +804,12 @@ def test_blf_follows_the_phone_that_actually_rings(tmp_path):
     caller, callee = harness.phones["101"], harness.phones["103"]
     harness.send(caller, caller.request("INVITE", "sip:200@example.com"))
     harness.send(callee, callee.reply(180, "INVITE"))
-    harness.turn(1)
+    harness.advance(1)
     assert caller.blf_states == {"102": "terminated", "103": "early"}
     harness.send(callee, callee.reply(486, "INVITE"))
     harness.send(caller, caller.request("INVITE", "sip:102@example.com"))
     harness.send(callee, callee.reply(200, "INVITE", contact="sip:mailbox@192.0.2.3"))
-    harness.turn(1)
+    harness.advance(1)
     assert caller.blf_states == {"102": "terminated", "103": "terminated"}
 
 
@@ -824,15 +824,15 @@ def test_blf_follows_new_user_of_a_hot_desk(tmp_path):
     before = {"to": "<sip:102@example.com>", "call_id": "before"}
     for data in (desk.register(**before), desk.register(), desk.register("0", **before)):
         assert harness.send(desk, data)[-1].status == 200
-        harness.turn(1)
+        harness.advance(1)
     harness.send(caller, caller.request("INVITE", "sip:200@example.com"))
     harness.send(desk, desk.reply(180, "INVITE"))
-    harness.turn(1)
+    harness.advance(1)
     assert caller.blf_states == {"102": "terminated", "103": "early"}
     answer(harness, "101", "103")
     # a node has failed, and this call's BYE may have been lost
     harness.notifier.probe_watched_calls()
-    harness.turn(0.1)
+    harness.advance(0.1)
     assert desk.last("OPTIONS").to_tag
 
 
@@ -864,7 +864,7 @@ def rings(harness, *names):
     for name in names:
         phone = harness.phones[name]
         harness.send(phone, phone.reply(180, "INVITE"))
-    harness.turn(1)
+    harness.advance(1)
 
 
 def test_declining_user_is_idle_while_others_ring(group):
@@ -873,10 +873,10 @@ def test_declining_user_is_idle_while_others_ring(group):
     rings(group, "102", "103")
     assert caller.blf_states == {"102": "early", "103": "early"}
     group.send(declines, declines.reply(486, "INVITE"))
-    group.turn(1)
+    group.advance(1)
     assert caller.blf_states == {"102": "terminated", "103": "early"}
     group.send(other, other.reply(200, "INVITE"))
-    group.turn(1)
+    group.advance(1)
     assert caller.blf_states == {"102": "terminated", "103": "confirmed"}
 
 
@@ -889,13 +889,13 @@ def test_first_user_of_serial_fork_is_idle_while_next_rings(group, how):
     if how == "declines":
         group.send(first, first.reply(486, "INVITE"))
     else:
-        group.turn(5)
+        group.advance(5)
     if how == "is given up":
         group.send(first, first.reply(200, "CANCEL"))
         group.send(first, first.reply(487, "INVITE"))
     rings(group, "103")
     if how == "is silent to the CANCEL":
-        group.turn(33)
+        group.advance(33)
     assert caller.blf_states == {"102": "terminated", "103": "early"}
 
 
@@ -907,7 +907,7 @@ def test_user_that_declined_can_ring_again(group):
         rings(group, "102")
         assert caller.blf_states["102"] == "early"
         group.send(phone, phone.reply(486, "INVITE"))
-        group.turn(1)
+        group.advance(1)
         assert caller.blf_states["102"] == "terminated"
 
 
@@ -933,14 +933,14 @@ def test_tenants_with_same_numbers_and_private_addresses_stay_separate(tmp_path)
     assert [harness.subscribe("100", "101").status for _ in range(3)] == [200] * 3
     harness.send(caller, caller.request("INVITE", "sip:101@example.net"))
     harness.send(there, there.reply(180, "INVITE"))
-    harness.turn(1)
+    harness.advance(1)
     assert boss.blf_states == {"101": "terminated"}
     harness.send(there, there.reply(200, "INVITE"))
-    harness.turn(1)
+    harness.advance(1)
     assert boss.blf_states == {"101": "terminated"}
     harness.send(boss, boss.request("INVITE", "sip:101@example.com"))
     harness.send(here, here.reply(180, "INVITE"))
-    harness.turn(1)
+    harness.advance(1)
     assert boss.blf_states == {"101": "early"}
 
 
@@ -953,7 +953,7 @@ def test_decline_does_not_affect_other_phone_with_same_private_address(group):
     group.send(caller, caller.request("INVITE", "sip:200@example.com"))
     rings(group, "102", "103")
     group.send(declines, declines.reply(486, "INVITE", tag="another"))
-    group.turn(1)
+    group.advance(1)
     assert caller.blf_states == {"102": "terminated", "103": "early"}
 
 
@@ -980,7 +980,7 @@ def test_call_answered_by_voicemail_leaves_blf_idle(tmp_path):
             if status == 180:
                 harness.send(caller, caller.request("INVITE", f"sip:{number}@example.com"))
             harness.send(callee, callee.reply(status, "INVITE"))
-            harness.turn(1)
+            harness.advance(1)
             assert caller.blf_states[number] == (lamp or shown)
 
 

@@ -122,7 +122,7 @@ def test_blf_always_matches_call_state(tmp_path, seed):
     for watcher in NAMES:
         for user in NAMES:
             assert watcher == user or harness.subscribe(watcher, user).status == 200
-    harness.turn(1)
+    harness.advance(1)
     for _ in range(40):
         is_late = harness.phones["cisco"].status == 0
         # it leaves some NOTIFYs without a response
@@ -142,7 +142,7 @@ def test_blf_always_matches_call_state(tmp_path, seed):
                 talks.append(Talk(harness, talk.refer(chance, to), to))
             elif not is_over(chance):
                 talks.append(talk)
-        harness.turn(5 if is_late else 1.1)
+        harness.advance(5 if is_late else 1.1)
         for name, phone in harness.phones.items():
             if phone.status == 0:  # it gets the remaining updates once it responds
                 continue

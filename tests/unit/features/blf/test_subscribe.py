@@ -55,7 +55,7 @@ def test_watchers_with_same_private_contact_do_not_replace_each_other(harness):
     for name in ("101", "home"):
         private = {"contact": "sip:101@192.168.1.2:5060", "call_id": name}
         assert harness.subscribe(name, "102", **private).status == 200
-    harness.turn(1)
+    harness.advance(1)
     assert (len(harness.phones["101"].notified), len(home.notified)) == (1, 1)
     assert harness.subscribe("101", "102").status == 200, "the first subscription still exists"
 
@@ -67,7 +67,7 @@ def test_notify_is_sent_from_listener_of_subscribe(tmp_path):
     subscribe = phone.request("SUBSCRIBE", "sip:102@example.com", headers="Event: dialog")
     (taken,) = harness.world.deliver(subscribe, phone.at, 1)
     assert taken.header("Contact") == "<sip:102@192.0.2.100:5070>"
-    harness.turn(1)
+    harness.advance(1)
     assert [message.via.port for message in phone.notified] == [5070]
     assert harness.world.count("sipherd:notifies") == 1
 
@@ -136,7 +136,7 @@ def test_watched_domain_comes_from_to_or_else_request_uri(tmp_path):
 
 def test_watcher_over_subscription_limit_gets_503(harness):
     assert harness.subscribe("101", "102").status == 200
-    harness.notifying.set_watchers_at_limit(encode_pairs([(b"", b"101@example.com")]))
+    harness.notify_sender.set_watchers_at_limit(encode_pairs([(b"", b"101@example.com")]))
     answer = harness.subscribe("101", "103")
     assert (answer.status, answer.named(b"Retry-After")) == (503, [b"60"])
     assert harness.subscribe("101", "102").status == 200, (
@@ -146,7 +146,7 @@ def test_watcher_over_subscription_limit_gets_503(harness):
     assert harness.world.count("sipherd:subscriptions_refused") == 1
     (said,) = [each for _, event, each in harness.world.log.events if "rejected" in event]
     assert str(said.pop("reason")) == "the subscriber has reached the limit of 1000 subscriptions"
-    harness.notifying.set_watchers_at_limit(encode_pairs([]))
+    harness.notify_sender.set_watchers_at_limit(encode_pairs([]))
     assert harness.subscribe("101", "103").status == 200, "the watcher is below the limit again"
     who = {"watcher": b"sip:101@example.com", "source": b"192.0.2.1"}
     assert said == {"watched": b"103@example.com", **who}
@@ -169,7 +169,7 @@ def test_notify_uses_current_connection_of_phone(tmp_path):
     flow._world, flow.phones = harness.world, harness.phones
     flow.run(["connect 101", 'request 101 SUBSCRIBE sip:102@example.com headers="Event: dialog"'])
     flow.run(["connect 101", "register 101"])
-    harness.turn(1)
+    harness.advance(1)
     assert phone.blf_states == {"102": "terminated"}
     (watcher,) = harness.world.worker.dialog_tracker.subscriptions.list_subscriptions(
         b"102@example.com"
@@ -198,7 +198,7 @@ def test_notifier_iteration_does_limited_work(harness, monkeypatch):
     harness.world.wait(2), harness.notifier.probe_watched_calls()
     told = len(watcher.notified)
     for number in (1, 2):
-        harness.turn()
+        harness.advance()
         asked = [
             each
             for user in ("102", "103")
@@ -225,7 +225,7 @@ def test_notify_uses_event_id_and_to_uri_of_subscribe(harness):
     """A proxy has rewritten the Request-URI to the user behind that To URI (RFC 6665 §8.2.1)."""
     taken = harness.subscribe("101", "102", event="presence;id=7", to="<sip:boss@example.com>")
     assert taken.named(b"Contact") == [b"<sip:102@192.0.2.100:5060>"]
-    harness.turn(1)
+    harness.advance(1)
     told = harness.phones["101"].last("NOTIFY")
     assert (told.named(b"Event"), told.from_uri) == ([b"presence;id=7"], b"sip:boss@example.com")
 
@@ -246,5 +246,5 @@ def test_registered_user_unknown_to_database_can_be_watched(harness, tmp_path):
     phone, uri = harness.phones["101"], "sip:104@example.com"
     line = credentials(harness.subscribe("101", "104"), "SUBSCRIBE", uri, "101", "secret")
     harness.send(phone, phone.request("SUBSCRIBE", uri, headers=f"Event: dialog|{line}"))
-    harness.hand_out(harness.world.wait(20))
+    harness.deliver(harness.world.wait(20))
     assert [each.status for each in phone.received if each.to_uri == uri.encode()][-1] == 200

@@ -175,7 +175,7 @@ def test_policy_changes_are_stored_in_dialog(tmp_path: Path, change: str, known:
 @pytest.fixture
 def flow(tmp_path: Path) -> Flow:
     made = Flow(tmp_path)
-    made.run(["world dialogs=99 policy=watched"])
+    made.run(["world dialogs=99 policy=with_pings"])
     made.run(["registered alice 192.0.2.1:5060", "registered bob 192.0.2.2:5060"])
     made.run(["invite alice bob", "reply bob 200", "ack alice"])
     return made
@@ -187,7 +187,7 @@ def test_call_end_time_is_that_of_bye_not_its_response(flow: Flow) -> None:
     assert record.ended_ms == record.answered_ms > 0
 
 
-@pytest.mark.parametrize("before", [[], ["forget"]])
+@pytest.mark.parametrize("before", [[], ["crash"]])
 @pytest.mark.parametrize(("side", "other"), [("alice", "bob"), ("bob", "alice")])
 def test_party_responding_from_behind_nat_is_reached_at_source(tmp_path, side, other, before):
     """This applies to a 180 and to the 200 for an UPDATE, even if the Contact looks public."""
@@ -212,16 +212,16 @@ def test_party_responding_from_behind_nat_is_reached_at_source(tmp_path, side, o
 
 
 def test_response_from_other_port_after_crash_keeps_contact_as_target(flow: Flow) -> None:
-    flow.run(["dialog alice UPDATE", "forget"])
+    flow.run(["dialog alice UPDATE", "crash"])
     flow.run(["reply bob 200 UPDATE contact=sip:new@192.0.2.2:5060 source=192.0.2.2:5070"])
     assert records(flow.world.dialog_table)[0].callees[0].real_address == b""
 
 
 def test_redirect_after_crash_neither_answers_nor_refreshes_target(flow: Flow) -> None:
     away = "contact=sip:away@192.0.2.9"
-    flow.run(["dialog alice UPDATE", "forget", f"reply bob 302 UPDATE {away}"])
+    flow.run(["dialog alice UPDATE", "crash", f"reply bob 302 UPDATE {away}"])
     assert records(flow.world.dialog_table)[0].callees[0].contact == b"sip:bob@192.0.2.2:5060"
-    flow.run(["invite alice bob call_id=x", "forget", f"reply bob 300 {away}"])
+    flow.run(["invite alice bob call_id=x", "crash", f"reply bob 300 {away}"])
     (failed,) = [record for record in records(flow.world.dialog_table) if record.call_id == b"x"]
     assert (failed.end_reason_text, failed.end_code, failed.answered_ms) == ("Failed", 300, 0)
 
@@ -253,7 +253,7 @@ def test_rejected_request_in_early_dialog_does_not_end_call(tmp_path: Path) -> N
 @pytest.mark.parametrize(("side", "other"), [("alice", "bob"), ("bob", "alice")])
 def test_response_after_pings_and_crash_has_original_cseq(flow, side, other):
     flow.run([f"dialog {side} INFO cseq=25", "wait 30", "sweep", f"dialog {side} INFO"])
-    flow.run(["forget", f"reply {other} 200 INFO"])
+    flow.run(["crash", f"reply {other} 200 INFO"])
     assert (flow.phones[other].last("INFO").cseq, flow.phones[side].received[-1].cseq) == (27, 26)
 
 
@@ -291,7 +291,7 @@ def test_authenticated_call_keeps_ping_flags_of_policy(tmp_path: Path) -> None:
 def test_reason_phrase_is_truncated_also_after_crash(tmp_path: Path) -> None:
     flow = Flow(tmp_path)
     flow.run(["world dialogs=99", "phone alice 192.0.2.1:5060", "registered bob 192.0.2.2:5060"])
-    flow.run(["invite alice bob", "forget", "reply bob 100"])
+    flow.run(["invite alice bob", "crash", "reply bob 100"])
     assert flow.run(["calls"])[0] == "alice-1 UNCONFIRMED"
     flow.run([f'reply bob 486 swap="Answer -> {"x" * 2 * MAX_CDR_FIELD_BYTES}"'])
     assert records(flow.world.dialog_table)[0].rejection_phrase == b"x" * MAX_CDR_FIELD_BYTES
@@ -355,7 +355,7 @@ def test_reconnected_party_gets_bye_over_new_connection(tmp_path, side):
 
 def test_both_answered_forks_get_bye_but_only_acked_ones_are_pinged(tmp_path):
     flow = Flow(tmp_path)
-    flow.run(["world dialogs=99 policy=watched", "registered alice 192.0.2.1:5060"])
+    flow.run(["world dialogs=99 policy=with_pings", "registered alice 192.0.2.1:5060"])
     flow.run(["registered bob 192.0.2.2:5060", "registered desk 192.0.2.3:5060 user=bob"])
     flow.run(["invite alice bob", "reply bob 200", "reply desk 200", "ack alice tag=bob"])
     assert sent_by(flow, "wait 30") == ["alice <- OPTIONS", "bob <- OPTIONS"]
@@ -483,7 +483,7 @@ def test_liveness_check_pings_the_callee_that_answered(tmp_path: Path) -> None:
     A call without an ACK ends regardless of the ping results.
     """
     flow = Flow(tmp_path)
-    flow.run(["world dialogs=99 policy=watched", "registered alice 192.0.2.1:5060"])
+    flow.run(["world dialogs=99 policy=with_pings", "registered alice 192.0.2.1:5060"])
     flow.run(["registered bob 192.0.2.2:5060", "registered desk 192.0.2.3:5060 user=bob"])
     flow.run(["invite alice bob", "reply bob 180", "reply desk 180"])
     ((key, _),) = flow.world.dialog_table.scan(0, 99)[0]
@@ -509,7 +509,7 @@ def test_party_without_stored_contact_gets_no_bye(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize(
-    ("anycast", "is_heard", "rings_on"),
+    ("anycast", "is_heard", "ring_on_after_6xx"),
     [(False, False, False), (True, True, False), (True, False, True)],
 )
 def test_branch_without_local_response_may_ring_for_another_node(
@@ -533,7 +533,7 @@ def test_ack_for_failure_does_not_confirm_early_dialog(tmp_path: Path) -> None:
     """The ACK has the tag of an early dialog and matches no transaction."""
     flow = Flow(tmp_path)
     flow.run(["world dialogs=99", "phone alice 192.0.2.1:5060", "registered bob 192.0.2.2:5060"])
-    flow.run(["invite alice bob", "reply bob 180", "forget"])
+    flow.run(["invite alice bob", "reply bob 180", "crash"])
     alice = flow.phones["alice"]
     flow.deliver(alice, alice.ack(parse(flow.phones["bob"].reply(486, "INVITE"))))
     assert flow.run(["calls"])[0] == "alice-1 EARLY | bob EARLY"

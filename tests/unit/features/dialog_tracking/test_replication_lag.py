@@ -34,7 +34,7 @@ class Nodes:
         flow.run(RINGING)
         self.ringing = self.rows()
         flow.run(["reply bob 200", "ack alice"])
-        self.answer = flow.phones["bob"].sent_before("200")
+        self.answer = flow.phones["bob"].last_sent("200")
         self.up = self.rows()
 
     def rows(self) -> list[tuple[bytes, bytes]]:
@@ -42,8 +42,8 @@ class Nodes:
 
     def move(self, known: list[tuple[bytes, bytes]], node: int = 2) -> None:
         """Switch to `node`, whose dialog table then contains the records in `known`."""
-        self.flow.known_elsewhere = known
-        self.flow.run(["elsewhere"])
+        self.flow.replicated_dialogs = known
+        self.flow.run(["failover"])
         tracker = self.flow.world.worker.dialog_tracker
         assert tracker is not None
         tracker.store.rules = DialogTrackingSettings(node=node, replicated=True)
@@ -126,7 +126,7 @@ def test_2xx_replicated_after_bye_does_not_revive_call(nodes):
 def test_bye_overtakes_ack(nodes):
     nodes.move(nodes.ringing, 1)
     nodes.flow.run(["bye alice", "reply bob 200 BYE"])
-    nodes.flow.run(["again alice ACK"])
+    nodes.flow.run(["retransmit alice ACK"])
     assert [call.state for call in nodes.calls()] == [DialogState.DELETED]
     nodes.replicate_call()
     assert [call.state for call in nodes.calls()] == [DialogState.DELETED]
@@ -151,7 +151,7 @@ def test_2xx_retransmitted_after_bye_does_not_revive_call(nodes):
     nodes.move(nodes.ringing, 1)
     nodes.flow.run(["bye alice", "reply bob 200 BYE"])
     assert nodes.flow.deliver(nodes.flow.phones["bob"], nodes.answer)
-    nodes.flow.run(["again alice ACK"])
+    nodes.flow.run(["retransmit alice ACK"])
     (call,) = nodes.calls()
     assert (call.state, call.end_reason_text) == (DialogState.DELETED, "Downstream BYE")
     assert call.answered_ms
@@ -160,7 +160,7 @@ def test_2xx_retransmitted_after_bye_does_not_revive_call(nodes):
 def unheard(directory: Path, *steps: str, answer: str = "") -> Flow:
     """Set up a call that Bob has answered while the other node knows only the INVITE."""
     flow = Flow(directory)
-    flow.run([*RINGING[:3], *steps, "shared", f"reply bob 200 {answer}"])
+    flow.run([*RINGING[:3], *steps, "replicate", f"reply bob 200 {answer}"])
     return flow
 
 
@@ -197,13 +197,13 @@ BEHIND = (
 def test_ack_recreates_callee_leg_as_2xx_would(tmp_path, steps, answer):
     flow = unheard(tmp_path, *steps, answer=answer)
     known = callees(flow)
-    flow.run(["elsewhere", "ack alice"])
+    flow.run(["failover", "ack alice"])
     assert callees(flow) == known
     assert "x CONFIRMED | bob CONFIRMED" in flow.run(["calls"])
 
 
 def test_second_call_with_same_key_is_matched_among_routes_after_crash(tmp_path):
-    flow = unheard(tmp_path, NAMED, "reply bob 200 tag=first", NAMED, "forget", answer=BEHIND)
+    flow = unheard(tmp_path, NAMED, "reply bob 200 tag=first", NAMED, "crash", answer=BEHIND)
     assert [leg[0] for leg in callees(flow)] == [b"first", b"bob"]
     assert "x CONFIRMED_NA | bob CONFIRMED_NA" in flow.run(["calls"])
 
@@ -212,20 +212,20 @@ def test_second_call_with_same_key_is_matched_among_routes_after_crash(tmp_path)
 def test_ack_adds_callee_leg_only_below_leg_limit(tmp_path, ringing):
     rings = [f"reply bob 180 tag=t{number}" for number in range(ringing)]
     flow = unheard(tmp_path, NAMED, *rings, answer="tag=last")
-    assert flow.run(["elsewhere", "ack alice"])
+    assert flow.run(["failover", "ack alice"])
     tags = [*(b"t%d" % number for number in range(ringing)), b"last"]
     assert [leg[0] for leg in callees(flow)] == tags[:MAX_DIALOG_LEGS]
 
 
 def test_bye_from_callee_creates_leg_without_contact_or_route(tmp_path):
     flow = unheard(tmp_path, NAMED)
-    assert flow.run(["elsewhere", "bye bob"])[0].startswith("alice <- BYE")
+    assert flow.run(["failover", "bye bob"])[0].startswith("alice <- BYE")
     assert [leg[:3] for leg in callees(flow)] == [(b"bob", b"", b"")]
 
 
 def test_other_requests_do_not_imply_call_was_answered(tmp_path):
     flow = unheard(tmp_path, NAMED)
-    flow.run(["ack alice", "elsewhere", "dialog alice INFO", "dialog bob UPDATE"])
+    flow.run(["ack alice", "failover", "dialog alice INFO", "dialog bob UPDATE"])
     assert callees(flow) == []
-    flow.run(["end x", "sweep", "again alice ACK"])
+    flow.run(["end x", "sweep", "retransmit alice ACK"])
     assert callees(flow) == [], "an ACK in an ended call does not imply an answer either"

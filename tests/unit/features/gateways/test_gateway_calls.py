@@ -16,15 +16,15 @@ from tests.support.calls.bench import with_policy
 from tests.support.features.gateway_calls import (
     POLICY,
     TRUNK,
-    answered,
+    answered_call,
     call,
     callee_sends,
     calls_on,
     challenge,
     digest_params,
-    made,
     requests,
     responses,
+    trunk_kit,
 )
 from workers.clusterer.gateway_quotas import NEVER_EXPIRES, OTHER_NODES_PLACEHOLDER_NODE_ID
 from workers.testing import fake_worker
@@ -38,7 +38,7 @@ CALLERS = ("alice@example.com", "bob@example.com", "eve@example.com", "eve@examp
 
 @pytest.fixture
 def kit(tmp_path: Path) -> PolicyKit:
-    return made(tmp_path)
+    return trunk_kit(tmp_path)
 
 
 def trunk(
@@ -90,8 +90,8 @@ def test_first_and_tenth_credential_rejection_are_logged(kit: PolicyKit) -> None
 @pytest.mark.parametrize("status", [200, 488])
 def test_caller_and_policy_get_response_to_authenticated_retry(tmp_path: Path, status: int) -> None:
     told = "request.log('heard', status=(await request.relay()).status)"
-    kit = made(tmp_path, POLICY.replace("request.relay()", told))
-    (info,) = kit.follow_up(answered(kit), "INFO")
+    kit = trunk_kit(tmp_path, POLICY.replace("request.relay()", told))
+    (info,) = kit.follow_up(answered_call(kit), "INFO")
     (again,) = kit.answer(info, 407, headers=challenge())
     assert [sent_message.message.status for sent_message in kit.answer(again, status)] == [status]
     assert [fields["status"] for *_, fields in kit.world.log.events] == [status]

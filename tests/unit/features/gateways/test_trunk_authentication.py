@@ -19,15 +19,15 @@ from proxy.gateways.sources import GatewaySourceIndex
 from proxy.sip.patching import build_response
 from tests.support.features.gateway_calls import (
     POLICY,
-    answered,
+    answered_call,
     call,
     callee_sends,
     calls_on,
     challenge,
     digest_params,
-    made,
     requests,
     responses,
+    trunk_kit,
 )
 from workers.testing import policy_kit
 from workers.testing.fake_worker import Sent, address
@@ -49,7 +49,7 @@ async def on_request(request):
 
 @pytest.fixture
 def kit(tmp_path: Path) -> PolicyKit:
-    return made(tmp_path)
+    return trunk_kit(tmp_path)
 
 
 # -- Initial requests -----------------------------------------------------------------------------
@@ -159,7 +159,7 @@ def test_challenge_is_forwarded_if_gateway_has_no_credentials(kit: PolicyKit) ->
 
 
 def test_plain_relay_does_not_use_gateway_credentials(tmp_path: Path) -> None:
-    kit = made(tmp_path, "async def on_request(request):\n    request.relay()\n")
+    kit = trunk_kit(tmp_path, "async def on_request(request):\n    request.relay()\n")
     (invite,) = requests(kit.request("INVITE", "sip:+4930@192.0.2.50"))
     (refusal,) = responses(kit.answer(invite, 407, headers=challenge()))
     assert refusal.message.status == 407
@@ -169,7 +169,7 @@ def test_untracked_call_keeps_its_cseq_when_resent(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(policy_kit, "DIALOG_CAPACITY", 4)
-    kit = made(tmp_path)
+    kit = trunk_kit(tmp_path)
     first = call(kit)
     while not kit.count("sipherd:dialogs_untracked"):
         first = call(kit)
@@ -187,7 +187,7 @@ def test_untracked_call_keeps_its_cseq_when_resent(
 
 
 def test_challenged_bye_is_authenticated_and_ends_call(kit: PolicyKit) -> None:
-    (bye,) = kit.follow_up(answered(kit), "BYE")
+    (bye,) = kit.follow_up(answered_call(kit), "BYE")
     assert calls_on(kit, "north") == 1
     (again,) = kit.answer(bye, 407, headers=challenge())
     assert again.message.cseq == bye.message.cseq + 1
@@ -199,7 +199,7 @@ def test_challenged_bye_is_authenticated_and_ends_call(kit: PolicyKit) -> None:
 
 
 def test_requests_after_authenticated_reinvite_use_shifted_cseq(kit: PolicyKit) -> None:
-    answer = answered(kit)
+    answer = answered_call(kit)
     (invite,) = requests(kit.follow_up(answer, "INVITE"))
     number = invite.message.cseq
     (again,) = requests(kit.answer(invite, 407, headers=challenge()))
@@ -215,7 +215,7 @@ def test_requests_after_authenticated_reinvite_use_shifted_cseq(kit: PolicyKit) 
 
 
 def test_rejected_bye_credentials_yield_500_and_end_call(kit: PolicyKit) -> None:
-    (bye,) = kit.follow_up(answered(kit), "BYE")
+    (bye,) = kit.follow_up(answered_call(kit), "BYE")
     (again,) = kit.answer(bye, 407, headers=challenge())
     (over,) = kit.answer(again, 407, headers=challenge("n2"))
     assert over.message.status == 500
@@ -265,8 +265,8 @@ def test_credentials_go_only_to_their_gateway_when_policy_retargets(
     tmp_path: Path, elsewhere: str, user: bytes | None
 ) -> None:
     """The policy retargets an in-dialog request after the gateway has rejected it."""
-    kit = made(tmp_path, INSISTENT.format(elsewhere))
-    (bye,) = kit.follow_up(answered(kit), "BYE")
+    kit = trunk_kit(tmp_path, INSISTENT.format(elsewhere))
+    (bye,) = kit.follow_up(answered_call(kit), "BYE")
     (moved,) = kit.answer(bye, 403)
     assert moved.to.host == elsewhere.encode()
     (sent,) = kit.answer(moved, 407, headers=challenge())
@@ -279,8 +279,8 @@ def test_credentials_go_only_to_their_gateway_when_policy_retargets(
 def test_per_target_headers_are_kept_in_authenticated_retry(tmp_path: Path) -> None:
     marked = 'there = target_for(request.uri.raw); request.add_header("X", "1", there)'
     policy = POLICY.replace("request.relay()", f"{marked}; request.relay([there])")
-    kit = made(tmp_path, f"from proxy.registrar.lookup import target_for{policy}")
-    (info,) = kit.follow_up(answered(kit), "INFO")
+    kit = trunk_kit(tmp_path, f"from proxy.registrar.lookup import target_for{policy}")
+    (info,) = kit.follow_up(answered_call(kit), "INFO")
     (again,) = kit.answer(info, 407, headers=challenge())
     assert (again.header("X"), digest_params(again)[b"username"]) == ("1", b"Us")
 
@@ -298,7 +298,7 @@ def test_listener_selects_between_two_accounts_at_one_address(kit: PolicyKit) ->
 
 
 def test_dialog_identifies_gateway_despite_others_at_same_address(kit: PolicyKit) -> None:
-    answer = answered(kit)
+    answer = answered_call(kit)
     other = Gateway(GatewayEntry("other", "sip:192.0.2.50", username="them"), 0)
     sources = kit.world.worker.features[Gateways].sources = GatewaySourceIndex()
     sources.set_addresses(other, (address("192.0.2.50:5060"),))
@@ -316,10 +316,10 @@ def test_dialog_identifies_gateway_despite_others_at_same_address(kit: PolicyKit
     ],
 )
 def test_intermediate_hop_added_by_policy_gets_no_credentials(tmp_path: Path, astray: str) -> None:
-    kit = made(tmp_path, INSISTENT.replace('[target_for(b"sip:other@{}")]', astray))
+    kit = trunk_kit(tmp_path, INSISTENT.replace('[target_for(b"sip:other@{}")]', astray))
     kit.register("sip:eve@example.com", "sip:+4930@192.0.2.50", source="192.0.2.70:5060")
     kit.register("sip:zoe@example.com", "sip:+4930@192.0.2.50", path="<sip:192.0.2.70;lr>")
-    (bye,) = kit.follow_up(answered(kit), "BYE")
+    (bye,) = kit.follow_up(answered_call(kit), "BYE")
     (moved,) = kit.answer(bye, 403)
     assert (moved.to.host, moved.message.request_uri) == (b"192.0.2.70", bye.message.request_uri)
     (over,) = kit.answer(moved, 407, headers=challenge())
@@ -327,7 +327,7 @@ def test_intermediate_hop_added_by_policy_gets_no_credentials(tmp_path: Path, as
 
 
 def test_route_injected_by_caller_gets_no_credentials(kit: PolicyKit) -> None:
-    answer = answered(kit)
+    answer = answered_call(kit)
     line = b"Record-Route: "
     longer = answer.data.replace(line, line + b"<sip:192.0.2.70;lr>\r\n" + line, 1)
     (bye,) = kit.follow_up(Sent(answer.at, longer, answer.to, answer.listener), "BYE")
@@ -338,7 +338,7 @@ def test_route_injected_by_caller_gets_no_credentials(kit: PolicyKit) -> None:
 
 def test_repeated_credential_rejection_yields_500_but_is_logged_once(kit: PolicyKit) -> None:
     for _ in range(2):
-        (bye,) = kit.follow_up(answered(kit), "BYE")
+        (bye,) = kit.follow_up(answered_call(kit), "BYE")
         (again,) = kit.answer(bye, 407, headers=challenge())
         (over,) = kit.answer(again, 407, headers=challenge("n2"))
         assert (over.message.status, over.header("Proxy-Authenticate")) == (500, None)
@@ -346,7 +346,7 @@ def test_repeated_credential_rejection_yields_500_but_is_logged_once(kit: Policy
 
 
 def test_locally_generated_bye_is_resent_with_credentials(kit: PolicyKit) -> None:
-    answered(kit)
+    answered_call(kit)
     worker = kit.world.worker
     tracker = worker.dialog_tracker
     assert tracker is not None
@@ -383,7 +383,7 @@ def test_locally_generated_bye_is_resent_with_credentials(kit: PolicyKit) -> Non
 
 
 def test_local_reinvite_gets_its_response_after_auth_int_challenge(kit: PolicyKit) -> None:
-    answered(kit)
+    answered_call(kit)
     # the same client nonce each time
     kit.world.worker.features[Gateways].random_float = lambda: 0.5
     covers = {"Proxy-Authenticate": 'Digest realm="r", nonce="n", qop="auth-int"'}
@@ -402,7 +402,7 @@ def test_local_reinvite_gets_its_response_after_auth_int_challenge(kit: PolicyKi
 
 def test_local_bye_is_not_resent_if_gateway_has_no_credentials(kit: PolicyKit) -> None:
     kit.gateway("north", up=False)
-    answered(kit)
+    answered_call(kit)
     bridge_manager, ((key, _),) = kit.world.bridge_manager, kit.world.dialog_table.scan(0, 1000)[0]
     bridge_manager.end_call(key, EndReason.MI_TERMINATION)
     assert not kit.answer(kit.world.collect()[0], 407, headers=challenge())
@@ -430,7 +430,7 @@ def test_deferred_ack_has_cseq_of_authenticated_invite(kit: PolicyKit) -> None:
     """The transferee is asked for an SDP offer, and the ACK carries the transfer target's
     answer.
     """
-    answered(kit)
+    answered_call(kit)
     bridge_manager = kit.world.bridge_manager
     ((key, _),) = kit.world.dialog_table.scan(0, 1000)[0]
     leaver = CallEndpoint(key, b"", b"callee-5060", True)

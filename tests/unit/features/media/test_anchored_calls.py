@@ -9,23 +9,23 @@ from proxy.features.media.anchoring import MAX_RELAY_ATTEMPTS, MediaAnchor
 from proxy.features.media.relays import RETRANSMIT_INTERVALS_S
 from proxy.limits.bounds import MAX_PENDING_MEDIA_REQUESTS
 from tests.support.features.fake_media_relay import (
-    HELD,
-    Stage,
+    INACTIVE,
+    MediaProxy,
     anchored,
     anchored_b2bua,
     anchoring,
     port_in,
     sdp,
 )
-from tests.support.features.media_call import TYPE, Call
+from tests.support.features.media_call import SDP_CONTENT_TYPE, Call
 
-RELIABLE = f"{TYPE}|Require: 100rel|RSeq: 1"
+RELIABLE = f"{SDP_CONTENT_TYPE}|Require: 100rel|RSeq: 1"
 
 
 @pytest.fixture(params=(anchored, anchored_b2bua))
 def stage(request, tmp_path):
     """Run each test with and without B2BUA mode; the media relay always sees the original tags."""
-    return Stage(tmp_path, request.param)
+    return MediaProxy(tmp_path, request.param)
 
 
 @pytest.fixture
@@ -34,68 +34,73 @@ def call(stage):
 
 
 def test_relay_gets_offer_answer_and_delete(call):
-    assert call.ask(call.alice, "INVITE", sdp(4000), uri=call.bob.aor, outside=True) == 14000
+    assert call.request(call.alice, "INVITE", sdp(4000), uri=call.bob.aor, is_initial=True) == 14000
     assert call.reply(call.bob, 200, "INVITE", sdp(5000)) == 15000
     call.ack()
-    assert call.engine.pop_commands() == ["offer alice2 4000", "answer alice2 bob 5000"]
-    assert len(call.engine.calls) == 1
-    call.ask(call.bob, "BYE")
+    assert call.relay.pop_commands() == ["offer alice2 4000", "answer alice2 bob 5000"]
+    assert len(call.relay.calls) == 1
+    call.request(call.bob, "BYE")
     call.reply(call.alice, 200, "BYE")
     call.sweep()
-    assert call.engine.pop_commands() == ["delete alice2"]
+    assert call.relay.pop_commands() == ["delete alice2"]
     call.sweep(10)
     call.sweep()
-    assert call.engine.pop_commands() == []
-    assert call.stage.world.dialog_table.count == 0
+    assert call.relay.pop_commands() == []
+    assert call.proxy.world.dialog_table.count == 0
 
 
 def test_second_call_with_same_key_is_deleted_by_its_callers_tag(tmp_path):
-    call = Call(stage := Stage(tmp_path))
+    call = Call(stage := MediaProxy(tmp_path))
     call.set_up()
     alice, carol = call.alice, stage.phone("carol", 3)
-    names = {"call_id": alice.call_id, "from": alice.local, "headers": TYPE, "body": sdp(6000)}
+    names = {
+        "call_id": alice.call_id,
+        "from": alice.local,
+        "headers": SDP_CONTENT_TYPE,
+        "body": sdp(6000),
+    }
     stage.send(carol, carol.request("INVITE", call.bob.aor, **names))
     call.reply(call.bob, 486, "INVITE"), call.sweep()
-    assert call.engine.pop_commands() == ["offer alice2 6000", "delete alice2"]
-    assert len(call.engine.calls) == 1, "the first one goes on"
+    assert call.relay.pop_commands() == ["offer alice2 6000", "delete alice2"]
+    assert len(call.relay.calls) == 1, "the first one goes on"
 
 
 def test_retransmitted_2xx_has_same_sdp_from_any_worker(call):
-    call.begin()
-    answer = call.bob.reply(200, "INVITE", headers=TYPE, body=sdp(5000))
-    first = call.stage.send(call.bob, answer)[-1].data
-    assert call.stage.send(call.bob, answer)[-1].data == first
-    call.stage.restart()
-    assert call.stage.send(call.bob, answer)[-1].data == first
-    assert call.engine.pop_commands() == ["offer alice2 4000", "answer alice2 bob 5000"]
+    call.send_invite()
+    answer = call.bob.reply(200, "INVITE", headers=SDP_CONTENT_TYPE, body=sdp(5000))
+    first = call.proxy.send(call.bob, answer)[-1].data
+    assert call.proxy.send(call.bob, answer)[-1].data == first
+    call.proxy.restart()
+    assert call.proxy.send(call.bob, answer)[-1].data == first
+    assert call.relay.pop_commands() == ["offer alice2 4000", "answer alice2 bob 5000"]
 
 
 @pytest.mark.parametrize("status", [300, 488])
 def test_replacement_worker_completes_call_without_seeing_invite(call, status):
-    call.begin()
-    call.stage.restart()
+    call.send_invite()
+    call.proxy.restart()
     assert call.reply(call.bob, 200, "INVITE", sdp(5000)) == 15000
     call.ack()
-    assert call.ask(call.bob, "INVITE", sdp(5002)) == 15002
+    assert call.request(call.bob, "INVITE", sdp(5002)) == 15002
     call.reply(call.alice, 488, "INVITE")
-    assert call.engine.pop_commands() == [
+    assert call.relay.pop_commands() == [
         *("offer alice2 4000", "answer alice2 bob 5000"),
         *("offer bob alice2 5002", "offer bob alice2 5000", "answer bob alice2 4000"),
     ]
-    call.ask(call.bob, "INVITE", sdp(5004))
-    call.stage.restart()
+    call.request(call.bob, "INVITE", sdp(5004))
+    call.proxy.restart()
     assert call.reply(call.alice, status, "INVITE", sdp(4004)) == 4004, "what she could do instead"
-    assert call.engine.pop_commands()[1:] == ["offer bob alice2 5000", "answer bob alice2 4000"]
+    assert call.relay.pop_commands()[1:] == ["offer bob alice2 5000", "answer bob alice2 4000"]
 
 
 @pytest.mark.parametrize("method", ["INVITE", "UPDATE"])
 def test_either_party_may_modify_the_session(call, method):
     call.set_up()
-    assert call.ask(call.alice, method, sdp(4002)) == 14002
+    assert call.request(call.alice, method, sdp(4002)) == 14002
     assert call.reply(call.bob, 200, method, sdp(5000)) == 15000
-    assert call.ask(call.bob, method, sdp(5000, HELD.decode() + "\r\n")) == 15000
+    assert call.request(call.bob, method, sdp(5000, INACTIVE.decode() + "\r\n")) == 15000
     assert call.reply(call.alice, 200, method, sdp(4004)) == 14004
-    assert call.engine.pop_commands() == [
+    assert call.relay.pop_commands() == [
         *("offer alice2 bob 4002", "answer alice2 bob 5000"),
         *("offer bob alice2 5000", "answer bob alice2 4004"),
     ]
@@ -104,107 +109,107 @@ def test_either_party_may_modify_the_session(call, method):
 @pytest.mark.parametrize("status", [300, 491])
 def test_rejected_offer_is_rolled_back(call, status):
     call.set_up()
-    call.ask(call.alice, "INVITE", sdp(4002))
+    call.request(call.alice, "INVITE", sdp(4002))
     call.reply(call.bob, status, "INVITE", sdp(5004))  # SDP in a failure response is not an answer
     undone = ["offer alice2 bob 4000", "answer alice2 bob 5000"]
-    assert call.engine.pop_commands() == ["offer alice2 bob 4002", *undone]
-    call.ask(call.bob, "INVITE", sdp(5002))
+    assert call.relay.pop_commands() == ["offer alice2 bob 4002", *undone]
+    call.request(call.bob, "INVITE", sdp(5002))
     call.reply(call.alice, status, "INVITE")
     undone = ["offer bob alice2 5000", "answer bob alice2 4000"]
-    assert call.engine.pop_commands() == ["offer bob alice2 5002", *undone]
-    call.ask(call.bob, "UPDATE"), call.reply(call.alice, status, "UPDATE")
-    assert call.engine.pop_commands() == [], "there is nothing more to undo"
-    call.ask(call.bob, "INVITE", sdp(5004)), call.reply(call.alice, status, "INVITE")
-    assert call.engine.pop_commands() == ["offer bob alice2 5004", *undone]
+    assert call.relay.pop_commands() == ["offer bob alice2 5002", *undone]
+    call.request(call.bob, "UPDATE"), call.reply(call.alice, status, "UPDATE")
+    assert call.relay.pop_commands() == [], "there is nothing more to undo"
+    call.request(call.bob, "INVITE", sdp(5004)), call.reply(call.alice, status, "INVITE")
+    assert call.relay.pop_commands() == ["offer bob alice2 5004", *undone]
 
 
 @pytest.mark.parametrize("order", [1, -1])
 def test_glare_rolls_back_both_offers(tmp_path, order):
     """Both offers are rejected, and seconds pass before either party retries (RFC 3261 §14.2)."""
-    call = Call(Stage(tmp_path))
+    call = Call(MediaProxy(tmp_path))
     call.set_up()
-    call.ask(call.alice, "INVITE", sdp(4002))
-    call.ask(call.bob, "INVITE", sdp(5002))
-    call.engine.pop_commands()
+    call.request(call.alice, "INVITE", sdp(4002))
+    call.request(call.bob, "INVITE", sdp(5002))
+    call.relay.pop_commands()
     for phone in (call.alice, call.bob)[::order]:
         call.reply(phone, 491, "INVITE")
-    assert call.engine.pop_commands() == ["offer bob alice2 5000", "answer bob alice2 4000"]
+    assert call.relay.pop_commands() == ["offer bob alice2 5000", "answer bob alice2 4000"]
 
 
 @pytest.mark.parametrize("is_restarted", [False, True])
 def test_sdp_in_options_response_is_not_an_answer(call, is_restarted):
     """The 200 to an OPTIONS may also carry SDP (RFC 3261 §11.2)."""
     call.set_up()
-    call.ask(call.alice, "OPTIONS")
+    call.request(call.alice, "OPTIONS")
     if is_restarted:
-        call.stage.restart()
+        call.proxy.restart()
     assert call.reply(call.bob, 200, "OPTIONS", sdp(5002)) == 5002
-    assert call.engine.pop_commands() == []
+    assert call.relay.pop_commands() == []
 
 
 def test_late_offer_is_answered_in_ack(call):
     call.offer = ""
-    call.begin()
+    call.send_invite()
     assert call.reply(call.bob, 200, "INVITE", sdp(5000)) == 15000
     ack = call.alice.ack(call.alice.final_response())
     body = sdp(4000)
     ack = ack.replace(b"Content-Length: 0\r\n\r\n", b"").decode()
-    ack += f"{TYPE}\r\nContent-Length: {len(body)}\r\n\r\n{body}"
+    ack += f"{SDP_CONTENT_TYPE}\r\nContent-Length: {len(body)}\r\n\r\n{body}"
     for _ in range(2):
-        assert call.port(call.stage.send(call.alice, ack.encode()), "ACK") == 14000
+        assert call.forwarded_port(call.proxy.send(call.alice, ack.encode()), "ACK") == 14000
         assert call.bob.last("ACK").from_tag == call.bob.last("INVITE").from_tag
-    assert call.engine.pop_commands() == ["offer bob alice2 5000", "answer bob alice2 4000"]
-    call.ask(call.alice, "INVITE")
+    assert call.relay.pop_commands() == ["offer bob alice2 5000", "answer bob alice2 4000"]
+    call.request(call.alice, "INVITE")
     assert call.reply(call.bob, 200, "INVITE", sdp(5002)) == 15002
-    assert call.engine.pop_commands() == ["offer bob alice2 5002"]
+    assert call.relay.pop_commands() == ["offer bob alice2 5002"]
 
 
 def test_previous_offerer_may_send_offerless_reinvite(call):
     call.set_up()
-    call.ask(call.alice, "INVITE")
+    call.request(call.alice, "INVITE")
     assert call.reply(call.bob, 200, "INVITE", sdp(5002)) == 15002
-    assert call.engine.pop_commands() == ["offer bob alice2 5002"]
+    assert call.relay.pop_commands() == ["offer bob alice2 5002"]
 
 
 def test_answer_in_reliable_183_need_not_be_repeated_in_200(call):
-    call.begin()
+    call.send_invite()
     assert call.reply(call.bob, 183, "INVITE", sdp(5000), headers=RELIABLE) == 15000
     call.alice.enter_dialog(call.alice.received[-1], caller=True)
-    assert call.ask(call.alice, "PRACK", sdp(4002)) == 14002
+    assert call.request(call.alice, "PRACK", sdp(4002)) == 14002
     assert call.reply(call.bob, 200, "PRACK", sdp(5000)) == 15000
     assert call.reply(call.bob, 200, "INVITE") == 0
-    assert call.engine.pop_commands() == [
+    assert call.relay.pop_commands() == [
         *("offer alice2 4000", "answer alice2 bob 5000"),
         *("offer alice2 bob 4002", "answer alice2 bob 5000"),
     ]
 
 
 def test_200_is_not_an_answer_after_early_offer_from_callee(tmp_path):
-    call = Call(Stage(tmp_path))
-    call.begin()
+    call = Call(MediaProxy(tmp_path))
+    call.send_invite()
     call.reply(call.bob, 183, "INVITE", sdp(5000), headers=RELIABLE)
     call.bob.enter_dialog(call.alice.received[-1], caller=False)
     call.bob.peer = call.alice.contact
-    assert call.ask(call.bob, "UPDATE", sdp(5002)) == 15002
-    call.reply(call.alice, 200, "UPDATE", sdp(4000)), call.engine.pop_commands()
+    assert call.request(call.bob, "UPDATE", sdp(5002)) == 15002
+    call.reply(call.alice, 200, "UPDATE", sdp(4000)), call.relay.pop_commands()
     call.reply(call.bob, 200, "INVITE")
-    assert call.engine.pop_commands() == []
+    assert call.relay.pop_commands() == []
 
 
 @pytest.mark.parametrize("is_restarted", [False, True])
 def test_answer_rejected_by_relay_is_forwarded_unchanged(call, is_restarted):
-    call.begin()
+    call.send_invite()
     if is_restarted:
-        call.stage.restart()
-    call.engine.failure = b"Unknown call-id"
+        call.proxy.restart()
+    call.relay.failure = b"Unknown call-id"
     assert call.reply(call.bob, 200, "INVITE", sdp(5000)) == 5000
 
 
 def test_2xx_without_upstream_via_yields_502(tmp_path):
-    call = Call(Stage(tmp_path))
-    call.begin()
-    lines = call.bob.reply(200, "INVITE", headers=TYPE, body=sdp(5000)).split(b"\r\n")
-    call.stage.send(call.bob, b"\r\n".join(lines[:2] + lines[3:]))
+    call = Call(MediaProxy(tmp_path))
+    call.send_invite()
+    lines = call.bob.reply(200, "INVITE", headers=SDP_CONTENT_TYPE, body=sdp(5000)).split(b"\r\n")
+    call.proxy.send(call.bob, b"\r\n".join(lines[:2] + lines[3:]))
     assert call.alice.received[-1].status == 502
 
 
@@ -213,103 +218,103 @@ def test_late_offer_in_reliable_183_is_answered_in_prack(call):
     answer.
     """
     call.offer = ""
-    call.begin()
+    call.send_invite()
     assert call.reply(call.bob, 183, "INVITE", sdp(5000), headers=RELIABLE) == 15000
     call.alice.enter_dialog(call.alice.received[-1], caller=True)
     for _ in range(2):
-        assert call.ask(call.alice, "PRACK", sdp(4000)) == 14000
+        assert call.request(call.alice, "PRACK", sdp(4000)) == 14000
         call.reply(call.bob, 200, "PRACK")
-    assert call.engine.pop_commands() == ["offer bob alice2 5000", "answer bob alice2 4000"]
+    assert call.relay.pop_commands() == ["offer bob alice2 5000", "answer bob alice2 4000"]
 
 
 def test_relay_uses_fork_that_answered_not_last_early_media(call):
-    carol = call.also_rings("carol", 3)
-    call.begin()
+    carol = call.add_fork_target("carol", 3)
+    call.send_invite()
     assert call.reply(call.bob, 183, "INVITE", sdp(5000)) == 15000
     assert call.reply(carol, 183, "INVITE", sdp(6000)) == 16000
     told = ["offer alice2 4000", "answer alice2 bob 5000", "answer alice2 carol 6000"]
-    assert call.engine.pop_commands() == told
+    assert call.relay.pop_commands() == told
     assert call.reply(call.bob, 200, "INVITE") == 0
-    assert call.engine.pop_commands() == ["answer alice2 bob 5000"]
+    assert call.relay.pop_commands() == ["answer alice2 bob 5000"]
 
 
 def test_cancelled_call_is_deleted_from_relay(call):
-    call.begin()
+    call.send_invite()
     call.reply(call.bob, 180, "INVITE")
-    call.stage.send(call.alice, call.alice.cancel())
+    call.proxy.send(call.alice, call.alice.cancel())
     call.reply(call.bob, 487, "INVITE")
     call.sweep()
-    assert call.engine.pop_commands() == ["offer alice2 4000", "delete alice2"]
+    assert call.relay.pop_commands() == ["offer alice2 4000", "delete alice2"]
 
 
 def test_failed_call_without_sdp_leaves_no_state(call):
     call.offer = ""
-    call.begin()
+    call.send_invite()
     call.reply(call.bob, 486, "INVITE")
     for _ in range(3):
         call.sweep(10)
-    assert call.engine.pop_commands() == []
-    assert call.stage.world.dialog_table.count == 0
+    assert call.relay.pop_commands() == []
+    assert call.proxy.world.dialog_table.count == 0
 
 
 def test_cancel_while_waiting_for_relay_forwards_no_invite(call):
-    call.engine.waits = True
-    call.begin()
-    call.stage.send(call.alice, call.alice.cancel())
+    call.relay.defers_responses = True
+    call.send_invite()
+    call.proxy.send(call.alice, call.alice.cancel())
     assert call.alice.received[-1].status == 487
-    call.engine.answer()
-    call.stage.take(call.stage.world.collect())
+    call.relay.respond()
+    call.proxy.deliver(call.proxy.world.collect())
     assert not [one for one in call.bob.received if one.method == "INVITE"]
 
 
 def test_invite_waiting_for_relay_survives_worker_crash(call):
-    call.stage.world.trying_delay_s = 0.2
-    call.stage.restart()
-    call.engine.waits = True
-    call.begin()
-    call.stage.wait(0.3)
+    call.proxy.world.trying_delay_s = 0.2
+    call.proxy.restart()
+    call.relay.defers_responses = True
+    call.send_invite()
+    call.proxy.wait(0.3)
     assert call.alice.received[-1].cseq_method == "REGISTER", "or it would not ask again"
-    call.stage.restart()
-    call.engine.waits = False
-    sent = call.stage.send(call.alice, call.alice.history[-1])
-    assert call.port(sent, "INVITE") == 14000
+    call.proxy.restart()
+    call.relay.defers_responses = False
+    sent = call.proxy.send(call.alice, call.alice.history[-1])
+    assert call.forwarded_port(sent, "INVITE") == 14000
 
 
 def test_100_trying_is_sent_after_relay_responds(call):
-    call.stage.world.trying_delay_s = 0.2
-    call.stage.restart()
-    call.engine.waits = True
-    call.begin()
-    call.stage.wait(0.3)
-    call.engine.answer()
-    call.stage.take(call.stage.world.collect())
+    call.proxy.world.trying_delay_s = 0.2
+    call.proxy.restart()
+    call.relay.defers_responses = True
+    call.send_invite()
+    call.proxy.wait(0.3)
+    call.relay.respond()
+    call.proxy.deliver(call.proxy.world.collect())
     assert port_in(call.bob.last("INVITE")) == 14000
-    call.stage.wait(0.2)
+    call.proxy.wait(0.2)
     assert call.alice.received[-1].status == 100
 
 
 def test_responses_keep_their_order_while_waiting_for_relay(call):
-    call.begin()
-    call.engine.waits = True
+    call.send_invite()
+    call.relay.defers_responses = True
     call.reply(call.bob, 183, "INVITE", sdp(5000))
     call.reply(call.bob, 200, "INVITE")
     assert call.alice.received[-1].status == 100
-    call.engine.answer()
-    call.stage.take(call.stage.world.collect())
+    call.relay.respond()
+    call.proxy.deliver(call.proxy.world.collect())
     assert [one.status for one in call.alice.received[-2:]] == [183, 200]
 
 
 @pytest.mark.parametrize("failure", ["silence", "error"])
 def test_new_call_fails_over_to_next_relay(tmp_path, failure):
-    stage = Stage(tmp_path, engines=2)
+    stage = MediaProxy(tmp_path, relay_count=2)
     call = Call(stage)
-    call.begin()
-    first, second = stage.engines if stage.engines[0].command_log else stage.engines[::-1]
+    call.send_invite()
+    first, second = stage.relays if stage.relays[0].command_log else stage.relays[::-1]
     call.reply(call.bob, 486, "INVITE")
     first.pop_commands()
-    first.silent, first.failure = failure == "silence", b"Ran out of ports"
+    first.is_unresponsive, first.failure = failure == "silence", b"Ran out of ports"
     for _ in range(8):  # until a call is assigned to the first relay
-        call.begin()
+        call.send_invite()
         stage.wait(1)
         call.reply(call.bob, 486, "INVITE")
     assert first.pop_commands()
@@ -320,7 +325,7 @@ def test_new_call_fails_over_to_next_relay(tmp_path, failure):
         == bool(engines.deferred_session_deletes)
         == (failure == "silence")
     )
-    first.silent, first.failure = False, b""
+    first.is_unresponsive, first.failure = False, b""
     engines.tick()
     engines.tick()
     assert not engines.is_relay_down(first.name)
@@ -331,19 +336,19 @@ def test_new_call_fails_over_to_next_relay(tmp_path, failure):
     "answer", [{"sdp": 7}, {"sdp": ["a"]}, {"sdp": sdp(1), "recordings": {"a": 1}}, [], 5, "ok"]
 )
 def test_malformed_relay_result_yields_500(call, answer):
-    call.engine.forced_result = answer
-    call.begin()
+    call.relay.forced_result = answer
+    call.send_invite()
     assert call.alice.received[-1].status == 500
-    assert call.stage.world.count("sipherd:media_errors") == 1
+    assert call.proxy.world.count("sipherd:media_errors") == 1
 
 
 def test_relay_errors_and_timeouts_are_logged(call):
-    call.engine.failure = b"Ran out of ports"
-    call.begin()
-    call.engine.silent = True
-    call.begin(), call.stage.wait(3)
-    engine = {"engine": call.engine.name}
-    assert [event[1:] for event in call.stage.world.log.events if event[1].startswith("media")] == [
+    call.relay.failure = b"Ran out of ports"
+    call.send_invite()
+    call.relay.is_unresponsive = True
+    call.send_invite(), call.proxy.wait(3)
+    engine = {"engine": call.relay.name}
+    assert [event[1:] for event in call.proxy.world.log.events if event[1].startswith("media")] == [
         ("media relay returned an error", engine | {"reason": b"Ran out of ports"}),
         ("media relay is down", engine),
     ]
@@ -354,46 +359,46 @@ def test_relay_errors_and_timeouts_are_logged(call):
 )
 def test_malformed_relay_statistics_do_not_lose_cdr(call, end):
     call.set_up()
-    call.engine.end = end
-    assert "media" not in call.ended()
-    assert not call.engine.calls
+    call.relay.delete_result = end
+    assert "media" not in call.hang_up_and_get_cdr()
+    assert not call.relay.calls
 
 
 def test_only_relay_is_retried_when_slow(call):
-    call.engine.silent = True
-    call.begin()
-    call.stage.wait(1)
-    call.engine.silent = False
-    call.stage.wait(1)
+    call.relay.is_unresponsive = True
+    call.send_invite()
+    call.proxy.wait(1)
+    call.relay.is_unresponsive = False
+    call.proxy.wait(1)
     assert port_in(call.bob.last("INVITE")) == 14000
-    call.stage.world.worker.features[MediaAnchor].relay_client.tick()
-    assert "delete" not in call.engine.command_log[-1]
+    call.proxy.world.worker.features[MediaAnchor].relay_client.tick()
+    assert "delete" not in call.relay.command_log[-1]
 
 
 def test_without_relay_new_call_is_rejected_and_existing_one_survives(call):
     call.set_up()
-    call.engine.silent = True
-    call.ask(call.bob, "INVITE", sdp(5002))
-    call.stage.wait(3)
+    call.relay.is_unresponsive = True
+    call.request(call.bob, "INVITE", sdp(5002))
+    call.proxy.wait(3)
     assert call.bob.received[-1].status == 500
-    assert call.engine.pop_commands() == ["?"] * len(RETRANSMIT_INTERVALS_S) * MAX_RELAY_ATTEMPTS
+    assert call.relay.pop_commands() == ["?"] * len(RETRANSMIT_INTERVALS_S) * MAX_RELAY_ATTEMPTS
     call.alice.received.clear()
-    call.begin()
-    call.stage.wait(3)
+    call.send_invite()
+    call.proxy.wait(3)
     assert call.alice.received[-1].status == 500
-    assert call.stage.world.count("sipherd:media_failures") == 2
-    assert call.stage.world.count("sipherd:refusals_media") == 1
+    assert call.proxy.world.count("sipherd:media_failures") == 2
+    assert call.proxy.world.count("sipherd:refusals_media") == 1
 
 
 def test_pending_relay_commands_are_limited(call):
-    call.engine.silent = True
-    engines = call.stage.world.worker.features[MediaAnchor].relay_client
+    call.relay.is_unresponsive = True
+    engines = call.proxy.world.worker.features[MediaAnchor].relay_client
     answers: list[object] = []
     for _ in range(MAX_PENDING_MEDIA_REQUESTS + 1):
-        engines.send_command(call.engine.name, {"command": "ping"}, answers.append)
+        engines.send_command(call.relay.name, {"command": "ping"}, answers.append)
     assert answers == [None]
-    assert call.stage.world.count("sipherd:media_questions_refused") == 1
-    call.stage.wait(1)
+    assert call.proxy.world.count("sipherd:media_questions_refused") == 1
+    call.proxy.wait(1)
     assert len(answers) == MAX_PENDING_MEDIA_REQUESTS + 1
     assert not engines.pending_commands
 
@@ -401,13 +406,13 @@ def test_pending_relay_commands_are_limited(call):
 @pytest.mark.parametrize(("packets", "silent"), [(120, ["callee"]), (0, ["callee", "caller"])])
 def test_cdr_reports_parties_that_sent_no_rtp(call, packets, silent):
     call.set_up()
-    call.engine.end = {"tags": {"alice2": party(packets), "bob": party(0)}}
-    assert call.ended()["media"] == {
+    call.relay.delete_result = {"tags": {"alice2": party(packets), "bob": party(0)}}
+    assert call.hang_up_and_get_cdr()["media"] == {
         "caller": {"packets": packets},
         "callee": {"packets": 0},
         "silent": silent,
     }
-    assert call.stage.world.count("sipherd:media_one_way") == 1
+    assert call.proxy.world.count("sipherd:media_one_way") == 1
 
 
 def test_cdr_includes_rtcp_loss_and_jitter(call):
@@ -415,22 +420,22 @@ def test_cdr_includes_rtcp_loss_and_jitter(call):
     reported = {"average MOS": {"packet loss": 3, "jitter": 12, "MOS": 41}}
     # bob's phone only rang
     parties = {"alice2": party(100, 20), "carol": party(9), "bob": party(0)}
-    call.engine.end = {"tags": parties, "SSRC": {"7": reported}}
+    call.relay.delete_result = {"tags": parties, "SSRC": {"7": reported}}
     heard = {"lost_percent": 3, "jitter_ms": 12}
-    assert call.ended()["media"] == {
+    assert call.hang_up_and_get_cdr()["media"] == {
         "caller": {"packets": 120, **heard},
         "callee": {"packets": 9, **heard},
     }
 
 
 def test_unanswered_call_is_not_counted_as_one_way_audio(call):
-    call.begin()
-    call.engine.end = {"tags": {"alice2": party(120), "bob": party(0)}}
+    call.send_invite()
+    call.relay.delete_result = {"tags": {"alice2": party(120), "bob": party(0)}}
     call.reply(call.bob, 486, "INVITE")
     call.sweep()
     call.sweep(10)
-    assert call.engine.command_log[-1]
-    assert call.stage.world.count("sipherd:media_one_way") == 0
+    assert call.relay.command_log[-1]
+    assert call.proxy.world.count("sipherd:media_one_way") == 0
 
 
 def party(*streams: int) -> dict:
@@ -440,42 +445,42 @@ def party(*streams: int) -> dict:
 
 
 def test_call_uses_relay_set_chosen_by_policy(tmp_path):
-    stage = Stage(tmp_path, anchoring(engines=2))
+    stage = MediaProxy(tmp_path, anchoring(engines=2))
     engines = stage.world.worker.features[MediaAnchor].relay_client
     engines.set_relays({0: [], 2: list(engines.relays_by_name.values())})
     Call(stage).set_up()
 
 
 def test_cdr_of_recorded_call_lists_its_files(tmp_path):
-    call = Call(Stage(tmp_path, anchoring(record=True)))
+    call = Call(MediaProxy(tmp_path, anchoring(record=True)))
     call.set_up()
-    assert call.engine.commands[0][b"record-call"] == b"yes"
-    assert b"record-call" not in call.engine.commands[1]
-    call.ask(call.alice, "INVITE", sdp(4002))
+    assert call.relay.commands[0][b"record-call"] == b"yes"
+    assert b"record-call" not in call.relay.commands[1]
+    call.request(call.alice, "INVITE", sdp(4002))
     call.reply(call.bob, 200, "INVITE", sdp(5000))
-    call.engine.forced_result = {
+    call.relay.forced_result = {
         "sdp": sdp(15002),
         "recordings": [b"/rec/1.pcap", b"/rec/\xff.pcap"],
     }
-    call.ask(call.bob, "UPDATE", sdp(5002))
-    assert call.ended()["media"]["recording"] == "/rec/1.pcap /rec/\ufffd.pcap"
+    call.request(call.bob, "UPDATE", sdp(5002))
+    assert call.hang_up_and_get_cdr()["media"]["recording"] == "/rec/1.pcap /rec/\ufffd.pcap"
 
 
 def test_networks_and_encryption_need_one_offer_per_branch(tmp_path):
-    call = Call(Stage(tmp_path, anchoring("rtp", "srtp", ("inside", "outside"))))
-    carol = call.also_rings("carol", 3)
-    call.begin()
-    offers = call.engine.commands
+    call = Call(MediaProxy(tmp_path, anchoring("rtp", "srtp", ("inside", "outside"))))
+    carol = call.add_fork_target("carol", 3)
+    call.send_invite()
+    offers = call.relay.commands
     assert [each[b"direction"] for each in offers] == [[b"inside", b"outside"]] * 2
     assert {each[b"transport-protocol"] for each in offers} == {b"RTP/SAVP"}
     branches = {phone.last("INVITE").branch for phone in (call.bob, carol)}
     assert {each[b"via-branch"] for each in offers} == branches
-    call.stage.restart()  # the replacement worker must know which offer is answered
+    call.proxy.restart()  # the replacement worker must know which offer is answered
     for phone, status in ((call.bob, 183), (carol, 200)):
         call.reply(phone, status, "INVITE", sdp(6000))
-        assert call.engine.commands[-1][b"via-branch"] == phone.last("INVITE").branch
-    call.ask(carol, "INVITE", sdp(6002)), call.reply(call.alice, 200, "INVITE", sdp(4002))
-    spoken = [each[b"transport-protocol"] for each in call.engine.commands[-3:]]
+        assert call.relay.commands[-1][b"via-branch"] == phone.last("INVITE").branch
+    call.request(carol, "INVITE", sdp(6002)), call.reply(call.alice, 200, "INVITE", sdp(4002))
+    spoken = [each[b"transport-protocol"] for each in call.relay.commands[-3:]]
     assert spoken == [b"RTP/AVP", b"RTP/AVP", b"RTP/SAVP"], "each side's, whoever asks"
 
 
@@ -493,6 +498,6 @@ def test_invalid_anchor_media_arguments_raise(tmp_path, words):
             anchor_request_media(request, *words)
         request.reply(480)
 
-    call = Call(Stage(tmp_path, policy))
-    call.begin()
+    call = Call(MediaProxy(tmp_path, policy))
+    call.send_invite()
     assert call.alice.received[-1].status == 480

@@ -5,8 +5,8 @@ from __future__ import annotations
 import pytest
 
 from proxy.features.media.anchor_options import anchor_request_media
-from tests.support.calls.policies import parks
-from tests.support.features.fake_media_relay import Stage, anchored, port_in, sdp, transferring
+from tests.support.calls.policies import parking_slots
+from tests.support.features.fake_media_relay import MediaProxy, anchored, port_in, sdp, transferring
 from tests.support.features.media_call import Call
 from workers.control.commands.b2b import B2bEntity, create_originated_call
 
@@ -20,18 +20,18 @@ def test_endpoint_learning_is_off_towards_another_relay(tmp_path, has_relay):
         else:
             call.relay(call.lookup())
 
-    call = Call(stage := Stage(tmp_path, policy))
+    call = Call(stage := MediaProxy(tmp_path, policy))
     carol, bob = stage.phone("carol", 3), call.bob
     call.set_up()
     call.transfer(bob, (carol, 6000))
-    offer = stage.engine.commands[-1]
+    offer = stage.relay.commands[-1]
     assert (offer[b"from-tag"], offer[b"to-tag"]) == (b"bob", b"alice2")
     assert offer.get(b"endpoint-learning") == ([b"off"] if has_relay else None)
 
 
 def test_endpoint_learning_stays_off_in_second_transfer(tmp_path):
     """At the second transfer the transferee is already in a bridged call."""
-    call = Call(stage := Stage(tmp_path, transferring))
+    call = Call(stage := MediaProxy(tmp_path, transferring))
     alice, bob, carol, dave = call.alice, call.bob, stage.phone("carol", 3), stage.phone("dave", 4)
     call.set_up()
     call.transfer(bob, (carol, 6000), (alice, 4000))
@@ -39,7 +39,7 @@ def test_endpoint_learning_stays_off_in_second_transfer(tmp_path):
     stage.wait(0)
     call.reply(dave, 200, "INVITE", sdp(7000))
     stage.wait(0)
-    offer = stage.engine.commands[-1]
+    offer = stage.relay.commands[-1]
     assert (offer[b"to-tag"], offer[b"endpoint-learning"]) == (b"alice2", [b"off"])
 
 
@@ -57,23 +57,23 @@ def test_transferred_browser_gets_webrtc_sdp_for_target(tmp_path, has_relay):
             request.record_route()
             request.relay(request.lookup())
 
-    call = Call(stage := Stage(tmp_path, policy, streams=("ws:192.0.2.100:8080",)))
+    call = Call(stage := MediaProxy(tmp_path, policy, streams=("ws:192.0.2.100:8080",)))
     browser = stage.phone("dave", "192.0.2.4:4000;transport=ws;flow=4")
     alice, carol = call.alice, stage.phone("carol", 3)
-    call.ask(alice, "INVITE", sdp(4000), uri=browser.aor, outside=True)
+    call.request(alice, "INVITE", sdp(4000), uri=browser.aor, is_initial=True)
     call.reply(browser, 200, "INVITE", sdp(7000) + ("" if has_relay else "a=ice-ufrag:x\r\n"))
     call.ack()
     call.transfer(alice)
-    stage.engine.commands.clear()
+    stage.relay.commands.clear()
     call.reply(carol, 200, "INVITE", sdp(6000))
     stage.wait(0)
-    told = [(command[b"command"], command[b"ICE"]) for command in stage.engine.commands]
+    told = [(command[b"command"], command[b"ICE"]) for command in stage.relay.commands]
     both = [(b"answer", b"remove"), (b"offer", b"force")]
     assert told == (both if has_relay else [(b"offer", b"force")])
     call.reply(browser, 200, "INVITE", sdp(7000)), stage.wait(0)
-    stage.engine.commands.clear()
-    call.ask(carol, "INVITE", sdp(6002))
-    assert [command[b"ICE"] for command in stage.engine.commands] == [ice for _, ice in told], (
+    stage.relay.commands.clear()
+    call.request(carol, "INVITE", sdp(6002))
+    assert [command[b"ICE"] for command in stage.relay.commands] == [ice for _, ice in told], (
         "later too"
     )
 
@@ -90,65 +90,65 @@ def test_bridged_sdp_passes_through_relay_of_either_leg(tmp_path, named):
         else:
             await anchored(call)
 
-    call = Call(stage := Stage(tmp_path, policy))
+    call = Call(stage := MediaProxy(tmp_path, policy))
     alice, bob, carol = call.alice, call.bob, stage.phone("carol", 3)
-    call.begin()
+    call.send_invite()
     call.reply(bob, 200, "INVITE", sdp(5000))
     call.ack()
     call.transfer(bob, (carol, 6000), (alice, 4000))
     stage.wait(3)
-    assert call.ask(carol, "INVITE", sdp(6002)) == 16_002
+    assert call.request(carol, "INVITE", sdp(6002)) == 16_002
     assert call.reply(alice, 200, "INVITE", sdp(4002)) == 14_002
-    assert call.ask(alice, "INVITE", sdp(4004)) == 14_004
+    assert call.request(alice, "INVITE", sdp(4004)) == 14_004
 
 
 def test_bridged_sdp_passes_through_both_relays(tmp_path):
     """Each leg keeps its media relay, so each party sees only the address of its own relay."""
-    call = Call(stage := Stage(tmp_path, transferring))
+    call = Call(stage := MediaProxy(tmp_path, transferring))
     alice, bob, carol = call.alice, call.bob, stage.phone("carol", 3)
     call.set_up()
     call.transfer(bob, (carol, 6000), (alice, 4000))
     call.reply(bob, 200, "NOTIFY")
     stage.wait(3)
-    stage.engine.pop_commands()
-    assert call.ask(carol, "INVITE", sdp(6002)) == 26_002
+    stage.relay.pop_commands()
+    assert call.request(carol, "INVITE", sdp(6002)) == 26_002
     assert call.reply(alice, 200, "INVITE", sdp(4002)) == 24_002
-    told = [each.split() for each in stage.engine.pop_commands()]
+    told = [each.split() for each in stage.relay.pop_commands()]
     assert [each[0] for each in told] == ["offer", "offer", "answer", "answer"]
     assert [each[-1] for each in told] == ["6002", "16002", "4002", "14002"]
     assert [each[1:3] for each in told[1:3]] == [["bob", "alice2"]] * 2  # with the tags of that leg
-    assert call.ask(alice, "INVITE", sdp(4004)) == 24_004
-    stage.engine.pop_commands()
+    assert call.request(alice, "INVITE", sdp(4004)) == 24_004
+    stage.relay.pop_commands()
     assert call.reply(carol, 488, "INVITE") == 0
-    undone = {each.rpartition(" ")[0] for each in stage.engine.pop_commands()}
+    undone = {each.rpartition(" ")[0] for each in stage.relay.pop_commands()}
     assert len(undone) == 4, "offer and answer of before, in both calls"
 
 
 @pytest.mark.parametrize("dies", [False, True])
 def test_bridged_previous_offerer_may_send_offerless_reinvite(tmp_path, dies):
     """The SDP in the 200 is a new offer, not an answer to that party's previous offer."""
-    call = Call(stage := Stage(tmp_path, transferring))
+    call = Call(stage := MediaProxy(tmp_path, transferring))
     alice, carol = call.alice, stage.phone("carol", 3)
     call.set_up()
     call.transfer(call.bob, (carol, 6000), (alice, 4000))
-    call.ask(carol, "INVITE", sdp(6002)), call.reply(alice, 200, "INVITE", sdp(4002))
-    stage.engine.pop_commands()
-    assert call.ask(carol, "INVITE") == 0
+    call.request(carol, "INVITE", sdp(6002)), call.reply(alice, 200, "INVITE", sdp(4002))
+    stage.relay.pop_commands()
+    assert call.request(carol, "INVITE") == 0
     if dies:
         stage.restart()
     assert call.reply(alice, 200, "INVITE", sdp(4004)) == 24_004
-    assert call.ask(carol, "ACK", sdp(6004)) == 26_004
-    told = [each.split() for each in stage.engine.pop_commands()]
+    assert call.request(carol, "ACK", sdp(6004)) == 26_004
+    told = [each.split() for each in stage.relay.pop_commands()]
     assert [each[0] for each in told] == ["offer", "offer", "answer", "answer"]
     hers = ("offer", "4004"), ("answer", "16004")
     assert [told[0], told[3]] == [[kind, "alice2", "bob", port] for kind, port in hers]
 
 
 def test_browser_gets_webrtc_answer_from_replacement_worker(tmp_path):
-    call = Call(stage := Stage(tmp_path, streams=("ws:192.0.2.100:8080",)))
+    call = Call(stage := MediaProxy(tmp_path, streams=("ws:192.0.2.100:8080",)))
     call.alice = stage.phone("dave", "192.0.2.4:4000;transport=ws;flow=4")
-    call.begin(), stage.restart(), call.reply(call.bob, 200, "INVITE", sdp(5000))
-    assert stage.engine.commands[-1][b"ICE"] == b"force"
+    call.send_invite(), stage.restart(), call.reply(call.bob, 200, "INVITE", sdp(5000))
+    assert stage.relay.commands[-1][b"ICE"] == b"force"
 
 
 def test_anchored_retriever_is_not_given_port_of_parked_caller(tmp_path):
@@ -158,23 +158,23 @@ def test_anchored_retriever_is_not_given_port_of_parked_caller(tmp_path):
             return
         if request.message.from_uri.startswith(b"sip:bob@") and not request.in_dialog:
             assert anchor_request_media(request)
-        await parks(request)
+        await parking_slots(request)
 
-    call = Call(stage := Stage(tmp_path, policy))
+    call = Call(stage := MediaProxy(tmp_path, policy))
     for phone, port in ((call.alice, 4000), (call.bob, 5000)):
-        call.ask(phone, "INVITE", sdp(port), uri="sip:701@example.com", outside=True)
+        call.request(phone, "INVITE", sdp(port), uri="sip:701@example.com", is_initial=True)
         stage.send(phone, phone.ack(phone.final_response()))
     assert port_in(call.bob.final_response()) == 10_009
     assert call.bob.last("INVITE").body == b"", "his engine makes of his offer what she gets"
 
 
 def test_first_party_of_click_to_dial_is_held_at_its_relay(tmp_path):
-    call = Call(stage := Stage(tmp_path))
+    call = Call(stage := MediaProxy(tmp_path))
     both = [B2bEntity(b"sip:%b@example.com" % name, b"") for name in (b"alice", b"bob")]
     bridge_manager = stage.world.bridge_manager
     bridge_manager.in_dialog_sender.run_pending_dialog_actions(
         create_originated_call(bridge_manager.tracker, *both, {}, (b"one", b"two")).key
     )
-    stage.take(stage.world.collect())
+    stage.deliver(stage.world.collect())
     call.reply(call.alice, 200, "INVITE", sdp(4000)), stage.wait(0)
     assert port_in(call.alice.last("ACK")) == 24_000, "offer and answer have passed it"

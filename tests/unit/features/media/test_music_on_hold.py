@@ -7,24 +7,24 @@ import pytest
 from proxy.features.media.anchor_options import anchor_request_media
 from proxy.features.media.anchoring import MediaAnchor
 from proxy.features.media.music_on_hold import on_play_response, start_music, stop_music
-from tests.support.calls.policies import parks, with_registrar
-from tests.support.features.fake_media_relay import Stage, anchored, port_in, sdp, transferring
+from tests.support.calls.policies import parking_slots, with_registrar
+from tests.support.features.fake_media_relay import MediaProxy, anchored, port_in, sdp, transferring
 from tests.support.features.media_call import Call
 
 SDP = "Content-Type: application/sdp"
 NO_MUSIC = "no music: the engine cannot play it"
 
 
-def stage_with(tmp_path, music: str) -> tuple[Stage, list[object]]:
-    """Return a `Stage` that parks calls, and the list that collects its log warnings."""
-    stage, told = Stage(tmp_path, with_registrar(parks)), []
+def stage_with(tmp_path, music: str) -> tuple[MediaProxy, list[object]]:
+    """Return a `MediaProxy` that parks calls, and the list that collects its log warnings."""
+    stage, told = MediaProxy(tmp_path, with_registrar(parking_slots)), []
     worker = stage.world.worker
     worker.features[MediaAnchor].music_file = music
     worker.log.warning = lambda event, **fields: told.append((event, fields))
     return stage, told
 
 
-def park(stage: Stage, name: str) -> None:
+def park(stage: MediaProxy, name: str) -> None:
     """Call a parking slot from phone `name`, then hang up."""
     caller = stage.phone(name, "198.51.100.7:5060")
     caller.call_id = name
@@ -40,9 +40,9 @@ def park(stage: Stage, name: str) -> None:
 def test_music_starts_once_caller_is_parked(tmp_path):
     stage, warned = stage_with(tmp_path, "/music.wav")
     park(stage, "carrier")
-    kinds = [each.partition(" ")[0] for each in stage.engine.pop_commands()]
+    kinds = [each.partition(" ")[0] for each in stage.relay.pop_commands()]
     assert kinds == ["offer", "answer", "play"]
-    told = next(each for each in stage.engine.commands if each[b"command"] == b"play media")
+    told = next(each for each in stage.relay.commands if each[b"command"] == b"play media")
     assert told[b"file"] == b"/music.wav"
     assert told[b"repeat-times"] > 1_000
     assert warned == []
@@ -59,44 +59,45 @@ def test_music_stops_when_call_is_retrieved(tmp_path):
         stage.wait(0)
     stage.send(carrier, carrier.reply(200, "INVITE", headers=SDP, body=sdp(4_000)))
     stage.wait(1)
-    told = [each for each in stage.engine.pop_commands() if " media " in each]
+    told = [each for each in stage.relay.pop_commands() if " media " in each]
     tag = carrier.final_response("").from_tag.decode()
     assert told == [f"play media {tag}", f"stop media {tag}"]
 
 
 def test_caller_parked_by_transfer_hears_music(tmp_path):
     call = Call(stage := stage_with(tmp_path, "/music.wav")[0])
-    call.begin(), call.reply(call.bob, 200, "INVITE", sdp(5000)), call.ack()
+    call.send_invite(), call.reply(call.bob, 200, "INVITE", sdp(5000)), call.ack()
     stage.send(call.bob, call.bob.in_dialog("REFER", headers="Refer-To: <sip:701@example.com>"))
     stage.wait(0)
     call.reply(call.alice, 200, "INVITE", sdp(4000)), stage.wait(0)
-    assert [each for each in call.engine.pop_commands() if " media " in each][-1].startswith(
-        "play "
-    )
+    assert [each for each in call.relay.pop_commands() if " media " in each][-1].startswith("play ")
 
 
 def test_parked_call_keeps_relay_options_of_policy(tmp_path):
     async def policy(request) -> None:
         anchor_request_media(request, record=True)
-        await parks(request)
+        await parking_slots(request)
 
-    stage = Stage(tmp_path, with_registrar(policy))
+    stage = MediaProxy(tmp_path, with_registrar(policy))
     stage.world.worker.features[MediaAnchor].music_file = "/music.wav"
     park(stage, "carrier")
-    assert stage.engine.commands[0][b"record-call"] == b"yes"
+    assert stage.relay.commands[0][b"record-call"] == b"yes"
 
 
 def test_call_parked_before_music_was_configured_stays_inactive(tmp_path):
     call = Call(stage := stage_with(tmp_path, "")[0])
-    call.ask(call.alice, "INVITE", sdp(4000), uri="sip:701@example.com", outside=True), call.ack()
+    (
+        call.request(call.alice, "INVITE", sdp(4000), uri="sip:701@example.com", is_initial=True),
+        call.ack(),
+    )
     stage.world.worker.features[MediaAnchor].music_file = "/music.wav"
-    call.ask(call.alice, "INVITE", sdp(4002))
+    call.request(call.alice, "INVITE", sdp(4002))
     assert b"a=inactive" in call.alice.final_response().body
 
 
 def test_playback_failure_is_logged_once_per_relay(tmp_path):
     stage, warned = stage_with(tmp_path, "/music.wav")
-    stage.engine.plays = False
+    stage.relay.can_play_media = False
     for name in ("one", "two"):
         park(stage, name)
     on_play_response(
@@ -104,22 +105,22 @@ def test_playback_failure_is_logged_once_per_relay(tmp_path):
         "other",
         {b"result": b"error", b"error-reason": b"none"},
     )
-    engines = stage.engine.name, "other"
+    engines = stage.relay.name, "other"
     assert warned == [(NO_MUSIC, {"engine": engine, "reason": b"none"}) for engine in engines]
 
 
 def test_failed_stop_or_timeout_is_not_logged_as_playback_failure(tmp_path):
-    call = Call(stage := Stage(tmp_path))
+    call = Call(stage := MediaProxy(tmp_path))
     media, call.offer = stage.world.worker.features.get(MediaAnchor), ""
-    media.music_file, stage.engine.plays = "/music.wav", False
-    call.begin()
+    media.music_file, stage.relay.can_play_media = "/music.wav", False
+    call.send_invite()
     for how in (start_music, stop_music):  # the call is not on any relay yet
         how(media, media.worker.dialog_tracker.get_dialog(b"alice-2\0alice2"), b"bob")
     call.reply(call.bob, 200, "INVITE", sdp(5000))
     dialog = media.worker.dialog_tracker.get_dialog(b"alice-2\0alice2")
     stop_music(media, dialog, b"bob")
-    assert stage.engine.pop_commands() == ["offer bob alice2 5000", "stop media bob"]
-    stage.engine.silent = True
+    assert stage.relay.pop_commands() == ["offer bob alice2 5000", "stop media bob"]
+    stage.relay.is_unresponsive = True
     start_music(media, dialog, b"bob"), stage.wait(1)
     warned = [event for level, event, _ in stage.world.log.events if level != "debug"]
     assert warned == ["media relay is down"]
@@ -130,7 +131,7 @@ def test_without_music_parked_caller_is_on_hold(tmp_path):
     caller = stage.phone("carrier", "198.51.100.7:5060")
     stage.send(caller, caller.request("INVITE", "sip:799@example.com", headers=SDP, body=sdp(4)))
     assert b"a=inactive" in caller.final_response("").body
-    assert stage.engine.pop_commands() == []
+    assert stage.relay.pop_commands() == []
 
 
 @pytest.mark.parametrize(
@@ -140,17 +141,17 @@ def test_without_music_parked_caller_is_on_hold(tmp_path):
 def test_transferee_hears_music_from_transferor_bye_until_target_answers(
     tmp_path, music, is_late, tag
 ):
-    call = Call(stage := Stage(tmp_path, transferring))
+    call = Call(stage := MediaProxy(tmp_path, transferring))
     stage.world.worker.features[MediaAnchor].music_file = music
     carol, by = stage.phone("carol", 3), call.alice if tag == "bob" else call.bob
     call.set_up()
     stage.send(by, by.in_dialog("REFER", headers="Refer-To: <sip:carol@example.com>"))
-    steps = [lambda: call.ask(by, "BYE"), lambda: call.reply(carol, 200, "INVITE", sdp(6000))]
+    steps = [lambda: call.request(by, "BYE"), lambda: call.reply(carol, 200, "INVITE", sdp(6000))]
     for step in reversed(steps) if is_late else steps:
         stage.wait(0)
         step()
     stage.wait(0)
-    told = [each for each in call.engine.pop_commands() if " media " in each]
+    told = [each for each in call.relay.pop_commands() if " media " in each]
     assert told == ([f"play media {tag}", f"stop media {tag}"] if tag else [])
 
 
@@ -165,14 +166,14 @@ def test_relay_plays_music_if_media_server_rejects_during_worker_crash(tmp_path,
         if call is not None:
             await anchored(call)
 
-    call = Call(stage := Stage(tmp_path, policy))
+    call = Call(stage := MediaProxy(tmp_path, policy))
     stage.world.worker.features[MediaAnchor].music_file = "/music.wav"
     stage.phone("carol", 3)
     server, bob = stage.phone("moh", 9), call.bob
     call.set_up()
     stage.send(bob, bob.in_dialog("REFER", headers="Refer-To: <sip:carol@example.com>"))
     if leaves:
-        call.ask(bob, "BYE")
+        call.request(bob, "BYE")
     stage.wait(0)
     if is_held:
         call.reply(call.alice, 200, "INVITE", sdp(4000))
@@ -185,7 +186,7 @@ def test_relay_plays_music_if_media_server_rejects_during_worker_crash(tmp_path,
     stage.world.worker.features[MediaAnchor].music_file = "/music.wav"
     call.sweep(3)
     stage.wait(0)
-    told = [each for each in call.engine.pop_commands() if " media " in each]
+    told = [each for each in call.relay.pop_commands() if " media " in each]
     assert told == ["play media alice2"] * (leaves and not is_held)
 
 
@@ -195,8 +196,8 @@ def test_pinging_parked_call_keeps_its_slot_and_music(tmp_path):
     caller, bridge_manager = stage.phone("carrier", "198.51.100.7:5060"), stage.world.bridge_manager
     stage.send(caller, caller.request("INVITE", "sip:799@example.com", headers=SDP, body=sdp(4)))
     stage.send(caller, caller.ack(caller.final_response("")))
-    stage.engine.pop_commands()
+    stage.relay.pop_commands()
     ((key, _),) = stage.world.dialog_table.scan(0, 10**6)[0]
     bridge_manager.in_dialog_sender.probe_dialog(key)
-    assert (stage.wait(1), stage.engine.pop_commands()) == ([], [])
+    assert (stage.wait(1), stage.relay.pop_commands()) == ([], [])
     assert bridge_manager.load_dialog(key).profiles() == [(b"parked", b"799@example.com")]

@@ -9,7 +9,7 @@ from proxy.features.media.anchoring import MediaAnchor
 from proxy.features.media.bypass import configure_media_bypass
 from proxy.features.media.music_on_hold import start_music
 from tests.support.calls.world import address
-from tests.support.features.fake_media_relay import FakeRelay, Stage, anchoring, sdp
+from tests.support.features.fake_media_relay import FakeRelay, MediaProxy, anchoring, sdp
 from tests.support.features.media_call import Call
 
 SAFE = sdp(4000).replace("RTP/AVP", "RTP/SAVP")
@@ -19,10 +19,10 @@ FAX = sdp(5002).replace("m=audio 5002 RTP/AVP 0", "m=image 5002 udptl t38")
 @pytest.fixture
 def pair(tmp_path) -> tuple[Call, FakeRelay, FakeRelay]:
     """Return an established call, its media relay and a spare relay."""
-    stage = Stage(tmp_path, engines=2)
+    stage = MediaProxy(tmp_path, relay_count=2)
     call = Call(stage)
-    call.begin()
-    first, second = stage.engines if stage.engines[0].command_log else stage.engines[::-1]
+    call.send_invite()
+    first, second = stage.relays if stage.relays[0].command_log else stage.relays[::-1]
     call.reply(call.bob, 200, "INVITE", sdp(5000))
     call.ack()
     first.pop_commands()
@@ -31,20 +31,20 @@ def pair(tmp_path) -> tuple[Call, FakeRelay, FakeRelay]:
 
 def test_reinvite_fails_over_when_relay_times_out(pair):
     call, first, second = pair
-    first.silent = True
-    call.ask(call.bob, "INVITE", sdp(5002))
-    call.stage.wait(1)
+    first.is_unresponsive = True
+    call.request(call.bob, "INVITE", sdp(5002))
+    call.proxy.wait(1)
     assert call.reply(call.alice, 200, "INVITE", sdp(4002)) == 14002
     assert second.pop_commands() == ["offer bob alice2 5002", "answer bob alice2 4002"]
-    call.stage.world.worker.features[MediaAnchor].relay_client.tick()
-    first.silent = False
-    call.stage.world.worker.features[MediaAnchor].relay_client.tick()
-    call.stage.world.worker.features[MediaAnchor].relay_client.tick()
+    call.proxy.world.worker.features[MediaAnchor].relay_client.tick()
+    first.is_unresponsive = False
+    call.proxy.world.worker.features[MediaAnchor].relay_client.tick()
+    call.proxy.world.worker.features[MediaAnchor].relay_client.tick()
     assert not first.calls
-    said = [event for _, event, _ in call.stage.world.log.events if event.startswith("media")]
+    said = [event for _, event, _ in call.proxy.world.log.events if event.startswith("media")]
     assert said == ["media relay is down", "media relay is up again"]
-    assert call.stage.world.count("sipherd:media_silences") > 0
-    call.ask(call.alice, "BYE")
+    assert call.proxy.world.count("sipherd:media_silences") > 0
+    call.request(call.alice, "BYE")
     call.reply(call.bob, 200, "BYE")
     call.sweep()
     assert second.pop_commands() == ["delete alice2"]
@@ -55,13 +55,13 @@ def test_reinvite_fails_over_when_relay_times_out(pair):
 def test_moved_call_keeps_its_id_at_relay_until_it_moves_again(pair):
     call, first, second = pair
     first.failure = b"Ran out of ports"
-    call.ask(call.alice, "INVITE", sdp(4002))
+    call.request(call.alice, "INVITE", sdp(4002))
     first.failure = b""
     call.reply(call.bob, 183, "INVITE"), first.pop_commands()
     assert len(first.calls) == 1, "they talk there until the offer has its answer"
     call.reply(call.bob, 200, "INVITE", sdp(5002))
-    call.ask(call.alice, "INVITE", sdp(4004)), call.reply(call.bob, 488, "INVITE")
-    media = call.stage.world.worker.features.get(MediaAnchor)
+    call.request(call.alice, "INVITE", sdp(4004)), call.reply(call.bob, 488, "INVITE")
+    media = call.proxy.world.worker.features.get(MediaAnchor)
     media.music_file = "/music.wav"
     start_music(media, media.worker.dialog_tracker.get_dialog(b"alice-2\0alice2"), b"bob")
     assert first.pop_commands() == ["delete alice2"]
@@ -72,9 +72,9 @@ def test_moved_call_keeps_its_id_at_relay_until_it_moves_again(pair):
     ]
     assert {command[b"call-id"] for command in second.commands} == second.calls
     assert len(second.calls) == 1
-    call.stage.wait(1)
+    call.proxy.wait(1)
     second.failure = b"Ran out of ports"
-    call.ask(call.alice, "INVITE", sdp(4006))
+    call.request(call.alice, "INVITE", sdp(4006))
     second.failure = b""
     call.reply(call.bob, 200, "INVITE", sdp(5002))
     assert (len(first.calls), second.calls) == (1, set())
@@ -82,15 +82,15 @@ def test_moved_call_keeps_its_id_at_relay_until_it_moves_again(pair):
 
 def test_previous_relay_gets_delete_even_after_dialog_is_gone(pair):
     call, first, _ = pair
-    worker = call.stage.world.worker
+    worker = call.proxy.world.worker
     dialog = worker.dialog_tracker.get_dialog(call.bob.last("INVITE").call_id + b"\0alice2")
-    call.ended()
+    call.hang_up_and_get_cdr()
     call.sweep(60)
     assert worker.features[MediaAnchor].reload_dialog(dialog) is None
-    first.calls, first.silent = {b"left"}, True
+    first.calls, first.is_unresponsive = {b"left"}, True
     worker.features[MediaAnchor].release_old_session(dialog, first.name, b"left")
-    call.stage.wait(4)
-    first.silent = False
+    call.proxy.wait(4)
+    first.is_unresponsive = False
     for _ in range(2):
         worker.features[MediaAnchor].relay_client.tick()
     assert not first.calls
@@ -98,34 +98,34 @@ def test_previous_relay_gets_delete_even_after_dialog_is_gone(pair):
 
 def test_rejected_reinvite_keeps_call_on_its_relay(pair):
     call, first, second = pair
-    first.silent = True
-    call.ask(call.alice, "INVITE", sdp(4002))
-    call.stage.wait(1)
-    first.silent = False
+    first.is_unresponsive = True
+    call.request(call.alice, "INVITE", sdp(4002))
+    call.proxy.wait(1)
+    first.is_unresponsive = False
     call.reply(call.bob, 488, "INVITE")
     for _ in range(2):
-        call.stage.world.worker.features[MediaAnchor].relay_client.tick()
+        call.proxy.world.worker.features[MediaAnchor].relay_client.tick()
     assert second.pop_commands() == ["offer alice2 bob 4002", "delete"]
     first.pop_commands()
-    call.ask(call.alice, "INVITE", sdp(4004))
+    call.request(call.alice, "INVITE", sdp(4004))
     assert first.pop_commands() == ["offer alice2 bob 4004"]
 
 
 def test_call_survives_reinvite_that_no_relay_accepts(pair):
     call, first, second = pair
-    first.silent = second.waits = True
-    call.ask(call.alice, "INVITE", sdp(4002))
-    call.stage.wait(4)
+    first.is_unresponsive = second.defers_responses = True
+    call.request(call.alice, "INVITE", sdp(4002))
+    call.proxy.wait(4)
     assert call.alice.received[-1].status == 500
-    first.silent = second.waits = False
-    second.answer()  # too late, but the relay now has a session for the call
+    first.is_unresponsive = second.defers_responses = False
+    second.respond()  # too late, but the relay now has a session for the call
     for _ in range(2):
-        call.stage.world.worker.features[MediaAnchor].relay_client.tick()
-    assert call.ask(call.alice, "INVITE", sdp(4004)) == 14004
+        call.proxy.world.worker.features[MediaAnchor].relay_client.tick()
+    assert call.request(call.alice, "INVITE", sdp(4004)) == 14004
     assert first.pop_commands()[-1] == "offer alice2 bob 4004"
     assert len(first.calls) == 1
     assert not second.calls
-    call.ask(call.bob, "BYE")
+    call.request(call.bob, "BYE")
     call.reply(call.alice, 200, "BYE")
     call.sweep()
     assert not first.calls
@@ -133,14 +133,14 @@ def test_call_survives_reinvite_that_no_relay_accepts(pair):
 
 def test_relay_that_misses_an_answer_keeps_the_call(pair):
     call, first, _ = pair
-    call.ask(call.alice, "INVITE", sdp(4002))
-    first.silent = True
+    call.request(call.alice, "INVITE", sdp(4002))
+    first.is_unresponsive = True
     call.reply(call.bob, 200, "INVITE", sdp(5002))
-    call.stage.wait(4)
+    call.proxy.wait(4)
     assert call.alice.received[-1].status == 200
-    first.silent = False
+    first.is_unresponsive = False
     for _ in range(3):
-        call.stage.world.worker.features[MediaAnchor].relay_client.tick()
+        call.proxy.world.worker.features[MediaAnchor].relay_client.tick()
     assert len(first.calls) == 1
 
 
@@ -148,26 +148,29 @@ def test_packet_counts_of_two_relays_are_summed(pair):
     call, first, second = pair
     streams = [{"flags": ["RTP"], "stats": {"packets": 9}}]
     heard = {"tags": {"alice2": {"medias": [{"streams": streams}]}}}
-    first.end = second.end = heard
+    first.delete_result = second.delete_result = heard
     first.failure = b"Ran out of ports"
-    call.ask(call.alice, "INVITE", sdp(4002))
+    call.request(call.alice, "INVITE", sdp(4002))
     first.failure = b""
     call.reply(call.bob, 200, "INVITE", sdp(5002))
-    call.stage.wait(1)
+    call.proxy.wait(1)
     second.failure = b"Ran out of ports"
-    call.ask(call.alice, "INVITE", sdp(4004))
+    call.request(call.alice, "INVITE", sdp(4004))
     second.failure = b""
     call.reply(call.bob, 200, "INVITE", sdp(5002))
-    first.end = {"tags": {"alice2": {}, "bob": heard["tags"]["alice2"]}}
-    assert call.ended()["media"] == {"caller": {"packets": 18}, "callee": {"packets": 9}}
+    first.delete_result = {"tags": {"alice2": {}, "bob": heard["tags"]["alice2"]}}
+    assert call.hang_up_and_get_cdr()["media"] == {
+        "caller": {"packets": 18},
+        "callee": {"packets": 9},
+    }
     assert first.pop_commands()[-1] == "delete alice2", "or it would not say who was heard"
 
 
 def test_reoffer_carries_all_options_for_restarted_relay(tmp_path):
-    call = Call(Stage(tmp_path, anchoring(networks=("inside", "outside"), record=True)))
+    call = Call(MediaProxy(tmp_path, anchoring(networks=("inside", "outside"), record=True)))
     call.set_up()
-    call.ask(call.bob, "INVITE", sdp(5002))
-    offer = call.engine.commands[-1]
+    call.request(call.bob, "INVITE", sdp(5002))
+    offer = call.relay.commands[-1]
     assert offer[b"direction"] == [b"outside", b"inside"]
     assert offer[b"record-call"] == b"yes"
     assert offer[b"address-family"] == b"IP4"
@@ -177,82 +180,82 @@ def test_reoffer_carries_all_options_for_restarted_relay(tmp_path):
 def test_callee_is_offered_codecs_named_by_policy(tmp_path):
     policy = anchoring(codecs=("PCMU", "PCMA"))
     opus = sdp(4000, "a=rtpmap:111 opus/48000/2\r\n").replace("AVP 0", "AVP 111")
-    call = Call(Stage(tmp_path, policy), opus)
+    call = Call(MediaProxy(tmp_path, policy), opus)
     call.set_up()
-    call.ask(call.alice, "UPDATE", opus), call.reply(call.bob, 200, "UPDATE", sdp(5000))
-    call.engine.forced_result = {"sdp": sdp(14000)}  # with the codec that the callee is offered
-    call.ask(call.alice, "INVITE", opus)
-    call.engine.forced_result = None
+    call.request(call.alice, "UPDATE", opus), call.reply(call.bob, 200, "UPDATE", sdp(5000))
+    call.relay.forced_result = {"sdp": sdp(14000)}  # with the codec that the callee is offered
+    call.request(call.alice, "INVITE", opus)
+    call.relay.forced_result = None
     call.reply(call.bob, 200, "INVITE", sdp(5000))
-    call.ask(call.bob, "INVITE", sdp(5000))
-    wishes = [command.get(b"codec") for command in call.engine.commands]
+    call.request(call.bob, "INVITE", sdp(5000))
+    wishes = [command.get(b"codec") for command in call.relay.commands]
     alone = {b"mask": [b"all"], b"except": [b"telephone-event"], b"transcode": [b"PCMU", b"PCMA"]}
     assert wishes == [alone, None, alone, None, None, {b"transcode": [b"OPUS"]}]
     (tmp_path / "late").mkdir()
-    late = Call(Stage(tmp_path / "late", policy), "")  # the callee makes the offer
-    late.begin()
+    late = Call(MediaProxy(tmp_path / "late", policy), "")  # the callee makes the offer
+    late.send_invite()
     assert late.reply(late.bob, 200, "INVITE", sdp(5000)) == 15000
 
 
 def test_rejected_t38_offer_preserves_srtp_keys(tmp_path):
-    call = Call(Stage(tmp_path), SAFE)
+    call = Call(MediaProxy(tmp_path), SAFE)
     call.set_up()
-    (voice,) = call.engine.calls
-    call.ask(call.bob, "INVITE", FAX)
+    (voice,) = call.relay.calls
+    call.request(call.bob, "INVITE", FAX)
     call.reply(call.alice, 488, "INVITE")
-    call.stage.world.worker.features[MediaAnchor].relay_client.tick()
-    assert call.engine.pop_commands() == ["offer bob alice2 5002", "delete"]
-    assert call.engine.calls == {voice}
-    call.ask(call.bob, "INVITE", FAX)
+    call.proxy.world.worker.features[MediaAnchor].relay_client.tick()
+    assert call.relay.pop_commands() == ["offer bob alice2 5002", "delete"]
+    assert call.relay.calls == {voice}
+    call.request(call.bob, "INVITE", FAX)
     assert call.reply(call.alice, 200, "INVITE", FAX) == 15002
-    assert len(call.engine.calls) == 1
-    assert voice not in call.engine.calls
+    assert len(call.relay.calls) == 1
+    assert voice not in call.relay.calls
 
 
 def test_accepted_t38_survives_cleanup_of_previous_rejected_one(tmp_path):
-    call = Call(Stage(tmp_path), SAFE)
+    call = Call(MediaProxy(tmp_path), SAFE)
     call.set_up()
     for status, answer in ((488, ""), (200, FAX)):
-        call.ask(call.bob, "UPDATE", FAX), call.reply(call.alice, status, "UPDATE", answer)
-        call.stage.wait(0.1)
-    call.stage.world.worker.features[MediaAnchor].relay_client.tick()
-    assert len(call.engine.calls) == 1
+        call.request(call.bob, "UPDATE", FAX), call.reply(call.alice, status, "UPDATE", answer)
+        call.proxy.wait(0.1)
+    call.proxy.world.worker.features[MediaAnchor].relay_client.tick()
+    assert len(call.relay.calls) == 1
 
 
 def test_each_fork_is_offered_its_own_address_family(tmp_path):
-    call = Call(Stage(tmp_path, listeners=("192.0.2.100:5060", "[2001:db8::100]:5060")))
-    mobile = call.also_rings("mobile", "[2001:db8::7]:5060")
-    call.begin()
+    call = Call(MediaProxy(tmp_path, listeners=("192.0.2.100:5060", "[2001:db8::100]:5060")))
+    mobile = call.add_fork_target("mobile", "[2001:db8::7]:5060")
+    call.send_invite()
     families = {
-        command.get(b"via-branch"): command[b"address-family"] for command in call.engine.commands
+        command.get(b"via-branch"): command[b"address-family"] for command in call.relay.commands
     }
     assert families == {None: b"IP4", mobile.last("INVITE").branch: b"IP6"}
     call.reply(mobile, 200, "INVITE", sdp(6000).replace("IP4 10.0.0.1", "IP6 2001:db8::7"))
     call.ack()
-    call.ask(call.alice, "INVITE", sdp(4002))
-    assert call.engine.commands[-1][b"address-family"] == b"IP6"
-    call.begin(), call.reply(call.bob, 200, "INVITE", sdp(5000))
-    assert b"via-branch" not in call.engine.commands[-1], "he answers the offer for all"
+    call.request(call.alice, "INVITE", sdp(4002))
+    assert call.relay.commands[-1][b"address-family"] == b"IP6"
+    call.send_invite(), call.reply(call.bob, 200, "INVITE", sdp(5000))
+    assert b"via-branch" not in call.relay.commands[-1], "he answers the offer for all"
 
 
 def test_webrtc_and_plain_phones_each_get_a_suitable_offer(tmp_path):
-    call = Call(Stage(tmp_path, streams=("ws:192.0.2.100:8080",)))
+    call = Call(MediaProxy(tmp_path, streams=("ws:192.0.2.100:8080",)))
     browsers = [
-        call.also_rings(name, f"192.0.2.{n}:4000;transport=ws;flow={n}")
+        call.add_fork_target(name, f"192.0.2.{n}:4000;transport=ws;flow={n}")
         for n, name in enumerate(("carol", "dave"), 3)
     ]
-    call.begin()
-    kinds = {each.get(b"via-branch"): each[b"ICE"] for each in call.engine.commands}
+    call.send_invite()
+    kinds = {each.get(b"via-branch"): each[b"ICE"] for each in call.relay.commands}
     expected = {each.last("INVITE").branch: b"force" for each in browsers}
     assert kinds == {None: b"remove"} | expected
     call.reply(browsers[0], 200, "INVITE", sdp(6000))
-    assert call.engine.commands[-1][b"ICE"] == b"remove"
-    call.ask(browsers[0], "INVITE", sdp(6000), uri=call.alice.aor, outside=True)
+    assert call.relay.commands[-1][b"ICE"] == b"remove"
+    call.request(browsers[0], "INVITE", sdp(6000), uri=call.alice.aor, is_initial=True)
     call.reply(call.alice, 180, "INVITE", sdp(4000))
-    assert call.engine.commands[-1][b"ICE"] == b"force"
-    assert b"via-branch" in call.engine.commands[-2], "a browser's offer is for one phone alone"
+    assert call.relay.commands[-1][b"ICE"] == b"force"
+    assert b"via-branch" in call.relay.commands[-2], "a browser's offer is for one phone alone"
     call.reply(call.alice, 200, "INVITE", sdp(4002))
-    assert call.engine.commands[-1][b"ICE"] == b"force"
+    assert call.relay.commands[-1][b"ICE"] == b"force"
 
 
 def test_per_branch_offer_is_regenerated_on_retry(tmp_path):
@@ -264,24 +267,24 @@ def test_per_branch_offer_is_regenerated_on_retry(tmp_path):
         for _ in range(2):
             await request.relay(request.lookup())
 
-    call = Call(Stage(tmp_path, policy))
-    call.begin()
+    call = Call(MediaProxy(tmp_path, policy))
+    call.send_invite()
     call.reply(call.bob, 486, "INVITE")
     asked = {each.branch for each in call.bob.received if each.method == "INVITE"}
-    assert {each[b"via-branch"] for each in call.engine.commands} == asked
+    assert {each[b"via-branch"] for each in call.relay.commands} == asked
     assert len(asked) == 2
 
 
 def test_each_resolved_address_gets_its_own_offer(tmp_path):
     names = {b"bob.example": (address("192.0.2.2:5060"), address("[2001:db8::7]:5060"))}
     listeners = ("192.0.2.100:5060", "[2001:db8::100]:5060")
-    call = Call(Stage(tmp_path, anchoring(callee="srtp"), names=names, listeners=listeners))
-    other = call.stage.phone("other", "[2001:db8::7]:5060")
-    call.stage.send(call.bob, call.bob.register("0"))
-    call.stage.send(call.bob, call.bob.register(contact="<sip:bob@bob.example>"))
-    call.begin(), call.reply(call.bob, 503, "INVITE")
+    call = Call(MediaProxy(tmp_path, anchoring(callee="srtp"), names=names, listeners=listeners))
+    other = call.proxy.phone("other", "[2001:db8::7]:5060")
+    call.proxy.send(call.bob, call.bob.register("0"))
+    call.proxy.send(call.bob, call.bob.register(contact="<sip:bob@bob.example>"))
+    call.send_invite(), call.reply(call.bob, 503, "INVITE")
     families = {
-        command[b"via-branch"]: command[b"address-family"] for command in call.engine.commands
+        command[b"via-branch"]: command[b"address-family"] for command in call.relay.commands
     }
     assert families == {call.bob.last("INVITE").branch: b"IP4", other.last("INVITE").branch: b"IP6"}
 
@@ -296,30 +299,30 @@ def test_relay_gets_body_modified_by_policy(tmp_path):
             request.replace_body(request.message.body.replace(b"4000", port))
             await request.relay(request.lookup())
 
-    call = Call(Stage(tmp_path, policy))
-    call.begin()
+    call = Call(MediaProxy(tmp_path, policy))
+    call.send_invite()
     call.reply(call.bob, 486, "INVITE")
-    assert call.engine.pop_commands() == ["offer alice2 4002", "offer alice2 4004"]
+    assert call.relay.pop_commands() == ["offer alice2 4002", "offer alice2 4004"]
 
 
 def test_reinvite_skips_relay_known_to_be_down(pair):
     call, first, second = pair
-    first.silent = True
-    call.ask(call.alice, "INVITE", sdp(4002))
-    call.stage.wait(1)
+    first.is_unresponsive = True
+    call.request(call.alice, "INVITE", sdp(4002))
+    call.proxy.wait(1)
     call.reply(call.bob, 488, "INVITE")
     first.pop_commands(), second.pop_commands()
-    assert call.ask(call.alice, "INVITE", sdp(4004)) == 14004
+    assert call.request(call.alice, "INVITE", sdp(4004)) == 14004
     assert (first.pop_commands(), second.pop_commands()) == ([], ["offer alice2 bob 4004"])
 
 
 def test_bye_during_relay_failover_deletes_both_sessions(pair):
     call, first, second = pair
     first.failure = b"Ran out of ports"
-    call.ask(call.bob, "INVITE", sdp(5002))
+    call.request(call.bob, "INVITE", sdp(5002))
     first.failure = b""
     assert (len(first.calls), len(second.calls)) == (1, 1)
-    call.ask(call.alice, "BYE")
+    call.request(call.alice, "BYE")
     call.reply(call.bob, 200, "BYE")
     call.sweep()
     assert (first.calls, second.calls) == (set(), set())
@@ -327,17 +330,17 @@ def test_bye_during_relay_failover_deletes_both_sessions(pair):
 
 def test_offer_rejected_by_all_relays_causes_no_rollback(tmp_path):
     """The latest negotiated session stays in effect, not the one before it."""
-    call = Call(Stage(tmp_path))
+    call = Call(MediaProxy(tmp_path))
     call.set_up()
-    call.ask(call.alice, "INVITE", sdp(4002))
+    call.request(call.alice, "INVITE", sdp(4002))
     call.reply(call.bob, 200, "INVITE", sdp(5000))
     call.ack()
-    call.engine.pop_commands()
-    call.engine.failure = b"Ran out of ports"
-    call.ask(call.alice, "INVITE", sdp(4004))
+    call.relay.pop_commands()
+    call.relay.failure = b"Ran out of ports"
+    call.request(call.alice, "INVITE", sdp(4004))
     assert call.alice.received[-1].status == 500
-    call.stage.world.worker.features[MediaAnchor].relay_client.tick()
-    assert call.engine.pop_commands() == ["offer alice2 bob 4004"], "and it keeps the call"
+    call.proxy.world.worker.features[MediaAnchor].relay_client.tick()
+    assert call.relay.pop_commands() == ["offer alice2 bob 4004"], "and it keeps the call"
 
 
 @pytest.mark.parametrize(
@@ -352,41 +355,41 @@ def test_offer_rejected_by_all_relays_causes_no_rollback(tmp_path):
 )
 def test_200_without_sdp_selects_early_media_of_its_fork(tmp_path, phone, status, method, told):
     """Two forks have sent early media, and a third has not."""
-    call = Call(Stage(tmp_path))
+    call = Call(MediaProxy(tmp_path))
     phones = {"bob": call.bob}
-    phones |= {name: call.also_rings(name, n) for n, name in ((3, "carol"), (4, "dave"))}
-    call.begin()
+    phones |= {name: call.add_fork_target(name, n) for n, name in ((3, "carol"), (4, "dave"))}
+    call.send_invite()
     call.reply(call.bob, 183, "INVITE", sdp(5000))
     call.alice.enter_dialog(call.alice.received[-1], caller=True)
-    call.ask(call.alice, "PRACK")
+    call.request(call.alice, "PRACK")
     call.reply(phones["carol"], 183, "INVITE", sdp(6000))
-    call.engine.pop_commands()
+    call.relay.pop_commands()
     call.reply(phones[phone], status, method)
-    assert call.engine.pop_commands() == told
-    call.stage.send(phones[phone], phones[phone].sent_before(str(status)))
-    assert call.engine.pop_commands() == [], "he has said so before"
+    assert call.relay.pop_commands() == told
+    call.proxy.send(phones[phone], phones[phone].last_sent(str(status)))
+    assert call.relay.pop_commands() == [], "he has said so before"
 
 
 def test_prack_without_sdp_does_not_request_an_offer(tmp_path):
     """An identical SDP in the 200 is therefore not treated as the answer to a new offer."""
-    call = Call(Stage(tmp_path))
-    call.begin()
+    call = Call(MediaProxy(tmp_path))
+    call.send_invite()
     ringing = "Content-Type: application/sdp|Require: 100rel|RSeq: 1"
     call.reply(call.bob, 183, "INVITE", sdp(5000), headers=ringing)
     call.alice.enter_dialog(call.alice.received[-1], caller=True)
-    call.ask(call.alice, "PRACK")
+    call.request(call.alice, "PRACK")
     call.reply(call.bob, 200, "PRACK")
     assert call.reply(call.bob, 200, "INVITE", sdp(5000)) == 15000
-    assert call.engine.pop_commands() == ["offer alice2 4000", "answer alice2 bob 5000"]
+    assert call.relay.pop_commands() == ["offer alice2 4000", "answer alice2 bob 5000"]
 
 
 def test_relay_commands_contain_no_unneeded_options(tmp_path):
     """An empty codec list would result in no audio."""
-    call = Call(Stage(tmp_path))
+    call = Call(MediaProxy(tmp_path))
     call.set_up()
     offer, answer = (
         {name: command[name] for name in command if name not in (b"sdp", b"call-id")}
-        for command in call.engine.commands
+        for command in call.relay.commands
     )
     both = {b"from-tag": b"alice2", b"replace": [b"origin", b"SDP-version"]}
     both |= {b"ICE": b"remove", b"SDES": [b"pad"]}
@@ -396,8 +399,8 @@ def test_relay_commands_contain_no_unneeded_options(tmp_path):
 
 def test_rejection_does_not_roll_back_offer_of_other_party(pair):
     call, first, _ = pair
-    call.ask(call.alice, "UPDATE", sdp(4002))
-    call.ask(call.bob, "UPDATE")
+    call.request(call.alice, "UPDATE", sdp(4002))
+    call.request(call.bob, "UPDATE")
     call.reply(call.alice, 500, "UPDATE")
     assert call.reply(call.bob, 200, "UPDATE", sdp(5002)) == 15002
     assert first.pop_commands() == ["offer alice2 bob 4002", "answer alice2 bob 5002"]
@@ -405,10 +408,10 @@ def test_rejection_does_not_roll_back_offer_of_other_party(pair):
 
 def test_timed_out_relay_gets_no_delete_before_offer_is_answered(pair):
     call, first, _ = pair
-    engines = call.stage.world.worker.features[MediaAnchor].relay_client
-    first.silent = True
-    call.ask(call.alice, "INVITE", sdp(4002))
-    call.stage.wait(1)
+    engines = call.proxy.world.worker.features[MediaAnchor].relay_client
+    first.is_unresponsive = True
+    call.request(call.alice, "INVITE", sdp(4002))
+    call.proxy.wait(1)
     assert first.name not in [name for name, _ in engines.deferred_session_deletes], (
         "it has the call until an answer"
     )

@@ -19,123 +19,126 @@ from proxy.features.media.relays import (
 from proxy.gateways.gateway import Gateway, GatewayEntry
 from proxy.limits.bounds import MAX_PENDING_MEDIA_REQUESTS
 from proxy.shm.gateway_table import NEXT_TRIAL_CALL_AT_FIELD
-from tests.support.features.fake_media_relay import Stage, anchoring, port_in, sdp
+from tests.support.features.fake_media_relay import MediaProxy, anchoring, port_in, sdp
 from tests.support.features.media_call import Call
 
 
 @pytest.fixture
 def call(tmp_path) -> Call:
     """Return an established call."""
-    made = Call(Stage(tmp_path))
+    made = Call(MediaProxy(tmp_path))
     made.set_up()
     return made
 
 
 def hang_up(call: Call) -> None:
-    call.ask(call.alice, "BYE")
+    call.request(call.alice, "BYE")
     call.reply(call.bob, 200, "BYE")
 
 
 def test_marking_relay_down_again_keeps_its_retry_time(call):
     """Otherwise no trial call would ever test whether the relay is back up."""
-    engines, table = call.stage.world.worker.features[MediaAnchor].relay_client, call.stage.table
-    member = engines.relays_by_name[call.engine.name]
+    engines, table = call.proxy.world.worker.features[MediaAnchor].relay_client, call.proxy.table
+    member = engines.relays_by_name[call.relay.name]
     engines.set_relay_health(member.name, True)
     retry = table.read_u64(member.row, NEXT_TRIAL_CALL_AT_FIELD)
-    assert retry > call.stage.world.worker.wall_ms
-    call.stage.wait(5)
+    assert retry > call.proxy.world.worker.wall_ms
+    call.proxy.wait(5)
     engines.set_relay_health(member.name, True)
     assert table.read_u64(member.row, NEXT_TRIAL_CALL_AT_FIELD) == retry
 
 
 def test_relay_is_marked_down_after_three_attempts_in_700_ms(call):
-    engines, call.engine.silent = call.stage.world.worker.features[MediaAnchor].relay_client, True
-    call.ask(call.alice, "UPDATE", sdp(4002)), call.stage.wait(0.65)
-    assert (call.engine.pop_commands(), engines.is_relay_down(call.engine.name)) == (
+    engines, call.relay.is_unresponsive = (
+        call.proxy.world.worker.features[MediaAnchor].relay_client,
+        True,
+    )
+    call.request(call.alice, "UPDATE", sdp(4002)), call.proxy.wait(0.65)
+    assert (call.relay.pop_commands(), engines.is_relay_down(call.relay.name)) == (
         ["?"] * 3,
         False,
     )
-    call.stage.wait(0.1)
-    assert engines.is_relay_down(call.engine.name)
-    assert call.stage.table.down_reason(engines.relays_by_name[call.engine.name].row) == b"silent"
+    call.proxy.wait(0.1)
+    assert engines.is_relay_down(call.relay.name)
+    assert call.proxy.table.down_reason(engines.relays_by_name[call.relay.name].row) == b"silent"
 
 
 def test_deletes_wait_for_earlier_responses_but_offers_do_not(call):
-    client, done = call.stage.world.worker.features[MediaAnchor].relay_client, []
-    call.engine.waits = True
+    client, done = call.proxy.world.worker.features[MediaAnchor].relay_client, []
+    call.relay.defers_responses = True
     for number in range(2 * MAX_SESSION_DELETES_IN_FLIGHT + 1):
-        client.delete_session(call.engine.name, b"%d" % number, done.append)
-    call.ask(call.alice, "UPDATE", sdp(4002))
-    assert len(call.engine.waiting) == MAX_SESSION_DELETES_IN_FLIGHT + 1
-    assert b"5:offer" in call.engine.waiting[-1]
+        client.delete_session(call.relay.name, b"%d" % number, done.append)
+    call.request(call.alice, "UPDATE", sdp(4002))
+    assert len(call.relay.pending_commands) == MAX_SESSION_DELETES_IN_FLIGHT + 1
+    assert b"5:offer" in call.relay.pending_commands[-1]
     for in_flight in (MAX_SESSION_DELETES_IN_FLIGHT, 1, 0):
-        call.engine.answer()
-        assert len(call.engine.waiting) == in_flight
+        call.relay.respond()
+        assert len(call.relay.pending_commands) == in_flight
     assert done == [{b"result": b"ok"}] * (2 * MAX_SESSION_DELETES_IN_FLIGHT + 1)
 
 
 def test_queued_deletes_fail_at_once_when_their_relay_goes_down(call):
-    client, done = call.stage.world.worker.features[MediaAnchor].relay_client, []
-    call.engine.silent = True
+    client, done = call.proxy.world.worker.features[MediaAnchor].relay_client, []
+    call.relay.is_unresponsive = True
     for number in range(3 * MAX_SESSION_DELETES_IN_FLIGHT):
-        client.delete_session(call.engine.name, b"%d" % number, done.append)
-    call.stage.wait(0.75)
+        client.delete_session(call.relay.name, b"%d" % number, done.append)
+    call.proxy.wait(0.75)
     assert (done, client.pending_commands) == ([None] * 3 * MAX_SESSION_DELETES_IN_FLIGHT, {})
     assert (
-        len(call.engine.pop_commands())
+        len(call.relay.pop_commands())
         == len(RETRANSMIT_INTERVALS_S) * MAX_SESSION_DELETES_IN_FLIGHT
     )
 
 
 def test_deferred_deletes_are_sent_in_limited_batches(call):
-    engines = call.stage.world.worker.features[MediaAnchor].relay_client
+    engines = call.proxy.world.worker.features[MediaAnchor].relay_client
     engines.deferred_session_deletes.extend(
-        (call.engine.name, b"%d" % n) for n in range(MAX_SESSION_DELETES_PER_TICK + 1)
+        (call.relay.name, b"%d" % n) for n in range(MAX_SESSION_DELETES_PER_TICK + 1)
     )
     engines.tick()
-    assert call.engine.pop_commands() == ["delete"] * MAX_SESSION_DELETES_PER_TICK
+    assert call.relay.pop_commands() == ["delete"] * MAX_SESSION_DELETES_PER_TICK
     assert engines.deferred_session_deletes.maxlen == MAX_PENDING_MEDIA_REQUESTS, (
         "an engine may never come back"
     )
 
 
 def test_removed_relay_still_gets_delete_for_its_calls(call):
-    call.stage.world.worker.features[MediaAnchor].relay_client.set_relays({0: []})
+    call.proxy.world.worker.features[MediaAnchor].relay_client.set_relays({0: []})
     hang_up(call)
     call.sweep()
-    assert call.engine.pop_commands() == ["delete alice2"]
+    assert call.relay.pop_commands() == ["delete alice2"]
 
 
 def test_disabled_relay_gets_no_new_calls(tmp_path):
-    stage = Stage(tmp_path, engines=2)
-    engines, (aside, other) = stage.world.worker.features[MediaAnchor].relay_client, stage.engines
+    stage = MediaProxy(tmp_path, relay_count=2)
+    engines, (aside, other) = stage.world.worker.features[MediaAnchor].relay_client, stage.relays
     members = list(engines.relays_by_name.values())
     engines.set_relays({0: members, 1: members}, {(0, aside.name), (1, other.name)})
     call = Call(stage)
     for _ in range(6):
-        call.begin()
+        call.send_invite()
         call.reply(call.bob, 486, "INVITE")
     assert (len(aside.pop_commands()), len(other.pop_commands())) == (0, 6)
     assert aside.name in engines.relays_by_name, "calls that it has go on"
 
 
 def test_relays_share_calls_by_weight(tmp_path):
-    stage = Stage(tmp_path, engines=2)
+    stage = MediaProxy(tmp_path, relay_count=2)
     engines = stage.world.worker.features[MediaAnchor].relay_client
     weights = zip(engines.relays_by_name.items(), (1, 9), strict=True)
     engines.set_relays(
         {0: [Gateway(GatewayEntry(name, "", weight=n), g.row) for (name, g), n in weights]}
     )
     chosen = [engines.select_relays(b"call %d" % n).next_gateway(0).name for n in range(200)]
-    assert 5 < chosen.count(stage.engine.name) < 40
+    assert 5 < chosen.count(stage.relay.name) < 40
 
 
 def test_call_fails_immediately_if_all_relays_are_disabled(call):
-    engines = call.stage.world.worker.features[MediaAnchor].relay_client
-    engines.set_relays({0: [*engines.relays_by_name.values()]}, {(0, call.engine.name)})
-    call.begin()
-    assert (call.alice.received[-1].status, call.engine.pop_commands()) == (500, [])
-    assert call.stage.world.count("sipherd:media_failures") == 1
+    engines = call.proxy.world.worker.features[MediaAnchor].relay_client
+    engines.set_relays({0: [*engines.relays_by_name.values()]}, {(0, call.relay.name)})
+    call.send_invite()
+    assert (call.alice.received[-1].status, call.relay.pop_commands()) == (500, [])
+    assert call.proxy.world.count("sipherd:media_failures") == 1
     engines.set_relays({1: [*engines.relays_by_name.values()]})
     assert [*engines.sets] == [1]
     assert engines.select_relays(b"call", 0).next_gateway(0) is None, (
@@ -144,65 +147,65 @@ def test_call_fails_immediately_if_all_relays_are_disabled(call):
 
 
 def test_call_ends_normally_after_media_relays_are_unconfigured(call):
-    install_media(call.stage.world.worker, None)
+    install_media(call.proxy.world.worker, None)
     hang_up(call)
     call.sweep()
-    assert call.engine.pop_commands() == []
+    assert call.relay.pop_commands() == []
 
 
 def test_relay_result_is_not_applied_to_next_call_with_same_key(call):
     media, tracker = (
-        call.stage.world.worker.features.get(MediaAnchor),
-        call.stage.world.worker.dialog_tracker,
+        call.proxy.world.worker.features.get(MediaAnchor),
+        call.proxy.world.worker.dialog_tracker,
     )
-    ((key, _),) = call.stage.world.dialog_table.scan(0, 1000)[0]
+    ((key, _),) = call.proxy.world.dialog_table.scan(0, 1000)[0]
     before = tracker.get_dialog(key)
     assert media.reload_dialog(before) is not None
     media.on_session_deleted(before, b"", "", {})
-    assert call.ask(call.alice, "INVITE", sdp(4002)) == 14002, "it has come back to life"
+    assert call.request(call.alice, "INVITE", sdp(4002)) == 14002, "it has come back to life"
     before.did = bytes(16)
     assert media.reload_dialog(before) is None
 
 
 def test_slow_relay_gets_only_one_delete(call):
     hang_up(call)
-    call.engine.waits = True
+    call.relay.defers_responses = True
     for _ in range(2):
         media, tracker = (
-            call.stage.world.worker.features.get(MediaAnchor),
-            call.stage.world.worker.dialog_tracker,
+            call.proxy.world.worker.features.get(MediaAnchor),
+            call.proxy.world.worker.dialog_tracker,
         )
-        ((key, _),) = call.stage.world.dialog_table.scan(0, 1000)[0]
+        ((key, _),) = call.proxy.world.dialog_table.scan(0, 1000)[0]
         media.release_relay_sessions(tracker.get_dialog(key))
-    assert len(call.engine.waiting) == 1
+    assert len(call.relay.pending_commands) == 1
 
 
 def test_unreachable_relay_gets_delete_when_it_is_back_up(call):
-    engines = call.stage.world.worker.features[MediaAnchor].relay_client
-    call.engine.silent = True
+    engines = call.proxy.world.worker.features[MediaAnchor].relay_client
+    call.relay.is_unresponsive = True
     hang_up(call)
     call.sweep()
-    call.stage.wait(1)
-    assert engines.is_relay_down(call.engine.name)
-    call.engine.pop_commands()
+    call.proxy.wait(1)
+    assert engines.is_relay_down(call.relay.name)
+    call.relay.pop_commands()
     call.sweep()
-    assert call.engine.pop_commands() == [], "nobody asks it but for whether it is there"
-    call.engine.silent = False
+    assert call.relay.pop_commands() == [], "nobody asks it but for whether it is there"
+    call.relay.is_unresponsive = False
     engines.tick()
     call.sweep()
-    assert call.engine.pop_commands() == ["ping", "delete alice2"]
+    assert call.relay.pop_commands() == ["ping", "delete alice2"]
 
 
 def test_relay_that_responds_too_late_gets_delete(tmp_path):
-    stage = Stage(tmp_path, engines=2)
-    for each in stage.engines:
-        each.waits = True
-    Call(stage).begin()
-    slow, other = sorted(stage.engines, key=lambda each: -len(each.waiting))
-    other.waits = False
+    stage = MediaProxy(tmp_path, relay_count=2)
+    for each in stage.relays:
+        each.defers_responses = True
+    Call(stage).send_invite()
+    slow, other = sorted(stage.relays, key=lambda each: -len(each.pending_commands))
+    other.defers_responses = False
     stage.wait(1)
-    slow.waits = False
-    slow.answer()
+    slow.defers_responses = False
+    slow.respond()
     assert (len(slow.calls), len(other.calls)) == (1, 1)
     for _ in range(2):
         stage.world.worker.features[MediaAnchor].relay_client.tick()
@@ -212,14 +215,16 @@ def test_relay_that_responds_too_late_gets_delete(tmp_path):
 @pytest.mark.parametrize("number", [0, 1])
 def test_per_branch_offers_all_use_the_same_relay(tmp_path, number):
     """Both offers go to the first relay chosen, which has run out of ports."""
-    call = Call(stage := Stage(tmp_path, anchoring(networks=("inside", "outside")), engines=2))
-    carol = call.also_rings("carol", 3)
-    full, other = stage.engines[number], stage.engines[1 - number]
+    call = Call(
+        stage := MediaProxy(tmp_path, anchoring(networks=("inside", "outside")), relay_count=2)
+    )
+    carol = call.add_fork_target("carol", 3)
+    full, other = stage.relays[number], stage.relays[1 - number]
     full.failure = b"Ran out of ports"
-    full.waits = True
-    call.begin()
-    full.answer()
-    stage.take(stage.world.collect())
+    full.defers_responses = True
+    call.send_invite()
+    full.respond()
+    stage.deliver(stage.world.collect())
     assert [len(each.calls) for each in (full, other)] == [0, 1]
     assert other.pop_commands() == ["offer alice2 4000"] * 2
     for phone in (call.bob, carol):
@@ -249,11 +254,11 @@ def test_which_requests_can_anchor_media(tmp_path, method, within, engines, foun
         else:
             request.relay(request.lookup())
 
-    call = Call(Stage(tmp_path, policy))
-    call.ask(call.alice, method, sdp(4000), uri=call.bob.aor, outside=True)
+    call = Call(MediaProxy(tmp_path, policy))
+    call.request(call.alice, method, sdp(4000), uri=call.bob.aor, is_initial=True)
     if within:
         call.reply(call.bob, 200, "INVITE")
-        call.ask(call.bob, "INVITE", sdp(5000))
+        call.request(call.bob, "INVITE", sdp(5000))
     assert said == [found]
 
 
@@ -266,8 +271,8 @@ def test_anchor_media_after_first_relay_call_raises(tmp_path):
         with pytest.raises(RuntimeError, match="before the first relay"):
             anchor_request_media(request)
 
-    call = Call(Stage(tmp_path, policy))
-    call.begin()
+    call = Call(MediaProxy(tmp_path, policy))
+    call.send_invite()
     call.reply(call.bob, 486, "INVITE")
     assert call.alice.received[-1].status == 486
 
@@ -284,10 +289,10 @@ def test_anchor_media_after_first_relay_call_raises(tmp_path):
     ],
 )
 def test_forks_share_one_offer_if_it_is_plain_rtp(tmp_path, wishes, offers):
-    call = Call(Stage(tmp_path, anchoring(**wishes)))
-    call.also_rings("carol", 3)
-    call.begin()
-    assert call.engine.pop_commands() == ["offer alice2 4000"] * offers
+    call = Call(MediaProxy(tmp_path, anchoring(**wishes)))
+    call.add_fork_target("carol", 3)
+    call.send_invite()
+    assert call.relay.pop_commands() == ["offer alice2 4000"] * offers
 
 
 @pytest.mark.parametrize(
@@ -342,9 +347,9 @@ def test_spiralled_call_is_anchored_only_once(tmp_path):
             said.append(anchor_request_media(request))
             request.relay(request.lookup())
 
-    call = Call(Stage(tmp_path, policy))
-    call.begin()
+    call = Call(MediaProxy(tmp_path, policy))
+    call.send_invite()
     _, _, rest = call.bob.last("INVITE").data.partition(b"\r\n")
     via = b"Via: SIP/2.0/UDP 192.0.2.2:5060;branch=z9hG4bKback\r\n"
-    call.stage.send(call.bob, b"INVITE sip:alice@example.com SIP/2.0\r\n" + via + rest)
-    assert (said, call.engine.pop_commands()) == ([True, False], ["offer alice2 4000"])
+    call.proxy.send(call.bob, b"INVITE sip:alice@example.com SIP/2.0\r\n" + via + rest)
+    assert (said, call.relay.pop_commands()) == ([True, False], ["offer alice2 4000"])

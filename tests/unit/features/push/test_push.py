@@ -39,17 +39,17 @@ def phones(tmp_path: Path) -> Phones:
 
 
 def test_connection_of_registered_phone_is_marked_bound(phones):
-    assert phones.open.has_registration(phones.way.flow)
+    assert phones.flows.has_registration(phones.mobile_address.flow)
 
 
 def test_connected_phone_is_called_without_push(phones):
     sent = phones.kit.request("INVITE", "sip:bob@example.com")
-    invite = phones.goes_to_phone(sent)
+    invite = phones.sent_to_mobile(sent)
     assert "00fc13ad" not in invite.data.decode()
     phones.kit.answer(invite, 180)
     phones.kit.advance(5)
     assert phones.pushes == []
-    assert phones.waiting == 0
+    assert phones.stored_request_count == 0
 
 
 def test_disconnected_phone_gets_push_and_rings_after_register(phones):
@@ -58,16 +58,16 @@ def test_disconnected_phone_gets_push_and_rings_after_register(phones):
     assert statuses(kit.request("INVITE", "sip:bob@example.com")) == [100]
     caller = {"caller": "sip:alice@example.com", "name": ""}
     assert phones.pushes == [{"event": "call", **CALL, "call_id": "kit-1", **caller}]
-    assert phones.waiting == 1
+    assert phones.stored_request_count == 1
     assert kit.advance(8) == []
     phones.register()
     phones.sleep()  # disconnects again before the next check
     assert kit.advance(1) == []
     phones.register()
-    invite = phones.goes_to_phone(kit.advance(1))
+    invite = phones.sent_to_mobile(kit.advance(1))
     assert invite.line == "INVITE sip:bob@10.0.0.7:5063;transport=tcp;wakes"
     assert kit.advance(1) == []
-    assert phones.waiting == 0
+    assert phones.stored_request_count == 0
     assert statuses(kit.answer(invite, 180)) == [180]
     assert statuses(kit.answer(invite, 200)) == [200]
     assert len(phones.pushes) == 1
@@ -92,7 +92,7 @@ def test_per_target_headers_reach_phone_after_push(tmp_path):
     phones.sleep()
     phones.kit.request("INVITE", "sip:bob@example.com")
     phones.register()
-    assert phones.goes_to_phone(phones.kit.advance(0.3)).header("Alert-Info") == "<bell>"
+    assert phones.sent_to_mobile(phones.kit.advance(0.3)).header("Alert-Info") == "<bell>"
 
 
 def test_per_target_headers_reach_phone_over_its_other_flow(tmp_path):
@@ -100,7 +100,7 @@ def test_per_target_headers_reach_phone_over_its_other_flow(tmp_path):
     phones = Phones(tmp_path, policy=tmp_path / "routing.py")
     for flow in (1, 2):
         phones.register("", outbound=f';+sip.instance="<urn:uuid:1>";reg-id={flow}')
-    first = phones.goes_to_phone(phones.kit.request("INVITE", "sip:bob@example.com"))
+    first = phones.sent_to_mobile(phones.kit.request("INVITE", "sip:bob@example.com"))
     second = phones.kit.answer(first, 430)[-1]
     assert (second.to.port, second.header("Alert-Info")) == (40_001, "<bell>")
 
@@ -111,7 +111,7 @@ def test_other_phone_registering_does_not_get_waiting_call(phones):
     phones.kit.request("INVITE", "sip:bob@example.com")
     phones.register(TOKEN.replace("00fc", "11fc"))
     assert phones.kit.advance(1) == []
-    assert phones.waiting == 1
+    assert phones.stored_request_count == 1
 
 
 def test_expired_message_sends_no_cancel_push(phones):
@@ -174,15 +174,15 @@ def test_polling_for_woken_phone_is_faster_at_first(phones, after, within):
     phones.kit.request("INVITE", "sip:bob@example.com")
     phones.kit.advance(after)
     phones.register()
-    assert phones.goes_to_phone(phones.kit.advance(within)).message.method == "INVITE"
+    assert phones.sent_to_mobile(phones.kit.advance(within)).message.method == "INVITE"
 
 
 def test_two_disconnected_phones_each_get_push(phones):
     phones.register(TOKEN.replace("00fc", "11fc"))
     for slot in (1, 2):
-        phones.open.mark_connection_closed(slot)
+        phones.flows.mark_connection_closed(slot)
     phones.kit.request("INVITE", "sip:bob@example.com")
-    assert (phones.waiting, len(phones.pushes)) == (2, 2)
+    assert (phones.stored_request_count, len(phones.pushes)) == (2, 2)
 
 
 def test_desk_phone_rings_during_push_and_either_may_answer(phones):
@@ -192,7 +192,7 @@ def test_desk_phone_rings_during_push_and_either_may_answer(phones):
     _, desk = kit.request("INVITE", "sip:bob@example.com")
     kit.answer(desk, 180)
     phones.register()
-    mobile = phones.goes_to_phone(kit.advance(0.3))
+    mobile = phones.sent_to_mobile(kit.advance(0.3))
     kit.answer(mobile, 180)
     sent = kit.answer(mobile, 200)
     assert [str(each).split()[1] for each in sent] == ["200", "CANCEL"]
@@ -207,7 +207,7 @@ def test_desk_phone_answers_before_mobile_registers(phones, method, told):
     desk = phones.kit.request(method, "sip:bob@example.com")[-1]
     assert statuses(phones.kit.answer(desk, 200)) == [200]
     phones.kit.advance(0.3)
-    assert (phones.waiting, [push["event"] for push in phones.pushes]) == (0, told)
+    assert (phones.stored_request_count, [push["event"] for push in phones.pushes]) == (0, told)
     phones.register()
     assert phones.kit.advance(1) == []
 
@@ -258,7 +258,7 @@ def test_push_wait_uses_configured_timeout(phones, patience):
     phones.kit.request("INVITE", "sip:bob@example.com")
     assert statuses(phones.kit.advance(patience - 1)) == []
     assert set(statuses(phones.kit.advance(2))) == {480}
-    assert phones.waiting == 0
+    assert phones.stored_request_count == 0
     assert [each["event"] for each in phones.pushes] == ["call", "cancel"]
 
 
@@ -267,11 +267,11 @@ def test_only_invite_and_message_trigger_push(phones):
     assert phones.kit.request("MESSAGE", "sip:bob@example.com") == []
     assert [push["event"] for push in phones.pushes] == ["message"]
     phones.register()
-    message = phones.goes_to_phone(phones.kit.advance(0.3))
+    message = phones.sent_to_mobile(phones.kit.advance(0.3))
     assert statuses(phones.kit.answer(message, 200)) == [200]
-    phones.goes_to_phone(phones.kit.request("OPTIONS", "sip:bob@example.com"))
+    phones.sent_to_mobile(phones.kit.request("OPTIONS", "sip:bob@example.com"))
     phones.kit.advance(5)
-    phones.kit.world.unreachable.add(phones.way)
+    phones.kit.world.unreachable.add(phones.mobile_address)
     for _ in range(2):
         assert statuses(phones.kit.request("OPTIONS", "sip:bob@example.com")) == [480]
         phones.sleep()
@@ -283,21 +283,21 @@ def test_only_invite_and_message_trigger_push(phones):
 
 def test_connected_but_unresponsive_phone_gets_push(phones):
     kit = phones.kit
-    phones.goes_to_phone(kit.request("INVITE", "sip:bob@example.com"))
+    phones.sent_to_mobile(kit.request("INVITE", "sip:bob@example.com"))
     kit.advance(0.9)
     assert phones.pushes == []
     kit.advance(1.1)
     assert [push["event"] for push in phones.pushes] == ["call"]
     phones.register()
-    invite = phones.goes_to_phone(kit.advance(0.3))
+    invite = phones.sent_to_mobile(kit.advance(0.3))
     assert statuses(kit.answer(invite, 486)) == [486]
 
 
 def test_phone_reconnecting_with_same_contact_gets_invite(phones):
     phones.register(port=5999)
-    phones.goes_to_phone(phones.kit.request("INVITE", "sip:bob@example.com"))
+    phones.sent_to_mobile(phones.kit.request("INVITE", "sip:bob@example.com"))
     phones.register(port=5999)
-    assert phones.goes_to_phone(phones.kit.advance(0.3)).message.method == "INVITE"
+    assert phones.sent_to_mobile(phones.kit.advance(0.3)).message.method == "INVITE"
 
 
 def test_register_on_same_connection_resends_only_for_new_contact(phones):
@@ -308,18 +308,21 @@ def test_register_on_same_connection_resends_only_for_new_contact(phones):
     assert phones.kit.advance(0.5) == []
     phones.kit.request("INVITE", "sip:bob@example.com")
     phones.register(port=6000, connects=False)
-    assert phones.goes_to_phone(phones.kit.advance(0.5)).message.method == "INVITE"
+    assert phones.sent_to_mobile(phones.kit.advance(0.5)).message.method == "INVITE"
 
 
 def test_phone_that_never_responds_gets_one_call_push(phones):
     phones.kit.request("INVITE", "sip:bob@example.com")
     assert 408 in statuses(phones.kit.advance(40))
-    assert ([push["event"] for push in phones.pushes], phones.waiting) == (["call", "cancel"], 0)
+    assert ([push["event"] for push in phones.pushes], phones.stored_request_count) == (
+        ["call", "cancel"],
+        0,
+    )
 
 
 def test_late_answer_is_accepted_although_push_token_is_invalid(phones):
     phones.kit.web.answers[PUSH_SERVICE_PSEUDO_URL] = (410, b"")
-    invite = phones.goes_to_phone(phones.kit.request("INVITE", "sip:bob@example.com"))
+    invite = phones.sent_to_mobile(phones.kit.request("INVITE", "sip:bob@example.com"))
     assert statuses(phones.kit.advance(25)) == []
     assert len(phones.pushes) == 1
     assert statuses(phones.kit.answer(invite, 200)) == [200]
@@ -330,10 +333,10 @@ def test_no_push_once_another_phone_has_answered_or_declined(phones, status):
     kit = phones.kit
     kit.register("sip:bob@example.com", "sip:bob@192.0.2.2:5060")
     sent = kit.request("INVITE", "sip:bob@example.com")
-    phones.goes_to_phone(sent)
+    phones.sent_to_mobile(sent)
     kit.answer(next(one for one in sent if "192.0.2.2:5060" in one.line), status)
     phones.sleep()
-    kit.world.unreachable.add(phones.way)
+    kit.world.unreachable.add(phones.mobile_address)
     kit.advance(40)
     assert phones.pushes == []
 
@@ -341,7 +344,7 @@ def test_no_push_once_another_phone_has_answered_or_declined(phones, status):
 @pytest.mark.parametrize("rings", [False, True])
 def test_ringing_phone_gets_no_cancel_push(phones, rings):
     kit = phones.kit
-    invite = phones.goes_to_phone(kit.request("INVITE", "sip:bob@example.com"))
+    invite = phones.sent_to_mobile(kit.request("INVITE", "sip:bob@example.com"))
     kit.advance(2)
     if rings:
         kit.answer(invite, 180)
@@ -351,7 +354,7 @@ def test_ringing_phone_gets_no_cancel_push(phones, rings):
 
 
 def test_phone_that_rejected_call_gets_no_cancel_push(phones):
-    invite = phones.goes_to_phone(phones.kit.request("INVITE", "sip:bob@example.com"))
+    invite = phones.sent_to_mobile(phones.kit.request("INVITE", "sip:bob@example.com"))
     phones.kit.advance(2)
     phones.kit.answer(invite, 486)
     phones.kit.advance(1)
@@ -361,36 +364,36 @@ def test_phone_that_rejected_call_gets_no_cancel_push(phones):
 def test_no_push_for_finished_request(phones):
     """The caller has cancelled, or another phone has accepted the MESSAGE."""
     kit = phones.kit
-    invite = phones.goes_to_phone(kit.request("INVITE", "sip:bob@example.com"))
+    invite = phones.sent_to_mobile(kit.request("INVITE", "sip:bob@example.com"))
     kit.hang_up()
     kit.answer(invite, 430)
     kit.register("sip:bob@example.com", "sip:bob@192.0.2.2:5060")
     sent = kit.request("MESSAGE", "sip:bob@example.com")
-    kit.answer(next(one for one in sent if one.to != phones.way), 200)
-    kit.answer(phones.goes_to_phone(sent), 430)
+    kit.answer(next(one for one in sent if one.to != phones.mobile_address), 200)
+    kit.answer(phones.sent_to_mobile(sent), 430)
     assert phones.pushes == []
 
 
 def test_non_push_method_is_not_retried_after_430(phones):
-    sent = phones.goes_to_phone(phones.kit.request("INFO", "sip:bob@example.com"))
+    sent = phones.sent_to_mobile(phones.kit.request("INFO", "sip:bob@example.com"))
     assert [each.line for each in phones.kit.answer(sent, 430)] == ["430 Answer"]
 
 
 def test_send_failure_on_closed_connection_triggers_push(phones):
-    phones.kit.world.unreachable.add(phones.way)
+    phones.kit.world.unreachable.add(phones.mobile_address)
     assert statuses(phones.kit.request("INVITE", "sip:bob@example.com")) == [100]
     assert [push["event"] for push in phones.pushes] == ["call"]
     phones.register()
-    assert phones.goes_to_phone(phones.kit.advance(0.3)).message.method == "INVITE"
+    assert phones.sent_to_mobile(phones.kit.advance(0.3)).message.method == "INVITE"
 
 
 @pytest.mark.parametrize("sleeps", [True, False])
 def test_woken_phone_gets_its_share_of_max_breadth(phones, sleeps):
     phones.kit.register("sip:bob@example.com", "sip:bob@192.0.2.2:5060")
-    phones.sleep() if sleeps else phones.kit.world.unreachable.add(phones.way)
+    phones.sleep() if sleeps else phones.kit.world.unreachable.add(phones.mobile_address)
     phones.kit.request("INVITE", "sip:bob@example.com", headers={"Max-Breadth": "8"})
     phones.register()
-    assert phones.goes_to_phone(phones.kit.advance(0.3)).header("Max-Breadth") == "4"
+    assert phones.sent_to_mobile(phones.kit.advance(0.3)).header("Max-Breadth") == "4"
 
 
 @pytest.mark.parametrize(
@@ -402,7 +405,10 @@ def test_push_token_is_dropped_only_after_410(phones, status, heard, refused, wa
     phones.kit.web.answers[PUSH_SERVICE_PSEUDO_URL] = (status, b"")
     sent = [one for _ in "12" for one in phones.kit.request("INVITE", "sip:bob@example.com")]
     assert statuses(sent) == heard
-    assert (phones.kit.count("sipherd:pushes_refused"), phones.waiting) == (refused, waiting)
+    assert (phones.kit.count("sipherd:pushes_refused"), phones.stored_request_count) == (
+        refused,
+        waiting,
+    )
 
 
 @pytest.mark.parametrize("comes", [False, True])
@@ -480,12 +486,12 @@ def test_replacement_worker_resumes_waiting_call(phones):
     phones.prepare(os.getpid() + 1)
     kit.world.core.receive_batch([(row.listener, row.sockaddr, 0, row.data)])
     kit.world.collect()
-    assert phones.waiting == 1
+    assert phones.stored_request_count == 1
     phones.register()
-    invite = phones.goes_to_phone(kit.advance(0.3))
+    invite = phones.sent_to_mobile(kit.advance(0.3))
     assert statuses(kit.answer(invite, 200)) == [200]
     assert len(phones.pushes) == 1
-    assert phones.waiting == 0
+    assert phones.stored_request_count == 0
 
 
 def test_replacement_worker_keeps_original_push_deadline(phones):
@@ -504,7 +510,7 @@ def test_failed_flow_yields_480(tmp_path):
     """A 500 would make the caller try another server (RFC 5626 §5.3)."""
     phones = Phones(tmp_path)
     phones.register(token="")
-    phones.kit.world.unreachable |= {phones.way}
+    phones.kit.world.unreachable |= {phones.mobile_address}
     phones.kit.world.worker.features[PushNotifier] = None
     sent = phones.kit.request("INVITE", "sip:bob@example.com")
     assert statuses(sent)[-1] == 480

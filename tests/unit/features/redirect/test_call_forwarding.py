@@ -8,7 +8,7 @@ import pytest
 
 from proxy.dialog.decoded import DialogRecord, decode
 from tests.support.calls.bench import with_policy
-from tests.support.features.fake_media_relay import Stage, sdp
+from tests.support.features.fake_media_relay import MediaProxy, sdp
 from tests.support.features.media_call import Call
 from workers.testing.policy_kit import PolicyKit
 
@@ -323,10 +323,10 @@ def test_media_relay_gets_original_offer_after_failed_redirect(tmp_path):
             await request.follow(await request.relay(request.lookup()))
             request.relay(request.lookup("sip:voicemail@example.com"))
 
-    call = Call(Stage(tmp_path, policy))
-    carol = call.stage.phone("carol", 3)
-    call.stage.phone("voicemail", 20)
-    call.begin()
+    call = Call(MediaProxy(tmp_path, policy))
+    carol = call.proxy.phone("carol", 3)
+    call.proxy.phone("voicemail", 20)
+    call.send_invite()
     assert call.reply(call.bob, 302, "INVITE", contact=carol.contact) == 16_000
     assert call.reply(carol, 486, "INVITE") == 14_000
 

@@ -12,7 +12,7 @@ from proxy.core.pending import TIMED_OUT, Pending
 from proxy.features.sql_location.sql_only import SqlOnlyLocationClient
 from proxy.registrar.binding import Binding, encode
 from proxy.storage.queries import FieldValues, QueryKind, QueryStatus
-from tests.support.calls.policies import mute
+from tests.support.calls.policies import no_response
 from tests.support.calls.scripted_phone import ScriptedPhone
 from tests.support.calls.world import Sent, World, address
 from workers.runtime.storage_client import StorageResult
@@ -117,7 +117,7 @@ def test_call_cancelled_during_lookup_is_not_forwarded(node):
 
 
 def test_policy_without_response_yields_500_after_lookup(tmp_path):
-    node = Node(tmp_path, mute)
+    node = Node(tmp_path, no_response)
     node.call("sip:bob@example.com")
     (answer,) = node.answer(StorageResult(QueryStatus.ANSWERED, []))
     assert answer.message.status == 500

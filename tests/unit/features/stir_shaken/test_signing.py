@@ -15,8 +15,8 @@ from tests.support.features.stir_shaken import (
     MOBILE,
     NEXT_HOP,
     OFFICE,
+    OUR_SIGNER,
     OUR_URL,
-    OURS,
     Provider,
     claims_of,
     identities,
@@ -55,7 +55,7 @@ def test_identity_header_has_the_canonical_form(tmp_path):
 
 
 def test_signature_keeps_its_length_when_r_or_s_has_leading_zeros():
-    sign = es256.create_signer(OURS.key)
+    sign = es256.create_signer(OUR_SIGNER.key)
     assert {len(sign(b"data")) for _ in range(1_000)} == {64}
 
 
@@ -167,7 +167,7 @@ def test_second_forwarding_continues_the_chain(tmp_path):
         (f'request.change_uri(user="voicemail")\n{ATTEST}', {}),
         (FORWARD, {"iat": 1_700_000_000 - 61}),
         (FORWARD, {"orig": {"tn": OFFICE}}),
-        (f"await request.verify_caller()\n{FORWARD}", {"party": OURS}),
+        (f"await request.verify_caller()\n{FORWARD}", {"party": OUR_SIGNER}),
     ],
     ids=["same number", "no number", "stale", "other caller", "failed verification"],
 )

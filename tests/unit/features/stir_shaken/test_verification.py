@@ -27,9 +27,9 @@ from tests.support.features.stir_shaken import (
     MOBILE,
     NEXT_HOP,
     OFFICE,
-    OURS,
+    OUR_SIGNER,
+    THEIR_SIGNER,
     THEIR_URL,
-    THEIRS,
     Provider,
     claims_of,
     identities,
@@ -41,7 +41,7 @@ VERIFY = "results.append(await request.verify_caller())"
 PASSED, FAILED = ";verstat=TN-Validation-Passed", ";verstat=TN-Validation-Failed"
 NOW = 1_700_000_000
 CLAIMS = shaken_claims(CALLER, CALLEE, NOW)
-VALID = THEIRS.sign_identity_header(THEIR_URL, CLAIMS)
+VALID = THEIR_SIGNER.sign_identity_header(THEIR_URL, CLAIMS)
 TOKEN = VALID.partition(";")[0]
 
 
@@ -74,11 +74,15 @@ def test_verdict_on_a_valid_call(provider):
     "lines",
     [
         [f'{TOKEN} ; PPT="shaken" ; info=<{THEIR_URL}>;other=1'],
-        [THEIRS.sign_identity_header(THEIR_URL, CLAIMS, "rcd"), "garbage", VALID],
-        [f"{OURS.sign_identity_header(THEIR_URL, CLAIMS)}, {VALID}"],
-        [THEIRS.sign_identity_header(THEIR_URL, CLAIMS | {"iat": NOW + 60})],
-        [THEIRS.sign_identity_header(THEIR_URL, CLAIMS | {"iat": NOW - 60})],
-        [THEIRS.sign_identity_header(THEIR_URL, CLAIMS | {"dest": {"tn": [OFFICE, f"+{CALLEE}"]}})],
+        [THEIR_SIGNER.sign_identity_header(THEIR_URL, CLAIMS, "rcd"), "garbage", VALID],
+        [f"{OUR_SIGNER.sign_identity_header(THEIR_URL, CLAIMS)}, {VALID}"],
+        [THEIR_SIGNER.sign_identity_header(THEIR_URL, CLAIMS | {"iat": NOW + 60})],
+        [THEIR_SIGNER.sign_identity_header(THEIR_URL, CLAIMS | {"iat": NOW - 60})],
+        [
+            THEIR_SIGNER.sign_identity_header(
+                THEIR_URL, CLAIMS | {"dest": {"tn": [OFFICE, f"+{CALLEE}"]}}
+            )
+        ],
     ],
     ids=["parameter spelling", "other types", "one line", "early", "late", "several dest"],
 )
@@ -105,7 +109,7 @@ def test_compact_header_name_is_accepted(provider):
         ({"attest": ["A"]}, 438, "the attest claim"),
         ({"origid": "a\r\nb"}, 438, "the origid claim"),
         ({"iat": str(NOW)}, 438, "the iat claim"),
-        ({"party": OURS}, 438, "the signature of the shaken PASSporT is wrong"),
+        ({"party": OUR_SIGNER}, 438, "the signature of the shaken PASSporT is wrong"),
         ({"url": "https://cr.example.net/missing.pem"}, 436, "cannot be fetched"),
     ],
 )
@@ -117,7 +121,7 @@ def test_wrong_claims_fail(provider, changes, status, detail):
 
 
 MALFORMED = {
-    "unknown type only": (THEIRS.sign_identity_header(THEIR_URL, CLAIMS, "rcd"), 428),
+    "unknown type only": (THEIR_SIGNER.sign_identity_header(THEIR_URL, CLAIMS, "rcd"), 428),
     "no semicolon": (TOKEN, 438),
     "not a token": ("garbage", 438),
     "compact form": (re.sub(r"^[^.]*\.[^.]*", ".", VALID), 438),
@@ -125,7 +129,7 @@ MALFORMED = {
     "info differs from x5u": (VALID.replace("567J.pem>", "other.pem>"), 436),
     "other alg parameter": (VALID.replace("alg=ES256", "alg=RS256"), 437),
     "alg none": (with_part(0, {"alg": "none", "ppt": "shaken", "x5u": THEIR_URL}), 437),
-    "other typ": (THEIRS.sign_identity_header(THEIR_URL, CLAIMS, typ="JWT"), 438),
+    "other typ": (THEIR_SIGNER.sign_identity_header(THEIR_URL, CLAIMS, typ="JWT"), 438),
     "other ppt inside": (VALID.replace("ppt=shaken", "ppt=div"), 438),
     "changed payload": (with_part(1, CLAIMS | {"attest": "B"}), 438),
     "payload is a list": (with_part(1, []), 438),
@@ -159,7 +163,7 @@ def test_chain_of_div_passports_is_verified(provider):
     assert verdict_on(provider, VALID, first, second, uri=mobile, to=mobile).ok
     assert "dest is not" in verdict_on(provider, VALID, first, to=mobile).detail
     assert "was not called" in verdict_on(provider, VALID, second, to=mobile).detail
-    forged = provider.div(CALLEE, MOBILE, OURS)
+    forged = provider.div(CALLEE, MOBILE, OUR_SIGNER)
     assert "div PASSporT is wrong" in verdict_on(provider, VALID, forged, to=mobile).detail
     assert verdict_on(provider, first).status == 428
 
@@ -228,7 +232,7 @@ def test_worker_caches_valid_certificates_only_and_is_bounded(tmp_path, monkeypa
     monkeypatch.setattr(certificates, "MAX_CACHED_CERTIFICATES", 2)
     provider = Provider(tmp_path, VERIFY)
     untrusted = issue_signer_certificate("666X", issue_ca_certificate("Root"))
-    parties = {"a": THEIRS, "b": THEIRS, "c": THEIRS, "x": untrusted}
+    parties = {"a": THEIR_SIGNER, "b": THEIR_SIGNER, "c": THEIR_SIGNER, "x": untrusted}
     for name in "aabacabxx":
         url = f"https://cr.example.net/{name}"
         provider.kit.web.answers[url] = (200, parties[name].chain_pem)
@@ -243,7 +247,7 @@ def test_worker_caches_valid_certificates_only_and_is_bounded(tmp_path, monkeypa
 def test_cached_credential_expires(tmp_path):
     provider = Provider(tmp_path, VERIFY)
     assert verdict_on(provider, VALID).ok
-    provider.kit.advance(THEIRS.certificate.not_valid_after_utc.timestamp() - NOW)
+    provider.kit.advance(THEIR_SIGNER.certificate.not_valid_after_utc.timestamp() - NOW)
     provider.kit.web.answers.clear()
     assert verdict_on(provider, provider.shaken()).status == 436
 
@@ -252,7 +256,7 @@ def test_cdr_has_the_verdict(tmp_path):
     provider = Provider(tmp_path, f"{VERIFY}\nrequest.relay()\ndialogs.append(request.dialog)")
     provider.call(VALID)
     assert provider.cdr() == {"attest": "A", "origid": ORIGID, "verstat": "TN-Validation-Passed"}
-    provider.call(provider.shaken(OURS))
+    provider.call(provider.shaken(OUR_SIGNER))
     assert provider.cdr() == {"attest": "", "origid": "", "verstat": "TN-Validation-Failed"}
 
 
@@ -266,7 +270,7 @@ def test_examples_in_the_manual(tmp_path):
         "    await globals()[name](request, *arguments.get(name, []))\n"
     )
     kit = PolicyKit(settings=write_settings(tmp_path))
-    kit.web.answers[THEIR_URL] = (200, THEIRS.chain_pem)
+    kit.web.answers[THEIR_URL] = (200, THEIR_SIGNER.chain_pem)
     kit.register(f"sip:+{CALLEE}@example.com", "sip:desk@192.0.2.2:5060")
 
     def call(function: str, caller: str = CALLER, **headers: str):

@@ -14,9 +14,9 @@ import pytest
 
 from tests.support.features.toll_fraud_agents import (
     CARRIER,
-    HIDING,
+    HIDING_POLICY,
     INNER_VIA,
-    RESIDENTIAL,
+    RESIDENTIAL_POLICY,
     SERVER,
     Agent,
     Call,
@@ -24,7 +24,7 @@ from tests.support.features.toll_fraud_agents import (
     tutorial_policy,
 )
 
-POLICIES = (tutorial_policy(), RESIDENTIAL, HIDING)
+POLICIES = (tutorial_policy(), RESIDENTIAL_POLICY, HIDING_POLICY)
 HOSTS = ("example.com", "example.com", "example.net", CARRIER, "evil.example", SERVER)
 STEPS = 40
 SEEDS_PER_TEST = 10

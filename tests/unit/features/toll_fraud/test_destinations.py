@@ -11,14 +11,14 @@ from tests.support.features.toll_fraud_agents import (
     BOB,
     CARRIER,
     DAVE,
-    DEFAULT,
+    DEFAULT_POLICY,
     EDGE,
-    HIDING,
+    HIDING_POLICY,
     INNER_VIA,
     LANDLINE,
     PBX,
     PREMIUM,
-    RESIDENTIAL,
+    RESIDENTIAL_POLICY,
     SERVER,
     TRUSTED,
     Agent,
@@ -98,7 +98,7 @@ def test_gateway_added_after_the_registration_is_protected(site):
 
 
 def test_denial_is_named_in_the_cdr(tmp_path):
-    site = Site(tmp_path, DEFAULT)
+    site = Site(tmp_path, DEFAULT_POLICY)
     site.dave.register(AT_CARRIER, INNER_VIA)
     assert site.outsider.dial(DAVE).status == 480
     assert [cdr["refused_by"] for cdr in site.cdrs()] == ["forbidden target"]
@@ -130,7 +130,7 @@ def test_edge_proxy_that_is_a_gateway(site, contact, more_path, is_called):
     assert len(edge.calls) == is_called
 
 
-@pytest.mark.parametrize("policy", ["", HIDING], ids=["plain", "hidden"])
+@pytest.mark.parametrize("policy", ["", HIDING_POLICY], ids=["plain", "hidden"])
 def test_in_dialog_requests_of_a_carrier_call_pass(tmp_path, policy):
     site = Site(tmp_path, policy)
     site.carrier.contact = f"sip:0049893@{CARRIER}"
@@ -141,7 +141,7 @@ def test_in_dialog_requests_of_a_carrier_call_pass(tmp_path, policy):
     assert site.kit.count("sipherd:forbidden_targets") == 0
 
 
-@pytest.mark.parametrize("policy", ["", HIDING], ids=["plain", "hidden"])
+@pytest.mark.parametrize("policy", ["", HIDING_POLICY], ids=["plain", "hidden"])
 @pytest.mark.parametrize("method", ["INVITE", "REFER", "BYE"])
 def test_contact_of_the_callee_does_not_lead_to_the_carrier(tmp_path, policy, method):
     site = Site(tmp_path, policy)
@@ -153,7 +153,7 @@ def test_contact_of_the_callee_does_not_lead_to_the_carrier(tmp_path, policy, me
 @pytest.mark.parametrize("tracked", [True, False])
 @pytest.mark.parametrize("forgery", ["target", "route", "tag", "ended"])
 def test_in_dialog_invite_is_not_steered_to_the_carrier(tmp_path, tracked, forgery):
-    site = Site(tmp_path, DEFAULT, tracked)
+    site = Site(tmp_path, DEFAULT_POLICY, tracked)
     call = site.outsider.dial(BOB)
     if forgery == "ended":
         call.send("BYE")
@@ -186,14 +186,14 @@ def test_carrier_continues_a_dialog_on_another_of_its_hosts(site):
 
 
 def test_untracked_carrier_calls_keep_their_reinvites(tmp_path):
-    site = Site(tmp_path, DEFAULT, tracked=False)
+    site = Site(tmp_path, DEFAULT_POLICY, tracked=False)
     outgoing = site.alice.dial(f"sip:{LANDLINE}@{CARRIER}")
     site.carrier.dial(BOB)
     assert (outgoing.send("INVITE"), site.bob.calls[0].send("INVITE")) == (200, 200)
 
 
 def test_call_that_another_home_tracks_keeps_its_in_dialog_requests(tmp_path):
-    site = Site(tmp_path, DEFAULT)
+    site = Site(tmp_path, DEFAULT_POLICY)
     site.worker.features[ProtectedAddresses].set_cluster_hosts([PEER.encode()])
     site.worker.features[HomeNodeRouter] = HomeNodeRouter(
         site.worker.signer, f"{SERVER}:5060".encode(), {2: PEER.encode()}
@@ -217,14 +217,16 @@ def test_server_sends_no_reinvite_to_a_forged_contact(site):
 
 @pytest.mark.parametrize("host", [CARRIER, "evil.example", "loop.example"])
 def test_redirect_does_not_bypass_the_routing_of_the_policy(tmp_path, host):
-    site = Site(tmp_path, RESIDENTIAL)
+    site = Site(tmp_path, RESIDENTIAL_POLICY)
     site.bob.status, site.bob.response_contact = 302, f"sip:{PREMIUM}@{host}"
     site.outsider.dial("sip:" + BOB + "@example.com")
     assert premium_requests(site) == []
     assert site.kit.count("sipherd:forbidden_targets") == 1
 
 
-@pytest.mark.parametrize("policy", [DEFAULT, RESIDENTIAL], ids=["default", "residential"])
+@pytest.mark.parametrize(
+    "policy", [DEFAULT_POLICY, RESIDENTIAL_POLICY], ids=["default", "residential"]
+)
 def test_refer_to_does_not_bypass_the_routing_of_the_policy(tmp_path, policy):
     site = Site(tmp_path, policy)
     site.outsider.dial(BOB)

@@ -10,12 +10,12 @@ from tests.support.features.toll_fraud_agents import (
     CAROL,
     CARRIER,
     DAVE,
-    DEFAULT,
+    DEFAULT_POLICY,
     INNER_VIA,
     LANDLINE,
     PBX,
     PREMIUM,
-    RESIDENTIAL,
+    RESIDENTIAL_POLICY,
     ROOT,
     TRUSTED,
     Agent,
@@ -25,10 +25,17 @@ from tests.support.features.toll_fraud_agents import (
 )
 
 TO_PREMIUM = f"sip:{PREMIUM}@example.com"
-RELAYING = f'{DEFAULT}@sipherd.on_in_dialog("REFER")\nasync def f(request):\n    request.relay()\n'
-HIDING = DEFAULT.replace("    if not for_us:", "    request.b2bua()\n    if not for_us:")
-assert HIDING != DEFAULT
-POLICIES = {"default": DEFAULT, "residential": RESIDENTIAL, "relay": RELAYING, "b2bua": HIDING}
+RELAYING = (
+    f'{DEFAULT_POLICY}@sipherd.on_in_dialog("REFER")\nasync def f(request):\n    request.relay()\n'
+)
+HIDING = DEFAULT_POLICY.replace("    if not for_us:", "    request.b2bua()\n    if not for_us:")
+assert HIDING != DEFAULT_POLICY
+POLICIES = {
+    "default": DEFAULT_POLICY,
+    "residential": RESIDENTIAL_POLICY,
+    "relay": RELAYING,
+    "b2bua": HIDING,
+}
 POLICIES["first API"] = (ROOT / "tests/released/policies/routing.py").read_text()
 
 
@@ -50,7 +57,7 @@ def test_refer_from_an_outside_caller_is_rejected(tmp_path, policy, early):
 
 @pytest.mark.parametrize("tracked", [True, False])
 def test_refer_from_an_outside_callee_is_rejected(tmp_path, tracked):
-    site = Site(tmp_path, DEFAULT, tracked)
+    site = Site(tmp_path, DEFAULT_POLICY, tracked)
     site.alice.dial(site.outsider.contact)
     assert site.outsider.calls[0].refer(TO_PREMIUM) == 403
     assert site.alice.requests("REFER") == []
@@ -71,7 +78,7 @@ def test_outsider_who_poses_as_a_user_is_challenged(tmp_path, tracked, forgery):
 
 @pytest.mark.parametrize("tracked", [True, False])
 def test_users_of_one_domain_transfer_each_other(tmp_path, tracked):
-    site = Site(tmp_path, DEFAULT, tracked)
+    site = Site(tmp_path, DEFAULT_POLICY, tracked)
     call = site.alice.dial(BOB)
     assert call.refer(site.carol.aor) == 202
     site.alice.dial(BOB)
@@ -98,7 +105,7 @@ def test_refer_with_a_respelled_tag_is_rejected(site, receiver):
 
 
 def test_forged_source_address_does_not_bill_a_transfer_to_the_callee(tmp_path):
-    site = Site(tmp_path, RESIDENTIAL)
+    site = Site(tmp_path, RESIDENTIAL_POLICY)
     site.outsider.dial(BOB, to="sip:0301234@carrier.example")
     site.bob.password = ""  # the outsider, sending from Bob's address
     assert site.bob.calls[0].refer(TO_PREMIUM) == 407
@@ -112,7 +119,7 @@ def test_trusted_pbx_transfers_a_phone(tmp_path):
 
 
 def test_user_sends_no_out_of_dialog_refer_to_a_gateway(tmp_path):
-    site = Site(tmp_path, DEFAULT)
+    site = Site(tmp_path, DEFAULT_POLICY)
     uri = f"sip:{LANDLINE}@{CARRIER}"
     assert Call(site.alice, "c", f"<{site.alice.aor}>;tag=1", f"<{uri}>", uri).refer(uri) == 403
     assert site.carrier.requests() == []

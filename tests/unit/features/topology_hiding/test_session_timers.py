@@ -26,7 +26,7 @@ from proxy.sip.headers import contact_uri
 from tests.support.calls.bench import request
 from tests.support.calls.call_messages import response
 from tests.support.calls.flow import Flow
-from tests.support.calls.policies import relay_all, stands_between, with_registrar
+from tests.support.calls.policies import b2bua, relay_all, with_registrar
 from tests.support.calls.world import World
 from workers.settings.storage import DialogSettings
 
@@ -48,8 +48,8 @@ def calling(directory: Path, world: str, answer: str, offer: str = "") -> Flow:
 @pytest.mark.parametrize(
     "world",
     [
-        *("policy=hides", "policy=hides_all", "policy=hides dialogs=99"),
-        *("policy=hides_all dialogs=99", "policy=stands_between"),
+        *("policy=hide_topology", "policy=hide_call_id", "policy=hide_topology dialogs=99"),
+        *("policy=hide_call_id dialogs=99", "policy=b2bua"),
     ],
 )
 def test_session_timer_is_end_to_end_without_b2bua(tmp_path, world):
@@ -75,20 +75,20 @@ def test_session_timer_is_end_to_end_without_b2bua(tmp_path, world):
     ],
 )
 def test_update_that_is_more_than_a_refresh_is_forwarded(tmp_path, more, told):
-    flow = calling(tmp_path, "policy=stands_between dialogs=99", "")
+    flow = calling(tmp_path, "policy=b2bua dialogs=99", "")
     assert flow.run([f"dialog alice UPDATE {more}"])[-1].startswith(told)
 
 
 def test_refresh_in_ended_call_gets_481(tmp_path):
     """The sender may have missed the BYE."""
-    flow = calling(tmp_path, "policy=stands_between dialogs=99", "")
+    flow = calling(tmp_path, "policy=b2bua dialogs=99", "")
     flow.run(["end alice-2", "sweep"])
     assert flow.run([f'dialog alice UPDATE headers="{ASKS}"'])[-1].startswith("alice <- 481")
 
 
 def test_other_requests_do_not_affect_session_timer(tmp_path):
     answer = "Session-Expires: 600;refresher=uac"
-    flow = calling(tmp_path, "policy=stands_between dialogs=99", answer)
+    flow = calling(tmp_path, "policy=b2bua dialogs=99", answer)
     flow.run(["dialog alice INFO", "reply bob 200 INFO"])
     assert not flow.phones["bob"].last("INFO").has(SESSION_EXPIRES)
     assert not flow.phones["alice"].received[-1].has(SESSION_EXPIRES)
@@ -102,7 +102,7 @@ def test_other_requests_do_not_affect_session_timer(tmp_path):
 )
 def test_refresh_by_proxy_does_not_change_session(tmp_path, allow, method):
     answer = f"{allow}Session-Expires: 600;refresher=uac"
-    flow = calling(tmp_path, "policy=stands_between dialogs=99", answer, "body=v=0")
+    flow = calling(tmp_path, "policy=b2bua dialogs=99", answer, "body=v=0")
     flow.run(["wait 301", "sweep"])
     sent = flow.phones["bob"].received[-1]
     assert (sent.method, sent.body) == (method, b"v=0" if method == "INVITE" else b"")
@@ -142,7 +142,7 @@ def test_response_may_set_refresher_without_supported_timer(refresher, method):
 
 
 def test_refresh_only_update_is_a_target_refresh(tmp_path):
-    flow = calling(tmp_path, "policy=stands_between dialogs=99", "")
+    flow = calling(tmp_path, "policy=b2bua dialogs=99", "")
     flow.run([f'dialog alice UPDATE contact=sip:alice@192.0.2.1:5062 headers="{ASKS}"'])
     assert flow.run(["dialog bob INFO"])[-1].startswith("192.0.2.1:5062 <- INFO")
     flow.run([f'dialog alice UPDATE contact=sip:alice@10.0.0.1 cseq=70 headers="{ASKS}"'])
@@ -151,7 +151,7 @@ def test_refresh_only_update_is_a_target_refresh(tmp_path):
 
 
 def test_each_leg_gets_its_own_session_expires(tmp_path):
-    flow = calling(tmp_path, "policy=stands_between dialogs=99", "Session-Expires: 900")
+    flow = calling(tmp_path, "policy=b2bua dialogs=99", "Session-Expires: 900")
     flow.run(["show Session-Expires"])
     assert flow.run(["dialog bob UPDATE"])[-1].endswith(": 600;refresher=uas")
     assert flow.run(["dialog alice UPDATE"])[-1].endswith(": 900;refresher=uas")
@@ -166,7 +166,7 @@ def test_local_200_to_update_has_contact_of_other_party(tmp_path, requester, oth
     """The response is a target refresh for the sender of the UPDATE."""
     flow = Flow(tmp_path)
     one, two = "192.0.2.100:5060", "192.0.2.100:5070"
-    flow.run([f"world policy=stands_with_users dialogs=99 listeners={one},{two}"])
+    flow.run([f"world policy=b2bua_keep_user dialogs=99 listeners={one},{two}"])
     flow.run(["registered alice 192.0.2.1:5060", f"registered bob 192.0.2.2:5060 to={two}"])
     flow.run(["invite alice bob", "reply bob 200", "ack alice"])
     phone = flow.phones[requester]
@@ -192,10 +192,10 @@ def test_other_supported_options_are_kept(value, left):
 
 def test_target_refresh_behind_nat_survives_worker_crash(tmp_path):
     flow = Flow(tmp_path)
-    flow.run(["world policy=hides dialogs=99", "phone alice 203.0.113.8:5062"])
+    flow.run(["world policy=hide_topology dialogs=99", "phone alice 203.0.113.8:5062"])
     flow.run(["registered bob 192.0.2.2:5060", "invite alice bob contact=sip:alice@10.0.0.9:5060"])
     flow.run(["reply bob 200", "ack alice", "dialog alice UPDATE contact=sip:alice@10.0.0.7:5070"])
-    flow.run(["forget", "reply bob 200 UPDATE"])
+    flow.run(["crash", "reply bob 200 UPDATE"])
     assert flow.run(["dialog bob INFO"])[-1].startswith("alice <- INFO sip:alice@10.0.0.7:5070 ")
 
 
@@ -220,10 +220,10 @@ def refreshing(directory: Path, world: str, side: str, allow: str = "") -> Flow:
 @pytest.mark.parametrize(
     ("world", "method", "before"),
     [
-        ("watched", "INVITE", "wait 0"),
-        ("stands_between", "INVITE", "wait 0"),
-        ("stands_between", "INVITE", "forget"),
-        ("stands_between", "UPDATE", "wait 0"),
+        ("with_pings", "INVITE", "wait 0"),
+        ("b2bua", "INVITE", "wait 0"),
+        ("b2bua", "INVITE", "crash"),
+        ("b2bua", "UPDATE", "wait 0"),
     ],
 )
 def test_2xx_to_proxy_refresh_updates_remote_target(tmp_path, side, world, method, before):
@@ -231,7 +231,7 @@ def test_2xx_to_proxy_refresh_updates_remote_target(tmp_path, side, world, metho
     flow = refreshing(tmp_path, world, side, "Allow: UPDATE|" * (method == "UPDATE"))
     number = flow.phones[side].last(method).cseq
     answer = f"reply {side} 200 {method} contact=sip:new@192.0.2.9"
-    sent = flow.run([before, "show CSeq", answer, f"again {side} 200"])
+    sent = flow.run([before, "show CSeq", answer, f"retransmit {side} 200"])
     ack = f"192.0.2.9:5060 <- ACK sip:new@192.0.2.9 [vias 1, mf 70] | CSeq: {number} ACK"
     assert sent == [ack, ack] * (method == "INVITE")
     byes = {line.split()[0] for line in flow.run(["end alice-2", "sweep"])[1:]}
@@ -243,11 +243,11 @@ def test_2xx_to_proxy_refresh_updates_remote_target(tmp_path, side, world, metho
     [
         ("wait 0", "488 contact=sip:new@192.0.2.9"),
         ("wait 0", "200 contact=sip:bob@10.0.0.2"),
-        ("forget", '200 contact=sip:new@192.0.2.9 swap="z9hG4bK -> z9hG4bK0"'),
+        ("crash", '200 contact=sip:new@192.0.2.9 swap="z9hG4bK -> z9hG4bK0"'),
     ],
 )
 def test_failure_private_contact_or_foreign_branch_keeps_remote_target(tmp_path, before, answer):
-    flow = refreshing(tmp_path, "watched", "bob")
+    flow = refreshing(tmp_path, "with_pings", "bob")
     sent = flow.run([before, f"reply bob {answer}", "end alice-2", "sweep"])
     assert [line.split()[2:4] for line in sent if line.startswith("bob")] == [
         [method, "sip:bob@192.0.2.2:5060"] for method in ("ACK", "BYE")
@@ -255,17 +255,17 @@ def test_failure_private_contact_or_foreign_branch_keeps_remote_target(tmp_path,
 
 
 def test_retransmitted_2xx_does_not_undo_later_target_refresh(tmp_path):
-    flow = refreshing(tmp_path, "stands_between", "bob")
+    flow = refreshing(tmp_path, "b2bua", "bob")
     flow.run(["reply bob 200 contact=sip:old@192.0.2.9"])
     flow.run([f'dialog bob UPDATE contact=sip:new@192.0.2.2:5060 headers="{ASKS}"'])
-    flow.run(["again bob 200"])
+    flow.run(["retransmit bob 200"])
     assert flow.run(["dialog alice INFO"])[-1].startswith("bob <- INFO sip:new@")
 
 
 @pytest.mark.parametrize(("said", "seconds"), [(100, 100), (0, 90)])
 def test_2xx_to_proxy_refresh_may_shorten_session_interval(tmp_path, said, seconds):
     """The minimum is 90 seconds (RFC 4028 §9); otherwise every sweep would send a refresh."""
-    flow = refreshing(tmp_path, "stands_between", "bob")
+    flow = refreshing(tmp_path, "b2bua", "bob")
     flow.run([f'reply bob 200 headers="Session-Expires: {said};refresher=uac"'])
     assert flow.run(["show Session-Expires", f"wait {seconds // 2 - 1}", "sweep"])[1:] == []
     assert flow.run(["wait 1", "sweep"])[-1].endswith(f"Session-Expires: {seconds};refresher=uac")
@@ -274,7 +274,7 @@ def test_2xx_to_proxy_refresh_may_shorten_session_interval(tmp_path, said, secon
 def test_huge_session_expires_does_not_break_call(tmp_path):
     """It is treated as one hour, like a malformed Expires (RFC 3261 §20.19)."""
     endless = "Session-Expires: " + "9" * 5_000
-    flow = calling(tmp_path, "policy=stands_between dialogs=99", endless)
+    flow = calling(tmp_path, "policy=b2bua dialogs=99", endless)
     sent = flow.run(["show Session-Expires", f'dialog alice UPDATE headers="{endless}"'])
     assert sent == ["alice <- 200 OK (UPDATE) | Session-Expires: 3600;refresher=uas"]
 
@@ -282,7 +282,7 @@ def test_huge_session_expires_does_not_break_call(tmp_path):
 @pytest.mark.parametrize("dialogs", ["", "dialogs=99"])
 def test_proxies_on_both_legs_stay_in_route_set_after_refresh(tmp_path, dialogs):
     flow = Flow(tmp_path)
-    flow.run([f"world policy=hides {dialogs}", "phone alice 192.0.2.1:5060"])
+    flow.run([f"world policy=hide_topology {dialogs}", "phone alice 192.0.2.1:5060"])
     flow.run(["registered bob 192.0.2.2:5060"])
     alice, bob = flow.phones.values()
     hers, his = ([b"<sip:192.0.2.%d;lr>" % n for n in pair] for pair in ((1, 6), (2, 7)))
@@ -308,7 +308,7 @@ def test_policy_may_retry_reinvite_and_reply_with_own_contact(tmp_path):
             await call.relay()
             call.reply(200, headers=b"Contact: <sip:own@192.0.2.100>\r\n")
         else:
-            await stands_between(call)
+            await b2bua(call)
 
     flow, settings = Flow(tmp_path), DialogSettings(enabled=True, capacity=16)
     flow._world = World(tmp_path, with_registrar(policy), dialogs=settings)
@@ -320,7 +320,7 @@ def test_policy_may_retry_reinvite_and_reply_with_own_contact(tmp_path):
 
 
 def test_session_timer_stays_on_b2bua_leg_bridged_to_plain_call(tmp_path):
-    flow = calling(tmp_path, "policy=stands_before_bob dialogs=99", "Session-Expires: 900")
+    flow = calling(tmp_path, "policy=b2bua_to_bob dialogs=99", "Session-Expires: 900")
     said = 'body=media headers="Content-Type: application/sdp|Supported: timer|Session-Expires: %s"'
     alice, hers = flow.phones["alice"], [b"600;refresher=uas"]
     flow.run(["registered carol 192.0.2.3:5060"])
@@ -337,7 +337,7 @@ def test_session_timer_stays_on_b2bua_leg_bridged_to_plain_call(tmp_path):
 
 
 def test_transferred_callee_keeps_its_own_session_expires(tmp_path):
-    flow = calling(tmp_path, "policy=stands_before_bob dialogs=99", "Session-Expires: 900")
+    flow = calling(tmp_path, "policy=b2bua_to_bob dialogs=99", "Session-Expires: 900")
     flow.run(["registered carol 192.0.2.3:5060"])
     flow.run(['dialog alice REFER headers="Refer-To: <sip:carol@example.com>"', "wait 0"])
     flow.run(['reply carol 200 body=media headers="Content-Type: application/sdp"', "wait 0"])
@@ -366,7 +366,7 @@ def test_spiralled_call_may_keep_call_id_generated_by_proxy(tmp_path):
 @pytest.mark.parametrize("size", [0, MAX_DIALOG_SDP_BYTES, MAX_DIALOG_SDP_BYTES + 1])
 def test_last_sdp_sent_is_stored_for_refresh_if_it_fits(tmp_path, size):
     """An oversized SDP clears the stored one, which is no longer valid."""
-    flow = calling(tmp_path, "policy=stands_between dialogs=99", "", "body=v=0")
+    flow = calling(tmp_path, "policy=b2bua dialogs=99", "", "body=v=0")
     call = flow.world.worker.dialog_tracker.get_dialog(b"alice-2\0alice2")
     store_sent_sdp(call, CallEndpoint(call.key, call.did, b"bob", False), b"x" * size)
     assert len(call.record().caller.sdp) == {0: 3, MAX_DIALOG_SDP_BYTES: size}.get(size, 0)

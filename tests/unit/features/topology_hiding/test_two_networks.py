@@ -13,9 +13,9 @@ from tests.support.calls.flow import Flow
 LISTENERS = "listeners=10.0.0.5:5060,198.51.100.5:5060=203.0.113.5:5060"
 
 
-@pytest.mark.parametrize("before", [[], ["forget"]])
+@pytest.mark.parametrize("before", [[], ["crash"]])
 @pytest.mark.parametrize("dialogs", ["", "dialogs=99"])
-@pytest.mark.parametrize("policy", ["hides", "hides_all", "hides_by_users"])
+@pytest.mark.parametrize("policy", ["hide_topology", "hide_call_id", "hide_in_user_part"])
 def test_each_party_sees_only_proxy_address_of_its_own_network(
     tmp_path: Path, policy: str, dialogs: str, before: list[str]
 ) -> None:
@@ -60,7 +60,13 @@ def test_callee_behind_proxy_stays_reachable_after_target_refresh(
 ) -> None:
     """No dialog record has the route, and the caller's Contact was built before it was known."""
     flow, hers = Flow(tmp_path), [b"<sip:192.0.2.1;lr>", b"<sip:10.0.0.9;lr>"]
-    flow.run(["world policy=hides", "phone alice 192.0.2.1:5060", "registered bob 192.0.2.2:5060"])
+    flow.run(
+        [
+            "world policy=hide_topology",
+            "phone alice 192.0.2.1:5060",
+            "registered bob 192.0.2.2:5060",
+        ]
+    )
     flow.run([f'invite alice bob headers="Record-Route: {b",".join(hers).decode()}"'])
     flow.run(["reply bob 200", "ack alice"])
     vias = "SIP/2.0/UDP 192.0.2.2:5060;branch=z9hG4bKp, SIP/2.0/UDP 10.0.0.2;branch=z9hG4bKb"
@@ -83,7 +89,7 @@ def hidden_call(directory: Path, world: str) -> Flow:
     return flow
 
 
-@pytest.mark.parametrize("world", ["hides", "stands_between dialogs=99"])
+@pytest.mark.parametrize("world", ["hide_topology", "b2bua dialogs=99"])
 def test_unusual_message_leaks_no_topology(tmp_path: Path, world: str) -> None:
     """The message has leading empty lines, trailing bytes, two Contacts and extra Routes."""
     flow = hidden_call(tmp_path, world)
@@ -102,7 +108,7 @@ def test_unusual_message_leaks_no_topology(tmp_path: Path, world: str) -> None:
 
 @pytest.mark.parametrize(
     ("world", "swap"),
-    [("hides", "th=2 -> th=1"), ("hides dialogs=99", "192.0.2.100 -> 192.0.2.77")],
+    [("hide_topology", "th=2 -> th=1"), ("hide_topology dialogs=99", "192.0.2.100 -> 192.0.2.77")],
 )
 def test_tampered_contact_is_not_routed(tmp_path: Path, world: str, swap: str) -> None:
     flow = hidden_call(tmp_path, world)
@@ -110,7 +116,7 @@ def test_tampered_contact_is_not_routed(tmp_path: Path, world: str, swap: str) -
 
 
 def test_local_rejection_has_no_contact(tmp_path: Path) -> None:
-    flow = hidden_call(tmp_path, "stands_between dialogs=99")
+    flow = hidden_call(tmp_path, "b2bua dialogs=99")
     flow.run(['dialog alice INVITE headers="Session-Expires: 1"'])
     refusal = flow.phones["alice"].received[-1]
     assert (refusal.status, refusal.has(CONTACT)) == (422, False)
@@ -118,13 +124,13 @@ def test_local_rejection_has_no_contact(tmp_path: Path) -> None:
 
 @pytest.mark.parametrize("status", [180, 300])
 def test_target_refresh_takes_effect_only_on_2xx(tmp_path: Path, status: int) -> None:
-    flow = hidden_call(tmp_path, "hides dialogs=99")
-    flow.run(["dialog alice INVITE contact=sip:new@192.0.2.9", "forget", f"reply bob {status}"])
+    flow = hidden_call(tmp_path, "hide_topology dialogs=99")
+    flow.run(["dialog alice INVITE contact=sip:new@192.0.2.9", "crash", f"reply bob {status}"])
     assert flow.run(["dialog bob INFO"])[-1].startswith("alice <- INFO")
 
 
 def test_redirect_keeps_its_contact_and_has_no_record_route(tmp_path: Path) -> None:
-    flow = hidden_call(tmp_path, "hides")
+    flow = hidden_call(tmp_path, "hide_topology")
     flow.run(["registered desk 192.0.2.3:5060 user=bob"])
     flow.run(['invite alice bob headers="Max-Breadth: 8|Record-Route: <sip:192.0.2.1;lr>"'])
     assert flow.phones["bob"].last("INVITE").named(b"Max-Breadth") == [b"4"]
@@ -137,7 +143,7 @@ def test_redirect_keeps_its_contact_and_has_no_record_route(tmp_path: Path) -> N
 
 
 def test_each_join_header_is_translated_for_its_receiver(tmp_path: Path) -> None:
-    flow = hidden_call(tmp_path, "hides_all dialogs=99")
+    flow = hidden_call(tmp_path, "hide_call_id dialogs=99")
     alice, bob = flow.phones.values()
     other, call = "other;to-tag=1;from-tag=2", "%s;to-tag=alice1;from-tag=bob"
     lines = f"Join: {other}|Join: {call % bob.call_id}"
@@ -146,22 +152,22 @@ def test_each_join_header_is_translated_for_its_receiver(tmp_path: Path) -> None
 
 
 def test_caller_may_reuse_call_id_generated_by_proxy(tmp_path: Path) -> None:
-    flow = hidden_call(tmp_path, "hides_all")
+    flow = hidden_call(tmp_path, "hide_call_id")
     alice, bob = flow.phones.values()
     flow.run([f"invite alice bob call_id={bob.call_id}", "reply bob 200", "ack alice", "bye alice"])
     assert bob.last("BYE").call_id == bob.last("INVITE").call_id != alice.call_id.encode()
 
 
 def test_target_refresh_in_second_call_with_same_key_survives_crash(tmp_path: Path) -> None:
-    flow = hidden_call(tmp_path, "hides dialogs=99")
+    flow = hidden_call(tmp_path, "hide_topology dialogs=99")
     names = 'call_id=alice-1 from="<sip:alice@example.com>;tag=alice1"'
     flow.run([f"invite alice bob {names}", "reply bob 200 tag=second", "ack alice"])
-    flow.run(["dialog alice UPDATE contact=sip:new@192.0.2.1", "forget", "reply bob 200 UPDATE"])
+    flow.run(["dialog alice UPDATE contact=sip:new@192.0.2.1", "crash", "reply bob 200 UPDATE"])
     assert flow.run(["dialog bob INFO"])[-1].startswith("alice <- INFO sip:new@")
 
 
 def test_replaces_must_match_both_tags(tmp_path: Path) -> None:
-    flow = hidden_call(tmp_path, "hides dialogs=99")
+    flow = hidden_call(tmp_path, "hide_topology dialogs=99")
     named = "Replaces: alice-1;to-tag=%s;from-tag=alice1"
     for tag in ("guessed", "bob"):
         sent = flow.run(
@@ -174,7 +180,7 @@ def test_replaces_must_match_both_tags(tmp_path: Path) -> None:
 def test_b2bua_cseq_starts_at_1_for_any_initial_value(tmp_path: Path, first: int) -> None:
     """RFC 3261 §8.1.1.5 allows CSeq 0. Each party gets responses with its own CSeq."""
     flow = Flow(tmp_path)
-    flow.run(["world policy=stands_between dialogs=99", "phone alice 192.0.2.1:5060"])
+    flow.run(["world policy=b2bua dialogs=99", "phone alice 192.0.2.1:5060"])
     flow.run(["registered bob 192.0.2.2:5060", f"invite alice bob cseq={first}", "reply bob 200"])
     flow.run(["ack alice", f"dialog bob INFO cseq={first}", "reply alice 200 INFO"])
     alice, bob = flow.phones.values()
@@ -186,7 +192,7 @@ def test_b2bua_cseq_starts_at_1_for_any_initial_value(tmp_path: Path, first: int
 def test_request_with_cseq_too_low_to_map_is_rejected(tmp_path: Path, side, other) -> None:
     """The other leg would get a negative CSeq (RFC 3261 §12.2.2)."""
     flow = Flow(tmp_path)
-    flow.run(["world policy=stands_between dialogs=99", "phone alice 192.0.2.1:5060"])
+    flow.run(["world policy=b2bua dialogs=99", "phone alice 192.0.2.1:5060"])
     flow.run(["registered bob 192.0.2.2:5060", "invite alice bob cseq=70", "reply bob 200"])
     flow.run(["ack alice", "dialog bob INFO cseq=70"])
     assert flow.run([f"dialog {side} INFO cseq=69"])[-1].startswith(f"{other} <- INFO")

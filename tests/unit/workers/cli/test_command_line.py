@@ -28,7 +28,7 @@ from proxy.shm.layout import TOMBSTONE_GAUGE_VALUE
 from proxy.shm.location_table import LocationTable
 from tests.support.recorded import recorded, sections
 from tests.support.streams.pki import certificate
-from tests.support.workers.control_client import called
+from tests.support.workers.control_client import run_cli
 from workers import cli
 from workers.cli import command_line, quick_commands
 from workers.cli.quick_commands import format_help_lines, parse_params
@@ -114,7 +114,7 @@ class Shell:
         if (self.directory / given).is_file():
             given = (self.directory / given).read_text()
         self.monkeypatch.setattr("sys.stdin", io.StringIO(f"{given}\n"))
-        status, out, err = called(self.capsys, self.monkeypatch, *line.split())
+        status, out, err = run_cli(self.capsys, self.monkeypatch, *line.split())
         if target:
             (self.directory / target).write_text(out)
         else:
@@ -136,7 +136,7 @@ def test_command_output_matches_transcript(title, text, tmp_path, capsys, monkey
 
 
 def test_version_option_prints_version_and_directory(capsys, monkeypatch):
-    status, out, err = called(capsys, monkeypatch, "--version")
+    status, out, err = run_cli(capsys, monkeypatch, "--version")
     assert (status, out, err) == (0, f"sipherd {VERSION} in {PROGRAM_DIRECTORY}\n", "")
 
 
@@ -157,7 +157,7 @@ def test_version_option_prints_version_and_directory(capsys, monkeypatch):
     ],
 )
 def test_invalid_arguments_exit_with_status_2(words, capsys, monkeypatch):
-    status, out, err = called(capsys, monkeypatch, *words)
+    status, out, err = run_cli(capsys, monkeypatch, *words)
     assert (status, out) == (2, "")
     assert err
 
@@ -173,20 +173,20 @@ def test_invalid_arguments_exit_with_status_2(words, capsys, monkeypatch):
 def test_ctl_parameters_may_look_like_options(words, method, params, monkeypatch, capsys):
     asked = []
     monkeypatch.setattr("workers.cli.quick_commands.ctl", lambda *given: asked.append(given) or 0)
-    assert called(capsys, monkeypatch, "ctl", "--config=s.toml", *words)[0] == 0
+    assert run_cli(capsys, monkeypatch, "ctl", "--config=s.toml", *words)[0] == 0
     assert asked == [(Path("s.toml"), method, params)]
 
 
 def test_ctl_help_works_without_server(tmp_path, capsys, monkeypatch):
     def said(*words: str) -> dict[str, str]:
-        status, out, err = called(capsys, monkeypatch, "ctl", "-c", str(tmp_path / "no"), *words)
+        status, out, err = run_cli(capsys, monkeypatch, "ctl", "-c", str(tmp_path / "no"), *words)
         assert (status, err) == (0, "")
         return json.loads(out)
 
     assert said("help")["ps"] == "List the processes of this node."
     assert said("help", "dialog:end_dlg") == said("help", "mi_cmd=dlg_end_dlg")
     assert "Unexpected exceptions" in said("help", "statistics")["sipherd:internal_errors"]
-    assert called(capsys, monkeypatch, "ctl", "help", "ps", "nope")[0] == ExitStatus.FAILED
+    assert run_cli(capsys, monkeypatch, "ctl", "help", "ps", "nope")[0] == ExitStatus.FAILED
 
 
 def test_help_is_wrapped_for_terminal():
@@ -210,7 +210,7 @@ DUMP = {"Domains": [{"AORs": [{"AOR": "a", "Contacts": [PHONE]}]}]}
 def test_ctl_output_fits_terminal_width(columns, width, tmp_path, capsys, monkeypatch):
     def said(method: str, **answer: Any) -> Any:
         monkeypatch.setattr("workers.control.client.send_command", lambda *_: answer)
-        return called(capsys, monkeypatch, "ctl", "-c", str(tmp_path / "s.toml"), method)
+        return run_cli(capsys, monkeypatch, "ctl", "-c", str(tmp_path / "s.toml"), method)
 
     (tmp_path / "s.toml").touch()
     monkeypatch.setattr(os, "isatty", lambda fd: fd == 2)
@@ -280,7 +280,7 @@ def test_failed_upgrade_falls_back_to_old_program(error, reason, monkeypatch):
 )
 def test_help_keeps_bracketed_section_names(words, about, capsys, monkeypatch):
     monkeypatch.setenv("COLUMNS", "80")
-    out = called(capsys, monkeypatch, *words, "--help")[1]
+    out = run_cli(capsys, monkeypatch, *words, "--help")[1]
     assert about in out
     assert ("If the file" in out) == ("keygen" in words), (
         "a command list shows only the first sentence of each"
@@ -304,7 +304,7 @@ def test_health_watch_prints_a_line_per_change(tmp_path, capsys, monkeypatch):
     (file := tmp_path / "s.toml").touch()
     monkeypatch.setattr("time.sleep", sleep)
     said = f"1 not serving: no server is running in {tmp_path}/var\n"
-    assert called(capsys, monkeypatch, "health", "--watch", "-c", str(file)) == (130, said, "")
+    assert run_cli(capsys, monkeypatch, "health", "--watch", "-c", str(file)) == (130, said, "")
 
 
 @pytest.mark.parametrize("status", HealthStatus)
@@ -313,21 +313,21 @@ def test_health_exit_code_is_health_status(status, tmp_path, capsys, monkeypatch
     monkeypatch.setattr(
         "workers.control.health.check_health", lambda _: HealthCheckResult(status, "why")
     )
-    assert called(capsys, monkeypatch, "health", "-c", str(file)) == (status, "why\n", "")
+    assert run_cli(capsys, monkeypatch, "health", "-c", str(file)) == (status, "why\n", "")
 
 
 def test_cli_uses_plain_sources_unless_fully_compiled(capsys, monkeypatch):
     monkeypatch.setattr("workers.system.pure_python.is_compiled", lambda: False)
     monkeypatch.setattr(sys, "meta_path", [PathFinder, *sys.meta_path])
     monkeypatch.setattr(cli, "run_command", lambda _: print(type(sys.meta_path[0]).__name__))
-    assert called(capsys, monkeypatch, "check") == (0, "SourceOnlyFinder\n", "")
+    assert run_cli(capsys, monkeypatch, "check") == (0, "SourceOnlyFinder\n", "")
 
 
 def test_reload_prints_outcome(tmp_path, capsys, monkeypatch):
     outcomes = [ReloadOutcome(1, 1, 2, "log.level,policy"), ReloadOutcome(refused=("A.", "B."))]
     monkeypatch.setattr("workers.control.reload.reload_server", lambda _: outcomes.pop(0))
     (file := tmp_path / "s.toml").touch()
-    assert [called(capsys, monkeypatch, "reload", "-c", str(file)) for _ in "12"] == [
+    assert [run_cli(capsys, monkeypatch, "reload", "-c", str(file)) for _ in "12"] == [
         (0, "reloaded: edition 2, changed: log.level, policy\n", ""),
         (1, "", "A.\nB.\nNothing has changed.\n"),
     ]
@@ -344,8 +344,8 @@ def test_upgrade_proceeds_despite_invalid_config_file(tmp_path, monkeypatch):
 
 def test_db_diff_does_not_read_rows_from_terminal(tmp_path, capsys, monkeypatch):
     monkeypatch.setattr("sys.stdin", SimpleNamespace(isatty=lambda: True))
-    assert "ssh NODE" in called(capsys, monkeypatch, "db", "diff")[2]
-    assert "/rows: " in called(capsys, monkeypatch, "db", "diff", str(tmp_path / "rows"))[2]
+    assert "ssh NODE" in run_cli(capsys, monkeypatch, "db", "diff")[2]
+    assert "/rows: " in run_cli(capsys, monkeypatch, "db", "diff", str(tmp_path / "rows"))[2]
 
 
 def test_database_numbering_is_consistent_when_redis_is_listed_first(tmp_path, capsys, monkeypatch):
@@ -396,7 +396,11 @@ def test_aborted_password_prompt_prints_no_traceback(
     (file := tmp_path / "s.toml").touch()
     monkeypatch.setattr("sys.stdin", SimpleNamespace(isatty=lambda: True))
     monkeypatch.setattr("getpass.getpass", press)
-    assert called(capsys, monkeypatch, "db", "add-user", "a", "-c", str(file)) == (status, "", said)
+    assert run_cli(capsys, monkeypatch, "db", "add-user", "a", "-c", str(file)) == (
+        status,
+        "",
+        said,
+    )
 
 
 @pytest.mark.parametrize(
@@ -422,7 +426,7 @@ def test_os_error_is_printed_as_readable_message(error, said, capsys, monkeypatc
         raise error
 
     monkeypatch.setattr("workers.settings.file.load_config", load)
-    assert called(capsys, monkeypatch, "check", "-c", "s.toml") == (1, "", said)
+    assert run_cli(capsys, monkeypatch, "check", "-c", "s.toml") == (1, "", said)
 
 
 @pytest.mark.parametrize(
@@ -446,7 +450,7 @@ def test_ctl_finds_control_socket_despite_invalid_config(
     file.write_text(text)
     # do not wait for the server
     monkeypatch.setattr("workers.control.client.CONNECT_RETRY_DELAY_S", -1)
-    status, _, err = called(capsys, monkeypatch, "ctl", "-c", str(file), "ps")
+    status, _, err = run_cli(capsys, monkeypatch, "ctl", "-c", str(file), "ps")
     assert status == ExitStatus.NOT_RUNNING
     assert err.startswith(
         f"sipherd: cannot connect to the server at {tmp_path}/{directory}/control.sock: "
@@ -462,19 +466,19 @@ def test_table_check_reports_users_contacts_and_errors(tmp_path, capsys, monkeyp
         (b"dave", TOMBSTONE_GAUGE_VALUE),
     ):
         table.commit(key, 0, b"payload", 50, units)
-    out = called(capsys, monkeypatch, "table", "check", str(tmp_path / "location.table"))[1]
+    out = run_cli(capsys, monkeypatch, "table", "check", str(tmp_path / "location.table"))[1]
     assert out.endswith("; in use.\n")
     table.close(True)
     DialogTable.create(str(tmp_path / "dialogs.table"), 100).close(True)
     said = {"location": "2 users, 3 contacts, 2 removed users, ", "dialogs": "0 records"}
     for name, figures in said.items():
         path = str(tmp_path / f"{name}.table")
-        status, out, _ = called(capsys, monkeypatch, "table", "check", path)
+        status, out, _ = run_cli(capsys, monkeypatch, "table", "check", path)
         assert (status, out.startswith(f"{path}: no errors; {figures}")) == (0, True)
         assert "in use" not in out
     file = tmp_path / "location.table"
     file.write_bytes(file.read_bytes().replace(b"payload", b"payloda"))
-    status, out, _ = called(capsys, monkeypatch, "table", "check", str(file))
+    status, out, _ = run_cli(capsys, monkeypatch, "table", "check", str(file))
     *faults, verdict = out.splitlines()
     assert (status, f": {len(faults)} errors; " in verdict, len(faults) > 3) == (1, True, True)
 
@@ -483,7 +487,7 @@ def test_keygen_writes_secret_key_with_mode_600(tmp_path, capsys, monkeypatch):
     file = tmp_path / "cluster.key"
     before = os.umask(0)
     try:
-        _, out, _ = called(capsys, monkeypatch, "keygen", str(file), "--node", "7")
+        _, out, _ = run_cli(capsys, monkeypatch, "keygen", str(file), "--node", "7")
     finally:
         os.umask(before)
     secret = read_cluster_secret_key(file)
@@ -491,7 +495,7 @@ def test_keygen_writes_secret_key_with_mode_600(tmp_path, capsys, monkeypatch):
     assert file.stat().st_mode & 0o777 == 0o600
     assert f'peer_keys = {{ 7 = "{public}" }}' in out
     assert secret not in out
-    again = called(capsys, monkeypatch, "keygen", str(file), "--node", "7")[1]
+    again = run_cli(capsys, monkeypatch, "keygen", str(file), "--node", "7")[1]
     assert again.splitlines()[1:] == out.splitlines()[1:]
 
 
@@ -499,7 +503,7 @@ def test_check_warns_about_expiring_certificate(tmp_path, capsys, monkeypatch):
     path, key = certificate(tmp_path, "sip.example.com", days=5)
     file = tmp_path / "s.toml"
     file.write_text(f'[tls]\ncertificate = "{path}"\nkey = "{key}"\n')
-    status, out, _ = called(capsys, monkeypatch, "check", "-c", str(file))
+    status, out, _ = run_cli(capsys, monkeypatch, "check", "-c", str(file))
     first, second = out.splitlines()
     assert (status, first) == (0, f"{file}: no errors.")
     assert second.startswith(f"{file}: {path} expires on ")

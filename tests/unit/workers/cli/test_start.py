@@ -23,7 +23,7 @@ import pytest
 
 from proxy.errors import SipherdError
 from tests.support.shm.processes import run
-from tests.support.workers.released_state import RECORDED, Running
+from tests.support.workers.released_state import RECORDED, ReleasedServer
 from workers.cli import start
 from workers.runtime.child import ChildSpec
 from workers.runtime.revision import ConfigRevision
@@ -40,14 +40,14 @@ ANSWERS = "async def on_request(request): request.reply(404)\n"
 
 
 @pytest.fixture(scope="module")
-def before(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Running]:
+def before(tmp_path_factory: pytest.TempPathFactory) -> Iterator[ReleasedServer]:
     directory = tmp_path_factory.mktemp("before") / "run"
-    running = Running(max(RECORDED.glob("running-*.tar.xz")), directory)
+    running = ReleasedServer(max(RECORDED.glob("running-*.tar.xz")), directory)
     yield running
     running.close()
 
 
-def hand(before: Running, /, **otherwise: Any) -> list[ChildSpec]:
+def hand(before: ReleasedServer, /, **otherwise: Any) -> list[ChildSpec]:
     """Hand the recorded server's state to this process; return a spec for each child role."""
     state = before.state.model_copy(update={"pid": os.getpid(), **otherwise})
     os.environ[UPGRADE_STATE_FD_ENV_VAR] = str(upgrade_state.write_upgrade_state(state))

@@ -100,21 +100,21 @@ def clusterer(child: Any) -> Clusterer:
     ],
 )
 def test_rows_are_sent_once_to_each_recipient(to, reached, told, clusterer):
-    clusterer.reach(*reached, over=reached[0])
+    clusterer.set_reachable(*reached, next_hop=reached[0])
     message = bytes((InternalMessage.PROVISIONED_ROWS,)) + to.to_bytes(2, "little") + b"rows"
-    assert clusterer.rows.send(message)
+    assert clusterer.provisioning_relay.send(message)
     assert clusterer.sent(FrameKind.PROVISIONED_ROWS) == [(node, b"rows") for node in told]
 
 
 def test_events_are_queued_until_peer_is_reachable(clusterer, child, monkeypatch):
     monkeypatch.setattr(message_relays, "MAX_QUEUED_EVENTS", 3)
     events = message_relays.HistoryEventRelay(clusterer.topology)
-    clusterer.reach()
+    clusterer.set_reachable()
     for number in range(5):
         assert events.send(bytes((InternalMessage.HISTORY_EVENT, number)))
     assert child.tables.process_table.counter_total(EVENTS_LOST) == 2
     assert clusterer.sent(FrameKind.HISTORY_EVENT) == []
-    clusterer.reach(2, 3)
+    clusterer.set_reachable(2, 3)
     events.tick(), events.tick()
     newest = [(node, bytes((number,))) for node in (2, 3) for number in (2, 3, 4)]
     assert clusterer.sent(FrameKind.HISTORY_EVENT) == newest
@@ -133,7 +133,7 @@ def test_events_are_sent_in_one_frame_unless_the_peer_is_too_old(clusterer, chil
     beat = ClusterHeartbeat(WALL, 0, 0, 0, True, True, 0, True, (), (), steady_ms)
     for each in clusterer.topology.clusters.values():
         each.membership.on_heartbeat(2, beat, 0, WALL)
-    clusterer.reach(2)
+    clusterer.set_reachable(2)
     assert clusterer.history_event_relay.send(
         bytes((InternalMessage.HISTORY_EVENTS,)) + join_events(bodies)
     )
@@ -148,11 +148,11 @@ def test_events_are_sent_in_one_frame_unless_the_peer_is_too_old(clusterer, chil
 
 def test_queued_events_are_paced_to_socket_capacity(clusterer):
     events, told = clusterer.history_event_relay, []
-    clusterer.reach()
+    clusterer.set_reachable()
     for number in range(500):
         events.send(b"%c%03d" % (InternalMessage.HISTORY_EVENT, number))
     assert not events.has_backlog, "there is no backlog while no peer is reachable"
-    clusterer.reach(3)
+    clusterer.set_reachable(3)
     events.send(b"%c500" % InternalMessage.HISTORY_EVENT)
     while sent := clusterer.sent(FrameKind.HISTORY_EVENT):
         told += [int(body) for _, body in sent]
@@ -165,16 +165,16 @@ def test_queued_events_are_paced_to_socket_capacity(clusterer):
 
 
 def test_non_command_messages_are_forwarded_to_peers(clusterer):
-    clusterer.reach(2, 3)
-    clusterer.orders.on_message(bytes((ANYCAST_COPY_MESSAGE_TYPE,)) + b"SIP/2.0 200 OK")
+    clusterer.set_reachable(2, 3)
+    clusterer.commands.on_message(bytes((ANYCAST_COPY_MESSAGE_TYPE,)) + b"SIP/2.0 200 OK")
     assert clusterer.sent(FrameKind.ANYCAST_DATAGRAM_COPY) == [
         (node, b"SIP/2.0 200 OK") for node in (2, 3)
     ]
-    clusterer.orders.on_message(
+    clusterer.commands.on_message(
         bytes((ANYCAST_DATAGRAM_MESSAGE_TYPE, 3, 0)) + b"of the second cluster"
     )
     assert clusterer.sent(FrameKind.ANYCAST_HANDOVER) == [(3, b"of the second cluster")]
-    assert clusterer.order("reload") == ""
+    assert clusterer.run_command("reload") == ""
 
 
 COUNTED = (  # tallies of the bus and of each cluster, as name or name=statistic
@@ -221,7 +221,7 @@ def test_invalid_peer_frames_are_counted(clusterer, child):
 
 def test_rejected_connections_are_logged_once_a_minute(clusterer, lines):
     report = ClusterStatusReporter(clusterer.topology, {})
-    clusterer.refused = ["192.0.2.9", "192.0.2.8"]
+    clusterer.rejected_addresses = ["192.0.2.9", "192.0.2.8"]
     clusterer.bus.drain_peers_rejecting_our_auth = lambda: {3}
     told = []
     for now in (0, 2_000, REPEATED_WARNING_INTERVAL_MS - 1, REPEATED_WARNING_INTERVAL_MS):
@@ -282,22 +282,22 @@ def test_peer_datagrams_and_rows_are_accepted_only_if_configured(wanted, child):
     ],
 )  # fmt: skip
 def test_invalid_command_changes_nothing(name, arguments, refusal, clusterer):
-    assert clusterer.order(name, **arguments) == refusal
+    assert clusterer.run_command(name, **arguments) == refusal
     assert clusterer.topology.saved_state.persistent_commands == []
     assert clusterer.peers == [{2, 3}]
 
 
 def test_commands_apply_per_cluster_until_overridden(clusterer, child):
-    assert clusterer.order("set_status", cluster=2, node=2, status=False) == ""
+    assert clusterer.run_command("set_status", cluster=2, node=2, status=False) == ""
     assert (clusterer.nodes, clusterer.peers[-1]) == ({1: {2}, 2: {3}}, {2, 3})
-    assert clusterer.order("set_status", cluster=2, node=3, status=False) == ""
+    assert clusterer.run_command("set_status", cluster=2, node=3, status=False) == ""
     assert clusterer.peers[-1] == {2}, "the peer is still needed for the other cluster"
-    assert clusterer.order("set_status", cluster=2, node=2, status=True) == ""
-    assert clusterer.order("set_status", cluster=1, node=2, status=True) == ""
-    assert clusterer.order("remove_node", cluster=1, node=2) == ""
+    assert clusterer.run_command("set_status", cluster=2, node=2, status=True) == ""
+    assert clusterer.run_command("set_status", cluster=1, node=2, status=True) == ""
+    assert clusterer.run_command("remove_node", cluster=1, node=2) == ""
     assert clusterer.nodes == {1: set(), 2: {2}}
     for status in (False, True):
-        assert clusterer.order("set_status", cluster=1, node=7, status=status) == ""
+        assert clusterer.run_command("set_status", cluster=1, node=7, status=status) == ""
         assert [cluster.enabled for cluster in clusterer.topology.clusters.values()] == [
             status,
             True,
@@ -307,11 +307,11 @@ def test_commands_apply_per_cluster_until_overridden(clusterer, child):
         "capability": OPENSIPS_CAPABILITY_BY_COUNTER[COUNT_KIND_RATE_LIMIT],
         "status": False,
     }
-    assert clusterer.order("set_cap_status", **pipes) == ""
+    assert clusterer.run_command("set_cap_status", **pipes) == ""
     child.tables.cluster.set_clusterer_start_epoch(clusterer.topology.saved_state.epoch)
     successor = Clusterer(child)
     assert successor.nodes == clusterer.nodes
-    successor.orders.clear_node_removals()
+    successor.commands.clear_node_removals()
     left = [name for name, _ in successor.topology.saved_state.persistent_commands]
     assert left == [*["set_status"] * 4, "set_cap_status"]
     assert Clusterer(child).nodes == {1: {2}, 2: {2}}, "a cleared removal is not applied again"
@@ -323,7 +323,7 @@ def test_commands_apply_per_cluster_until_overridden(clusterer, child):
 
 @pytest.mark.parametrize("tag", ["vip", "vip/1"])
 def test_a_tag_becomes_active_in_its_cluster(clusterer, tag):
-    assert clusterer.order("activate", tag=tag) == ""
+    assert clusterer.run_command("activate", tag=tag) == ""
     assert clusterer.activated == [(clusterer.topology.clusters[1], "vip")]
 
 
@@ -337,18 +337,18 @@ def test_disabled_nodes_and_capabilities_are_shown_as_disabled(clusterer, child,
         each._replace(**said) if each.node_id == 2 else each for each in clusterer.topology.nodes
     ][::-1]
     off = {"cluster": 2, "node": 3, "status": False}
-    assert clusterer.order("set_status", **off) == ""
+    assert clusterer.run_command("set_status", **off) == ""
     for cluster, capability in (
         (1, "usrloc-contact-repl"),
         (2, OPENSIPS_CAPABILITY_BY_COUNTER[COUNT_KIND_RATE_LIMIT]),
     ):
         off = {"cluster": cluster, "capability": capability, "status": False}
-        assert clusterer.order("set_cap_status", **off) == ""
-    assert clusterer.order("synchronize", table=LOCATION) == "No other node can be reached"
-    clusterer.reach(2)
+        assert clusterer.run_command("set_cap_status", **off) == ""
+    assert clusterer.run_command("synchronize", table=LOCATION) == "No other node can be reached"
+    clusterer.set_reachable(2)
     following = one.link_by_peer[2].receiver
     following.state, clusterer.topology.last_tick_at = LinkState.FOLLOWING, 77
-    assert clusterer.order("synchronize", table=LOCATION) == ""
+    assert clusterer.run_command("synchronize", table=LOCATION) == ""
     assert (following.state, following.next_resync_at) == (LinkState.CATCHING_UP, 77)
     ClusterStatusReporter(clusterer.topology, {}).tick(0, time.time_ns() // 1_000_000)
     commands = CommandRegistry(child)
@@ -376,7 +376,7 @@ def test_disabled_nodes_and_capabilities_are_shown_as_disabled(clusterer, child,
         (1, "usrloc-contact-repl"),
         (2, OPENSIPS_CAPABILITY_BY_COUNTER[COUNT_KIND_RATE_LIMIT]),
     ):
-        clusterer.order("set_cap_status", cluster=cluster, capability=capability, status=True)
+        clusterer.run_command("set_cap_status", cluster=cluster, capability=capability, status=True)
     assert (
         not one.replication.disabled_tables
         | clusterer.topology.clusters[2].cluster_wide_counts.disabled_count_kinds
@@ -388,7 +388,7 @@ def test_synchronize_uses_any_cluster_with_reachable_node(clusterer):
     one, two = clusterer.topology.clusters.values()
     two.settings = one.settings
     two.link_by_peer[3].receiver.state = LinkState.FOLLOWING
-    assert clusterer.order("synchronize", table=LOCATION) == ""
+    assert clusterer.run_command("synchronize", table=LOCATION) == ""
 
 
 def test_obsolete_saved_commands_do_not_block_others(clusterer):
@@ -398,14 +398,14 @@ def test_obsolete_saved_commands_do_not_block_others(clusterer):
         ("remove_node", {"cluster": 2, "node": 9}),
         ("remove_node", {"cluster": 2, "node": 3}),
     ]
-    clusterer.orders.replay_saved_commands()
+    clusterer.commands.replay_saved_commands()
     assert clusterer.nodes == {1: {2}, 2: {2}}
 
 
 def test_command_results_are_limited_to_status_page_size(clusterer):
     for _ in range(MAX_COMMAND_RESULTS + 3):
-        clusterer.order("set_status", cluster=1, node=2, status=True)
-    assert [*clusterer.orders.results] == [
+        clusterer.run_command("set_status", cluster=1, node=2, status=True)
+    assert [*clusterer.commands.results] == [
         str(index) for index in range(4, MAX_COMMAND_RESULTS + 4)
     ]
 
@@ -722,7 +722,7 @@ def test_node_loss_and_return_are_recorded_as_events(clusterer, child):
     report = ClusterStatusReporter(clusterer.topology, {})
     told = []
     for now, reached in enumerate([(2, 3), (2,), (2, 3), (2, 3), (2,), (2,), (3,), (3,)]):
-        clusterer.reach(*reached)
+        clusterer.set_reachable(*reached)
         report.tick(now * PEER_DISCOVERY_GRACE_MS // 3, WALL)
         events = iter(child.tables.events.peek, None)
         told.append([])
@@ -747,7 +747,7 @@ def test_node_returning_right_after_start_raises_event(clusterer, child):
     for known, told in ((None, []), ([2], [b"node 3"])):
         memory.reachable_peers = known
         report = ClusterStatusReporter(clusterer.topology, {})
-        clusterer.reach(2, 3)
+        clusterer.set_reachable(2, 3)
         report.tick(0, WALL), report.tick(PEER_DISCOVERY_GRACE_MS, WALL)
         events = [HistoryEvent.decode(each) for *_, each in child.tables.events.pop_batch(9)]
         assert [(event.kind, event.user) for event in events] == [
@@ -759,7 +759,7 @@ def test_node_returning_right_after_start_raises_event(clusterer, child):
 def test_new_node_saves_all_peers_it_has_reached(clusterer, child):
     report = ClusterStatusReporter(clusterer.topology, {})
     for node in (2, 3):
-        clusterer.reach(node), report.tick(node, WALL)
+        clusterer.set_reachable(node), report.tick(node, WALL)
     assert saved_state.load_saved_state(child, WALL).reachable_peers == [2, 3]
 
 
@@ -791,9 +791,9 @@ def test_peer_without_key_is_logged(child, lines):
 
 def test_removed_node_is_not_reported_as_lost(clusterer, child):
     report = ClusterStatusReporter(clusterer.topology, {})
-    clusterer.reach(2, 3)
+    clusterer.set_reachable(2, 3)
     report.tick(0, WALL), report.tick(PEER_DISCOVERY_GRACE_MS, WALL)
-    assert clusterer.order("remove_node", cluster=2, node=3) == ""
+    assert clusterer.run_command("remove_node", cluster=2, node=3) == ""
     report.tick(PEER_DISCOVERY_GRACE_MS + 1, WALL)
     assert child.tables.events.is_empty
     assert saved_state.load_saved_state(child, WALL).reachable_peers == [2]

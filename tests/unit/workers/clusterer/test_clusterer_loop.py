@@ -40,7 +40,7 @@ from proxy.versions.hlc import HybridClock
 from tests.support.cluster.frame_text import describe_frame
 from tests.support.cluster.node_rows import row
 from tests.support.cluster.simulated_store import MemoryStore
-from tests.support.cluster.virtual_ip import VIP, Kernel
+from tests.support.cluster.virtual_ip import VIP, FakeAddressWatcher
 from tests.support.storage.sqlite_database import phone
 from workers.clusterer import process as module
 from workers.clusterer import tag_watch
@@ -83,7 +83,7 @@ def config(config: Config) -> Config:
     return Config.model_validate({**kept, "cluster": cluster})
 
 
-class Addresses(Kernel):
+class Addresses(FakeAddressWatcher):
     """Fake kernel address list that signals changes through an eventfd."""
 
     def __init__(self) -> None:
@@ -95,7 +95,7 @@ class Addresses(Kernel):
             os.eventfd_read(self.fd)
 
     def change(self, here: set[Any]) -> None:
-        self.here = here
+        self.local_addresses = here
         os.eventfd_write(self.fd, 1)
 
 

@@ -48,11 +48,11 @@ def applied(monkeypatch):
 
 def test_drop_is_repeated_until_acknowledged_or_expired(child):
     node = Node(child)
-    node.reach(2, 3)
+    node.set_reachable(2, 3)
     assert node.sync.send(bytes((InternalMessage.INVALIDATE_CREDENTIALS,)) + BODY)
     assert node.sent(FrameKind.DROP_CREDENTIALS) == [(2, BODY), (3, BODY)]
     node.receive(FrameKind.DROP_CREDENTIALS_ACK, BODY)
-    node.reach(2, 3)
+    node.set_reachable(2, 3)
     node.sync.retransmit_unacknowledged(monotonic_ms())
     assert node.sent(FrameKind.DROP_CREDENTIALS) == [(3, BODY)]
     node.sync.retransmit_unacknowledged(monotonic_ms() + 1_000 * child.config.auth.cache_ttl)
@@ -61,7 +61,7 @@ def test_drop_is_repeated_until_acknowledged_or_expired(child):
 
 def test_retransmission_is_acknowledged_but_not_applied_again(child, applied):
     node = Node(child)
-    node.reach(2)
+    node.set_reachable(2)
     body = orjson.dumps((*DROP, "a field of a later version"))
     for _ in range(2):
         node.receive(FrameKind.DROP_CREDENTIALS, body)
@@ -96,6 +96,6 @@ def test_without_use_domain_the_user_is_dropped_in_every_domain():
 @pytest.mark.parametrize("kind", [ANYCAST_COPY_MESSAGE_TYPE, ANYCAST_DATAGRAM_MESSAGE_TYPE])
 def test_anycast_message_is_not_consumed_as_a_drop(kind, child):
     node = Node(child)
-    node.reach(2, 3)
+    node.set_reachable(2, 3)
     assert not node.sync.send(bytes((kind,)) + b"INVITE sip:bob@example.com SIP/2.0")
     assert node.sent(FrameKind.DROP_CREDENTIALS) == []

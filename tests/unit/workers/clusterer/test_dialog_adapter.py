@@ -27,7 +27,7 @@ from proxy.shm.changes import ChangeRing
 from proxy.shm.location_table import LocationTable
 from proxy.shm.table_ids import DIALOGS, LOCATION
 from tests.support.calls.call_messages import in_dialog_request, invite, response
-from tests.support.cluster.dialog_node import ALL, KEY, WALL_MS, Node
+from tests.support.cluster.dialog_node import ALL_PROFILE_KEY, KEY, WALL_MS, Node
 from workers.clusterer.replicated import LocationAdapter
 from workers.clusterer.store import ReplicatedTableStore
 
@@ -73,14 +73,14 @@ def test_replica_is_byte_identical(pair):
 
 def test_call_of_either_node_is_in_profile_on_both(pair):
     pair.ringing()
-    assert (pair.a.size(), pair.b.size()) == (1, 1)
+    assert (pair.a.profile_size(), pair.b.profile_size()) == (1, 1)
     assert pair.b.members.list_dialog_hashes(b"caller\0alice") == [pair.b.table.hash_key(KEY)]
     other = pair.b.tracker.create(invite(2), b"s:1")
     assert other is not None
     assert not other.join_profile(b"all", b"", 1), "the limit counts the other node's call"
     assert other.join_profile(b"all", b"", 2)
     assert pair.a.replicate_from(pair.b, dialog_key(b"call-2", b"a"))
-    assert (pair.a.size(), pair.b.size()) == (2, 2)
+    assert (pair.a.profile_size(), pair.b.profile_size()) == (2, 2)
 
 
 def test_replicated_profile_members_ignore_limit_and_count_once(pair):
@@ -88,11 +88,11 @@ def test_replicated_profile_members_ignore_limit_and_count_once(pair):
     for number in range(3):
         dialog.set_variable(b"n", b"%d" % number)
         assert pair.b.replicate_from(pair.a)
-    assert pair.b.size() == 1
+    assert pair.b.profile_size() == 1
     dialog.leave_profile(b"all", b"")
     dialog.join_profile(b"caller", b"bob", 0)
     pair.b.replicate_from(pair.a)
-    assert (pair.b.size(), pair.b.size(b"caller\0bob")) == (0, 1)
+    assert (pair.b.profile_size(), pair.b.profile_size(b"caller\0bob")) == (0, 1)
 
 
 def test_commit_that_loses_race_leaves_no_profile_member(pair):
@@ -101,7 +101,7 @@ def test_commit_that_loses_race_leaves_no_profile_member(pair):
     assert body is not None
     other = Node(Path(pair.b.table.arena.path).parent, 3)
     assert not other.adapter.commit(KEY, 77, None, body), "the record has changed meanwhile"
-    assert other.size() == 0
+    assert other.profile_size() == 0
 
 
 def test_undeclared_profile_is_ignored(pair):
@@ -109,7 +109,7 @@ def test_undeclared_profile_is_ignored(pair):
     record = dialog.record()
     record.profiles = [(b"other", b""), (b"all", b"x"), (b"caller", b"alice")]
     record.version += 1
-    assert pair.b.take(KEY, encode(record))
+    assert pair.b.merge(KEY, encode(record))
     assert [row[0] for row in pair.b.members.counts_by_prefix(b"", 0)] == [b"caller\0alice"]
 
 
@@ -119,7 +119,7 @@ def test_bye_on_one_node_ends_dialog_on_both(pair):
     assert found is not None
     assert found.on_bye_response(2, 200)
     assert pair.a.replicate_from(pair.b)
-    assert (pair.a.size(), pair.b.size()) == (0, 0)
+    assert (pair.a.profile_size(), pair.b.profile_size()) == (0, 0)
     assert pair.a.table.count_early_and_active() == pair.b.table.count_early_and_active() == (0, 0)
     assert pair.a.dialog().record().owner_node == 2, "the node that changed the dialog last owns it"
 
@@ -155,11 +155,11 @@ def test_2xx_may_arrive_at_other_node(pair):
     # the first node has not learned of the answer and times the call out
     pair.a.pass_time(60_000)
     assert pair.a.dialog().end(DialogEvent.INVITE_FAILED, EndReason.FAILED, 408)
-    assert pair.a.size() == 0
+    assert pair.a.profile_size() == 0
     assert pair.a.replicate_from(pair.b)
     assert not pair.b.replicate_from(pair.a)
     assert pair.a.dialog().state == DialogState.CONFIRMED_NA
-    assert (pair.a.size(), pair.b.size()) == (1, 1)
+    assert (pair.a.profile_size(), pair.b.profile_size()) == (1, 1)
 
 
 def test_worker_change_conflicts_with_replicated_change(pair):
@@ -180,7 +180,7 @@ def test_late_bye_response_does_not_change_tombstone(pair):
     found = pair.b.tracker.match_dialog(in_dialog_request(b"BYE", 2))
     assert found is not None
     pair.a.dialog().end(DialogEvent.ENDED_BY_SERVER, EndReason.MI_TERMINATION, 0)
-    pair.a.bury()
+    pair.a.sweep_to_tombstone()
     assert pair.b.replicate_from(pair.a)
     assert not found.on_bye_response(2, 200)
     found.on_ack()
@@ -209,10 +209,10 @@ def test_ended_call_leaves_tombstone_until_all_nodes_have_it(pair):
     dialog.end(DialogEvent.ENDED_BY_SERVER, EndReason.MI_TERMINATION, 0)
     full = pair.a.body()
     assert full is not None
-    pair.a.bury()
+    pair.a.sweep_to_tombstone()
     pair.b.replicate_from(pair.a)
     assert pair.equal()
-    assert not pair.b.take(KEY, full), "a late copy does not revive the dialog"
+    assert not pair.b.merge(KEY, full), "a late copy does not revive the dialog"
     for node in (pair.a, pair.b):
         sweep = DialogSweep(node.tracker)
         version = node.dialog().record().version
@@ -220,7 +220,9 @@ def test_ended_call_leaves_tombstone_until_all_nodes_have_it(pair):
         assert sweep.sweep_tombstones(version) == 0
         assert sweep.sweep_tombstones(version + 1) == 1
         assert node.table.count == 0
-        assert node.slots.counter_total(ids.DIALOGS_FORGOTTEN) == 0, "every node has the tombstone"
+        assert node.process_table.counter_total(ids.DIALOGS_FORGOTTEN) == 0, (
+            "every node has the tombstone"
+        )
 
 
 def test_tombstones_are_evicted_to_make_space_for_calls(tmp_path):
@@ -235,7 +237,7 @@ def test_tombstones_are_evicted_to_make_space_for_calls(tmp_path):
     assert sweep.sweep_tombstones(0) == 0
     node.pass_time(3_000)
     assert sweep.sweep_tombstones(0) == 50
-    assert node.slots.counter_total(ids.DIALOGS_FORGOTTEN) == 50
+    assert node.process_table.counter_total(ids.DIALOGS_FORGOTTEN) == 50
 
 
 def test_reused_call_id_and_tag_create_new_dialog_on_all_nodes(pair):
@@ -255,7 +257,7 @@ def test_reused_call_id_and_tag_create_new_dialog_on_all_nodes(pair):
 
 def test_reused_call_id_and_tag_replace_tombstone(pair):
     pair.ringing().on_failure(486)
-    pair.a.bury()
+    pair.a.sweep_to_tombstone()
     pair.b.replicate_from(pair.a)
     again = pair.b.tracker.create(invite(cseq=2, branch=b"z9hG4bKx2"), b"s:1")
     assert again is not None
@@ -282,9 +284,9 @@ def test_cdr_is_finalized_once(pair):
     late = replace(
         decode(KEY, dialog.encoded_record), version=dialog.record().version + 99, owner_node=2
     )
-    pair.a.bury()
-    assert not pair.a.take(KEY, encode(late))
-    assert pair.b.take(KEY, encode(late))
+    pair.a.sweep_to_tombstone()
+    assert not pair.a.merge(KEY, encode(late))
+    assert pair.b.merge(KEY, encode(late))
     assert pair.b.replicate_from(pair.a)
     assert pair.equal()
 
@@ -296,14 +298,14 @@ def test_record_that_peer_would_reject_is_not_sent(pair):
     assert pair.a.table.commit(KEY, dialog.commit_stamp, payload, odd.next_check_at, 0)
     assert pair.a.body() is None
     assert pair.a.adapter.body_to_replicate(b"no key of a call", dialog.encoded_record) is None
-    assert pair.a.slots.counters(1).get(ids.CORRUPT_RECORDS) == 2
+    assert pair.a.process_table.counters(1).get(ids.CORRUPT_RECORDS) == 2
 
 
 def test_corrupt_record_is_replaced(pair):
     assert pair.b.table.commit(KEY, 0, b"garbage", 0, 0)
     body = encode(DialogRecord(KEY, state=DialogState.EARLY, profiles=[(b"all", b"")]))
     assert pair.b.adapter.commit(KEY, pair.b.table.read_with_commit_stamp(KEY)[1], b"garbage", body)
-    assert pair.b.size() == 1
+    assert pair.b.profile_size() == 1
 
 
 def test_profile_member_added_before_crash_counts_once(pair):
@@ -311,23 +313,24 @@ def test_profile_member_added_before_crash_counts_once(pair):
     assert dialog is not None
     dialog.join_profile(b"all", b"", 0)
     did = dialog.encoded_record[at.DIALOG_ID_OFFSET : at.DIALOG_ID_END_OFFSET]
-    pair.b.members.join(ALL, did, pair.b.table.hash_key(KEY), 0, 1)
+    pair.b.members.join(ALL_PROFILE_KEY, did, pair.b.table.hash_key(KEY), 0, 1)
     assert pair.b.replicate_from(pair.a)
-    assert pair.b.size() == 1
+    assert pair.b.profile_size() == 1
 
 
 def test_locked_profile_does_not_block_replication(pair):
     members = pair.b.members
     stripe_at = (
-        layout.HEADER_BYTES + (members.hash_profile_key(ALL) & 255) * layout.CACHE_LINE_BYTES
+        layout.HEADER_BYTES
+        + (members.hash_profile_key(ALL_PROFILE_KEY) & 255) * layout.CACHE_LINE_BYTES
     )
     members.arena.lock(stripe_at)
     pair.up().end(DialogEvent.ENDED_BY_SERVER, EndReason.MI_TERMINATION, 0)
-    assert (pair.b.size(), pair.b.size(b"caller\0alice")) == (0, 1)
+    assert (pair.b.profile_size(), pair.b.profile_size(b"caller\0alice")) == (0, 1)
     assert pair.b.replicate_from(pair.a)
     members.arena.unlock(stripe_at)
-    assert pair.b.size(b"caller\0alice") == 0
-    assert pair.b.slots.counters(1).get(ids.LOCK_TIMEOUTS) == 2, (
+    assert pair.b.profile_size(b"caller\0alice") == 0
+    assert pair.b.process_table.counters(1).get(ids.LOCK_TIMEOUTS) == 2, (
         "one timeout for joining and one for leaving"
     )
 
@@ -336,8 +339,8 @@ def test_call_is_replicated_even_if_profile_table_is_full(tmp_path):
     pair = Pair(tmp_path)
     for number in range(100_000):
         with suppress(TableFull):
-            pair.b.members.join(ALL, number.to_bytes(16, "little"), 1, 0, 1)
-        if pair.b.size() == pair.b.members.member_slot_count:
+            pair.b.members.join(ALL_PROFILE_KEY, number.to_bytes(16, "little"), 1, 0, 1)
+        if pair.b.profile_size() == pair.b.members.member_slot_count:
             break
     dialog = pair.a.tracker.create(invite(), b"s:1")
     assert dialog is not None
@@ -345,7 +348,7 @@ def test_call_is_replicated_even_if_profile_table_is_full(tmp_path):
     assert pair.b.replicate_from(pair.a), (
         "the call is replicated, and the full profile table is counted"
     )
-    assert pair.b.slots.counters(1).get(ids.PROFILES_FULL) == 1
+    assert pair.b.process_table.counters(1).get(ids.PROFILES_FULL) == 1
 
 
 def test_store_replicates_and_scans_both_tables(pair, tmp_path):

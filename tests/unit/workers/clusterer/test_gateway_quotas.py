@@ -48,7 +48,7 @@ from proxy.shm.profile_table import ProfileTable
 from proxy.shm.shared_byte_string import SharedByteString
 from proxy.shm.shared_cluster_state import SharedClusterState
 from proxy.versions.hlc import HybridClock
-from tests.support.cluster.gateway_sets import ME, MEMBERS, SETS, did
+from tests.support.cluster.gateway_sets import LOCAL_NODE, MEMBERS, SETS, did
 from tests.support.workers.changed_settings import with_setting
 from workers.clusterer.gateway_quotas import (
     UNLIMITED_QUOTA,
@@ -93,7 +93,7 @@ class Node:
         child = copy.copy(child)
         child.tables = replace(child.tables, gateways=self.gateways, profiles=self.members)
         child.config = child.config.model_copy(update={"gateways": SETS})
-        assert child.config.node.id == ME
+        assert child.config.node.id == LOCAL_NODE
         self.child = child
         self.channel_counters = GatewayChannelCounters(child, self.members)
 
@@ -206,7 +206,7 @@ def test_calls_of_departed_nodes_count_until_they_end(node, monkeypatch):
     calls = [did(number, 3 + number % 2) for number in range(8)]
     for call in calls:
         node.members.join(KEY, call, 7, 0, NOW)
-    survey, north, left = GatewayCallScan(node.members, ME), frozenset({b"north"}), []
+    survey, north, left = GatewayCallScan(node.members, LOCAL_NODE), frozenset({b"north"}), []
     # so one pass covers 950 of 1,000 members
     monkeypatch.setattr(GatewayCallScan, "MEMBERS_PER_BATCH", 19)
     for gone, is_known in (({3}, 0), ({3}, 1), ({4}, 0), ({3, 4}, 0), ({3, 4}, 1)):
@@ -220,7 +220,7 @@ def test_calls_of_departed_nodes_count_until_they_end(node, monkeypatch):
 
 
 def test_calls_from_previous_version_get_channels_for_a_minute(node):
-    survey, placed = GatewayCallScan(node.members, ME), []
+    survey, placed = GatewayCallScan(node.members, LOCAL_NODE), []
     for number, now in enumerate((90.0, 94.0, 96.0, 160.0, 170.0)):
         node.members.join(KEY, did(number), 7, 0, NOW)
         assert survey.tick(frozenset({b"north"}), NO_DEPARTED_NODES, now)
@@ -229,7 +229,7 @@ def test_calls_from_previous_version_get_channels_for_a_minute(node):
 
 
 def test_node_without_limits_skips_call_scan(node):
-    assert GatewayCallScan(node.members, ME).tick(frozenset(), NO_DEPARTED_NODES, 0.0)
+    assert GatewayCallScan(node.members, LOCAL_NODE).tick(frozenset(), NO_DEPARTED_NODES, 0.0)
 
 
 def test_leader_receives_limit_and_demand(node):
@@ -572,7 +572,7 @@ def test_state_change_is_published_again_after_lock_timeout(child, berlin):
 
 
 def test_enable_command_applies_until_configured_state_changes(child):
-    known = GatewayStateStore(child.tables.destinations, ME, HybridClock())
+    known = GatewayStateStore(child.tables.destinations, LOCAL_NODE, HybridClock())
     for before, expected, now in product((True, False), repeat=3):
         set_enabled_override(GatewayEntry("north", "", before), expected, known, WALL)
         found = is_gateway_enabled(GatewayEntry("north", "", now), known)
@@ -580,7 +580,7 @@ def test_enable_command_applies_until_configured_state_changes(child):
 
 
 def test_command_superseded_by_configuration_does_not_return(child):
-    known = GatewayStateStore(child.tables.destinations, ME, HybridClock())
+    known = GatewayStateStore(child.tables.destinations, LOCAL_NODE, HybridClock())
     timekeeper, table, found = GatewayHealthMonitor(child), child.tables.gateways, []
     row = table.find_or_allocate_row(b"north", NOW)
     steps = [
@@ -603,7 +603,7 @@ def test_command_superseded_by_configuration_does_not_return(child):
 
 
 def test_carrier_command_is_superseded_too_and_truncated_one_ignored(child):
-    known = GatewayStateStore(child.tables.destinations, ME, HybridClock())
+    known = GatewayStateStore(child.tables.destinations, LOCAL_NODE, HybridClock())
     source = GatewayDefinitionSource(Path(), child.tables.gateways)
     source.table_data = {"carriers": {name: [False, False, "", []] for name in "ab"}}
     set_enabled_override(GatewayEntry("#a", "", True), False, known, WALL)

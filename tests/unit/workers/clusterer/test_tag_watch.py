@@ -14,7 +14,7 @@ from proxy.cluster.tags import SharingTagState
 from proxy.shm import layout
 from proxy.shm.shared_cluster_state import SharedClusterState
 from tests.support.cluster.manual_cluster import WALL, ManualCluster
-from tests.support.cluster.virtual_ip import VIP, Kernel
+from tests.support.cluster.virtual_ip import VIP, FakeAddressWatcher
 from workers.clusterer import tag_watch as module
 from workers.clusterer.tag_watch import SharingTagManager, decide_tag_state, is_successor_node
 from workers.runtime.child import ChildProcessContext
@@ -63,8 +63,8 @@ class Node:
 
 
 @pytest.fixture
-def kernel(monkeypatch: pytest.MonkeyPatch) -> Kernel:
-    made = Kernel()
+def kernel(monkeypatch: pytest.MonkeyPatch) -> FakeAddressWatcher:
+    made = FakeAddressWatcher()
     monkeypatch.setattr(module, "NetlinkAddressWatcher", lambda: made)
     return made
 
@@ -107,11 +107,11 @@ def test_tag_is_activated_and_released_with_its_address(trio, log, lines, kernel
     node.start({2: ManualCluster(tags=()).clusters[ME], 1: trio.clusters[ME]})
     assert node.watch.address_watch_fd == kernel.fd
     assert not node.tick()
-    kernel.here.add(VIP)
+    kernel.local_addresses.add(VIP)
     assert node.tick()
     assert not node.tick()
     assert node.acts
-    kernel.here.clear()
+    kernel.local_addresses.clear()
     assert node.tick()
     assert not node.acts
     assert trio.clusters[ME].sharing_tags.get("vip").active_node == 0
@@ -130,7 +130,7 @@ def test_address_on_two_nodes_is_logged_once(trio, log, lines, kernel):
         node.page.sharing_tag_epoch(b"vip")
         == trio.clusters[OTHER].sharing_tags.get("vip").activation_epoch
     )
-    kernel.here.add(VIP)
+    kernel.local_addresses.add(VIP)
     node.tick()
     assert "two nodes" not in "".join(lines), "the address has moved"
     trio.run(200)
@@ -147,16 +147,16 @@ def test_address_on_two_nodes_is_logged_once(trio, log, lines, kernel):
 
 def test_no_decision_during_netlink_dump(trio, log, kernel):
     node = Node(ME, trio, log, str(VIP))
-    kernel.here.add(VIP)
+    kernel.local_addresses.add(VIP)
     node.tick()
-    kernel.here.clear()
+    kernel.local_addresses.clear()
     kernel.is_complete = False
     assert not node.tick()
     assert node.acts
 
 
 def test_node_that_receives_virtual_ip_becomes_active(trio, log, monkeypatch):
-    kernels = [Kernel(), Kernel()]
+    kernels = [FakeAddressWatcher(), FakeAddressWatcher()]
     nodes = []
     for number, each in zip((ME, OTHER), kernels, strict=True):
         monkeypatch.setattr(module, "NetlinkAddressWatcher", lambda each=each: each)
@@ -170,13 +170,13 @@ def test_node_that_receives_virtual_ip_becomes_active(trio, log, monkeypatch):
         node.tick(), two.tick()
         return node.acts, two.acts
 
-    kernels[0].here.add(VIP)
+    kernels[0].local_addresses.add(VIP)
     assert turns() == (True, False)
-    kernels[1].here.add(VIP)  # for a moment both have it
+    kernels[1].local_addresses.add(VIP)  # for a moment both have it
     assert turns() == (False, True)
-    kernels[0].here.clear()
+    kernels[0].local_addresses.clear()
     assert turns() == (False, True)
-    kernels[1].here.clear()
+    kernels[1].local_addresses.clear()
     assert turns() == (False, False)
 
 
@@ -193,7 +193,7 @@ def test_a_node_that_stops_hands_its_tags_over(says_so, address, takes_part, log
     if says_so:
         trio.clusters[1].announce_shutdown()
         for hop, _, data in trio.clusters[1].drain_outbox():
-            trio.carry(1, hop, data)
+            trio.deliver(1, hop, data)
     trio.clusters[2].enabled = takes_part
     assert is_successor_node(trio.clusters[2], 1, trio.now) == (says_so and takes_part)
     del trio.clusters[1]
@@ -222,7 +222,7 @@ def test_all_tags_of_all_clusters_are_watched(log, kernel):
     settings = node.config.cluster.model_copy(update={"further": (further,)})
     node.config = node.config.model_copy(update={"cluster": settings})
     node.start({1: ManualCluster(tags=()).clusters[ME], 2: second.clusters[ME]})
-    kernel.here.add(VIP), node.tick()
+    kernel.local_addresses.add(VIP), node.tick()
     second.clusters[OTHER].activate_sharing_tag("vip", 0, WALL)
     second.run(1_000, 50), second.leave(OTHER)
     assert not node.watch.are_sharing_tags_settled
@@ -247,7 +247,7 @@ def test_peer_that_cannot_reach_this_node_is_not_chosen_as_successor():
 
 def test_restarted_clusterer_keeps_tag_epoch(trio, log, kernel):
     node = Node(ME, trio, log, str(VIP))
-    kernel.here.add(VIP)
+    kernel.local_addresses.add(VIP)
     node.tick()
     epoch = node.page.sharing_tag_epoch(b"vip")
     trio.boot(ME)
@@ -262,7 +262,7 @@ def test_restarted_clusterer_keeps_tag_epoch(trio, log, kernel):
 
 def test_tag_is_released_even_while_node_list_is_unknown(trio, log, lines, kernel):
     node = Node(ME, trio, log, str(VIP))
-    kernel.here.add(VIP)
+    kernel.local_addresses.add(VIP)
     node.tick()
     trio.boot(ME)
     tags = node.config.cluster.tags
@@ -271,7 +271,7 @@ def test_tag_is_released_even_while_node_list_is_unknown(trio, log, lines, kerne
     node.start({})  # the database is unreachable
     node.tick()
     assert node.acts
-    kernel.here.clear()
+    kernel.local_addresses.clear()
     epoch = node.page.sharing_tag_epoch(b"vip")
     node.tick(), node.tick()
     assert (node.acts, node.page.sharing_tag_epoch(b"vip")) == (False, epoch)
@@ -279,7 +279,7 @@ def test_tag_is_released_even_while_node_list_is_unknown(trio, log, lines, kerne
     node.clusters[1] = trio.clusters[ME]
     node.tick()
     assert not node.acts
-    kernel.here.add(VIP)
+    kernel.local_addresses.add(VIP)
     assert node.tick()
     assert node.acts
 
@@ -416,7 +416,7 @@ def test_tags_are_polled_often_while_takeover_may_be_needed(trio, log, kernel):
     assert not node.watch.are_sharing_tags_settled, "the addresses have not been checked yet"
     node.tick()
     assert node.watch.are_sharing_tags_settled
-    kernel.here.add(VIP)
+    kernel.local_addresses.add(VIP)
     node.tick()
     trio.run(200)
     other = trio.clusters[OTHER]

@@ -527,7 +527,7 @@ def test_connections_of_banned_source_are_closed(child, monkeypatch):
     )
     with (
         harness() as server,
-        server.call() as phone,
+        server.connect() as phone,
         socket.create_connection(("127.0.0.1", server.port), source_address=("127.0.0.2", 0)),
     ):
         server.run_iterations()
@@ -542,7 +542,7 @@ def test_connections_of_banned_source_are_closed(child, monkeypatch):
         process.enforce_bans()
         assert phone.recv(9) == b""
         assert len(server.loop.connections) == 1
-        with server.call() as again_there:
+        with server.connect() as again_there:
             assert again_there.recv(9) == b""
         later = server.loop.now + 9.5
         monkeypatch.setattr(time, "monotonic", lambda: later)

@@ -327,7 +327,7 @@ def test_dialog_state_changes_are_logged_at_debug_level(child, lines):
     assert tracker is not None
     for level in ("info", "debug"):
         DialogStateLogger(
-            Log(LoggerSettings("x", 0, False), SharedLogLevels(level), lines.take)
+            Log(LoggerSettings("x", 0, False), SharedLogLevels(level), lines.write)
         ).sync_with_log_level(tracker)
         assert (tracker.store.on_dialog_state_change is None) == (level == "info")
     dialog = tracker.get_dialog(dialog_key(b"call-anna", b"tag-anna"))

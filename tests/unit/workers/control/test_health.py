@@ -33,7 +33,7 @@ from proxy.shm.shared_byte_string import SharedByteString
 from proxy.shm.worker_table import MAX_WORKER_SLOTS, WorkerCommand, WorkerPhase
 from tests.support.workers.changed_settings import with_setting
 from tests.support.workers.child_fixtures import without_root_privileges
-from tests.support.workers.control_client import ADDRESS, UNUSED_PID, called, raw_http_response
+from tests.support.workers.control_client import ADDRESS, UNUSED_PID, raw_http_response, run_cli
 from workers.cli import quick_commands
 from workers.control import health, metrics
 from workers.control.client import ServerNotResponding, ServerNotRunning, send_command
@@ -236,13 +236,13 @@ def test_health_without_server_and_with_invalid_config(tmp_path, capsys, monkeyp
     file.write_text("")
     words = "health", "-c", str(file)
     stopped = (1, f"not serving: no server is running in {tmp_path}/var\n", "")
-    assert called(capsys, monkeypatch, *words) == stopped
+    assert run_cli(capsys, monkeypatch, *words) == stopped
     (tmp_path / "var").mkdir()
     # stale lock file of a dead server
     (tmp_path / "var" / "sipherd.lock").write_text(f"{os.getpid()}\n")
-    assert called(capsys, monkeypatch, *words) == stopped
+    assert run_cli(capsys, monkeypatch, *words) == stopped
     file.write_text("[node]\nruntime_dir = 3\n")
-    status, _, err = called(capsys, monkeypatch, *words)
+    status, _, err = run_cli(capsys, monkeypatch, *words)
     assert (status, "must be a directory path" in err) == (int(HealthStatus.UNKNOWN), True)
 
 

@@ -18,7 +18,7 @@ import pytest
 
 from loadtests.machine.shaken_pki import CertificateRepository, build_revocation_list
 from proxy.features.stir_shaken.certificates import CertificateResult
-from tests.support.features.stir_shaken import INTERMEDIATE, THEIRS, write_settings
+from tests.support.features.stir_shaken import INTERMEDIATE, THEIR_SIGNER, write_settings
 from tests.support.streams.pki import certificate
 from workers.lookups import certificate_cache
 from workers.lookups.certificate_cache import CertificateCache
@@ -205,7 +205,7 @@ class CacheUnderTest:
         await asyncio.sleep(10 if url.startswith("slow") else 0)
         if url.startswith("missing"):
             raise FetchError("missing")
-        return THEIRS.chain_pem
+        return THEIR_SIGNER.chain_pem
 
     def get(self, *urls: str) -> list[CertificateResult]:
         results: list[CertificateResult] = []
@@ -254,6 +254,6 @@ def test_reload_empties_the_cache_only_if_trust_has_changed(cached, tmp_path):
     cached.get("valid")
     cached.cache.use_settings(load_config(write_settings(tmp_path, "fresh_seconds = 5\n")).stir)
     assert (cached.get("valid")[0].status, cached.downloads["valid"]) == (200, 1)
-    (tmp_path / "crl").write_bytes(build_revocation_list(INTERMEDIATE, THEIRS))
+    (tmp_path / "crl").write_bytes(build_revocation_list(INTERMEDIATE, THEIR_SIGNER))
     cached.cache.use_settings(load_config(write_settings(tmp_path, 'revoked = "crl"\n')).stir)
     assert cached.get("valid")[0].status == 437

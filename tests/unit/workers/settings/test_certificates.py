@@ -31,7 +31,7 @@ from proxy.shm.worker_table import WorkerCommand
 from proxy.sip.address import parse_address
 from tests.support.streams.loop_harness import UNSENT, harness
 from tests.support.streams.pki import certificate
-from tests.support.streams.tls_handshake import meet, phone_context
+from tests.support.streams.tls_handshake import handshake, phone_context
 from tests.support.workers.changed_settings import with_setting
 from tests.support.workers.child_fixtures import is_readable, without_root_privileges
 from workers.runtime.child import ChildProcessContext
@@ -96,8 +96,8 @@ def test_renewed_certificate_is_used_once_files_are_complete(child, tmp_path, li
         phone_context(),
         [process.build_handshaker(child).certificates for _ in range(2)],
     )
-    session = meet(contexts[0].server_contexts[0], phone).session
-    assert meet(contexts[1].server_contexts[-1], phone, session).session_reused, (
+    session = handshake(contexts[0].server_contexts[0], phone).session
+    assert handshake(contexts[1].server_contexts[-1], phone, session).session_reused, (
         "session tickets are valid in all contexts"
     )
     assert not renewed(lambda: None)
@@ -223,7 +223,7 @@ def test_all_certificate_files_are_watched_even_with_embedded_key(config, tmp_pa
 
 def test_new_ban_closes_connections_as_another_ban_expires(child):
     process: Any = StreamsProcess.__new__(StreamsProcess)
-    with harness() as server, server.call(), server.call():
+    with harness() as server, server.connect(), server.connect():
         process.process_context, process.loop = child, server.loop
         for host in ("127.0.0.2", "127.0.0.1"):
             child.tables.flood_sources = FloodSourceTable.create(

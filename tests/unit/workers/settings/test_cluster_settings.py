@@ -8,7 +8,7 @@ import pytest
 
 from proxy.cluster.settings import ClusterProtocolSettings, ClusterTimers
 from proxy.errors import ConfigError
-from tests.support.workers.config_files import config_errors, loaded
+from tests.support.workers.config_files import config_errors, load_config_text
 from workers.settings.cluster import is_zeromq_curve_key, parse_cluster_url, read_cluster_secret_key
 from workers.settings.cluster_rules import (
     build_cluster_protocol_settings,
@@ -26,7 +26,9 @@ OTHER_KEY = "rq:rM>}U?@Lns47E1%kR.o@n%FcmmsL/@{H8]yf7"
 
 
 def test_two_node_cluster_defaults(tmp_path):
-    config = loaded(tmp_path, PAIR + 'tags = { vip = "backup", b = { address = "2001:DB8::9" } }\n')
+    config = load_config_text(
+        tmp_path, PAIR + 'tags = { vip = "backup", b = { address = "2001:DB8::9" } }\n'
+    )
     cluster = config.cluster
     assert cluster.is_clustering_enabled
     assert cluster.cluster_ids == (1,)
@@ -39,15 +41,15 @@ def test_two_node_cluster_defaults(tmp_path):
 
 
 def test_provisioned_selects_shared_database_tables(tmp_path):
-    config = loaded(tmp_path, PAIR + "provisioned = true\n")
+    config = load_config_text(tmp_path, PAIR + "provisioned = true\n")
     assert {"subscriber", "domain", "dispatcher"} < set(config.cluster.provisioned)
     assert config.needs_storage_process
-    assert loaded(tmp_path, PAIR + 'provisioned = ["a"]').cluster.provisioned == ("a",)
-    assert not loaded(tmp_path, PAIR + "provisioned = false").needs_storage_process
+    assert load_config_text(tmp_path, PAIR + 'provisioned = ["a"]').cluster.provisioned == ("a",)
+    assert not load_config_text(tmp_path, PAIR + "provisioned = false").needs_storage_process
 
 
 def test_cluster_is_off_by_default(tmp_path):
-    config = loaded(tmp_path, "")
+    config = load_config_text(tmp_path, "")
     assert not config.cluster.is_clustering_enabled
     assert config.cluster.clusters == ()
     assert not config.is_content_replicated("location")
@@ -55,7 +57,7 @@ def test_cluster_is_off_by_default(tmp_path):
 
 def test_enabled_features_are_replicated(tmp_path):
     calls = PAIR + "[dialog]\nenabled = true\ndefault_timeout = 50_000\n"
-    config = loaded(tmp_path, calls)
+    config = load_config_text(tmp_path, calls)
     contents = config.replicated_contents(config.cluster)
     shared = {"location", "dialogs", "subscriptions", "profiles", "limits", "destinations"}
     assert contents == shared
@@ -64,15 +66,17 @@ def test_enabled_features_are_replicated(tmp_path):
         build_cluster_protocol_settings(config, config.cluster, (2,)).timers.max_record_lifetime_s
         == 50_000
     )
-    config = loaded(tmp_path, calls + "[push]\nurl = 'http://h'")  # likewise a push binding
+    config = load_config_text(
+        tmp_path, calls + "[push]\nurl = 'http://h'"
+    )  # likewise a push binding
     assert (
         build_cluster_protocol_settings(config, config.cluster, (2,)).timers.max_record_lifetime_s
         == 604_800
     )
-    shared = loaded(tmp_path, PAIR + '[storage]\nmode = "sql-only"\n')
+    shared = load_config_text(tmp_path, PAIR + '[storage]\nmode = "sql-only"\n')
     assert not shared.is_content_replicated("location")
     cached = '[storage]\nmode = "full-sharing-cachedb-cluster"\nurls = ["redis://h"]'
-    assert loaded(tmp_path, PAIR + cached).is_content_replicated("location")
+    assert load_config_text(tmp_path, PAIR + cached).is_content_replicated("location")
 
 
 @pytest.mark.parametrize(
@@ -89,8 +93,8 @@ def test_enabled_features_are_replicated(tmp_path):
 )
 def test_enabling_feature_adds_it_to_cluster_contents(tmp_path, text, content):
     pair = PAIR + 'tags = { vip = "backup" }\n'
-    assert not loaded(tmp_path, pair).is_content_replicated(content)
-    assert loaded(tmp_path, pair + text).is_content_replicated(content)
+    assert not load_config_text(tmp_path, pair).is_content_replicated(content)
+    assert load_config_text(tmp_path, pair + text).is_content_replicated(content)
 
 
 def test_intervals_are_converted_to_milliseconds(tmp_path):
@@ -104,7 +108,7 @@ def test_intervals_are_converted_to_milliseconds(tmp_path):
     seed = true
     tags = { vip = "backup" }
     """
-    config = loaded(tmp_path, PAIR.replace("id = 1", "id = 7") + textwrap.dedent(given))
+    config = load_config_text(tmp_path, PAIR.replace("id = 1", "id = 7") + textwrap.dedent(given))
     pace = ClusterTimers(
         heartbeat_interval_ms=100,
         peer_failure_timeout_ms=900,
@@ -128,7 +132,7 @@ def test_clusters_with_different_contents(tmp_path):
     tags = 'tags = { vip = "backup" }\n'
     third = f'[[cluster.further]]\nid = 3\ncontents = ["tables", "profiles"]\n{PEER}'
     third += 'tags.b = "backup"\n[dialog]\nenabled = true'
-    config = loaded(tmp_path, PAIR + 'contents = ["location"]\n' + tags + further + third)
+    config = load_config_text(tmp_path, PAIR + 'contents = ["location"]\n' + tags + further + third)
     assert clusters_sharing_profile_counts(config) == [3]
     assert all(map(config.is_content_replicated, ("location", "limits", "tables")))
     assert (config.cluster.cluster_ids, config.cluster.sharing_tag_names) == (
@@ -164,7 +168,7 @@ def test_call_counts_are_shared_only_where_dialogs_are_not_replicated(
     """Otherwise each call would count twice and half of a gateway's channels would stay unused."""
     further = f"[[cluster.further]]\nid = 2\ncontents = {second}\n{PEER}"
     text = f"{PAIR}contents = {first}\n{further}"
-    config = loaded(tmp_path, f"{text}[dialog]\nenabled = true\n")
+    config = load_config_text(tmp_path, f"{text}[dialog]\nenabled = true\n")
     assert (clusters_sharing_profile_counts(config), gateway_quota_cluster_id(config)) == (
         hearing,
         dividing,
@@ -188,12 +192,12 @@ def test_key_file_and_peer_keys_are_loaded(tmp_path):
     (tmp_path / "key").write_text(KEY + "\n")
     (tmp_path / "key").chmod(0o600)
     keys = f'key_file = "key"\npeer_keys = {{ 2 = "{OTHER_KEY}" }}\n'
-    config = loaded(tmp_path, PAIR.replace("insecure = true\n", keys))
+    config = load_config_text(tmp_path, PAIR.replace("insecure = true\n", keys))
     assert config.cluster.key_file is not None
     assert read_cluster_secret_key(config.cluster.key_file) == KEY
     listed = PAIR.replace("insecure = true\n" + PEER, keys + "from_database = true\n")
-    assert loaded(tmp_path, listed).needs_storage_process
-    assert loaded(tmp_path, listed).cluster.peer_keys == {2: OTHER_KEY}, (
+    assert load_config_text(tmp_path, listed).needs_storage_process
+    assert load_config_text(tmp_path, listed).cluster.peer_keys == {2: OTHER_KEY}, (
         "the keys apply to nodes from the table"
     )
 
@@ -245,7 +249,7 @@ def test_cluster_url_schemes_are_accepted(url):
 
 def test_sharing_tag_must_be_defined_in_cluster(tmp_path):
     good = PAIR + 'tags = { vip = "backup" }\n[dialog]\nsharing_tag = "vip"\n'
-    assert loaded(tmp_path, good).dialog.sharing_tag == "vip"
+    assert load_config_text(tmp_path, good).dialog.sharing_tag == "vip"
     wrong = PAIR + '[dialog]\nsharing_tag = "vip"\n[location]\nsharing_tag = "other"\n'
     assert config_errors(tmp_path, wrong) == [
         '9: [dialog] sharing_tag: [cluster] tags has no "vip"',
@@ -269,17 +273,17 @@ def test_sharing_tag_must_be_defined_in_cluster(tmp_path):
     ],
 )
 def test_one_sharing_tag_covers_dialogs_and_registrations(tmp_path, text, dialog, location):
-    config = loaded(tmp_path, PAIR + 'tags = { vip = "backup", b = "backup" }\n' + text)
+    config = load_config_text(tmp_path, PAIR + 'tags = { vip = "backup", b = "backup" }\n' + text)
     assert (config.dialog.sharing_tag, config.location.sharing_tag) == (dialog, location)
     assert config.is_content_replicated("waking") == bool(location)
 
 
 def test_warns_when_cluster_has_tags_but_dialogs_have_none(tmp_path):
     tags, dialog = 'tags = { vip = "backup", b = "backup" }\n', "[dialog]\nenabled = true\n"
-    (told,) = find_cluster_config_warnings(loaded(tmp_path, PAIR + tags + dialog))
+    (told,) = find_cluster_config_warnings(load_config_text(tmp_path, PAIR + tags + dialog))
     assert told.startswith('[dialog] has no sharing_tag, such as "vip": ')
     for text in (PAIR + dialog, PAIR + tags, PAIR + tags + dialog + 'sharing_tag = "vip"\n'):
-        assert not [*find_cluster_config_warnings(loaded(tmp_path, text))]
+        assert not [*find_cluster_config_warnings(load_config_text(tmp_path, text))]
 
 
 @pytest.mark.parametrize("wrong", ["seed = 3", 'contents = ["dialogs"]'])
@@ -287,4 +291,4 @@ def test_error_in_last_cluster_reports_correct_line(tmp_path, wrong):
     further = f'[[cluster.further]]\nid = 2\ncontents = ["limits"]\n{PEER}'
     text = f'{PAIR}contents = ["location"]\n{further}[[cluster.further]]\nid = 3\n{PEER}{wrong}\n'
     with pytest.raises(ConfigError, match=rf"toml:{len(text.splitlines())}: \[cluster"):
-        loaded(tmp_path, text)
+        load_config_text(tmp_path, text)

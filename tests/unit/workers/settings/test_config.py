@@ -10,7 +10,7 @@ from pathlib import Path
 import pytest
 
 from proxy.errors import ConfigError, SipherdError
-from tests.support.workers.config_files import config_errors, loaded
+from tests.support.workers.config_files import config_errors, load_config_text
 from workers.cli import start
 from workers.cli.roles import build_child_specs
 from workers.settings import extras
@@ -28,7 +28,7 @@ ROOT = Path(__file__).resolve().parents[4]
 
 
 def test_empty_file_gives_default_configuration(tmp_path, monkeypatch):
-    config = loaded(tmp_path, "")
+    config = load_config_text(tmp_path, "")
     assert config.listen.udp == (Endpoint("127.0.0.1", 5060),)
     listen = ListenSettings.model_validate({"tls": ["127.0.0.1"], "wss": ["127.0.0.1"]})
     assert (listen.tls[0].port, listen.wss[0].port) == (5061, 443)
@@ -61,7 +61,7 @@ def test_runtime_dir_matches_server_when_config_dir_is_symlinked(tmp_path):
 
 
 def test_default_ports_may_be_omitted(tmp_path):
-    config = loaded(
+    config = load_config_text(
         tmp_path,
         """
 [listen]
@@ -108,7 +108,7 @@ def test_supported_push_providers_follow_from_settings(tmp_path, monkeypatch, gi
 
 def test_main_settings_are_parsed_and_normalized(tmp_path):
     (tmp_path / "routing.py").touch()
-    config = loaded(
+    config = load_config_text(
         tmp_path,
         """
 [node]
@@ -466,7 +466,7 @@ def test_the_shipped_file_names_every_setting():
     ],
 )
 def test_derived_settings(tmp_path, text, said, value):
-    assert getattr(loaded(tmp_path, text), said) == value
+    assert getattr(load_config_text(tmp_path, text), said) == value
 
 
 @pytest.mark.parametrize(
@@ -517,7 +517,7 @@ def test_media_relays_and_gateways_accept_common_notations(tmp_path):
     )
     gateway = """uri = ' "<192.0.2.1>"', our_name = "SBC.Office1:5061", aor = "SIPS:a@b\""""
     gateway += ", contact_params = ' ;a '"
-    config = loaded(tmp_path, f"{text}[gateways.a.members]\nnorth = {{ {gateway} }}\n")
+    config = load_config_text(tmp_path, f"{text}[gateways.a.members]\nnorth = {{ {gateway} }}\n")
     assert config.media.rtpengine == engines
     north = config.gateways["a"].members["north"]
     assert (north.uri, north.our_name) == ("sip:192.0.2.1", "sbc.office1:5061")
@@ -571,11 +571,11 @@ def test_adding_or_removing_address_requires_restart(section, name, values):
 
 def test_sql_urls_exclude_key_value_store(tmp_path):
     urls = ("sqlite:////a", "redis://h", "sqlite:////b")
-    assert loaded(tmp_path, f"[storage]\nurls = {[*urls]}").storage.sql_urls == urls[::2]
+    assert load_config_text(tmp_path, f"[storage]\nurls = {[*urls]}").storage.sql_urls == urls[::2]
 
 
 def test_names_are_lowercased_and_secret_files_are_relative_to_config(tmp_path):
     (tmp_path / "word").write_text("hunter2\n")
     text = "[routing]\nemergency = ['URN:Service:SOS']\n[control]\npassword = 'file:word'"
-    config = loaded(tmp_path, text)
+    config = load_config_text(tmp_path, text)
     assert (config.routing.emergency, config.control.password) == (("urn:service:sos",), "hunter2")

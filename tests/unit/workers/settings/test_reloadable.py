@@ -17,7 +17,7 @@ from proxy.limits.algorithms import ALGORITHM_RED
 from proxy.limits.source import parse_source_key
 from proxy.sip.digest_algorithms import MD5
 from tests.support.features.digest_auth import AuthWorld
-from tests.support.workers.changed_settings import IDLE, with_setting
+from tests.support.workers.changed_settings import IDLE_LOOP, with_setting
 from workers.settings.policy_script import load_policy
 from workers.settings.reloadable import RELOADABLE_SETTINGS
 from workers.settings.sections import Config
@@ -142,7 +142,7 @@ def test_worker_applies_reloaded_setting(changed, seen, child, config, tmp_path)
     child.listeners = here.listeners
     found = []
     for child.config in (config, with_setting(config, section, name, value)):
-        WorkerConfigRevision(child, here.script).apply(here.worker, IDLE)
+        WorkerConfigRevision(child, here.script).apply(here.worker, IDLE_LOOP)
         found.append(look(here.worker))
     assert found[1] == expected != found[0]
 
@@ -160,7 +160,7 @@ async def find_password(user, domain): return None
         file = tmp_path / "policy.py"
         file.write_text(text.format(act))
         script, worker = load_policy(file), here.worker
-        WorkerConfigRevision(child, script).apply(worker, IDLE)
+        WorkerConfigRevision(child, script).apply(worker, IDLE_LOOP)
         assert (worker.on_reply, worker.features[PolicyServices].find_password) == (
             script.on_reply,
             script.find_password,

@@ -26,7 +26,13 @@ from loadtests.machine.shaken_pki import (
     issue_signer_certificate,
 )
 from proxy.errors import ConfigError
-from tests.support.features.stir_shaken import INTERMEDIATE, OURS, ROOT, THEIRS, write_settings
+from tests.support.features.stir_shaken import (
+    INTERMEDIATE,
+    OUR_SIGNER,
+    ROOT,
+    THEIR_SIGNER,
+    write_settings,
+)
 from workers.settings import reloadable
 from workers.settings.file import load_config
 from workers.settings.stir import stir_warnings
@@ -50,7 +56,7 @@ def below(*extensions: x509.ExtensionType) -> CertificateWithKey:
 
 def test_valid_certificate_is_cached_for_a_day_or_until_its_chain_expires(tmp_path):
     store, now = trust_store(tmp_path), time.time()
-    result = store.validate(THEIRS.chain_pem, now)
+    result = store.validate(THEIR_SIGNER.chain_pem, now)
     assert (result.status, result.provider, result.expires_at) == (200, "567J", now + 86_400)
     expiring = issue_ca_certificate("Expiring", ROOT, days=(-1, 0.5))
     result = store.validate(issue_signer_certificate("1234", expiring).chain_pem, now)
@@ -74,12 +80,15 @@ UNUSABLE = {
         NO_CHAIN,
     ),
     "self-signed": (lambda: issue_certificate("Root", None, CODE), NO_CHAIN),
-    "missing intermediate": (lambda: CertificateWithKey(OURS.key, OURS.certificate), NO_CHAIN),
+    "missing intermediate": (
+        lambda: CertificateWithKey(OUR_SIGNER.key, OUR_SIGNER.certificate),
+        NO_CHAIN,
+    ),
     "expired issuer": (
         lambda: issue_signer_certificate("1", issue_ca_certificate("Old", ROOT, days=(-2, -1))),
         NO_CHAIN,
     ),
-    "issued by a signer": (lambda: issue_signer_certificate("1", THEIRS), NO_CHAIN),
+    "issued by a signer": (lambda: issue_signer_certificate("1", THEIR_SIGNER), NO_CHAIN),
     "issuer is no CA": (lambda: below(x509.BasicConstraints(False, None)), NO_CHAIN),
     "issuer without constraints": (lambda: below(build_key_usage(True)), NO_CHAIN),
     "issuer may not sign": (
@@ -117,7 +126,7 @@ def test_unusable_certificate_gets_437(tmp_path, case):
     assert detail in result.detail
 
 
-@pytest.mark.parametrize("body", [b"", b"<html>", b"\xff\xfe\x00", OURS.chain_pem[:300]])
+@pytest.mark.parametrize("body", [b"", b"<html>", b"\xff\xfe\x00", OUR_SIGNER.chain_pem[:300]])
 def test_file_without_a_certificate_gets_436(tmp_path, body):
     assert trust_store(tmp_path).validate(body, time.time()).status == 436
 
@@ -125,11 +134,14 @@ def test_file_without_a_certificate_gets_436(tmp_path, body):
 @pytest.mark.parametrize(
     ("crl", "statuses"),
     [
-        (build_revocation_list(INTERMEDIATE, THEIRS), [200, 437]),
+        (build_revocation_list(INTERMEDIATE, THEIR_SIGNER), [200, 437]),
         (build_revocation_list(ROOT, INTERMEDIATE), [437, 437]),
-        (build_revocation_list(ADMINISTRATOR, OURS, THEIRS, encoding=Encoding.DER), [437, 437]),
         (
-            build_revocation_list(ROOT) + build_revocation_list(ADMINISTRATOR, OURS, days=-1),
+            build_revocation_list(ADMINISTRATOR, OUR_SIGNER, THEIR_SIGNER, encoding=Encoding.DER),
+            [437, 437],
+        ),
+        (
+            build_revocation_list(ROOT) + build_revocation_list(ADMINISTRATOR, OUR_SIGNER, days=-1),
             [437, 200],
         ),
     ],
@@ -137,13 +149,15 @@ def test_file_without_a_certificate_gets_436(tmp_path, body):
 )
 def test_revoked_certificate_gets_437(tmp_path, crl, statuses):
     store = trust_store(tmp_path, crl)
-    found = [store.validate(party.chain_pem, time.time()).status for party in (OURS, THEIRS)]
+    found = [
+        store.validate(party.chain_pem, time.time()).status for party in (OUR_SIGNER, THEIR_SIGNER)
+    ]
     assert found == statuses
 
 
 def test_same_serial_number_of_another_issuer_is_not_revoked(tmp_path):
     entry = x509.RevokedCertificateBuilder(
-        OURS.certificate.serial_number, OURS.certificate.not_valid_before_utc
+        OUR_SIGNER.certificate.serial_number, OUR_SIGNER.certificate.not_valid_before_utc
     ).build()
     (empty,) = load_crls(build_revocation_list(ADMINISTRATOR))
     builder = x509.CertificateRevocationListBuilder(
@@ -151,7 +165,7 @@ def test_same_serial_number_of_another_issuer_is_not_revoked(tmp_path):
     ).add_revoked_certificate(entry)
     crl = builder.sign(ADMINISTRATOR.key, empty.signature_hash_algorithm)
     store = trust_store(tmp_path, crl.public_bytes(Encoding.PEM))
-    assert store.validate(OURS.chain_pem, time.time()).status == 200
+    assert store.validate(OUR_SIGNER.chain_pem, time.time()).status == 200
 
 
 SAVED_FORMS = {
@@ -166,14 +180,16 @@ SAVED_FORMS = {
 @pytest.mark.parametrize("form", SAVED_FORMS)
 def test_pem_files_are_read_however_they_were_saved(form):
     crl = build_revocation_list(ROOT, INTERMEDIATE)
-    data = SAVED_FORMS[form]((OURS.chain_pem + OURS.key_pem + crl).decode())
-    assert load_certificates(data) == [OURS.certificate, INTERMEDIATE.certificate]
-    assert load_signing_key(data).public_key() == OURS.key.public_key()
+    data = SAVED_FORMS[form]((OUR_SIGNER.chain_pem + OUR_SIGNER.key_pem + crl).decode())
+    assert load_certificates(data) == [OUR_SIGNER.certificate, INTERMEDIATE.certificate]
+    assert load_signing_key(data).public_key() == OUR_SIGNER.key.public_key()
     assert [each.public_bytes(Encoding.PEM) for each in load_crls(data)] == [crl]
 
 
 def encrypted_key(form: PrivateFormat) -> bytes:
-    return OURS.key.private_bytes(Encoding.PEM, form, serialization.BestAvailableEncryption(b"x"))
+    return OUR_SIGNER.key.private_bytes(
+        Encoding.PEM, form, serialization.BestAvailableEncryption(b"x")
+    )
 
 
 @pytest.mark.parametrize(
@@ -181,14 +197,14 @@ def encrypted_key(form: PrivateFormat) -> bytes:
     [
         ("shaken.key", None, "cannot be read: No such file"),
         ("shaken.key", b"", "contains no valid private key"),
-        ("shaken.key", OURS.chain_pem, "contains no private key, only CERTIFICATE"),
-        ("shaken.key", OURS.key_pem + THEIRS.key_pem, "contains 2 private keys"),
+        ("shaken.key", OUR_SIGNER.chain_pem, "contains no private key, only CERTIFICATE"),
+        ("shaken.key", OUR_SIGNER.key_pem + THEIR_SIGNER.key_pem, "contains 2 private keys"),
         ("shaken.key", encrypted_key(PrivateFormat.PKCS8), "is encrypted"),
         ("shaken.key", encrypted_key(PrivateFormat.TraditionalOpenSSL), "is encrypted"),
         ("shaken.key", issue_ca_certificate("A", curve=ec.SECP384R1()).key_pem, "curve P-256"),
         ("sti-ca.pem", b"<html>", "contains no certificate in PEM or DER"),
-        ("sti-ca.pem", OURS.chain_pem[:-100], "has a damaged certificate: number 2"),
-        ("sti-ca.pem", OURS.chain_pem[5:], "BEGIN line is missing"),
+        ("sti-ca.pem", OUR_SIGNER.chain_pem[:-100], "has a damaged certificate: number 2"),
+        ("sti-ca.pem", OUR_SIGNER.chain_pem[5:], "BEGIN line is missing"),
         ("sti-ca.pem", bytes(2 << 20), "is larger than"),
         ("sti-pa.crl", b"", "contains no revocation list"),
         ("sti-pa.crl", ROOT.chain_pem, "contains no revocation list, only CERTIFICATE"),
@@ -228,7 +244,7 @@ def test_incomplete_settings_are_rejected(tmp_path, setting, message):
 def test_child_processes_get_the_validated_contents_but_dumps_do_not(tmp_path):
     config = load_config(write_settings(tmp_path))
     (tmp_path / "shaken.key").write_text("damaged later")
-    assert pickle.loads(pickle.dumps(config)).stir.file_contents["key"] == OURS.key_pem
+    assert pickle.loads(pickle.dumps(config)).stir.file_contents["key"] == OUR_SIGNER.key_pem
     assert "PRIVATE KEY" not in f"{config!r} {config.stir.model_dump()}"
 
 

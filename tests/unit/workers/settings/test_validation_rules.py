@@ -9,7 +9,7 @@ from string import ascii_letters, digits
 import pytest
 from pydantic import ValidationError
 
-from tests.support.workers.config_files import config_errors, loaded
+from tests.support.workers.config_files import config_errors, load_config_text
 from workers.settings.node import NodeSettings
 from workers.settings.sections import Config
 
@@ -263,7 +263,7 @@ def test_rule_rejects_invalid_and_accepts_valid_config(tmp_path, text, words, ri
     (found,) = config_errors(tmp_path, text)
     assert words in found
     assert not found.endswith("."), "the message has no full stop, because one is added later"
-    loaded(tmp_path, right)
+    load_config_text(tmp_path, right)
 
 
 @pytest.mark.parametrize(

@@ -23,7 +23,13 @@ from proxy.limits.counters import SQL_SLOW_QUERIES, SQL_TOTAL_QUERIES
 from proxy.limits.measures import METRIC_COLUMN_COUNT
 from proxy.shm.process_table import ProcessTable
 from tests.support.servers.process_harness import wait_for
-from tests.support.storage.sqlite_database import DEADLOCK, LOST, SLOW, UNCLEAR, lose_connection
+from tests.support.storage.sqlite_database import (
+    CONNECTION_LOST,
+    DEADLOCK,
+    QUERY_INTERRUPTED,
+    READ_ONLY_TRANSACTION,
+    lose_connection,
+)
 from workers.storage import database as database_module
 from workers.storage.circuit_breaker import CircuitBreaker, DatabaseUnavailable
 from workers.storage.database import (
@@ -197,7 +203,7 @@ def test_invalid_utf_8_is_readable_and_slow_query_is_not_retried(reading):
     assert database.fetch_rows(text("PRAGMA busy_timeout")) == [(1_000,)]
 
     def interrupt(*_: Any) -> None:
-        raise DBAPIError("", {}, Exception(SLOW, "words"))
+        raise DBAPIError("", {}, Exception(QUERY_INTERRUPTED, "words"))
 
     event.listen(database.engine, "commit", interrupt, once=True)
     with pytest.raises(StatementTimeout, match="words"):
@@ -237,10 +243,10 @@ def test_slow_and_failing_statements_are_counted(monkeypatch):
     [
         ([DEADLOCK], False, 2, 1, None),
         ([DEADLOCK] * 9, False, 5, 4, DatabaseUnavailable),
-        ([LOST], False, 2, 0, None),  # the connection was closed while idle
-        ([LOST] * 2, False, 2, 0, DatabaseUnavailable),
-        ([SLOW], False, 2, 1, None),
-        ([SLOW], True, 1, 0, StatementTimeout),
+        ([CONNECTION_LOST], False, 2, 0, None),  # the connection was closed while idle
+        ([CONNECTION_LOST] * 2, False, 2, 0, DatabaseUnavailable),
+        ([QUERY_INTERRUPTED], False, 2, 1, None),
+        ([QUERY_INTERRUPTED], True, 1, 0, StatementTimeout),
     ],
 )
 def test_transient_errors_are_retried(errors, asks, tries, repeated, outcome):
@@ -322,7 +328,7 @@ def test_long_idle_connection_is_replaced(monkeypatch, unused_s, connections):
 def test_unresponsive_server_is_not_waited_for_twice(monkeypatch):
     """The process would be considered hung."""
     monkeypatch.setattr(database_module, "CONNECT_TIMEOUT_S", 0)
-    test_transient_errors_are_retried([LOST], False, 1, 0, DatabaseUnavailable)
+    test_transient_errors_are_retried([CONNECTION_LOST], False, 1, 0, DatabaseUnavailable)
 
 
 def test_sqlite_file_is_durable_and_has_one_writer(tmp_path):
@@ -467,7 +473,7 @@ def test_ambiguous_error_blames_policy_statement_or_database(kind):
     database = Database("sqlite://", RecordingLog(), **kind)  # type: ignore[arg-type]
 
     def work(_: Any) -> None:
-        raise DBAPIError("", {}, Exception(UNCLEAR, "words"))
+        raise DBAPIError("", {}, Exception(READ_ONLY_TRANSACTION, "words"))
 
     with pytest.raises(SqlStatementRejected if kind else DatabaseUnavailable):
         database.run_in_transaction(work)

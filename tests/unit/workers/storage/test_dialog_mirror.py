@@ -18,7 +18,7 @@ from proxy.errors import CorruptRecord
 from proxy.limits import counters as ids
 from proxy.shm.continuity import mark_no_records_lost_since, no_records_lost_since_ms
 from proxy.storage import schema
-from tests.support.storage.sqlite_database import empty_database, execute, look_again
+from tests.support.storage.sqlite_database import empty_database, execute, rescan
 from workers.runtime.child import ChildProcessContext
 from workers.settings.sections import Config
 from workers.storage.circuit_breaker import DatabaseUnavailable
@@ -124,7 +124,7 @@ def test_dialog_has_exactly_one_row_that_matches_table(mirror):
     keep(mirror, known := call(-9))
     insert(mirror, known), insert(mirror, known, dlg_id=1), mirror.reconcile_with_database()
     assert versions(mirror) == [known.version]
-    execute(mirror, "DELETE FROM dialog"), insert(mirror, call(-20)), look_again(mirror)
+    execute(mirror, "DELETE FROM dialog"), insert(mirror, call(-20)), rescan(mirror)
     assert versions(mirror) == [known.version], "an outdated row is replaced"
     keep(mirror, known := call(-30)), mirror.queue_changed_keys([known.key])
     assert versions(mirror) == [known.version], "the clock was ahead"

@@ -26,7 +26,7 @@ from proxy.registrar.rules import RegistrarRules
 from proxy.registrar.tombstones import make_binding_tombstone, wildcard_contact_bindings
 from proxy.storage.rejected_writes import aor_change_hash
 from proxy.versions.hlc import HybridClock
-from tests.support.storage.sqlite_database import NOW, empty_database, execute, look_again, phone
+from tests.support.storage.sqlite_database import NOW, empty_database, execute, phone, rescan
 from tests.support.workers.changed_settings import with_setting
 from workers.runtime.child import ChildProcessContext
 from workers.settings.sections import Config
@@ -662,7 +662,7 @@ def test_returning_node_recognizes_its_rows_by_id_or_version(
 def test_rescan_reconciles_each_contact_separately(mirror, make_mirror, child):
     first = [at(-9 + n, phone(b"sip:%d@h" % n)) for n in range(3)]
     put(mirror, *first)
-    execute(mirror, "DELETE FROM location WHERE contact = 'sip:0@h'"), look_again(mirror)
+    execute(mirror, "DELETE FROM location WHERE contact = 'sip:0@h'"), rescan(mirror)
     assert (len(contacts(mirror)), mirror.counters.get(ids.STORAGE_ROWS_WRITTEN)) == (3, 3 + 1)
     (other := make_mirror()).reconcile_with_database()
     theirs, ours = at(-2, phone(b"sip:1@h")), at(-1, phone(b"sip:2@h"))
@@ -671,7 +671,7 @@ def test_rescan_reconciles_each_contact_separately(mirror, make_mirror, child):
     commit_bindings(
         mirror.table, AOR, mirror.table.read_with_commit_stamp(AOR)[1], [*first[:2], ours]
     )
-    look_again(mirror)
+    rescan(mirror)
     assert [(each.origin, each.modified - NOW) for each in stored(child)] == [
         (7, -9),
         (8, -2),

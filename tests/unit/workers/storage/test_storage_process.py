@@ -306,7 +306,7 @@ def test_bindings_and_dialogs_do_not_wait_for_each_others_database(storage, stor
         child.tables.changes.processed_position(STORAGE_CHANGE_READER)
         == child.tables.changes.head_position
     ) == has_phones
-    assert [*store.server.serving.documents] == [b"a@example.com"] * has_phones
+    assert [*store.server.primary.documents] == [b"a@example.com"] * has_phones
     assert storage.users("dialog", "callid", 1) == (set() if has_phones else {"call-1"})
     assert (storage.users(database=1), storage.process.database_set.has_active_databases) == (
         set(),

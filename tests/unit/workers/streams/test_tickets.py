@@ -9,7 +9,7 @@ from pathlib import Path
 import pytest
 
 from loadtests.machine.certificates import generate_certificate
-from tests.support.streams.tls_handshake import meet, phone_context
+from tests.support.streams.tls_handshake import handshake, phone_context
 from workers.streams.tickets import set_session_ticket_key
 from workers.tables.streams import TLS_TICKET_KEY_BYTES
 
@@ -35,8 +35,8 @@ def test_session_resumes_on_any_context_with_same_ticket_key(directory):
     """Sessions are not resumed when the server requests client certificates."""
     key, phone, reused = os.urandom(TLS_TICKET_KEY_BYTES), phone_context(), []
     for asks in (ssl.CERT_NONE, ssl.CERT_OPTIONAL):
-        session = meet(server_context(directory, key, asks), phone).session
+        session = handshake(server_context(directory, key, asks), phone).session
         for shared in (key, os.urandom(TLS_TICKET_KEY_BYTES)):
-            met = meet(server_context(directory, shared, asks), phone, session)
+            met = handshake(server_context(directory, shared, asks), phone, session)
             reused.append(met.session_reused)
     assert reused == [True, False, False, False]

@@ -14,7 +14,7 @@ from typing import Any
 import pytest
 
 from proxy.limits import counters, measures
-from tests.support.workers.released_state import RECORDED, Running
+from tests.support.workers.released_state import RECORDED, ReleasedServer
 from workers.runtime.child import ChildSpec
 from workers.settings.script_tables import TableSettings
 from workers.settings.sections import Config
@@ -45,14 +45,14 @@ def child_specs(config: Config) -> list[ChildSpec]:
 
 
 @pytest.fixture(params=sorted(RECORDED.glob("running-*.tar.xz")), ids=lambda path: path.name)
-def running(request: pytest.FixtureRequest, tmp_path: Path) -> Iterator[Running]:
-    found = Running(request.param, tmp_path / "run")
+def running(request: pytest.FixtureRequest, tmp_path: Path) -> Iterator[ReleasedServer]:
+    found = ReleasedServer(request.param, tmp_path / "run")
     yield found
     found.close()
 
 
 def take_over(
-    running: Running, config: Config, specs: list[ChildSpec]
+    running: ReleasedServer, config: Config, specs: list[ChildSpec]
 ) -> tuple[SupervisorResources, ChildProcesses]:
     new = running.directory / "new"
     new.mkdir()
@@ -75,7 +75,7 @@ def test_upgrade_adopts_all_tables_and_children(running):
         == 3
     )
     assert tables.process_table.column_count >= measures.METRIC_COLUMN_COUNT
-    roles = {child["role"] for child in running.form["children"]}
+    roles = {child["role"] for child in running.raw_state["children"]}
     assert {slot.spec.role for slot in family.slots if slot.pid} == roles
 
 
@@ -84,7 +84,7 @@ def test_rollback_state_uses_format_of_released_version(running):
     resources, family = take_over(running, config, child_specs(config))
     now = build_upgrade_state(resources, family, is_reload_pending=False)
     back = json.loads(build_rollback_state(now, running.state, "why").to_json())
-    form = running.form
+    form = running.raw_state
     assert form.keys() <= back.keys()
     assert all(back[name] == form[name] for name in ("form", "family", "counters", "settings"))
     assert back["own"]["edition"] == form["before"]["edition"]
@@ -103,7 +103,7 @@ def test_released_version_can_take_over_again(running):
         *take_over(running, config, child_specs(config)), is_reload_pending=True
     )
     assert now.is_reload_pending
-    assert now.counters == tuple(running.form["counters"][: len(now.counters)])
+    assert now.counters == tuple(running.raw_state["counters"][: len(now.counters)])
 
 
 def test_upgrade_creates_what_released_version_lacks(running, monkeypatch):

@@ -69,20 +69,20 @@ def test_supervisor_applies_new_revision(child):
 def test_revision_is_committed_once_all_children_accept():
     world = World()
     first, second = world.children
-    world.tried(ConfigRevision(NEW, NEW_CODE))
-    world.answers(first)
-    first.look()
+    world.request_reload(ConfigRevision(NEW, NEW_CODE))
+    world.poll_children(first)
+    first.poll()
     assert (world.config, first.config, world.config_reload_state.committed_revision_number) == (
         OLD,
         OLD,
         1,
     )
-    world.answers(second)
+    world.poll_children(second)
     assert world.config == NEW
     assert first.config is OLD  # until it polls
     for child in world.children:
-        child.look()
-        child.look()
+        child.poll()
+        child.poll()
         assert (child.config, child.policy_bytecode, child.commits) == (NEW, NEW_CODE, 1)
     assert [world.config_reload_state.get_active_revision(row) for row in (1, 2)] == [2, 2]
     assert world.log_lines == [
@@ -94,20 +94,22 @@ def test_long_list_of_changes_is_truncated():
     """The full list would not fit into the shared status page."""
     world, names = World(), [f"customer-{number:03}".ljust(64, "x") for number in range(500)]
     config = Config.model_validate({"gateways": {name: {} for name in names}})
-    world.tried(ConfigRevision(config, NEW_CODE))
-    world.answers()
+    world.request_reload(ConfigRevision(config, NEW_CODE))
+    world.poll_children()
     told = ",".join([*(f"gateways.{name}" for name in names[:50]), "450 more", "policy"])
     assert ReloadOutcome.read(world.tables.reload_outcome) == (1, 1, 2, told, [])
 
 
 def test_one_rejecting_child_fails_reload_for_all():
     world = World()
-    world.children[1].willing = False
-    world.tried(ConfigRevision(NEW, CODE))
-    world.answers()
-    assert world.reasons == ["process 2 cannot apply the configuration: see its log message"]
+    world.children[1].accepts_reload = False
+    world.request_reload(ConfigRevision(NEW, CODE))
+    world.poll_children()
+    assert world.rejection_reasons == [
+        "process 2 cannot apply the configuration: see its log message"
+    ]
     for child in world.children:
-        child.look()
+        child.poll()
         assert (child.config, child.commits) == (OLD, 0)
     assert [world.config_reload_state.get_active_revision(row) for row in (1, 2)] == [1, 1]
     assert (
@@ -123,47 +125,49 @@ def test_reload_waits_for_slow_child():
     world = World()
     first, second = world.children
     second.is_busy = True
-    world.tried(ConfigRevision(NEW, CODE))
+    world.request_reload(ConfigRevision(NEW, CODE))
     for _ in range(2):
-        world.answers()
-    assert (first.config, world.reasons) == (OLD, [])
+        world.poll_children()
+    assert (first.config, world.rejection_reasons) == (OLD, [])
     second.is_busy = False
-    world.answers(second)
-    second.look()
+    world.poll_children(second)
+    second.poll()
     assert (second.config, second.commits, world.config) == (NEW, 1, NEW)
 
 
 def test_unresponsive_child_fails_reload_for_all():
     world = World()
     first, second = world.children
-    world.tried(ConfigRevision(NEW, CODE))
-    first.look()
+    world.request_reload(ConfigRevision(NEW, CODE))
+    first.poll()
     world.tick(RELOAD_PREPARE_TIMEOUT_S - 1)
-    assert world.reasons == []
+    assert world.rejection_reasons == []
     world.tick(2)
-    assert world.reasons == [f"process 2 did not respond within {RELOAD_PREPARE_TIMEOUT_S:.0f} s"]
-    first.look()
-    second.look()  # too late: the offer has been withdrawn
+    assert world.rejection_reasons == [
+        f"process 2 did not respond within {RELOAD_PREPARE_TIMEOUT_S:.0f} s"
+    ]
+    first.poll()
+    second.poll()  # too late: the offer has been withdrawn
     assert (first.commits, second.commits, second.config) == (0, 0, OLD)
 
 
 def test_child_of_previous_program_is_not_asked():
     world = World()
     world.slots[1].program_number = 0
-    world.tried(ConfigRevision(NEW, CODE))
-    world.answers(world.children[0])
+    world.request_reload(ConfigRevision(NEW, CODE))
+    world.poll_children(world.children[0])
     assert world.config == NEW
     assert world.log_lines[-1] == ("older process keeps its settings", {"what": "process 2"})
-    world.tried(ConfigRevision(NEW, NEW_CODE))
-    world.answers(world.children[0])
+    world.request_reload(ConfigRevision(NEW, NEW_CODE))
+    world.poll_children(world.children[0])
     assert world.log_lines[-1][0] == "reloaded"  # no warning, because no setting has changed
     world.slots[1].is_expected_to_exit = True
-    world.tried(ConfigRevision(OLD, NEW_CODE))
-    world.answers(world.children[0])
+    world.request_reload(ConfigRevision(OLD, NEW_CODE))
+    world.poll_children(world.children[0])
     assert world.log_lines[-1][0] == "reloaded"  # no warning, because it exits when its calls end
     world.slots[1].is_expected_to_exit, world.slots[1].pid = False, 0
-    world.tried(ConfigRevision(NEW, NEW_CODE))
-    world.answers(world.children[0])
+    world.request_reload(ConfigRevision(NEW, NEW_CODE))
+    world.poll_children(world.children[0])
     # no warning, because its replacement runs this program
     assert world.log_lines[-1][0] == "reloaded"
     assert ReloadOutcome.read(world.tables.reload_outcome)[:3] == (4, 4, 5)
@@ -171,73 +175,73 @@ def test_child_of_previous_program_is_not_asked():
 
 def test_same_policy_in_different_encoding_is_no_change():
     world = World()
-    world.tried(ConfigRevision(OLD, marshal.dumps("policy", 2)))
-    world.answers()
+    world.request_reload(ConfigRevision(OLD, marshal.dumps("policy", 2)))
+    world.poll_children()
     assert world.log_lines == [("reloaded", {"edition": 2, "changed": "nothing"})]
 
 
 def test_os_error_during_reload_rejects_it():
     world = World()
     world.wake_all_children = partial(os.close, -1)
-    world.tried(ConfigRevision(NEW, CODE))
-    assert (world.reasons, world.config) == (["Bad file descriptor"], OLD)
+    world.request_reload(ConfigRevision(NEW, CODE))
+    assert (world.rejection_reasons, world.config) == (["Bad file descriptor"], OLD)
 
 
 def test_child_forked_during_open_offer_replies_to_it():
     world = World()
     first, _ = world.children
-    world.tried(ConfigRevision(NEW, CODE))
-    first.look()
+    world.request_reload(ConfigRevision(NEW, CODE))
+    first.poll()
     world.slots[1].pid = 0  # the child has crashed
     reborn = Process(world.config_reload_state, 2)
     world.slots[1].pid = 3
     world.tick()
     assert world.config_reload_state.committed_revision_number == 1
-    world.answers(reborn)
+    world.poll_children(reborn)
     assert world.config_reload_state.committed_revision_number == 2
-    reborn.look()
+    reborn.poll()
     assert reborn.config == NEW
 
 
 def test_slot_without_process_is_not_waited_for():
     world = World()
     world.slots[1].pid = 0
-    world.tried(ConfigRevision(NEW, CODE))
-    world.answers(world.children[0])
+    world.request_reload(ConfigRevision(NEW, CODE))
+    world.poll_children(world.children[0])
     assert world.config == NEW
 
 
 def test_child_forked_after_commit_starts_with_current_revision():
     world = World()
-    world.tried(ConfigRevision(NEW, CODE))
-    world.answers()
+    world.request_reload(ConfigRevision(NEW, CODE))
+    world.poll_children()
     reborn = Process(world.config_reload_state, 2)
-    reborn.look()
+    reborn.poll()
     assert (reborn.commits, world.config_reload_state.get_active_revision(2)) == (0, 2)
 
 
 def test_workers_started_for_rejected_revision_are_abandoned():
     world = World()
     given_up: list[str] = []
-    world.children[1].willing = False
-    world.tried(ConfigRevision(NEW, CODE))
+    world.children[1].accepts_reload = False
+    world.request_reload(ConfigRevision(NEW, CODE))
     world.generations.starting_generation = "workers for other addresses"
     world.generations.abandon_new_generation = given_up.append
-    world.answers()
+    world.poll_children()
     assert given_up == ["the reload was rejected"]
 
 
 def test_offer_after_rejected_one_gets_new_number():
     world = World()
     second = world.children[1]
-    second.willing = False
-    world.tried(ConfigRevision(NEW, CODE))
-    world.answers()
-    second.willing = True
-    world.tried(ConfigRevision(NEW, CODE))
-    world.answers()
+    second.accepts_reload = False
+    world.request_reload(ConfigRevision(NEW, CODE))
+    world.poll_children()
+    second.accepts_reload = True
+    world.request_reload(ConfigRevision(NEW, CODE))
+    world.poll_children()
     for child in world.children:
-        child.look()
+        child.poll()
     assert [child.commits for child in world.children] == [1, 1]
     assert (
         world.config_reload_state.get_active_revision(1)
@@ -262,48 +266,48 @@ def test_offer_after_rejected_one_gets_new_number():
 def test_failed_trial_is_logged(status, said, reasons):
     world = World()
     before = {*os.listdir("/proc/self/fd")}
-    world.tried(None, status, said)
-    assert (world.reasons, {*os.listdir("/proc/self/fd")} - before) == (reasons, set())
+    world.request_reload(None, status, said)
+    assert (world.rejection_reasons, {*os.listdir("/proc/self/fd")} - before) == (reasons, set())
     assert world.config_reload_state.proposed_revision_number == 1
 
 
 def test_trial_waits_for_idle_workers_and_ends_on_exit_despite_open_pipe():
     world = World()
     world.generations.can_start_generation = False
-    world.changes.queue_reload(), world.tick()
-    assert world.trials == 0
+    world.scheduler.queue_reload(), world.tick()
+    assert world.validation_count == 0
     world.generations.can_start_generation = True
     world.tick(1.0)
-    world.changes.on_process_exit(ProcessExit(1, ExitCode.CRASHED)), world.tick()
-    assert (world.reasons, world.changes.next_deadline(1.0)) == (
+    world.scheduler.on_process_exit(ProcessExit(1, ExitCode.CRASHED)), world.tick()
+    assert (world.rejection_reasons, world.scheduler.next_deadline(1.0)) == (
         [],
         1.0 + LOW_PRIORITY_VALIDATION_TIME_S,
     )
-    world.changes.on_process_exit(ProcessExit(77, None, signal.SIGSEGV)), world.tick()
-    assert "killed by SIGSEGV" in str(world.reasons)
+    world.scheduler.on_process_exit(ProcessExit(77, None, signal.SIGSEGV)), world.tick()
+    assert "killed by SIGSEGV" in str(world.rejection_reasons)
     os.close(world.validation_output_fd)
 
 
 def test_reload_works_again_after_unexpected_error():
     world = World()
-    world.fork_fails = ValueError("?")
+    world.fork_error = ValueError("?")
     with pytest.raises(ValueError, match=r"\?"):
-        world.tried(None)
-    world.fork_fails = None
-    world.tried(ConfigRevision(NEW, CODE)), world.answers()
+        world.request_reload(None)
+    world.fork_error = None
+    world.request_reload(ConfigRevision(NEW, CODE)), world.poll_children()
     assert world.config == NEW
 
 
 def test_reload_command_receives_first_errors():
     """The errors are limited in number and length, because they share one page of memory."""
     world = World()
-    world.tried(
+    world.request_reload(
         None, ExitCode.CONFIG_ERROR, b"".join(b"%d%b\n" % (n, b"x" * 2_000) for n in range(30))
     )
     refused = ReloadOutcome.read(world.tables.reload_outcome).refused
     assert [each[:2] for each in refused] == [*(f"{n}x" for n in range(MAX_REPORTED_ERRORS))]
     assert {len(each) for each in refused} == {MAX_ERROR_MESSAGE_CHARS}
-    assert [len(each) for each in world.reasons] == [2_001] * MAX_REPORTED_ERRORS, (
+    assert [len(each) for each in world.rejection_reasons] == [2_001] * MAX_REPORTED_ERRORS, (
         "the log has the full errors"
     )
 
@@ -358,40 +362,42 @@ def test_trial_has_time_and_memory_limits_and_idle_priority(monkeypatch):
 )
 def test_fork_failure_rejects_reload(error, why):
     world = World()
-    world.fork_fails = error
-    world.changes.queue_reload()
-    assert world.changes.next_deadline(5.0) == 5.0
+    world.fork_error = error
+    world.scheduler.queue_reload()
+    assert world.scheduler.next_deadline(5.0) == 5.0
     world.tick()
-    assert world.reasons == [f"cannot fork the validation process: {why}"]
-    assert world.changes.next_deadline(5.0) == NO_DEADLINE
+    assert world.rejection_reasons == [f"cannot fork the validation process: {why}"]
+    assert world.scheduler.next_deadline(5.0) == NO_DEADLINE
 
 
 def test_requests_during_reload_cause_one_more_reload():
     world = World()
-    world.tried(ConfigRevision(NEW, CODE))
+    world.request_reload(ConfigRevision(NEW, CODE))
     for _ in range(10):
-        world.changes.queue_reload()
-    world.answers()
-    assert world.trials == 2
-    world.trial_ends(ProcessExit(77, ExitCode.CRASHED))
-    assert world.changes.next_deadline(world.now) == NO_DEADLINE
+        world.scheduler.queue_reload()
+    world.poll_children()
+    assert world.validation_count == 2
+    world.end_validation(ProcessExit(77, ExitCode.CRASHED))
+    assert world.scheduler.next_deadline(world.now) == NO_DEADLINE
 
 
 def test_continuous_reloads_do_not_starve_upgrade(monkeypatch):
     trials = []
     monkeypatch.setattr(
-        LiveUpgradeProcedure, "dry_run_and_exec", lambda _: trials.append(world.trials) or iter(())
+        LiveUpgradeProcedure,
+        "dry_run_and_exec",
+        lambda _: trials.append(world.validation_count) or iter(()),
     )
     world = World()
-    world.tried(ConfigRevision(NEW, CODE))
-    world.changes.queue_upgrade()
-    world.changes.queue_reload()
+    world.request_reload(ConfigRevision(NEW, CODE))
+    world.scheduler.queue_upgrade()
+    world.scheduler.queue_reload()
     for child in world.children:
-        child.look()
+        child.poll()
     for _ in range(3):
         world.tick()
-    assert (trials, world.trials) == ([1], 2)
-    world.trial_ends(ProcessExit(77, ExitCode.CRASHED))
+    assert (trials, world.validation_count) == ([1], 2)
+    world.end_validation(ProcessExit(77, ExitCode.CRASHED))
 
 
 def test_changed_settings_that_need_restart_are_reported(tmp_path):

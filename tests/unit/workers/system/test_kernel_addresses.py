@@ -11,7 +11,14 @@ from collections.abc import Iterator
 
 import pytest
 
-from tests.support.workers.netlink import RUNNING, address, attribute, completed, link, message
+from tests.support.workers.netlink import (
+    RUNNING,
+    address,
+    attribute,
+    link,
+    message,
+    table_after_dump,
+)
 from workers.system import kernel_addresses as module
 from workers.system.kernel_addresses import LocalAddressTable, NetlinkAddressWatcher
 
@@ -22,7 +29,7 @@ LO_VIP = ipaddress.ip_address("127.0.64.77")
 
 @pytest.mark.parametrize("ip", [VIP, VIP6])
 def test_address_is_added_and_removed(ip):
-    table = completed(link(2))
+    table = table_after_dump(link(2))
     assert not table.has_address(ip)
     table.feed_netlink_datagram(address(ip))
     assert table.has_address(ip)
@@ -31,7 +38,7 @@ def test_address_is_added_and_removed(ip):
 
 
 def test_an_address_counts_while_its_interface_is_up_and_has_a_carrier():
-    table = completed(link(2), address(VIP))
+    table = table_after_dump(link(2), address(VIP))
     assert table.has_address(VIP)
     table.feed_netlink_datagram(link(2, flags=0x1))
     assert not table.has_address(VIP)
@@ -48,20 +55,20 @@ def test_an_address_counts_while_its_interface_is_up_and_has_a_carrier():
 
 
 def test_an_interface_that_leaves_a_bridge_keeps_its_addresses():
-    table = completed(link(2), address(VIP))
+    table = table_after_dump(link(2), address(VIP))
     port = struct.pack("=BBHiII", socket.AF_BRIDGE, 0, 1, 2, RUNNING, 0)
     table.feed_netlink_datagram(message(module.RTM_DELLINK, port) + link(2))
     assert table.has_address(VIP)
 
 
 def test_address_remains_while_any_interface_has_it():
-    table = completed(link(2), link(3), address(VIP), address(VIP, 3))
+    table = table_after_dump(link(2), link(3), address(VIP), address(VIP, 3))
     table.feed_netlink_datagram(address(VIP, 3, module.RTM_DELADDR))
     assert table.has_address(VIP)
 
 
 def test_an_address_that_was_given_with_two_networks_stays_until_both_are_gone():
-    table = completed(link(2), address(VIP, prefix=32), address(VIP))
+    table = table_after_dump(link(2), address(VIP, prefix=32), address(VIP))
     found = [
         (
             table.has_address(VIP),
@@ -82,7 +89,7 @@ def test_an_address_that_was_given_with_two_networks_stays_until_both_are_gone()
 
 
 def test_the_local_address_of_a_point_to_point_link_is_ours():
-    table = completed(link(2))
+    table = table_after_dump(link(2))
     peer = ipaddress.ip_address("192.0.2.99")
     label = attribute(3, b"ppp0\0")  # attribute and message lengths need not be multiples of four
     odd = message(module.RTM_NEWLINK, b"odd")
@@ -94,7 +101,7 @@ def test_the_local_address_of_a_point_to_point_link_is_ours():
 
 
 def test_ipv6_address_counts_after_duplicate_address_detection():
-    table = completed(link(2))
+    table = table_after_dump(link(2))
     table.feed_netlink_datagram(address(VIP6, flags=0x40))
     assert not table.has_address(VIP6)
     long_flags = attribute(module.IFA_FLAGS, struct.pack("=I", 0x08))
@@ -107,7 +114,7 @@ def test_ipv6_address_counts_after_duplicate_address_detection():
 
 
 def test_interrupted_dump_is_requested_again():
-    table = completed(link(2), address(VIP))
+    table = table_after_dump(link(2), address(VIP))
     table.start_netlink_dump()
     table.feed_netlink_datagram(link(2))
     assert not table.has_address(VIP), "a new dump replaces all earlier state"
@@ -136,7 +143,7 @@ def test_the_end_of_an_older_dump_is_not_the_end_of_this_one():
 
 
 def test_message_or_attribute_may_have_empty_payload():
-    table = completed(link(2), address(VIP, attributes=attribute(3, b"")))
+    table = table_after_dump(link(2), address(VIP, attributes=attribute(3, b"")))
     assert [*module.parse_netlink_attributes(attribute(3, b"") * 2)] == [(3, b""), (3, b"")]
     table.start_netlink_dump()
     assert table.feed_netlink_datagram(message(module.NLMSG_DONE, b"", 2))
@@ -146,14 +153,14 @@ def test_malformed_messages_change_nothing():
     rng = random.Random(1)
     good = link(2) + address(VIP) + address(VIP6)
     for _ in range(5_000):
-        table = completed(link(2), address(VIP))
+        table = table_after_dump(link(2), address(VIP))
         bad = bytearray(good)
         for _ in range(rng.randint(1, 6)):
             bad[rng.randrange(len(bad))] = rng.randrange(256)
         table.feed_netlink_datagram(bytes(bad[: rng.randint(0, len(bad))]))
         table.has_address(VIP)
     for length in (0, 1, 15, 17, 2**31, 2**32 - 1):
-        table = completed(link(2), address(VIP))
+        table = table_after_dump(link(2), address(VIP))
         table.feed_netlink_datagram(struct.pack("=IHHII", length, module.RTM_DELLINK, 0, 0, 0))
         assert table.has_address(VIP)
 

@@ -10,7 +10,7 @@ from pathlib import Path
 import pytest
 
 from tests.support.workers.changed_settings import with_setting
-from tests.support.workers.forked_process import process
+from tests.support.workers.forked_process import forked_process
 from workers.control.statistics import read_private_memory_stats
 from workers.runtime.child import set_process_title
 from workers.streams import process as streams
@@ -26,7 +26,7 @@ def may_go_ahead() -> bool:
         with suppress(PermissionError):
             os.setpriority(os.PRIO_PROCESS, 0, expected)
 
-    with process(act) as pid:
+    with forked_process(act) as pid:
         return os.getpriority(os.PRIO_PROCESS, pid) == expected
 
 
@@ -39,7 +39,7 @@ def test_memory_limit_is_capped_by_hard_limit(hard, megabytes, soft):
         resource.setrlimit(resource.RLIMIT_DATA, (hard, hard))
         memory.set_memory_limit(megabytes)
 
-    with process(act) as pid:
+    with forked_process(act) as pid:
         assert resource.prlimit(pid, resource.RLIMIT_DATA) == (soft, hard)
         installed = os.sysconf("SC_PHYS_PAGES") * os.sysconf("SC_PAGE_SIZE")
         assert read_private_memory_stats(pid)["total_size"] == min(soft, installed), (
@@ -57,7 +57,7 @@ def test_memory_limit_follows_section_setting(child, module, section):
         with suppress(Exception):
             module.run(child)
 
-    with process(act) as pid:
+    with forked_process(act) as pid:
         assert resource.prlimit(pid, resource.RLIMIT_DATA)[0] == 2_500 << 20
         files = 512 if module is streams else 256  # each connection needs a descriptor
         assert resource.prlimit(pid, resource.RLIMIT_NOFILE)[0] == files
@@ -72,7 +72,7 @@ def test_idle_scheduling_can_be_set_and_reverted():
         priority.raise_priority()
         priority.use_idle_scheduling(nice)
 
-    with process(act) as pid:
+    with forked_process(act) as pid:
         assert os.sched_getscheduler(pid) == os.SCHED_IDLE
         assert os.getpriority(os.PRIO_PROCESS, pid) == nice
         priority.use_normal_scheduling(pid)
@@ -81,12 +81,12 @@ def test_idle_scheduling_can_be_set_and_reverted():
 
 
 def test_idle_scheduling_is_skipped_if_it_could_not_be_reverted():
-    with process(lambda: priority.use_idle_scheduling(priority.current_nice())) as pid:
+    with forked_process(lambda: priority.use_idle_scheduling(priority.current_nice())) as pid:
         assert os.sched_getscheduler(pid) == os.SCHED_OTHER
 
 
 def test_restoring_priority_of_exited_process_is_harmless():
-    with process(lambda: None) as pid:
+    with forked_process(lambda: None) as pid:
         pass
     priority.use_normal_scheduling(pid)
 
@@ -96,12 +96,12 @@ def test_raising_priority_is_idempotent(given, wanted, monkeypatch):
     monkeypatch.setattr(priority, "INITIAL_NICE", given)
     if not may_go_ahead():
         pytest.skip("needs CAP_SYS_NICE")
-    with process(lambda: (priority.raise_priority(), priority.raise_priority())) as pid:
+    with forked_process(lambda: (priority.raise_priority(), priority.raise_priority())) as pid:
         assert os.getpriority(os.PRIO_PROCESS, pid) == wanted
 
 
 def test_worker_uses_batch_scheduling():
-    with process(priority.use_batch_scheduling) as pid:
+    with forked_process(priority.use_batch_scheduling) as pid:
         assert os.sched_getscheduler(pid) == os.SCHED_BATCH
 
 

@@ -265,7 +265,7 @@ def test_short_call_is_kept_until_its_events_are_queued(
     """This holds even when nothing else needs the ended dialog."""
     calls.config = with_setting(calls.config, "dialog", "cdr_file", None)
     calls.config = with_setting(calls.config, "webhook", "events", wanted)
-    calls.log = Log(LoggerSettings("test", 0, False), SharedLogLevels("info"), lines.take)
+    calls.log = Log(LoggerSettings("test", 0, False), SharedLogLevels("info"), lines.write)
     node = Node(calls)
     call = node.call(is_answered)
     node.tracker.store.set_time(NOW_MS + 500)

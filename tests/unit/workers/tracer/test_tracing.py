@@ -238,7 +238,7 @@ def test_copy_has_source_and_destination_but_no_credentials(child, own, phone, p
     assert there == hep.CapturedMessage(
         f"{source} -> {to}", protocol, 1_766_300_000.123456, 12, "1", shown
     )
-    assert back.way == f"{to} -> {source}"
+    assert back.direction == f"{to} -> {source}"
     traced_messages = TracedMessageStore.open_shared(
         str(child.config.node.runtime_dir / TRACED_MESSAGES_FILE)
     ).messages_for_call(b"1", 9)

@@ -130,12 +130,12 @@ def test_via_contains_node_id(node):
 
 def test_invite_retransmission_and_cancel_go_to_node_setting_up_call(node):
     alice = node.flow.phones["alice"]
-    assert node.gets(alice.sent_before("INVITE")) == 1
+    assert node.gets(alice.last_sent("INVITE")) == 1
     assert node.gets(alice.cancel()) == 1
     assert node.gets(alice.request("INVITE", "sip:bob@example.com")) == 0
     assert node.gets(b"CANCEL sip:x SIP/2.0\r\n\r\n") == 0
     node.flow.run(["reply bob 200", "ack alice"])
-    assert node.gets(alice.sent_before("ACK")) == 0, "any node handles an in-dialog request"
+    assert node.gets(alice.last_sent("ACK")) == 0, "any node handles an in-dialog request"
     assert node.gets(alice.register()) == 0
 
 
@@ -174,7 +174,7 @@ def test_initial_ack_stays_local_even_with_large_cseq(node):
     alice = node.flow.phones["alice"]
     alice.cseq = 70_000
     node.flow.run(["invite alice bob", "reply bob 200", "ack alice"])
-    ack = alice.sent_before("ACK")
+    ack = alice.last_sent("ACK")
     assert (parse(ack).cseq > 0xFFFF, node.gets(ack)) == (True, 0)
 
 
@@ -218,7 +218,7 @@ def test_reinvite_waits_for_dialog_replication(node):
     assert node.target_node(again) == 1
 
 
-@pytest.mark.parametrize("policy", ["hides", "hides_by_users", "stands_between"])
+@pytest.mark.parametrize("policy", ["hide_topology", "hide_in_user_part", "b2bua"])
 @pytest.mark.parametrize("method", ["ACK", "BYE"])
 def test_request_in_topology_hidden_call_waits_for_replication(tmp_path, policy, method):
     """Only the dialog record says where the callee is."""
@@ -314,19 +314,19 @@ def test_oldest_announced_invites_are_evicted(node, monkeypatch):
 
 def test_invite_is_announced_while_policy_waits(tmp_path):
     flow, told = Flow(tmp_path), []
-    flow.run(["world policy=thoughtful", "phone alice 192.0.2.1:5060"])
+    flow.run(["world policy=sleep_then_relay", "phone alice 192.0.2.1:5060"])
     flow.world.worker.trying_delay_s = 0.2
     flow.world.worker.send_to_anycast_peers = told.append
     assert flow.run(["invite alice bob", "wait 0.9"]) == []
-    assert told == [flow.phones["alice"].sent_before("INVITE")]
+    assert told == [flow.phones["alice"].last_sent("INVITE")]
 
 
 def test_response_to_several_nodes_is_copied_to_all(node):
     """Bob gets a MESSAGE from two nodes, and answers both with the Via of the first."""
     node.flow.run(["request alice MESSAGE sip:bob@example.com", "reply bob 200 MESSAGE"])
     assert node.mailbox.pop_messages(9) == []
-    node.flow.run(["again bob"])
-    answer = node.flow.phones["bob"].sent_before("200")
+    node.flow.run(["retransmit bob"])
+    answer = node.flow.phones["bob"].last_sent("200")
     assert node.mailbox.pop_messages(9) == [bytes((ANYCAST_COPY_MESSAGE_TYPE,)) + answer]
     node.anycast_router.on_message_broadcast_by_peer(b"\1\0" + answer)
     assert node.mailbox.pop_messages(9) == [], "a copy is not copied again"

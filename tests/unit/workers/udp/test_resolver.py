@@ -157,7 +157,7 @@ def test_naptr_and_srv_lead_to_addresses(loop, server):
     found = loop.resolve(b"Example.com")
     assert sorted(found[:2]) == [b"192.0.2.1:5070", b"192.0.2.2:5070"]
     assert found[2:] == [b"192.0.2.3:5060"]
-    assert server.asked[:2] == [("example.com", "NAPTR"), ("_sip._udp.example.com", "SRV")]
+    assert server.queries[:2] == [("example.com", "NAPTR"), ("_sip._udp.example.com", "SRV")]
     assert (loop.resolver.query_count, loop.resolver.failure_count) == (4, 0)
     assert loop.resolver.outstanding_query_count == 0
 
@@ -168,29 +168,29 @@ def test_lookup_continues_past_cached_and_pending_names(make_loop, server):
     places = [f"{n} 0 5060 {name}.example." for n, name in enumerate(names)]
     server.zone["_sip._tcp.example", "SRV"] = places
     assert loop.resolve(b"known.example", 5060)
-    server.silent = {"asked.example", "new.example"}
+    server.ignored_names = {"asked.example", "new.example"}
     loop.resolver.resolve(b"asked.example", 5060, b"", lambda _: None)
     assert loop.resolve(b"example.") == [b"192.0.2.0:5060"]
-    assert ("new.example", "A") in server.asked
+    assert ("new.example", "A") in server.queries
 
 
 def test_failover_to_next_nameserver_with_two_tries_each(server, make_loop):
     with socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as silent:
         silent.bind(("127.0.0.2", server.socket.getsockname()[1]))
         loop = make_loop(named=[server.address.replace(".1:", ".2:"), server.address], tries=2)
-        server.silent = {"h.example"}
+        server.ignored_names = {"h.example"}
         assert loop.resolve(b"h.example", 5060) == []
         while is_readable(server.socket):
             server.handle()
-        assert (len(server.asked), bool(silent.recv(512, socket.MSG_DONTWAIT))) == (2, True)
+        assert (len(server.queries), bool(silent.recv(512, socket.MSG_DONTWAIT))) == (2, True)
 
 
 def test_pending_query_is_not_resent_by_later_queries(server, make_loop):
-    loop, server.silent = make_loop(timeout=30.0), {"slow.example"}
+    loop, server.ignored_names = make_loop(timeout=30.0), {"slow.example"}
     loop.resolver.resolve(b"slow.example", 5060, b"", lambda _: None)
     for name in (b"a.example", b"b.example"):
         loop.resolve(name, 5060)
-    assert [name for name, _ in server.asked] == ["slow.example", "a.example", "b.example"]
+    assert [name for name, _ in server.queries] == ["slow.example", "a.example", "b.example"]
 
 
 def test_address_families_are_returned_in_configured_order(server, make_loop):
@@ -205,7 +205,7 @@ def test_answers_are_cached_for_their_ttl(loop, server):
     loop.found = []
     loop.resolver.resolve(b"h.example", 5061, b"", loop.found.append)
     assert [t.hostport for t in loop.found[0].targets] == [b"192.0.2.1:5061"]
-    assert len(server.asked) == 1
+    assert len(server.queries) == 1
     loop.clock.ahead = 61.0
     loop.resolver.resolve(b"h.example", 5061, b"", loop.found.append)
     assert loop.resolver.query_count == 2
@@ -216,7 +216,7 @@ def test_nonexistent_name_is_cached(loop, server):
     for _ in range(3):
         assert loop.resolve(b"nobody.example", 5060) == []
         assert loop.failure == "no such host"
-    assert server.asked == [("nobody.example", "A")]
+    assert server.queries == [("nobody.example", "A")]
     assert loop.resolver.failure_count == 0
 
 
@@ -255,7 +255,7 @@ def test_short_names_use_search_list(server, tmp_path, make_loop, monkeypatch):
     assert [loop.resolve(name) for name in (b"gw.", b"gw.far.west")] == [[], []]
     assert loop.resolve(b"none") == []
     assert loop.failure == "no such host"
-    server.silent = {"lost.lan.example"}
+    server.ignored_names = {"lost.lan.example"}
     assert (loop.resolve(b"lost"), loop.failure) == ([], "DNS timeout"), (
         "a timeout does not prove that the name does not exist"
     )
@@ -278,7 +278,7 @@ def test_truncated_response_is_retried_over_tcp(make_loop, server):
             loop.tick()
 
     loop = make_loop(timeout=20.0)
-    server.zone, server.long = {("h.example", "A"): ["192.0.2.1"]}, {"h.example"}
+    server.zone, server.truncated_names = {("h.example", "A"): ["192.0.2.1"]}, {"h.example"}
     with socket.create_server(server.socket.getsockname()) as listener:
         loop.resolver.resolve(b"h.example", 5060, b"", loop.found.append)
         wait_for(listener)
@@ -287,7 +287,7 @@ def test_truncated_response_is_retried_over_tcp(make_loop, server):
         )
         with listener.accept()[0] as there:
             wait_for(there)
-            answer = server.answer(there.recv(4_096)[2:], by_tcp=True)
+            answer = server.build_response(there.recv(4_096)[2:], by_tcp=True)
             there.sendall(len(answer).to_bytes(2, "big") + answer)
             (located,) = loop.run(1)
     assert [target.host for target in located.targets] == [b"192.0.2.1"]
@@ -362,7 +362,7 @@ def test_concurrent_lookups_of_one_name_share_a_query(loop, server):
         b"192.0.2.1:5060",
         b"192.0.2.1:5070",
     }
-    assert server.asked == [("h.example", "A")]
+    assert server.queries == [("h.example", "A")]
 
 
 def test_outstanding_queries_are_limited(server, make_loop):
@@ -382,7 +382,7 @@ def test_outstanding_queries_are_limited(server, make_loop):
 def test_cache_hits_succeed_when_query_limit_is_reached(server, make_loop):
     """Otherwise calls to a domain with dead nameservers would block all calls to carriers."""
     loop = make_loop(outstanding=1, timeout=30.0, families=(4, 6))
-    server.zone, server.silent = {("gw.example", "A"): ["192.0.2.1"]}, {"slow.example"}
+    server.zone, server.ignored_names = {("gw.example", "A"): ["192.0.2.1"]}, {"slow.example"}
     assert loop.resolve(b"gw.example", 5060)
     loop.resolver.resolve(b"slow.example", 5060, b"", lambda _: None)
     assert loop.resolve(b"gw.example", 5070) == [b"192.0.2.1:5070"]

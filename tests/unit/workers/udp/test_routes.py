@@ -9,7 +9,7 @@ import pytest
 
 from proxy.constants import FIRST_STREAM_LISTENER_ID, TCP
 from proxy.sip.address import Address, address_with_transport
-from tests.support.workers.netlink import address, attribute, completed, link, message
+from tests.support.workers.netlink import address, attribute, link, message, table_after_dump
 from workers.system.kernel_addresses import LocalAddressTable
 from workers.udp.routes import (
     MAX_CACHED_KERNEL_ROUTES,
@@ -35,7 +35,7 @@ ROUTES_BY_HOST = {
 def machine(interfaces: dict[str, int], prefix: int = 24) -> LocalAddressTable:
     """Return the address table of a host with these addresses and interfaces."""
     found = [address(ipaddress.ip_address(ip), at, prefix=prefix) for ip, at in interfaces.items()]
-    return completed(*map(link, set(interfaces.values())), *found)
+    return table_after_dump(*map(link, set(interfaces.values())), *found)
 
 
 class Ruler:
@@ -88,14 +88,14 @@ def test_host_address_or_address_in_wider_network_counts_as_near(prefixes):
     """The kernel would send from 10.1.0.7, which has no listener."""
     ips = map(ipaddress.ip_address, ("10.0.0.5", "10.1.0.7", "203.0.113.5", "10.1.0.8"))
     found = [address(ip, prefix=n) for ip, n in zip(ips, (*prefixes, 24, 24), strict=True)]
-    own, way = completed(link(2), *found), KernelRoute(2, ipaddress.ip_address("10.1.0.7"))
+    own, way = table_after_dump(link(2), *found), KernelRoute(2, ipaddress.ip_address("10.1.0.7"))
     listeners = dict(enumerate([*LISTENERS[:2], Address.parse(b"10.1.0.8", 5060)]))
     ways = ListenerSelector(listeners, lambda _: way, lambda: own)
     assert ways(LISTENERS[2]) == (0b111 if prefixes[1] == 32 else 0b101)
 
 
 def test_listener_with_absent_address_does_not_match_missing_route():
-    ways = ListenerSelector(dict(enumerate(LISTENERS)), lambda _: KernelRoute(), completed)
+    ways = ListenerSelector(dict(enumerate(LISTENERS)), lambda _: KernelRoute(), table_after_dump)
     assert ways(LISTENERS[0]) == 0
 
 

@@ -124,7 +124,7 @@ def test_resolver_queries_only_address_families_of_listeners(listeners, asked, c
         for _ in asked:
             server.handle()
         resolver.close()
-    assert sorted(kind for _, kind in server.asked) == asked
+    assert sorted(kind for _, kind in server.queries) == asked
 
 
 def test_the_resolver_knows_each_name_server_and_each_transport(child):
@@ -323,7 +323,7 @@ def test_first_worker_rejects_policy_with_missing_await(child, tmp_path):
 )
 def test_ready_worker_stands_by_until_next_command(child, tmp_path, command, serves):
     with worker_with_settings(child, tmp_path / "own") as harness:
-        places, lifecycle, told = harness.places, harness.worker.lifecycle, []
+        places, lifecycle, told = harness.worker_table, harness.worker.lifecycle, []
         places.set_command(0, command)
         child._report_ready = lambda: told.append("up")
         assert (lifecycle.wait_until_started(), told) == (serves, ["up"])
@@ -633,7 +633,7 @@ def test_ringing_leg_of_crashed_worker_is_marked_lost(child, tmp_path):
     """Otherwise an anycast peer would leave the answer to the crashed worker."""
     with worker_with_settings(child, tmp_path / "own", dialog={"enabled": True}) as harness:
         ann = ScriptedPhone("ann", Address.parse(b"127.0.0.1", harness.phone.getsockname()[1]))
-        harness.ask(ann.register())
+        harness.send(ann.register())
         names = (f"call-{n}" for n in range(99))
         ours = (
             n
@@ -642,8 +642,8 @@ def test_ringing_leg_of_crashed_worker_is_marked_lost(child, tmp_path):
         )
         invites = []
         for number in range(2):
-            ann.received += harness.ask(ann.request("INVITE", ann.aor, call_id=next(ours)))
-            harness.ask(ann.reply(180, "INVITE"))
+            ann.received += harness.send(ann.request("INVITE", ann.aor, call_id=next(ours)))
+            harness.send(ann.reply(180, "INVITE"))
             row = StoredRequest(
                 int(time.time()) + 60, 7, 2**31 - 1, 0, ann.at.sockaddr, ann.invite.data
             )
@@ -696,7 +696,7 @@ def worker_with_settings(
     with ExitStack() as opened:
         harness = Harness(child, opened, listeners)
         opened.callback(child.tables.close, clean=True)
-        assert harness.order(WorkerCommand.SERVE)
+        assert harness.command(WorkerCommand.SERVE)
         yield harness
 
 
@@ -717,10 +717,10 @@ def test_register_gets_503_when_database_write_times_out(child, tmp_path):
         )
         parked.counters.add(INBOX_FULL, 1)
         assert worker.counters.get(INBOX_FULL) == 1, "counted in the worker's own row"
-        assert harness.ask() == []
+        assert harness.send() == []
         harness.worker.worker.set_time(time.monotonic() + 2.0, time.time_ns() // 1_000_000)
         assert harness.worker.max_sleep_s() == HEARTBEAT_INTERVAL_S
-        (answer,) = wait_for(lambda: harness.ask(b"\r\n\r\n"))
+        (answer,) = wait_for(lambda: harness.send(b"\r\n\r\n"))
     assert answer.status == 503
     assert answer.named(b"Retry-After")[0] == b"1", "the phone should not retry at once"
 
@@ -1049,7 +1049,7 @@ def test_reload_applies_gateways_and_worker_registers_trunk_on_request(child, tm
         worker.internal_message_handlers[InternalMessage.REGISTER_TRUNK](
             GatewayRegistration("c", 1, 0, entry).encoded_message
         )
-        assert harness.ask(b"\r\n")[0].method == "REGISTER"
+        assert harness.send(b"\r\n")[0].method == "REGISTER"
 
 
 def test_disabled_media_relay_is_unused_within_a_second(child, tmp_path):
@@ -1133,7 +1133,7 @@ def test_worker_sleeps_longer_while_no_timer_is_pending(child, tmp_path, setting
         assert harness.worker.loop.dispatcher.keepalive_responses == (
             [] if settings["nat"]["ping"] else None
         )
-        assert harness.ask(), "register a phone, which may be behind NAT"
+        assert harness.send(), "register a phone, which may be behind NAT"
         worker, rests = harness.worker.worker, [harness.worker.max_sleep_s()]
         for later in (0.9, 0.2):
             worker.set_time(worker.now + later, worker.wall_ms)
@@ -1145,7 +1145,7 @@ def test_worker_sleeps_longer_while_no_timer_is_pending(child, tmp_path, setting
         harness.worker.resolver.active_lookups[b"gw"] = query
         rests.append(harness.worker.max_sleep_s())
         harness.worker.resolver.active_lookups.clear()
-        harness.order(WorkerCommand.DRAIN)
+        harness.command(WorkerCommand.DRAIN)
         rests.append(harness.worker.max_sleep_s())
     assert rests == [
         HEARTBEAT_INTERVAL_S,

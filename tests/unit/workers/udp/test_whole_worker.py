@@ -33,7 +33,7 @@ from proxy.transaction.layer import TransactionUser
 from tests.support.calls.call_messages import invite, response
 from tests.support.calls.scripted_phone import ScriptedPhone
 from tests.support.workers.changed_settings import with_setting
-from tests.support.workers.forked_process import process
+from tests.support.workers.forked_process import forked_process
 from tests.support.workers.udp_worker import Harness
 from workers.control.commands.dialog_base import mark_for_termination
 from workers.runtime.child import ChildProcessContext
@@ -84,15 +84,15 @@ def harness(child: ChildProcessContext) -> Iterator[Harness]:
 
 
 def test_worker_reads_sockets_once_told_to_serve(harness):
-    assert harness.places.phase(0) is WorkerPhase.BEGINNING
+    assert harness.worker_table.phase(0) is WorkerPhase.BEGINNING
     assert harness.worker.transaction_layer.capacity == 3_000
-    assert harness.order(WorkerCommand.SERVE)
-    assert harness.places.phase(0) is WorkerPhase.SERVING
-    assert harness.places.acknowledged_version(0) == harness.places.version
-    assert harness.places.socket_drop_baseline(0) == 0, "for who comes here after a kill"
-    assert [each.status for each in harness.ask()] == [200]
-    assert harness.counted(ids.RECEIVED_DATAGRAMS) == 1
-    harness.ask()
+    assert harness.command(WorkerCommand.SERVE)
+    assert harness.worker_table.phase(0) is WorkerPhase.SERVING
+    assert harness.worker_table.acknowledged_version(0) == harness.worker_table.version
+    assert harness.worker_table.socket_drop_baseline(0) == 0, "for who comes here after a kill"
+    assert [each.status for each in harness.send()] == [200]
+    assert harness.count(ids.RECEIVED_DATAGRAMS) == 1
+    harness.send()
     assert harness.worker.loop.queue_delay_ns > 0, "in the kernel, until it was read"
     assert harness.worker.loop.last_received_at == harness.worker.worker.now
 
@@ -111,7 +111,7 @@ def test_worker_serves_until_told_to_leave_or_supervisor_exits(harness, is_told)
             worker.loop.inbox.push(0, phone.sockaddr, 0, data)
         worker.resolver.query_count += 2
         child._report_ready = lambda: beats.append(None)
-        harness.places.set_command(0, WorkerCommand.EXIT)
+        harness.worker_table.set_command(0, WorkerCommand.EXIT)
         os.eventfd_write(child.stop_fd, 1)
         yield [(child.stop_fd if is_told else child.supervisor_liveness_fd, select.EPOLLIN)]
 
@@ -122,14 +122,14 @@ def test_worker_serves_until_told_to_leave_or_supervisor_exits(harness, is_told)
     watched: dict[int, int] = {}
     worker.poller = SimpleNamespace(register=watched.__setitem__, poll=lambda *_: next(events))
     worker.loop.poller.epoll = worker.poller
-    harness.places.set_command(0, WorkerCommand.SERVE)
+    harness.worker_table.set_command(0, WorkerCommand.SERVE)
     assert worker.serve() == 0
     bells = dict.fromkeys((child.stop_fd, child.supervisor_liveness_fd), select.EPOLLIN)
     assert watched == bells | {child.inbox_eventfds[0]: select.EPOLLIN | select.EPOLLET}
     assert heard == [(server, True, False), (server, False, True)]
     assert (serves[0], serves[-1]) == (True, not is_told)
     assert beats or not is_told, "each look at its orders is a sign of life"
-    found = child.tables.location.count, harness.counted(ids.DNS_QUERIES)
+    found = child.tables.location.count, harness.count(ids.DNS_QUERIES)
     assert found == ((200, 2) if is_told else (0, 0))
     assert worker.lifecycle.supervisor_fd_poller.poll(0) == [] or not is_told, (
         "else it would never sleep again"
@@ -141,20 +141,20 @@ def test_worker_is_ready_after_storage_and_runs_without_gc(harness, monkeypatch)
     child.config = with_setting(child.config, "workers", "memory_mb", 16_000)
     monkeypatch.setattr("workers.udp.process.wait_for_storage_ready", steps.append)
     child._report_ready = lambda: steps.append((gc.isenabled(), gc.get_freeze_count() > 0))
-    harness.places.set_command(0, WorkerCommand.EXIT)
+    harness.worker_table.set_command(0, WorkerCommand.EXIT)
 
     def act() -> None:
         gc.unfreeze(), gc.enable()
         assert (run(child), steps) == (0, [child, (False, True)])
 
-    with process(act) as pid:
+    with forked_process(act) as pid:
         assert os.sched_getscheduler(pid) == os.SCHED_OTHER
 
 
 def test_worker_told_to_leave_before_serving_handles_nothing(harness):
     request = build_register("u", harness.phone.getsockname()[1], domain="example.com")
     harness.worker.loop.inbox.push(0, harness.child.listeners[0].sockaddr, 0, request)
-    harness.places.set_command(0, WorkerCommand.EXIT)
+    harness.worker_table.set_command(0, WorkerCommand.EXIT)
     assert (harness.worker.serve(), harness.child.tables.location.count) == (0, 0)
 
 
@@ -189,7 +189,7 @@ def test_overloaded_worker_still_handles_dns_and_media_relay_sockets(harness, by
         forward_if_owned_by_other_node=another_comes
     )
     worker.watch_socket(server := os.eventfd(1), True, False)
-    harness.order(WorkerCommand.SERVE)
+    harness.command(WorkerCommand.SERVE)
     for _ in range(BATCH):
         another_comes()
     assert (worker.serve(), heard) == (0, [(server, True)])
@@ -201,7 +201,7 @@ def test_exception_in_dns_callback_does_not_end_worker(harness):
     before = time.monotonic()
     harness.worker.on_socket_event(99_999, select.EPOLLIN)
     assert before <= harness.worker.worker.now, "timers begin now, not when it fell asleep"
-    assert harness.counted(ids.INTERNAL_ERRORS) == 1
+    assert harness.count(ids.INTERNAL_ERRORS) == 1
 
 
 def test_closed_nameserver_port_fails_lookup_at_once(child):
@@ -241,8 +241,8 @@ def test_worker_has_handler_for_every_internal_message(harness):
 
 
 def test_worker_ends_call_on_request_and_shares_subscription_table(harness):
-    harness.order(WorkerCommand.SERVE)
-    harness.ask()
+    harness.command(WorkerCommand.SERVE)
+    harness.send()
     worker, ours = harness.worker.worker, b"127.0.0.1:%d" % harness.phone.getpeername()[1]
     phone = b"127.0.0.1:%d" % harness.phone.getsockname()[1]
     head = BYE.partition(b"\r\n")[2].replace(b"BYE", b"INVITE")[:-2]
@@ -252,7 +252,7 @@ def test_worker_ends_call_on_request_and_shares_subscription_table(harness):
     call.on_answer(parse(b"SIP/2.0 200 OK\r\n" + head), ours, phone)
     assert call.edit_record(partial(mark_for_termination, now=0))
     worker.internal_message_handlers[InternalMessage.DIALOG_DUE](call.key)
-    assert "BYE" in {each.method for each in harness.ask()}
+    assert "BYE" in {each.method for each in harness.send()}
     assert worker.dialog_tracker.subscriptions.table is harness.child.tables.subscriptions
 
 
@@ -267,16 +267,16 @@ def test_replacement_worker_drops_datagrams_queued_during_stall(
     monkeypatch.setattr("workers.udp.lifecycle.time", clock)
     with ExitStack() as open:
         harness = Harness(child, open)
-        harness.places.set_command(0, WorkerCommand.SERVE)
-        assert harness.ask() == [], "its first turn comes before its first look at the orders"
+        harness.worker_table.set_command(0, WorkerCommand.SERVE)
+        assert harness.send() == [], "its first turn comes before its first look at the orders"
         harness.worker.loop.run_iteration()
-        found = child.tables.location.count, harness.counted(ids.STALE_DATAGRAMS)
+        found = child.tables.location.count, harness.count(ids.STALE_DATAGRAMS)
         assert found == (1 - dropped, dropped)
 
 
 def test_each_counter_is_incremented_once_per_request(harness):
-    harness.order(WorkerCommand.SERVE)
-    harness.ask()
+    harness.command(WorkerCommand.SERVE)
+    harness.send()
     replies = ("registrar:accepted_regs", "sl:2xx_replies", "sl:sent_replies")
     each = ("core:rcv_requests", *replies, "sipherd:sent_datagrams", "sipherd:turns")
     received = {"sipherd:received_datagrams": 1}
@@ -287,7 +287,7 @@ def test_each_counter_is_incremented_once_per_request(harness):
     harness.worker.loop.run_iteration()
     assert harness.statistics() == dict.fromkeys(each, 2) | received | {"sipherd:handed_in": 1}
     assert (
-        harness.counted(
+        harness.count(
             measures.RECEIVED_BY_METHOD_COLUMN + measures.COUNTED_SIP_METHODS.index("REGISTER")
         )
         == 2
@@ -298,7 +298,7 @@ def test_worker_checks_overload_and_traces_each_second(harness):
     harness.worker.worker.load_shedder.shed_fraction = 0.4
     harness.child.tables.traces.write(encode_traces([Trace(1, "page", STATUS_PAGE_COLLECTOR)]))
     harness.worker.loop.run_timers(1.0)
-    assert harness.counted(ids.OVERLOADS) == 1
+    assert harness.count(ids.OVERLOADS) == 1
     assert harness.worker.loop.traffic_stats.tap is not None
 
 
@@ -308,13 +308,13 @@ def test_worker_runs_periodic_tasks_while_serving_and_clears_old_filter(harness)
     worker.memory_trimmer = SimpleNamespace(record_transaction_count=done.append)
     # left by a killed worker
     attach_socket_filter(harness.child.sockets[0][0], build_shedding_filter(1, 65_536))
-    harness.order(WorkerCommand.SERVE)
+    harness.command(WorkerCommand.SERVE)
     worker.transaction_layer.create_server_transaction(invite(), SOMEWHERE, 0, TransactionUser())
     worker.loop.run_iteration()
-    assert harness.ask(
+    assert harness.send(
         build_register("u" * 60, harness.phone.getsockname()[1], domain="example.com")
     )
-    harness.order(WorkerCommand.DRAIN)
+    harness.command(WorkerCommand.DRAIN)
     done[2:] = []
     worker.loop.run_timers(worker.worker.now + 1.0)
     assert done == [
@@ -329,12 +329,12 @@ def test_sleeping_processes_are_woken_for_their_work(harness):
     tables, bells = harness.child.tables, [os.eventfd(0, os.EFD_NONBLOCK) for _ in range(2)]
     harness.child.inbox_eventfds[1] = bells[1]
     harness.child.change_ring_reader_waker.eventfds.append(bells[0])
-    harness.order(WorkerCommand.SERVE)
+    harness.command(WorkerCommand.SERVE)
     assert tables.inbox(1).request_wakeup()
     assert tables.changes.request_reader_wakeup(0, tables.changes.head_position)
     theirs = next(n for n in range(99) if tables.shards.owning_worker(hash_call_id(b"%d" % n)) == 1)
-    assert harness.ask(BYE.replace(b"of-before", b"%d" % theirs)) == []
-    assert [each.status for each in harness.ask()] == [200]
+    assert harness.send(BYE.replace(b"of-before", b"%d" % theirs)) == []
+    assert [each.status for each in harness.send()] == [200]
     assert [os.eventfd_read(bell) for bell in bells] == [1, 1]
     assert len(tables.inbox(1).pop_batch(9)) == 1
     worker, request = harness.worker.worker, BYE.replace(b"of-before", b"%d" % theirs)
@@ -349,10 +349,10 @@ def test_sleeping_processes_are_woken_for_their_work(harness):
 
 def test_reload_applies_new_settings_and_policy(harness, tmp_path):
     def granted() -> int:
-        (answer,) = harness.ask()
+        (answer,) = harness.send()
         return int(answer.named(b"Contact")[0].rpartition(b"expires=")[2])
 
-    harness.order(WorkerCommand.SERVE)
+    harness.command(WorkerCommand.SERVE)
     assert granted() > 600
     child, file = harness.child, tmp_path / "policy.py"
     registrar = {"min_expires": 60, "default_expires": 90, "max_expires": 90}
@@ -364,7 +364,7 @@ def test_reload_applies_new_settings_and_policy(harness, tmp_path):
     commit = child.prepare_reload(child)
     assert granted() <= 90, "not before all processes are ready"
     commit()
-    assert [each.status for each in harness.ask()] == [499]
+    assert [each.status for each in harness.send()] == [499]
 
 
 def test_reload_applies_all_policy_features_and_releases_old_policy(harness, tmp_path):
@@ -405,17 +405,17 @@ def test_old_policies_are_released_after_their_last_request(harness):
 
 
 def test_stopping_worker_rejects_new_requests_and_reports_when_empty(harness):
-    harness.order(WorkerCommand.SERVE)
-    assert harness.ask()
-    harness.places.set_stopping()
-    assert harness.order(WorkerCommand.REJECT_NEW_REQUESTS)
-    (answer,) = harness.ask()
+    harness.command(WorkerCommand.SERVE)
+    assert harness.send()
+    harness.worker_table.set_stopping()
+    assert harness.command(WorkerCommand.REJECT_NEW_REQUESTS)
+    (answer,) = harness.send()
     assert answer.status == 503
     assert 5 <= int(answer.named(b"Retry-After")[0]) <= 15
-    (answer,) = harness.ask(BYE)
+    (answer,) = harness.send(BYE)
     assert answer.status == 404, "what the policy says, for there may be such a call"
-    assert harness.counted(ids.REFUSED_STOPPING) == 1
-    assert harness.places.phase(0) is WorkerPhase.EMPTY
+    assert harness.count(ids.REFUSED_STOPPING) == 1
+    assert harness.worker_table.phase(0) is WorkerPhase.EMPTY
     worker, phases = harness.worker.worker, []
     harness.worker.transaction_layer.create_server_transaction(
         invite(), SOMEWHERE, 0, TransactionUser()
@@ -423,27 +423,27 @@ def test_stopping_worker_rejects_new_requests_and_reports_when_empty(harness):
     for seconds in (0.0, SHUTDOWN_RESPONSE_WAIT_S - 1.0, 1.0):
         worker.set_time(worker.now + seconds, worker.wall_ms)
         harness.worker.lifecycle.poll_command()
-        phases.append(harness.places.phase(0))
+        phases.append(harness.worker_table.phase(0))
     assert phases == [WorkerPhase.DRAINING, WorkerPhase.DRAINING, WorkerPhase.EMPTY], "it rings on"
-    assert not harness.order(WorkerCommand.EXIT)
+    assert not harness.command(WorkerCommand.EXIT)
 
 
 def test_closing_worker_rejects_requests_on_both_listeners(child):
     with ExitStack() as open:
         harness, found = Harness(child, open, listeners=2), []
-        harness.order(WorkerCommand.DRAIN_WITHOUT_NEW_MESSAGES, 0b11)
+        harness.command(WorkerCommand.DRAIN_WITHOUT_NEW_MESSAGES, 0b11)
         for listener in child.listeners:
             harness.phone.connect(("127.0.0.1", listener.port))
-            found += [message.status for message in harness.ask()]
+            found += [message.status for message in harness.send()]
     assert found == [503, 503]
 
 
 @pytest.mark.parametrize(("left", "answers"), [(0, []), (1, [503])])
 def test_draining_worker_reads_only_listeners_left_to_it(harness, left, answers):
-    harness.order(WorkerCommand.SERVE)
-    assert harness.order(WorkerCommand.DRAIN, left)
-    assert [each.status for each in harness.ask()] == answers
-    assert harness.places.phase(0) is WorkerPhase.EMPTY
+    harness.command(WorkerCommand.SERVE)
+    assert harness.command(WorkerCommand.DRAIN, left)
+    assert [each.status for each in harness.send()] == answers
+    assert harness.worker_table.phase(0) is WorkerPhase.EMPTY
     layer, request = harness.worker.transaction_layer, BYE.replace(b"of-before", b"of-now")
     phone = Address.parse(b"127.0.0.1", harness.phone.getsockname()[1])
     loop, now, kept = (
@@ -456,28 +456,33 @@ def test_draining_worker_reads_only_listeners_left_to_it(harness, left, answers)
     loop.run_iteration()
     assert kept.contains_call(datagram_call_id_hash(request)), "its answer comes back here"
     harness.worker.lifecycle.poll_command()
-    assert (harness.places.phase(0), harness.places.active_calls(0)) == (WorkerPhase.DRAINING, 1)
+    assert (harness.worker_table.phase(0), harness.worker_table.active_calls(0)) == (
+        WorkerPhase.DRAINING,
+        1,
+    )
     layer.match_received_message(parse(b"SIP/2.0 200 OK\r\n" + request.partition(b"\n")[2]), now)
     harness.worker.lifecycle.poll_command()
-    assert (harness.places.phase(0), harness.places.active_calls(0)) == (WorkerPhase.DRAINING, 0), (
-        "repeated"
-    )
+    assert (harness.worker_table.phase(0), harness.worker_table.active_calls(0)) == (
+        WorkerPhase.DRAINING,
+        0,
+    ), "repeated"
     loop.run_timers(now + 40.0)
     assert not kept.contains_call(datagram_call_id_hash(request)), "nobody waits for it any more"
     layer.create_server_transaction(invite(), phone, 0, TransactionUser()).send_response(
         486, response(486).data, now
     )
     harness.worker.lifecycle.poll_command()
-    assert (harness.places.phase(0), harness.places.active_calls(0)) == (WorkerPhase.DRAINING, 0), (
-        "its ACK"
-    )
+    assert (harness.worker_table.phase(0), harness.worker_table.active_calls(0)) == (
+        WorkerPhase.DRAINING,
+        0,
+    ), "its ACK"
     shards = harness.child.tables.shards
     calls = {
         shards.owning_worker(hash_call_id(each)): each for each in (b"%d" % n for n in range(99))
     }
     shards.distribute_shards([1])
     keeping = loop.draining_call_id_publisher
-    assert harness.order(WorkerCommand.DRAIN_WITHOUT_NEW_MESSAGES, left)
+    assert harness.command(WorkerCommand.DRAIN_WITHOUT_NEW_MESSAGES, left)
     owned = [loop.dispatcher.owns_call_id(calls[place]) for place in (0, 1)]
     assert (owned, loop.draining_call_id_publisher) == ([True, False], keeping)
 
@@ -488,15 +493,15 @@ def test_draining_worker_keeps_only_the_removed_listener(child, left):
     with ExitStack() as open:
         harness, found = Harness(child, open, listeners=2), []
         for order in (WorkerCommand.SERVE, WorkerCommand.DRAIN):
-            harness.order(order, 1 << left)
+            harness.command(order, 1 << left)
             for listener in (left, 1 - left):
                 harness.phone.connect(("127.0.0.1", child.listeners[listener].port))
-                found.append([each.status for each in harness.ask()])
+                found.append([each.status for each in harness.send()])
         assert found == [[200], [200], [503], []]
         phone = Address.parse(b"127.0.0.1", harness.phone.getsockname()[1])
         request = build_register("back", phone.port, domain="example.com")
         harness.worker.loop.inbox.push(1 - left, phone.sockaddr, 0, request)
-        assert [each.status for each in harness.ask()] == [200]
+        assert [each.status for each in harness.send()] == [200]
 
 
 def test_worker_answers_datagram_on_neighbours_socket(harness):
@@ -504,7 +509,7 @@ def test_worker_answers_datagram_on_neighbours_socket(harness):
         theirs.bind(("127.0.0.1", 0))
         harness.child.next_worker_sockets, own = [[theirs.fileno()]], harness.phone.getsockname()[1]
         worker = harness.worker = UdpWorker(harness.child)
-        harness.order(WorkerCommand.SERVE)
+        harness.command(WorkerCommand.SERVE)
         worker.next_worker_socket_watcher.start_or_stop_watching(is_serving=True)
         harness.phone.sendto(build_register("u", own, domain="example.com"), theirs.getsockname())
         worker.loop.wait_for_events(), worker.loop.run_iteration()
@@ -522,8 +527,8 @@ def test_draining_call_is_passed_to_predecessor(child):
     with ExitStack() as open:
         open.callback(os.close, bell)
         harness = Harness(child, open)
-        harness.order(WorkerCommand.SERVE)
-        assert harness.ask(BYE) == []
+        harness.command(WorkerCommand.SERVE)
+        assert harness.send(BYE) == []
         assert [(each[0], each[3]) for each in tables.inbox(1).pop_batch(9)] == [(4, BYE)]
         assert os.eventfd_read(bell) == 1
 
@@ -572,20 +577,22 @@ def test_kernel_drops_after_handover_are_not_counted_here(harness):
 
     with socket.socket(fileno=os.dup(harness.child.sockets[0][0])) as ours:
         ours.setsockopt(socket.SOL_SOCKET, socket.SO_RCVBUF, 1)
-    harness.places.set_socket_drop_baseline(0, 0)  # noted by a worker that died before any drops
+    harness.worker_table.set_socket_drop_baseline(
+        0, 0
+    )  # noted by a worker that died before any drops
     overflow()
-    harness.order(WorkerCommand.SERVE)
+    harness.command(WorkerCommand.SERVE)
     dropped = overflow()
-    harness.order(WorkerCommand.DRAIN)
+    harness.command(WorkerCommand.DRAIN)
     assert 0 < dropped < overflow()
     assert harness.statistics()["sipherd:receive_drops"] == dropped
 
 
 def test_replacement_worker_counts_drops_since_crash(harness):
-    harness.places.set_socket_drop_baseline(
+    harness.worker_table.set_socket_drop_baseline(
         0, harness.worker.loop.sockets[0].kernel_drop_count() - 5
     )
-    harness.order(WorkerCommand.SERVE)
+    harness.command(WorkerCommand.SERVE)
     assert harness.statistics()["sipherd:receive_drops"] == 5
 
 
@@ -593,8 +600,8 @@ def test_replacement_worker_counts_drops_since_crash(harness):
     ("order", "reads"), [(WorkerCommand.REJECT_NEW_REQUESTS, 1), (WorkerCommand.EXIT, 0)]
 )
 def test_worker_started_during_shutdown_rejects_or_reads_nothing(harness, order, reads):
-    harness.order(order)
-    assert [each.status for each in harness.ask()] == [503] * reads
+    harness.command(order)
+    assert [each.status for each in harness.send()] == [503] * reads
 
 
 def test_draining_worker_rejects_only_on_removed_listeners(harness):
@@ -605,24 +612,24 @@ def test_draining_worker_rejects_only_on_removed_listeners(harness):
     for listener in (0, 1):
         request = SimpleNamespace(in_dialog=False, listener=listener, reply=lambda *_, **__: None)
         next(decide(request).__await__(), None)
-    assert (served, harness.counted(ids.REFUSED_STOPPING)) == ([0], 1)
+    assert (served, harness.count(ids.REFUSED_STOPPING)) == ([0], 1)
 
 
 def test_iteration_with_only_other_workers_calls_is_counted(harness, monkeypatch):
     shards, now = harness.child.tables.shards, time.monotonic()
     theirs = next(n for n in range(99) if shards.owning_worker(hash_call_id(b"%d" % n)) == 1)
-    harness.order(WorkerCommand.SERVE)
+    harness.command(WorkerCommand.SERVE)
     for later in (0.0, 0.001):
         monkeypatch.setattr(time, "monotonic", lambda later=later: now + later)
         harness.phone.send(BYE.replace(b"of-before", b"%d" % theirs))
-        harness.ask(BYE.replace(b"of-before", b"%d" % theirs))
-    assert (harness.counted(ids.RECEIVED_DATAGRAMS), harness.counted(ids.TURNS)) == (4, 2)
+        harness.send(BYE.replace(b"of-before", b"%d" % theirs))
+    assert (harness.count(ids.RECEIVED_DATAGRAMS), harness.count(ids.TURNS)) == (4, 2)
     assert harness.worker.loop.last_received_at == now + 0.001
 
 
 def test_dialog_update_blocked_by_lock_is_retried_later(harness, lines):
-    harness.order(WorkerCommand.SERVE)
-    harness.ask()
+    harness.command(WorkerCommand.SERVE)
+    harness.send()
     tracker, table = harness.worker.worker.dialog_tracker, harness.child.tables.dialogs
     call = tracker.create(invite(), b"s:1")
     hashed = table.hash_key(call.key)
@@ -638,20 +645,20 @@ def test_dialog_update_blocked_by_lock_is_retried_later(harness, lines):
 
 
 def test_flooding_source_is_dropped_except_emergency_calls(harness):
-    harness.order(WorkerCommand.SERVE)
+    harness.command(WorkerCommand.SERVE)
     bans = harness.worker.worker.features[PolicyServices].bans
     bans.count_wrong_password("127.0.0.1")  # must not be counted
     # at the very start of a sampling interval
     bans.on_rate_exceeded(parse_source_key("127.0.0.9"), 60_000)
-    heard = [len(harness.ask()) for _ in range(30)]
+    heard = [len(harness.send()) for _ in range(30)]
     assert heard[:9] == [1] * 9
     assert heard[-1] == 0
-    assert (harness.counted(ids.FLOOD_STOPPED), harness.counted(ids.FLOOD_DISPLACED)) == (
+    assert (harness.count(ids.FLOOD_STOPPED), harness.count(ids.FLOOD_DISPLACED)) == (
         heard.count(0),
         0,
     )
     phone = ScriptedPhone("ann", Address.parse(b"127.0.0.1", harness.phone.getsockname()[1]))
     harness.child.tables.shards.distribute_shards([0])
     time.sleep(0.002)  # only a few datagrams of a flood are inspected per millisecond
-    assert not harness.ask(phone.request("INVITE", "sip:113@example.com"))
-    assert harness.ask(phone.request("INVITE", "sip:112@example.com")), "but in an emergency"
+    assert not harness.send(phone.request("INVITE", "sip:113@example.com"))
+    assert harness.send(phone.request("INVITE", "sip:112@example.com")), "but in an emergency"
