@@ -19,9 +19,9 @@ TRANSFERRED = (
 )
 CALLS = {  # policy, preceding commands, and the carrier's peer afterwards
     "pinged": ("with_pings", PINGED, "bob"),
-    "between": ("b2bua", (), "bob"),
-    "joined": ("transfers_for_bob", TRANSFERRED, "carol"),
-    "joined between": ("b2bua_transfers_for_bob", TRANSFERRED, "carol"),
+    "b2bua": ("b2bua", (), "bob"),
+    "transferred": ("transfers_for_bob", TRANSFERRED, "carol"),
+    "transferred b2bua": ("b2bua_transfers_for_bob", TRANSFERRED, "carol"),
 }
 
 

@@ -219,9 +219,9 @@ def test_reinvite_from_leg_without_timer_refreshes_other_leg(
     ("refresher", "header", "seconds", "expected_method"),
     [
         ("uac", "Session-Expires: 500;refresher=uas", 468, "BYE"),
-        ("uac", "Subject: no timer any more", 5_000, ""),
+        ("uac", "Subject: no session timer", 5_000, ""),
         ("uas", "Session-Expires: 500;refresher=uac", 250, "UPDATE"),
-        ("uas", "Subject: it is left to us", 300, "UPDATE"),
+        ("uas", "Subject: the server keeps refreshing", 300, "UPDATE"),
     ],
 )
 def test_transfer_reinvite_restarts_transferee_session_timer(

@@ -22,16 +22,16 @@ PROGRESS_S = 10
 def main() -> int:
     """Parse the command line, run the seeds and return the number of failures."""
     parser = argparse.ArgumentParser(prog="python -m tests.simulation", description=__doc__)
-    parser.add_argument("--seeds", default="0:300", help="the first seed, and the one to stop at")
-    parser.add_argument("--mutation", choices=sorted(MUTATIONS), help="switch off a safeguard")
+    parser.add_argument("--seeds", default="0:300", help="FIRST:END, END excluded")
+    parser.add_argument("--mutation", choices=sorted(MUTATIONS), help="disable a safeguard")
     parser.add_argument("--jobs", type=int, default=1, help="processes")
-    parser.add_argument("--go-on", action="store_true", help="count failures, do not stop")
+    parser.add_argument("--keep-going", action="store_true", help="count failures, do not stop")
     parser.add_argument("--trace", type=int, default=80, help="lines of a failure's trace to print")
     options = parser.parse_args()
     first, _, end = options.seeds.partition(":")
     seeds = range(int(first), int(end or int(first) + 1))
     with safeguard_disabled(options.mutation) if options.mutation else nullcontext():
-        return search(seeds, options.jobs, options.go_on, options.trace)
+        return search(seeds, options.jobs, options.keep_going, options.trace)
 
 
 def search(seeds: range, jobs: int, keep_going: bool, lines: int) -> int:

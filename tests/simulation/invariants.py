@@ -104,7 +104,9 @@ class Invariants:
             if cause == "edge":
                 self._record_issued_state(part, state, node)
             elif state not in self.issued.get(part, {}).get(state.rank, ()):
-                raise Violation(f"I6 node {node.number} holds {state} of {part}: nobody made it")
+                raise Violation(
+                    f"I6 node {node.number} holds {state} of {part}, which no node wrote"
+                )
             highest = seen.get(part)
             if highest is None or state.rank > highest.rank:
                 seen[part] = state
@@ -121,7 +123,7 @@ class Invariants:
         states = self.issued.setdefault(part, {}).setdefault(state.rank, [])
         # A node that lost its tables and whose clock went back may issue a version again.
         if states and self.issuers[part, state.rank] == node.incarnation:
-            raise Violation(f"I4 version {state.rank} of {part} was given twice")
+            raise Violation(f"I4 version {state.rank} of {part} was issued twice")
         self.issuers[part, state.rank] = node.incarnation
         states.append(state)
         if state.expires:
@@ -174,7 +176,7 @@ class Invariants:
             for part, state in self.change_log[peer, epoch][position].items():
                 if self._is_missing(node, seen, part, state):
                     raise Violation(
-                        f"I7 node {node.number} says it has {peer}.{epoch}@{position} "
+                        f"I7 node {node.number} acknowledges {peer}.{epoch}@{position} "
                         f"and lacks {state} of {part}"
                     )
 
@@ -234,10 +236,10 @@ class Invariants:
             backlog.next_change_position - backlog.oldest_change_position
             > cluster.settings.backlog_capacity
         ):
-            raise Violation("I11 the backlog is longer than it may be")
+            raise Violation("I11 the backlog exceeds its capacity")
         for link in cluster.link_by_peer.values():
             if link.sender.frames_in_flight > cluster.settings.send_window_frames:
-                raise Violation("I11 more frames are under way than the window allows")
+                raise Violation("I11 more frames are in flight than the window allows")
 
     def _check_tag_change(
         self, node: Node, key: tuple[int, int, str], tag: SharingTagState, previous_epoch: int
@@ -251,7 +253,7 @@ class Invariants:
             active_node = self.active_node_by_epoch.setdefault(tag.activation_epoch, node.number)
             if active_node != node.number:
                 raise Violation(
-                    f"I10 nodes {active_node} and {node.number} act under epoch {tag.activation_epoch}"
+                    f"I10 nodes {active_node} and {node.number} are active in epoch {tag.activation_epoch}"
                 )
 
     def on_call_routed(self, node: Node, name: bytes) -> None:
@@ -262,7 +264,7 @@ class Invariants:
             return
         calls = {number: node.quotas.calls[name] for number, node in self.nodes.items()}
         if sum(calls.values()) > LIMITS[name]:
-            raise Violation(f"I14 {name!r} takes {LIMITS[name]} calls and has {calls}")
+            raise Violation(f"I14 {name!r} allows {LIMITS[name]} calls but has {calls}")
 
     # -- final checks ------------------------------------------------------------------------------
 
@@ -296,7 +298,7 @@ class Invariants:
             state = states.get(part)
             expected = self.issued[part][floor][-1]
             if state is None and not expected.removed and self._outlives_run(expected):
-                return f"I3 {part} is gone from node {node.number}; it was {expected}"
+                return f"I3 {part} is missing on node {node.number}; it was {expected}"
             if not expected.removed and not self._outlives_run(expected):
                 continue  # a node that never received it may have its predecessor
             if state is not None and state.rank < floor:

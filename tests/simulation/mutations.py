@@ -61,7 +61,7 @@ def _merge_last_arrival_wins(
     codec.last_merge_used_both_records = False
     self.body_before_merge = local_body
     if full_body is None:
-        raise ReplicationDeltaBaseMissing("a brief record")
+        raise ReplicationDeltaBaseMissing("a delta record")
     if local_body == full_body:
         return None
     self.commit(table, key, full_body, "applied")

@@ -50,7 +50,7 @@ class Outcome:
 class Simulation:
     """A cluster simulated from one seed; `without` lists the indexes of faults to omit.
 
-    `injection_count` supplies the shape and the faults instead of generating them.
+    `fixed_scenario` supplies the shape and the faults instead of generating them.
     """
 
     def __init__(
@@ -389,7 +389,7 @@ class Simulation:
                 number: node.quotas.quota_by_gateway[name] for number, node in self.nodes.items()
             }
             if sum(shares.values()) != limit:
-                return f"I14 of {limit} places on {name!r} the nodes have {shares}"
+                return f"I14 of {limit} channels on {name!r} the nodes have {shares}"
         return ""
 
     def _check_tags(self) -> str:
@@ -401,7 +401,7 @@ class Simulation:
                 n.number for n in self.nodes.values() if n.cluster.sharing_tags.is_active(name)
             ]
             if len(active) > 1:
-                return f"I10 nodes {active} act for {name}"
+                return f"I10 nodes {active} are active for {name}"
         return ""
 
     def _check_counts(self) -> str:

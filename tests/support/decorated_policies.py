@@ -16,7 +16,7 @@ CARRIERS = {
         "members": {"north": {"uri": "sip:192.0.2.50"}, "south": {"uri": "sip:192.0.2.51"}},
     }
 }
-# The example of the API's design, with which outside tests are written.
+# The reference example of the decorator API.
 REFERENCE_POLICY = """
 BLOCKED = {"+499001234"}
 

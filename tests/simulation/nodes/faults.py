@@ -11,7 +11,7 @@ from typing import Final
 from tests.simulation.nodes.network import Network
 from tests.simulation.nodes.node import CLUSTERER, TIMEKEEPER, SimulatedNode
 
-SYNC_S: Final = 3.0  # what a node gets to catch up before the next fault
+SYNC_S: Final = 3.0  # time for a node to catch up before the next fault
 Steps = Iterator[float]
 
 

@@ -118,7 +118,7 @@ class Machine:
             },
             tag_watch: {"NetlinkAddressWatcher": lambda: self.node.address_watcher},
             timekeeper: {
-                "run_periodic_loop": lambda _child, turn: turn,
+                "run_periodic_loop": lambda _context, tick: tick,
                 **dict.fromkeys(("SystemLoadSampler", "ProcessCpuSampler"), lambda _child: idle),
             },
         }
@@ -157,7 +157,7 @@ def _do_nothing(*_: object) -> None:
 
 
 def _load_python_socket() -> Any:
-    """Return the class in datagrams.py, which the compiled module of the same name hides."""
+    """Return the `DatagramSocket` of datagrams.py, which the compiled module shadows."""
     path = Path(udp.__file__).with_name("datagrams.py")
     spec = importlib.util.spec_from_file_location("simulated_datagrams", path)
     assert spec is not None
@@ -184,7 +184,8 @@ class SimulatedSocket(_load_python_socket()):  # type: ignore[misc]
         return [(now_ns, *self._queue.popleft()) for _ in range(min(limit, len(self._queue)))]
 
     def _send(self, data: bytes, name: Any) -> None:
-        if not self._transmit(data, name):  # Linux sends from no address that it does not have
+        # Linux cannot send from an address that the host does not have
+        if not self._transmit(data, name):
             raise OSError(errno.ENETUNREACH, "no such source address")
 
     def kernel_drop_count(self) -> int:

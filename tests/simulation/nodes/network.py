@@ -37,7 +37,7 @@ class Network:
         return self.is_link_up and all(node.is_connected for node in self.nodes)
 
     def trace(self, text: str, call: Call | None = None, data: bytes = b"") -> None:
-        """Add a line to the trace, if one was asked for."""
+        """Add a line to the trace, if tracing is enabled."""
         if self.lines is not None:
             self.lines.append((call, f"{self.scheduler.now:8.3f} {text}", data))
 

@@ -1,4 +1,4 @@
-"""One simulated node: its files and processes, in the place of the supervisor."""
+"""One simulated node: its files and processes. It replaces the supervisor."""
 
 from __future__ import annotations
 

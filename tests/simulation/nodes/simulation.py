@@ -20,7 +20,7 @@ from tests.simulation.nodes.node import MAX_REPLICATION_DELAY_S, SimulatedNode
 BOOT_S: Final = 2.0
 CALLS_PER_FAULT: Final = 4
 CALL_LEAD_S: Final = 8.0  # calls begin up to this long before a fault, so that it hits every phase
-SETTLE_S: Final = 8.0  # the nodes must have no calls for so long, so that every CDR is written
+SETTLE_S: Final = 8.0  # the nodes must be idle for this long, so that every CDR is written
 LATE_CDR_S: Final = 45.0  # a CDR waits while the server's BYE has no response
 MAX_WAIT_S: Final = 150.0  # after the last fault
 UNREPLICATED_S: Final = 2 * MAX_REPLICATION_DELAY_S
@@ -28,7 +28,7 @@ UNREPLICATED_S: Final = 2 * MAX_REPLICATION_DELAY_S
 
 @dataclass(frozen=True)
 class Scenario:
-    """What a run consists of."""
+    """The parameters of a run."""
 
     seed: int
     faults: tuple[str, ...]
@@ -125,7 +125,7 @@ class Simulation:
             if has_calls or not all(call.has_ended for call in self.calls.values()):
                 busy_at = scheduler.now
 
-    # -- The verdict -------------------------------------------------------------------------------
+    # -- The audit ---------------------------------------------------------------------------------
 
     def _audit_calls(self) -> audit.AuditResult:
         files = [node.directory / setup.CDR_FILE for node in self.network.nodes]

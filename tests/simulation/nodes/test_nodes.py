@@ -37,7 +37,7 @@ def test_ledger_agrees_with_the_nodes(seeds):
     assert totals["excused_calls"] < totals["calls"] / 20
 
 
-def test_a_seed_gives_the_same_messages_whatever_ran_before():
+def test_seed_gives_same_trace_regardless_of_earlier_seeds():
     alone, later = (
         simulate(*seeds, "--short", "--trace").stdout.splitlines()[:-1]
         for seeds in (["3"], ["0", "3"])
@@ -53,7 +53,7 @@ def test_a_seed_gives_the_same_messages_whatever_ran_before():
         ("tests.simulation.nodes.network.Network.send_frame = lambda *_: None", "failed"),
     ],
 )
-def test_ledger_notices_a_broken_node(sabotage, violation):
+def test_ledger_detects_a_broken_node(sabotage, violation):
     before = f"import workers.timekeeper.dialogs, tests\n{sabotage}"
     result = simulate("0-1", "--short", "--faults=kill", "--layout=vip", before=before)
     assert result.returncode == 1, result.stderr

@@ -23,7 +23,7 @@ The other commands are:
                                              to the listener `to`
     registered NAME ADDRESS [user= to= q=]   a phone that has already registered
     connect NAME                             close the phone's connection and open a new one
-    register NAME [expires= contact= …]      takes Telephone.request's options and contact=none
+    register NAME [expires= contact= …]      takes ScriptedPhone.request's options and contact=none
     request NAME METHOD URI [key=value …]    out of dialog; headers="A: b|C: d" adds headers
     dialog NAME METHOD [key=value …]         in the phone's dialog
     invite NAME USER [key=value …]           INVITE sip:USER@example.com

@@ -20,7 +20,7 @@ class ScriptedPhone:
         self.contact = f"sip:{user or name}@{self.address}"
         self.serial = 0
         self.cseq = 0
-        self.history: list[bytes] = []  # everything sent, for `is_restart_after_kill`
+        self.history: list[bytes] = []  # everything sent, for retransmissions
         self.invite: Message | None = None  # the last INVITE sent
         self.received: list[Message] = []
         self.routes: list[str] = []

@@ -53,9 +53,7 @@ class Node:
         return None if payload is None else self.adapter.body_to_replicate(key, payload)
 
     def merge(self, key: bytes, body: bytes, tombstone_cutoff: int = 0) -> bool:
-        """Merge `body` as `ReplicatedTableStore.merge_peer_record` does; return True if the record
-        changed.
-        """
+        """Merge `body` like `ReplicatedTableStore.merge_peer_record`; return True on a change."""
         cutoffs = ExpiryCutoffs(self.number, self.store.wall, 5, tombstone_cutoff)
         payload, commit_stamp = self.table.read_with_commit_stamp(key)
         merged = merge_peer_record(self.adapter.codec, payload, body, cutoffs)

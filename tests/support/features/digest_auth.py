@@ -44,8 +44,8 @@ class FakeQueryResult(NamedTuple):
 class Database:
     """A fake user database.
 
-    If `is_down` is set, every query fails. If `is_unresponsive` is set, queries stay pending until `complete_queries` is
-    called.
+    If `is_down` is set, every query fails. If `is_unresponsive` is set, queries stay pending until
+    `complete_queries` is called.
     """
 
     def __init__(self) -> None:

@@ -34,9 +34,7 @@ def port_in(message: Message) -> int:
 
 
 class FakeRelay:
-    """A fake rtpengine that adds 10000 to SDP ports and logs one line per command in
-    `command_log`.
-    """
+    """A fake rtpengine that adds 10000 to SDP ports and logs each command in `command_log`."""
 
     def __init__(self, name: str, world: World) -> None:
         self.name = name

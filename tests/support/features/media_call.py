@@ -72,7 +72,7 @@ class Call:
         assert self.relay.pop_commands() == ["offer alice2 4000", "answer alice2 bob 5000"]
 
     def transfer(self, transferor: ScriptedPhone, *answers: tuple[ScriptedPhone, int]) -> None:
-        """Send a REFER to Carol from `transferor`; then each of `answers` answers with its media port."""
+        """Send a REFER to Carol; then each phone in `answers` responds 200 with its media port."""
         self.proxy.send(
             transferor, transferor.in_dialog("REFER", headers="Refer-To: <sip:carol@example.com>")
         )

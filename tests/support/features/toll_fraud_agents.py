@@ -262,7 +262,7 @@ class Site:
         return condition()
 
     def wait(self, seconds: float) -> None:
-        """Let time pass, and do what is due in the dialogs as the timekeeper would ask for."""
+        """Advance the time and run the dialog actions that are due, as the timekeeper would."""
         self._queue += self.kit.world.wait(seconds)
         for key, _ in self._records():
             self.kit.world.bridge_manager.in_dialog_sender.run_pending_dialog_actions(key)
@@ -273,7 +273,7 @@ class Site:
         return [build_cdr(decode(key, payload)) for key, payload in self._records()]
 
     def billed(self, number: str) -> list[object]:
-        """Return who pays for each call to this number that a gateway has answered."""
+        """Return the billed account of each answered call to this number."""
         return [
             cdr["billed_to"] for cdr in self.cdrs() if cdr["number"] == number and cdr["answer"]
         ]

@@ -86,7 +86,7 @@ def ask_pid(client: socket.socket, command: bytes = b"pid") -> int:
     return int(client.recv(100))
 
 
-# Without PATIENT, a request that waits half a second on a busy machine is dropped.
+# Load shedding is off; otherwise a request that waits half a second on a busy machine is dropped.
 SETTINGS = f"""
 [node]
 runtime_dir = "var"

@@ -87,9 +87,7 @@ class Collector:
         self.sock.close()
 
     def accept_connection(self) -> None:
-        """Start listening, as the control panel does after its command, and accept one
-        connection.
-        """
+        """Start listening, as the control panel does after its command, and accept a connection."""
         self.sock.listen()
         listener, (self.sock, _) = self.sock, self.sock.accept()
         self.sock.settimeout(listener.gettimeout())

@@ -1,4 +1,4 @@
-"""Reads the CDR files that tests have had written."""
+"""Reads CDR files."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Fixtures for a child without a process, and checks of descriptors and permissions."""
+"""Fixtures for a process context without a process, and descriptor and permission checks."""
 
 from __future__ import annotations
 

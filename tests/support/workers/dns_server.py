@@ -14,10 +14,10 @@ from loadtests.machine.ports import free_port
 
 
 class DnsServer:
-    """DNS server that answers from `zone`.
+    """A DNS server that responds from `zone`.
 
-    It ignores names in `ignored_names`, returns SERVFAIL for names in `servfail_names`, and sets the truncation
-    flag over UDP for names in `truncated_names`.
+    It ignores queries for `ignored_names`, returns SERVFAIL for `servfail_names`, and sets the
+    truncation flag over UDP for `truncated_names`.
     """
 
     def __init__(self) -> None:

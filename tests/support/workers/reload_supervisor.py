@@ -89,7 +89,7 @@ class World:
         self.scheduler.tick(self.now)
 
     def poll_children(self, *children: Process) -> None:
-        """Run some or all children on the offer, then the supervisor on their replies."""
+        """Let some or all children process the reload, then let the supervisor read their results."""
         for child in children or self.children:
             child.poll()
         self.tick()
@@ -97,7 +97,7 @@ class World:
     def request_reload(
         self, revision: ConfigRevision | None, status: int = 0, output: bytes = b""
     ) -> None:
-        """Request a reload whose trial run ends with this result."""
+        """Request a reload whose validation process ends with this result."""
         self.scheduler.queue_reload()
         self.tick()
         if revision is not None:
