@@ -253,7 +253,7 @@ class Invariants:
             active_node = self.active_node_by_epoch.setdefault(tag.activation_epoch, node.number)
             if active_node != node.number:
                 raise Violation(
-                    f"I10 nodes {active_node} and {node.number} are active in epoch {tag.activation_epoch}"
+                    f"I10 epoch {tag.activation_epoch} is active on {active_node} and {node.number}"
                 )
 
     def on_call_routed(self, node: Node, name: bytes) -> None:

@@ -10,8 +10,6 @@ from proxy.cluster.anti_entropy import AntiEntropy
 from proxy.cluster.cluster import Cluster
 from proxy.cluster.frames import Frame
 from proxy.cluster.link import LinkReceiver, PeerLink
-from proxy.cluster.replication import Replication
-from proxy.cluster.sync import IncomingSnapshot
 from proxy.cluster.tags import SharingTags
 from proxy.dialog.replica import is_dialog_tombstone
 from proxy.errors import ReplicationDeltaBaseMissing
@@ -66,14 +64,6 @@ def _merge_last_arrival_wins(
         return None
     self.commit(table, key, full_body, "applied")
     return full_body
-
-
-def _any_number(self: IncomingSnapshot, number: int, end: object) -> bool:
-    return True
-
-
-def _ignore_change(self: Replication, table: int, key: bytes, body: bytes | None) -> bool:
-    return False
 
 
 def _never_request_snapshot(self: AntiEntropy, now: int) -> None:

@@ -18,7 +18,7 @@ BLOCK = 30
 SEEDS = 210
 # Number of seeds within which each disabled safeguard must cause a failure.
 ENOUGH_SEEDS = 120
-TRACE = "from tests.simulation.simulation import run; print(run(7).trace_sum)"
+TRACE = "from tests.simulation.simulation import run; print(run(7).trace_checksum)"
 
 
 @pytest.fixture(scope="module")

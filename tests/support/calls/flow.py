@@ -414,14 +414,14 @@ class Flow:
 
     def records(self) -> list[str]:
         """Return the non-empty fields of every dialog, except random or hashed ones."""
-        started_ms = WALL_MS + round((self.world.started - 1000) * 1000)
+        start_ms = WALL_MS + round((self.world.started - 1000) * 1000)
         lines = []
         for key, payload in self.world.dialog_table.scan(0, 1000)[0]:
             record = decode(key, payload)
-            lines.append(f"{record.call_id.decode()}: {format_fields(record, started_ms)}")
+            lines.append(f"{record.call_id.decode()}: {format_fields(record, start_ms)}")
             for leg in (record.caller, *record.callees):
                 lines.append(
-                    f"{record.call_id.decode()} {leg.tag.decode()}: {format_fields(leg, started_ms)}"
+                    f"{record.call_id.decode()} {leg.tag.decode()}: {format_fields(leg, start_ms)}"
                 )
         return sorted(lines)
 
@@ -520,7 +520,7 @@ class Flow:
         return self.deliver(self.phones[name], b"\r\n\r\n")
 
 
-def format_fields(part: DialogRecord | Leg, started_ms: int) -> str:
+def format_fields(part: DialogRecord | Leg, start_ms: int) -> str:
     """Format the non-empty fields of a dialog record or leg."""
     items = []
     for spec in fields(part):
@@ -530,9 +530,9 @@ def format_fields(part: DialogRecord | Leg, started_ms: int) -> str:
         if not value or spec.name in OMITTED_FIELDS:
             continue
         if spec.name.endswith("_ms"):
-            value = (value - started_ms) / 1000
+            value = (value - start_ms) / 1000
         elif spec.name in ("timeout_at", "next_check_at"):
-            value -= started_ms // 1000
+            value -= start_ms // 1000
         elif spec.name in PAIR_LIST_FIELDS:
             pairs = [
                 (name, text) for name, text in decode_pairs(value) if name not in BINARY_PAIR_NAMES

@@ -23,7 +23,7 @@ from workers.clusterer.dialog_adapter import DialogAdapter
 
 WALL_MS = 1_700_000_000_000
 KEY = dialog_key(b"call-1", b"a")
-ALL_PROFILE_KEY = b"all\0"
+ALL = b"all\0"
 
 
 class Node:
@@ -72,7 +72,7 @@ class Node:
         assert dialog is not None
         return dialog
 
-    def profile_size(self, profile: bytes = ALL_PROFILE_KEY) -> int:
+    def profile_size(self, profile: bytes = ALL) -> int:
         return self.members.member_count(profile, self.store.wall)
 
     def sweep_to_tombstone(self, key: bytes = KEY) -> None:

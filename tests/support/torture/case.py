@@ -12,8 +12,8 @@ from proxy.sip.message import Message
 class Case:
     """A torture message. `parse_status` is 0 if it must parse, otherwise the rejection status.
 
-    `response_status` is the status that the whole server should send for a parsed message: 0 to process it,
-    -1 to drop it. `check` tests the parsed message further.
+    `response_status` is the status that the whole server should send for a parsed message: 0 to
+    process it, -1 to drop it. `check` tests the parsed message further.
     """
 
     name: str

@@ -39,7 +39,7 @@ SEMANTICS = [
         0,
         "OPTIONS nobodyKnowsThis:opaquecontent SIP/2.0",
         OPTIONS_CSEQ,
-        answer=416,
+        response_status=416,
         check=lambda m: not m.uri.is_sip and m.uri.scheme == b"nobodyknowsthis",
     ),
     make_case(
@@ -48,7 +48,7 @@ SEMANTICS = [
         0,
         "OPTIONS soap.beep://192.0.2.103:3002 SIP/2.0",
         OPTIONS_CSEQ,
-        answer=416,
+        response_status=416,
         check=lambda m: not m.uri.is_sip and m.uri.host == b"",
     ),
     make_case(
@@ -58,7 +58,7 @@ SEMANTICS = [
         "REGISTER sip:example.com SIP/2.0",
         "CSeq: 8 REGISTER\nContact: <name:Ann_Tester>\nl: 0\n",
         swap=("To: <sip:ben@example.com>", "To: <isbn:2983792873>"),
-        answer=404,
+        response_status=404,
     ),
     make_case(
         "bext01",
@@ -66,7 +66,7 @@ SEMANTICS = [
         0,
         OPTIONS,
         "Require: nothingSupportsThis, norThis\nProxy-Require: nor-this\n" + OPTIONS_CSEQ,
-        answer=420,
+        response_status=420,
         check=lambda m: m.values(h.REQUIRE) == [b"nothingSupportsThis", b"norThis"],
     ),
     make_case(
@@ -84,7 +84,7 @@ SEMANTICS = [
         "REGISTER sip:example.com SIP/2.0",
         "CSeq: 8 REGISTER\nAuthorization: NoOneKnowsThisScheme opaque-data=here\n"
         "Contact: <sip:a@h>\nl: 0\n",
-        answer=401,
+        response_status=401,
     ),
     make_case(
         "multi01",
@@ -107,7 +107,7 @@ SEMANTICS = [
         0,
         "SIP/2.0 200 OK",
         "Via: SIP/2.0/UDP 255.255.255.255;branch=z9hG4bKb\n" + INVITE_CSEQ,
-        answer=-1,
+        response_status=-1,
     ),
     make_case(
         "zeromf",
@@ -116,7 +116,7 @@ SEMANTICS = [
         OPTIONS,
         OPTIONS_CSEQ,
         swap=("Max-Forwards: 70", "Max-Forwards: 0"),
-        answer=483,
+        response_status=483,
         check=lambda m: m.max_forwards == 0,
     ),
     make_case(

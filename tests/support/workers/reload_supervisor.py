@@ -89,7 +89,7 @@ class World:
         self.scheduler.tick(self.now)
 
     def poll_children(self, *children: Process) -> None:
-        """Let some or all children process the reload, then let the supervisor read their results."""
+        """Let some or all children process the reload, then the supervisor their results."""
         for child in children or self.children:
             child.poll()
         self.tick()

@@ -76,9 +76,9 @@ def test_concurrently_written_entry_is_still_replaced(cache):
     """Otherwise a password that an operator has flushed would stay valid."""
     assert not cache.invalidate(b"bob"), "there is no entry to invalidate"
     for times, is_done in ((4, True), (5, False)):
-        cache.table.race_count = times
+        cache.table.times = times
         assert cache.store_result(b"bob", RESULT_FOUND, b"his hashes", NOW) == is_done
-        cache.table.race_count = times
+        cache.table.times = times
         assert cache.invalidate(b"bob") == is_done
         assert cache.get_result(b"bob").state == (RESULT_PENDING if is_done else RESULT_FOUND)
 

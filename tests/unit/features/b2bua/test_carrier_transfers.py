@@ -57,8 +57,10 @@ def calls_with(headers: str, kind: type[BlindTransfer] = BlindTransfer) -> type[
             row = [b"1", b"198.51.100.7", b"32", b"0", b"any", None, b""]
             self.world.worker.features[AddressGroups].replace_entries([row])
             carrier, lines = self.carrier, f"{SDP}|{headers}"
-            self.send(carrier, carrier.request("INVITE", self.second.aor, headers=lines, body=said))
-            self.answer(self.second, build_sdp(5000))
+            self.send(
+                carrier, carrier.request("INVITE", self.transferor.aor, headers=lines, body=said)
+            )
+            self.answer(self.transferor, build_sdp(5000))
             self.send(carrier, carrier.ack(carrier.final_response()))
 
     return Scenario
@@ -114,7 +116,9 @@ def test_restricted_identity_goes_only_where_policy_routes_it(tmp_path, target, 
 
     class Scenario(calls_with(RESTRICTED)):
         def refer(self) -> None:
-            self.send(self.second, self.second.in_dialog("REFER", headers=f"Refer-To: <{target}>"))
+            self.send(
+                self.transferor, self.transferor.in_dialog("REFER", headers=f"Refer-To: <{target}>")
+            )
 
     Scenario(tmp_path, policy=policy)
     assert header(seen[0], "P-Asserted-Identity") == asserted

@@ -18,7 +18,7 @@ from tests.support.calls.flow import Flow
 
 @pytest.mark.parametrize("steps", range(4))
 @pytest.mark.parametrize(
-    ("who", "live"), [("second", "2222"), ("carrier", "0000"), ("third", "1110")]
+    ("who", "live"), [("transferor", "2222"), ("carrier", "0000"), ("target", "1110")]
 )
 def test_hangup_at_any_step_leaves_no_orphaned_leg(tmp_path, who, live, steps):
     """The outcome is two bridged legs, no call, or the original call."""

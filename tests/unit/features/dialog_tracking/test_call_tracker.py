@@ -509,7 +509,7 @@ def test_party_without_stored_contact_gets_no_bye(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize(
-    ("anycast", "is_heard", "ring_on_after_6xx"),
+    ("anycast", "is_heard", "rings_on"),
     [(False, False, False), (True, True, False), (True, False, True)],
 )
 def test_branch_without_local_response_may_ring_for_another_node(

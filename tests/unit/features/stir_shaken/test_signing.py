@@ -167,7 +167,7 @@ def test_second_forwarding_continues_the_chain(tmp_path):
         (f'request.change_uri(user="voicemail")\n{ATTEST}', {}),
         (FORWARD, {"iat": 1_700_000_000 - 61}),
         (FORWARD, {"orig": {"tn": OFFICE}}),
-        (f"await request.verify_caller()\n{FORWARD}", {"party": OUR_SIGNER}),
+        (f"await request.verify_caller()\n{FORWARD}", {"signer": OUR_SIGNER}),
     ],
     ids=["same number", "no number", "stale", "other caller", "failed verification"],
 )

@@ -109,7 +109,7 @@ def test_compact_header_name_is_accepted(provider):
         ({"attest": ["A"]}, 438, "the attest claim"),
         ({"origid": "a\r\nb"}, 438, "the origid claim"),
         ({"iat": str(NOW)}, 438, "the iat claim"),
-        ({"party": OUR_SIGNER}, 438, "the signature of the shaken PASSporT is wrong"),
+        ({"signer": OUR_SIGNER}, 438, "the signature of the shaken PASSporT is wrong"),
         ({"url": "https://cr.example.net/missing.pem"}, 436, "cannot be fetched"),
     ],
 )

@@ -27,7 +27,7 @@ from proxy.shm.changes import ChangeRing
 from proxy.shm.location_table import LocationTable
 from proxy.shm.table_ids import DIALOGS, LOCATION
 from tests.support.calls.call_messages import in_dialog_request, invite, response
-from tests.support.cluster.dialog_node import ALL_PROFILE_KEY, KEY, WALL_MS, Node
+from tests.support.cluster.dialog_node import ALL, KEY, WALL_MS, Node
 from workers.clusterer.replicated import LocationAdapter
 from workers.clusterer.store import ReplicatedTableStore
 
@@ -313,7 +313,7 @@ def test_profile_member_added_before_crash_counts_once(pair):
     assert dialog is not None
     dialog.join_profile(b"all", b"", 0)
     did = dialog.encoded_record[at.DIALOG_ID_OFFSET : at.DIALOG_ID_END_OFFSET]
-    pair.b.members.join(ALL_PROFILE_KEY, did, pair.b.table.hash_key(KEY), 0, 1)
+    pair.b.members.join(ALL, did, pair.b.table.hash_key(KEY), 0, 1)
     assert pair.b.replicate_from(pair.a)
     assert pair.b.profile_size() == 1
 
@@ -321,8 +321,7 @@ def test_profile_member_added_before_crash_counts_once(pair):
 def test_locked_profile_does_not_block_replication(pair):
     members = pair.b.members
     stripe_at = (
-        layout.HEADER_BYTES
-        + (members.hash_profile_key(ALL_PROFILE_KEY) & 255) * layout.CACHE_LINE_BYTES
+        layout.HEADER_BYTES + (members.hash_profile_key(ALL) & 255) * layout.CACHE_LINE_BYTES
     )
     members.arena.lock(stripe_at)
     pair.up().end(DialogEvent.ENDED_BY_SERVER, EndReason.MI_TERMINATION, 0)
@@ -339,7 +338,7 @@ def test_call_is_replicated_even_if_profile_table_is_full(tmp_path):
     pair = Pair(tmp_path)
     for number in range(100_000):
         with suppress(TableFull):
-            pair.b.members.join(ALL_PROFILE_KEY, number.to_bytes(16, "little"), 1, 0, 1)
+            pair.b.members.join(ALL, number.to_bytes(16, "little"), 1, 0, 1)
         if pair.b.profile_size() == pair.b.members.member_slot_count:
             break
     dialog = pair.a.tracker.create(invite(), b"s:1")

@@ -15,7 +15,7 @@ from proxy.dialog.states import DialogEvent, DialogState, EndReason
 from proxy.dialog.sweep import DialogSweep
 from proxy.errors import PolicyAborted
 from tests.support.calls.call_messages import in_dialog_request, invite, response
-from tests.support.cluster.dialog_node import ALL_PROFILE_KEY, KEY, Node
+from tests.support.cluster.dialog_node import ALL, KEY, Node
 
 NODES = 3
 ACTIONS = ("invite", "again", "rings", "answered", "ack", "bye", "fails", "info", "ends", "sweep")
@@ -132,6 +132,4 @@ def test_all_nodes_converge_on_same_dialogs(known, steps):
             if key == KEY:
                 assert record.did not in calls.written or record.flags & FLAG_CDR_WRITTEN
                 assert record.did.encode() not in calls.answered or record.answered_ms
-        assert [node.members.member_count(ALL_PROFILE_KEY, 0) for node in calls.nodes] == [
-            live
-        ] * NODES
+        assert [node.members.member_count(ALL, 0) for node in calls.nodes] == [live] * NODES

@@ -83,7 +83,7 @@ def arrived(peer: socket.socket, count: int) -> list[bytes]:
 @pytest.mark.parametrize("plain", [0, 10_000])
 @pytest.mark.parametrize("count", [1, 2, 3, 40, 256, 257, 600])
 def test_datagrams_arrive_intact_and_in_order_per_call(ours, peers, plain, count):
-    ours.mask = plain
+    ours.plain = plain
     chance = random.Random(count)
     numbers: dict[int, int] = defaultdict(int)
     outbox: list[Outgoing] = []
@@ -119,7 +119,7 @@ def test_rejected_gso_batch_is_sent_singly_and_gso_resumes(ours, peers):
             ours.send(outbox, failed)
             assert failed == []
             assert sorted(arrived(peers[0], 20)) == sorted(data for data, *_ in outbox)
-            return ours.mask
+            return ours.plain
 
         assert send(has_checksums=True) == 0
         assert send(has_checksums=False) == 0, "only this batch was sent without GSO"

@@ -264,7 +264,7 @@ def test_short_names_use_search_list(server, tmp_path, make_loop, monkeypatch):
     assert (loop.resolve(b"gw"), loop.resolve(b"near")) == ([], [b"192.0.2.1:5060"])
 
 
-@pytest.mark.parametrize("fault", ["broken", "silent"])
+@pytest.mark.parametrize("fault", ["servfail_names", "ignored_names"])
 def test_failing_nameserver_gives_lookup_failure(loop, server, fault):
     setattr(server, fault, {"h.example"})
     assert loop.resolve(b"h.example", 5060) == []
