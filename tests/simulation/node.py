@@ -53,7 +53,7 @@ class Node:
         return EPOCH_WALL_MS + now + self.skew_ms
 
     def boot(self, now: int, keeps_tables: bool) -> None:
-        """Start the node with its old tables if `keeps_tables` is true, otherwise with empty ones."""
+        """Start the node, with its old tables or with empty ones."""
         synced = (
             keeps_tables and self.incarnation > 0 and self.cluster.anti_entropy.has_complete_copy
         )

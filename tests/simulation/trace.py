@@ -20,7 +20,7 @@ class Trace:
         self._events: deque[tuple[int, str, tuple[object, ...]]] = deque(maxlen=MAX_EVENTS)
 
     def log_event(self, now: int, template: str, *values: object) -> None:
-        """Record an event. `values` are formatted into `template` later, so they must not change."""
+        """Record an event. `values` are formatted later, so they must not change."""
         self._events.append((now, template, values))
 
     def log_frame(self, now: int, source: int, target: int, data: bytes) -> None:

@@ -419,38 +419,38 @@ def test_timed_out_relay_gets_no_delete_before_offer_is_answered(pair):
 
 def bypassing_call(tmp_path, offer: str = sdp(4000)) -> Call:
     """Return a call, not yet begun, on a server with `when_unavailable = "bypass"`."""
-    call = Call(Stage(tmp_path), offer)
-    configure_media_bypass(call.stage.world.worker, "bypass")
+    call = Call(MediaProxy(tmp_path), offer)
+    configure_media_bypass(call.proxy.world.worker, "bypass")
     return call
 
 
 @pytest.mark.parametrize("fault", [{"silent": True}, {"failure": b"Ran out of ports"}])
 def test_bypassed_call_stays_direct_when_the_relay_recovers(tmp_path, fault):
     call = bypassing_call(tmp_path)
-    vars(call.engine).update(fault)
-    call.begin()
-    call.stage.wait(3)
+    vars(call.relay).update(fault)
+    call.send_invite()
+    call.proxy.wait(3)
     assert call.bob.last("INVITE").body == sdp(4000).encode()
-    call.engine.silent, call.engine.failure = False, b""
+    call.relay.is_unresponsive, call.relay.failure = False, b""
     assert call.reply(call.bob, 200, "INVITE", sdp(5000)) == 5000
     call.ack()
-    assert call.ask(call.bob, "INVITE", sdp(5002)) == 5002
-    assert call.stage.world.count("sipherd:media_failures") == 1
+    assert call.request(call.bob, "INVITE", sdp(5002)) == 5002
+    assert call.proxy.world.count("sipherd:media_failures") == 1
 
 
 def test_late_offer_and_its_answer_both_bypass_a_failed_relay(tmp_path):
     call = bypassing_call(tmp_path, offer="")
-    call.begin()
-    call.engine.failure = b"Ran out of ports"
+    call.send_invite()
+    call.relay.failure = b"Ran out of ports"
     assert call.reply(call.bob, 200, "INVITE", sdp(5000)) == 5000
-    call.engine.failure = b""
+    call.relay.failure = b""
     call.alice.enter_dialog(call.alice.final_response(), caller=True)
-    assert call.ask(call.alice, "ACK", sdp(4000)) == 4000
+    assert call.request(call.alice, "ACK", sdp(4000)) == 4000
 
 
 def test_anchored_call_never_bypasses_its_relay(tmp_path):
     call = bypassing_call(tmp_path)
     call.set_up()
-    call.engine.failure = b"Ran out of ports"
-    assert call.ask(call.alice, "INVITE", sdp(4002)) == 0
+    call.relay.failure = b"Ran out of ports"
+    assert call.request(call.alice, "INVITE", sdp(4002)) == 0
     assert call.alice.final_response().status == 500
