@@ -76,7 +76,7 @@ def _list_general_problems(settings: SettingsBuilder, policy: str) -> list[str]:
     gaps = [NOTE_UNCONVERTED_STATEMENTS] if "NotImplementedError(" in policy else []
     if kinds := " and ".join(settings.pending_tls_listeners):
         gaps.append(f"Uncomment {kinds} in [listen] once [tls] has a certificate.")
-    if "anchor_media(" in policy and not settings.get_setting("media", "rtpengine"):
+    if "anchor_media(" in policy and not settings.sections.get("media", {}).keys() & _RELAY_KEYS:
         gaps.append(NOTE_NO_MEDIA_RELAY)
     values = settings.script_setting_values
     names_database = any(find_setting(name, "").conversion_mode == "database" for name in values)
@@ -205,6 +205,7 @@ NOTE_NO_LISTEN_ADDRESS: Final = (
     " cannot reach 127.0.0.1."
 )
 
+_RELAY_KEYS: Final = {"rtpengine", "table"}  # in [media]
 NOTE_NO_MEDIA_RELAY: Final = (
     "Set [media] rtpengine in sipherd.toml: without it, media flows directly between endpoints."
 )

@@ -34,8 +34,12 @@ _INCLUDE_PATTERN: Final = re.compile(
     r"""\s*(?:\#!|!!)?(include_file|import_file)\s+["']?([^"'\s;]+)["']?\s*;?\s*(?:\#.*)?$"""
 )
 _DEFINE_PATTERN: Final = re.compile(r"(\w+)\s*=?\s*(.*)", re.DOTALL)
-_STRING_OR_COMMENT_PATTERN: Final = re.compile(
-    r"""("(?:\\.|[^"\\])*"?|'[^']*')|/\*.*?\*/|(?P<open>/\*).*|(?:#|(?<!:)//).*"""
+_STRING_OR_LINE_COMMENT_REGEX: Final = r"""("(?:\\.|[^"\\])*"?|'[^']*')|(?:#|(?<!:)//).*"""
+_STRING_OR_COMMENT_PATTERN: Final = re.compile(rf"{_STRING_OR_LINE_COMMENT_REGEX}|/\*.*?(?:\*/|$)")
+# What matters outside and inside a comment.
+_COMMENT_SCANNERS: Final = (
+    re.compile(rf"{_STRING_OR_LINE_COMMENT_REGEX}|/\*"),
+    re.compile(r"/\*|\*/"),
 )
 _STRING_OR_VARIABLE_PATTERN: Final = re.compile(r"""("(?:\\.|[^"\\])*"|'[^']*'|\$\w*\([^()]*\))""")
 _IDENTIFIER_PATTERN: Final = re.compile(r"\w+")
@@ -111,7 +115,7 @@ class Preprocessor:
         self.defined_names = {*defines, "KAMAILIO_5"}
         self.is_opensips = False
         self.substituted_names: set[str] = set()  # names already substituted in all lines
-        self._in_comment = False  # inside a /* comment opened on an earlier line
+        self._comment_depth = 0  # of the /* comments that are open
         self.file_permissions = 0o666  # intersection of all source files' permissions
         self._command_line_defines = frozenset(defines)
         self.is_m4_expanded = uses_m4(script)
@@ -145,7 +149,7 @@ class Preprocessor:
         pending = ""
         for line in lines:
             self.all_lines.append(line)
-            if self._in_comment:
+            if self._comment_depth:
                 self._add_line(line)
                 continue
             text = pending + line.text
@@ -178,10 +182,19 @@ class Preprocessor:
                 text = rule.apply(text)
         return text
 
+    def _flatten_comments(self, text: str) -> str:
+        """Blank out the delimiters of inner comments, because both servers nest comments."""
+        at = 0
+        while match := _COMMENT_SCANNERS[self._comment_depth > 0].search(text, at):
+            at, outer_depth = match.end(), self._comment_depth
+            self._comment_depth += {"/*": 1, "*/": -1}.get(match[0], 0)
+            if outer_depth and self._comment_depth:
+                text = f"{text[: match.start()]}  {text[at:]}"
+        return text
+
     def _add_line(self, line: SourceLine) -> None:
-        text, was_in_comment = self._apply_substitutions(line.text), self._in_comment
-        pieces = _STRING_OR_COMMENT_PATTERN.finditer(f"/* {text}" if self._in_comment else text)
-        self._in_comment = any(piece["open"] for piece in pieces)
+        was_in_comment = self._comment_depth > 0
+        text = self._flatten_comments(self._apply_substitutions(line.text))
         if not was_in_comment and (module := _LOADMODULE_PATTERN.match(text)):
             self.defined_names.add(f"MOD_{module[1]}")
         if _TEMPLATE_TAG_PATTERN.search(text):

@@ -33,6 +33,9 @@ _STANDARD_CDR_VARIABLES: Final = split_words("$fU $fd $fu $tU $td $tu $si $ci")
 _RELAY_INVARIANT_VARIABLE_PATTERN: Final = re.compile(
     r"\$(?:[ft][Uudn]|ft|[ro][Uud]|s[ip]|ci|ua|a[uUrdi]|Au|pr|proto|R[ip]|hdr\([\w-]+\))"
 )
+_LOG_CALL_PATTERN: Final = re.compile(
+    r'\bx(?:log|info|dbg|err|warn|notice)\w*\s*\((?:"(?:\\.|[^"\\])*"|[\w\s,])*\)'
+)
 # early versions of Kamailio took a timer up to this value for seconds
 MAX_TIMER_VALUE_MEANING_SECONDS: Final = 120
 
@@ -211,6 +214,16 @@ def _convert_media_relays(
             builder.report_decision(f"replace {part} with an IP address and a UDP port")
 
 
+def _convert_media_relay_table(
+    builder: SettingsBuilder, mapping: NameMapping, name: str, value: str
+) -> None:
+    if builder.is_kamailio:
+        builder.report_decision(f"{name}: copy the rows of its table to [media] rtpengine")
+    else:
+        builder.set_setting(mapping, "rtpengine", name)
+        _convert_database_url(builder, mapping, name, value)
+
+
 def _convert_rtpproxy(
     builder: SettingsBuilder, mapping: NameMapping, name: str, value: str
 ) -> None:
@@ -293,10 +306,14 @@ def _report_module_variable(
     """Flag a modparam that names a script variable for manual review, if the routes use that
     variable.
     """
-    own = re.escape(re.sub(r"^\$\(?\w+\((?:[si]:)?|\)+$", "", value))
-    is_used = re.search(rf"(?:av[piu]|var)\((?:[si]:)?{own}\b", builder.route_blocks_source)
-    if is_used or re.match(r"\$(?!\(?(?:x?avp|var)\()", value):  # or another module sets it
-        builder.report_decision(f"{name}: the policy does not connect {value} to the module")
+    variable = re.escape(re.sub(r"^\$\(?\w+\((?:[si]:)?|\)+$", "", value))
+    use = re.compile(rf"(?:av[piu]|var)\((?:[si]:)?{variable}\b")
+    text = f"{name}: the policy does not connect {value} to the module"
+    is_set_by_module = re.match(r"\$(?!\(?(?:x?avp|var)\()", value)
+    if is_set_by_module or use.search(_LOG_CALL_PATTERN.sub("", builder.route_blocks_source)):
+        builder.report_decision(text)
+    elif use.search(builder.route_blocks_source):
+        builder.report_decision(text, SEVERITY_MINOR)
     else:
         builder.record_verdict(VERDICT_NOTHING_TO_DO, "no route uses this variable")
 
@@ -383,6 +400,7 @@ SETTING_CONVERTER_BY_MODE: Final[
     "advertised": listeners.check_advertised_address,
     "column_name": _check_column_name,
     "sql_only": _convert_sql_only,
+    "engine_table": _convert_media_relay_table,
     "rtpproxy": _convert_rtpproxy,
     "registrant_contact": _check_registrant_contact,
     "database": _convert_database_url,

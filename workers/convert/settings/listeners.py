@@ -7,7 +7,12 @@ import re
 from typing import TYPE_CHECKING, Final
 
 from workers.convert.output.report import VERDICT_NOTHING_TO_DO
-from workers.convert.tables.mappings import SEVERITY_MINOR, NameMapping, split_words
+from workers.convert.tables.mappings import (
+    SEVERITY_MINOR,
+    SEVERITY_ROUTING,
+    NameMapping,
+    split_words,
+)
 
 if TYPE_CHECKING:
     from workers.convert.settings.builder import SettingsBuilder
@@ -161,6 +166,8 @@ def _convert_listener(
     if match := re.search(r"\s(?:name|tag)\s+[\"']?([\w.-]+)", value):
         builder.constants[f"listener {match[1]}"] = f"{transport}:{address}"
     advertised = _ADVERTISED_ADDRESS_PATTERN.search(value)
+    if advertised and re.search(rf"(?i)\b(?!{transport}:){_TRANSPORT_PREFIX_REGEX}", advertised[0]):
+        builder.report_decision("a listener cannot advertise another transport")
     if advertised and is_unicast_ip(advertised[1]) and (":" in host) == (":" in advertised[1]):
         address += f"={advertised[1]}:{_valid_port_or_default(builder, advertised[2] or '', port)}"
     elif advertised:
@@ -199,7 +206,8 @@ def convert_websocket_listeners(
         builder.append_to_list_setting("listen", "ws" if transport == "tcp" else "wss", address)
     if moved:
         text = f"port {' and '.join(sorted(ports))} now accepts only WebSocket, and no plain SIP"
-        builder.report_decision(text, SEVERITY_MINOR)
+        is_sip_port = bool(ports & {"5060", "5061"})
+        builder.report_decision(text, SEVERITY_ROUTING if is_sip_port else SEVERITY_MINOR)
     else:
         text = "move the listeners that browsers use from tcp and tls to [listen] ws and wss"
         builder.report_decision(text)

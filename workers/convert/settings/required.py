@@ -26,7 +26,7 @@ _COMPATIBILITY_SETTINGS: Final = {
     "[auth] negative_ttl = 1": r"\.(?:authorize|alias_lookup)\(",
     '[dialog] late_requests = "relay"': r"\[dialog\](?:\n.+)*\nenabled",
     "[streams] udp_bytes = 0": r"\ntcp = ",
-    "[streams] per_source = 131072": r'\n(?:# )?(?:tcp|tls|wss?) = \["(?!127\.)',
+    "[streams] per_source = 131072": r"\n(?:# )?(?:tcp|tls|wss?) = ",
 }
 TIMER_C_S: Final = 181
 
@@ -99,16 +99,16 @@ def _track_only_created_dialogs(builder: SettingsBuilder, policy: str) -> None:
 
 def _make_expires_consistent(builder: SettingsBuilder) -> None:
     """Adjust the registrar's expiry settings so that min <= default <= max."""
-    expiries = {
-        name: builder.get_setting("registrar", f"{name}_expires")
-        for name in ("min", "default", "max")
+    defaults = {"min_expires": 60, "default_expires": 3600, "max_expires": 7200}
+    given = {key: builder.get_setting("registrar", key) for key in defaults}
+    values = {
+        key: value if isinstance(value, int) else defaults[key] for key, value in given.items()
     }
-    least = 60 if expiries["min"] is None else int(str(expiries["min"]))
-    max_expires = max(int(str(expiries["max"] or 7200)), least)
-    default_expires = min(max(int(str(expiries["default"] or 3600)), least), max_expires)
-    for name, value, default in (("default", default_expires, 3600), ("max", max_expires, 7200)):
-        if value != (expiries[name] or default):
-            builder.set_setting(f"[registrar] {name}_expires", value)
+    least, default, most = values.values()
+    least = min(least, most)  # the old servers apply the maximum last
+    for key, value in zip(values, (least, min(max(default, least), most), most), strict=True):
+        if value != values[key]:
+            builder.set_setting(f"[registrar] {key}", value)
 
 
 def _comment_out_tls_without_certificate(builder: SettingsBuilder) -> None:

@@ -126,6 +126,8 @@ SETTING_TABLE_TEXT: Final = """
     rtpengine.rtpengine_sock
 [media] rtpengine | rtpproxy
     rtpproxy.rtpproxy_sock rtpproxy.db_url
+[media] table | engine_table
+    rtpengine.db_url
 [gateways.NAME.members] | gateway_list
     dispatcher.list_file
 [gateways.NAME] probe | together
@@ -209,6 +211,13 @@ sipherd does the same | nothing
     dispatcher.xavp_*_mode=0 acc.detect_direction=0
     ratelimit.default_algorithm=TAILDROP http_client.verify_peer=1
     http_client.verify_host=2 rest_client.ssl_verifypeer=1 rest_client.ssl_verifyhost=1
+this is the default, which the conversion assumes | nothing
+    cfgengine=native cfgengine=default nathelper.nat_addr_mode=1 uac.reg_active=1 phone2tel=1
+    http_client.httpredirect=0 tm.unmatched_cancel=0 usrloc.expires_type=0 auth.one_time_nonce=0
+    auth_db.password_column_2=ha1b domain.domain_attrs_table=domain_attrs drouting.force_dns=1
+    registrar.path_use_received=0 tls.tls_disable_compression=1 tls.renegotiation=0
+the routing logic is in a KEMI script, which is not converted | missing safety
+    cfgengine
 tunes the old server's processes, memory, caches or database access | nothing
     fork=1 mpath loadpath rundir run_dir workdir wdir disable_core_dump maxbuffer socket_workers
     open_files_limit tcp_children tcp_workers timer_workers async_workers auto_scaling_profile
@@ -226,6 +235,7 @@ tunes the old server's processes, memory, caches or database access | nothing
     dialog.wait_ack auth.force_stateless_reply tls.tls_force_run tls.ssl_*_buffers tls.session_cache
     auth.nc_array_* auth.nid_pool_no auth.otn_in_flight_* usrloc.db_timer_clean uac.reg_gc_interval
     usrloc.restart_persistency=load-from-sql dialog.end_timeout nathelper.natping_p*
+    topos.db_url topos.storage topos_redis.* db_*.timeout
 concerns only the old server's log; see [log] | nothing
     debug debug_mode corelog log_* xlog_* stderror_* syslog_* latency_* xlog.* debugger.* acc.log_*
     rr.enable_socket_mismatch_warning acc.cdr_facility pike.pike_log_level tls.tls_log tls.tls_debug
