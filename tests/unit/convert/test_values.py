@@ -149,10 +149,10 @@ def test_rest_get_keeps_the_old_body_without_a_response(tmp_path):
         $var(body) = "{}";
         rest_get("http://192.0.2.80/$rU", $var(body), , $var(status));
         $json(all) := $var(body);
-        send_reply(200, "$var(status)|$json(all/to[1]/host)");"""
+        send_reply(200, "$var(status)|$json(all/to[1]/host)|$json(all/ok)");"""
     kit = run(tmp_path, OPENSIPS, script)
-    kit.web.answers = {"http://192.0.2.80/1": (200, b' {"to": [0, {"host": "a"}]}\n')}
-    assert [reason(kit, each) for each in "12"] == ["200|a", "0|<null>"]
+    kit.web.answers = {"http://192.0.2.80/1": (200, b' {"to": [0, {"host": "a"}], "ok": true}\n')}
+    assert [reason(kit, each) for each in "12"] == ["200|a|true", "0|<null>|<null>"]
 
 
 @pytest.mark.parametrize("place", [0, 1])

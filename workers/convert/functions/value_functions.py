@@ -22,8 +22,13 @@ from workers.convert.language.arguments import (
 )
 from workers.convert.language.assignments import emit_lookup_with_outputs, emit_variable_assignment
 from workers.convert.language.comparisons import build_null_test
+from workers.convert.language.flow_state import IN_DIALOG_REQUESTS_MASK, Fact
 from workers.convert.language.matching import translate_pattern, validated_regex_literal
-from workers.convert.language.scope import REPLY_ROUTE_CONTEXT, TranslationScope
+from workers.convert.language.scope import (
+    REPLY_ROUTE_CONTEXT,
+    REQUEST_ROUTE_CONTEXT,
+    TranslationScope,
+)
 from workers.convert.language.script_variables import avp_stack, build_json_field, sql_result_key
 from workers.convert.language.variable_reads import (
     MSG_APPLY_CHANGES_CALLS_KEY,
@@ -167,6 +172,14 @@ def _convert_apply_changes(scope: TranslationScope, call: Call) -> PythonExpress
         reason = "reads see the received response; use reply.headers for the changed one"
         scope.add_report_note(f"msg_apply_changes(): {reason}")
         return TRUE_LITERAL
+    if scope.context != REQUEST_ROUTE_CONTEXT:
+        scope.skip_statement("msg_apply_changes() fails in a failure or branch route")
+        return FALSE_LITERAL
+    unrouted = scope.flow_state.request_types_with_fact(Fact.NOT_RECORD_ROUTED)
+    if scope.flow_state.restricted_to(~unrouted & ~IN_DIALOG_REQUESTS_MASK):
+        scope.add_report_note(
+            "msg_apply_changes() fails in Kamailio after record_route(), not here"
+        )
     scope.get_variable_usage(MSG_APPLY_CHANGES_CALLS_KEY).value_types.add(ANY_TYPE)
     scope.emit_line('request.values["applied changes"] = request.snapshot()')
     return TRUE_LITERAL

@@ -48,9 +48,12 @@ def translate_assignment(scope: TranslationScope, statement: AssignStatement) ->
     variable = parse_variable(target)
     if statement.operator == ":=" and variable.variable_class == "avp":
         target = f"$(avp({variable.argument})[*])"
+    elif statement.operator == "=" and variable.variable_class == "json":
+        if format_expression(value).lower() != "null":
+            scope.add_report_note(f"{target}: the value is parsed as JSON text, as with :=")
     elif statement.operator not in ("=", ":="):
         value = BinaryOperation(statement.operator[0], statement.target, value)
-    if isinstance(value, Call) and value.name not in FUNCTION_LIKE_OPERATORS:
+    if isinstance(value, Call) and value.name not in (*FUNCTION_LIKE_OPERATORS, "strempty"):
         code = scope.translate_return_code(value)
     else:
         code = scope.translate_as_value(value)

@@ -21,6 +21,7 @@ from workers.convert.output.code import (
     PythonExpression,
     as_str,
     constant_value,
+    logical_and,
     logical_or,
     parse_expression,
     quote_python_string,
@@ -71,7 +72,8 @@ def translate_regex_match(
     scope: TranslationScope, left: PythonExpression, right: Expression
 ) -> PythonExpression:
     """Translate `left =~ right`: a POSIX extended regular expression that ignores case."""
-    pattern = translate_pattern(scope, scope.translate_as_value(right))
+    expression = scope.translate_as_value(right)
+    pattern = translate_pattern(scope, expression)
     source = script_constant_value(scope, right)
     if left.text.endswith(".status") and isinstance(source, str):
         return build_status_test(scope, left.text, source)
@@ -84,7 +86,11 @@ def translate_regex_match(
     text = as_str(left).text
     if not scope.is_kamailio and left.kind in NULLABLE_TYPES:  # there, null matches no pattern
         text = left.text if left.kind == OPTIONAL_STR_TYPE else f"transform({left.text}, str)"
-    return PythonExpression(f"matches({text}, {pattern.text})", BOOL_TYPE)
+    test = PythonExpression(f"matches({text}, {pattern.text})", BOOL_TYPE)
+    if scope.is_kamailio or expression.kind not in NULLABLE_TYPES:
+        return test
+    operand = expression.as_parenthesized_operand(ATOM_PRECEDENCE)  # a null pattern matches nothing
+    return logical_and(parse_expression(f"{operand} is not None", BOOL_TYPE), test)
 
 
 def translate_pattern(

@@ -219,9 +219,8 @@ def read_script_variable(
     if variable.variable_class == "xavp":
         return _read_xavp(scope, text, variable, name)
     code = _read_single_value(scope, variable, name, initial)
-    if variable.variable_class == "json" and (
-        path := variable.argument[len(script_variable_name(variable)) :]
-    ):
+    if variable.variable_class == "json":
+        path = variable.argument[len(script_variable_name(variable)) :]
         return PythonExpression(f"item({build_json_field(scope, code, path, '/')})", ANY_TYPE)
     return code
 
@@ -349,6 +348,9 @@ def write_script_variable(
     if (
         "$" in script_variable_name(variable)
         or is_member
+        or (
+            variable.variable_class == "xavu" and f"xavu({variable.argument}=>" in scope.script_text
+        )
         or (variable.subscript and variable.variable_class != "avp")
     ):
         reason = "only whole variables with a constant name can be assigned"

@@ -11,6 +11,7 @@ from functools import cache
 from typing import Final
 
 from workers.convert.functions.shared_tables import read_table_entry
+from workers.convert.language.flow_state import Fact
 from workers.convert.language.scope import REPLY_ROUTE_CONTEXT, TranslationScope
 from workers.convert.language.script_variables import (
     avp_stack,
@@ -126,6 +127,8 @@ reply.method | {STR_TYPE} | rm
 getattr(reply.source, "host", "") | {STR_TYPE} | si src_ip
 getattr(reply.source, "port", 0) | {INT_TYPE} | sp
 getattr(reply.source, "transport", "") | {STR_TYPE} | pr proto socket_in(proto)
+(reply.socket or ":0").rpartition(":")[0].strip("[]") | {STR_TYPE} | Ri socket_in(ip)
+int((reply.socket or ":0").rpartition(":")[2]) | {INT_TYPE} | Rp socket_in(port)
 """
 _OPENSIPS_VARIABLE_TABLE: Final = f"""
 decode(MESSAGE.body) or None | {OPTIONAL_STR_TYPE} | rb
@@ -188,6 +191,10 @@ def _read_untransformed(
     if code is not None:
         if "original_uri" in code.text and scope.is_variable_assigned(MSG_APPLY_CHANGES_CALLS_KEY):
             scope.add_report_note(f"{text} does not change with msg_apply_changes()")
+        if re.search(r"fields\(uri|contact\.uri", key) and scope.may_have_fact(
+            Fact.NAT_CONTACT_FIXED
+        ):
+            scope.add_report_note(f"{text} is the received URI, without the source address")
         return code._replace(text=code.text.replace("MESSAGE", received_message_code(scope)))
     reader = scope.variable_readers.get(variable.variable_class) or _READER_BY_VARIABLE_CLASS.get(
         variable.variable_class

@@ -519,7 +519,8 @@ def xavp_rows(result: sipherd.SqlResult) -> list[dict[str, list[Any]]]:
 def json_field(text: str, *path: str | int, quoted: bool | None = None) -> list[Any]:
     """Parse JSON text and return the value at `path` as a one-item list, or [] if it is absent.
 
-    With `quoted`, the value is JSON text, as the json module gives it; if False, except a string.
+    With `quoted`, the value is JSON text, as Kamailio's json module gives it; if False, except a
+    string. OpenSIPS gives JSON text for all but strings and integers.
     """
     try:
         value = json.loads(text)
@@ -527,6 +528,8 @@ def json_field(text: str, *path: str | int, quoted: bool | None = None) -> list[
             value = (value if isinstance(value, dict | list) else {})[step]  # type: ignore[index]
     except (ValueError, LookupError, TypeError):
         return []
+    if not IS_KAMAILIO:
+        return [value if value is None or type(value) in (str, int) else json.dumps(value)]
     if quoted is not None and value is not None and (quoted or not isinstance(value, str)):
         return [json.dumps(value, ensure_ascii=False).replace("/", "\\/")]
     if isinstance(value, dict | list):

@@ -421,6 +421,8 @@ class ScriptParser:
             and self.current_token.first_line == token.first_line
         ):
             value = self._parse_expression()
+        if self.is_kamailio and isinstance(value, Call):  # 1 for success, and else 0, which exits
+            value = UnaryOperation("!", UnaryOperation("!", value))
         jump_statement = JumpStatement(
             token.first_line, self._previous_token_line(), token.text, value
         )
