@@ -5,7 +5,7 @@ from __future__ import annotations
 import re
 from typing import Final
 
-from workers.convert.functions.passwords import password_argument
+from workers.convert.functions.passwords import password_argument, realm_argument
 from workers.convert.language.arguments import (
     CallTranslator,
     argument_text,
@@ -50,6 +50,7 @@ IS_AUTHENTICATED_EXPRESSION: Final = PythonExpression(
     "user is not None", BOOL_TYPE, COMPARISON_PRECEDENCE
 )
 MAX_BAN_SECONDS: Final = 86_400  # the limit of [flood] remove_latency
+MAX_PIPES: Final = 65_536  # the limit of [ratelimit] capacity
 _ALIAS_WITHOUT_PORT_PATTERN: Final = re.compile(r"(?m)^[ \t]*alias\s*=(?!.*:\d)|register_myself")
 _USE_REPLY_SOURCE_HINT: Final = "test reply.source for the source of a response"
 
@@ -64,19 +65,19 @@ def _convert_authorize(scope: TranslationScope, call: Call) -> PythonExpression:
             scope, call, "only the request route can authenticate", SEVERITY_SECURITY
         )
     report_ignored_changes(scope, call)
-    arguments = _challenge_arguments(scope, call)
-    realm = argument_text(scope, call)
-    checks_at = {"auth_check": 2, "pv_auth_check": 3}.get(call.name)
-    if checks_at is None or argument_text(scope, call, checks_at) != "1":
-        arguments.append("check_user=False")
-    elif realm not in ("", "$fd", "$td", *re.findall(r"[\w.-]+", scope.modparam("alias"))):
-        text = f"the identity check gives 403 unless From is in the domain {realm}"
-        scope.add_report_note(f"{text}: add it to [node] domains, or use the default realm")
+    scope.constants["[auth] check_uri"] = "false"  # neither server checks it
+    arguments = [*_challenge_arguments(scope, call), "check_user=False"]
     if password := password_argument(scope, call):
         arguments.append(f"password={password}")
     scope.emit_line(
         f'user = request.values["user"] = await request.authorize({", ".join(arguments)})'
     )
+    is_pv = call.name.startswith("pv_")
+    flags = argument_text(scope, call, 2 + is_pv) if call.name.endswith("auth_check") else ""
+    if flags in ("1", "3"):
+        uses_domain = scope.is_modparam_enabled(f"{'auth' if is_pv else 'auth_db'}.use_domain")
+        options = f"flags={1 if is_pv else flags}{', use_domain=True' * uses_domain}"
+        scope.emit_line(f"user = check_identity(request, user, {options})")
     scope.return_code = AUTH_FAILURE_RETURN_CODE
     return IS_AUTHENTICATED_EXPRESSION
 
@@ -94,11 +95,10 @@ def report_ignored_changes(scope: TranslationScope, call: Call) -> None:
 
 
 def _challenge_arguments(scope: TranslationScope, call: Call) -> list[str]:
-    """Return the Python code of the realm and `www` arguments for a digest challenge, omitting
-    those that equal sipherd's defaults.
+    """Return the code for the realm of a digest challenge, and for `www` unless it is the
+    default.
     """
-    is_own_domain = argument_text(scope, call) in ("", "$fd", "$td")
-    arguments = [] if is_own_domain else [text_argument(scope, call).text]
+    arguments = [realm_argument(scope, call).text]
     if "www" in call.name and scope.flow_state.methods != {"REGISTER"}:
         arguments.append("www=True")
     if "proxy" in call.name and "REGISTER" in scope.flow_state.methods:
@@ -116,6 +116,8 @@ def report_ignored_auth_failure(scope: TranslationScope) -> None:
 
 def _convert_challenge(scope: TranslationScope, call: Call) -> PythonExpression:
     report_ignored_changes(scope, call)
+    if argument_text(scope, call, 1) in ("", "0"):  # phones that lack qop could authenticate
+        scope.constants["[auth] allow_rfc2069"] = "true"
     if scope.may_have_fact(Fact.NOT_YET_REPLIED_OR_RELAYED):
         scope.emit_line(f"request.challenge({', '.join(_challenge_arguments(scope, call))})")
     scope.add_facts(removed=[Fact.NOT_YET_REPLIED_OR_RELAYED, Fact.AUTH_REJECTION_ALREADY_SENT])
@@ -201,10 +203,26 @@ def _convert_check_address(scope: TranslationScope, call: Call) -> PythonExpress
             argument_code += f", {text_argument(scope, call, at + 1).text}"
     code = f"request.check_source_address({argument_code})"
     code = "await request.check_trusted()" if call.name == "allow_trusted" else code
+    if call.name in ("allow_address", "check_address") and argument_text(scope, call, 2) == "0":
+        text = "a row that has a port matches only requests from that port"
+        scope.add_report_note(text, SEVERITY_MINOR)
+    if not scope.is_kamailio and text != "0":
+        text = "rows of group 0 match every group, which they do not in OpenSIPS 3.6"
+        scope.add_report_note(text, SEVERITY_MINOR)
     if output:
-        tag = PythonExpression("found.context_info", STR_TYPE)
-        return emit_lookup_with_outputs(scope, code, {output: tag})
+        return _emit_address_tag(scope, code, output)
     return PythonExpression(f"{code} is not None", BOOL_TYPE, COMPARISON_PRECEDENCE)
+
+
+def _emit_address_tag(scope: TranslationScope, lookup_code: str, target: str) -> PythonExpression:
+    """Emit an address lookup that assigns the row's tag to `target`; in Kamailio, only if the row
+    has one. Return the expression that is true if there is a row.
+    """
+    row = emit_lookup_with_outputs(scope, lookup_code, {})
+    tag = PythonExpression(f"{row.text}.context_info", STR_TYPE)
+    test = logical_and(row, tag) if scope.is_kamailio else row
+    emit_conditional_assignments(scope, test, {target: tag})
+    return row
 
 
 def _convert_source_group(scope: TranslationScope, call: Call) -> PythonExpression:
@@ -219,8 +237,10 @@ def _convert_source_group(scope: TranslationScope, call: Call) -> PythonExpressi
     if call.name == "get_source_group":
         group = PythonExpression("request.source_group", INT_TYPE)
         emit_conditional_assignments(scope, is_listed, {argument_text(scope, call): group})
-    else:
-        scope.return_code = PythonExpression("(request.source_group or -1)", INT_TYPE)
+        return is_listed
+    if tag_avp := scope.modparam("permissions.peer_tag_avp"):
+        _emit_address_tag(scope, "request.check_source_address(0)", tag_avp)
+    scope.return_code = PythonExpression("(request.source_group or -1)", INT_TYPE)
     return is_listed
 
 
@@ -267,8 +287,8 @@ def _ban_seconds(scope: TranslationScope, action: str) -> int:
     """
     ban = re.fullmatch(r"\$sht\((\w+)\s*=>\s*\$si\) = 1", action)
     pattern = rf"(?m)^\s*{ban and ban[1]}\s*=>.*autoexpire\s*=\s*(\d+)"
-    found = ban and re.search(pattern, scope.modparam("htable.htable"))
-    return int(found[1]) if found and int(found[1]) <= MAX_BAN_SECONDS else 0
+    expiry = ban and re.search(pattern, scope.modparam("htable.htable"))
+    return int(expiry[1]) if expiry and int(expiry[1]) <= MAX_BAN_SECONDS else 0
 
 
 def _convert_rate_limit(scope: TranslationScope, call: Call) -> PythonExpression:
@@ -276,13 +296,17 @@ def _convert_rate_limit(scope: TranslationScope, call: Call) -> PythonExpression
     limit_at, algorithm_at = (2, 1) if call.name == "pl_check" else (1, 2)
     if len(call.arguments) <= limit_at or (call.name == "rl_check" and scope.is_kamailio):
         return reject_call(scope, call, "pass the pipe's limit to request.rate_limit()")
-    given = [
+    if scope.is_kamailio:
+        scope.constants["[ratelimit] limit_per_interval"] = "true"
+    if "$" in argument_text(scope, call):  # a full table denies the requests of new pipes
+        scope.constants["[ratelimit] capacity"] = str(MAX_PIPES)
+    arguments = [
         text_argument(scope, call).text,
         as_int(translate_argument(scope, call.arguments[limit_at])).text,
     ]
     if algorithm := argument_text(scope, call, algorithm_at):
-        given.append(quote_python_string(algorithm.upper()))
-    return PythonExpression(f"request.rate_limit({', '.join(given)})", BOOL_TYPE)
+        arguments.append(quote_python_string(algorithm.upper()))
+    return PythonExpression(f"request.rate_limit({', '.join(arguments)})", BOOL_TYPE)
 
 
 def _convert_update_stat(scope: TranslationScope, call: Call) -> PythonExpression:

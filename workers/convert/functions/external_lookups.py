@@ -14,6 +14,7 @@ from workers.convert.language.assignments import (
     emit_conditional_assignments,
     emit_variable_assignment,
 )
+from workers.convert.language.flow_state import Fact
 from workers.convert.language.scope import TranslationScope
 from workers.convert.language.script_variables import avp_stack, sql_result_key
 from workers.convert.language.variables import (
@@ -38,8 +39,10 @@ from workers.convert.output.code import (
     TRUE_LITERAL,
     PythonExpression,
     as_str,
+    concatenate,
     quote_python_string,
     split_outside_brackets,
+    str_literal,
 )
 from workers.convert.runtime.values import number_of
 from workers.convert.script.grammar import (
@@ -52,6 +55,7 @@ from workers.convert.script.grammar import (
 )
 from workers.convert.tables.mappings import SEVERITY_RECORDS, SEVERITY_SECURITY
 
+MAX_HTTP_RESPONSE_BYTES: Final = 65_536  # the limit of [lookups] answer_bytes
 _SQL_READ_PATTERN: Final = re.compile(r"\s*(?:select|with)\b", re.I)
 _SQL_WRITE_PATTERN: Final = re.compile(r"\s*(?:insert|update|delete|replace)\b", re.I)
 # In a statement under analysis, each variable is its number between these two characters.
@@ -66,6 +70,14 @@ _UNTYPED_SQL_PARAM_PATTERN: Final = re.compile(
 )
 _LOCATION_OR_DIALOG_SQL_PATTERN: Final = re.compile(
     r"(?i)\b(?:from|join|update) `?(location|dialog)\b"
+)
+_SQL_SESSION_STATE_PATTERN: Final = re.compile(
+    r"(?i)@\w|\b(?:last_insert_\w*id|lastval|currval|row_count|found_rows|get_lock) ?\("
+)
+# a write in a WITH clause, or a query that only calls a function other than common built-in ones
+_SQL_MAY_WRITE_PATTERN: Final = re.compile(
+    r"(?i)\b(?:insert into|delete from|update \S+ set|nextval)\b|(?:^select(?!.* from )|\bfrom) "
+    r"(?!(?:now|uuid|md5|concat|unix_timestamp|date_format|inet_aton|exists|cast)\b)[\w.]+ ?\("
 )
 _SQL_ESCAPES: Final = {"n": "\n", "r": "\r", "t": "\t", "0": "\0", "%": "\\%", "_": "\\_"}
 _SQL_ESCAPE_TRANSFORMATION: Final = re.compile(
@@ -101,33 +113,56 @@ def convert_sql_query(scope: TranslationScope, call: Call) -> PythonExpression:
         (encode_sql_query if is_read else encode_sql_write)(statement, dict.fromkeys(values), 1)
     except ValueError as error:
         return scope.report_unsupported(format_expression(call), str(error), SEVERITY_SECURITY)
-    if scope.is_kamailio and (table := _LOCATION_OR_DIALOG_SQL_PATTERN.search(statement)):
-        scope.add_report_note(f"sipherd does not write the table {table[1]}")
-    arguments = "".join(f", {name}={value}" for name, value in values.items())
-    method = "sql_query" if is_read else "sql_execute"
-    code = (
-        f"request.{method}({quote_python_string(statement)}{arguments}, "
-        f"timeout={SQL_TIMEOUT_SECONDS})"
-    )
+    _report_sql_differences(scope, statement)
     if call.name == "sql_query_async" or not (is_read or scope.can_await):
-        scope.emit_line(code)
+        scope.emit_line(_sql_call_code(statement, values))
         return TRUE_LITERAL if is_sqlops else FALSE_LITERAL
     if not scope.can_await:
         return scope.report_unsupported(
             format_expression(call), "this route cannot wait", SEVERITY_RECORDS
         )
-    scope.emit_line(f"answer = await {code}")
+    if is_read or not scope.may_have_fact(Fact.REQUEST_RELAYED):
+        scope.emit_line(f"lookup_result = {sql_query_code(statement, values)}")
+    else:  # a lost write must not end a call that is already under way
+        scope.emit_line(f"lookup_result = await {_sql_call_code(statement, values)}")
     if is_read:
         _emit_outputs(scope, call, outputs)
+    elif is_sqlops and call.name == "sql_query" and f"({outputs}=>" in scope.script_text:
+        scope.emit_line(f"request.values.pop({sql_result_key(outputs)}, None)")
     # without rows, sqlops succeeds and the other modules fail
-    no_rows = f"({2 if is_sqlops else -2} if answer.ok else -1)"
-    found = 3 if is_sqlops and not outputs else 1
+    no_rows = f"({2 if is_sqlops else -2} if lookup_result.ok else -1)"
+    with_rows = 3 if is_sqlops and not outputs else 1
     scope.return_code = PythonExpression(
-        f"({found} if answer.rows else {no_rows})" if is_read else no_rows, INT_TYPE
+        f"({with_rows} if lookup_result.rows else {no_rows})" if is_read else no_rows, INT_TYPE
     )
     if is_sqlops or is_read:
-        return PythonExpression("answer.ok" if is_sqlops else "answer.rows", BOOL_TYPE)
+        return PythonExpression(
+            "lookup_result.ok" if is_sqlops else "lookup_result.rows", BOOL_TYPE
+        )
     return FALSE_LITERAL
+
+
+def _sql_call_code(statement: str, values: dict[str, str]) -> str:
+    """Return the code that starts an SQL statement; `values` has the code for each parameter."""
+    method = "sql_query" if _SQL_READ_PATTERN.match(statement) else "sql_execute"
+    arguments = [quote_python_string(statement), *map("=".join, values.items())]
+    return f"request.{method}({', '.join(arguments)}, timeout={SQL_TIMEOUT_SECONDS})"
+
+
+def sql_query_code(statement: str, values: dict[str, str]) -> str:
+    """Return the code that awaits an SQL result, and rejects the request at sipherd's limits."""
+    return f"checked(request, await {_sql_call_code(statement, values)})"
+
+
+def _report_sql_differences(scope: TranslationScope, statement: str) -> None:
+    if scope.is_kamailio and (table := _LOCATION_OR_DIALOG_SQL_PATTERN.search(statement)):
+        scope.add_report_note(f"sipherd does not write the table {table[1]}")
+    if _SQL_SESSION_STATE_PATTERN.search(statement):
+        text = "successive statements do not share a database connection"
+        scope.add_report_note(text, SEVERITY_RECORDS)
+    if _SQL_READ_PATTERN.match(statement) and _SQL_MAY_WRITE_PATTERN.search(statement):
+        text = "a query is read-only here, so it fails if it, or a function that it calls, writes"
+        scope.add_report_note(text, SEVERITY_RECORDS)
 
 
 def _resolve_sql_variable(scope: TranslationScope, text: str) -> str:
@@ -141,12 +176,12 @@ def _resolve_sql_variable(scope: TranslationScope, text: str) -> str:
     value = last.value
     while isinstance(value, BinaryOperation) and value.operator == "+":
         parts, value = [value.right, *parts], value.left
-    made = ""
+    statement = ""
     for item in (value, *parts):
         constant = script_constant_value(scope, item)
         if isinstance(item, Variable) and item.text != text:
             is_text = parse_variable(item.text).variable_class == "_s"
-            made += (
+            statement += (
                 item.text[4:-1]
                 if is_text
                 else f"{_strip_sql_escaping(item.text)[:-1]}{{{NULL_AS_EMPTY_TRANSFORMATION}}})"
@@ -154,22 +189,22 @@ def _resolve_sql_variable(scope: TranslationScope, text: str) -> str:
         elif constant is None or last.operator != "=":
             return text
         else:
-            made += str(constant).replace("$", "$$")
-    return made
+            statement += str(constant).replace("$", "$$")
+    return statement
 
 
 def _emit_outputs(scope: TranslationScope, call: Call, outputs: str) -> None:
     """Emit code that copies an SQL result into the output variables named by the script's call.
 
-    The generated policy holds the result in its variable `answer`.
+    The generated policy holds the result in its variable `lookup_result`.
     """
     targets = [item.text for item in split_format_string(outputs) if isinstance(item, Variable)]
     if call.name == "sql_xquery":
         stack = avp_stack(scope, parse_variable(f"$xavp({outputs})"), ANY_TYPE)
-        scope.emit_line(f"{stack}[:0] = xavp_rows(answer)")
+        scope.emit_line(f"{stack}[:0] = xavp_rows(lookup_result)")
     elif call.name == "sql_query" and scope.is_kamailio:
         if outputs:
-            scope.emit_line(f"request.values[{sql_result_key(outputs)}] = answer")
+            scope.emit_line(f"request.values[{sql_result_key(outputs)}] = lookup_result")
     elif not targets:  # the AVPs are named by the number of their column
         for number in re.findall(r"\$\(?avp\((?:i:)?([1-9]\d?)\)", scope.script_text):
             targets += [
@@ -181,8 +216,8 @@ def _emit_outputs(scope: TranslationScope, call: Call, outputs: str) -> None:
         if parse_variable(target).variable_class == "avp" and call.name != "sql_query_one":
             emit_push_column(scope, target, at, keeps_empty=call.name == "sql_pvquery")
         else:
-            others[target] = PythonExpression(f"cell(answer, 0, {at})", ANY_TYPE)
-    emit_conditional_assignments(scope, PythonExpression("answer.rows"), others)
+            others[target] = PythonExpression(f"cell(lookup_result, 0, {at})", ANY_TYPE)
+    emit_conditional_assignments(scope, PythonExpression("lookup_result.rows"), others)
 
 
 def emit_push_column(
@@ -193,10 +228,10 @@ def emit_push_column(
     if "$" in script_variable_name(variable):
         scope.emit_side_effects(scope.report_unsupported(avp, "the name is computed at run time"))
         return
-    values = f'if_null(each, "<null>") for each in column(answer, {column_index})'
+    values = f'if_null(value, "<null>") for value in column(lookup_result, {column_index})'
     if scope.is_kamailio:
         test = "is not None" if keeps_empty else 'not in (None, "")'
-        values = f"each for each in column(answer, {column_index}) if each {test}"
+        values = f"value for value in column(lookup_result, {column_index}) if value {test}"
     scope.emit_line(f"{avp_stack(scope, variable, STR_OR_INT_TYPE)}[:0] = [{values}]")
 
 
@@ -211,16 +246,18 @@ def _parameterize_sql(scope: TranslationScope, text: str) -> tuple[str, dict[str
     variables = {str(at): item.text for at, item in enumerate(parts) if isinstance(item, Variable)}
     values: dict[str, str] = {}
 
-    def bind(found: re.Match[str]) -> str:
-        before = masked[: found.start()].rstrip()
-        if not _can_bind_parameter(before, masked[found.end() :], is_quoted=not found[3]):
+    def bind(literal: re.Match[str]) -> str:
+        before = masked[: literal.start()].rstrip()
+        if not _can_bind_parameter(before, masked[literal.end() :], is_quoted=not literal[3]):
             raise UnsafeStatementError(
                 "a variable or string is part of the SQL syntax, not a value"
             )
-        if found[3]:
-            code = _translate_unquoted_variable(scope, variables[found[3][1:-1]])
+        if literal[3]:
+            code = _translate_unquoted_variable(scope, variables[literal[3][1:-1]])
         else:
-            inner = re.sub(r"''|\\(.)", _resolve_sql_escape, found[1] or found[2] or "", flags=re.S)
+            inner = re.sub(
+                r"''|\\(.)", _resolve_sql_escape, literal[1] or literal[2] or "", flags=re.S
+            )
             inner = inner.replace("$", "$$")
             inner = _VARIABLE_PLACEHOLDER_PATTERN.sub(
                 lambda at: _unescape_quoted_variable(scope, variables[at[1]]), inner
@@ -350,10 +387,8 @@ def convert_subscriber_query(scope: TranslationScope, call: Call) -> PythonExpre
         for name in values
     }
     tests = " AND ".join(f"{column} = :{name}" for name, column in columns.items())
-    statement = quote_python_string(f"SELECT {columns['username']} FROM {table} WHERE {tests}")
-    arguments = ", ".join(f"{name}={value}" for name, value in values.items())
-    query = f"await request.sql_query({statement}, {arguments})"
-    return PythonExpression(f"({query}).rows", BOOL_TYPE)
+    statement = f"SELECT {columns['username']} FROM {table} WHERE {tests} LIMIT 1"
+    return PythonExpression(f"{sql_query_code(statement, values)}.rows", BOOL_TYPE)
 
 
 # -- HTTP -----------------------------------------------------------------------------------------
@@ -364,17 +399,19 @@ def _emit_http_request(
 ) -> None:
     """Emit an HTTP GET, or a POST if `body` is not empty.
 
-    The generated policy stores the response in its variable `answer`.
+    The generated policy stores the response in its variable `lookup_result`.
     """
-    url = as_str(translate_argument(scope, call.arguments[0])).text
+    url = as_str(translate_argument(scope, call.arguments[0]))
+    if re.match(r"[\w.-]+(?::\d+)?(?:/|$)", argument_text(scope, call)):  # curl's default scheme
+        url = concatenate([str_literal("http://"), url])
     timeout = str(min(number_of(timeout) or MAX_LOOKUP_SECONDS, MAX_LOOKUP_SECONDS))  # 0: no limit
-    if not body:
-        scope.emit_line(f"answer = await request.http_get({url}, timeout={timeout})")
-        return
-    kind = translate_text(scope, content_type or "application/x-www-form-urlencoded").text
-    sent = as_str(translate_format_string(scope, body)).text
-    options = f"timeout={timeout}, content_type={kind}"
-    scope.emit_line(f"answer = await request.http_post({url}, {sent}, {options})")
+    code = f"http_get({url.text}, timeout={timeout})"
+    if body:
+        kind = translate_text(scope, content_type or "application/x-www-form-urlencoded").text
+        sent = as_str(translate_format_string(scope, body)).text
+        code = f"http_post({url.text}, {sent}, timeout={timeout}, content_type={kind})"
+    scope.constants["[lookups] answer_bytes"] = str(MAX_HTTP_RESPONSE_BYTES)
+    scope.emit_line(f"lookup_result = checked(request, await request.{code})")
 
 
 def convert_http_client_query(scope: TranslationScope, call: Call) -> PythonExpression:
@@ -389,14 +426,15 @@ def convert_http_client_query(scope: TranslationScope, call: Call) -> PythonExpr
         return scope.report_unsupported(format_expression(call), reason)
     timeout = scope.modparam("http_client.connection_timeout") or "4"
     _emit_http_request(scope, call, body, content_type[1], timeout)
-    text = 'decode(answer.body if answer.status < 500 else b"")'
+    text = 'decode(lookup_result.body if lookup_result.status < 500 else b"")'
     if (scope.modparam("http_client.query_result") or "1") != "0":
         text += '.partition("\\n")[0]'
     emit_variable_assignment(scope, result, PythonExpression(text, STR_TYPE))
     # without a response, http_client returns curl's error code, which is true in a condition
     is_legacy = call.name == "http_query"
-    scope.return_code = PythonExpression(f"(answer.status or {-1 if is_legacy else 7})", INT_TYPE)
-    return PythonExpression("answer.status", BOOL_TYPE) if is_legacy else TRUE_LITERAL
+    error = "-1" if is_legacy else '(7 if lookup_result.failure == "no connection" else 28)'
+    scope.return_code = PythonExpression(f"(lookup_result.status or {error})", INT_TYPE)
+    return PythonExpression("lookup_result.status", BOOL_TYPE) if is_legacy else TRUE_LITERAL
 
 
 def convert_rest_request(scope: TranslationScope, call: Call) -> PythonExpression:
@@ -412,11 +450,11 @@ def convert_rest_request(scope: TranslationScope, call: Call) -> PythonExpressio
     timeout = scope.modparam("rest_client.curl_timeout") or "20"
     _emit_http_request(scope, call, body, content_type, timeout)
     if status:
-        emit_variable_assignment(scope, status, PythonExpression("answer.status", INT_TYPE))
-    outputs = {result: PythonExpression("decode(answer.body).strip()", STR_TYPE)}
+        emit_variable_assignment(scope, status, PythonExpression("lookup_result.status", INT_TYPE))
+    outputs = {result: PythonExpression("decode(lookup_result.body).strip()", STR_TYPE)}
     if result_type and scope.is_variable_read(
         resolved_variable_name(scope, parse_variable(result_type))
     ):
         outputs[result_type] = scope.report_unsupported(result_type, "a result has no content type")
-    emit_conditional_assignments(scope, PythonExpression("answer.status"), outputs)
-    return PythonExpression("answer.status", BOOL_TYPE)
+    emit_conditional_assignments(scope, PythonExpression("lookup_result.status"), outputs)
+    return PythonExpression("lookup_result.status", BOOL_TYPE)

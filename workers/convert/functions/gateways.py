@@ -6,6 +6,7 @@ import re
 from typing import Final
 
 from workers.convert.functions.destinations import report_ack_ignores_destination
+from workers.convert.functions.shared_tables import build_table
 from workers.convert.language.arguments import (
     CallTranslator,
     argument_text,
@@ -13,6 +14,7 @@ from workers.convert.language.arguments import (
     text_argument,
     translate_argument,
 )
+from workers.convert.language.assignments import emit_lookup_with_outputs
 from workers.convert.language.flow_state import Fact
 from workers.convert.language.scope import (
     FAILURE_ROUTE_CONTEXT,
@@ -22,8 +24,13 @@ from workers.convert.language.scope import (
     SCRIPT_USES_DISPATCHER_FILE_KEY,
     TranslationScope,
 )
-from workers.convert.language.variables import translate_format_string
+from workers.convert.language.variables import (
+    parse_variable,
+    resolved_variable_name,
+    translate_format_string,
+)
 from workers.convert.output.code import (
+    ADDITION_PRECEDENCE,
     BOOL_TYPE,
     COMPARISON_PRECEDENCE,
     INT_TYPE,
@@ -35,6 +42,7 @@ from workers.convert.output.code import (
     concatenate,
     str_literal,
 )
+from workers.convert.runtime.values import number_of
 from workers.convert.script.grammar import Call, format_expression
 from workers.convert.tables.mappings import SEVERITY_MINOR, SEVERITY_SECURITY
 
@@ -46,10 +54,10 @@ _HASH_KEY_BY_ALGORITHM: Final = {
     "3": "$rU@$rd",
     "5": "$au",
 }
-_ORDER_BY_ALGORITHM: Final = {
-    "8": SCRIPT_DISPATCHES_BY_PRIORITY_KEY,
-    "9": SCRIPT_DISPATCHES_BY_WEIGHT_KEY,
-    "11": SCRIPT_DISPATCHES_BY_WEIGHT_KEY,
+_NEXT_GATEWAY_IN_URI_CODE: Final = {
+    "ds_next_domain": "next_gateway(request, in_uri=True)",
+    "use_next_gw": "use_next_gateway(request)",
+    "next_gw": "use_next_gateway(request, keeps_params=False)",
 }
 _DS_SELECT_ALGORITHM_PATTERN: Final = re.compile(
     r"""ds_select_(?:dst|domain)\s*\([^,]+,\s*["']?([^"',)\s]+)"""
@@ -63,13 +71,28 @@ _MODULE_BY_FUNCTION_PREFIX: Final = {
 
 
 def _build_gateway_selection(
-    scope: TranslationScope, call: Call, arguments_code: str, *facts: str
+    scope: TranslationScope, call: Call, code: str, *facts: str
 ) -> PythonExpression:
+    """Return the expression `code`, which selects a gateway, and record that it does."""
     if scope.context not in (REQUEST_ROUTE_CONTEXT, FAILURE_ROUTE_CONTEXT):
         return reject_call(scope, call, "gateways are selected before the relay")
     report_ack_ignores_destination(scope)
     scope.add_facts(Fact.NEXT_HOP_SET, Fact.URI_OR_NEXT_HOP_CHANGED, Fact.GATEWAY_SELECTED, *facts)
-    return PythonExpression(f"select_gateways(request, {arguments_code})", BOOL_TYPE)
+    return PythonExpression(code, BOOL_TYPE)
+
+
+def _skip_argument(scope: TranslationScope, module: str) -> str:
+    """Return the `skip` argument of `select_gateways()`. Unless the old server's pings decide
+    which gateways are down, every gateway must remain usable.
+    """
+    if module == "dispatcher":
+        is_pinged = scope.is_modparam_enabled("dispatcher.ds_ping_interval") and (
+            scope.modparam("dispatcher.ds_probing_mode") in ("1", "3")
+            or "ds_mark_dst" in scope.script_text
+        )
+    else:
+        is_pinged = not scope.is_kamailio and scope.modparam(f"{module}.probing_interval") != "0"
+    return f'skip="{"unresponsive" if is_pinged else "none"}"'
 
 
 def _gateway_set_name(scope: TranslationScope, module: str, group: PythonExpression) -> str:
@@ -82,40 +105,80 @@ def _gateway_set_name(scope: TranslationScope, module: str, group: PythonExpress
 
 def _convert_dispatch(scope: TranslationScope, call: Call) -> PythonExpression:
     """Translate `ds_select_dst(1, 4)` and `ds_select_domain(1, 4)`."""
-    arguments_code = [_gateway_set_name(scope, "dispatcher", text_argument(scope, call))]
-    algorithm, flags = argument_text(scope, call, 1), argument_text(scope, call, 2)
-    module_flags = scope.modparam("dispatcher.flags")
-    has_failover = "f" in flags.lower() or (module_flags.isdigit() and int(module_flags) & 2)
+    group = text_argument(scope, call)
+    name, flags = _gateway_set_name(scope, "dispatcher", group), argument_text(scope, call, 2)
+    has_failover = "f" in flags.lower() or number_of(scope.modparam("dispatcher.flags")) & 2
     limit = re.sub(r"\D", "", flags) or argument_text(scope, call, 4) if has_failover else "1"
-    if limit:
-        arguments_code.append(f"limit={int(limit)}" if limit.isdigit() else "")
     is_in_uri = call.name.endswith("domain")
-    arguments_code.append("in_uri=True" if is_in_uri else "")
-    key = (
-        scope.modparam("dispatcher.hash_pvar")
-        if algorithm == "7"
-        else _HASH_KEY_BY_ALGORITHM.get(algorithm)
+    arguments = [
+        name,
+        f"limit={int(limit)}" if limit.isdigit() else "",
+        "in_uri=True" if is_in_uri else "",
+        _algorithm_argument(scope, argument_text(scope, call, 1), name),
+        _skip_argument(scope, "dispatcher"),
+    ]
+    for parameter, default in (("use_default", "0"), ("force_dst", "1")):
+        if scope.modparam(f"dispatcher.{parameter}") not in ("", default):
+            scope.add_report_note(f"{format_expression(call)}: {parameter} is not converted")
+    code = f"select_gateways(request, {', '.join(filter(None, arguments))})"
+    selection = _build_gateway_selection(
+        scope, call, code, *[Fact.GATEWAY_IN_REQUEST_URI] * is_in_uri
     )
-    if key and algorithm != "7" and module_flags.isdigit() and int(module_flags) & 1:
-        key = key.partition("@")[0]  # this flag hashes only the user
-    if key:
-        arguments_code.append(f"key={as_str(translate_format_string(scope, key)).text}")
-    if algorithm in _ORDER_BY_ALGORITHM:
-        scope.constants[_ORDER_BY_ALGORITHM[algorithm]] = ""
-    if algorithm == "9" and scope.is_kamailio:
+    count = 'len(request.values["gateways"]) + 1' if has_failover else "0"
+    outputs = _dispatcher_outputs(
+        scope, group, PythonExpression(count, INT_TYPE, ADDITION_PRECEDENCE)
+    )
+    return emit_lookup_with_outputs(scope, selection.text, outputs) if outputs else selection
+
+
+def _algorithm_argument(scope: TranslationScope, algorithm: str, set_name_code: str) -> str:
+    """Return the argument of `select_gateways()` for a dispatcher algorithm; "" if the order of the
+    set decides.
+    """
+    if algorithm == "4":
+        build_table(scope, "round_robin", 0, may_grow=False)
+        return f"turn=next_turn(request, {set_name_code})"
+    if algorithm == "8" or (algorithm == "9" and not scope.is_kamailio):
+        scope.constants[SCRIPT_DISPATCHES_BY_PRIORITY_KEY] = ""
+        if set(_DS_SELECT_ALGORITHM_PATTERN.findall(scope.script_text)) - {algorithm, "4"}:
+            text = (
+                "priorities now apply to all dispatcher sets, also to those with other algorithms"
+            )
+            scope.add_report_note(text)
+    elif algorithm in ("9", "11"):
+        scope.constants[SCRIPT_DISPATCHES_BY_WEIGHT_KEY] = ""
+    is_from_table = SCRIPT_USES_DISPATCHER_FILE_KEY not in scope.constants
+    if algorithm == "9" and scope.is_kamailio and is_from_table:
         text = "weights are relative here; in Kamailio, one gateway gets what is missing to 100"
         scope.add_report_note(text, SEVERITY_MINOR)
-    if algorithm == "8" and len(set(_DS_SELECT_ALGORITHM_PATTERN.findall(scope.script_text))) > 1:
-        text = "priorities now apply to all dispatcher sets, also to those with other algorithms"
-        scope.add_report_note(text)
-    for name, default in (("use_default", "0"), ("force_dst", "1")):
-        if scope.modparam(f"dispatcher.{name}") not in ("", default):
-            scope.add_report_note(f"{format_expression(call)}: {name} is not converted")
-    return _build_gateway_selection(
-        scope,
-        call,
-        ", ".join(filter(None, arguments_code)),
-        *[Fact.GATEWAY_IN_REQUEST_URI] * is_in_uri,
+    key = _HASH_KEY_BY_ALGORITHM.get(algorithm, "")
+    if algorithm == "7":
+        key = scope.modparam("dispatcher.hash_pvar")
+    elif number_of(scope.modparam("dispatcher.flags")) & 1:
+        key = key.partition("@")[0]  # this flag hashes only the user
+    if algorithm == "5":  # requests without credentials have no key
+        return f"key={translate_format_string(scope, key).text}"
+    return key and f"key={as_str(translate_format_string(scope, key)).text}"
+
+
+def _dispatcher_outputs(
+    scope: TranslationScope, group: PythonExpression, count: PythonExpression
+) -> dict[str, PythonExpression]:
+    """Return the values of the variables in which the script reads the selected set's ID and its
+    number of gateways.
+    """
+    context = scope.modparam("dispatcher.xavp_ctx") or "_dsctx_"
+    outputs = {
+        scope.modparam("dispatcher.grp_avp"): as_int(group),
+        scope.modparam("dispatcher.cnt_avp"): count,
+        f"$xavp({context}=>cnt)" if f"({context}=>" in scope.script_text else "": count,
+    }
+    return {target: value for target, value in outputs.items() if _is_read(scope, target)}
+
+
+def _is_read(scope: TranslationScope, variable: str) -> bool:
+    return variable.startswith("$") and scope.is_variable_read(
+        resolved_variable_name(scope, parse_variable(variable))
     )
 
 
@@ -123,46 +186,58 @@ def _convert_load_balance(scope: TranslationScope, call: Call) -> PythonExpressi
     """Translate `lb_start(1, "pstn")`; `load_balance()` continues a selection if there is one."""
     name = _gateway_set_name(scope, "load_balancer", text_argument(scope, call))
     continues = call.name != "lb_start" and scope.may_have_fact(Fact.GATEWAY_SELECTED)
-    code = _build_gateway_selection(
-        scope, call, f"{name}, resource={text_argument(scope, call, 1).text}"
+    options = (
+        f"resource={text_argument(scope, call, 1).text}, {_skip_argument(scope, 'load_balancer')}"
     )
+    code = _build_gateway_selection(scope, call, f"select_gateways(request, {name}, {options})")
     text = f'next_gateway(request) if "gateways" in request.values else {code.text}'
     return PythonExpression(text, BOOL_TYPE, TERNARY_PRECEDENCE) if continues else code
 
 
 def _convert_do_routing(scope: TranslationScope, call: Call) -> PythonExpression:
+    """Translate drouting's `do_routing(1)`."""
     group = ""
     if argument_text(scope, call):
         group = f"group={as_int(translate_argument(scope, call.arguments[0])).text}"
-    return _build_gateway_selection(
-        scope,
-        call,
-        f"request.routes({group})",
-        Fact.GATEWAY_IN_REQUEST_URI,
-        Fact.GATEWAY_FROM_DR_RULES,
-    )
+    elif not scope.modparam("drouting.default_group"):
+        text = "do_routing() failed for a caller who is not in dr_groups; here group 0 applies"
+        scope.add_report_note(text, SEVERITY_SECURITY)
+    code = f"do_routing(request, request.routes({group}), {_skip_argument(scope, 'drouting')})"
+    return _build_gateway_selection(scope, call, code, Fact.GATEWAY_IN_REQUEST_URI)
 
 
 def _convert_load_gws(scope: TranslationScope, call: Call) -> PythonExpression:
     """Translate lcr's `load_gws(1)`, which leaves it to `next_gw()` to choose the first gateway."""
     number = f"{text_argument(scope, call, 1).text}, " if argument_text(scope, call, 1) else ""
     group = as_int(translate_argument(scope, call.arguments[0])).text
-    routes = f"request.routes({number}group={group})"
-    scope.emit_line(f'request.values["gateways"] = request.select_gateways({routes})')
+    arguments = f"request.routes({number}group={group}), {_skip_argument(scope, 'lcr')}"
+    scope.emit_line(f'request.values["gateways"] = request.select_gateways({arguments})')
     scope.return_code = PythonExpression('(1 if request.values["gateways"] else 2)', INT_TYPE)
     return TRUE_LITERAL
 
 
 def _convert_next_gateway(scope: TranslationScope, call: Call) -> PythonExpression:
     """Translate `ds_next_dst()` and similar."""
-    is_in_uri, is_by_rules = call.name == "ds_next_domain", call.name.endswith("gw")
-    scope.add_facts(
-        Fact.NEXT_HOP_SET,
-        Fact.URI_OR_NEXT_HOP_CHANGED,
-        Fact.GATEWAY_SELECTED,
-        *[Fact.GATEWAY_IN_REQUEST_URI, Fact.GATEWAY_FROM_DR_RULES][: is_in_uri + 2 * is_by_rules],
-    )
-    return PythonExpression(f"next_gateway(request{', in_uri=True' * is_in_uri})", BOOL_TYPE)
+    scope.add_facts(Fact.NEXT_HOP_SET, Fact.URI_OR_NEXT_HOP_CHANGED, Fact.GATEWAY_SELECTED)
+    if call.name not in _NEXT_GATEWAY_IN_URI_CODE:
+        return PythonExpression("next_gateway(request)", BOOL_TYPE)
+    scope.add_facts(Fact.GATEWAY_IN_REQUEST_URI)
+    return PythonExpression(_NEXT_GATEWAY_IN_URI_CODE[call.name], BOOL_TYPE)
+
+
+def _convert_mark_gateway(scope: TranslationScope, call: Call) -> PythonExpression:
+    """Translate `ds_mark_dst()`, `lb_disable_dst()` and `dr_disable()`."""
+    state = argument_text(scope, call).lower()
+    if state == "p" and scope.is_kamailio:
+        return scope.skip_statement("it only starts pings, and sipherd pings every gateway")
+    # OpenSIPS 2 spells it with a second h
+    thresholds = (scope.modparam(f"dispatcher.ds_probing_thres{h}old") for h in ("h", "hh"))
+    threshold = max(map(number_of, thresholds)) or (1 if scope.is_kamailio else 3)
+    if state[:1] in ("t", "p") and threshold > 1:
+        text = f"instead of {threshold} marks, three timeouts or 503s in a row mark a gateway down"
+        scope.add_report_note(text, SEVERITY_MINOR)
+        return TRUE_LITERAL
+    return PythonExpression("mark_gateway_down(request)", BOOL_TYPE)
 
 
 def _convert_find_gateway(scope: TranslationScope, call: Call) -> PythonExpression:
@@ -186,16 +261,22 @@ def _convert_find_gateway(scope: TranslationScope, call: Call) -> PythonExpressi
     if group not in ("", "-1"):
         arguments.append(_gateway_set_name(scope, module, translate_format_string(scope, group)))
     elif module == "dispatcher" and SCRIPT_USES_DISPATCHER_FILE_KEY in scope.constants:
-        if re.search(r"\b(?:load_balancer|drouting|lcr)\.so", scope.script_text):
+        if re.search(
+            r"\b(?:load_balancer|drouting|lcr|uac_registrant)\.so|reg_db_url", scope.script_text
+        ):
             return reject_call(
                 scope, call, "name each set in request.find_gateway()", SEVERITY_SECURITY
             )
     else:
         arguments.append('"dr_gateways"' if module == "drouting" else f'"{module}"')
-    if scope.is_kamailio and module == "dispatcher" and port not in ("", "0"):
+    if scope.is_kamailio and port not in ("", "0"):
         return PythonExpression(f"is_gateway(request, {', '.join(arguments)})", BOOL_TYPE)
-    text = f"request.find_gateway({', '.join(arguments)}) is not None"
-    return PythonExpression(text, BOOL_TYPE, COMPARISON_PRECEDENCE)
+    code = f"request.find_gateway({', '.join(arguments)})"
+    if call.name == "ds_is_in_list" and scope.modparam("dispatcher.attrs_avp"):
+        gateway = emit_lookup_with_outputs(scope, code, {})
+        scope.emit_guarded(gateway, f'request.values["gateway"] = {gateway.text}')
+        return gateway
+    return PythonExpression(f"{code} is not None", BOOL_TYPE, COMPARISON_PRECEDENCE)
 
 
 HANDLERS: Final[dict[str, CallTranslator]] = {
@@ -204,5 +285,6 @@ HANDLERS: Final[dict[str, CallTranslator]] = {
     "do_routing": _convert_do_routing,
     "load_gws": _convert_load_gws,
     "next_gateway": _convert_next_gateway,
+    "mark_gateway": _convert_mark_gateway,
     "find_gateway": _convert_find_gateway,
 }

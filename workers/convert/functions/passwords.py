@@ -6,8 +6,8 @@ from __future__ import annotations
 
 import re
 
-from workers.convert.functions.external_lookups import emit_push_column
-from workers.convert.language.arguments import argument_text
+from workers.convert.functions.external_lookups import emit_push_column, sql_query_code
+from workers.convert.language.arguments import argument_text, text_argument
 from workers.convert.language.scope import TranslationScope
 from workers.convert.language.variables import (
     parse_variable,
@@ -15,10 +15,32 @@ from workers.convert.language.variables import (
     translate_format_string,
     translate_variable,
 )
-from workers.convert.output.code import ANY_TYPE, PythonExpression, as_str, constant_value
+from workers.convert.output.code import (
+    ANY_TYPE,
+    STR_TYPE,
+    TERNARY_PRECEDENCE,
+    PythonExpression,
+    as_str,
+)
 from workers.convert.script.grammar import Call, format_expression
 from workers.convert.script.tokens import parse_script_number
 from workers.convert.tables.mappings import SEVERITY_SECURITY
+
+
+def realm_argument(scope: TranslationScope, call: Call) -> PythonExpression:
+    """Translate a function's realm. An empty one is the domain in To for a REGISTER that gets 401,
+    and otherwise the domain in From.
+    """
+    if argument_text(scope, call):
+        return text_argument(scope, call)
+    to_domain, from_domain = (as_str(translate_variable(scope, name)) for name in ("$td", "$fd"))
+    methods = scope.flow_state.methods
+    if "proxy" in call.name or "REGISTER" not in methods:
+        return from_domain
+    either = f'{to_domain.text} if request.method == "REGISTER" else {from_domain.text}'
+    return (
+        to_domain if len(methods) == 1 else PythonExpression(either, STR_TYPE, TERNARY_PRECEDENCE)
+    )
 
 
 def password_argument(scope: TranslationScope, call: Call) -> str | None:
@@ -64,13 +86,14 @@ def _load_credentials_columns(scope: TranslationScope) -> dict[str, str]:
     """Return the database column of each AVP that auth_db's `load_credentials` sets and the script
     reads.
     """
-    found = {}
-    for item in scope.modparam("auth_db.load_credentials").split(";"):
+    column_by_avp = {}
+    default = "rpid" if "rpid" in scope.script_text and not scope.is_kamailio else ""
+    for item in (scope.modparam("auth_db.load_credentials") or default).split(";"):
         avp, _, column = (part.strip() for part in item.rpartition("="))
         avp = avp if avp.startswith("$") else f"$avp({avp or column})"
         if column and scope.is_variable_read(resolved_variable_name(scope, parse_variable(avp))):
-            found[avp] = column
-    return found
+            column_by_avp[avp] = column
+    return column_by_avp
 
 
 def _query_subscriber(scope: TranslationScope, call: Call) -> str | None:
@@ -94,15 +117,13 @@ def _query_subscriber(scope: TranslationScope, call: Call) -> str | None:
         return scope.report_unsupported(format_expression(call), reason, SEVERITY_SECURITY).text
     columns = ", ".join(f"{item} AS c{at}" for at, item in enumerate([secret, *loaded.values()]))
     statement = f"SELECT {columns} FROM {names[0]} WHERE {user} = :user"
-    values = 'user=credential(request, "user")'
+    values = {"user": 'credential(request, "user")'}
     if scope.is_modparam_enabled("auth_db.use_domain"):
-        realm = translate_format_string(scope, argument_text(scope, call))
-        if constant_value(realm) == "":
-            realm = translate_variable(
-                scope, "$td" if scope.flow_state.methods == {"REGISTER"} else "$fd"
-            )
-        statement, values = f"{statement} AND {domain} = :realm", f"{values}, realm={realm.text}"
-    scope.emit_line(f'answer = await request.sql_query("{statement}", {values})')
+        statement += f" AND {domain} = :realm"
+        values["realm"] = realm_argument(scope, call).text
+    scope.emit_line(f"lookup_result = {sql_query_code(f'{statement} LIMIT 1', values)}")
     for at, avp in enumerate(loaded, 1):
         emit_push_column(scope, avp, at)
-    return _build_password_code(PythonExpression("cell(answer, 0, 0)", ANY_TYPE), not is_plain)
+    return _build_password_code(
+        PythonExpression("cell(lookup_result, 0, 0)", ANY_TYPE), not is_plain
+    )

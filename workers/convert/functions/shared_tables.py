@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import re
-from typing import NamedTuple
+from typing import Final, NamedTuple
 
 from workers.convert.language.scope import TranslationScope
 from workers.convert.language.script_variables import initial_parameter_value
@@ -21,6 +21,9 @@ from workers.convert.output.code import (
     quote_python_string,
 )
 
+# about as many entries as fit into the old servers' default shared memory
+GROWING_TABLE_CAPACITY: Final = 200_000
+
 
 class _TableEntryExpressions(NamedTuple):
     """The generated Python expressions for a `$sht()` entry: its table, key and default value."""
@@ -37,17 +40,20 @@ def policy_table_name(name: str) -> str:
     return re.sub(r"[^\w-]+", "_", name.strip(), flags=re.ASCII)[:32]
 
 
-def build_table(scope: TranslationScope, name: str, seconds: int) -> str:
+def build_table(scope: TranslationScope, name: str, seconds: int, may_grow: bool = True) -> str:
     """Declare a shared table in the generated settings and return the Python code that accesses it.
-    Its entries expire after `seconds`, or never if that is 0.
+    Its entries expire after `seconds`, or never if that is 0. `may_grow` means that the script
+    writes keys that it computes.
     """
     name = policy_table_name(name)
+    if may_grow:
+        scope.constants[f"[tables.{name}] capacity"] = str(GROWING_TABLE_CAPACITY)
     scope.constants[f"[tables.{name}] seconds"] = str(seconds)
     return f"request.table({quote_python_string(name)})"
 
 
 def _translate_table_entry(
-    scope: TranslationScope, variable: ParsedVariable
+    scope: TranslationScope, variable: ParsedVariable, is_write: bool
 ) -> _TableEntryExpressions | None:
     """Translate the table and key of a `$sht(table=>key)` or `$shv(name)` variable into Python
     code. Return None if the script does not define the table.
@@ -57,7 +63,7 @@ def _translate_table_entry(
         initial = initial_parameter_value(scope, f"{module}.shvset", variable.argument).text
         key = quote_python_string(variable.argument)
         return _TableEntryExpressions(
-            build_table(scope, "shared_variables", 0), key, initial, 0, False
+            build_table(scope, "shared_variables", 0, may_grow=False), key, initial, 0, False
         )
     name, arrow, key = variable.argument.partition("=>")
     definitions = scope.modparam("htable.htable")
@@ -69,7 +75,7 @@ def _translate_table_entry(
     }
     seconds = options.get("autoexpire", 0)
     return _TableEntryExpressions(
-        build_table(scope, name, seconds),
+        build_table(scope, name, seconds, may_grow=is_write and "$" in key),
         translate_text(scope, key.lstrip()).text,
         str(options.get("initval", "")),
         seconds,
@@ -85,7 +91,7 @@ def _report_undefined_table(scope: TranslationScope, variable: ParsedVariable) -
 
 def read_table_entry(scope: TranslationScope, variable: ParsedVariable) -> PythonExpression:
     """Translate a read of `$sht()`, `$shv()`, `$shtinc()` or `$shtdec()`."""
-    entry = _translate_table_entry(scope, variable)
+    entry = _translate_table_entry(scope, variable, variable.variable_class not in ("sht", "shv"))
     if entry is None:
         return _report_undefined_table(scope, variable)
     if variable.variable_class in ("sht", "shv"):
@@ -105,12 +111,14 @@ def write_table_entry(
     scope: TranslationScope, variable: ParsedVariable, code: PythonExpression
 ) -> None:
     """Translate an assignment to `$sht()`, `$shv()` or `$shtex()`; null removes the entry."""
-    entry = _translate_table_entry(scope, variable)
+    entry = _translate_table_entry(scope, variable, is_write=True)
     if entry is None or is_unsupported(code):
         scope.emit_side_effects(code if entry else _report_undefined_table(scope, variable))
         return
     code = as_int(code) if code.kind == BOOL_TYPE else code
-    if variable.variable_class == "shtex":
+    if variable.variable_class == "shtex" and not entry.expiry_s:
+        scope.skip_statement("Kamailio ignores it for a table without autoexpire")
+    elif variable.variable_class == "shtex":
         value, seconds = f"{entry.table}.get({entry.key})", as_int(code).text
         scope.emit_line(f"set_entry({entry.table}, {entry.key}, {value}, {seconds})")
     elif code.kind == NONE_TYPE:

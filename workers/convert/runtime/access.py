@@ -1,9 +1,11 @@
-"""Run-time helpers for authentication, local addresses and gateways."""
+"""Run-time helpers for authentication, local addresses, lookups and gateways."""
 
 from __future__ import annotations
 
 import re
 from typing import TYPE_CHECKING, Any
+
+from workers.convert.runtime.values import uri_part
 
 if TYPE_CHECKING:
     import sipherd
@@ -19,11 +21,21 @@ def select_gateways(
     failover.
     """
     try:
-        request.values["gateways"] = request.select_gateways(name, **options)[: limit or None]
+        selected = request.select_gateways(name, **options)[: limit or None]
     except ValueError:  # there is no such set
         return False
-    request.values["resource"] = options.get("resource", "")
+    if not selected:
+        return False
+    values = request.values
+    if IS_KAMAILIO and limit != 1 and values.get("gateway"):  # an earlier selection follows
+        selected += [values["gateway"], *values.get("gateways", ())]
+    values["gateways"], values["resource"] = selected, options.get("resource", "")
     return next_gateway(request, in_uri)
+
+
+def next_turn(request: sipherd.Request, name: str) -> int:
+    """Return the round robin counter of a gateway set, which all workers share."""
+    return request.table("round_robin").increment(name) - 1
 
 
 def is_gateway(request: sipherd.Request, host: str, port: int, gateways: str = "") -> bool:
@@ -34,15 +46,44 @@ def is_gateway(request: sipherd.Request, host: str, port: int, gateways: str = "
 
 def next_gateway(request: sipherd.Request, in_uri: bool = False) -> bool:
     """Implement `ds_next_dst()`: fail over to the next gateway; return False if none is left."""
-    if not request.values.get("gateways"):
+    remaining = request.values.get("gateways")
+    gateway = request.values["gateway"] = remaining.pop(0) if remaining else None
+    if gateway is None:
         return False
-    gateway = request.values["gateways"].pop(0)
-    request.values["destination"] = request.values["gateway"] = gateway
+    request.values["destination"] = gateway
     if in_uri and IS_KAMAILIO:  # it also replaces the parameters
         request.uri = gateway.uri.replace(user=request.uri.user)
     elif in_uri:
         request.change_uri(host=gateway.uri.host, port=gateway.uri.port)
     return True
+
+
+def do_routing(request: sipherd.Request, routes: sipherd.Routes, **options: Any) -> bool:
+    """Implement `do_routing()`: route to a rule's first gateway and keep the rest for failover."""
+    request.values["gateways"] = request.select_gateways(routes, **options)
+    request.values["dialled_uri"] = request.uri
+    return use_next_gateway(request)
+
+
+def use_next_gateway(request: sipherd.Request, keeps_params: bool = True) -> bool:
+    """Implement `use_next_gw()` and `next_gw()`: address the Request-URI to the next gateway, and
+    apply its strip and prefix to the number that the first gateway was selected for.
+    """
+    dialled = request.values.setdefault("dialled_uri", request.uri)
+    if not next_gateway(request):
+        return False
+    gateway = request.values["gateway"]
+    uri = gateway.uri.replace(user=gateway.prefix + dialled.user[gateway.strip :])
+    params = keeps_params and uri_part(str(dialled), "params")
+    request.uri = f"{uri};{params}" if params else uri
+    return True
+
+
+def mark_gateway_down(request: sipherd.Request) -> bool:
+    """Implement `ds_mark_dst()` for the selected gateway; return False if there is none."""
+    if gateway := request.values.get("gateway"):
+        request.mark_down(gateway)
+    return gateway is not None
 
 
 def is_myself(request: sipherd.Request, text: str) -> bool:
@@ -59,5 +100,38 @@ def auth_error(request: sipherd.Request) -> int:
     user gets the code for a wrong password.
     """
     no_credentials, other_error = (-5, -1) if IS_KAMAILIO else (-4, -5)
-    codes = {"": no_credentials, "password": -2, "other user": -8}
-    return codes.get(request.refused_by, other_error)
+    if request.values.get("user"):  # the password was right, but check_identity() has failed
+        return -8
+    return {"": no_credentials, "password": -2}.get(request.refused_by, other_error)
+
+
+def check_identity(
+    request: sipherd.Request, user: sipherd.User | None, flags: int, use_domain: bool = False
+) -> sipherd.User | None:
+    """Implement the flags of `auth_check()`. Return the user if the request names no other user as
+    its sender; otherwise challenge it, and return None.
+    """
+    if user is None or request.transferred_by:
+        return user
+    uris = [request.received.from_uri]
+    if request.method in ("REGISTER", "PUBLISH"):
+        uris += [request.received.to_uri, *[request.uri] * (request.method == "PUBLISH")]
+    elif flags & 2 and request.method in ("INVITE", "BYE", "PRACK", "UPDATE", "MESSAGE"):
+        return user
+    if all(uri.user == user.name and (uri.host == uris[0].host or not use_domain) for uri in uris):
+        return user
+    request.challenge(user.realm)
+    return None
+
+
+def checked(request: sipherd.Server, result: Any) -> Any:
+    """Return the result of an SQL statement or HTTP request, unless it failed at a limit that only
+    sipherd has. The request then gets 500, because "not found" could let it pass a blocklist.
+    A BYE continues, so that its call ends.
+    """
+    limits = ["the answer is too large", "too many"]
+    if not isinstance(result, sipherd.HttpResult):  # HTTP has the original's timeout
+        limits.append("no answer in time")
+    if result.failure.startswith(tuple(limits)) and getattr(request, "method", "") != "BYE":
+        raise RuntimeError(f"a lookup has failed: {result.failure}")
+    return result

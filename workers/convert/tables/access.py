@@ -9,11 +9,11 @@ FUNCTION_ROWS: Final = r"""
 authorize() removes the credentials that it has verified | consume_credentials
     consume_credentials
 await request.authorize() | authorize safety
-    auth_check (*, *, 0|1) $rc
+    auth_check (*, *, [0-3]) $rc
     www_authorize proxy_authorize www_authenticate proxy_authenticate (*, *) $rc
 await request.authorize(password=) | authorize safety
-    pv_auth_check (*, *, 0|1, 0|1) $rc
-    pv_www_authenticate pv_proxy_authenticate (*, *, 0|1) $rc
+    pv_auth_check (*, *, \d+, [0-3]) $rc
+    pv_www_authenticate pv_proxy_authenticate (*, *, \d+) $rc
     pv_www_authorize pv_proxy_authorize (*) $rc
 request.challenge() | challenge
     www_challenge proxy_challenge auth_challenge (*, 0|1|auth)
@@ -21,7 +21,7 @@ use request.challenge(), which builds the header | missing calls
     auth_get_www_authenticate
 request.headers | has_credentials
     has_credentials (*)
-request.authorize(check_user=True) | check_identity safety
+a comparison with the authenticated user | check_identity safety
     db_check_to db_check_from check_to check_from
 request.is_local(uri) | is_local safety
     is_myself is_domain_local lookup_domain (*)
@@ -55,7 +55,7 @@ call request.select_gateways() for each set in turn | missing calls
     ds_select_routes ds_select
 request.routes() selects gateways by dr_rules only | missing calls
     route_to_carrier route_to_gw
-sipherd marks a gateway as down when it stops responding | done
+request.mark_down(gateway) | mark_gateway
     ds_mark_dst (i?p|[ti]p?)
     lb_disable_dst lb_disable dr_disable
 request.find_gateway(host, port) | find_gateway safety

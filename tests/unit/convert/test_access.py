@@ -1,0 +1,105 @@
+"""Converted lookups, limits and gateway selection, where the old servers cannot be compared."""
+
+from __future__ import annotations
+
+import tomllib
+
+import pytest
+
+from proxy.features.lookups import http_lookup
+from proxy.features.lookups.sql_query import FAILURE_TEXTS, SqlResult
+from proxy.storage.queries import QueryStatus
+from tests.support.convert.conversion import ROUTE, convert_text
+from tests.support.convert.converted_policy import call, converted_kit
+from workers.convert.runtime import access
+from workers.runtime.storage_client import StorageResult
+
+DATABASE = """#!KAMAILIO
+modparam("sqlops", "sqlcon", "db=>sqlite:///k.db")
+"""
+BLOCKLIST = """sql_query("db", "SELECT id FROM blocked WHERE caller = '$fU'", "found");
+    if ($dbr(found=>rows) > 0) sl_send_reply(403, "Blocked"); else sl_send_reply(404, "Passed");"""
+GROUP = 'if (is_user_in("from", "barred")) exit; sl_send_reply(404, "Passed");'
+
+
+def converted_settings(directory, text):
+    return tomllib.loads(convert_text(directory, text, "kamailio.cfg").files["sipherd.toml"])
+
+
+@pytest.mark.parametrize("lines", [BLOCKLIST, GROUP])
+def test_query_fails_closed_only_at_limits_that_the_old_server_lacks(tmp_path, lines):
+    kit = converted_kit(tmp_path, DATABASE + ROUTE.format(lines))
+    for status, expected in {
+        QueryStatus.TOO_LATE: [500, 404],
+        QueryStatus.TOO_LARGE: [500, 404],
+        QueryStatus.TOO_MANY: [500, 404],
+        QueryStatus.FAILED: [404, 404],
+        QueryStatus.UNAVAILABLE: [404, 404],
+    }.items():
+        kit.database.answer = lambda *_, status=status: StorageResult(status, [])
+        responses = [kit.request(method, "sip:1@127.0.0.1")[-1] for method in ("MESSAGE", "BYE")]
+        assert [response.message.status for response in responses] == expected
+
+
+def test_http_request_fails_closed_only_at_limits_that_the_old_server_lacks(monkeypatch):
+    monkeypatch.setattr(access, "sipherd", http_lookup, raising=False)
+    for failure in (http_lookup.LOOKUP_TIMED_OUT, http_lookup.LOOKUP_UNREACHABLE):
+        assert access.checked(None, http_lookup.failed_http_result(failure)).status == 0
+    for result in (
+        http_lookup.failed_http_result(http_lookup.LOOKUP_RESPONSE_TOO_LARGE),
+        http_lookup.failed_http_result(http_lookup.TOO_MANY_LOOKUPS),
+        SqlResult(failure=FAILURE_TEXTS[QueryStatus.TOO_LATE]),
+    ):
+        with pytest.raises(RuntimeError, match=result.failure):
+            access.checked(None, result)
+
+
+def test_limits_are_as_wide_as_the_original(tmp_path):
+    tables = (
+        'modparam("htable", "htable", "bans=>size=8")\nmodparam("htable", "htable", "a=>size=8")\n'
+    )
+    lines = """$sht(bans=>$si) = 1; $sht(a=>fixed) = $sht(a=>$si);
+        if (!pl_check("$si", "TAILDROP", "5")) exit;
+        if (!auth_check("$fd", "subscriber", "1")) { auth_challenge("$fd", "0"); exit; }"""
+    settings = converted_settings(tmp_path, DATABASE + tables + ROUTE.format(lines))
+    assert [settings["tables"][name].get("capacity") for name in ("bans", "a")] == [200_000, None]
+    assert settings["ratelimit"] == {"limit_per_interval": True, "capacity": 65_536}
+    assert (settings["auth"]["allow_rfc2069"], settings["auth"]["check_uri"]) == (True, False)
+
+
+def test_drouting_fails_over_with_the_number_that_it_has_routed(tmp_path):
+    text = """route { strip(2); do_routing(0); append_hf("X-Number: $rU\\r\\n");
+            t_on_failure("F"); t_relay(); }
+        failure_route[F] { if (use_next_gw()) t_relay(); }"""
+    members = {
+        "a": {"uri": "sip:192.0.2.7", "prefix": "99"},
+        "b": {"uri": "sip:192.0.2.8", "strip": 2, "prefix": "0"},
+    }
+    keeps_uri = converted_settings(tmp_path, text)["gateways"]["dr_gateways"]["keep_uri"]
+    gateways = {"carriers": {"members": members, "keep_uri": keeps_uri}}
+    kit = converted_kit(tmp_path, text, gateways=gateways, routes={"49": ["a", "b"]})
+    first = kit.request("INVITE", "sip:004930@127.0.0.1;user=phone")[-1]
+    assert first.line == "INVITE sip:994930@192.0.2.7;user=phone"
+    assert b"X-Number: 994930\r\n" in first.data
+    assert kit.answer(first, 503)[-1].line == "INVITE sip:030@192.0.2.8;user=phone"
+
+
+@pytest.mark.parametrize(("probing_mode", "expected"), [(0, "192.0.2.7"), (1, "404 None")])
+def test_gateway_that_is_down_is_skipped_if_the_original_pings_it(tmp_path, probing_mode, expected):
+    text = f"""#!KAMAILIO
+        modparam("dispatcher", "ds_ping_interval", 10)
+        modparam("dispatcher", "ds_probing_mode", {probing_mode})
+        route {{ if (ds_select_dst(1, 4)) t_relay(); else sl_send_reply(404, "None"); }}"""
+    gateways = {"dispatcher:1": {"members": {"a": {"uri": "sip:192.0.2.7"}}}}
+    kit = converted_kit(tmp_path, text, gateways=gateways)
+    kit.gateway("a", up=False)
+    for wait_s in (0, 31):  # then a trial call would be due
+        kit.advance(wait_s)
+        assert expected in call(kit, "sip:1@127.0.0.1")
+
+
+def test_gateway_that_sent_the_request_sets_the_attributes(tmp_path):
+    text = """modparam("dispatcher", "attrs_avp", "$avp(attrs)")
+        route { if (ds_is_in_list("192.0.2.7", 5060)) send_reply(404, "From $avp(attrs)"); }"""
+    gateways = {"dispatcher:1": {"members": {"a": {"uri": "sip:192.0.2.7", "attrs": "east"}}}}
+    assert "404 From east" in call(converted_kit(tmp_path, text, gateways=gateways), "sip:1@a.b")
