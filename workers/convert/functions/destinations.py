@@ -44,15 +44,15 @@ from workers.convert.output.code import (
     PythonExpression,
     as_int,
     as_str,
+    constant_number,
     constant_value,
     negate_expression,
     quote_python_string,
 )
-from workers.convert.output.layout import IfNode
 from workers.convert.runtime.values import number_of
 from workers.convert.script.grammar import Call, format_expression
 from workers.convert.tables.functions import FUNCTION_MAP
-from workers.convert.tables.mappings import SEVERITY_MINOR
+from workers.convert.tables.mappings import SEVERITY_MINOR, SEVERITY_ROUTING
 
 GATEWAY_SELECTION_FACTS: Final = (
     Fact.GATEWAY_SELECTED,
@@ -65,9 +65,9 @@ _DESTINATION_IS_GATEWAY_EXPRESSION: Final = PythonExpression(
 NOTE_ACK_IGNORES_DESTINATION: Final = (
     "an ACK does not get this destination: it follows its dialog's Route"
 )
-SET_DESTINATION_TEMPLATE: Final = 'request.values["destination"] = {}'
-_CLEAR_DESTINATION_STATEMENT: Final = SET_DESTINATION_TEMPLATE.format("None")
-_RURI_USER_EXPRESSION: Final = "request.uri.user"
+TARGET_UNCHANGED_FACT: Final = "no assignment has named a new target since the last relay"
+_CLEAR_DESTINATION_STATEMENT: Final = 'request.values["destination"] = None'
+_RURI_USER_EXPRESSION: Final = "uri_user(request.uri)"
 
 
 # -- the Request-URI ------------------------------------------------------------------------------
@@ -79,13 +79,13 @@ def _read_uri(scope: TranslationScope, variable: ParsedVariable) -> PythonExpres
         return NONE_LITERAL
     _report_uri_rewrite_at_relay(scope)
     is_kamailio = scope.is_kamailio
-    port = PythonExpression("request.uri.port or 5060", INT_TYPE, OR_PRECEDENCE)
+    port = PythonExpression("port_of(request.uri)", INT_TYPE)
     transport = f'request.uri.params.get("transport", "{"UDP" if is_kamailio else "udp"}")'
     return {
         "rU": PythonExpression(
             f"{_RURI_USER_EXPRESSION} or None", OPTIONAL_STR_TYPE, OR_PRECEDENCE
         ),
-        "rd": PythonExpression("request.uri.host", STR_TYPE),
+        "rd": PythonExpression("uri_host(request.uri)", STR_TYPE),
         "rp": as_str(port) if is_kamailio else port,
         "rP": PythonExpression(transport, STR_TYPE),
     }.get(variable.variable_class, PythonExpression("str(request.uri)", STR_TYPE))
@@ -99,12 +99,14 @@ def _report_uri_rewrite_at_relay(scope: TranslationScope) -> None:
         scope.add_report_note(text)
 
 
-def report_ack_ignores_destination(scope: TranslationScope) -> None:
+def report_ack_ignores_destination(
+    scope: TranslationScope, severity: str = SEVERITY_ROUTING
+) -> None:
     """Report a destination change that the original server would also apply to the ACK for a 2xx,
     whereas sipherd does not.
     """
     if scope.context == REQUEST_ROUTE_CONTEXT and scope.may_have_fact(Fact.ACK_TAKES_SAME_PATH):
-        scope.add_report_note(NOTE_ACK_IGNORES_DESTINATION)
+        scope.add_report_note(NOTE_ACK_IGNORES_DESTINATION, severity)
 
 
 def _emit_uri_change(scope: TranslationScope, text: str, changes_host: bool) -> PythonExpression:
@@ -114,7 +116,7 @@ def _emit_uri_change(scope: TranslationScope, text: str, changes_host: bool) -> 
     if scope.context == REPLY_ROUTE_CONTEXT:
         return scope.skip_statement("a response has no Request-URI")
     scope.emit_line(text)
-    scope.add_facts(Fact.URI_OR_NEXT_HOP_CHANGED)
+    scope.add_facts(Fact.URI_OR_NEXT_HOP_CHANGED, removed=[TARGET_UNCHANGED_FACT])
     if not changes_host:
         _report_uri_rewrite_at_relay(scope)
         return TRUE_LITERAL
@@ -127,7 +129,9 @@ def _emit_uri_change(scope: TranslationScope, text: str, changes_host: bool) -> 
 
 def _assign_uri(scope: TranslationScope, variable: ParsedVariable, code: PythonExpression) -> None:
     if variable.variable_class == "rU":
-        _emit_uri_change(scope, f"request.change_uri(user={as_str(code).text})", False)
+        if scope.is_kamailio and constant_number(code) is not None:
+            scope.add_report_note("Kamailio rejects a number for $rU; here it is assigned")
+        _emit_uri_change(scope, f"change_user(request, {as_str(code).text})", False)
     elif variable.variable_class == "rd":
         _emit_host_change(scope, as_str(code), "request.uri.port")
     elif variable.variable_class == "rp":
@@ -168,7 +172,7 @@ def _convert_change_user(scope: TranslationScope, call: Call) -> PythonExpressio
         )
     else:
         user = as_str(value).text
-    return _emit_uri_change(scope, f"request.change_uri(user={user})", False)
+    return _emit_uri_change(scope, f"change_user(request, {user})", False)
 
 
 def _convert_change_host(scope: TranslationScope, call: Call) -> PythonExpression:
@@ -201,34 +205,41 @@ def _convert_substitute_uri(scope: TranslationScope, call: Call) -> PythonExpres
     if call is not scope.call_with_ignored_result:
         return reject_call(scope, call, "use re.subn() on request.uri to see whether it matches")
     text = f"{new.as_parenthesized_operand(OR_PRECEDENCE)} or {old.text}"
-    change = f"request.change_uri(user={text})" if is_user else f"request.uri = {text}"
+    change = f"change_user(request, {text})" if is_user else f"request.uri = {text}"
     return _emit_uri_change(scope, change, not is_user)
 
 
 def _convert_alias_lookup(scope: TranslationScope, call: Call) -> PythonExpression:
-    if (table := argument_text(scope, call)) not in ("", "dbaliases"):
-        text = (
-            f"alias_lookup() reads the table dbaliases, not {table}: create a view with that name"
-        )
-        scope.add_report_note(text)
+    """Translate `alias_db_lookup("dbaliases")`; by default, Kamailio ignores the domain."""
+    report_ack_ignores_destination(scope, SEVERITY_MINOR)
+    uses_domain = not scope.is_kamailio or scope.is_modparam_enabled("alias_db.use_domain")
+    keys = [("alias_username", "$rU"), ("alias_domain", "$rd")]
+    if not uses_domain or argument_text(scope, call, 1).lower() == "d":
+        return _build_uri_query(scope, call, "username, domain", keys[:1])
+    if argument_text(scope, call) != "dbaliases":
+        return _build_uri_query(scope, call, "username, domain", keys)
     scope.add_facts(Fact.URI_OR_NEXT_HOP_CHANGED)
     return PythonExpression("await request.alias_lookup()", BOOL_TYPE)
 
 
 def _convert_speed_dial(scope: TranslationScope, call: Call) -> PythonExpression:
     """Translate `sd_lookup("speed_dial")`, which looks up the caller's short numbers."""
+    report_ack_ignores_destination(scope)
     keys = [("username", "$fU"), ("sd_username", "$rU"), ("domain", "$fd"), ("sd_domain", "$rd")]
-    del keys[2 + number_of(scope.modparam("speeddial.use_domain")) :]
+    key_count = 2 + number_of(scope.modparam("speeddial.use_domain"))
+    return _build_uri_query(scope, call, "new_uri", keys[:key_count])
+
+
+def _build_uri_query(
+    scope: TranslationScope, call: Call, columns: str, keys: list[tuple[str, str]]
+) -> PythonExpression:
+    """Return code that sets the Request-URI from the table that is the call's first argument."""
     tests = " AND ".join(f"{name} = :{name}" for name, _ in keys)
-    values = ", ".join(f"{name}={translate_variable(scope, each).text}" for name, each in keys)
-    statement = quote_python_string(
-        f"SELECT new_uri FROM {argument_text(scope, call)} WHERE {tests}"
-    )
-    scope.emit_line(f"found = cell(await request.sql_query({statement}, {values}), 0, 0)")
-    uri = 'found if re.match("sips?:", found, re.I) else "sip:" + found'
-    _emit_uri_change(scope, f"request.uri = {uri}", True)
-    scope.emitted_nodes.append(IfNode(PythonExpression("found"), [scope.emitted_nodes.pop()], []))
-    return PythonExpression("found", BOOL_TYPE)
+    values = ", ".join(f"{name}={translate_variable(scope, value).text}" for name, value in keys)
+    statement = f"SELECT {columns} FROM {argument_text(scope, call)} WHERE {tests}"
+    scope.add_facts(Fact.URI_OR_NEXT_HOP_CHANGED)
+    query = f"await request.sql_query({quote_python_string(statement)}, {values})"
+    return PythonExpression(f"set_uri_from_row(request, {query})", BOOL_TYPE)
 
 
 def _convert_dialplan(scope: TranslationScope, call: Call) -> PythonExpression:
@@ -252,18 +263,25 @@ def _convert_lookup(scope: TranslationScope, call: Call) -> PythonExpression:
     """Translate Kamailio's `lookup(table, uri)` and OpenSIPS' `lookup(table, flags, uri)`."""
     if _uses_unsaved_location_table(scope, call):
         return FALSE_LITERAL
-    at = 1 if scope.is_kamailio else 2
-    uri_argument = (
-        f", {text_argument(scope, call, at).text}" if argument_text(scope, call, at) else ""
-    )
+    _define_user_case(scope)
+    flags, index = ("", 1) if scope.is_kamailio else (argument_text(scope, call, 1), 2)
+    uri = f", {text_argument(scope, call, index).text}" if argument_text(scope, call, index) else ""
+    is_filtered = scope.is_modparam_enabled("registrar.method_filtering") or "m" in flags
+    is_single = scope.modparam("registrar.append_branches") == "0" or "b" in flags
+    is_loose_routed = scope.may_have_fact(Fact.NEXT_HOP_FROM_LOOSE_ROUTE)
+    report_ack_ignores_destination(scope, SEVERITY_ROUTING if is_loose_routed else SEVERITY_MINOR)
     _emit_clear_loose_route_next_hop(scope)
-    scope.return_code = (
-        PythonExpression("-1", INT_TYPE) if uri_argument else LOOKUP_FAILURE_RETURN_CODE
-    )
-    if scope.modparam("registrar.append_branches") == "0":
-        uri_argument += ", limit=1"
+    is_exact = is_filtered and not uri
+    scope.return_code = LOOKUP_FAILURE_RETURN_CODE if is_exact else PythonExpression("-1", INT_TYPE)
     scope.add_facts(Fact.NEXT_HOP_SET, Fact.URI_OR_NEXT_HOP_CHANGED, Fact.MULTIPLE_BRANCHES)
-    return PythonExpression(f"lookup(request{uri_argument})", BOOL_TYPE)
+    options = ", limit=1" * is_single + ", any_method=True" * (not is_filtered)
+    return PythonExpression(f"lookup(request{uri}{options})", BOOL_TYPE)
+
+
+def _define_user_case(scope: TranslationScope) -> None:
+    """Define the constant by which `find_contacts()` knows whether user names ignore case."""
+    is_sensitive = scope.modparam("registrar.case_sensitive") or str(int(not scope.is_kamailio))
+    scope.constants["IGNORES_USER_CASE"] = str(is_sensitive == "0")
 
 
 def _uses_unsaved_location_table(scope: TranslationScope, call: Call) -> bool:
@@ -286,13 +304,14 @@ def _convert_registered(scope: TranslationScope, call: Call) -> PythonExpression
         return FALSE_LITERAL
     if call.name == "reg_fetch_contacts" and "ulc(" in scope.script_text:
         return reject_call(scope, call, "read the contacts from request.lookup(uri)")
+    _define_user_case(scope)
     if argument_text(scope, call, 1):
         uri = text_argument(scope, call, 1).text
     elif scope.is_kamailio:
-        text = "bool(find_contacts(request, request.uri)) or request.is_method_unsupported"
-        return PythonExpression(text, BOOL_TYPE, OR_PRECEDENCE)
+        uri = "request.to_uri" if scope.context == REPLY_ROUTE_CONTEXT else "request.uri"
     else:
-        uri = 'request.to_uri if request.method == "REGISTER" else request.from_uri'
+        uri = f'{translate_variable(scope, "$tu").text} if request.method == "REGISTER" else '
+        uri += translate_variable(scope, "$fu").text
     return PythonExpression(f"bool(find_contacts(request, {uri}))", BOOL_TYPE)
 
 
@@ -311,36 +330,32 @@ def _convert_append_branch(scope: TranslationScope, call: Call) -> PythonExpress
 # -- the next hop ---------------------------------------------------------------------------------
 
 
-def emit_next_hop(
-    scope: TranslationScope, code: PythonExpression, template: str = SET_DESTINATION_TEMPLATE
-) -> None:
+def emit_next_hop(scope: TranslationScope, code: PythonExpression) -> None:
     """Emit the code for the assignment `$du = code`. The value replaces any selected contact or
     gateway, and null clears the next hop.
     """
-    is_null = code.kind == NONE_TYPE or constant_value(code) == ""
-    if is_null:
+    if code.kind == NONE_TYPE or constant_value(code) == "":
         _emit_clear_loose_route_next_hop(scope)
-    if is_null and not scope.may_have_fact(Fact.NEXT_HOP_SET):
-        scope.skip_statement("no next hop is set here")
-    elif is_null and scope.may_have_fact(Fact.GATEWAY_IN_REQUEST_URI):
-        scope.emit_guarded(
-            negate_expression(_DESTINATION_IS_GATEWAY_EXPRESSION), _CLEAR_DESTINATION_STATEMENT
-        )  # that gateway is not in $du
+        if not scope.may_have_fact(Fact.NEXT_HOP_SET):
+            scope.skip_statement("no next hop is set here")
+        elif scope.may_have_fact(Fact.GATEWAY_IN_REQUEST_URI):  # that gateway is not in $du
+            is_in_du = negate_expression(_DESTINATION_IS_GATEWAY_EXPRESSION)
+            scope.emit_guarded(is_in_du, _CLEAR_DESTINATION_STATEMENT)
+        else:
+            scope.emit_line(_CLEAR_DESTINATION_STATEMENT)
+            report_ack_ignores_destination(scope)
+            scope.add_facts(removed=GATEWAY_SELECTION_FACTS)
+        return
+    value = code.text if code.kind == OPTIONAL_STR_TYPE else as_str(code).text
+    if scope.may_have_fact(Fact.MULTIPLE_BRANCHES):  # it may follow lookup()
+        scope.emit_line(f"set_destination(request, {value})")
     else:
-        value = (
-            "None"
-            if is_null
-            else code.text
-            if code.kind == OPTIONAL_STR_TYPE
-            else as_str(code).text
-        )
-        scope.emit_line(template.format(value))
-        report_ack_ignores_destination(scope)
-        if scope.may_have_fact(Fact.GATEWAY_FROM_DR_RULES):
-            scope.add_report_note("the next hop replaces the gateway and its Request-URI")
-        scope.add_facts(
-            Fact.NEXT_HOP_SET, Fact.URI_OR_NEXT_HOP_CHANGED, removed=GATEWAY_SELECTION_FACTS
-        )
+        scope.emit_line(f'request.values["destination"] = {value}')
+    report_ack_ignores_destination(scope)
+    if scope.may_have_fact(Fact.GATEWAY_FROM_DR_RULES):
+        scope.add_report_note("the next hop replaces the gateway and its Request-URI")
+    removed = [*GATEWAY_SELECTION_FACTS, TARGET_UNCHANGED_FACT]
+    scope.add_facts(Fact.NEXT_HOP_SET, Fact.URI_OR_NEXT_HOP_CHANGED, removed=removed)
 
 
 def _emit_clear_loose_route_next_hop(scope: TranslationScope) -> None:
@@ -361,16 +376,14 @@ def _read_next_hop(scope: TranslationScope, variable: ParsedVariable) -> PythonE
         scope.add_report_note(f"${variable.variable_class} is the gateway's here, but was null")
     if variable.variable_class == "du":
         return PythonExpression("destination_uri(request)", OPTIONAL_STR_TYPE)
-    part = {"dd": "host", "dp": "port", "dP": "transport"}[variable.variable_class]
-    code = translate_variable(scope, f"$(du{{uri.{part}}})")
-    default = {"dp": "5060", "dP": "UDP" if scope.is_kamailio else "udp"}.get(
-        variable.variable_class
-    )
-    text = (
-        f"destination_uri(request) and ({as_str(code).as_parenthesized_operand(OR_PRECEDENCE)} "
-        f'or "{default}")'
-    )
-    return PythonExpression(f"({text})", OPTIONAL_STR_TYPE) if default else code
+    if variable.variable_class == "dd":
+        return translate_variable(scope, "$(du{uri.host})")
+    value = "str(port_of(destination_uri(request)))"
+    if variable.variable_class == "dP":
+        transport = as_str(translate_variable(scope, "$(du{uri.transport})"))
+        default = "UDP" if scope.is_kamailio else "udp"
+        value = f'({transport.as_parenthesized_operand(OR_PRECEDENCE)} or "{default}")'
+    return PythonExpression(f"(destination_uri(request) and {value})", OPTIONAL_STR_TYPE)
 
 
 def _convert_set_next_hop(scope: TranslationScope, call: Call) -> PythonExpression:

@@ -9,9 +9,9 @@ from typing import Final
 from workers.convert.functions.access import report_ignored_auth_failure
 from workers.convert.functions.destinations import (
     GATEWAY_SELECTION_FACTS,
-    SET_DESTINATION_TEMPLATE,
-    emit_next_hop,
+    TARGET_UNCHANGED_FACT,
     emit_relay_option,
+    report_ack_ignores_destination,
 )
 from workers.convert.functions.dialogs import emit_cdr_fields
 from workers.convert.functions.media import emit_late_offer_anchoring
@@ -43,7 +43,6 @@ from workers.convert.language.variables import (
     translate_variable,
 )
 from workers.convert.output.code import (
-    AND_PRECEDENCE,
     BOOL_TYPE,
     COMPARISON_PRECEDENCE,
     FALSE_LITERAL,
@@ -60,12 +59,13 @@ from workers.convert.output.code import (
     logical_and,
     negate_expression,
 )
+from workers.convert.output.layout import IfNode
 from workers.convert.script.grammar import Call, IfStatement, format_expression
 from workers.convert.tables.mappings import SEVERITY_MINOR, SEVERITY_ROUTING
 
 _DIALOG_CREATING_METHODS: Final = {"INVITE", "SUBSCRIBE"}
 _FAILURE_RESULT_EXPR: Final = 'request.values["failure"]'
-_FAILURE_STATUS_EXPR: Final = "failure(request).status"
+_FAILURE_STATUS_EXPR: Final = "failure_status(request)"
 # The key in `request.values` that holds the armed route of each type.
 _REQUEST_VALUES_KEY_BY_ROUTE_TYPE: Final = {
     "failure_route": "on_failure",
@@ -97,9 +97,10 @@ def convert_relay(scope: TranslationScope, call: Call) -> PythonExpression:
         return reject_call(scope, call, f"a {scope.context} route cannot relay")
     if call.name == "forward" and scope.may_have_fact(Fact.MULTIPLE_BRANCHES):
         scope.emit_line('request.values.pop("branches", None)', "forward() does not fork")
-    if not _emit_address_argument(scope, call):
+    next_hop = _translate_address_argument(scope, call)
+    if next_hop is None:
         return reject_call(scope, call, "pass the address as relay(next_hop=)")
-    is_allowed = _build_relays_again_condition(scope)
+    is_allowed = _build_second_relay_test(scope)
     if is_allowed == FALSE_LITERAL:
         scope.skip_statement("Kamailio does not relay again to an unchanged destination")
         return FALSE_LITERAL
@@ -113,29 +114,22 @@ def convert_relay(scope: TranslationScope, call: Call) -> PythonExpression:
     }
     _report_t_relay_differences(scope, armed["failure_route"])
     _report_missing_route_headers(scope)
-    has_routes = armed["failure_route"] or armed["branch_route"]
     if any(armed.values()) and call.name == "forward":
         scope.add_report_note("forward() was stateless, but here the armed routes run")
-    if has_routes or scope.may_have_fact(Fact.GATEWAY_SELECTED):
-        text = "await relay_with_routes(request)" if has_routes else "await relay(request)"
+    code = _build_relay_call(scope, armed["failure_route"] or armed["branch_route"], next_hop)
+    if scope.context == FAILURE_ROUTE_CONTEXT:
+        is_allowed = PythonExpression(code, BOOL_TYPE)
     else:
-        is_plain = not scope.may_have_fact(Fact.NEXT_HOP_SET) and not default_relay_options(scope)
-        is_plain &= scope.context == REQUEST_ROUTE_CONTEXT  # a branch route may have set options
-        text = "request.relay()" if is_plain else "relay(request)"
-    if is_allowed != TRUE_LITERAL:  # the relay changes what the test reads
-        scope.emit_line(f"result = {is_allowed.text}")
-        is_allowed = PythonExpression("result", BOOL_TYPE)
-    scope.emit_guarded(is_allowed, text)
-    if scope.context == REQUEST_ROUTE_CONTEXT:
+        if is_allowed != TRUE_LITERAL:  # the relay changes what the test reads
+            scope.emit_line(f"result = {is_allowed.text}")
+            is_allowed = PythonExpression("result", BOOL_TYPE)
+        scope.emit_guarded(is_allowed, code)
         scope.write_variable("relayed", TRUE_LITERAL)
-    waits = (
-        [Fact.RELAY_RESULT_AWAITED]
-        if armed["failure_route"] or scope.may_have_fact(Fact.GATEWAY_SELECTED)
-        else []
-    )
+    is_awaited = armed["failure_route"] or scope.may_have_fact(Fact.GATEWAY_SELECTED)
     scope.add_facts(
         Fact.REQUEST_RELAYED,
-        *waits,
+        TARGET_UNCHANGED_FACT,
+        *[Fact.RELAY_RESULT_AWAITED] * is_awaited,
         removed=[
             Fact.NOT_YET_REPLIED_OR_RELAYED,
             Fact.URI_OR_NEXT_HOP_CHANGED,
@@ -144,6 +138,20 @@ def convert_relay(scope: TranslationScope, call: Call) -> PythonExpression:
         ],
     )
     return is_allowed
+
+
+def _build_relay_call(scope: TranslationScope, has_routes: bool, next_hop: str) -> str:
+    """Return the simplest call that relays the request in its present state."""
+    option = next_hop and f", next_hop={next_hop}"
+    if scope.context == FAILURE_ROUTE_CONTEXT:
+        may_repeat = scope.is_kamailio and scope.may_have_fact(TARGET_UNCHANGED_FACT)
+        return f"await relay_with_routes(request{option}{', needs_new_target=True' * may_repeat})"
+    if has_routes:
+        return f"await relay_with_routes(request{option})"
+    if scope.may_have_fact(Fact.GATEWAY_SELECTED):
+        return f"await relay(request{option})"
+    has_options = scope.may_have_fact(Fact.NEXT_HOP_SET) or default_relay_options(scope)
+    return f"relay(request{option})" if has_options else f"request.relay({option[2:]})"
 
 
 def _emit_preloaded_route_removal(scope: TranslationScope) -> None:
@@ -162,44 +170,22 @@ def _emit_preloaded_route_removal(scope: TranslationScope) -> None:
         scope.add_facts(removed=[Fact.PRELOADED_ROUTE_UNCHECKED])
 
 
-def _build_relays_again_condition(scope: TranslationScope) -> PythonExpression:
-    """Return the condition under which the original server would accept another `t_relay()` of a
-    request.
+def _build_second_relay_test(scope: TranslationScope) -> PythonExpression:
+    """Return the condition under which Kamailio's request route can relay at this point.
 
-    Kamailio needs a new destination, and OpenSIPS must not have received a 6xx.
+    A request that is already relayed needs a new destination.
     """
-    path = scope.flow_state
-    if not scope.is_kamailio:
-        is_blocked = (
-            scope.context == FAILURE_ROUTE_CONTEXT and scope.modparam("tm.disable_6xx_block") != "1"
-        )
-        return (
-            PythonExpression(
-                f"{_FAILURE_RESULT_EXPR}.status < 600", BOOL_TYPE, COMPARISON_PRECEDENCE
-            )
-            if is_blocked
-            else TRUE_LITERAL
-        )
-    if not path.request_types_with_fact(Fact.REQUEST_RELAYED) or "uac_auth" in scope.script_text:
+    with_fact = scope.flow_state.request_types_with_fact
+    relayed, changed = with_fact(Fact.REQUEST_RELAYED), with_fact(Fact.URI_OR_NEXT_HOP_CHANGED)
+    if not scope.is_kamailio or scope.context == FAILURE_ROUTE_CONTEXT or not relayed:
         return TRUE_LITERAL
-    # this is the first relay on some paths
-    if path.request_types_with_fact(Fact.NOT_YET_REPLIED_OR_RELAYED):
-        if path.request_types_with_fact(
-            Fact.URI_OR_NEXT_HOP_CHANGED
-        ) & path.request_types_with_fact(Fact.REQUEST_RELAYED):
+    if with_fact(Fact.NOT_YET_REPLIED_OR_RELAYED):  # this is the first relay on some paths
+        if changed & relayed:
             scope.add_report_note("a request that is already relayed gets no further branch")
         return negate_expression(scope.read_variable("relayed"))
-    if not path.request_types_with_fact(
-        Fact.URI_OR_NEXT_HOP_CHANGED
-    ) and path.request_types_with_fact(Fact.MULTIPLE_BRANCHES):
-        scope.emit_line('request.uri = request.values["branches"].pop(0).uri', "only the branches")
-        emit_next_hop(scope, NONE_LITERAL)
-    return (
-        TRUE_LITERAL
-        if path.request_types_with_fact(Fact.URI_OR_NEXT_HOP_CHANGED)
-        or path.request_types_with_fact(Fact.MULTIPLE_BRANCHES)
-        else FALSE_LITERAL
-    )
+    if not changed and with_fact(Fact.MULTIPLE_BRANCHES):
+        scope.add_report_note("Kamailio relays only the new branches; here the first is repeated")
+    return TRUE_LITERAL if changed or with_fact(Fact.MULTIPLE_BRANCHES) else FALSE_LITERAL
 
 
 def _report_t_relay_differences(scope: TranslationScope, has_failure_route: bool) -> None:
@@ -217,15 +203,20 @@ def _report_t_relay_differences(scope: TranslationScope, has_failure_route: bool
         | path.request_types_with_fact(Fact.REQUEST_RELAYED)
     ):
         scope.add_report_note("sipherd does not relay a request that it has responded to")
-    for key in (
-        (*path.facts_with_prefix("onreply_route["), DEFAULT_ONREPLY_ROUTE_KEY)
-        if has_failure_route
-        else ()
-    ):
-        known = scope.previous_pass_route_summaries.get(key)
-        if known and known.side_effect_kinds & {ROUTE_ONLY_SETS_FLAGS, ROUTE_HAS_OTHER_EFFECT}:
+    reply_routes = (*path.facts_with_prefix("onreply_route["), DEFAULT_ONREPLY_ROUTE_KEY)
+    for key in reply_routes if has_failure_route else ():
+        route = scope.previous_pass_route_summaries.get(key)
+        acts = route and route.side_effect_kinds & {ROUTE_ONLY_SETS_FLAGS, ROUTE_HAS_OTHER_EFFECT}
+        if acts and not all(map(_ignores_failure_responses, route.nodes)):
             text = f"{key} runs only for forwarded responses, so not before the failure_route"
             scope.add_report_note(text)
+
+
+def _ignores_failure_responses(node: object) -> bool:
+    """Return True if a statement of a reply route only logs, or runs only for 1xx and 2xx."""
+    if isinstance(node, IfNode) and not node.else_body:
+        return bool(re.fullmatch(r"reply\.status (?:< 300|== [12]\d\d)", node.test.text))
+    return getattr(node, "text", "").startswith("request.log(")
 
 
 def _report_missing_route_headers(scope: TranslationScope) -> None:
@@ -278,9 +269,10 @@ def default_relay_options(scope: TranslationScope) -> dict[str, float]:
     )
 
 
-def _emit_address_argument(scope: TranslationScope, call: Call) -> bool:
-    """Emit code that sets the next hop from a call's arguments, as in `forward("10.0.0.1", 5060)`.
-    Return False if the arguments are not understood.
+def _translate_address_argument(scope: TranslationScope, call: Call) -> str | None:
+    """Return the code for the next hop in a call such as `forward("10.0.0.1", 5060)`.
+
+    Return "" if the call has no address, and None if its arguments are not understood.
     """
     arguments = [argument_text(scope, call, at) for at in range(len(call.arguments))]
     if (
@@ -295,18 +287,16 @@ def _emit_address_argument(scope: TranslationScope, call: Call) -> bool:
     arguments = [item for item in arguments if not _RELAY_FLAGS_PATTERN.fullmatch(item)]
     transport = call.name.partition("t_relay_to_")[2]
     if not arguments or arguments == ["uri:host", "uri:port"]:
-        return not transport
+        return None if transport else ""
     match = _NEXT_HOP_ADDRESS_PATTERN.fullmatch(arguments[0])
     if not match or len(arguments) > 1 or arguments[0].isdigit():
-        return False
+        return None
     port, transport = match[3] or "", match[1] or transport
+    if not transport and scope.is_kamailio and call.name in ("t_relay", "forward"):
+        transport = "$pr"  # these two use the transport on which the request arrived
     hop = f"sip:{match[2]}{port and f':{port}'}{transport and f';transport={transport}'}"
-    has_more_targets = scope.may_have_fact(
-        Fact.MULTIPLE_BRANCHES
-    ) or scope.flow_state.facts_with_prefix("failure_route[")
-    template = "set_outbound_proxy(request, {})" if has_more_targets else SET_DESTINATION_TEMPLATE
-    emit_next_hop(scope, translate_format_string(scope, hop), template)
-    return True
+    report_ack_ignores_destination(scope)
+    return as_str(translate_format_string(scope, hop)).text
 
 
 def _emit_timeout_avps(scope: TranslationScope) -> None:
@@ -349,7 +339,8 @@ def _record_armed_route_states(scope: TranslationScope, kind: str) -> bool:
     if kind == "failure_route" and not scope.is_kamailio:
         removed += GATEWAY_SELECTION_FACTS[1:]
     has_effect = False
-    state = scope.flow_state.with_facts([Fact.REQUEST_RELAYED] * (kind == "failure_route"), removed)
+    added = [Fact.REQUEST_RELAYED, TARGET_UNCHANGED_FACT] * (kind == "failure_route")
+    state = scope.flow_state.with_facts(added, removed)
     for key in scope.flow_state.facts_with_prefix(f"{kind}["):
         scope.record_route_entry(
             key, state.restricted_to(scope.flow_state.request_types_with_fact(key))
@@ -361,27 +352,38 @@ def _record_armed_route_states(scope: TranslationScope, kind: str) -> bool:
 def _convert_t_on_route(scope: TranslationScope, call: Call) -> PythonExpression:
     """Translate `t_on_failure("X")`, `t_on_branch("X")` and `t_on_reply("X")`."""
     kind, name = _ROUTE_TYPE_BY_T_ON_FUNCTION[call.name], argument_text(scope, call)
+    key = _REQUEST_VALUES_KEY_BY_ROUTE_TYPE[kind]
     if "$" in name or scope.context == REPLY_ROUTE_CONTEXT:
-        return reject_call(
-            scope,
-            call,
-            f'assign the function to request.values["{_REQUEST_VALUES_KEY_BY_ROUTE_TYPE[kind]}"]',
-        )
+        return reject_call(scope, call, f'assign the function to request.values["{key}"]')
     is_defined = bool(name) and (kind, name) in scope.route_blocks
-    scope.add_facts(
-        *[f"{kind}[{name}]"] * is_defined, removed=scope.flow_state.facts_with_prefix(f"{kind}[")
-    )
+    replaced = scope.flow_state.facts_with_prefix(f"{kind}[")
+    scope.add_facts(*[f"{kind}[{name}]"] * is_defined, removed=replaced)
     if is_defined and scope.route_has_effect(kind, name):
-        scope.get_variable_usage(_REQUEST_VALUES_KEY_BY_ROUTE_TYPE[kind]).value_types.add(kind)
+        scope.get_variable_usage(key).value_types.add(kind)
         value = scope.function_name_by_route[kind, name]
-    elif scope.is_variable_assigned(
-        _REQUEST_VALUES_KEY_BY_ROUTE_TYPE[kind]
-    ):  # it replaces a route that does something
+    elif scope.is_variable_assigned(key):  # it replaces a route that does something
         value = "None"
     else:
         return scope.skip_statement(f"{kind}[{name}] does nothing that sipherd needs")
-    scope.emit_line(f'request.values["{_REQUEST_VALUES_KEY_BY_ROUTE_TYPE[kind]}"] = {value}')
+    if scope.context == BRANCH_ROUTE_CONTEXT:
+        if scope.may_have_fact(Fact.MULTIPLE_BRANCHES):
+            scope.add_report_note(f"parallel branches all get the {kind} of the last one")
+        if replaced and kind == "onreply_route" and not scope.is_kamailio:
+            scope.add_report_note(f"this replaces {replaced[0]}, whereas OpenSIPS runs both")
+    elif not scope.may_have_fact(Fact.NOT_YET_REPLIED_OR_RELAYED) and (
+        scope.context == REQUEST_ROUTE_CONTEXT and scope.may_have_fact(Fact.REQUEST_RELAYED)
+    ):
+        scope.add_report_note(f"set the {kind} before the relay")
+    scope.emit_line(f'request.values["{key}"] = {value}')
     return TRUE_LITERAL
+
+
+def _convert_new_transaction(scope: TranslationScope, call: Call) -> PythonExpression:
+    """Translate `t_newtran()`, after which Kamailio's failure routes miss changes of the target."""
+    is_call = scope.context == REQUEST_ROUTE_CONTEXT and "INVITE" in scope.flow_state.methods
+    if scope.is_kamailio and is_call and "t_on_failure" in scope.script_text:
+        scope.emit_line("save_first_target(request)")
+    return scope.skip_statement("sipherd creates transactions by itself")
 
 
 def _convert_t_is_set(scope: TranslationScope, call: Call) -> PythonExpression:
@@ -422,12 +424,13 @@ def _convert_response_status_test(scope: TranslationScope, call: Call) -> Python
         status = "reply.status" if context == REPLY_ROUTE_CONTEXT else _FAILURE_STATUS_EXPR
         return build_status_test(scope, status, argument_text(scope, call))
     if context == REPLY_ROUTE_CONTEXT:
-        return TRUE_LITERAL if name in ("t_any_replied", "t_branch_replied") else FALSE_LITERAL
-    if name.endswith("timeout"):
-        text = f"{_FAILURE_RESULT_EXPR}.status == 408 and {_FAILURE_RESULT_EXPR}.response is None"
-        return PythonExpression(text, BOOL_TYPE, AND_PRECEDENCE)
+        is_known = not name.startswith("t_any")
+        return FALSE_LITERAL if is_known else reject_call(scope, call, "test it in a failure route")
     if name != "t_local_replied":
-        return PythonExpression(f"{_FAILURE_RESULT_EXPR}.had_response", BOOL_TYPE)
+        test = "is_timeout({})" if name.endswith("timeout") else "{}.had_response"
+        in_any = f'any({test.format("attempt")} for attempt in request.values["attempts"])'
+        text = in_any if name.startswith("t_any") else test.format(_FAILURE_RESULT_EXPR)
+        return PythonExpression(text, BOOL_TYPE)
     if argument_text(scope, call) == "last":
         return PythonExpression(
             f"{_FAILURE_RESULT_EXPR}.response is None", BOOL_TYPE, COMPARISON_PRECEDENCE
@@ -498,7 +501,7 @@ def _convert_next_contacts(scope: TranslationScope, call: Call) -> PythonExpress
 
 
 def _convert_uac_auth(scope: TranslationScope, call: Call) -> PythonExpression:
-    scope.add_report_note("set the gateway's username and password in sipherd.toml")
+    scope.add_report_note("relay to a gateway that has a username and a password in sipherd.toml")
     return FALSE_LITERAL
 
 
@@ -516,29 +519,44 @@ def _convert_send_request(scope: TranslationScope, call: Call) -> PythonExpressi
     fields = set(re.findall(r"\$uac_req\((\w+)\)\s*=[^=]", scope.script_text)) - {"all"}
     if not {"method", "ruri"} <= fields or fields & {"auser", "apasswd", "evroute"}:
         return reject_call(scope, call, "use request.send_request(), or a gateway with a password")
-    if "hdrs" in fields and re.search(r'(?i)(?:"|\\n)\s*(?:Contact|Route)\s*:', scope.script_text):
-        scope.add_report_note("send_request() gives 500 if $uac_req(hdrs) has Contact or Route")
-    for name in sorted(fields - {"method", "ruri", *_UAC_REQ_FIELDS}):
+    if "hdrs" in fields and re.search(_MANAGED_UAC_HEADER_REGEX, scope.script_text):
+        scope.add_report_note("send_request() gives 500 for a header that sipherd writes itself")
+    for name in sorted(fields - {*_UAC_REQ_FIELDS}):
         text = f"{format_expression(call)}: $uac_req({name}) is not converted"
         scope.add_report_note(text, SEVERITY_MINOR if name == "callid" else SEVERITY_ROUTING)
-    values = {name: f"$uac_req({name})" for name in ("method", "ruri", *_UAC_REQ_FIELDS)}
-    given = [
-        _UAC_REQ_FIELDS.get(name, "{}").format(as_str(translate_variable(scope, variable)).text)
-        for name, variable in values.items()
+    values = {
+        name: as_str(translate_variable(scope, f"$uac_req({name})"))
+        for name in _UAC_REQ_FIELDS
         if name in fields
+    }
+    arguments = [
+        template.format(values[name].text, ruri=values["ruri"].text)
+        if name in values
+        else template.replace("{} or ", "").format(ruri=values["ruri"].text)
+        for name, template in _UAC_REQ_FIELDS.items()
+        if name in values or name in ("furi", "ouri")
     ]
-    scope.emit_line(f"request.send_request({', '.join(given)})")
+    scope.emit_line(f"request.send_request({', '.join(arguments)})")
     return TRUE_LITERAL
 
 
+_MANAGED_UAC_HEADER_REGEX: Final = (
+    r'(?i)\$uac_req\(hdrs\)\s*=(?:"[^"]*"|[^;"])*?"(?:[^"]*\\n)?(?:Route|From|To|Via|CSeq|Call-ID):'
+)
+# With a next hop, a request for a local user passes the policy, as it passes the script.
 _UAC_REQ_FIELDS: Final = {
+    "method": "{}",
+    "ruri": "{}",
     "hdrs": "headers=header_pairs({})",
     "body": "body={}",
-    "furi": "from_uri={} or None",
+    "furi": "from_uri={} or {ruri}",
+    "turi": "to_uri={} or None",
+    "ouri": "next_hop={} or {ruri}",
 }
 HANDLERS: Final[dict[str, CallTranslator]] = {
     "relay": convert_relay,
     "arm": _convert_t_on_route,
+    "new_transaction": _convert_new_transaction,
     "t_is_set": _convert_t_is_set,
     "route_type": _convert_route_type_test,
     "check_transaction": _convert_check_transaction,
@@ -558,6 +576,6 @@ VARIABLE_ASSIGNERS: Final[dict[str, Callable[..., None]]] = {
     **dict.fromkeys(("T_fr_inv_timeout", "T_fr_timeout"), _assign_timeout),
     # the relay reads these AVPs
     **dict.fromkeys(
-        (f"modparam {each}" for each in RELAY_OPTION_BY_TIMEOUT_MODPARAM), lambda *_: None
+        (f"modparam {name}" for name in RELAY_OPTION_BY_TIMEOUT_MODPARAM), lambda *_: None
     ),
 }

@@ -42,6 +42,8 @@ from workers.convert.script.grammar import Call, format_expression
 from workers.convert.tables.mappings import SEVERITY_MINOR
 
 _REPLY_HEADERS_EXPRESSION: Final = 'request.values.get("reply_headers", [])'
+# A script with any of these knows its domains.
+_LOCAL_DOMAIN_PATTERN: Final = re.compile(r"myself|\bis_\w+_local\b|lookup_domain|\balias\s*=")
 
 
 def _convert_reply(scope: TranslationScope, call: Call) -> PythonExpression:
@@ -65,9 +67,9 @@ def _convert_reply(scope: TranslationScope, call: Call) -> PythonExpression:
         scope.add_report_note(text)
     arguments = [status.text]
     text = argument_text(scope, call, 1)
-    reason = as_str(translate_format_string(scope, text))
-    if call.name == "t_reply" and scope.is_kamailio and not text.startswith("$"):
-        reason = str_literal(text)  # it takes a variable or a constant, but no mixture
+    # Kamailio's t_reply() takes a variable or a constant, but no mixture.
+    is_literal = scope.is_kamailio and call.name == "t_reply" and not text.startswith("$")
+    reason = str_literal(text) if is_literal else as_str(translate_format_string(scope, text))
     if text and not (number and constant_value(reason) == reason_phrase(number).decode()):
         arguments.append(reason.text)
     headers = [_REPLY_HEADERS_EXPRESSION] if scope.may_have_fact(Fact.REPLY_HEADERS_ADDED) else []
@@ -129,22 +131,27 @@ def _convert_change_status(scope: TranslationScope, call: Call) -> PythonExpress
 def _convert_save(scope: TranslationScope, call: Call) -> PythonExpression:
     """Translate `save("location")`, which also sends the response."""
     flags = argument_text(scope, call, 1)
-    is_silent = (
-        "no-reply" in flags or ("r" in flags and "-" not in flags) or flags.endswith(tuple("2367"))
-    )
+    number = int(flags, 16) if re.fullmatch("(?:0x)?[0-9]+", flags) else 0
+    is_silent = "no-reply" in flags or ("r" in flags and "-" not in flags) or number & 2
     if scope.context != REQUEST_ROUTE_CONTEXT or is_silent:
-        return reject_call(scope, call, "this mid-registrar feature is not supported")
+        return reject_call(scope, call, "request.save() works on the request, and always responds")
+    if not _LOCAL_DOMAIN_PATTERN.search(scope.script_text):
+        scope.add_report_note(
+            "the original registers any domain, sipherd only its own:"
+            " add the host names and public addresses that phones use to [node] domains"
+        )
     saves = set(re.findall(r"\bsave\s*\(\s*([^;)]*?)\s*\)", scope.script_text))
     if len(saves) > 1:
         text = "sipherd has one location table, and one set of [registrar] options for all calls"
         scope.add_report_note(text)
-    if is_single := flags.endswith(("4", "5")):
-        scope.constants["[registrar] max_contacts"] = "1"
-    if is_single or re.search("force-|^[^-]*f[^-]*$", flags):
+    limit = re.search(r"(?:c|max-contacts=)([1-9]\d*)", flags)
+    if limit or number & 4:
+        scope.constants["[registrar] max_contacts"] = str(min(int(limit[1]), 32) if limit else 1)
+    if number & 4 or re.search("force-|^[^-]*f[^-]*$", flags):
         scope.constants["[registrar] when_full"] = '"replace"'
     if not scope.is_kamailio:
         modes = enumerate(("off", "lazy", "strict"))
-        mode = next((each for at, each in modes if re.search(f"p{at}|path-{each}", flags)), "none")
+        mode = next((name for at, name in modes if re.search(f"p{at}|path-{name}", flags)), "none")
         scope.constants["[registrar] path_mode"] = f'"{mode}"'
     report_ignored_changes(scope, call)
     report_ignored_auth_failure(scope)

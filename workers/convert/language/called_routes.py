@@ -14,6 +14,7 @@ from workers.convert.language.arguments import (
 )
 from workers.convert.language.flow_state import FlowState
 from workers.convert.language.scope import (
+    MAIN_ROUTE,
     REPLY_ROUTE_CONTEXT,
     SUBROUTE_TYPES,
     TranslatedRouteSummary,
@@ -27,6 +28,7 @@ from workers.convert.output.code import (
     COMPARISON_PRECEDENCE,
     FALSE_LITERAL,
     INT_TYPE,
+    NONE_LITERAL,
     TRUE_LITERAL,
     PythonExpression,
     as_int,
@@ -48,11 +50,12 @@ def translate_route_call(
         if not result_type:
             scope.emit_side_effects(code)
         return code
-    for at, item in enumerate(call.arguments[1:], 1):
-        scope.write_variable(
-            f"{scope.function_name_by_route['route', name]}_param_{at}",
-            translate_argument(scope, item),
-        )
+    prefix = f"{scope.function_name_by_route['route', name]}_param_"
+    values = [scope.translate_as_value(argument) for argument in call.arguments[1:]]
+    while scope.is_variable_assigned(f"{prefix}{len(values) + 1}"):  # by another call of the route
+        values.append(NONE_LITERAL)
+    for number, value in enumerate(values, 1):
+        scope.write_variable(f"{prefix}{number}", value)
     key = scope.mark_route_reachable(kind, name)
     scope.record_route_entry(key, scope.flow_state)
     summary = scope.previous_pass_route_summaries.get(key) or TranslatedRouteSummary()
@@ -169,6 +172,8 @@ def _convert_sleep(scope: TranslationScope, call: Call) -> PythonExpression:
         if call.name == "usleep"
         else time.text
     )
+    if call.name == "async_sleep" and scope.current_function.name != MAIN_ROUTE:
+        scope.add_report_note("Kamailio ends the script with this route; here its caller continues")
     scope.emit_line(f"await request.sleep({seconds})")
     return TRUE_LITERAL
 

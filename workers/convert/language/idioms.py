@@ -39,7 +39,7 @@ _CONVERSION_MODES_WITHOUT_ACTION: Final = frozenset(
         " check_transaction is_local is_next_hop_set nat_test has_body max_forwards t_is_set"
         " arm reply reply_error challenge record_route route_parameter anchor_media"
         " accounting fix_contact find_gateway check_address registered response_test"
-        " consume_credentials ruri_alias"
+        " consume_credentials ruri_alias new_transaction"
     )
 )
 _ACK_OR_CANCEL: Final = {"ACK", "CANCEL"}

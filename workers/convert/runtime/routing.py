@@ -1,7 +1,7 @@
 """Run-time helpers for destinations, branches and relaying.
 
 The state is in `request.values`: "destination" is `$du`, as a URI, a registered contact or a
-gateway, and "branches" holds further targets.
+gateway, "socket" is `$fs`, and "branches" holds further targets.
 """
 
 from __future__ import annotations
@@ -9,13 +9,14 @@ from __future__ import annotations
 import re
 from typing import TYPE_CHECKING, Any
 
-from workers.convert.runtime.values import uri_part
+from workers.convert.runtime.values import cell, uri_part
 
 if TYPE_CHECKING:
     import sipherd
 
     # defined by the converted policy
     IS_KAMAILIO = IS_OLD_OPENSIPS = IS_DOMAIN_IN_AOR = HAS_FAILURE_ROUTES = USES_RELAY_TO = True
+    IGNORES_USER_CASE = True
     RELAY_OPTIONS: dict[str, Any] = {}
 
 
@@ -26,32 +27,57 @@ def missing(what: str) -> Any:
     raise NotImplementedError(what)
 
 
-def find_contacts(request: sipherd.Request, uri: Any = None) -> list[sipherd.Target]:
+def find_contacts(
+    request: sipherd.Request, uri: Any = None, any_method: bool = True
+) -> list[sipherd.Target]:
     """Return a user's registered contacts. If AoRs have no domain, the URI's host is ignored."""
-    contacts = request.lookup(uri)
-    if contacts or IS_DOMAIN_IN_AOR:
-        return contacts
-    user, host = (uri_part(str(uri or request.uri), part) for part in ("user", "host"))
-    if not user or not host or request.is_local_domain(host):
-        return contacts
-    return request.lookup(f"sip:{user}@{request.socket}")
+    try:
+        contacts = request.lookup(uri, any_method=any_method)
+        aor = request.uri if uri is None else sipherd.Uri(str(uri))
+        if not (contacts or IS_DOMAIN_IN_AOR or request.is_local_domain(aor.host)):
+            aor = sipherd.Uri(f"sip:{aor.user}@{request.socket}")
+            contacts = request.lookup(aor, any_method=any_method)
+        if not contacts and IGNORES_USER_CASE:
+            contacts = request.lookup(aor.replace(user=aor.user.lower()), any_method=any_method)
+    except ValueError:  # an invalid URI has no contacts
+        return []
+    return contacts
 
 
-def lookup(request: sipherd.Request, uri: str | None = None, limit: int | None = None) -> bool:
+def lookup(
+    request: sipherd.Request,
+    uri: str | None = None,
+    limit: int | None = None,
+    any_method: bool = False,
+) -> bool:
     """Implement `lookup()`: set the Request-URI to the first contact, and add the others as
     branches.
     """
-    contacts = find_contacts(request, uri)
+    contacts = find_contacts(request, uri, any_method)
     if not contacts:
         return False
     first = contacts[0]
     if not (IS_KAMAILIO or first.behind_nat or first.path) and request.values.get("destination"):
         first.next_hop = current_target(request).next_hop  # OpenSIPS keeps $du
     request.uri, request.values["destination"] = first.uri, first
-    request.values.get("relay_options", {}).pop("socket", None)  # a contact has its own
+    request.values["socket"] = None  # a contact has its own
     if contacts[1:limit]:
         request.values.setdefault("branches", []).extend(contacts[1:limit])
     return True
+
+
+def set_uri_from_row(request: sipherd.Request, result: sipherd.SqlResult) -> bool:
+    """Set the Request-URI from a query for a URI, or for a user and a domain; False if no row."""
+    uri = "@".join(str(cell(result, 0, index)) for index in range(len(result.first)))
+    if uri:
+        request.uri = uri if re.match("sips?:", uri, re.I) else f"sip:{uri}"
+    return bool(uri)
+
+
+def port_of(uri: Any) -> int:
+    """Return the port of a URI, or the default port of its transport."""
+    is_tls = re.search(";transport=tls" if IS_KAMAILIO else "^sips:|;transport=tls", str(uri), re.I)
+    return int(uri_part(str(uri), "port") or (5061 if is_tls else 5060))
 
 
 def change_host(request: sipherd.Request, text: str, port: int | None = None) -> None:
@@ -59,9 +85,9 @@ def change_host(request: sipherd.Request, text: str, port: int | None = None) ->
     used if `text` has no port.
     """
     text, semicolon, added = text.partition(";")
-    found = re.fullmatch(r"(\[.*\]|[^:]*):([0-9]+)", text)
+    match = re.fullmatch(r"(\[.*\]|[^:]*):([0-9]+)", text)
     if text:
-        request.change_uri(host=found[1] if found else text, port=int(found[2]) if found else port)
+        request.change_uri(host=match[1] if match else text, port=int(match[2]) if match else port)
     if semicolon:
         request.uri = re.sub(r"^(?:.*@)?[^;]*", lambda at: f"{at[0]};{added}", str(request.uri))
 
@@ -70,33 +96,46 @@ def destination_uri(request: sipherd.Request) -> str | None:
     """Return `$du`, the URI of the next hop, or None if the request goes to its Request-URI."""
     destination = request.values.get("destination")
     if isinstance(destination, sipherd.Target):
-        is_behind_nat = destination.behind_nat and destination.received
-        destination = f"sip:{destination.received}" if is_behind_nat else destination.next_hop
+        path = re.search("<(.*?)>", destination.path or "")
+        received = destination.behind_nat and destination.received and f"sip:{destination.received}"
+        destination = destination.next_hop or (path[1] if path else received)
     elif not destination and request.has_route:
         destination = request.next_hop
     return str(getattr(destination, "uri", destination)) if destination else None
 
 
+def set_destination(request: sipherd.Request, next_hop: str | None) -> None:
+    """Implement `$du = next_hop` after `lookup()`: the contact's Path stays in the request."""
+    if next_hop and getattr(request.values.get("destination"), "path", None):
+        request.values["destination"].next_hop = next_hop
+    else:
+        request.values["destination"] = next_hop
+
+
 def current_target(request: sipherd.Request) -> sipherd.Target:
-    """Return the request's current destination, built from its Request-URI and `$du`."""
-    destination, uri = request.values.get("destination"), request.uri
-    if not isinstance(destination, sipherd.Target):
-        return sipherd.Target(uri, next_hop=getattr(destination, "uri", destination) or None)
-    if (old := destination.uri) == uri:
-        return destination
-    if (old.host, old.port) != (uri.host, uri.port) and not destination.behind_nat:
-        return sipherd.Target(uri, next_hop=destination.next_hop)
-    destination.uri = uri
-    return destination
+    """Return the request's current destination, built from its Request-URI, `$du` and `$fs`."""
+    target, uri = request.values.get("destination"), request.uri
+    if not isinstance(target, sipherd.Target):
+        target = sipherd.Target(uri, next_hop=getattr(target, "uri", target) or None)
+    elif (target.uri.host, target.uri.port) != (uri.host, uri.port) and (
+        "attempts" in request.values or not (target.behind_nat or target.path)
+    ):
+        target = sipherd.Target(uri, next_hop=target.next_hop)
+    elif target.uri != uri:
+        target.uri = uri
+    target.socket = request.values.get("socket") or target.socket
+    return target
 
 
 def append_branch(request: sipherd.Request, uri: str | None = None) -> None:
-    """Implement `append_branch()`: add a forking target, by default the current Request-URI."""
+    """Implement `append_branch()`: add a target. Without `uri`, it takes over `$du` and `$fs`."""
     target = current_target(request)
-    target = sipherd.Target(uri, next_hop=target.next_hop) if uri else target
+    if uri:
+        socket = request.values.get("socket")
+        target = sipherd.Target(uri, next_hop=destination_uri(request), socket=socket)
+    else:
+        request.values["destination"] = request.values["socket"] = None
     request.values.setdefault("branches", []).append(target)
-    if request.values.get("destination") is target:
-        request.values["destination"] = target.next_hop
 
 
 def redirect_contacts(request: sipherd.Request, status: int) -> list[tuple[str, str]]:
@@ -104,8 +143,8 @@ def redirect_contacts(request: sipherd.Request, status: int) -> list[tuple[str, 
     branches.
     """
     uris = [request.uri] if request.uri != request.original_uri else []
-    uris += [each.uri for each in request.values.get("branches", ())]
-    contacts = ", ".join(f"<{each}>" for each in uris)
+    uris += [branch.uri for branch in request.values.get("branches", ())]
+    contacts = ", ".join(f"<{uri}>" for uri in uris)
     return [("Contact", contacts)] if contacts and 300 <= status < 400 else []
 
 
@@ -119,57 +158,47 @@ def set_relay_option(request: sipherd.Request, name: str, value: Any) -> None:
 
 def set_send_socket(request: sipherd.Request, socket: str) -> None:
     """Implement `$fs = socket`: send from that listener. An address that is not ours is ignored."""
-    found = re.fullmatch(r"(?:([a-z]+):)?(\[.*\]|[0-9.]+)(?::([0-9]+))?", socket, re.I)
+    match = re.fullmatch(r"(?:([a-z]+):)?(\[.*\]|[0-9.]+)(?::([0-9]+))?", socket, re.I)
     sockets = [
-        f"{found[2]}:{found[3] or (5061 if each == 'tls' else 5060)};transport={each}"
-        for each in ("udp", "tcp", "tls", "ws", "wss")
-        if found and each == (found[1] or each).lower()
+        f"{match[2]}:{match[3] or (5061 if transport == 'tls' else 5060)};transport={transport}"
+        for transport in ("udp", "tcp", "tls", "ws", "wss")
+        if match and transport == (match[1] or transport).lower()
     ]
-    names = (each.removesuffix(";transport=udp") for each in sockets)
-    set_relay_option(request, "socket", next(filter(request.is_listener, names), None))
+    names = (name.removesuffix(";transport=udp") for name in sockets)
+    request.values["socket"] = next(filter(request.is_listener, names), None)
 
 
-def set_outbound_proxy(request: sipherd.Request, next_hop: str) -> None:
-    """Implement the address argument of `t_relay()`: set the next hop of all branches, for this
-    relay attempt only.
-    """
-    values = request.values
-    values.setdefault("first_attempt", (request.save_changes(), values.get("destination")))
-    values["destination"] = next_hop
-    for at, branch in enumerate(values.get("branches", ())):
-        values["branches"][at] = target = sipherd.Target(branch.uri, next_hop=next_hop)
-        target.q = branch.q
+def save_first_target(request: sipherd.Request) -> None:
+    """Record the target that Kamailio stores with a new transaction, for its failure routes."""
+    destination = request.values.get("destination")
+    next_hop = getattr(destination, "next_hop", None)  # of a contact, which may change
+    request.values.setdefault("first_target", (request.uri, destination, next_hop))
 
 
 def take_targets(request: sipherd.Request) -> list[sipherd.Target]:
     """Return the current destination and the appended branches, and clear the list of branches."""
-    first, branches = current_target(request), request.values.pop("branches", None)
-    if not branches:
-        return [first]
-    targets = [first, *branches]
-    for each in () if request.values.get("is_serial") else targets:
-        each.q = 1  # the original forks in parallel, whatever the q values are
+    targets = [current_target(request), *request.values.pop("branches", ())]
+    for target in () if request.values.get("is_serial") else targets:
+        target.q = 1  # the original forks in parallel, whatever the q values are
     return targets
 
 
-def relay(request: sipherd.Request, targets: list[sipherd.Target] | None = None) -> Any:
-    """Implement `t_relay()`. If the destination is a gateway, the request is only sent once the
-    returned object is awaited.
+def relay(request: sipherd.Request, targets: Any = None, next_hop: str | None = None) -> Any:
+    """Implement `t_relay()`, whose address argument `next_hop` applies to all branches. If the
+    destination is a gateway, the request is only sent once the returned object is awaited.
     """
-    values = request.values
+    values, socket = request.values, request.values.get("socket")
     destination, options = values.get("destination"), values.get("relay_options", RELAY_OPTIONS)
     if options and request.method != "INVITE":  # fr_timer limits the whole transaction
         options = options | {"timeout": options.get("response_timeout")}
     if isinstance(destination, sipherd.Target) or targets or "branches" in values:
-        return request.relay(targets or take_targets(request), **options)
-    if not destination:
-        return request.relay(**options)
+        return request.relay(targets or take_targets(request), next_hop=next_hop, **options)
     # Only relay_to() applies a gateway's limits and credentials, and marks it down after failures.
-    is_plain = USES_RELAY_TO and not request.in_dialog and not request.has_route
-    is_plain &= options.keys() <= {"timeout", "response_timeout"}
-    if isinstance(destination, sipherd.Gateway) and is_plain:
+    is_plain = USES_RELAY_TO and not (request.in_dialog or request.has_route or socket or next_hop)
+    if isinstance(destination, sipherd.Gateway) and is_plain and "continue_on_6xx" not in options:
         return request.relay_to(destination, resource=values.get("resource", ""), **options)
-    return request.relay(next_hop=getattr(destination, "uri", destination), **options)
+    next_hop = next_hop or getattr(destination, "uri", destination) or None
+    return request.relay(next_hop=next_hop, socket=socket, **options)
 
 
 async def branch_targets(request: sipherd.Request, on_branch: Any) -> list[sipherd.Target]:
@@ -177,7 +206,7 @@ async def branch_targets(request: sipherd.Request, on_branch: Any) -> list[siphe
     values, targets = request.values, []
     for target in take_targets(request):
         saved = request.save_changes()
-        request.uri, values["destination"] = target.uri, target
+        request.uri, values["destination"], values["socket"] = target.uri, target, target.socket
         await on_branch(request)
         changed = current_target(request)
         changed.q = target.q
@@ -188,12 +217,34 @@ async def branch_targets(request: sipherd.Request, on_branch: Any) -> list[siphe
     return targets
 
 
-async def relay_with_routes(request: sipherd.Request) -> None:
-    """Implement `t_relay()`, running the routes set by `t_on_branch()` and `t_on_failure()`."""
+def can_relay_again(request: sipherd.Request, needs_new_target: bool) -> bool:
+    """Return True if the original server would accept `t_relay()` in a failure_route."""
+    values, (uri, destination) = request.values, request.values["last_target"]
+    if request.cancelled or len(values["attempts"]) >= 12:  # its limit on branches
+        return False
+    if not IS_KAMAILIO:
+        return values["failure"].status < 600 or "continue_on_6xx" in RELAY_OPTIONS
+    has_new_next_hop = (values.get("destination") or destination) is not destination
+    if not needs_new_target or has_new_next_hop or request.uri != uri:
+        return True
+    if not values.get("branches"):
+        return False
+    values["destination"], values["socket"] = values["branches"].pop(0), None
+    request.uri = values["destination"].uri  # the failed target is not tried again
+    return True
+
+
+async def relay_with_routes(
+    request: sipherd.Request, next_hop: str | None = None, needs_new_target: bool = False
+) -> bool:
+    """Implement `t_relay()` with its branch and failure routes. Return False if nothing is sent."""
     values, targets = request.values, None
+    if values.get("failure") is not None and not can_relay_again(request, needs_new_target):
+        return False
     on_branch = values.pop("on_branch", None) if IS_KAMAILIO else values.get("on_branch")
     if HAS_FAILURE_ROUTES and "first_attempt" not in values:
-        values["first_attempt"] = request.save_changes(), values.get("destination")
+        values["first_attempt"] = request.save_changes()
+        save_first_target(request)
     if on_branch and values.get("branches"):
         targets = await branch_targets(request, on_branch)
     elif on_branch:
@@ -201,31 +252,45 @@ async def relay_with_routes(request: sipherd.Request) -> None:
     if values.pop("drop_branch", False):
         if values.get("failure") is None:
             request.reply(500)
-        return
-    on_failure, relaying = values.pop("on_failure", None), relay(request, targets)
-    if not on_failure and isinstance(relaying, sipherd.RelayResult):
-        return
-    result = await relaying
-    if result.status < 300 or not on_failure:
-        return
-    # Each attempt starts from the first one. OpenSIPS clears the next hop, and has the received
-    # Request-URI; before version 3.1, that of the last attempt.
-    (saved, destination), uri = values["first_attempt"], request.uri
-    request.restore_changes(saved)
-    if not IS_KAMAILIO:
-        request.uri, destination = uri if IS_OLD_OPENSIPS else request.original_uri, None
-    values["destination"] = None if isinstance(destination, sipherd.Target) else destination
+        return False
+    values["last_target"] = request.uri, values.get("destination")
+    values.setdefault("first_socket", targets[0].socket if targets else values.get("socket"))
+    request.discard_failures()  # the caller gets the failure of the last attempt
+    on_failure, relaying = values.pop("on_failure", None), relay(request, targets, next_hop)
+    if on_failure or not isinstance(relaying, sipherd.RelayResult):
+        result = await relaying
+        if on_failure and result.status >= 300:
+            await run_failure_route(request, on_failure, result)
+    return True
+
+
+async def run_failure_route(request: sipherd.Request, route: Any, result: Any) -> None:
+    """Run a failure_route on the request as it was before the first attempt."""
+    values, last_uri = request.values, request.uri
+    request.restore_changes(values["first_attempt"])
+    if IS_KAMAILIO:
+        request.uri, values["destination"], next_hop = values["first_target"]
+        if isinstance(values["destination"], sipherd.Target):
+            values["destination"].next_hop = next_hop
+    else:  # before version 3.1, OpenSIPS keeps the Request-URI of the last attempt
+        request.uri = last_uri if IS_OLD_OPENSIPS else request.original_uri
+        values["destination"] = None
+    values["socket"] = values["first_socket"]  # both servers default to that of the first branch
+    values["last_target"] = request.uri, values["destination"]
+    values.setdefault("attempts", []).append(result)
     outer, values["failure"] = values.get("failure"), result
-    request.discard_failures()
     try:
-        await on_failure(request)
+        await route(request)
     finally:
         values["failure"] = outer
 
 
-def failure(request: sipherd.Request) -> Any:
-    """Return the response that triggered the failure_route, or the relay result if there was
-    none.
-    """
-    result = request.values["failure"]
-    return result.response or result
+def is_timeout(result: sipherd.RelayResult) -> bool:
+    """Return True if an attempt timed out. In the original, so does one that cannot connect."""
+    return result.response is None and result.status in (408, 500, 503)
+
+
+def failure_status(request: sipherd.Request) -> int:
+    """Return the status code that triggered the failure_route."""
+    result: sipherd.RelayResult = request.values["failure"]
+    return 408 if is_timeout(result) else (result.response or result).status

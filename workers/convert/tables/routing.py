@@ -48,9 +48,9 @@ request.reply(headers=) | append_to_reply
 reply.change_status(486) | change_status
     change_reply_status (*, *)
 request.save() | save
-    save (*, (0x)?0*[0145]|(m(emory-only)?|f(orce-registration)?|p[012]|path-[ols]\w+|,| )+) $rc
+    save (*, (0x)?0*[0145]|([mf ,]|(memory|force)-\w+|p[012]|path-[ols]\w+|(c|max-c\w+=)\d+)+) $rc
 request.lookup() | lookup
-    lookup (*, m|method-filtering|.*[$:].*, *)
+    lookup (*, (?-i:[mb]+)|(method-filtering|no-branches|,| )+|.*[$:].*, *)
 request.lookup(uri) | registered
     registered is_registered (*, *)
     reg_fetch_contacts (*, *, *)
@@ -58,8 +58,10 @@ sipherd remembers the source address of a party behind NAT, and sends requests t
     handle_ruri_alias
 request.values["destination"] | is_next_hop_set
     isdsturiset
+sipherd creates transactions by itself | new_transaction
+    t_newtran
 sipherd creates and ends transactions by itself | done
-    t_newtran t_release
+    t_release
     t_set_auto_inv_100 (1)
 the caller gets the last failure response unless the policy responds or relays | remark comfort
     t_drop_replies
@@ -94,7 +96,7 @@ request.relay(next_hop=) | set_next_hop
 request.relay(socket=) | send_socket
     force_send_socket set_send_socket (*)
 await request.alias_lookup() | alias_lookup
-    alias_db_lookup (*)
+    alias_db_lookup (\w+, d)
 await request.sql_query() | speed_dial
     sd_lookup (\w+)
 use await request.alias_lookup(), which rewrites the Request-URI | missing calls
@@ -121,7 +123,7 @@ configure [push]: relay() then sends push notifications and waits for the phones
 request.b2bua() | b2bua
     b2b_init_request (*)
 request.translate(number, plan=1) | dialplan
-    dp_translate dp_match dp_replace (\d+|\$.*, *, *, \$.*)
+    dp_translate dp_match dp_replace (\d+|\$.*, *, *, \$.*) $rc
 request.send_request("NOTIFY", uri) | send_request
     uac_req_send
 use the command ul_rm | missing calls

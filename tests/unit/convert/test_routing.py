@@ -1,0 +1,62 @@
+"""Routing behaviour of converted scripts that the comparison with the old servers cannot show."""
+
+from __future__ import annotations
+
+import pytest
+
+from tests.support.convert.conversion import ROUTE, convert_text
+from tests.support.convert.converted_policy import call, converted_kit
+
+KAMAILIO = "#!KAMAILIO\nlisten=127.0.0.1:5060\n" + ROUTE
+SAVE = 'save("location");'
+
+
+def test_register_for_a_pbx_has_its_own_contact_and_to(tmp_path):
+    lines = r"""
+        $uac_req(method) = "REGISTER";
+        $uac_req(ruri) = "sip:192.0.2.20";
+        $uac_req(turi) = "sip:" + $fU + "@192.0.2.20";
+        $uac_req(hdrs) = "Contact: <sip:" + $fU + "@127.0.0.1>\r\nExpires: 60\r\n";
+        uac_req_send();"""
+    sent = converted_kit(tmp_path, KAMAILIO.format(lines)).request("OPTIONS", "sip:127.0.0.1")[-1]
+    assert str(sent) == "192.0.2.20:5060 REGISTER sip:192.0.2.20"
+    assert sent.message.from_addr.uri == b"sip:192.0.2.20"
+    assert sent.header("To") == "<sip:alice@192.0.2.20>"
+    assert sent.message.named(b"Contact") == [b"<sip:alice@127.0.0.1>"]
+
+
+@pytest.mark.parametrize("test", ['t_check_status("408")', "t_branch_timeout()"])
+def test_unreachable_next_hop_fails_over_like_a_timeout(tmp_path, test):
+    lines = '$du = "sip:192.0.2.20;transport=sctp"; t_on_failure("next"); t_relay();'
+    failure = f'failure_route[next] {{ if ({test}) {{ $du = "sip:192.0.2.21"; t_relay(); }} }}'
+    kit = converted_kit(tmp_path, KAMAILIO.format(lines) + failure)
+    assert call(kit, "sip:1@192.0.2.9") == "192.0.2.21:5060 INVITE sip:1@192.0.2.9"
+
+
+@pytest.mark.parametrize("function", ["t_relay", "forward"])
+def test_host_and_port_keep_the_transport_of_the_request(tmp_path, function):
+    result = convert_text(tmp_path, KAMAILIO.format(f'{function}("192.0.2.20", "5060");'))
+    policy = " ".join(result.files["routing.py"].split())
+    assert '"sip:192.0.2.20:5060;transport=" + request.source.transport' in policy
+
+
+@pytest.mark.parametrize(
+    ("script", "is_reported"),
+    [
+        (ROUTE.format(SAVE), True),
+        (ROUTE.format(f"if (uri == myself) {SAVE}"), False),
+        ('alias="example.com"\n' + ROUTE.format(SAVE), False),
+    ],
+)
+def test_registrar_without_known_domains_is_reported(tmp_path, script, is_reported):
+    report = convert_text(tmp_path, script).files["convert.txt"]
+    assert ("registers any domain" in report) == is_reported
+
+
+@pytest.mark.parametrize(("test", "is_reported"), [("[12]..", False), ("[1-4]..", True)])
+def test_reply_route_is_reported_if_it_acts_on_failures(tmp_path, test, is_reported):
+    script = KAMAILIO.format('t_on_reply("mark"); t_on_failure("next"); t_relay();')
+    script += f'onreply_route[mark] {{ if (t_check_status("{test}")) setflag(1); }}\n'
+    script += 'failure_route[next] { if (isflagset(1)) t_reply("480", "Rang"); }'
+    report = convert_text(tmp_path, script).files["convert.txt"]
+    assert ("not before the failure_route" in report) == is_reported
