@@ -77,7 +77,6 @@ _ACCOUNTED_FACT: Final = "the script accounts for the request"
 _DIALOG_CREATED_FACT: Final = "dlg_manage() has created the dialog"
 _PROFILE_PENDING_FACT: Final = "set_dlg_profile() has run before the dialog exists"
 _BYE_ON_TIMEOUT_PATTERN: Final = re.compile(r"timeout_bye|create_dialog\s*\(\s*.\w*B")
-_TIMEOUT_NOTE: Final = "sipherd hangs up at this timeout, where the original only forgot the dialog"
 _LONGEST_USUAL_CALL_S: Final = 6 * 3600
 
 
@@ -132,9 +131,7 @@ def _convert_advertised_address(scope: TranslationScope, call: Call) -> PythonEx
     listeners = scope.constants.get("advertised addresses", "").split()
     forms = [{item, *item.rsplit(":", 1)} for item in listeners if not item.startswith("127.")]
     if not given <= set().union(*forms) or not all(given & item for item in forms):
-        text = (
-            'set the advertised address in [listen], as in udp = ["10.0.0.1:5060=192.0.2.1:5060"]'
-        )
+        text = 'advertise this address in [listen], as in udp = ["10.0.0.1:5060=192.0.2.1:5060"]'
         scope.add_report_note(f"{format_expression(call)}: {text}")
     return scope.skip_statement("the listeners advertise this address")
 
@@ -169,10 +166,7 @@ def _convert_hiding_match(scope: TranslationScope, call: Call) -> PythonExpressi
 def _convert_add_path(scope: TranslationScope, call: Call) -> PythonExpression:
     """Translate `add_path()`, and `mid_registrar_save()` if it forwards every REGISTER."""
     if call.name == "mid_registrar_save":
-        if scope.context == REPLY_ROUTE_CONTEXT or scope.modparam("mid_registrar.mode") not in (
-            "",
-            "0",
-        ):
+        if scope.context == REPLY_ROUTE_CONTEXT or scope.is_modparam_enabled("mid_registrar.mode"):
             return reject_call(scope, call, "this mid-registrar feature is not supported")
         if scope.modparam("mid_registrar.insertion_mode") not in ("1", "path"):
             scope.add_report_note("the upstream registrar must support Path (RFC 3327)")
@@ -228,7 +222,7 @@ def _convert_flag(scope: TranslationScope, call: Call) -> PythonExpression:
     if call.name.startswith("is"):
         return _read_flag(scope, call, name, is_nat)
     if call.name == "setflag" and value == scope.modparam("dialog.dlg_flag"):
-        scope.emit_side_effects(_build_create_dialog_code(scope, ""))
+        _create_dialog(scope, "")
     if call.name == "setflag" and value in map(scope.modparam, ("acc.log_flag", "acc.db_flag")):
         _record_accounting(scope, call)
     if kind == "bflag" and scope.context == BRANCH_ROUTE_CONTEXT:
@@ -278,21 +272,30 @@ def build_save_call(scope: TranslationScope) -> PythonExpression:
 # -- dialogs --------------------------------------------------------------------------------------
 
 
-def _build_create_dialog_code(scope: TranslationScope, flags: str) -> PythonExpression:
-    """Return the code that tracks the call if the request is an initial INVITE."""
+def _call_if(
+    scope: TranslationScope, test: PythonExpression, text: str, call: Call | None
+) -> PythonExpression:
+    """Return the code `test and text`, or emit it as an `if` if the script ignores the result."""
+    if call and call is not scope.call_with_ignored_result:
+        return logical_and(test, PythonExpression(text, BOOL_TYPE))
+    scope.emit_guarded(test, text)
+    return TRUE_LITERAL
+
+
+def _create_dialog(
+    scope: TranslationScope, flags: str, call: Call | None = None
+) -> PythonExpression:
+    """Track the call. The result is false for any request but an initial INVITE."""
     if not scope.flow_state.is_reachable_by_initial_invite:
-        return scope.skip_statement("only an initial INVITE creates a dialog")
+        scope.skip_statement("only an initial INVITE creates a dialog")
+        return FALSE_LITERAL
     scope.add_facts(Fact.DIALOG_TRACKED)
     flags += "B" * scope.is_modparam_enabled("dialog.send_bye")
     seconds, avp = scope.modparam("dialog.default_timeout"), scope.modparam("dialog.timeout_avp")
     is_short = seconds.isdecimal() and int(seconds) < _LONGEST_USUAL_CALL_S
     _report_timeout(scope, is_short or (bool(avp) and scope.script_text.count(avp) > 1))
     text = f"create_dialog(request{flags and ', ' + quote_python_string(flags)})"
-    is_other = logical_or(
-        negate_expression(build_method_test(scope, {"INVITE"})),
-        negate_expression(build_initial_request_test(scope)),
-    )
-    return logical_or(is_other, PythonExpression(text, BOOL_TYPE))
+    return _call_if(scope, build_new_call_test(scope), text, call)
 
 
 def _report_timeout(scope: TranslationScope, is_chosen: bool) -> None:
@@ -302,19 +305,20 @@ def _report_timeout(scope: TranslationScope, is_chosen: bool) -> None:
     ):
         scope.constants["the script ends calls at their timeout"] = ""
     elif is_chosen:
-        scope.add_report_note(_TIMEOUT_NOTE)
+        scope.add_report_note("sipherd hangs up at the dialog timeout, but the original did not")
 
 
 def _convert_create_dialog(scope: TranslationScope, call: Call) -> PythonExpression:
     flags = argument_text(scope, call)
     if call.name == "dlg_set_property":
         if not all(scope.is_modparam_enabled(f"dialog.ka_{end}") for end in ("timer", "interval")):
-            return scope.skip_statement(
-                "Kamailio sends keepalives only with ka_timer and ka_interval"
-            )
+            return scope.skip_statement("keepalives need ka_timer and ka_interval")
         flags = {"ka-src": "P", "ka-dst": "p"}.get(flags, "")
     scope.add_facts(_DIALOG_CREATED_FACT)
-    return _build_create_dialog_code(scope, flags if re.fullmatch("[BPpRrE]+", flags) else "")
+    created = _create_dialog(scope, flags if re.fullmatch("[BPpRrE]+", flags) else "", call)
+    is_in_dialog = negate_expression(build_initial_request_test(scope))
+    is_known = scope.is_kamailio and call is not scope.call_with_ignored_result
+    return logical_or(is_in_dialog, created) if is_known else created
 
 
 def _convert_dialog_timeout(scope: TranslationScope, call: Call) -> PythonExpression:
@@ -324,7 +328,8 @@ def _convert_dialog_timeout(scope: TranslationScope, call: Call) -> PythonExpres
 
 def _assign_dialog_timeout(scope: TranslationScope, _: object, code: PythonExpression) -> None:
     _report_timeout(scope, True)
-    scope.emit_line(f"set_dialog_timeout(request, {as_int(code).text})")
+    seconds = code.text if code.kind == INT_TYPE else f"to_int({code.text})"
+    scope.emit_line(f"set_dialog_timeout(request, {seconds})")
 
 
 def _assign_dialog_context(
@@ -332,8 +337,9 @@ def _assign_dialog_context(
 ) -> None:
     if variable.argument == "timeout":
         _assign_dialog_timeout(scope, variable, code)
+        scope.add_report_note("Kamailio 5.6 does not apply this timeout, but sipherd does")
     elif variable.argument == "timeout_bye" and constant_number(as_int(code)):
-        scope.emit_side_effects(_build_create_dialog_code(scope, "B"))
+        _create_dialog(scope, "B")
     else:
         scope.add_report_note(f"$dlg_ctx({variable.argument}) is not converted")
 
@@ -349,7 +355,7 @@ def _convert_profile(scope: TranslationScope, call: Call) -> PythonExpression:
         arguments += f", {value}" + ' or "<null>"' * has_value.startswith("$")
     if is_size:
         if scope.is_kamailio and scope.may_have_fact(_PROFILE_PENDING_FACT):
-            scope.add_report_note("the size includes this call; Kamailio counted it only later")
+            scope.add_report_note("the size includes this call, which Kamailio counted later")
         size = PythonExpression(f"request.profile_size({arguments})", INT_TYPE)
         emit_variable_assignment(scope, argument_text(scope, call, len(call.arguments) - 1), size)
         return TRUE_LITERAL
@@ -365,11 +371,7 @@ def _convert_profile(scope: TranslationScope, call: Call) -> PythonExpression:
     is_pending = not scope.may_have_fact(_DIALOG_CREATED_FACT)
     scope.add_facts(Fact.DIALOG_TRACKED, *[_PROFILE_PENDING_FACT] * is_pending)
     is_call = logical_or(build_new_call_test(scope), _HAS_DIALOG)
-    join = PythonExpression(f"request.join_profile({arguments})", BOOL_TYPE)
-    if call is not scope.call_with_ignored_result:
-        return logical_and(is_call, join)
-    scope.emit_guarded(is_call, join.text)
-    return TRUE_LITERAL
+    return _call_if(scope, is_call, f"request.join_profile({arguments})", call)
 
 
 # -- accounting -----------------------------------------------------------------------------------

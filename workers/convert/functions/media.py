@@ -229,6 +229,7 @@ def _media_arguments(scope: TranslationScope, flags: str, is_first_offer: bool) 
     profiles |= {"webrtc", "rtp"} if has_browsers and (variables or "" in profiles) else set()
     if has_browsers and is_first_offer and not re.search("AVP|RTP\\b.*ICE=", scope.script_text):
         scope.add_report_note('only WebSocket peers get WebRTC, unless you pass callee="webrtc"')
+    profiles = {"srtp"} if "srtp" in profiles else profiles  # its peers may need ICE
     known += [_RTPENGINE_FLAGS_BY_PROFILE[profile] for profile in profiles]
     understood = re.compile("|".join([_IMPLIED_RTPENGINE_FLAGS, *known]), re.I)
     if unknown := [flag for flag in dict.fromkeys(words.split()) if not understood.fullmatch(flag)]:

@@ -235,6 +235,10 @@ def _convert_remove_header(scope: TranslationScope, call: Call) -> PythonExpress
         return PythonExpression(f"remove_received({message}, {received}, {names})", BOOL_TYPE)
     if name.lower() == "route" and message == "request":
         scope.constants[SCRIPT_CHECKS_PRELOADED_ROUTE_KEY] = ""
+        if scope.may_have_fact(Fact.NEXT_HOP_FROM_LOOSE_ROUTE):  # $du outlasts the header
+            keep = 'request.values["destination"] = destination_uri(request)'
+            scope.emit_guarded(PythonExpression("request.has_route", BOOL_TYPE), keep)
+            scope.add_facts(Fact.NEXT_HOP_SET)
         scope.emit_line("request.remove_routes()")
         scope.add_facts(removed=[Fact.PRELOADED_ROUTE_UNCHECKED])
         return PythonExpression(
@@ -323,6 +327,8 @@ def _assign_from_to_variable(
     header = "from" if variable.variable_class[0] == "f" else "to"
     if part in ("user", "host"):
         part, value = "uri", f"with_uri_part(request.{header}_uri, {part}={value})"
+    elif part == "uri" and constant_value(as_str(code)) is None:
+        value += " or None"
     _emit_from_to_change(scope, header, [f"{part}={value}"], TRUE_LITERAL)
 
 

@@ -15,12 +15,14 @@ if TYPE_CHECKING:
     IS_KAMAILIO = True
 
 
-def set_dialog_timeout(request: sipherd.Request, seconds: int) -> None:
-    """Limit the duration of the call; 0 changes nothing."""
-    if seconds > 0 and request.dialog:
-        request.dialog.set_timeout(seconds)
-    elif seconds > 0 and request.method == "INVITE" and not request.in_dialog:
-        request.create_dialog(timeout=seconds)
+def set_dialog_timeout(request: sipherd.Request, seconds: int | None) -> None:
+    """Limit the duration of the call. With 0, OpenSIPS ends an existing dialog at once."""
+    if seconds is None or seconds < (1 if IS_KAMAILIO or not request.dialog else 0):
+        return
+    if request.dialog:
+        request.dialog.set_timeout(min(max(seconds, 1), 365 * 86_400))
+    elif request.method == "INVITE" and not request.in_dialog:
+        request.create_dialog(timeout=min(seconds, 365 * 86_400))
 
 
 def header_pairs(text: str) -> list[tuple[str, str]]:
@@ -99,7 +101,7 @@ def with_uri_part(uri: sipherd.Uri, **part: str) -> str:
     """Return a URI with another user or host. A tel URI has its number as the user, and no host."""
     if uri.scheme == "tel":
         return re.sub(r":[^;]*", lambda _: f":{part.get('user', uri.user)}", str(uri), count=1)
-    return str(uri.replace(user=part.get("user"), host=part.get("host"), port=uri.port))
+    return str(uri.replace(user=part.get("user"), host=part.get("host") or None, port=uri.port))
 
 
 def is_first_hop(request: sipherd.Request, reply: sipherd.Reply) -> bool:
