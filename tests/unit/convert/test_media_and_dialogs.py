@@ -79,7 +79,8 @@ def test_call_without_credit_ends_at_once(tmp_path, credit, seconds):
 @pytest.mark.parametrize(("method", "sent"), [("INVITE", "INFO"), ("SUBSCRIBE", "403 No")])
 def test_hiding_match_does_not_find_a_record_routed_subscription(tmp_path, method, sent):
     text = """route {
-        if (has_totag()) { if (topology_hiding_match()) t_relay(); else send_reply(403, "No"); exit; }
+        if (has_totag() && !topology_hiding_match()) { send_reply(403, "No"); exit; }
+        if (has_totag()) { t_relay(); exit; }
         if (is_method("INVITE")) topology_hiding(); else record_route();
         t_relay();
     }"""

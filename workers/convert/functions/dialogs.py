@@ -25,6 +25,7 @@ from workers.convert.language.matching import build_method_test
 from workers.convert.language.scope import (
     BRANCH_ROUTE_CONTEXT,
     DEFAULT_ONREPLY_ROUTE_KEY,
+    FAILURE_ROUTE_CONTEXT,
     REPLY_ROUTE_CONTEXT,
     REQUEST_ROUTE_CONTEXT,
     SCRIPT_CDR_FIELDS_KEY,
@@ -67,6 +68,7 @@ from workers.convert.script.grammar import (
 from workers.convert.tables.mappings import SEVERITY_MINOR, SEVERITY_RECORDS, SEVERITY_ROUTING
 
 _ROUTE_PARAMS_VARIABLE: Final = "$dlg_var(route_params)"
+_FIRST_CONTEXTS: Final = (REQUEST_ROUTE_CONTEXT, BRANCH_ROUTE_CONTEXT)
 _BRANCH_FLAG_FACT_PREFIX: Final = "branch flag "
 _HIDES_SUBSCRIPTIONS_KEY: Final = "the script hides the topology of subscriptions"
 _ROUTES_UNTRACKED_CALLS_KEY: Final = "the script record-routes calls without a dialog"
@@ -213,11 +215,7 @@ def _convert_flag(scope: TranslationScope, call: Call) -> PythonExpression:
     if not re.fullmatch(r"[\w.-]+", value):
         return reject_call(scope, call, "the flag must be a constant")
     kind = re.sub(r"^(?:reset|set|is)|set$", "", call.name)
-    name = python_flag_name(argument.text if isinstance(argument, Literal) else value)
-    # `#!define` can give one flag several names
-    name = scope.python_name_by_script_name.setdefault(
-        (kind, f"={value}"), scope.python_name_by_script_name.get((kind, name), name)
-    )
+    name = _flag_name(scope, kind, argument.text if isinstance(argument, Literal) else value, value)
     is_nat = kind == "bflag" and value == scope.modparam("usrloc.nat_bflag")
     if call.name.startswith("is"):
         return _read_flag(scope, call, name, is_nat)
@@ -230,10 +228,23 @@ def _convert_flag(scope: TranslationScope, call: Call) -> PythonExpression:
             mark_script(scope, f"per branch {name}")
     elif call.name == "setbflag" and "REGISTER" in scope.flow_state.methods:
         scope.add_facts(_BRANCH_FLAG_FACT_PREFIX + name)
+    if call.name == "setbflag" and scope.flow_state.methods != {"REGISTER"}:
+        mark_script(scope, f"{scope.context} {name}")
     if call.name == "resetbflag" and scope.may_have_fact(Fact.NEXT_HOP_SET):
         mark_script(scope, f"reset {name}")
     scope.write_variable(name, TRUE_LITERAL if call.name.startswith("set") else FALSE_LITERAL)
     return scope.skip_statement("no converted statement tests this flag")
+
+
+def _flag_name(scope: TranslationScope, kind: str, text: str, value: str) -> str:
+    """Return a flag's Python name. With `#!define`, several texts can stand for one value."""
+    names = scope.python_name_by_script_name
+    if (kind, f"={value}") not in names:
+        name = names.get((kind, python_flag_name(text)), python_flag_name(text))
+        while name in (taken for (_, key), taken in names.items() if key.startswith("=")):
+            name += "_"  # the flags differ only in case or punctuation
+        names[kind, f"={value}"] = name
+    return names[kind, f"={value}"]
 
 
 def _read_flag(scope: TranslationScope, call: Call, name: str, is_nat: bool) -> PythonExpression:
@@ -243,15 +254,17 @@ def _read_flag(scope: TranslationScope, call: Call, name: str, is_nat: bool) -> 
         scope.add_report_note(f"{format_expression(call)}: parallel branches share the flag")
     if function.name == DEFAULT_ONREPLY_ROUTE_KEY and name not in function.assigned_variables:
         scope.add_report_note(f"{name}: the original hides the request's flags here")
+    is_cleared = scope.context == FAILURE_ROUTE_CONTEXT and not scope.is_kamailio
+    if is_cleared and any(scope.is_variable_assigned(f"{at} {name}") for at in _FIRST_CONTEXTS):
+        scope.add_report_note(f"{name}: OpenSIPS 3.6 clears branch flags for the failure route")
     if not scope.may_have_fact(Fact.NEXT_HOP_SET):
         return flag
-    is_reply = scope.context == REPLY_ROUTE_CONTEXT
-    contact = "reply.target" if is_reply else 'request.values.get("destination")'
-    tests = [f"is_nat_contact({contact})"] * is_nat  # also for bindings from the old server
+    target = ", reply.target" * (scope.context == REPLY_ROUTE_CONTEXT)
+    tests = [f"is_nat_contact(request{target})"] * is_nat  # also for bindings from the old server
     if scope.is_variable_assigned(f"saved {name}"):
         mark_script(scope, f"looked up {name}")
         scope.constants["[tables.branch_flags] capacity"] = "100_000"
-        tests.append(f'has_stored_flag(request, {contact}, "{name}")')
+        tests.append(f'has_stored_flag(request, "{name}"{target})')
     if tests and scope.is_variable_assigned(f"reset {name}"):
         scope.add_report_note(f"{format_expression(call)}: a binding's flag cannot be reset")
     return reduce(logical_or, (PythonExpression(test, BOOL_TYPE) for test in tests), flag)

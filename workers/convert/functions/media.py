@@ -129,7 +129,7 @@ def _convert_fix_nated_sdp(scope: TranslationScope, call: Call) -> PythonExpress
         scope.emit_line(
             f'fix_nated_sdp({message_object_name(scope)}.sdp, "{lines}", {address.text})'
         )
-    return TRUE_LITERAL
+    return PythonExpression(f"bool({message_object_name(scope)}.sdp)", BOOL_TYPE)
 
 
 def _convert_anchor_media(scope: TranslationScope, call: Call) -> PythonExpression:
@@ -254,11 +254,13 @@ def _convert_sdp(scope: TranslationScope, call: Call) -> PythonExpression:
         return PythonExpression(f"{sdp}.is_hold", BOOL_TYPE)
     value = text_argument(scope, call).as_parenthesized_operand(ATOM_PRECEDENCE)
     if call.name == "sdp_with_media":
-        test = f"any(stream.kind == {value} for stream in {sdp}.streams)"
+        test = f"any(stream.kind == {value}.lower() for stream in {sdp}.streams)"
         return PythonExpression(test, BOOL_TYPE)
     report_change_to_all_branches(scope, "body")
     method = "keep_codecs" if "keep" in call.name else "remove_codecs"
-    return PythonExpression(f'{sdp}.{method}(*{value}.replace(",", " ").split())', BOOL_TYPE)
+    code = PythonExpression(f'{sdp}.{method}(*{value}.replace(",", " ").split())', BOOL_TYPE)
+    is_tested = call is not scope.call_with_ignored_result
+    return logical_and(PythonExpression(f"bool({sdp})", BOOL_TYPE), code) if is_tested else code
 
 
 HANDLERS: Final[dict[str, CallTranslator]] = {

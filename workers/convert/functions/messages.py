@@ -244,12 +244,15 @@ def _convert_remove_header(scope: TranslationScope, call: Call) -> PythonExpress
         return PythonExpression(
             '"Route" in request.received.headers', BOOL_TYPE, COMPARISON_PRECEDENCE
         )
+    code = text_argument(scope, call).text
+    if re.fullmatch(r"[\w-]+:", name):
+        scope.add_report_note("with the colon, only standard headers were removed", SEVERITY_MINOR)
+        name, code = name[:-1], quote_python_string(name[:-1])
     if _is_header_managed_by_sipherd(name):
         return reject_call(scope, call, _HEADER_MANAGED_BY_SIPHERD_NOTE)
     if not re.fullmatch(r"[\w.-]+|.*\$.*", name):
         scope.add_report_note(f"{name} is not a header name, so nothing is removed", SEVERITY_MINOR)
         return FALSE_LITERAL
-    code = text_argument(scope, call).text
     is_added = name.lower() not in _removed_header_names(scope.script_text) or any(
         scope.may_have_fact(ADDED_HEADER_FACT_PREFIX + item) for item in ("*", name.lower())
     )

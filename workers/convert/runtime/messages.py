@@ -124,17 +124,29 @@ def save_with_flags(request: sipherd.Request, **flags: Any) -> bool:
     return True
 
 
-def has_stored_flag(request: sipherd.Request, contact: Any, name: str) -> bool:
-    """Return True if `contact` is a registered one, and `save_with_flags()` stored the flag."""
-    if not getattr(contact, "aor", None):
+def registered_contact(request: sipherd.Request, target: Any) -> Any:
+    """Return the contact whose flags apply to a target, by default the current one; or None.
+
+    The contact from `lookup()` outlasts a new `$du`, and in Kamailio a failure.
+    """
+    target = target or request.values.get("destination")
+    if getattr(target, "aor", None):
+        return target
+    is_cleared = not IS_KAMAILIO and request.values.get("failure") is not None
+    return None if is_cleared else request.values.get("contact")
+
+
+def has_stored_flag(request: sipherd.Request, name: str, target: Any = None) -> bool:
+    """Return True if `save_with_flags()` has stored a flag for the contact from `lookup()`."""
+    if not (contact := registered_contact(request, target)):
         return False
     key = f"{contact.aor.partition('@')[0].lower()} {contact.uri.host} {contact.uri.port}"
     return name in str(request.table("branch_flags").get(key, "")).split()
 
 
-def is_nat_contact(contact: Any) -> bool:
-    """Return True if `contact` is a registered one, and sipherd has detected NAT."""
-    return bool(getattr(contact, "behind_nat", False))
+def is_nat_contact(request: sipherd.Request, target: Any = None) -> bool:
+    """Return True if sipherd has detected that the contact from `lookup()` is behind NAT."""
+    return bool(getattr(registered_contact(request, target), "behind_nat", False))
 
 
 def nat_test(message: sipherd.Snapshot, source: sipherd.Address | None, tests: int) -> bool:
