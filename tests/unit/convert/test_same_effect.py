@@ -93,7 +93,7 @@ def test_gateway_gets_the_number_rewritten_by_the_script(tmp_path):
     ],
 )
 def test_next_hop_may_be_a_host_name_without_a_dot(tmp_path, lines, hop):
-    assert f'request.values["destination"] = "{hop}"' in one(tmp_path, lines)
+    assert f'request.relay(next_hop="{hop}")' in one(tmp_path, lines)
 
 
 def test_short_response_timer_applies_to_every_relay(tmp_path):
@@ -363,7 +363,7 @@ def test_from_user_and_domain_are_rewritten(tmp_path):
 def test_message_to_invite_only_contacts_gets_405(tmp_path, kept, asked):
     lines = f"""
         if (is_method("REGISTER")) {{ save("location"); exit; }}
-        if (!lookup("location")) {{
+        if (!lookup("location", "m")) {{
             {kept}
             switch ({asked}) {{
                 case -1: case -3: send_reply(404, "No"); exit;
@@ -417,7 +417,7 @@ def test_report_keeps_open_decisions_of_a_route_that_is_removed(tmp_path):
         failure_route[LOGIN] { if (t_check_status("407") && uac_auth()) t_relay(); }
     """
     made = convert_text(tmp_path, text)
-    assert "opensips.cfg:2  set the gateway's username" in made.files["convert.txt"]
+    assert "opensips.cfg:2  relay to a gateway that has" in made.files["convert.txt"]
 
 
 @pytest.mark.parametrize(
