@@ -36,8 +36,7 @@ def test_unreachable_next_hop_fails_over_like_a_timeout(tmp_path, test):
 @pytest.mark.parametrize("function", ["t_relay", "forward"])
 def test_host_and_port_keep_the_transport_of_the_request(tmp_path, function):
     result = convert_text(tmp_path, KAMAILIO.format(f'{function}("192.0.2.20", "5060");'))
-    policy = " ".join(result.files["routing.py"].split())
-    assert '"sip:192.0.2.20:5060;transport=" + request.source.transport' in policy
+    assert '"sip:192.0.2.20:5060;transport=" + request.transport' in result.files["routing.py"]
 
 
 @pytest.mark.parametrize(

@@ -61,6 +61,7 @@ def lookup(
         first.next_hop = current_target(request).next_hop  # OpenSIPS keeps $du
     request.uri, request.values["destination"] = first.uri, first
     request.values["socket"] = None  # a contact has its own
+    request.values["contact"] = first  # its branch flags outlast a new destination
     if contacts[1:limit]:
         request.values.setdefault("branches", []).extend(contacts[1:limit])
     return True
