@@ -592,6 +592,6 @@ RESERVED_PYTHON_NAMES: Final = frozenset(
         "request reply server sipherd on_request every_reply answer result found text user"
         " on_failure on_reply on_branch destination branches gateway gateways resource"
         " relay_options lookup_result socket failure attempts first_target last_target first_socket"
-        " first_attempt is_serial drop_branch relayed follows_route reply_headers media"
+        " first_attempt is_serial drop_branch relayed follows_route reply_headers media contact"
     )
 ).union(SOURCE_BY_HELPER_FUNCTION, IMPORT_LINE_BY_NAME, kwlist, dir(builtins))

@@ -98,6 +98,7 @@ class PolicyBuilder:
             ),
             "HAS_ESCAPES": str(_has_needless_escapes(self.translator.script_text)),
             "IS_DOMAIN_IN_AOR": str(self.translator.is_modparam_enabled("usrloc.use_domain")),
+            "STORES_RECEIVED": str("fix_nated_register" in self.translator.script_text),
             "HAS_FAILURE_ROUTES": str(any(key.startswith("failure_") for key in functions)),
             "USES_RELAY_TO": str(
                 SCRIPT_USES_DISPATCHER_FILE_KEY not in self.translator.constants
