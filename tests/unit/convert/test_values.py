@@ -7,7 +7,9 @@ from pathlib import Path
 
 import pytest
 
+from sipherd import SqlResult
 from tests.support.convert.conversion import convert_text, lint_errors
+from workers.convert.runtime.values import column
 from workers.testing.policy_kit import PolicyKit, credentials
 
 KAMAILIO = 'alias=example.com\nloadmodule "kex.so"\n%s\nrequest_route {\n%s\n}\n'
@@ -231,6 +233,11 @@ def test_user_without_a_hash_cannot_authenticate(tmp_path):
 )
 def test_what_has_no_faithful_translation_is_reported(tmp_path, frame, statement, explanation):
     assert explanation in decisions(tmp_path, frame, statement)
+
+
+def test_postgresql_booleans_read_as_the_old_servers_print_them():
+    result = SqlResult([{"blocked": value} for value in (True, False, 1, None)])
+    assert column(result, 0) == ["t", "f", 1, None]
 
 
 def test_value_whose_type_postgresql_cannot_infer_is_reported(tmp_path):

@@ -273,7 +273,7 @@ def uri_user(uri: sipherd.Uri) -> str:
     """Return `$rU`, `$fU` or `$tU`: a URI's user, without the parameters of a telephone number."""
     user = uri.user
     if HAS_ESCAPES or uri.scheme == "urn":
-        return if_null(uri_part(str(uri), "user"), user)
+        return text_of(if_null(uri_part(str(uri), "user"), user))
     if ";" in user and (uri.scheme == "tel" or (IS_KAMAILIO and uri.params.get("user") == "phone")):
         return user.partition(";")[0]
     return user
@@ -502,7 +502,8 @@ def column(result: sipherd.SqlResult | None, index: int) -> list[Any]:
     """Return the values of a result's column, as integers, strings and nulls."""
     values = [item([*row.values()], index) for row in (result.rows if result else [])]
     values = [decode(value) if isinstance(value, bytes) else value for value in values]
-    return [int(value) if isinstance(value, int) else transform(value, str) for value in values]
+    values = ["ft"[value] if isinstance(value, bool) else value for value in values]  # PostgreSQL's
+    return [value if isinstance(value, int) else transform(value, str) for value in values]
 
 
 def cell(result: sipherd.SqlResult | None, row: int, index: int) -> Any:

@@ -235,8 +235,8 @@ class ScriptParser:
             while not self.current_token_is("]"):
                 name += self.consume_token().text.strip("\"'")
             self.consume_token()
-        # route[0] is SER's name for the main route
-        name = "" if head.text == "route" and name == "0" else name
+        # 0 is the number of the main route and of the default reply route
+        name = "" if head.text in ("route", "onreply_route") and name == "0" else name
         kind = {"request_route": "route", "reply_route": "onreply_route"}.get(head.text, head.text)
         opened = self.token_index
         try:
