@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import ipaddress
 import re
 from typing import Final
 
@@ -39,7 +38,6 @@ from workers.convert.output.code import (
     ANY_TYPE,
     ATOM_PRECEDENCE,
     BOOL_TYPE,
-    COMPARISON_PRECEDENCE,
     FALSE_LITERAL,
     INT_TYPE,
     NONE_LITERAL,
@@ -49,10 +47,12 @@ from workers.convert.output.code import (
     PythonExpression,
     as_int,
     as_str,
+    combine,
     constant_value,
     is_unsupported,
     negate_expression,
 )
+from workers.convert.runtime.values import parse_network
 from workers.convert.script.grammar import Call, Literal, format_expression
 from workers.convert.tables.mappings import SEVERITY_SECURITY
 
@@ -100,8 +100,8 @@ def _convert_string_test(scope: TranslationScope, call: Call) -> PythonExpressio
         return _report_unsupported_arguments(scope, call)
     try:
         if call.name == "is_in_subnet" and (networks := constant_value(expressions[1])) is not None:
-            for item in networks.split(","):
-                ipaddress.ip_network(item.strip(), strict=False)
+            for network in networks.split(","):
+                parse_network(network)
     except ValueError as error:
         return scope.report_unsupported(format_expression(call), str(error), SEVERITY_SECURITY)
     return PythonExpression(
@@ -158,12 +158,7 @@ def _convert_is_present_hf(scope: TranslationScope, call: Call) -> PythonExpress
     name = translate_text(scope, argument_text(scope, call).rstrip(":"))
     if len(call.arguments) != 1 or not re.fullmatch(r"[\w.-]+", constant_value(name) or "variable"):
         return _report_unsupported_arguments(scope, call)
-    headers = f"{received_message_code(scope)}.headers"
-    return PythonExpression(
-        f"{name.as_parenthesized_operand(ATOM_PRECEDENCE)} in {headers}",
-        BOOL_TYPE,
-        COMPARISON_PRECEDENCE,
-    )
+    return combine(name, "in", PythonExpression(f"{received_message_code(scope)}.headers"))
 
 
 def _convert_apply_changes(scope: TranslationScope, call: Call) -> PythonExpression:

@@ -21,13 +21,12 @@ from workers.convert.language.scope import TranslationScope
 from workers.convert.language.switches import CaseLabelComparison
 from workers.convert.language.variables import script_constant_value, translate_variable
 from workers.convert.output.code import (
-    ADDITION_PRECEDENCE,
     ANY_TYPE,
     ATOM_PRECEDENCE,
     BOOL_TYPE,
-    COMPARISON_PRECEDENCE,
     FALSE_LITERAL,
     INT_TYPE,
+    NONE_LITERAL,
     NONE_TYPE,
     NULLABLE_TYPES,
     OPTIONAL_INT_TYPE,
@@ -39,6 +38,7 @@ from workers.convert.output.code import (
     PythonExpression,
     as_int,
     as_str,
+    combine,
     constant_number,
     constant_value,
     is_side_effect_free,
@@ -113,13 +113,11 @@ def _translate_keyword_test(
     left, right = _keyword_name(scope, value.left), _keyword_name(scope, value.right)
     if "myself" in (left, right):
         tested = value.left if right == "myself" else value.right
-        word = VARIABLE_BY_KEYWORD.get(_keyword_name(scope, tested))
-        return scope.translate_as_condition(Call("is_myself", [Variable(word) if word else tested]))
+        name = VARIABLE_BY_KEYWORD.get(_keyword_name(scope, tested))
+        return scope.translate_as_condition(Call("is_myself", [Variable(name) if name else tested]))
     if left == "af" and right in ("inet", "inet6"):
         among = "in" if right == "inet6" else "not in"
-        return PythonExpression(
-            f'":" {among} {translate_variable(scope, "$si").text}', BOOL_TYPE, COMPARISON_PRECEDENCE
-        )
+        return combine(str_literal(":"), among, translate_variable(scope, "$si"))
     is_address = left in ("src_ip", "dst_ip")
     if not isinstance(value.right, Literal):
         if not is_address:
@@ -221,12 +219,7 @@ def translate_number(scope: TranslationScope, value: Expression) -> PythonExpres
     if isinstance(script_constant_value(scope, first), str):
         return as_int(scope.translate_as_value(value))
     left, right = translate_number(scope, value.left), translate_number(scope, value.right)
-    return PythonExpression(
-        f"{left.as_parenthesized_operand(ADDITION_PRECEDENCE)} + "
-        f"{right.as_parenthesized_operand(ADDITION_PRECEDENCE)}",
-        INT_TYPE,
-        ADDITION_PRECEDENCE,
-    )
+    return combine(left, "+", right, INT_TYPE)
 
 
 def report_mixed_operand_types(scope: TranslationScope, value: Expression) -> None:
@@ -243,11 +236,7 @@ def build_null_test(code: PythonExpression) -> PythonExpression:
         return TRUE_LITERAL if code.kind == NONE_TYPE else FALSE_LITERAL
     if (plain := strip_or_none_suffix(code)) != code:
         return negate_expression(plain)
-    return PythonExpression(
-        f"{code.as_parenthesized_operand(ADDITION_PRECEDENCE)} is None",
-        BOOL_TYPE,
-        COMPARISON_PRECEDENCE,
-    )
+    return combine(code, "is", NONE_LITERAL)
 
 
 def _build_kamailio_equality(left: PythonExpression, right: PythonExpression) -> PythonExpression:
@@ -299,16 +288,10 @@ def _build_python_comparison(
     comparator: str, left: PythonExpression, right: PythonExpression
 ) -> PythonExpression:
     """Return the Python comparison of two expressions of the same type."""
-    left_constant, other = constant_value(left), constant_value(right)
-    if left_constant is not None and other is not None:
-        return (
-            TRUE_LITERAL if _OPERATOR_FUNCTIONS[comparator](left_constant, other) else FALSE_LITERAL
-        )
-    text = (
-        f"{left.as_parenthesized_operand(ADDITION_PRECEDENCE)} {comparator} "
-        f"{right.as_parenthesized_operand(ADDITION_PRECEDENCE)}"
-    )
-    return PythonExpression(text, BOOL_TYPE, COMPARISON_PRECEDENCE)
+    for read_constant in (constant_value, constant_number):
+        if None not in (constants := (read_constant(left), read_constant(right))):
+            return TRUE_LITERAL if _OPERATOR_FUNCTIONS[comparator](*constants) else FALSE_LITERAL
+    return combine(left, comparator, right)
 
 
 def build_integer_comparison(
@@ -316,14 +299,8 @@ def build_integer_comparison(
 ) -> PythonExpression:
     """Compare two int expressions, folding constants and return codes."""
     comparator = comparator.replace("ieq", "==")
-    left_number = constant_number(left)
-    other = constant_number(right)
-    if left_number is not None and other is not None:
-        return (
-            TRUE_LITERAL if _OPERATOR_FUNCTIONS[comparator](left_number, other) else FALSE_LITERAL
-        )
     match = RETURN_CODE_PATTERN.fullmatch(left.text)
-    if not match or other is None:
+    if not match or constant_number(right) is None:
         return _build_python_comparison(comparator, left, right)
     yes, no = (
         build_integer_comparison(comparator, PythonExpression(match[at], INT_TYPE), right)
@@ -350,8 +327,8 @@ def _compare_call_result(
     if comparator not in _OPERATOR_FUNCTIONS or constant_number(right) is None:
         return scope.report_unsupported(format_expression(value), "compare a call with a number")
     yes, no = (
-        build_integer_comparison(comparator, PythonExpression(item, INT_TYPE), right)
-        for item in "10"
+        build_integer_comparison(comparator, PythonExpression(digit, INT_TYPE), right)
+        for digit in "10"
     )
     if yes != no:
         return expression if yes == TRUE_LITERAL else negate_expression(expression)

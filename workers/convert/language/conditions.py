@@ -200,10 +200,10 @@ def _skip_unused_nat_test(
     """Restrict a NAT test whose only effect is to set flags, so that it runs only for the SIP
     methods for which the script reads those flags.
     """
-    flags = [_FLAG_ASSIGNMENT_PATTERN.fullmatch(getattr(each, "text", "")) for each in body]
+    flags = [_FLAG_ASSIGNMENT_PATTERN.fullmatch(getattr(line, "text", "")) for line in body]
     if "nat_test(" not in code.text or not all(flags) or not is_side_effect_free(code):
         return code
-    kinds = reduce(or_, (scope.request_types_reading_flag(each[1]) for each in flags if each))
+    kinds = reduce(or_, (scope.request_types_reading_flag(line[1]) for line in flags if line))
     return logical_and(
         build_method_test(scope, scope.flow_state.restricted_to(kinds).methods), code
     )
@@ -263,8 +263,8 @@ def _report_unreachable_branch(
     if action := next(find_unconverted_actions(lost, scope.route_blocks), ""):
         scope.add_report_note(f"{action} never runs: {why}")
     elif not _DOCUMENTED_FAILURE_CALL_PATTERN.search(format_expression(statement.test)) and not all(
-        (calls := called_functions(each)) and all(call.name in LOG_FUNCTIONS for call in calls)
-        for each in walk_statements(lost, scope.route_blocks)
+        (calls := called_functions(skipped)) and all(call.name in LOG_FUNCTIONS for call in calls)
+        for skipped in walk_statements(lost, scope.route_blocks)
     ):
         scope.add_report_note(why, SEVERITY_MINOR)
 

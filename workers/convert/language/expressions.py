@@ -37,6 +37,7 @@ from workers.convert.output.code import (
     as_bool,
     as_int,
     as_str,
+    combine,
     concatenate,
     constant_number,
     constant_value,
@@ -169,31 +170,20 @@ def translate_value(scope: TranslationScope, value: Expression) -> PythonExpress
         return read_variable(scope, value.text)
     if isinstance(value, Literal):
         return _translate_literal(scope, value)
+    if isinstance(value, Call) and value.name == "route":
+        return translate_route_call(scope, value, INT_TYPE)
     if isinstance(value, Call):
-        is_route = value.name == "route"
-        return (
-            translate_route_call(scope, value, INT_TYPE)
-            if is_route
-            else translate_call(scope, value)
-        )
+        return translate_call(scope, value)
     if _is_condition(value):
         return as_bool(translate_condition(scope, value))
     if isinstance(value, BinaryOperation):
-        return (
-            _translate_sum(scope, value)
-            if value.operator == "+"
-            else _translate_arithmetic(scope, value)
-        )
+        return (_translate_sum if value.operator == "+" else _translate_arithmetic)(scope, value)
     if value.operator == "(str)":
         return as_str(translate_value(scope, value.operand))
     number = translate_number(scope, value.operand)
     if value.operator not in ("-", "~"):
         return number
-    text = (
-        f"({number.text})"
-        if number.text.startswith("-")
-        else number.as_parenthesized_operand(ATOM_PRECEDENCE)
-    )
+    text = number.as_parenthesized_operand(ATOM_PRECEDENCE)
     return PythonExpression(f"{value.operator}{text}", INT_TYPE)
 
 
@@ -201,12 +191,7 @@ def _translate_sum(scope: TranslationScope, value: BinaryOperation) -> PythonExp
     """Translate `+`, which adds if its left operand is an integer and concatenates otherwise."""
     left = translate_value(scope, value.left)
     if left.kind in (INT_TYPE, BOOL_TYPE):
-        right = translate_number(scope, value.right)
-        text = (
-            f"{as_int(left).as_parenthesized_operand(ADDITION_PRECEDENCE)} + "
-            f"{right.as_parenthesized_operand(ADDITION_PRECEDENCE)}"
-        )
-        return PythonExpression(text, INT_TYPE, ADDITION_PRECEDENCE)
+        return combine(as_int(left), "+", translate_number(scope, value.right), INT_TYPE)
     right = translate_value(scope, preserve_original_digits(value.right))
     right = as_int(right) if right.kind == BOOL_TYPE else right
     if left.kind in (STR_TYPE, OPTIONAL_STR_TYPE, NONE_TYPE):
@@ -225,16 +210,12 @@ def _translate_arithmetic(scope: TranslationScope, value: BinaryOperation) -> Py
     left, right = translate_number(scope, value.left), translate_number(scope, value.right)
     if sign in _DIVISION_HELPERS:
         return PythonExpression(f"{_DIVISION_HELPERS[sign]}({left.text}, {right.text})", INT_TYPE)
-    text = (
-        f"{left.as_parenthesized_operand(ADDITION_PRECEDENCE + 1)} {sign} "
-        f"{right.as_parenthesized_operand(ADDITION_PRECEDENCE + 1)}"
+    text = f" {sign} ".join(
+        side.as_parenthesized_operand(ATOM_PRECEDENCE) for side in (left, right)
     )
-    # bit operators bind less tightly than +
-    return (
-        PythonExpression(text, INT_TYPE, ADDITION_PRECEDENCE)
-        if sign in "-*"
-        else PythonExpression(f"({text})", INT_TYPE)
-    )
+    if sign in "-*":
+        return PythonExpression(text, INT_TYPE, ADDITION_PRECEDENCE)
+    return PythonExpression(f"({text})", INT_TYPE)  # bit operators bind less tightly than +
 
 
 def _translate_literal(scope: TranslationScope, value: Literal) -> PythonExpression:

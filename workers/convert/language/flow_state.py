@@ -9,7 +9,6 @@ from __future__ import annotations
 import re
 from collections.abc import Iterable, Mapping
 from enum import StrEnum
-from itertools import chain
 from typing import Final
 
 from workers.convert.script.grammar import (
@@ -76,9 +75,8 @@ class FlowState:
     __slots__ = ("reachable_request_types_mask", "request_type_mask_by_facts")
 
     def __init__(self, groups: Iterable[tuple[RequestFacts, int]] = ()) -> None:
-        self.request_type_mask_by_facts: dict[
-            RequestFacts, int
-        ] = {}  # the kinds of request, as a bit mask, by their facts
+        # the kinds of request, as a bit mask, by their facts
+        self.request_type_mask_by_facts: dict[RequestFacts, int] = {}
         self.reachable_request_types_mask = 0
         for facts, kinds in groups:
             if kinds:
@@ -108,15 +106,11 @@ class FlowState:
             for other_facts, others in other.request_type_mask_by_facts.items()
             if kinds & others
         ]
-        apart = (
-            self.restricted_to(
-                ~other.reachable_request_types_mask
-            ).request_type_mask_by_facts.items(),
-            other.restricted_to(
-                ~self.reachable_request_types_mask
-            ).request_type_mask_by_facts.items(),
-        )
-        return FlowState(chain(both, *apart))
+        for one, two in ((self, other), (other, self)):  # the requests that take only one path
+            both += one.restricted_to(
+                ~two.reachable_request_types_mask
+            ).request_type_mask_by_facts.items()
+        return FlowState(both)
 
     def restricted_to(self, mask: int) -> FlowState:
         """Return a copy restricted to the kinds of request (method, initial or in-dialog) in

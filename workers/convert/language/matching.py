@@ -14,15 +14,18 @@ from workers.convert.output.code import (
     BOOL_TYPE,
     COMPARISON_PRECEDENCE,
     FALSE_LITERAL,
+    NONE_LITERAL,
     NULLABLE_TYPES,
     OPTIONAL_STR_TYPE,
     STR_TYPE,
     TRUE_LITERAL,
     PythonExpression,
     as_str,
+    combine,
     constant_value,
     logical_and,
     logical_or,
+    negate_expression,
     parse_expression,
     quote_python_string,
     regex_literal,
@@ -38,11 +41,7 @@ def build_method_test(scope: TranslationScope, methods: set[str]) -> PythonExpre
     Methods that cannot occur at this point of the script need not be tested.
     """
     possible = scope.flow_state.methods
-    odd = (
-        sorted(methods - set(TRACKED_SIP_METHODS) - {"ACK", "CANCEL"})
-        if "other" in possible
-        else []
-    )
+    odd = sorted(methods - {*TRACKED_SIP_METHODS, "ACK", "CANCEL"}) if "other" in possible else []
     tested = [method for method in TRACKED_SIP_METHODS if method in methods & possible]
     others = [method for method in TRACKED_SIP_METHODS if method in possible - methods]
     if not tested and not odd:
@@ -50,22 +49,11 @@ def build_method_test(scope: TranslationScope, methods: set[str]) -> PythonExpre
     if not odd and not others:
         return TRUE_LITERAL
     owner = "reply" if scope.context == REPLY_ROUTE_CONTEXT else "request"
-    if "other" in tested or (len(others) == 1 and others != ["other"] and not odd):
-        return _build_membership_test(f"{owner}.method", others, "!=", "not in")
-    return _build_membership_test(f"{owner}.method", [*tested, *odd], "==", "in")
-
-
-def _build_membership_test(
-    name: str, values: list[str], equality_operator: str, membership_operator: str
-) -> PythonExpression:
-    if len(values) == 1:
-        return PythonExpression(
-            f'{name} {equality_operator} "{values[0]}"', BOOL_TYPE, COMPARISON_PRECEDENCE
-        )
-    texts = ", ".join(f'"{value}"' for value in values)
-    return PythonExpression(
-        f"{name} {membership_operator} ({texts})", BOOL_TYPE, COMPARISON_PRECEDENCE
-    )
+    is_negated = "other" in tested or (len(others) == 1 and others != ["other"] and not odd)
+    names = [*map(quote_python_string, others if is_negated else [*tested, *odd])]
+    comparison = f"in ({', '.join(names)})" if names[1:] else f"== {names[0]}"
+    test = parse_expression(f"{owner}.method {comparison}", BOOL_TYPE)
+    return negate_expression(test) if is_negated else test
 
 
 def translate_regex_match(
@@ -89,8 +77,7 @@ def translate_regex_match(
     test = PythonExpression(f"matches({text}, {pattern.text})", BOOL_TYPE)
     if scope.is_kamailio or expression.kind not in NULLABLE_TYPES:
         return test
-    operand = expression.as_parenthesized_operand(ATOM_PRECEDENCE)  # a null pattern matches nothing
-    return logical_and(parse_expression(f"{operand} is not None", BOOL_TYPE), test)
+    return logical_and(combine(expression, "is not", NONE_LITERAL), test)  # null matches nothing
 
 
 def translate_pattern(

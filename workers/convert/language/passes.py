@@ -97,15 +97,15 @@ def _routes_that_may_run_repeatedly(blocks: list[RouteBlock], lines: list[Source
             1 + ("while" in text)
         )
         calls += [(f"{block.route_type}[{block.name}]", item) for item in called]
-    found = {key for key, times in Counter(key for _, key in calls).items() if times > 1}
+    repeated = {key for key, times in Counter(key for _, key in calls).items() if times > 1}
     callees: dict[str, set[str]] = {}
     for caller, key in calls:
         callees.setdefault(caller, set()).add(key)
-    waiting = [*found]
+    waiting = [*repeated]
     for caller in waiting:
-        waiting += callees.get(caller, set()) - found
-        found.update(callees.get(caller, ()))
-    return found
+        waiting += callees.get(caller, set()) - repeated
+        repeated.update(callees.get(caller, ()))
+    return repeated
 
 
 _ROUTE_CALL_PATTERN: Final = re.compile(r"""\broute\s*\(\s*["']?([\w-]+)""")
@@ -118,9 +118,8 @@ class TranslationPass(RouteTranslator):
     builds on the results of the previous one, until nothing changes any more.
     """
 
-    route_entry_states: dict[
-        str, dict[str, FlowState]
-    ]  # each route's entry facts, by calling route
+    # each route's entry facts, by calling route
+    route_entry_states: dict[str, dict[str, FlowState]]
 
     def run(self, previous_pass: TranslationPass | None) -> bool:
         """Translate all reachable routes; return True if nothing has changed since
@@ -238,24 +237,26 @@ class TranslationPass(RouteTranslator):
 
 def _callees_first(translations: dict[str, RouteTranslation]) -> list[str]:
     """Return the reachable routes, callees before callers except in cycles."""
-    found: dict[str, None] = {}
+    order: dict[str, None] = {}
     visited: set[str] = set()
     for first in sorted(translations.keys() & {MAIN_ROUTE, DEFAULT_ONREPLY_ROUTE_KEY}):
-        way = (
+        stack = (
             [(first, iter(translations[first].function.reachable_route_keys))]
             if first not in visited
             else []
         )
         visited.add(first)
-        while way:
-            key, rest = way[-1]
+        while stack:
+            key, rest = stack[-1]
             following = next(
                 (item for item in rest if item not in visited and item in translations), None
             )
             if following is None:
-                found[key] = None
-                way.pop()
+                order[key] = None
+                stack.pop()
             else:
                 visited.add(following)
-                way.append((following, iter(translations[following].function.reachable_route_keys)))
-    return list(found)
+                stack.append(
+                    (following, iter(translations[following].function.reachable_route_keys))
+                )
+    return list(order)

@@ -56,8 +56,8 @@ BRANCH_ROUTE_CONTEXT = "branch"
 SUBROUTE_TYPES: Final = {
     REQUEST_ROUTE_CONTEXT: "route",
     **{
-        each: f"route on {each}"
-        for each in (REPLY_ROUTE_CONTEXT, FAILURE_ROUTE_CONTEXT, BRANCH_ROUTE_CONTEXT)
+        context: f"route on {context}"
+        for context in (REPLY_ROUTE_CONTEXT, FAILURE_ROUTE_CONTEXT, BRANCH_ROUTE_CONTEXT)
     },
 }
 CONTEXT_BY_ROUTE_TYPE: Final = {
@@ -142,9 +142,9 @@ class PreviousPassResults(dict[str, ResultT]):
         """Return the previous pass's result for `key`, and record that the current route depends on
         it.
         """
-        found = super().get(key)
-        self.dependencies[key] = found
-        return default if found is None else found
+        result = super().get(key)
+        self.dependencies[key] = result
+        return default if result is None else result
 
     def have_dependencies_changed(self, dependencies: dict[str, ResultT | None]) -> bool:
         """Return True if any of the results that a route's translation used has changed since.
@@ -152,8 +152,8 @@ class PreviousPassResults(dict[str, ResultT]):
         `dependencies` maps each key that was looked up to the value that was found at the time.
         """
         return any(
-            super(PreviousPassResults, self).get(key) != found
-            for key, found in dependencies.items()
+            super(PreviousPassResults, self).get(key) != result
+            for key, result in dependencies.items()
         )
 
 
@@ -218,9 +218,8 @@ class TranslationScope:
         self.python_name_by_script_name: dict[tuple[str, str], str] = (
             last.python_name_by_script_name if last else {}
         )
-        self.repeatable_routes: set[str] = (
-            last.repeatable_routes if last else set()
-        )  # routes that may run again
+        # the routes that may run more than once for a request
+        self.repeatable_routes: set[str] = last.repeatable_routes if last else set()
         self.pass_number: int = last.pass_number + 1 if last else 0
         self.previous_pass_route_summaries = PreviousPassResults[TranslatedRouteSummary](
             last.route_summaries if last else {}
@@ -248,16 +247,12 @@ class TranslationScope:
         self.return_code: PythonExpression | None = None
         # `$rc` before the present call
         self.return_code_before_call: PythonExpression | None = None
-        self.function_with_unknown_error_code = (
-            ""  # the last function, if sipherd cannot tell its error codes apart
-        )
-        self.call_with_ignored_result: Expression | None = (
-            None  # a call whose result the script ignores
-        )
+        # the last function, if sipherd cannot tell its error codes apart
+        self.function_with_unknown_error_code = ""
+        self.call_with_ignored_result: Expression | None = None
         self.skip_reasons: list[str] = []
-        self.short_circuit_operand_depth = (
-            0  # depth in right operands of `and` and `or`, which cannot emit lines
-        )
+        # the depth in right operands of `and` and `or`, which cannot emit lines
+        self.short_circuit_operand_depth = 0
 
     @property
     def preceding_statements(self) -> list[Statement]:
@@ -458,13 +453,7 @@ class TranslationScope:
     ) -> PythonExpression:
         """Report an unsupported construct and return code that fails the request with 500."""
         short = construct if len(construct) < 58 else construct[:54] + "..."
-        self.report.record_verdict(
-            self.statement_first_line,
-            self.statement_last_line,
-            VERDICT_NEEDS_DECISION,
-            f"{short}: {reason}",
-            severity,
-        )
+        self.add_report_note(f"{short}: {reason}", severity)
         return PythonExpression(f"missing({self._quote_with_location(short)})", ANY_TYPE)
 
     def add_report_note(self, text: str, severity: str = SEVERITY_ROUTING) -> None:
@@ -472,13 +461,8 @@ class TranslationScope:
 
         The note describes a difference in behaviour that the operator must review.
         """
-        self.report.record_verdict(
-            self.statement_first_line,
-            self.statement_last_line,
-            VERDICT_NEEDS_DECISION,
-            text,
-            severity,
-        )
+        rows = self.statement_first_line, self.statement_last_line
+        self.report.record_verdict(*rows, VERDICT_NEEDS_DECISION, text, severity)
 
     def last_assigned_literal(self, variable: str) -> str | None:
         """Return the string constant that the script has just assigned to a variable, or None.
@@ -515,13 +499,9 @@ class TranslationScope:
         script reads a flag; -1 if not known yet.
         """
         usage = self.previous_pass_variable_usage.get(flag)
-        return (
-            usage.read_for_request_types_mask
-            if usage
-            else 0
-            if self.previous_pass_variable_usage
-            else -1
-        )
+        if usage is None:
+            return 0 if self.previous_pass_variable_usage else -1
+        return usage.read_for_request_types_mask
 
     def is_variable_in_request_values(self, name: str) -> bool:
         """Return True if a script variable must be stored in `request.values`.
@@ -539,13 +519,12 @@ class TranslationScope:
         """Return the Python code that reads a script flag or a route's argument, and record the
         read.
         """
-        self.get_variable_usage(name).reading_routes.add(self.current_function.name)
-        self.get_variable_usage(
-            name
-        ).read_for_request_types_mask |= self.flow_state.reachable_request_types_mask
+        usage = self.get_variable_usage(name)
+        usage.reading_routes.add(self.current_function.name)
+        usage.read_for_request_types_mask |= self.flow_state.reachable_request_types_mask
         is_assigned = name in self.current_function.assigned_variables
         if not is_assigned and self.current_function.name in self.repeatable_routes:
-            self.get_variable_usage(name).may_read_previous_run_value = True
+            usage.may_read_previous_run_value = True
         if self.is_variable_in_request_values(name):
             return PythonExpression(f'request.values.get("{name}")', kind)
         if not is_assigned:
@@ -571,9 +550,9 @@ class TranslationScope:
 
 def _function_names(blocks: Mapping[tuple[str, str], RouteBlock]) -> dict[tuple[str, str], str]:
     """Return a unique Python function name for each route."""
-    found = {("route", ""): "on_request", ("onreply_route", ""): "every_reply"}
+    names = {("route", ""): "on_request", ("onreply_route", ""): "every_reply"}
     taken = {*RESERVED_PYTHON_NAMES}
-    for kind, route in sorted(blocks.keys() - found.keys(), key=lambda k: (k[0] != "route", k)):
+    for kind, route in sorted(blocks.keys() - names.keys(), key=lambda k: (k[0] != "route", k)):
         name = re.sub(r"\W+", "_", route).strip("_").lower()
         if kind.startswith("route "):
             name += kind.removeprefix("route").replace(" ", "_")
@@ -581,9 +560,9 @@ def _function_names(blocks: Mapping[tuple[str, str], RouteBlock]) -> dict[tuple[
             name = f"{re.split('[_ ]', kind.removeprefix('on'))[0]}_{name}".rstrip("_")
         while name in taken:
             name += "_"
-        found[kind, route] = name
+        names[kind, route] = name
         taken.add(name)
-    return found
+    return names
 
 
 # Names that the generated policy uses itself, so no route or variable may have them.

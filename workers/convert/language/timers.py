@@ -103,7 +103,7 @@ def build_periodic_functions(
         taken.add(name)
         main.constants |= own.constants
         is_called = block.route_type == "route" and f"route[{block.name}]" in main.route_summaries
-        rows = [(each.first_line, each.last_line) for each in settings]
+        rows = [(setting.first_line, setting.last_line) for setting in settings]
         for first, last in rows if is_called else (*rows, (block.first_line, block.last_line)):
             report.override_verdict(first, last, f"routing.py, {name}", VERDICT_CONVERTED)
         if not seconds and ".table(" in body:

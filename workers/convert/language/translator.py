@@ -45,9 +45,9 @@ from workers.convert.language.scope import (
     TranslatedRouteSummary,
     TranslationScope,
 )
+from workers.convert.language.script_variables import ZERO_LITERAL
 from workers.convert.language.switches import may_change_between_evaluations, switch_to_if_chain
 from workers.convert.output.code import (
-    ADDITION_PRECEDENCE,
     BOOL_TYPE,
     COMPARISON_PRECEDENCE,
     FALSE_LITERAL,
@@ -56,6 +56,7 @@ from workers.convert.output.code import (
     PythonExpression,
     as_bool,
     as_int,
+    combine,
     constant_number,
     is_side_effect_free,
     is_unsupported,
@@ -131,12 +132,7 @@ class RouteTranslator(TranslationScope):
         )
         if context != REQUEST_ROUTE_CONTEXT:
             self.repeatable_routes.add(key)
-        self.report.record_verdict(
-            block.first_line,
-            block.last_line,
-            VERDICT_CONVERTED,
-            self.explanation_for_converted_lines,
-        )
+        self._record_converted(block.first_line, block.last_line)
         if block.syntax_error:
             self.statement_first_line = block.syntax_error.line_index
             reason = f"syntax error: {block.syntax_error.reason}"
@@ -173,6 +169,10 @@ class RouteTranslator(TranslationScope):
             initial_value_by_variable=self.current_function.initial_value_by_variable,
         )
 
+    def _record_converted(self, first_line: int, last_line: int) -> None:
+        explanation = self.explanation_for_converted_lines
+        self.report.record_verdict(first_line, last_line, VERDICT_CONVERTED, explanation)
+
     def _collect_effect_kinds(self, nodes: CodeNodes) -> frozenset[str]:
         """Return the kinds of side effect, such as setting flags, that a route's generated code
         has. Debug logging is ignored.
@@ -180,22 +180,18 @@ class RouteTranslator(TranslationScope):
         called = {
             self.function_name(key): key for key in self.current_function.reachable_route_keys
         }
-        found = set()
+        kinds = set()
         for node in walk_nodes(nodes):
             is_test = isinstance(node, IfNode | LoopNode)
             text = node.test.text if is_test else getattr(node, "text", "")  # type: ignore[attr-defined]
             call = re.fullmatch(r"(?:not )?(\w+)\(request(?:, reply)?\)", text)
             if call and (known := self.previous_pass_route_summaries.get(called.get(call[1], ""))):
-                found |= known.side_effect_kinds
+                kinds |= known.side_effect_kinds
             elif text and not (is_test and is_side_effect_free(PythonExpression(text))):
-                found.add(
-                    next(
-                        effect
-                        for effect, line in _LINE_REGEX_BY_SIDE_EFFECT
-                        if re.match(line, text)
-                    )
+                kinds.add(
+                    next(kind for kind, line in _LINE_REGEX_BY_SIDE_EFFECT if re.match(line, text))
                 )
-        return frozenset(found - {""})
+        return frozenset(kinds - {""})
 
     def _with_implicit_return(self, body: list[Statement]) -> list[Statement]:
         """Rewrite a final `f();` as `return f();` if a caller uses the route's return code."""
@@ -247,12 +243,7 @@ class RouteTranslator(TranslationScope):
         code_nodes = self.emitted_nodes[size:]
         if code_nodes:
             code_nodes[0].comments = statement.comments + code_nodes[0].comments
-            self.report.record_verdict(
-                self.statement_first_line,
-                self.statement_first_line,
-                VERDICT_CONVERTED,
-                self.explanation_for_converted_lines,
-            )
+            self._record_converted(statement.first_line, statement.first_line)
         elif all(
             first != self.statement_first_line
             for first, _, _ in self.report.verdicts_with_line_ranges[verdict_count:]
@@ -388,24 +379,14 @@ class RouteTranslator(TranslationScope):
             self._emit_exit_if_zero(self._emit_result_assignment(code))
             code = PythonExpression("result", INT_TYPE)
         if kind == BOOL_TYPE and code.kind != BOOL_TYPE:
-            code = PythonExpression(
-                str(number > 0)
-                if number
-                else f"{code.as_parenthesized_operand(ADDITION_PRECEDENCE)} > 0"
-            )
+            code = PythonExpression(str(number > 0)) if number else combine(code, ">", ZERO_LITERAL)
         self.flow_state_at_returns = self.flow_state_at_returns.merged_with(self.flow_state)
         self._emit_jump(JumpNode("return", code.text if kind else ""))
 
     def _emit_exit_if_zero(self, code: PythonExpression) -> None:
         outer, path, self.emitted_nodes = self.emitted_nodes, self.flow_state, []
         self.translate_exit()
-        outer.append(
-            IfNode(
-                PythonExpression(f"{code.text} == 0", BOOL_TYPE, COMPARISON_PRECEDENCE),
-                self.emitted_nodes,
-                [],
-            )
-        )
+        outer.append(IfNode(combine(code, "==", ZERO_LITERAL), self.emitted_nodes, []))
         self.emitted_nodes, self.flow_state = outer, path
 
     def _emit_jump(self, jump: JumpNode) -> None:

@@ -40,9 +40,8 @@ PER_PROCESS_VARIABLE_CLASSES: Final = ("var", "vz", "vn")
 SCRIPT_VARIABLE_CLASSES: Final = frozenset(
     [*PER_PROCESS_VARIABLE_CLASSES, "avp", "xavp", "xavu", "json", "uac_req"]
 )
-NULL_AS_EMPTY_TRANSFORMATION: Final = (
-    "joined"  # a transformation of our own: null prints as nothing, as with `+`
-)
+# a transformation of our own: null prints as nothing, as with `+`
+NULL_AS_EMPTY_TRANSFORMATION: Final = "joined"
 # a regular expression may contain braces itself
 _TRANSFORMATION_PATTERN: Final = re.compile(r"\{((?:\\.|[^{}\\]|\{[^{}]*\})*)\}")
 # Only these names contain a dot; after any other, a dot is text.

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import ast
 import re
-from functools import cache
+from functools import cache, reduce
 from typing import Final, NamedTuple
 
 from workers.convert.runtime import values
@@ -73,10 +73,8 @@ _SIDE_EFFECT_OR_CALL_PATTERN: Final = re.compile(
 # Functions and methods that only compute a value. Code that calls any other is never dropped.
 _SIDE_EFFECT_FREE_CALLS: Final = frozenset(
     [
-        *(
-            each
-            for each in helpers_in(values)
-            if not re.match("set_|push_|add_|delete_|create_|change_", each)
+        *filter(
+            re.compile("(?!set_|push_|add_|delete_|create_|change_)").match, helpers_in(values)
         ),
         *split_words(
             "any bool dict filter format getattr int isinstance len map range str destination_uri"
@@ -109,6 +107,16 @@ def parse_expression(text: str, kind: str = ANY_TYPE) -> PythonExpression:
     return PythonExpression(text, kind, min(levels))
 
 
+def combine(
+    left: PythonExpression, operator: str, right: PythonExpression, kind: str = BOOL_TYPE
+) -> PythonExpression:
+    """Build `left operator right` for `and`, `or`, `+` or a comparison, with any parentheses."""
+    levels = {"or": OR_PRECEDENCE, "and": AND_PRECEDENCE, "+": ADDITION_PRECEDENCE}
+    inner = levels.get(operator, ADDITION_PRECEDENCE)
+    text = f" {operator} ".join(side.as_parenthesized_operand(inner) for side in (left, right))
+    return PythonExpression(text, kind, levels.get(operator, COMPARISON_PRECEDENCE))
+
+
 def logical_and(left: PythonExpression, right: PythonExpression) -> PythonExpression:
     """Build `left and right`, simplifying constants and repeated terms."""
     if FALSE_LITERAL in (left, right) and is_side_effect_free(left):
@@ -119,12 +127,7 @@ def logical_and(left: PythonExpression, right: PythonExpression) -> PythonExpres
         return left
     if none := _merge_into_membership(negate_expression(left), negate_expression(right)):
         return negate_expression(none)
-    return PythonExpression(
-        f"{left.as_parenthesized_operand(AND_PRECEDENCE)} and "
-        f"{right.as_parenthesized_operand(AND_PRECEDENCE)}",
-        BOOL_TYPE,
-        AND_PRECEDENCE,
-    )
+    return combine(left, "and", right)
 
 
 def logical_or(left: PythonExpression, right: PythonExpression) -> PythonExpression:
@@ -133,22 +136,9 @@ def logical_or(left: PythonExpression, right: PythonExpression) -> PythonExpress
         return TRUE_LITERAL
     if left == FALSE_LITERAL:
         return right
-    if right == FALSE_LITERAL or (
-        is_side_effect_free(left)
-        and right.text in _split_operands(left.as_parenthesized_operand(OR_PRECEDENCE), " or ")
-    ):
+    if right == FALSE_LITERAL or (left.text == right.text and is_side_effect_free(left)):
         return left
-    return _merge_into_membership(left, right) or PythonExpression(
-        f"{left.as_parenthesized_operand(OR_PRECEDENCE)} or "
-        f"{right.as_parenthesized_operand(OR_PRECEDENCE)}",
-        BOOL_TYPE,
-        OR_PRECEDENCE,
-    )
-
-
-def _split_operands(text: str, operator: str) -> list[str]:
-    """Split an expression into the operands of its top-level `and` or `or`."""
-    return [bracket.removeprefix(operator) for bracket in split_outside_brackets(text, (operator,))]
+    return _merge_into_membership(left, right) or combine(left, "or", right)
 
 
 def split_outside_brackets(text: str, operators: tuple[str, ...]) -> list[str]:
@@ -297,27 +287,18 @@ def with_default(value: PythonExpression, default: PythonExpression) -> PythonEx
     )
     kind, plain = default.kind if is_same else STR_OR_INT_TYPE, strip_or_none_suffix(value)
     is_empty = is_same and default.text in ('""', "0")
+    if plain != value and is_empty:
+        return plain
     if plain != value:
-        return (
-            plain
-            if is_empty
-            else PythonExpression(
-                f"{value.text.removesuffix('None')}{default.text}", kind, OR_PRECEDENCE
-            )
-        )
+        return parse_expression(value.text.removesuffix("None") + default.text, kind)
     last = split_outside_brackets(value.text, (".",))[-1]
     has_one_argument = len(split_outside_brackets(last[5:-1], (",",))) == 1
     is_get = value.precedence == ATOM_PRECEDENCE and last.startswith(".get(") and last[-1] == ")"
-    if (
-        is_get and has_one_argument and not value.text.startswith("request.values.")
-    ):  # may hold None
+    may_hold_none = value.text.startswith("request.values.")
+    if is_get and has_one_argument and not may_hold_none:
         return PythonExpression(f"{value.text[:-1]}, {default.text})", kind)
     if is_empty:
-        return PythonExpression(
-            f"{value.as_parenthesized_operand(OR_PRECEDENCE)} or {default.text}",
-            kind,
-            OR_PRECEDENCE,
-        )
+        return combine(value, "or", default, kind)
     return PythonExpression(f"if_null({value.text}, {default.text})", kind)
 
 
@@ -370,12 +351,6 @@ def concatenate(parts: list[PythonExpression]) -> PythonExpression:
             joined[-1] = str_literal(before + text)
         elif text != "":
             joined.append(part)
-    if len(joined) < 2:
-        return joined[0] if joined else str_literal("")
-    return PythonExpression(
-        " + ".join(
-            expression.as_parenthesized_operand(ADDITION_PRECEDENCE) for expression in joined
-        ),
-        STR_TYPE,
-        ADDITION_PRECEDENCE,
+    return reduce(
+        lambda head, tail: combine(head, "+", tail, STR_TYPE), joined or [str_literal("")]
     )

@@ -60,15 +60,15 @@ SETTINGS = Path(__file__).parent / "sipherd.toml"
 
 
 def kit() -> PolicyKit:
-    made = PolicyKit({options})
-    made.register({phone}, {contact})
-    return made
+    policy = PolicyKit({options})
+    policy.register({phone}, {contact})
+    return policy
 
 
 def send(kit: PolicyKit, method: str, uri: str, **more: object) -> list[str]:
     """Return the messages sent in reaction to a request, except 100 Trying."""
     sent = kit.request(method, uri, **more)
-    return [str(each) for each in sent if "100 Trying" not in each.line]
+    return [str(message) for message in sent if "100 Trying" not in message.line]
 '''
 
 
@@ -144,7 +144,7 @@ def _format_test(case: SampleRequest, lines: list[str], failure: str) -> str:
     out += wrap_statement(f"sent = send(kit(), {arguments})", 1)
     if failure:
         out[:0] = [f"@pytest.mark.xfail(reason={quote_python_string(failure)})"]
-        out += ['    assert not any(" 500 " in each for each in sent)']
+        out += ['    assert not any(" 500 " in line for line in sent)']
     elif lines:
         expected = (f"        {quote_python_string(line)}," for line in lines)
         out += ["    assert sent == [", *expected, "    ]"]

@@ -160,13 +160,13 @@ class PythonFunctionWriter:
         while len(rest := chain[-1].else_body) == 1 and isinstance(rest[0], IfNode):
             chain.append(rest[0])
         self.lines += [f"{'    ' * depth}{part} = 0"] * (len(chain) > MAX_ELIF_BRANCHES)
-        for at, each in enumerate(chain):
+        for at, branch in enumerate(chain):
             if at and not at % MAX_ELIF_BRANCHES:
                 lines = "else:", f"    {part} = {at}", f"if {part} != {at}:", "    pass"
                 self.lines += ["    " * depth + line for line in lines]
-            self._write_comments(each.comments if at else [], depth)
-            self._write_condition("elif " if at else "if ", each.test, depth)
-            self._write_block(each.then_body, depth + 1, is_last)
+            self._write_comments(branch.comments if at else [], depth)
+            self._write_condition("elif " if at else "if ", branch.test, depth)
+            self._write_block(branch.then_body, depth + 1, is_last)
         if rest:
             self._write_line("else:", depth)
             self._write_block(rest, depth + 1, is_last)

@@ -270,11 +270,11 @@ class ScriptParser:
     def _parse_body(self) -> list[Statement]:
         """Parse a brace-enclosed list of statements."""
         self.consume_token("{")
-        found: list[Statement] = []
+        statements: list[Statement] = []
         while not self.current_token_is("}"):
-            found += self._parse_statement()
+            statements += self._parse_statement()
         self.consume_comments_before(self.consume_token("}").first_line)
-        return found
+        return statements
 
     # -- statements ---------------------------------------------------------------------------
 
@@ -434,9 +434,9 @@ class ScriptParser:
     def _parse_expression(self, level: int = 0) -> Expression:
         """Parse an expression whose operators have at least precedence `level`."""
         left = self._parse_unary()
-        while (found := self.operator_precedence.get(self.current_token.text, -1)) >= level:
+        while (precedence := self.operator_precedence.get(self.current_token.text, -1)) >= level:
             sign = self.consume_token().text
-            right = self._parse_expression(found + 1)
+            right = self._parse_expression(precedence + 1)
             left = BinaryOperation(_OPERATOR_ALIASES.get(sign, sign), left, right)
         return left
 
@@ -509,26 +509,26 @@ class ScriptParser:
 
     def _parse_arguments(self) -> list[Expression]:
         self.consume_token("(")
-        found: list[Expression] = [OMITTED_ARGUMENT] if self.current_token_is(",") else []
+        arguments: list[Expression] = [OMITTED_ARGUMENT] if self.current_token_is(",") else []
         while not self.current_token_is(")"):
             if self.current_token_is(","):
                 if self.peek().text in (",", ")"):  # omitted argument
-                    found.append(OMITTED_ARGUMENT)
+                    arguments.append(OMITTED_ARGUMENT)
                 self.consume_token()
                 continue
-            found.append(self._parse_expression())
+            arguments.append(self._parse_expression())
             loose = []
             # such as /regular expression/g without quotes
             while not self.current_token_is(",", ")"):
                 loose.append(self.consume_token().text)
-            if loose and isinstance(found[-1], Literal):
-                found[-1] = Literal(STRING_TOKEN, f'"{found[-1].text}{"".join(loose)}"')
+            if loose and isinstance(arguments[-1], Literal):
+                arguments[-1] = Literal(STRING_TOKEN, f'"{arguments[-1].text}{"".join(loose)}"')
             elif loose:
                 raise ScriptSyntaxError(
                     self._previous_token_line(), f"unexpected {loose[0][:30]!r}"
                 )
         self.consume_token(")")
-        return found
+        return arguments
 
 
 _TOP_LEVEL_KEYWORDS: Final = frozenset({"loadmodule", "modparam"})

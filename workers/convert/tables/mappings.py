@@ -34,7 +34,7 @@ class NameMapping(NamedTuple):
 
 def parse_table(table: str) -> dict[str, NameMapping]:
     """Parse a table in the format that functions.py describes into its entries by name."""
-    found = {}
+    entries = {}
     equivalent = mode = severity = ""
     for line in table.strip().splitlines():
         if not line.startswith(" "):
@@ -44,7 +44,7 @@ def parse_table(table: str) -> dict[str, NameMapping]:
         names, _, signature = line.removesuffix(" $rc").partition(" (")
         details = tuple(signature[:-1].split(", ")) if signature else (), line.endswith(" $rc")
         for name in names.split():
-            found[name] = NameMapping(
+            entries[name] = NameMapping(
                 name, equivalent, mode, severity or SEVERITY_ROUTING, *details
             )
-    return found
+    return entries
