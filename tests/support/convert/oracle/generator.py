@@ -24,7 +24,15 @@ from tests.support.convert.oracle.original import play_to_original
 
 # In these templates, N is a digit from 1 to 3, M a number that is used once, and V a value.
 VALUES = """$rU $rd $fU $oU $rm $du $var(a) $var(s) $avp(x) $(avp(x)[1]) $hdr(X-In) $hdr(X-N)
-$(rU{s.len}) $(rU{s.substr,1,2}) $(fU{s.toupper}) $(ru{uri.host}) $sht(t=>k)""".split()  # noqa: SIM905
+$(rU{s.len}) $(rU{s.substr,1,2}) $(fU{s.toupper}) $(ru{uri.host}) $sht(t=>k)
+$tU $td $(tu{uri.user}) $(rU{re.subst,/0/1/g})""".split()  # noqa: SIM905
+NUMBERS = ("N", "$var(a)", "$sp", "$(rU{s.len})", "$(fU{s.len})")
+# Kamailio converts strings and null in arithmetic, which are errors in OpenSIPS.
+OPERANDS = {
+    "opensips": NUMBERS,
+    "kamailio": (*NUMBERS, "$hdr(X-In)", "$(hdr(X-In){s.int})", "$(hdr(X-N){s.len})", "$avp(x)"),
+}
+URI_SUFFIXES = ("@192.0.2.50", "@192.0.2.50", ";npdi@192.0.2.50;user=phone")
 CONDITIONS = (
     *('is_method("INVITE")', 'method == "MESSAGE"', '$rU == "N00"', '$rU != "N00"', '$rU =~ "^N"'),
     *('uri =~ "^sip:N"', '$rd == "192.0.2.5N"', "$var(a) == N", "$var(a) > N", "$var(a) & 1"),
@@ -49,6 +57,7 @@ BEFORE_RELAY = (
 BRANCH_FLAG = ("setbflag(N);", 'if (isbflagset(N)) append_hf("X-M: flag\\r\\n");')
 ONCE = ("record_route();", "msg_apply_changes();", 'insert_hf("X-N: M\\r\\n");', "$var(z) = 0;")
 RESET = '$var(a) = 0; $var(s) = "s0";'
+SHOW_EXPRESSION = 'append_hf("X-M: $var(e)\\r\\n");'
 RELAY = "t_relay(); exit;"
 ACTIONS = {
     "request": (*ANYWHERE, *ON_REQUESTS, *BEFORE_RELAY, 'append_to_reply("X-M: <V>\\r\\n");'),
@@ -101,7 +110,8 @@ OPENSIPS_SYNTAX = {
 class ScriptGenerator:
     """Writes one random case. Each line is a statement, or opens or closes a block."""
 
-    def __init__(self, seed: int) -> None:
+    def __init__(self, seed: int, program: str) -> None:
+        self.program = program
         self.random = Random(seed)
         self.marks = count(10)
         self.callable: list[str] = []  # routes that are written already, so there is no recursion
@@ -111,6 +121,15 @@ class ScriptGenerator:
         text = self.random.choice(templates).replace("<V>", f"<{self.random.choice(VALUES)}>")
         text = re.sub(r"M(?![A-Z])", lambda _: str(next(self.marks)), text)
         return re.sub(r"N(?![A-Z])", lambda _: self.random.choice("123"), text)
+
+    def expression(self, depth: int = 3) -> str:
+        """Return nested arithmetic, with and without parentheses."""
+        if not depth or self.random.random() < 0.2:
+            return self.fill(OPERANDS[self.program])
+        operator = self.random.choice("++--*&|/")
+        right = self.fill(("N",)) if operator in "*/" else self.expression(depth - 1)
+        text = f"{self.expression(depth - 1)} {operator} {right}"
+        return self.random.choice((text, f"({text})"))
 
     def condition(self, kind: str, depth: int = 2) -> str:
         """Return a condition that is valid in a kind of route."""
@@ -130,8 +149,11 @@ class ScriptGenerator:
 
     def statement(self, kind: str, depth: int, ends: tuple[str, ...]) -> Iterator[str]:
         """Yield the lines of one statement."""
-        form = self.random.choice(("", "", "", "", "if", "if", "else", "switch", "call", "while"))
-        if form == "call" and self.callable and kind == "request":
+        forms = ("", "", "", "", "if", "if", "else", "switch", "call", "while", "expression")
+        form = self.random.choice(forms)
+        if form == "expression":
+            yield f"$var(e) = {self.expression()}; " + self.fill((SHOW_EXPRESSION,))
+        elif form == "call" and self.callable and kind == "request":
             yield f"route({self.random.choice(self.callable)});"
             yield self.fill(
                 ('if ($rc == N) append_hf("X-M: rc\\r\\n");', "$var(a) = $rc;", "$var(z) = 0;")
@@ -157,7 +179,8 @@ class ScriptGenerator:
         """Return the requests, the main route and the other routes."""
         out, routes = [], []
         for number, method in enumerate(("INVITE", "INVITE", "MESSAGE"), 1):
-            out += [f"> {method} sip:{number}00@192.0.2.50", self.fill(("> X-In: N", "> X-N: in"))]
+            uri = f"sip:{number}00{self.random.choice(URI_SUFFIXES)}"
+            out += [f"> {method} {uri}", self.fill(("> X-In: N", "> X-N: in"))]
             first, later = self.random.choices(RESPONSES, k=2)
             # Unlike Kamailio, sipherd forwards a provisional response that follows a 6xx.
             out += [f"< {first}", f"< {later if first != '603' else '486'}"]
@@ -191,7 +214,7 @@ class ScriptGenerator:
 
 def generate_script(seed: int, program: str) -> list[str]:
     """Return the lines of the case for a seed, in the syntax of "kamailio" or "opensips"."""
-    text = "\n".join(ScriptGenerator(seed).lines())
+    text = "\n".join(ScriptGenerator(seed, program).lines())
     # A reply route together with a failure route is always reported, so keep one of them.
     text = re.sub(rf't_on_{"failure" if seed % 4 == 0 else "reply"}\("\w+"\)', "$var(z) = 0", text)
     for pattern, replacement in OPENSIPS_SYNTAX.items() if program == "opensips" else ():
