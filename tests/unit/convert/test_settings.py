@@ -74,6 +74,7 @@ HEP = modparam("siptrace.duplicate_uri", "sip:10.0.0.9:9060") + modparam("siptra
         ),
         ('loadmodule "tm.so"\n#!ifdef MOD_tm\nchildren=0x10\n#!endif', "workers.udp", 16),
         (modparam("rtpengine.db_url", "sqlite:///a"), "media.table", "rtpengine"),
+        (modparam("dispatcher.ds_ping_interval", 20), "gateways.dispatcher.probe", 20),
         ("listen=tcp:10.0.0.1", "streams.per_source", 131_072),
         ('loadmodule "auth.so"', "auth.nonce_lifetime", 30),
         ('loadmodule "registrar.so"', "registrar.path_mode", "none"),
@@ -257,6 +258,7 @@ def test_converted_startup_route_is_not_reported(tmp_path):
     "head",
     [
         HEP,
+        modparam("proto_hep.hep_id", "[a] 10.0.0.9:9060") + modparam("tracer.trace_on", 0),
         'loadmodule "presence.so"\n' + modparam("presence.db_url", "mysql://a:b@db/c"),
         modparam("rtpproxy.rtpproxy_sock", "udp:127.0.0.1:7722"),
         modparam("htable.db_url", "mysql://a:b@db/c"),

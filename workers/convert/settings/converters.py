@@ -276,7 +276,7 @@ def _convert_registrant(
     builder: SettingsBuilder, mapping: NameMapping, name: str, value: str
 ) -> None:
     """Configure outbound registrations with carriers from the `registrant` or `uacreg` table."""
-    builder.gateway_sets["registrant"] = {"table": "registrant"}
+    builder.gateway_sets["registrant"] = {"table": "registrant", "probe": 0}
     _convert_database_url(builder, mapping, name, value)
 
 
@@ -365,7 +365,11 @@ def _convert_hep_collector(
     is_hep = name.endswith("hep_id") or "1" in map(builder.script_setting_values.get, hep_switches)
     # TCP is the default of hep_id, except with the versions 1 and 2
     is_tcp = name.endswith("hep_id") and not re.search(r"(?i)=\s*udp|version\s*=\s*[12]", value)
-    if match and is_hep and is_unicast_ip(match[1]):
+    if name.endswith("hep_id") and {"tracer.trace_on", "siptrace.trace_on"} & {
+        key for key, switch in builder.script_setting_values.items() if switch == "0"
+    }:
+        builder.record_verdict(VERDICT_NOTHING_TO_DO, "tracing is off")
+    elif match and is_hep and is_unicast_ip(match[1]):
         builder.set_setting(mapping, f"{'tcp' if is_tcp else 'udp'}:{match[1]}:{match[2]}", name)
     else:
         builder.report_decision(

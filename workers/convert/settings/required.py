@@ -10,6 +10,7 @@ from proxy.storage.modes import DIALOG_MODE_NONE, NO_DB
 from workers.convert.language.scope import (
     SCRIPT_DISPATCHES_BY_PRIORITY_KEY,
     SCRIPT_DISPATCHES_BY_WEIGHT_KEY,
+    SCRIPT_USES_DISPATCHER_FILE_KEY,
 )
 from workers.convert.settings.builder import SettingsBuilder, TomlValue
 from workers.convert.settings.converters import DispatcherEntry
@@ -141,8 +142,12 @@ def _add_database_gateway_sets(builder: SettingsBuilder, policy: str) -> None:
         ('"load_balancer:', "load_balancer", "load_balancer.probing_interval"),
         ("request.routes(", "dr_gateways", "drouting.probing_interval"),
     ):
-        if mark in policy or (f'"{table}"' in policy and not builder.dispatcher_list_gateways):
-            builder.gateway_sets[table] = {"table": table, **_gateway_set_options(builder, probe)}
+        options = _gateway_set_options(builder, probe)
+        # A script may load the dispatcher only for its pings.
+        is_pinged = table == "dispatcher" and options.get("probe")
+        is_listed = table == "dispatcher" and SCRIPT_USES_DISPATCHER_FILE_KEY in builder.constants
+        if mark in policy or ((f'"{table}"' in policy or is_pinged) and not is_listed):
+            builder.gateway_sets[table] = {"table": table, **options}
             if table != "dr_gateways" or "gateway.strip" in policy:  # the policy sets the URI
                 builder.gateway_sets[table]["keep_uri"] = True
     if "load_balancer" in builder.gateway_sets:

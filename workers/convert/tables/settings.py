@@ -112,6 +112,8 @@ SETTING_TABLE_TEXT: Final = """
     dialog.reinvite_ping_interval
 [dialog] delete_delay | number
     dialog.delete_delay
+[dialog] race_condition_timeout | number
+    dialog.race_condition_timeout
 [dialog] db_update_period | number
     dialog.db_update_period
 [dialog] cdr_file = "calls.jsonl" | set
@@ -208,7 +210,7 @@ sipherd does the same | nothing
     tls.server_require_certificate=0 tls.server_verify_client=0 tls.verify_client=0
     siptrace.hep_mode_on=1 siptrace.trace_to_database=0 acc.cdr_expired_dlg_enable=1
     siptrace.hep_version=3 siptrace.duplicate_with_hep=1 acc.cdr_start_on_confirmed=1
-    dispatcher.xavp_*_mode=0 acc.detect_direction=0
+    dispatcher.xavp_*_mode=0 acc.detect_direction=0 drouting.use_domain=1 path.use_received=0
     ratelimit.default_algorithm=TAILDROP http_client.verify_peer=1
     http_client.verify_host=2 rest_client.ssl_verifypeer=1 rest_client.ssl_verifyhost=1
 this is the default, which the conversion assumes | nothing
@@ -300,7 +302,7 @@ the standard column | column_name
     dns_try_ipv6=0
 the variable | variable
     *.*_avp *.*_pvar *.*_pvname *.*_pv *.xavp_cfg *.xavp_rcd *.xavp_contact xavp_via_*
-sipherd takes the caller's domain into account, and has no default group | missing calls
+sipherd finds the caller's group by user and domain, and otherwise uses group 0 | missing calls
     drouting.use_domain drouting.default_group
 sipherd always restores From and To towards the caller | missing comfort
     uac.restore_mode uac.restore_dlg
@@ -402,6 +404,7 @@ PRECONDITIONS_BY_SETTINGS: Final = {
     "presence*.* xcap.*": "handle_subscribe handle_publish pres_* rls_*",
     "proto_hep.hep_id tracer.*": "trace sip_trace hlog",
     "rtpproxy.*": "*rtpproxy* *rtp_proxy* rtp_relay_*",
+    "siptrace.duplicate_uri": "siptrace.trace_on=1 siptrace.trace_mode=[1-9]*",
     "siptrace.*": "siptrace.trace_on=1 siptrace.trace_mode=[1-9]* sip_trace* hlog",
     "uac.restore_*": "uac_replace_*",
     "uac.credential uac.auth_* uac_auth.*": "uac_auth* uac_req_send b2b_*",
