@@ -103,3 +103,16 @@ def test_gateway_that_sent_the_request_sets_the_attributes(tmp_path):
         route { if (ds_is_in_list("192.0.2.7", 5060)) send_reply(404, "From $avp(attrs)"); }"""
     gateways = {"dispatcher:1": {"members": {"a": {"uri": "sip:192.0.2.7", "attrs": "east"}}}}
     assert "404 From east" in call(converted_kit(tmp_path, text, gateways=gateways), "sip:1@a.b")
+
+
+def test_url_with_text_from_the_request_is_valid():
+    assert (
+        access.http_url("192.0.2.80/a?name=J\xf6 B%2B") == "http://192.0.2.80/a?name=J%C3%B6%20B%2B"
+    )
+
+
+def test_statement_may_name_a_connection_to_the_same_database(tmp_path):
+    text = """modparam("avpops", "db_url", "1 mysql://a:b@192.0.2.30/sip")
+        route { avp_db_query("INSERT IGNORE INTO seen VALUES ('$si')", "", "1"); }"""
+    policy = convert_text(tmp_path, text).files["routing.py"]
+    assert '"INSERT IGNORE INTO seen VALUES (:value)"' in policy

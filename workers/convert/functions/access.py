@@ -132,9 +132,8 @@ def _convert_consume_credentials(scope: TranslationScope, call: Call) -> PythonE
         scope.may_have_fact(Fact.NOT_YET_REPLIED_OR_RELAYED)
         and "REGISTER" in scope.flow_state.methods
     ):
-        is_verified = PythonExpression('request.values.get("user")', BOOL_TYPE)
-        test = logical_and(build_method_test(scope, {"REGISTER"}), is_verified)
-        scope.emit_guarded(test, 'del request.headers["Authorization"]')
+        test = build_method_test(scope, {"REGISTER"})
+        scope.emit_guarded(test, "consume_credentials(request)")
     return scope.skip_statement(FUNCTION_MAP[call.name].sipherd_equivalent)
 
 

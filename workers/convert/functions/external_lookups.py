@@ -39,10 +39,9 @@ from workers.convert.output.code import (
     TRUE_LITERAL,
     PythonExpression,
     as_str,
-    concatenate,
+    constant_value,
     quote_python_string,
     split_outside_brackets,
-    str_literal,
 )
 from workers.convert.runtime.values import number_of
 from workers.convert.script.grammar import (
@@ -99,8 +98,12 @@ def convert_sql_query(scope: TranslationScope, call: Call) -> PythonExpression:
     text = _resolve_sql_variable(scope, text)
     text = re.sub(r"(?i)^\s*truncate(?:\s+table)?\s+", "DELETE FROM ", text)
     is_read = bool(_SQL_READ_PATTERN.match(text))
+    database_id = argument_text(scope, call, is_sqlops + 2) or "0"
     try:
-        if len(call.arguments) > is_sqlops + 2:
+        # a db_url that names another database is reported where it is set
+        if database_id != "0" and not re.search(
+            rf'"{re.escape(database_id)} +\w+://', scope.script_text
+        ):
             raise UnsafeStatementError("sipherd runs all statements on the [storage] databases")
         if not is_read and not _SQL_WRITE_PATTERN.match(text):
             raise UnsafeStatementError("it is not a literal SELECT, INSERT, UPDATE or DELETE")
@@ -402,8 +405,8 @@ def _emit_http_request(
     The generated policy stores the response in its variable `lookup_result`.
     """
     url = as_str(translate_argument(scope, call.arguments[0]))
-    if re.match(r"[\w.-]+(?::\d+)?(?:/|$)", argument_text(scope, call)):  # curl's default scheme
-        url = concatenate([str_literal("http://"), url])
+    if not re.fullmatch("https?://[!-~]+", constant_value(url) or ""):
+        url = PythonExpression(f"http_url({url.text})", STR_TYPE)
     timeout = str(min(number_of(timeout) or MAX_LOOKUP_SECONDS, MAX_LOOKUP_SECONDS))  # 0: no limit
     code = f"http_get({url.text}, timeout={timeout})"
     if body:

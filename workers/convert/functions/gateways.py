@@ -62,6 +62,9 @@ _NEXT_GATEWAY_IN_URI_CODE: Final = {
 _DS_SELECT_ALGORITHM_PATTERN: Final = re.compile(
     r"""ds_select_(?:dst|domain)\s*\([^,]+,\s*["']?([^"',)\s]+)"""
 )
+_BYPASSES_RELAY_TO_PATTERN: Final = re.compile(
+    r"force_send_socket|\$(?:fs|socket_out) *=[^=]|disable_6xx_block"
+)
 _MODULE_BY_FUNCTION_PREFIX: Final = {
     "ds": "dispatcher",
     "lb": "load_balancer",
@@ -185,12 +188,15 @@ def _is_read(scope: TranslationScope, variable: str) -> bool:
 def _convert_load_balance(scope: TranslationScope, call: Call) -> PythonExpression:
     """Translate `lb_start(1, "pstn")`; `load_balance()` continues a selection if there is one."""
     name = _gateway_set_name(scope, "load_balancer", text_argument(scope, call))
+    if _BYPASSES_RELAY_TO_PATTERN.search(scope.script_text):
+        text = "a call with a send socket or disable_6xx_block is not counted as load"
+        scope.add_report_note(text)
     continues = call.name != "lb_start" and scope.may_have_fact(Fact.GATEWAY_SELECTED)
     options = (
         f"resource={text_argument(scope, call, 1).text}, {_skip_argument(scope, 'load_balancer')}"
     )
     code = _build_gateway_selection(scope, call, f"select_gateways(request, {name}, {options})")
-    text = f'next_gateway(request) if "gateways" in request.values else {code.text}'
+    text = f'next_gateway(request) if request.values.get("resource") else {code.text}'
     return PythonExpression(text, BOOL_TYPE, TERNARY_PRECEDENCE) if continues else code
 
 

@@ -3,9 +3,10 @@
 from __future__ import annotations
 
 import re
+import urllib.parse
 from typing import TYPE_CHECKING, Any
 
-from workers.convert.runtime.values import uri_part
+from workers.convert.runtime.values import encode, uri_part
 
 if TYPE_CHECKING:
     import sipherd
@@ -50,7 +51,8 @@ def next_gateway(request: sipherd.Request, in_uri: bool = False) -> bool:
     gateway = request.values["gateway"] = remaining.pop(0) if remaining else None
     if gateway is None:
         return False
-    request.values["destination"] = gateway
+    if not (in_uri and isinstance(request.values.get("destination"), str)):  # else $du stays
+        request.values["destination"] = gateway
     if in_uri and IS_KAMAILIO:  # it also replaces the parameters
         request.uri = gateway.uri.replace(user=request.uri.user)
     elif in_uri:
@@ -70,7 +72,7 @@ def use_next_gateway(request: sipherd.Request, keeps_params: bool = True) -> boo
     apply its strip and prefix to the number that the first gateway was selected for.
     """
     dialled = request.values.setdefault("dialled_uri", request.uri)
-    if not next_gateway(request):
+    if not next_gateway(request, in_uri=True):
         return False
     gateway = request.values["gateway"]
     uri = gateway.uri.replace(user=gateway.prefix + dialled.user[gateway.strip :])
@@ -124,6 +126,19 @@ def check_identity(
     return None
 
 
+def consume_credentials(request: sipherd.Request) -> None:
+    """Implement `consume_credentials()`. Credentials for other realms stay."""
+    user = request.values.get("user")
+    if not user:
+        return
+    for name in ("Authorization", "Proxy-Authorization"):
+        lines = request.headers.get_all(name)
+        del request.headers[name]
+        for line in lines:
+            if f'realm="{user.realm}"' not in line:
+                request.headers.append(name, line)
+
+
 def checked(request: sipherd.Server, result: Any) -> Any:
     """Return the result of an SQL statement or HTTP request, unless it failed at a limit that only
     sipherd has. The request then gets 500, because "not found" could let it pass a blocklist.
@@ -135,3 +150,9 @@ def checked(request: sipherd.Server, result: Any) -> Any:
     if result.failure.startswith(tuple(limits)) and getattr(request, "method", "") != "BYE":
         raise RuntimeError(f"a lookup has failed: {result.failure}")
     return result
+
+
+def http_url(text: str) -> str:
+    """Return a URL with curl's default scheme, and with blanks and non-ASCII text escaped."""
+    url = re.sub("[^!-~]+", lambda match: urllib.parse.quote(encode(match[0])), text)
+    return url if re.match(r"\w+://", url) else f"http://{url}"
