@@ -8,7 +8,7 @@ from libc.errno cimport EAGAIN, EINTR, errno
 import os
 
 cdef extern from "sys/socket.h" nogil:
-    ssize_t recv(int fd, void *room, size_t size, int flags)
+    ssize_t recv(int fd, void *buffer, size_t size, int flags)
     ssize_t send(int fd, const void *data, size_t size, int flags)
     ctypedef unsigned int socklen_t
     struct sockaddr:
@@ -32,38 +32,38 @@ cdef extern from "sys/epoll.h" nogil:
     struct epoll_event:
         unsigned int events
         epoll_data_t data
-    int epoll_wait(int poller, epoll_event *found, int most, int milliseconds)
+    int epoll_wait(int poller, epoll_event *events, int max_events, int milliseconds)
 
 cdef enum:
-    ROOM = 65_536
-    EVENTS = 256
+    BUFFER_BYTES = 65_536
+    MAX_EVENTS = 256
 
-cdef unsigned char _room[ROOM]
-cdef epoll_event _events[EVENTS]
+cdef unsigned char _buffer[BUFFER_BYTES]
+cdef epoll_event _events[MAX_EVENTS]
 
 
 cpdef list wait_epoll(int poller, double seconds):
     """Wait up to `seconds` for epoll events; return each as mask << 32 | descriptor."""
     cdef int milliseconds = <int>(seconds * 1_000 + 0.999)
-    cdef int count, at
-    cdef list found = []
+    cdef int count, i
+    cdef list ready = []
     with nogil:
-        count = epoll_wait(poller, _events, EVENTS, milliseconds)
+        count = epoll_wait(poller, _events, MAX_EVENTS, milliseconds)
     if count < 0 and errno != EINTR:
         raise OSError(errno, os.strerror(errno))
-    for at in range(count):
-        found.append(<long long>_events[at].events << 32 | _events[at].data.fd)
-    return found
+    for i in range(count):
+        ready.append(<long long>_events[i].events << 32 | _events[i].data.fd)
+    return ready
 
 
 cpdef tuple accept_connection(int fd):
     """Accept a connection and return (descriptor, sockaddr), or None if none is pending."""
     cdef sockaddr_storage name
     cdef socklen_t size = sizeof(name)
-    cdef int found = accept4(fd, <sockaddr *>&name, &size, SOCK_NONBLOCK | SOCK_CLOEXEC)
-    if found < 0:  # the backlog is empty, or the client has gone
+    cdef int accepted_fd = accept4(fd, <sockaddr *>&name, &size, SOCK_NONBLOCK | SOCK_CLOEXEC)
+    if accepted_fd < 0:  # the backlog is empty, or the client has gone
         return None
-    return found, PyBytes_FromStringAndSize(<char *>&name, size)
+    return accepted_fd, PyBytes_FromStringAndSize(<char *>&name, size)
 
 
 cpdef int connect_error(int fd) except -1:
@@ -89,9 +89,9 @@ cpdef bytes receive(int fd):
     """Read without blocking; return b"" at end of input or None if no data is ready."""
     cdef ssize_t size
     while True:
-        size = recv(fd, _room, ROOM, MSG_DONTWAIT)
+        size = recv(fd, _buffer, BUFFER_BYTES, MSG_DONTWAIT)
         if size >= 0:
-            return PyBytes_FromStringAndSize(<char *>_room, size)
+            return PyBytes_FromStringAndSize(<char *>_buffer, size)
         if errno == EAGAIN:
             return None
         if errno != EINTR:

@@ -50,24 +50,24 @@ cdef struct Block:
 
 cdef struct Page:
     Block *free_blocks
-    Page *previous  # in the list of pages of this size class that have room
+    Page *previous  # in the list of pages of this size class that have space
     Page *next
     unsigned int used  # blocks that are allocated or in the cache
     unsigned int fresh_offset  # from here on, no block has been handed out yet
 
 cdef struct SizeClass:
     Block *cache
-    size_t cache_room  # in blocks
+    size_t cache_space  # in blocks
 
 cdef char *heap = NULL
 cdef bint uses_huge_pages = False  # for new regions
 cdef SizeClass size_classes[SIZE_CLASSES]
-cdef Page *pages_with_room[SIZE_CLASSES]
+cdef Page *pages_with_space[SIZE_CLASSES]
 cdef Page pages[MAX_REGIONS * REGION_PAGES]
 cdef unsigned short page_size_classes[MAX_REGIONS * REGION_PAGES]
 cdef uint64_t used_pages[MAX_REGIONS]  # a bit mask for each region
 cdef bint is_mapped[MAX_REGIONS]
-cdef size_t first_region_with_room = 0  # all earlier regions are full
+cdef size_t first_open_region = 0  # all earlier regions are full
 cdef Py_ssize_t spare_region = -1  # an empty one that stays mapped, to avoid remapping in a loop
 cdef PyMemAllocatorEx python_object_allocator, python_memory_allocator
 
@@ -77,11 +77,11 @@ cdef PyMemAllocatorEx python_object_allocator, python_memory_allocator
 
 cdef Page *take_page(size_t size_class) noexcept:
     """Assign the lowest unused page to a size class; return NULL if there is no memory."""
-    global first_region_with_room, spare_region
-    cdef size_t region = first_region_with_room, index
+    global first_open_region, spare_region
+    cdef size_t region = first_open_region, index
     while region < MAX_REGIONS and ~used_pages[region] == 0:
         region += 1
-    first_region_with_room = region
+    first_open_region = region
     if region == MAX_REGIONS:
         return NULL
     if not is_mapped[region]:
@@ -103,10 +103,10 @@ cdef Page *take_page(size_t size_class) noexcept:
 
 cdef void release_page(size_t index) noexcept:
     """Make an empty page available to all size classes, and unmap its region if that is empty."""
-    global first_region_with_room, spare_region
+    global first_open_region, spare_region
     cdef Py_ssize_t region = index // REGION_PAGES
     used_pages[region] &= ~(1ULL << index % REGION_PAGES)
-    first_region_with_room = min(first_region_with_room, <size_t>region)
+    first_open_region = min(first_open_region, <size_t>region)
     if used_pages[region]:
         return
     if spare_region < 0 or region < spare_region:
@@ -123,17 +123,17 @@ cdef char *map_inaccessible(char *address, size_t size) noexcept:
 
 
 cdef void link_page(Page *page, size_t size_class) noexcept:
-    page.previous, page.next = NULL, pages_with_room[size_class]
+    page.previous, page.next = NULL, pages_with_space[size_class]
     if page.next != NULL:
         page.next.previous = page
-    pages_with_room[size_class] = page
+    pages_with_space[size_class] = page
 
 
 cdef void unlink_page(Page *page, size_t size_class) noexcept:
     if page.previous != NULL:
         page.previous.next = page.next
     else:
-        pages_with_room[size_class] = page.next
+        pages_with_space[size_class] = page.next
     if page.next != NULL:
         page.next.previous = page.previous
 
@@ -147,7 +147,7 @@ cdef inline bint is_full(Page *page, size_t size_class) noexcept:
 
 cdef void *allocate_from_page(PyMemAllocatorEx *fallback, size_t size_class) noexcept:
     """Return a block for a size class whose cache is empty."""
-    cdef Page *page = pages_with_room[size_class]
+    cdef Page *page = pages_with_space[size_class]
     cdef Block *block
     if page == NULL:
         page = take_page(size_class)
@@ -178,7 +178,7 @@ cdef void *allocate_large(PyMemAllocatorEx *fallback, size_t size) noexcept:
 
 
 cdef void return_to_page(Block *block) noexcept:
-    """Free a block for which the cache has no room."""
+    """Free a block for which the cache has no space."""
     cdef size_t index = heap_offset(block) // PAGE_BYTES
     cdef size_t size_class = page_size_classes[index]
     cdef Page *page = &pages[index]
@@ -195,7 +195,7 @@ cdef inline size_t heap_offset(void *block) noexcept:
     return <size_t>block - <size_t>heap
 
 
-cdef inline bint is_ours(void *block) noexcept:
+cdef inline bint is_in_heap(void *block) noexcept:
     return heap_offset(block) // REGION_BYTES < MAX_REGIONS
 
 
@@ -215,7 +215,7 @@ cdef void *allocate(void *context, size_t size) noexcept:
     if block == NULL:
         return allocate_from_page(fallback, size_class)
     size_classes[size_class].cache = block.next
-    size_classes[size_class].cache_room += 1
+    size_classes[size_class].cache_space += 1
     prefetch(block.next)  # other processes have used the CPU's cache since the last batch
     return block
 
@@ -235,7 +235,7 @@ cdef void *reallocate(void *context, void *block, size_t size) noexcept:
     cdef void *moved
     if block == NULL:
         return allocate(context, size)
-    if not is_ours(block):
+    if not is_in_heap(block):
         return fallback.realloc(fallback.ctx, block, size)
     old_size = page_size_classes[heap_offset(block) // PAGE_BYTES] * UNIT_BYTES
     if old_size // 2 <= size <= old_size:
@@ -250,24 +250,24 @@ cdef void *reallocate(void *context, void *block, size_t size) noexcept:
 cdef void deallocate(void *context, void *block) noexcept:
     cdef PyMemAllocatorEx *fallback = <PyMemAllocatorEx *>context
     cdef SizeClass *size_class
-    if not is_ours(block):
+    if not is_in_heap(block):
         fallback.free(fallback.ctx, block)
         return
     size_class = &size_classes[page_size_classes[heap_offset(block) // PAGE_BYTES]]
-    if size_class.cache_room == 0:
+    if size_class.cache_space == 0:
         return_to_page(<Block *>block)
     else:
         (<Block *>block).next = size_class.cache
         size_class.cache = <Block *>block
-        size_class.cache_room -= 1
+        size_class.cache_space -= 1
 
 
 cdef void replace_allocator(PyMemAllocatorDomain domain, PyMemAllocatorEx *replaced) noexcept:
-    cdef PyMemAllocatorEx ours
+    cdef PyMemAllocatorEx allocator
     PyMem_GetAllocator(domain, replaced)
-    ours.ctx, ours.malloc, ours.calloc = replaced, allocate, allocate_zeroed
-    ours.realloc, ours.free = reallocate, deallocate
-    PyMem_SetAllocator(domain, &ours)
+    allocator.ctx, allocator.malloc, allocator.calloc = replaced, allocate, allocate_zeroed
+    allocator.realloc, allocator.free = reallocate, deallocate
+    PyMem_SetAllocator(domain, &allocator)
 
 
 cdef void flush_caches() noexcept:
@@ -279,7 +279,7 @@ cdef void flush_caches() noexcept:
             block = size_classes[size_class].cache
             size_classes[size_class].cache = block.next
             return_to_page(block)
-        size_classes[size_class].cache_room = CACHE_BYTES // (size_class * UNIT_BYTES)
+        size_classes[size_class].cache_space = CACHE_BYTES // (size_class * UNIT_BYTES)
 
 
 def install():

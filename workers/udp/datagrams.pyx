@@ -92,21 +92,21 @@ cdef extern from "poll.h":
 cdef enum:
     MAX_DATAGRAMS_PER_READ = 64
     MAX_EPOLL_EVENTS = 16  # as in loop_io.py
-    ROOM = 65536 + 1088  # not a power of two, or all buffers would share a few cache lines
-    RUN = 64  # UDP_MAX_SEGMENTS of every kernel that has the option
-    RUN_BYTES = 60000
-    SEGMENT = 1400  # a larger datagram may exceed the path's MTU, which segments must not
-    VECTORS = 512
-    WINDOW = 256  # entries sorted at a time: rank and index must each fit in one byte
+    BUFFER_BYTES = 65536 + 1088  # not a power of two, or all buffers would share a few cache lines
+    MAX_RUN = 64  # UDP_MAX_SEGMENTS of every kernel that has the option
+    MAX_RUN_BYTES = 60000
+    MAX_SEGMENT_BYTES = 1400  # a larger datagram may exceed the path's MTU, which segments must not
+    MAX_IOVECS = 512
+    SORT_WINDOW = 256  # entries sorted at a time: rank and index must each fit in one byte
     FULL_BATCHES_MEANING_OVERLOAD = 3  # consecutive ones
     MAX_DISCARDED_DATAGRAMS = 65536
-    CONTROL = 32
+    CONTROL_BYTES = 32
     SEND_TIMEOUT_MS = 20
-    MOST_PLAIN = 65536  # maximum datagrams sent singly after segmentation fails repeatedly
+    MAX_UNSEGMENTED = 65536  # maximum datagrams sent singly after segmentation fails repeatedly
     SOL_UDP = 17
     UDP_SEGMENT = 103  # linux/udp.h
     BYTES_SCANNED_FOR_EMERGENCY_CALL = 2048  # of a datagram from a banned source
-    STAMP = 64  # buffer for the kernel's receive timestamp
+    TIMESTAMP_BYTES = 64  # buffer for the kernel's receive timestamp
     SO_TIMESTAMPNS = 35  # asm-generic/socket.h
     SO_MEMINFO = 55  # asm-generic/socket.h
     MEMINFO_DROPS = 8  # linux/sock_diag.h, SK_MEMINFO_DROPS
@@ -114,12 +114,12 @@ cdef enum:
     INET6 = 10  # AF_INET6 of linux/socket.h
 
 
-cdef bint is_stopped(FloodGuard guard, const unsigned char *sockaddr, const char *data,
-                     size_t size) except *:
+cdef bint flood_guard_drops(FloodGuard guard, const unsigned char *sockaddr, const char *data,
+                            size_t size) except *:
     """Return True if the flood guard drops a datagram; responses are exempt and not counted."""
     if size >= 7 and memcmp(data, <const char *>b"SIP/2.0", 7) == 0:
         return False
-    if not guard.should_drop(source_number(sockaddr)):
+    if not guard.should_drop(source_key(sockaddr)):
         return False
     size = min(size, <size_t>BYTES_SCANNED_FOR_EMERGENCY_CALL)
     if guard.may_check_for_emergency_call() and guard.is_allowed_emergency_call(
@@ -133,36 +133,36 @@ cdef bint is_stopped(FloodGuard guard, const unsigned char *sockaddr, const char
 def is_dropped_by_flood_guard(FloodGuard guard, bytes sockaddr, bytes data):
     """Return True if `guard` drops this datagram from the sender `sockaddr`."""
     cdef bytes padded = sockaddr + bytes(28)
-    return is_stopped(guard, <const unsigned char *>PyBytes_AS_STRING(padded),
+    return flood_guard_drops(guard, <const unsigned char *>PyBytes_AS_STRING(padded),
                       PyBytes_AS_STRING(data), PyBytes_GET_SIZE(data))
 
 
-cdef uint64_t source_number(const unsigned char *sockaddr) noexcept:
+cdef uint64_t source_key(const unsigned char *sockaddr) noexcept:
     """Convert a raw sockaddr to the integer by which the flood guard identifies a source.
 
     An IPv4 source is identified by its address, and an IPv6 source by its /64 prefix.
     """
-    cdef uint64_t number = 0
+    cdef uint64_t key = 0
     cdef int i
-    cdef int v4_at = 4
+    cdef int v4_offset = 4
     if (<const uint16_t *>sockaddr)[0] == INET6:
         for i in range(8, 16):
-            number = number << 8 | sockaddr[i]
-        if number or sockaddr[16] or sockaddr[17] or sockaddr[18] != 255 or sockaddr[19] != 255:
-            return number if number else 1
-        v4_at = 20  # ::ffff:192.0.2.1
-    number = 0xFFFF
-    for i in range(v4_at, v4_at + 4):
-        number = number << 8 | sockaddr[i]
-    return number
+            key = key << 8 | sockaddr[i]
+        if key or sockaddr[16] or sockaddr[17] or sockaddr[18] != 255 or sockaddr[19] != 255:
+            return key if key else 1
+        v4_offset = 20  # ::ffff:192.0.2.1
+    key = 0xFFFF
+    for i in range(v4_offset, v4_offset + 4):
+        key = key << 8 | sockaddr[i]
+    return key
 
 
-cdef char datagram_buffer[ROOM]
+cdef char datagram_buffer[BUFFER_BYTES]
 
 
 def receive_datagram(int fd):
     """Return the next datagram of a connected socket; None if there is none, or on an error."""
-    cdef ssize_t size = recv(fd, datagram_buffer, ROOM, MSG_DONTWAIT)
+    cdef ssize_t size = recv(fd, datagram_buffer, BUFFER_BYTES, MSG_DONTWAIT)
     return None if size < 0 else PyBytes_FromStringAndSize(datagram_buffer, size)
 
 
@@ -213,19 +213,19 @@ cdef class SystemPoller(Poller):
 cdef class DatagramSocket(BatchSocket):
     """One bound UDP socket of one worker."""
     cdef public int plain  # datagrams to send singly before segmentation is tried again
-    cdef int refusals  # segmentation failures since the last success
+    cdef int segment_failures  # segmentation failures since the last success
     cdef mmsghdr *incoming
     cdef mmsghdr *outgoing
-    cdef iovec *into
-    cdef iovec *pieces
+    cdef iovec *in_iovecs
+    cdef iovec *out_iovecs
     cdef sockaddr_storage *sources
     cdef char *buffers
     cdef char *controls
     cdef bytes last_source
     cdef public object anycast_router  # intercepts datagrams that belong to another anycast node
     cdef int full_batches
-    cdef int written  # headers of `incoming` whose length the kernel may have changed
-    cdef char *stamp
+    cdef int used_headers  # headers of `incoming` whose length the kernel may have changed
+    cdef char *timestamp_buffer
 
     def __cinit__(self, int fd, int listener):
         self.fd = fd
@@ -234,36 +234,37 @@ cdef class DatagramSocket(BatchSocket):
         self.guard = self.anycast_router = None
         self.incoming = <mmsghdr *>calloc(MAX_DATAGRAMS_PER_READ, sizeof(mmsghdr))
         self.outgoing = <mmsghdr *>calloc(MAX_DATAGRAMS_PER_READ, sizeof(mmsghdr))
-        self.into = <iovec *>calloc(MAX_DATAGRAMS_PER_READ, sizeof(iovec))
-        self.pieces = <iovec *>calloc(VECTORS, sizeof(iovec))
+        self.in_iovecs = <iovec *>calloc(MAX_DATAGRAMS_PER_READ, sizeof(iovec))
+        self.out_iovecs = <iovec *>calloc(MAX_IOVECS, sizeof(iovec))
         self.sources = <sockaddr_storage *>calloc(MAX_DATAGRAMS_PER_READ, sizeof(sockaddr_storage))
-        self.buffers = <char *>calloc(MAX_DATAGRAMS_PER_READ, ROOM)
-        self.controls = <char *>calloc(MAX_DATAGRAMS_PER_READ, CONTROL)
-        self.stamp = <char *>calloc(1, STAMP)
-        if (not self.incoming or not self.outgoing or not self.into or not self.pieces
-                or not self.sources or not self.buffers or not self.controls or not self.stamp):
+        self.buffers = <char *>calloc(MAX_DATAGRAMS_PER_READ, BUFFER_BYTES)
+        self.controls = <char *>calloc(MAX_DATAGRAMS_PER_READ, CONTROL_BYTES)
+        self.timestamp_buffer = <char *>calloc(1, TIMESTAMP_BYTES)
+        if (not self.incoming or not self.outgoing or not self.in_iovecs or not self.out_iovecs
+                or not self.sources or not self.buffers or not self.controls
+                or not self.timestamp_buffer):
             raise MemoryError("no memory for the datagram buffers")
         cdef int i
         cdef int on = 1
         setsockopt(fd, SOL_SOCKET, SO_TIMESTAMPNS, &on, sizeof(on))
         for i in range(MAX_DATAGRAMS_PER_READ):
-            self.into[i].iov_base = self.buffers + i * ROOM
-            self.into[i].iov_len = ROOM
-            self.incoming[i].msg_hdr.msg_iov = &self.into[i]
+            self.in_iovecs[i].iov_base = self.buffers + i * BUFFER_BYTES
+            self.in_iovecs[i].iov_len = BUFFER_BYTES
+            self.incoming[i].msg_hdr.msg_iov = &self.in_iovecs[i]
             self.incoming[i].msg_hdr.msg_iovlen = 1
             self.incoming[i].msg_hdr.msg_name = &self.sources[i]
-        self.written = MAX_DATAGRAMS_PER_READ
-        self.incoming[0].msg_hdr.msg_control = self.stamp
+        self.used_headers = MAX_DATAGRAMS_PER_READ
+        self.incoming[0].msg_hdr.msg_control = self.timestamp_buffer
 
     def __dealloc__(self):
         free(self.incoming)
         free(self.outgoing)
-        free(self.into)
-        free(self.pieces)
+        free(self.in_iovecs)
+        free(self.out_iovecs)
         free(self.sources)
         free(self.buffers)
         free(self.controls)
-        free(self.stamp)
+        free(self.timestamp_buffer)
 
     cpdef int receive(
         self, CallDispatcher dispatch, int64_t now_ns, int64_t max_wait_ns, list batch, int limit
@@ -276,66 +277,71 @@ cdef class DatagramSocket(BatchSocket):
         capped at `max_wait_ns`; the others are assumed to have arrived with it. Raises OSError for
         unrecoverable socket errors.
         """
-        cdef int i, count, spread
+        cdef int i, count, should_spread
         cdef bytes data, source
         cdef FloodGuard guard = self.guard
-        cdef object siblings = self.anycast_router
-        cdef list pongs = dispatch.keepalive_responses
-        cdef int64_t received_ns, pong
-        cdef object moment  # received_ns as one Python object shared by the batch
+        cdef object anycast = self.anycast_router
+        cdef list ping_responses = dispatch.keepalive_responses
+        cdef int64_t received_ns, ping_response
+        cdef object received_ns_object  # received_ns as one Python object shared by the batch
         self.waited_ns = 0
-        self.incoming[0].msg_hdr.msg_controllen = STAMP
+        self.incoming[0].msg_hdr.msg_controllen = TIMESTAMP_BYTES
         limit = min(limit, MAX_DATAGRAMS_PER_READ)
-        for i in range(self.written):
+        for i in range(self.used_headers):
             self.incoming[i].msg_hdr.msg_namelen = sizeof(sockaddr_storage)
         count = recvmmsg(self.fd, self.incoming, limit, MSG_DONTWAIT, NULL)
-        self.written = max(count, 0)
+        self.used_headers = max(count, 0)
         if count < 0:
             # ignore an ICMP error caused by an earlier send
             if errno in (EAGAIN, EINTR, ECONNREFUSED):
                 return 0
             raise OSError(errno, os.strerror(errno))
         self.waited_ns = min(max(now_ns - self.stamped_ns(now_ns), 0), max_wait_ns)
-        moment = received_ns = now_ns - self.waited_ns
+        received_ns_object = received_ns = now_ns - self.waited_ns
         self.full_batches = self.full_batches + 1 if count == limit else 0
-        spread = self.full_batches >= FULL_BATCHES_MEANING_OVERLOAD
+        should_spread = self.full_batches >= FULL_BATCHES_MEANING_OVERLOAD
         for i in range(count):
-            if guard is not None and is_stopped(guard, <const unsigned char *>&self.sources[i],
-                                                self.buffers + i * ROOM, self.incoming[i].msg_len):
+            if guard is not None and flood_guard_drops(
+                guard, <const unsigned char *>&self.sources[i], self.buffers + i * BUFFER_BYTES,
+                self.incoming[i].msg_len
+            ):
                 continue
-            data = PyBytes_FromStringAndSize(self.buffers + i * ROOM, self.incoming[i].msg_len)
-            if siblings is not None and siblings.forward_if_owned_by_other_node(self.listener,
-                self.source_of(i), data):
+            data = PyBytes_FromStringAndSize(
+                self.buffers + i * BUFFER_BYTES, self.incoming[i].msg_len
+            )
+            if anycast is not None and anycast.forward_if_owned_by_other_node(
+                self.listener, self.source_of(i), data
+            ):
                 continue
-            if pongs is not None and (pong := parse_ping_response(data)) >= 0:
-                pongs.append(pong)
+            if ping_responses is not None and (ping_response := parse_ping_response(data)) >= 0:
+                ping_responses.append(ping_response)
                 continue
             source = self.source_of(i)
-            if spread or not is_stateless_request(data):
+            if should_spread or not is_stateless_request(data):
                 if dispatch.pass_to_owner_worker(self.listener, source, received_ns, data):
                     continue
             elif dispatch.draining_workers is not None and dispatch.pass_to_draining_worker(
                 datagram_call_id_hash(data), self.listener, source, received_ns, data
             ):
                 continue
-            batch.append((self.listener, source, moment, data))
+            batch.append((self.listener, source, received_ns_object, data))
         return count
 
-    cdef int64_t stamped_ns(self, int64_t unknown) noexcept:
-        """Return the kernel's wall-clock receive time of the first datagram, or `unknown`."""
+    cdef int64_t stamped_ns(self, int64_t default_ns) noexcept:
+        """Return the kernel's wall-clock receive time of the first datagram, or `default_ns`."""
         cdef cmsghdr *control = CMSG_FIRSTHDR(&self.incoming[0].msg_hdr)
-        cdef timespec *when
+        cdef timespec *timestamp
         if (control == NULL or control.cmsg_level != SOL_SOCKET
                 or control.cmsg_type != SO_TIMESTAMPNS):
-            return unknown
-        when = <timespec *>CMSG_DATA(control)
-        return when.tv_sec * 1000000000 + when.tv_nsec
+            return default_ns
+        timestamp = <timespec *>CMSG_DATA(control)
+        return timestamp.tv_sec * 1000000000 + timestamp.tv_nsec
 
     def discard_queued(self):
         """Discard up to MAX_DISCARDED_DATAGRAMS queued datagrams and return how many there were."""
         cdef int count = MAX_DATAGRAMS_PER_READ
         cdef int discarded = 0
-        self.written = MAX_DATAGRAMS_PER_READ
+        self.used_headers = MAX_DATAGRAMS_PER_READ
         while count == MAX_DATAGRAMS_PER_READ and discarded < MAX_DISCARDED_DATAGRAMS:
             count = recvmmsg(self.fd, self.incoming, MAX_DATAGRAMS_PER_READ, MSG_DONTWAIT, NULL)
             if count > 0:
@@ -368,19 +374,19 @@ cdef class DatagramSocket(BatchSocket):
         Entries that fail permanently are appended to `failed`. A full send buffer is waited for at
         most SEND_TIMEOUT_MS.
         """
-        cdef Py_ssize_t at = 0
+        cdef Py_ssize_t position = 0
         cdef Py_ssize_t end = len(outbox)
-        cdef int messages, sent, run, i
+        cdef int header_count, sent, run, i
         outbox = in_runs(outbox)
-        while at < end:
-            messages = self.load(outbox, at, end)
-            sent = sendmmsg(self.fd, self.outgoing, messages, MSG_DONTWAIT)
+        while position < end:
+            header_count = self.load(outbox, position, end)
+            sent = sendmmsg(self.fd, self.outgoing, header_count, MSG_DONTWAIT)
             if sent > 0:
                 for i in range(sent):
                     run = <int>self.outgoing[i].msg_hdr.msg_iovlen
-                    at += run
+                    position += run
                     if run > 1:
-                        self.refusals = 0
+                        self.segment_failures = 0
                     elif self.plain:
                         self.plain -= 1
             elif errno == EINTR or (errno == EAGAIN and self.writable()):
@@ -389,62 +395,65 @@ cdef class DatagramSocket(BatchSocket):
                 # The device cannot segment (EIO) or the path MTU is small (EINVAL): send these
                 # singly, and back off exponentially while the failures continue.
                 run = <int>self.outgoing[0].msg_hdr.msg_iovlen
-                self.plain = min(run << min(self.refusals, 16), MOST_PLAIN)
-                self.refusals += 1
+                self.plain = min(run << min(self.segment_failures, 16), MAX_UNSEGMENTED)
+                self.segment_failures += 1
             else:
                 self.last_send_errno = errno
-                failed.append(outbox[at])
-                at += 1
+                failed.append(outbox[position])
+                position += 1
 
-    cdef int load(self, list outbox, Py_ssize_t at, Py_ssize_t end) except -1:
+    cdef int load(self, list outbox, Py_ssize_t position, Py_ssize_t end) except -1:
         """Fill the sendmmsg() headers from the outbox entries, and return how many were filled.
 
         Consecutive datagrams of equal size and destination share one header. The data is not
         copied, so the outbox must stay alive until it is sent.
         """
-        cdef int messages = 0
+        cdef int header_count = 0
         cdef int used = 0
         cdef int run
         cdef msghdr *header
-        while at < end and messages < MAX_DATAGRAMS_PER_READ and used + RUN <= VECTORS:
-            header = &self.outgoing[messages].msg_hdr
-            run = self.load_run(outbox, at, end, &self.pieces[used], messages >= self.plain)
-            header.msg_iov = &self.pieces[used]
+        while (position < end and header_count < MAX_DATAGRAMS_PER_READ
+               and used + MAX_RUN <= MAX_IOVECS):
+            header = &self.outgoing[header_count].msg_hdr
+            run = self.load_run(
+                outbox, position, end, &self.out_iovecs[used], header_count >= self.plain
+            )
+            header.msg_iov = &self.out_iovecs[used]
             header.msg_iovlen = run
-            self.address(header, <tuple>outbox[at])
+            self.address(header, <tuple>outbox[position])
             if run > 1:
-                self.segment(header, messages, <uint16_t>self.pieces[used].iov_len)
-            at += run
+                self.segment(header, header_count, <uint16_t>self.out_iovecs[used].iov_len)
+            position += run
             used += run
-            messages += 1
-        return messages
+            header_count += 1
+        return header_count
 
-    cdef int load_run(self, list outbox, Py_ssize_t at, Py_ssize_t end, iovec *pieces,
-                      bint segments) except -1:
+    cdef int load_run(self, list outbox, Py_ssize_t position, Py_ssize_t end, iovec *iovecs,
+                      bint may_segment) except -1:
         """Collect consecutive outbox entries that can be sent as one UDP_SEGMENT message.
 
-        They start at index `at` and must have the same destination and size; only the last may be
-        shorter. Point `pieces` at their data and return their number.
+        They start at index `position` and must have the same destination and size; only the last
+        may be shorter. Point `iovecs` at their data and return their number.
         """
-        cdef tuple entry = <tuple>outbox[at]
+        cdef tuple entry = <tuple>outbox[position]
         cdef bytes data = <bytes>entry[0]
         cdef object address = entry[1]
         cdef Py_ssize_t size = PyBytes_GET_SIZE(data)
         cdef Py_ssize_t length = size
-        cdef Py_ssize_t most = 1
+        cdef Py_ssize_t max_run = 1
         cdef int run = 1
-        pieces[0].iov_base = PyBytes_AS_STRING(data)
-        pieces[0].iov_len = size
-        if segments and 0 < size <= SEGMENT:
-            most = min(end - at, RUN, RUN_BYTES // size)
-        while run < most and length == size:
-            entry = <tuple>outbox[at + run]
+        iovecs[0].iov_base = PyBytes_AS_STRING(data)
+        iovecs[0].iov_len = size
+        if may_segment and 0 < size <= MAX_SEGMENT_BYTES:
+            max_run = min(end - position, MAX_RUN, MAX_RUN_BYTES // size)
+        while run < max_run and length == size:
+            entry = <tuple>outbox[position + run]
             data = <bytes>entry[0]
             length = PyBytes_GET_SIZE(data)
             if entry[1] is not address or length > size or not length:
                 break
-            pieces[run].iov_base = PyBytes_AS_STRING(data)
-            pieces[run].iov_len = length
+            iovecs[run].iov_base = PyBytes_AS_STRING(data)
+            iovecs[run].iov_len = length
             run += 1
         return run
 
@@ -458,7 +467,7 @@ cdef class DatagramSocket(BatchSocket):
 
     cdef void segment(self, msghdr *header, int index, uint16_t size) noexcept:
         """Ask the kernel to cut a message into datagrams of `size` bytes."""
-        cdef cmsghdr *control = <cmsghdr *>(self.controls + index * CONTROL)
+        cdef cmsghdr *control = <cmsghdr *>(self.controls + index * CONTROL_BYTES)
         header.msg_control = control
         header.msg_controllen = CMSG_SPACE(sizeof(uint16_t))
         control.cmsg_level = SOL_UDP
@@ -468,11 +477,11 @@ cdef class DatagramSocket(BatchSocket):
 
     cdef bint writable(self) noexcept:
         """Wait briefly for space in the send buffer; return True if there is some."""
-        cdef pollfd waiting
-        waiting.fd = self.fd
-        waiting.events = POLLOUT
-        waiting.revents = 0
-        return poll(&waiting, 1, SEND_TIMEOUT_MS) > 0
+        cdef pollfd request
+        request.fd = self.fd
+        request.events = POLLOUT
+        request.revents = 0
+        return poll(&request, 1, SEND_TIMEOUT_MS) > 0
 
 
 cdef list in_runs(list outbox):
@@ -482,64 +491,64 @@ cdef list in_runs(list outbox):
     their order, because the first sort key is the number of earlier datagrams of the same call.
     Among equals, larger datagrams come first, because a run may end with a shorter one.
     """
-    cdef Py_ssize_t at
+    cdef Py_ssize_t start
     cdef list ordered
     if len(outbox) < 3:
         return outbox
     ordered = []
-    for at in range(0, len(outbox), WINDOW):
-        order_window(outbox, at, min(len(outbox) - at, WINDOW), ordered)
+    for start in range(0, len(outbox), SORT_WINDOW):
+        order_window(outbox, start, min(len(outbox) - start, SORT_WINDOW), ordered)
     return ordered
 
 
-cdef order_window(list outbox, Py_ssize_t at, int count, list ordered):
-    """Sort `count` outgoing datagrams, starting at index `at`, and append them to `ordered`.
+cdef order_window(list outbox, Py_ssize_t start, int count, list ordered):
+    """Sort `count` outgoing datagrams, starting at index `start`, and append them to `ordered`.
 
     Datagrams of equal size and destination become adjacent, and each call's messages keep their
     order.
     """
-    cdef unsigned char ranks[WINDOW]  # by the lowest bits of a call's hash
-    cdef uint64_t keys[WINDOW]
+    cdef unsigned char ranks[SORT_WINDOW]  # by the lowest bits of a call's hash
+    cdef uint64_t keys[SORT_WINDOW]
     cdef uint64_t rank, destination, size
-    cdef uint32_t call
+    cdef uint32_t call_hash
     cdef int i
     cdef tuple entry
     cdef bytes data
     cdef Transaction transaction
-    memset(ranks, 0, WINDOW)
+    memset(ranks, 0, SORT_WINDOW)
     for i in range(count):
-        entry = <tuple>outbox[at + i]
+        entry = <tuple>outbox[start + i]
         data = <bytes>entry[0]
         transaction = <Transaction>entry[3]
         rank = 0
         # a stateless response has no ordering constraint with other messages
         if transaction is not None or (<const unsigned char *>data)[0] != c"S":
-            call = 0 if transaction is None else transaction.call_id_hash
-            if not call:
-                call = datagram_call_id_hash(data)
-            rank = ranks[call % WINDOW]
-            ranks[call % WINDOW] += 1
+            call_hash = 0 if transaction is None else transaction.call_id_hash
+            if not call_hash:
+                call_hash = datagram_call_id_hash(data)
+            rank = ranks[call_hash % SORT_WINDOW]
+            ranks[call_hash % SORT_WINDOW] += 1
         destination = (<uint64_t><size_t><void *>entry[1] >> 4) & 0xFFFFFFFFu
         size = 0xFFFF - min(PyBytes_GET_SIZE(data), 0xFFFF)
         keys[i] = rank << 56 | destination << 24 | size << 8 | <uint64_t>i
     sort(keys, count)
     for i in range(count):
-        ordered.append(outbox[at + (keys[i] & 0xFF)])
+        ordered.append(outbox[start + (keys[i] & 0xFF)])
 
 
 cdef void sort(uint64_t *keys, int count) noexcept:
     """Sort `keys` in place with Shell sort, which suits few, mostly ordered keys."""
     cdef int gap = 1
-    cdef int i, at
+    cdef int i, j
     cdef uint64_t key
     while gap < count // 3:
         gap = 3 * gap + 1
     while gap:
         for i in range(gap, count):
             key = keys[i]
-            at = i
-            while at >= gap and keys[at - gap] > key:
-                keys[at] = keys[at - gap]
-                at -= gap
-            keys[at] = key
+            j = i
+            while j >= gap and keys[j - gap] > key:
+                keys[j] = keys[j - gap]
+                j -= gap
+            keys[j] = key
         gap //= 3
